@@ -1,4 +1,4 @@
-"""File listings of attempts that write partitions, which keep those files out of the masters' log.
+"""File listings of attempts that write partitions or several files, which keep them out of the masters' log.
 
     seal ──► summarize ──► the listing, staged next to the files ──────────────────┐
                       └──► one OutputFile for each output ──► log ──► Winners ──► expand ──► all files
@@ -22,8 +22,9 @@ _decoder = msgspec.json.Decoder(list[OutputFile])
 
 
 def summarize(files: list[OutputFile], store_listing: Callable[[bytes], None]) -> list[OutputFile]:
-    """Return the files to report for an attempt. If it wrote partitions, store their listing and return summaries."""
-    if not any("=" in file.file for file in files):
+    """Return the files to report for an attempt. If it may have many, store their listing and return summaries."""
+    is_one_each = len({file.output for file in files}) == len(files)
+    if is_one_each and not any("=" in file.file for file in files):
         return files
     data = msgspec.json.encode(files)
     store_listing(data)

@@ -10,7 +10,7 @@ import stat
 from collections import Counter
 from collections.abc import Container, Iterator
 from functools import partial, reduce
-from itertools import chain, starmap
+from itertools import chain, islice, starmap
 from operator import and_
 from typing import TYPE_CHECKING, Any, BinaryIO
 
@@ -21,7 +21,7 @@ from jobrunner.commit.manifest import Manifest, Part, decode_manifest, listed_di
 from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.encoding.checksum import crc32
 from jobrunner.errors import CorruptData, SpecError
-from jobrunner.formats.lazy import pa, row_values
+from jobrunner.formats.lazy import pa, row_values, value_batches
 from jobrunner.formats.outputs import OutputFormat, StoredPart
 from jobrunner.formats.registry import BUILT_IN, output_format, stored_format
 from jobrunner.formats.textual.lines import split_lines
@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     import pyarrow.dataset as ds
 
 _READ_BYTES = 1 << 20
+_BATCH_ROWS = 4_096
 
 
 class NoOutput(SpecError):
@@ -189,6 +190,44 @@ class Output(msgspec.Struct, frozen=True):
     def _verify_empty(self, part: Part) -> Iterator[object]:
         with self._open_checked(part):
             yield from ()
+
+    def __arrow_c_stream__(self, requested_schema: object = None) -> object:
+        """Export the records as a stream of record batches, for DuckDB, Polars, pandas and pyarrow.
+
+        Rows have the types that the job wrote. Pairs, and text whose schema the job did not know, are as in `arrow`.
+        """
+        return self._batch_reader().__arrow_c_stream__(requested_schema)
+
+    def _batch_reader(self) -> "pa.RecordBatchReader":
+        format = self._format()
+        columns = self.manifest.columns_of(self.name)
+        schema = self._planned_schema()
+        if schema is None:
+            schema = format.row_schema()
+        if schema is None and columns and not format.is_text:
+            schema = pa.schema(list(row_values.arrow_type(columns)))
+        if schema is None:
+            return self.arrow().scanner(batch_readahead=1, fragment_readahead=1).to_reader()
+        batches = chain.from_iterable(self._batches(format, part, columns or {}, schema) for part in self.parts)
+        return pa.RecordBatchReader.from_batches(schema, batches)
+
+    def _batches(
+        self, format: OutputFormat, part: Part, columns: dict[str, ColumnType], schema: "pa.Schema"
+    ) -> Iterator["pa.RecordBatch"]:
+        read_batches = format.batch_reader()
+        if read_batches is None:
+            rows = self._rows(format, part, columns)
+            while chunk := list(islice(rows, _BATCH_ROWS)):
+                yield value_batches.batch_of_rows(chunk, schema)
+            return
+        constants = _partition_values(part, columns)
+        with self._open_checked(part) as file:
+            for batch in read_batches(file):
+                arrays = dict(zip(batch.schema.names, batch.columns, strict=True))
+                for name, value in constants.items():
+                    arrays[name] = pa.repeat(row_values.column_of([value])[0], len(batch))
+                conformed = row_values.conform(row_values.struct_of(arrays, len(batch)), pa.struct(list(schema)))
+                yield pa.RecordBatch.from_struct_array(conformed)
 
     def arrow(self, **options: Any) -> "ds.Dataset":
         """Return a pyarrow.dataset.Dataset over the parts.

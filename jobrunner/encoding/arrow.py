@@ -5,7 +5,7 @@
 that is not forked would pay for importing them.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
@@ -30,6 +30,8 @@ NUMPY = (np.generic, np.ndarray)  # Scalars and arrays.
 _BYTES_MAX = (1 << 31) - 1  # Per column.
 _BINARY = pa.binary()
 _DECIMAL128_DIGITS = 38
+_COMMON_DAYS = 36_525  # From 1970 on, these dates are created once and shared.
+_SHARED_DATES_ROWS_MIN = 512  # Short columns are not worth creating them.
 _EXACT = Context(prec=MAX_PREC, Emin=MIN_EMIN, Emax=MAX_EMAX)  # The default context rounds to 28 digits.
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _FIRST_DAY, _END_DAY = np.datetime64("0001-01-01"), np.datetime64("10000-01-01")  # The range of Python's dates.
@@ -119,7 +121,7 @@ def python_values(column: pa.Array | pa.ChunkedArray) -> list[Any]:
             exact = column
         else:
             exact = column.cast(kind)
-        values: list[Any] = _moments(exact) or exact.to_pylist()
+        values: list[Any] = _fast_values(exact) or exact.to_pylist()
         return values
     except UnicodeDecodeError:
         return list(map(_with_surrogates, exact))
@@ -127,36 +129,88 @@ def python_values(column: pa.Array | pa.ChunkedArray) -> list[Any]:
         raise NoPythonValue(f"{column.type}: Python has no type for a value: {error}") from error
 
 
-def _moments(column: pa.Array | pa.ChunkedArray) -> list[Any] | None:
-    """Convert dates or timestamps as `to_pylist` does, which is 20 times slower. Return None to fall back to it."""
+def _fast_values(column: pa.Array | pa.ChunkedArray) -> list[Any] | None:
+    """Convert a column as `to_pylist` does, which is much slower for some types. Return None to fall back to it."""
     kind = column.type
-    is_date = pa.types.is_date32(kind)
-    if not (is_date or pa.types.is_timestamp(kind)) or column.null_count == len(column):
+    convert: Callable[[pa.Array], list[Any] | None]
+    if pa.types.is_decimal128(kind):
+        convert = _decimals
+    elif pa.types.is_date32(kind):
+        convert = _dates
+    elif pa.types.is_timestamp(kind):
+        convert = _datetimes
+    elif (pa.types.is_integer(kind) or pa.types.is_floating(kind)) and not column.null_count:
+        convert = _numbers
+    else:
         return None
-    if column.null_count:
-        present = column.drop_null()
+    if column.null_count == len(column):
+        return None
+    if isinstance(column, pa.ChunkedArray):
+        column = pa.concat_arrays(column.chunks)
+    if not column.null_count:
+        return convert(column)
+    present = convert(column.drop_null())
+    if present is None:
+        return None
+    values = np.full(len(column), None)
+    values[numbers_of(column.is_valid()).view(bool)] = _objects(present)
+    return cast("list[Any]", values.tolist())
+
+
+def _objects(values: list[Any]) -> np.ndarray:
+    return np.fromiter(values, object, len(values))  # `np.array` would inspect each value.
+
+
+def _numbers(column: pa.Array) -> list[Any]:
+    return cast("list[Any]", numbers_of(column).tolist())
+
+
+def _decimals(column: pa.Array) -> list[Any]:
+    """Convert each distinct value only once. Decimals are immutable, so rows can share them."""
+    words = np.frombuffer(column.buffers()[1], np.int64, 2 * len(column), 16 * column.offset)
+    low = words[::2]
+    high = words[1::2]
+    if not np.array_equal(high, low >> 63):  # Some value needs more than 64 bits.
+        encoded = column.dictionary_encode()
+        values = list(map(Decimal, encoded.dictionary.cast(pa.string()).to_pylist()))
     else:
-        present = column
-    if is_date:
-        numbers = numbers_of(present.cast(pa.int32()))
-        unit = "D"
-    else:
-        numbers = numbers_of(present.cast(pa.int64()))
-        unit = kind.unit
+        encoded = number_column(low).dictionary_encode()
+        unit = Decimal(f"1E{-column.type.scale}")
+        values = list(map(_EXACT.multiply, _numbers(encoded.dictionary), repeat(unit)))
+    if len(values) == len(column):
+        return values
+    return cast("list[Any]", _objects(values).take(numbers_of(encoded.indices)).tolist())
+
+
+def _dates(column: pa.Array) -> list[Any] | None:
+    days = np.frombuffer(column.buffers()[1], np.int32, len(column), 4 * column.offset)
+    if len(days) >= _SHARED_DATES_ROWS_MIN and days.min() >= 0 and days.max() < _COMMON_DAYS:
+        return cast("list[Any]", _common_dates().take(days).tolist())
+    if not _fit_python(days, "D"):
+        return None
+    return cast("list[Any]", days.astype("M8[D]").tolist())
+
+
+@cache
+def _common_dates() -> np.ndarray:
+    return np.arange(_COMMON_DAYS).astype("M8[D]").astype(object)
+
+
+def _datetimes(column: pa.Array) -> list[Any] | None:
+    numbers = numbers_of(column.view(pa.int64()))
+    unit = column.type.unit
+    if not _fit_python(numbers, unit):
+        return None
+    if not column.type.tz:
+        return cast("list[Any]", numbers.astype(f"M8[{unit}]").tolist())
+    in_utc = map(_EPOCH.__add__, numbers.astype(f"m8[{unit}]").tolist())
+    return list(map(datetime.astimezone, in_utc, repeat(column[0].as_py().tzinfo)))
+
+
+def _fit_python(numbers: Integers, unit: str) -> bool:
+    """Return True if times are within the range of Python's dates. For others, numpy would return integers."""
     first, end = np.array([_FIRST_DAY, _END_DAY], f"M8[{unit}]").view(np.int64)
-    if numbers.min() < first or numbers.max() >= end:  # numpy would return integers.
-        return None
-    values: list[Any]
-    if is_date or not kind.tz:
-        values = numbers.astype(f"M8[{unit}]").tolist()
-    else:
-        in_utc = map(_EPOCH.__add__, numbers.astype(f"m8[{unit}]").tolist())
-        zone = present[0].as_py().tzinfo
-        values = list(map(datetime.astimezone, in_utc, repeat(zone)))
-    if column.null_count:
-        rest = iter(values)
-        return [next(rest) if is_valid else None for is_valid in numbers_of(column.is_valid()).tolist()]
-    return values
+    return bool(first <= numbers.min() and numbers.max() < end)
 
 
 def from_numpy(value: Any) -> Any:

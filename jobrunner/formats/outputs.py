@@ -29,6 +29,8 @@ from jobrunner.storage.urls import compression_of, shown_url
 
 CHUNK_PAIRS = 4_096
 
+ReadBatches = Callable[[BinaryIO], Iterable["pa.RecordBatch"]]  # Reads the record batches of a file.
+
 
 class BadOutput(TaskError):
     """A pair or row that cannot be written. The field `value` holds its truncated repr."""
@@ -192,6 +194,10 @@ class OutputFormat:
         """Return the fields whose values name the directories of the parts, outermost first."""
         return ()
 
+    def file_bytes_max(self) -> int | None:
+        """Return the size at which a task starts another part of rows, or None. For built-in formats only."""
+        return None
+
     def derive_partitions(self, batch: pa.RecordBatch) -> list[pa.Array]:
         """Return each row's value for each name in `partitioning`: text, integers or dates. Raises BadOutput."""
         raise NotImplementedError
@@ -208,6 +214,8 @@ class OutputFormat:
             return "partition_by needs rows"
         if self.row_schema() is not None:
             return "schema= needs rows"
+        if self.file_bytes_max():
+            return "max_file_bytes needs rows"
         if self.writes_pairs():
             return ""
         return f"{type(self).__name__} writes only rows"
@@ -232,6 +240,10 @@ class OutputFormat:
     def read_rows(self, part: StoredPart) -> Iterator[Any]:
         """Like `read_back`, for a part of rows. The caller adds partition columns and missing fields to dicts."""
         return OutputFormat.read_back(self, part)
+
+    def batch_reader(self) -> ReadBatches | None:
+        """Return a function that reads a part of rows without converting them to Python, or None."""
+        return None
 
     def check_output_options(self) -> None:
         """Raise SpecError if an option cannot be used for output."""

@@ -241,7 +241,7 @@ def describe_format(format: Any) -> dict[str, Any]:
         options = msgspec.structs.asdict(format)
         if hasattr(format, "described_schema"):
             options["schema"] = format.described_schema()
-        for name in ("schema", "partition_by"):  # Most outputs use neither.
+        for name in ("schema", "partition_by", "max_file_bytes"):  # Most outputs use none of them.
             if not options.get(name):
                 options.pop(name, None)
         if format.__struct_config__.omit_defaults:

@@ -28,6 +28,7 @@ from jobrunner.errors import Fatal
 from jobrunner.formats.bad_records import KeptRecordFormat
 from jobrunner.formats.outputs import BadOutput, PartWriter, describe, writing_rows
 from jobrunner.formats.registry import row_output
+from jobrunner.formats.values.file_sizes import FileDivision
 from jobrunner.formats.values.object_reuse import MIXED_RESULTS, is_pair, is_row
 from jobrunner.formats.values.row_buffer import Parcel, RowBuffer, as_bad_output
 from jobrunner.formats.values.rows import capture_rows, capture_table
@@ -349,11 +350,12 @@ class FinalOutputs:
         output = self._row_output(name)
         schema = buffer.file_schema()
         syncs = deque[Future[None]]()
-        with ThreadPoolExecutor(_SYNCS_MAX, "sync") as pool:  # It starts no thread unless there are partitions.
-            for number, (directory, batches) in enumerate(buffer.parts()):
-                file = self._create(name, directory, output.extension)
+        with ThreadPoolExecutor(_SYNCS_MAX, "sync") as pool:  # It starts no thread if there is only one file.
+            files = _files_of(buffer, output.format.file_bytes_max())
+            for number, (directory, suffix, division) in enumerate(files):
+                file = self._create(name, directory, suffix + output.extension)
                 with writing_rows(output, cast("BinaryIO", file), schema) as writer:
-                    for batch in batches:
+                    for batch in division.batches(file.tell):
                         writer.write_batch(batch)
                 file.records = writer.records
                 # The first part has the types of all the attempt's parts. Bad records have none to agree on.
@@ -362,7 +364,7 @@ class FinalOutputs:
                     file.types = buffer.types
                 if len(syncs) >= _SYNCS_MAX:
                     syncs.popleft().result()
-                if directory:
+                if directory or suffix:
                     syncs.append(pool.submit(file.finish))
             for sync in syncs:
                 sync.result()
@@ -415,6 +417,14 @@ def open_outputs(plan: JobPlan, run: ipc.ExecuteAttempt, task: Task, storage: Ta
         return
     with storage.open_attempt(plan, run.start) as files:
         yield FinalOutputs(plan=plan, run=run, task=task, storage=storage, files=files)
+
+
+def _files_of(buffer: RowBuffer, bytes_max: int | None) -> Iterator[tuple[str, str, FileDivision]]:
+    """Yield the directory of each file, the suffix of its name, and the source of its batches."""
+    for directory, batches in buffer.parts():
+        division = FileDivision(batches, bytes_max)
+        for suffix in division.suffixes():
+            yield directory, suffix, division
 
 
 def _side_row(*value: object) -> pa.RecordBatch:

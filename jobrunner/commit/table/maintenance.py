@@ -34,6 +34,7 @@ from jobrunner.formats.lakehouse.formats import (
     trusted_address,
 )
 from jobrunner.formats.lakehouse.table import OVERWRITING, Address, table_errors
+from jobrunner.formats.lazy import pa
 from jobrunner.formats.registry import input_format
 from jobrunner.ids import JOB_ID_PATTERN, JobId
 from jobrunner.spec.settings import OutputSection
@@ -221,13 +222,16 @@ class TableOutput(Output, frozen=True, kw_only=True):
     def lines(self) -> Iterator[str]:
         raise SpecError(f"{shown_url(self.url)} is a table, which has no lines: iterate over open_output(url)")
 
+    def _batch_reader(self) -> "pa.RecordBatchReader":
+        from jobrunner.formats.lakehouse.scan import read_scan
+
+        return pa.RecordBatchReader.from_batches(self.scan.schema, read_scan(self.scan))
+
     def arrow(self, **options: Any) -> "ds.Dataset":
         """Return a pyarrow.dataset.Dataset that holds all rows in memory."""
         import pyarrow.dataset
 
-        from jobrunner.formats.lakehouse.scan import read_scan
-
-        return pyarrow.dataset.dataset(pyarrow.Table.from_batches(read_scan(self.scan), self.scan.schema), **options)
+        return pyarrow.dataset.dataset(self._batch_reader().read_all(), **options)
 
 
 def open_table_output(url: str, given: object = None) -> TableOutput | None:

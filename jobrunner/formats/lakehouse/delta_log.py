@@ -29,6 +29,7 @@ from deltalake.transaction import (
 
 from jobrunner.encoding.arrow import numbers_of
 from jobrunner.errors import SpecError
+from jobrunner.formats.lakehouse.delta_statistics import encode_statistics
 from jobrunner.formats.lakehouse.file_ranges import delta_ranges
 from jobrunner.formats.lakehouse.scan import (
     Scan,
@@ -338,7 +339,6 @@ def _marked(mark: Mark) -> CommitProperties:
 
 
 def _additions(files: Sequence[DataFile], columns: Sequence[str]) -> list[AddAction]:
-    """Return the actions that add the files. Statistics for only some columns would make filters lose rows."""
     now_ms = time.time_ns() // 1_000_000
     return [
         AddAction(
@@ -347,7 +347,7 @@ def _additions(files: Sequence[DataFile], columns: Sequence[str]) -> list[AddAct
             partition_values=_partition_values(file, columns),
             modification_time=now_ms,
             data_change=True,
-            stats=f'{{"numRecords":{file.footer.num_rows}}}',
+            stats=encode_statistics(file.footer),
         )
         for file in files
     ]

@@ -12,6 +12,7 @@ from datetime import date
 from typing import BinaryIO
 
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from jobrunner.errors import CorruptData, SpecError
@@ -24,6 +25,9 @@ from jobrunner.formats.values.rows import arrow_type, conform
 from jobrunner.storage.filesystem import open_input
 from jobrunner.storage.partition_columns import check_partition_names, path_columns
 from jobrunner.storage.urls import shown_url
+
+# In the footer, a JSON list of the columns with a NaN outside lists and maps. Parquet's own statistics ignore NaN.
+NAN_COLUMNS = b"jobrunner.nan_columns"
 
 # The sources that each transform takes. Directory names can hold only text, integers and dates.
 _SOURCES = {
@@ -103,6 +107,7 @@ class DataFileWriter(ParquetRowWriter):
     """A writer of one data file. `schema` is the table's, or else inferred and still to be given the table's types."""
 
     def __init__(self, stream: BinaryIO, schema: pa.Schema, target: Target) -> None:
+        self._with_nan = set[str]()
         self._stored = None
         if target.layout is None:
             schema = self._stored = new_table_schema(schema, target.address.kind)
@@ -115,6 +120,18 @@ class DataFileWriter(ParquetRowWriter):
             columns = [_conformed(batch, field) for field in self._stored]
             batch = pa.RecordBatch.from_arrays(columns, schema=self._stored)
         super().write_batch(batch)
+        self._with_nan.update(name for name in batch.schema.names if _has_nan(batch.column(name)))
+
+    def close(self) -> None:
+        if self._with_nan:
+            self._opened().add_key_value_metadata({NAN_COLUMNS: json.dumps(sorted(self._with_nan))})
+        super().close()
+
+
+def _has_nan(column: pa.Array) -> bool:
+    if pa.types.is_struct(column.type):
+        return any(map(_has_nan, column.flatten()))
+    return bool(pa.types.is_floating(column.type) and pc.is_nan(column).true_count)
 
 
 def _conformed(batch: pa.RecordBatch, field: pa.Field) -> pa.Array:

@@ -16,13 +16,14 @@ from jobrunner.formats.encoding import require_magic
 from jobrunner.formats.inputs import ByteRange, ReadContext, RecordReader
 from jobrunner.formats.lazy import pa, row_values
 from jobrunner.formats.outputs import (
+    ReadBatches,
     RecordWriter,
     RowWriter,
     StoredPart,
     refuse_input_options,
 )
 from jobrunner.formats.tabular.columnar import VARIANT, ColumnarReader, ColumnFormat, has_variant
-from jobrunner.formats.tabular.tables import TableFormat, TableRowWriter, open_pairs, read_pairs, read_table_rows
+from jobrunner.formats.tabular.tables import TableFormat, open_pairs, read_pairs, read_table_rows
 from jobrunner.spec.plan_values import InputFile
 
 _FILE_MAGIC = b"ARROW1"
@@ -65,7 +66,10 @@ class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=
         return read_pairs(part, _read_batches)
 
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
-        return TableRowWriter(pa.ipc.new_file(stream, schema))
+        return ArrowRowWriter(stream, schema)
+
+    def batch_reader(self) -> ReadBatches:
+        return _read_batches
 
     def stored_schema(self, schema: pa.Schema) -> pa.Schema:
         """Decode dictionaries, because an Arrow file cannot change one between batches."""
@@ -91,6 +95,17 @@ class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=
 
     def reading_hint(self, parts: str) -> str:
         return f"polars.read_ipc('{parts}')"
+
+
+class ArrowRowWriter(RowWriter):
+    def __init__(self, stream: BinaryIO, schema: pa.Schema) -> None:
+        self._writer = pa.ipc.new_file(stream, schema)
+
+    def write_batch(self, batch: pa.RecordBatch) -> None:
+        self._writer.write_batch(batch)
+
+    def close(self) -> None:
+        self._writer.close()
 
 
 class ArrowReader(ColumnarReader):

@@ -9,13 +9,16 @@ from __future__ import annotations
 
 import io
 from collections.abc import Iterator, Sequence
-from typing import Any, BinaryIO, Literal
+from functools import partial
+from typing import Any, BinaryIO, Literal, get_args
 
+from jobrunner.errors import SpecError
 from jobrunner.formats.encoding import require_magic
 from jobrunner.formats.inputs import ByteRange, ReadContext, RecordReader
 from jobrunner.formats.lazy import arrow, pa, pq
 from jobrunner.formats.outputs import (
     BadOutput,
+    ReadBatches,
     RecordWriter,
     RowWriter,
     StoredPart,
@@ -26,8 +29,14 @@ from jobrunner.formats.tabular.columnar import ColumnarReader, ColumnFormat
 from jobrunner.formats.tabular.parquet_calendar import ParquetCalendar, UncertainTime
 from jobrunner.formats.tabular.parquet_groups import RowGroups, first_byte, open_parquet
 from jobrunner.formats.tabular.parquet_types import ParquetTypes
-from jobrunner.formats.tabular.tables import TableFormat, TableRowWriter, open_pairs, read_pairs, read_table_rows
+from jobrunner.formats.tabular.tables import TableFormat, open_pairs, read_pairs, read_table_rows
 from jobrunner.spec.plan_values import InputFile
+
+Compression = Literal["snappy", "zstd", "gzip", "lz4", "brotli", "none"]
+
+_FILE_BYTES_MIN = 1 << 16
+_SAMPLE_ROWS = 4_096
+_DISTINCT_SHARE = 7 / 8  # Of the sample. A column with more distinct values gets no dictionary.
 
 
 class Parquet(TableFormat, ColumnFormat, frozen=True):
@@ -36,20 +45,38 @@ class Parquet(TableFormat, ColumnFormat, frozen=True):
     Python times have microsecond precision, so per-record functions fail on nanosecond values. With
     `nanoseconds="drop"`, all functions receive microseconds.
 
-    Output has two keyword-only options, which need a job that yields rows:
+    Output is compressed with `compression`: "snappy", "zstd", "gzip", "lz4", "brotli" or "none". The other options for
+    output need a job that yields rows:
 
     - `schema`: a `pyarrow.Schema`. A row that does not fit fails the job. By default it is inferred from all rows.
     - `partition_by`: the fields whose values name the directories of the parts, as in `day=2026-12-20/`.
+    - `max_file_bytes`: the size in bytes at which a task starts its next file. A single larger row exceeds it.
     """
 
     columns: tuple[str, ...] = ()
     nanoseconds: Literal["fail", "drop"] = "fail"
+    compression: Compression = "snappy"
+    max_file_bytes: int | None = None
 
     extension = ".parquet"
     magic = b"PAR1"
     seam = b"\0PAR1PAR1\x15"  # With the end of the footer's length, and the start of a page header.
     description = "Parquet files"
     preload = ("pyarrow.parquet",)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.compression not in get_args(Compression):
+            allowed = ", ".join(get_args(Compression))
+            raise SpecError(f"Parquet: found compression {self.compression!r}, allowed: {allowed}")
+        limit = self.max_file_bytes
+        if limit is not None and (type(limit) is not int or limit < _FILE_BYTES_MIN):
+            raise SpecError(f"Parquet: found max_file_bytes {limit!r}, allowed: an integer, at least {_FILE_BYTES_MIN}")
+
+    def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
+        if self.compression != "snappy" or self.max_file_bytes:
+            raise SpecError("input_format: found Parquet with compression or max_file_bytes, which are only for output")
+        return super().check_files(files, context)
 
     def validate(self, file: InputFile, head: bytes) -> None:
         require_magic(head, (b"PAR1", b"PARE"), what="a Parquet file")  # The reader names encryption as the problem.
@@ -63,7 +90,13 @@ class Parquet(TableFormat, ColumnFormat, frozen=True):
         return Footers(self, [file for file in files if file.bytes]).united_schema()
 
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
-        return ParquetRowWriter(stream, schema)
+        return ParquetRowWriter(stream, schema, self.compression)
+
+    def file_bytes_max(self) -> int | None:
+        return self.max_file_bytes
+
+    def batch_reader(self) -> ReadBatches:
+        return _read_batches
 
     def stored_schema(self, schema: pa.Schema) -> pa.Schema:
         for field in schema:
@@ -71,7 +104,7 @@ class Parquet(TableFormat, ColumnFormat, frozen=True):
         return schema
 
     def read_rows(self, part: StoredPart) -> Iterator[Any]:
-        return read_table_rows(part, lambda file: pq.ParquetFile(file).iter_batches())
+        return read_table_rows(part, _read_batches)
 
     def row_reading_hint(self, parts: str) -> str:
         options = ", hive_partitioning=True" if self.partition_by else ""
@@ -79,13 +112,14 @@ class Parquet(TableFormat, ColumnFormat, frozen=True):
         return f"""duckdb.sql("from read_parquet('{parts}')") or {polars}"""
 
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
-        return open_pairs(stream, schema, _open_exact_rows)
+        # A pair must be read back as it was written.
+        return open_pairs(stream, schema, partial(ParquetRowWriter, compression=self.compression, is_exact=True))
 
     def read_back(self, part: StoredPart) -> Iterator[Any]:
-        return read_pairs(part, lambda file: pq.ParquetFile(file).iter_batches())
+        return read_pairs(part, _read_batches)
 
     def check_output_options(self) -> None:
-        refuse_input_options(self, "schema")
+        refuse_input_options(self, "schema", "compression", "max_file_bytes")
 
     def dataset_format(self, types: list[Any]) -> str:
         return "parquet"
@@ -94,24 +128,77 @@ class Parquet(TableFormat, ColumnFormat, frozen=True):
         return f"""duckdb.sql("from read_parquet('{parts}')") or polars.read_parquet('{parts}')"""
 
 
-def _open_exact_rows(stream: BinaryIO, schema: pa.Schema) -> RowWriter:
-    """Return a writer that refuses empty dicts, since a pair must be read back as it was written."""
-    return TableRowWriter(_open_writer(stream, schema))
+class ParquetRowWriter(RowWriter):
+    """A writer of one row group for each batch. Methods raise BadOutput.
 
+    Parquet has no type for dicts that are all empty. Such a field is null, or with `is_exact`, it is refused.
+    """
 
-class ParquetRowWriter(TableRowWriter):
-    """A writer of one row group for each batch. A field whose dicts are all empty is null: Parquet has no such type."""
-
-    def __init__(self, stream: BinaryIO, schema: pa.Schema) -> None:
-        self._has_empty = "struct<>" in str(schema.types)
+    def __init__(
+        self, stream: BinaryIO, schema: pa.Schema, compression: Compression = "snappy", *, is_exact: bool = False
+    ) -> None:
+        refuse_durations(schema, "Parquet")  # Other programs would read integers without a unit.
+        self._has_empty = not is_exact and "struct<>" in str(schema.types)
         if self._has_empty:
             schema = pa.schema([field.with_type(_filled(pa.nulls(0, field.type)).type) for field in schema])
-        super().__init__(_open_writer(stream, schema))
+        self._stream = stream
+        self._schema = schema
+        self._compression = compression
+        self._writer: pq.ParquetWriter | None = None
 
     def write_batch(self, batch: pa.RecordBatch) -> None:
         if self._has_empty:
             batch = pa.RecordBatch.from_arrays(list(map(_filled, batch.columns)), names=batch.schema.names)
-        super().write_batch(batch)
+        self._opened(batch).write_batch(batch)
+
+    def close(self) -> None:
+        self._opened().close()
+
+    def _opened(self, first: pa.RecordBatch | None = None) -> pq.ParquetWriter:
+        if self._writer is not None:
+            return self._writer
+        try:
+            self._writer = pq.ParquetWriter(
+                self._stream,
+                self._schema,
+                compression=self._compression,
+                use_dictionary=_dictionary_columns(first),
+                store_decimal_as_integer=True,  # Faster, and as Spark and the Iceberg specification do.
+            )
+        except (pa.ArrowException, OSError) as error:  # If the stream has failed, the caller reports that instead.
+            columns = ", ".join(f"{field.name!r} ({field.type})" for field in self._schema)
+            raise BadOutput(f"Parquet has no type for one of the columns {columns}: {error}") from error
+        return self._writer
+
+
+def _dictionary_columns(batch: pa.RecordBatch | None) -> list[str] | bool:
+    """Return the paths of the columns that a dictionary may make smaller, or True for all.
+
+    Parquet gives up on a dictionary only once it is large, and tries again in each row group.
+    """
+    if batch is None or len(batch) < _SAMPLE_ROWS:
+        return True
+    sample = batch.slice(0, _SAMPLE_ROWS)
+    distinct = {name for name in sample.schema.names if _is_mostly_distinct(sample.column(name))}
+    empty = io.BytesIO()
+    pq.ParquetWriter(empty, batch.schema).close()
+    return [leaf.path for leaf in pq.read_metadata(empty).schema if leaf.path not in distinct]
+
+
+def _is_mostly_distinct(column: pa.Array) -> bool:
+    if column.type.num_fields or isinstance(column.type, pa.DictionaryType | pa.BaseExtensionType):
+        return False
+    try:
+        return len(column.unique()) > _DISTINCT_SHARE * len(column)
+    except pa.ArrowNotImplementedError:
+        return False
+
+
+def _read_batches(file: BinaryIO) -> Iterator[pa.RecordBatch]:
+    """Read each row group separately, because their dictionaries may not fit into one batch."""
+    source = pq.ParquetFile(file)
+    for number in range(source.num_row_groups):
+        yield from source.iter_batches(row_groups=[number])
 
 
 def _filled(column: pa.Array) -> pa.Array:
@@ -126,15 +213,6 @@ def _filled(column: pa.Array) -> pa.Array:
         column = pa.concat_arrays([column])  # `from_arrays` rejects the offsets of a slice.
         return pa.ListArray.from_arrays(column.offsets, _filled(column.values), mask=column.is_null())
     return column
-
-
-def _open_writer(stream: BinaryIO, schema: pa.Schema) -> pq.ParquetWriter:
-    refuse_durations(schema, "Parquet")  # Other programs would read integers without a unit.
-    try:
-        return pq.ParquetWriter(stream, schema)
-    except (pa.ArrowException, OSError) as error:  # If the stream has failed, the caller reports that instead.
-        columns = ", ".join(f"{field.name!r} ({field.type})" for field in schema)
-        raise BadOutput(f"Parquet has no type for one of the columns {columns}: {error}") from error
 
 
 class ParquetReader(ColumnarReader):

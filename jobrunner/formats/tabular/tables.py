@@ -11,9 +11,10 @@ from typing import Any, BinaryIO
 
 from jobrunner.errors import SpecError
 from jobrunner.formats.inputs import NoRows, rows_of
-from jobrunner.formats.lazy import pa, pq, row_values, value_types
+from jobrunner.formats.lazy import pa, row_values, value_types
 from jobrunner.formats.outputs import (
     PartitionedFormat,
+    ReadBatches,
     RecordWriter,
     RowWriter,
     StoredPart,
@@ -22,8 +23,6 @@ from jobrunner.formats.schemas import describe_schema, is_described_schema, load
 from jobrunner.storage.partition_columns import PARTITION_TYPES, describe_hidden_field
 
 _READ_ROWS = 4_096
-
-ReadBatches = Callable[[BinaryIO], Iterable["pa.RecordBatch"]]  # Reads the record batches of a file.
 
 
 class TableFormat(PartitionedFormat, frozen=True, kw_only=True):
@@ -55,19 +54,6 @@ class TableFormat(PartitionedFormat, frozen=True, kw_only=True):
 
     def described_schema(self) -> object:
         return describe_schema(self.schema)
-
-
-class TableRowWriter(RowWriter):
-    """A writer of rows through a pyarrow writer that has `write_batch` and `close`."""
-
-    def __init__(self, writer: pq.ParquetWriter | pa.RecordBatchFileWriter) -> None:
-        self._writer = writer
-
-    def write_batch(self, batch: pa.RecordBatch) -> None:
-        self._writer.write_batch(batch)
-
-    def close(self) -> None:
-        self._writer.close()
 
 
 def read_table_rows(part: StoredPart, read_batches: ReadBatches) -> Iterator[dict[str, Any]]:

@@ -251,7 +251,7 @@ class JsonBatchReader(JsonReader, BatchReader):
     def _batches(self, data: bytes) -> Iterable[pa.RecordBatch]:
         self._before = 0
         try:
-            for batch in value_batches.batches_of(self._decode(data)):
+            for batch in value_batches.batches_of(self._decode(data), is_strict=True):
                 yield batch
                 self._before += len(batch)
         except value_batches.NoColumns as error:

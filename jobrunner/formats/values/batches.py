@@ -7,7 +7,7 @@ batches of mixed numbers, users declare a type (`JsonLines(types=...)`).
 
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from functools import lru_cache
@@ -16,12 +16,14 @@ from operator import itemgetter
 from typing import Any, NamedTuple
 from zoneinfo import ZoneInfo
 
+import numpy as np
 import pyarrow as pa
 
-from jobrunner.encoding.arrow import binary_column, text_column
+from jobrunner.encoding.arrow import NUMPY, binary_column, text_column
 from jobrunner.errors import TaskError
-from jobrunner.formats.values.rows import as_dict, column_of, struct_of
-from jobrunner.formats.values.types import NoColumn
+from jobrunner.formats.values.object_reuse import is_pair, is_row
+from jobrunner.formats.values.rows import as_dict, column_of, plain_copy, struct_of
+from jobrunner.formats.values.types import PLAIN, NoColumn
 
 _NULL = pa.null()
 _INT = pa.int64()
@@ -69,27 +71,36 @@ def batch_of_rows(rows: Sequence[object], schema: pa.Schema) -> pa.RecordBatch:
     return pa.RecordBatch.from_struct_array(column).replace_schema_metadata(schema.metadata)
 
 
-def batches_of(records: Sequence[Any]) -> Iterator[pa.RecordBatch]:
+def batches_of(records: Sequence[Any], *, is_strict: bool = False) -> Iterator[pa.RecordBatch]:
     """Yield the records as non-empty record batches, in order. Raises NoColumns.
 
-    Dicts produce one column per key, with null for missing keys. (key, value) pairs produce the columns `key` and
+    Rows produce one column per field, with null for missing ones. (key, value) pairs produce the columns `key` and
     `value`, strings the column `line`, and bytes the column `record`.
+
+    A value that no Arrow type represents exactly, such as [1, 2.5] or a UUID, is converted as it is for an output.
+    With `is_strict`, it is refused.
     """
     kinds = set(map(type, records))
     if kinds <= {dict}:
-        return _batches_of_columns(_columns_of_dicts(records), len(records))
-    if kinds == {tuple} and set(map(len, records)) == {2}:
+        columns = _columns_of_dicts(records)
+    elif all(map(is_row, records)):
+        columns = _columns_of_dicts(list(map(as_dict, records)))
+    elif all(map(is_pair, records)) and not (is_strict and list in kinds):
         keys, values = zip(*records, strict=True)
-        return _batches_of_columns({"key": keys, "value": values}, len(records))
-    if kinds == {str}:
+        columns = {"key": keys, "value": values}
+    elif all(issubclass(kind, str) for kind in kinds):
         return iter([pa.record_batch([text_column(records)], ["line"])])
-    if kinds == {bytes}:
+    elif all(issubclass(kind, bytes) for kind in kinds):
         return iter([pa.record_batch([binary_column(records)], ["record"])])
-    other = next(record for record in records if type(record) is not dict)
-    raise NoColumns(f"{other!r:.200} has no columns: read it with a function that is not marked @batch")
+    else:
+        other = next(record for record in records if not is_row(record))
+        raise NoColumns(f"{other!r:.200} has no columns: read it with a function that is not marked @batch")
+    return _batches_of_columns(columns, len(records), is_strict=is_strict)
 
 
-def _batches_of_columns(columns: Mapping[str, Sequence[object]], rows: int) -> Iterator[pa.RecordBatch]:
+def _batches_of_columns(
+    columns: Mapping[str, Sequence[object]], rows: int, *, is_strict: bool
+) -> Iterator[pa.RecordBatch]:
     """Yield non-empty record batches, in order, from columns of `rows` values each. Raises NoColumns."""
     if not columns and rows:
         yield pa.RecordBatch.from_struct_array(struct_of({}, rows))
@@ -97,7 +108,7 @@ def _batches_of_columns(columns: Mapping[str, Sequence[object]], rows: int) -> I
     runs: dict[str, deque[_Run]] = {}
     for name, values in columns.items():
         try:
-            runs[name] = deque(_runs(values))
+            runs[name] = deque(_runs(values, _exact_type if is_strict else _output_type))
         except NoColumns as error:
             raise NoColumns(f"column {name}: {error}") from error
     ends = {run.end for run in chain.from_iterable(runs.values())}
@@ -126,7 +137,7 @@ def _columns_of_dicts(records: Sequence[dict[str, object]]) -> dict[str, Sequenc
     return {name: [record.get(name) for record in records] for name in dict.fromkeys(chain.from_iterable(records))}
 
 
-def _runs(values: Sequence[Any]) -> list[_Run]:
+def _runs(values: Sequence[Any], type_of: Callable[[Any], pa.DataType]) -> list[_Run]:
     """Split values into runs of one Arrow type. Raises NoColumns."""
     kinds = set(map(type, values)) - {type(None)}
     if len(kinds) == 1:
@@ -140,7 +151,7 @@ def _runs(values: Sequence[Any]) -> list[_Run]:
     for number, value in enumerate(values):
         if value is None:
             continue
-        kind = _exact_type(value)
+        kind = type_of(value)
         merged = _merge(held, kind)
         if merged is None:
             runs.append(_Run(number, held))
@@ -178,6 +189,28 @@ def _exact_type(value: Any) -> pa.DataType:
     if kind is dict and set(map(type, value)) <= {str}:
         return pa.struct([(name, _exact_type(item)) for name, item in value.items()])
     raise NoColumns(f"no Arrow type can represent {value!r:.200} ({kind.__name__}) exactly")
+
+
+def _output_type(value: Any) -> pa.DataType:
+    """Return the exact type of a value, or else the type that it alone would have in an output. Raises NoColumns."""
+    try:
+        if type(value) not in PLAIN:
+            value = plain_copy(value)
+        if isinstance(value, NUMPY) and value.ndim < 2:
+            return _numpy_type(value.dtype, value.ndim)
+        if type(value) is dict and set(map(type, value)) <= {str}:
+            return pa.struct([(name, _output_type(item)) for name, item in value.items()])
+        try:
+            return _exact_type(value)
+        except NoColumns:
+            return column_of([value]).type
+    except NoColumn as error:
+        raise NoColumns(str(error)) from error
+
+
+@lru_cache(maxsize=256)
+def _numpy_type(dtype: np.dtype, dimensions: int) -> pa.DataType:
+    return column_of([np.zeros((1,) * dimensions, dtype)]).type
 
 
 def _item_type(value: Sequence[object]) -> pa.DataType:

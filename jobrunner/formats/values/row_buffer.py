@@ -363,11 +363,11 @@ class RowBuffer:
         for piece in pieces:
             self._progress()
             held.append(pa.RecordBatch.from_arrays([piece.column(name) for name in schema.names], schema=schema))
-            size += _size_of(piece)
+            size += size_of(piece)
             if size < bytes_min and len(held) * len(schema) < _ARRAYS_MAX:
                 continue
             held = _joined(held)
-            size = sum(map(_size_of, held))  # Without the padding and the repeated dictionaries.
+            size = sum(map(size_of, held))  # Without the padding and the repeated dictionaries.
             if 2 * size >= bytes_min or len(held) > 1:
                 yield from held
                 held = []
@@ -423,7 +423,8 @@ class RowBuffer:
         return "/".join(names) + "/"
 
 
-def _size_of(batch: pa.RecordBatch) -> int:
+def size_of(batch: pa.RecordBatch) -> int:
+    """Return the bytes of a batch or a slice, with its dictionaries."""
     size: int = pa.ipc.get_record_batch_size(batch)
     for number, kind in enumerate(batch.schema.types):
         if pa.types.is_dictionary(kind):

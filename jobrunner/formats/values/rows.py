@@ -15,6 +15,7 @@ from __future__ import annotations
 import base64
 from array import array
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Sized
+from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -33,7 +34,7 @@ from jobrunner.formats.values import types
 from jobrunner.formats.values.fields import as_row
 from jobrunner.formats.values.object_reuse import IMMUTABLE, MIXED_RESULTS, is_pair, is_row
 from jobrunner.formats.values.types import NO_TEXT, NoColumn
-from jobrunner.spec.column_types import ColumnType, describe_conflict, merge_row_types, widest_type
+from jobrunner.spec.column_types import SCALE, ColumnType, describe_conflict, merge_row_types, widest_type
 
 if TYPE_CHECKING:
     import numpy.typing as npt
@@ -46,6 +47,7 @@ _NUMPY_SCALARS = frozenset(np.dtype(code).type for code in "?bBhHiIlLqQefd")
 _SCALARS = IMMUTABLE | _NUMPY_SCALARS
 _EPOCH = datetime(1970, 1, 1)
 _MICROSECOND = timedelta(microseconds=1)
+_DEFAULT_DECIMAL = types.arrow_type(f"decimal {SCALE}")
 _OPAQUE = "arrow "  # Prefix of a type that merges only with itself. Its name and its serialized form follow.
 
 
@@ -86,13 +88,13 @@ def _capture(row: object) -> dict[str, Any]:
     for name, value in fields.items():
         if type(value) not in _SCALARS:
             try:
-                captured[name] = _plain(value)
+                captured[name] = plain_copy(value)
             except (NoColumn, RecursionError) as error:
                 raise NoColumn(f"field {name!r}: {error}") from None
     return captured
 
 
-def _plain(value: Any) -> Any:
+def plain_copy(value: Any) -> Any:
     """Return a deep copy that consists of scalars, lists, tuples, dicts and numeric numpy arrays. Raises NoColumn."""
     kind = type(value)
     if kind in _SCALARS:
@@ -100,9 +102,9 @@ def _plain(value: Any) -> Any:
     if kind is list or kind is tuple:
         if _SCALARS.issuperset(map(type, value)):
             return kind(value)
-        return kind(map(_plain, value))
+        return kind(map(plain_copy, value))
     if kind is dict:
-        return {name: item if type(item) in _SCALARS else _plain(item) for name, item in value.items()}
+        return {name: item if type(item) in _SCALARS else plain_copy(item) for name, item in value.items()}
     if kind is np.ndarray and value.dtype.type in _NUMPY_SCALARS:
         if value.ndim:
             return np.array(value, value.dtype.type)
@@ -110,16 +112,16 @@ def _plain(value: Any) -> Any:
     if kind.__name__ in ("NaTType", "NAType"):  # pandas.NaT and pandas.NA.
         return None
     if isinstance(value, Enum):
-        return _plain(value.value)
+        return plain_copy(value.value)
     if isinstance(value, UUID):
         return str(value)
     if isinstance(value, tuple) and hasattr(value, "_asdict"):
-        return _plain(value._asdict())
+        return plain_copy(value._asdict())
     if (row := as_row(value)) is not None:
-        return _plain(row)
+        return plain_copy(row)
     if is_row(value):  # A root model.
-        return _plain(value.model_dump())
-    return _plain(types.plain_value(value))
+        return plain_copy(value.model_dump())
+    return plain_copy(types.plain_value(value))
 
 
 def capture_table(table: pa.Table | pa.RecordBatch) -> Iterable[pa.StructArray]:
@@ -348,13 +350,16 @@ def _column_of_kind(kind: type, values: Sequence[Any], target: pa.DataType | Non
         return column
     if kind is Decimal and target is not None and pa.types.is_decimal(target):
         return decimal_column(values, target)
+    if kind is Decimal:
+        with suppress(pa.ArrowInvalid):  # Most values fit the default scale, and finding out is the conversion.
+            return decimal_column(values, _DEFAULT_DECIMAL)
     try:
         if kind in types.PLAIN:
             return _inferred_scalars(kind, values)
-        if kind in IMMUTABLE:  # `_plain` would leave it as it is.
+        if kind in IMMUTABLE:  # `plain_copy` would leave it as it is.
             plain = list(map(types.plain_value, values))
         else:
-            plain = list(map(_plain, values))
+            plain = list(map(plain_copy, values))
     except (NoColumn, TypeError, RecursionError) as error:
         raise _misfit(path, error) from error
     return column_of(plain, target, path)

@@ -78,6 +78,17 @@ def test_columns_keep_their_types(tmp_path: Path, format: str, rows: int) -> Non
     assert output.columns == batch.schema.names
 
 
+@pytest.mark.parametrize("format", [jr.Csv, jr.JsonLines, jr.Avro, jr.Arrow, jr.Parquet])
+def test_the_stream_of_an_output_has_its_types(tmp_path: Path, format: Any) -> None:
+    if format is jr.Avro:
+        pytest.importorskip("fastavro")
+    names = (*KEPT[1:-2], "uuid", "int8", "date", "repeated_hour", "large_binary", "bool", "string")
+    batch = batch_of(*names)
+    output = write_batches(tmp_path, [[batch], [], [batch]], batch.schema, format(partition_by="int8"))
+    expected = pa.table(batch).take([1, 0, 2] * 2)  # In the order of the directories.
+    assert pa.table(output).equals(expected)
+
+
 @pytest.mark.parametrize("format", [jr.Csv, jr.JsonLines, jr.Avro, jr.Parquet])
 @pytest.mark.parametrize("partition_by", [(), ("int32",)])
 def test_an_output_without_rows_has_the_schema(tmp_path: Path, format: Any, partition_by: Any) -> None:

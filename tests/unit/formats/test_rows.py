@@ -11,6 +11,7 @@ from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
+from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import numpy as np
@@ -22,6 +23,7 @@ import pytest
 import jobrunner as jr
 from jobrunner.commit.reader import verify_output
 from jobrunner.errors import CommitRefused, TaskError
+from jobrunner.formats.values.batches import batches_of
 from jobrunner.formats.values.row_buffer import RowBuffer
 from jobrunner.spec.column_types import merge_schemas
 from jobrunner.storage.partition_columns import partition_directory
@@ -550,3 +552,68 @@ def test_input_sample_writes_no_named_rows() -> None:
     named: dict[str, list[Any]] = {}
     job = jr.Job(map=noting_map, reduce=jr.Sum(), partition=jr.TotalOrder(), outputs={"seen": "jsonl"})
     assert len(run_inline(job, "abc", outputs=named)) == len(named["seen"]) == 3
+
+
+@pytest.mark.parametrize("format", FORMATS)
+def test_an_output_is_an_arrow_stream(tmp_path: Path, format: str) -> None:
+    rows = [{"n": 1, "word": "a"}, {"n": 2, "word": None}]
+    assert pa.table(write(tmp_path, [rows[:1], [], rows[1:]], format)).to_pylist() == rows
+
+
+def test_the_stream_of_pairs_has_keys_and_values(tmp_path: Path) -> None:
+    assert pa.table(write(tmp_path, [[("a", 1)]], "parquet")).to_pylist() == [{"key": "a", "value": 1}]
+
+
+@pytest.mark.parametrize("record", [{"n": 1}, ("n", 1)])
+@pytest.mark.parametrize("codec", ["zstd", "gzip", "lz4", "brotli", "none"])
+def test_parquet_compression(tmp_path: Path, codec: str, record: Any) -> None:
+    output = write(tmp_path, [[record]], f"parquet:compression={codec}")
+    found = pq.read_metadata(output.path(output.parts[0])).row_group(0).column(0).compression
+    assert found.lower().startswith(codec.replace("none", "uncompressed"))
+    assert list(output) == [record]
+
+
+@pytest.mark.parametrize("options", [{"compression": "xz"}, {"max_file_bytes": 100}, {"max_file_bytes": "1GiB"}])
+def test_invalid_parquet_options_are_refused(options: dict[str, Any]) -> None:
+    with pytest.raises(jr.SpecError, match=f"Parquet: found {next(iter(options))}"):
+        jr.Parquet(**options)
+
+
+@pytest.mark.parametrize("partition_by", [(), "day"])
+def test_files_stay_below_their_limit_and_in_order(tmp_path: Path, partition_by: Any) -> None:
+    random = np.random.default_rng(0)
+    rows = [{"n": n, "data": random.bytes(40 if n % 1_000 else 9_000), "day": 1} for n in range(8_000)]
+    format = jr.Parquet(max_file_bytes=1 << 16, partition_by=partition_by)
+    output = write(tmp_path, [rows[:7_000], [], rows[7_000:]], format)
+    names = [part.name for part in output.parts]
+    assert names == sorted(names) and names[1].endswith("part-00000-00001.parquet")
+    assert all(part.bytes <= 1 << 16 for part in output.parts) and len(names) < 16
+    assert list(output) == rows
+    assert verify_output(output.url).ok
+
+
+def test_only_repetitive_columns_get_a_parquet_dictionary(tmp_path: Path) -> None:
+    output = write(tmp_path, [[{"id": n, "kind": n % 7, "tags": ["a"]} for n in range(5_000)]], "parquet")
+    group = pq.read_metadata(output.path(output.parts[0])).row_group(0)
+    assert [group.column(number).has_dictionary_page for number in range(3)] == [False, True, True]
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        np.float32(1.5), np.uint8(3), np.bool_(True), np.str_("a"), np.datetime64("2026-01-02"), np.ones(2, np.float32),
+        np.ones((2, 2), np.int16), [np.int64(1), 2], {"vector": np.ones(1)}, Colour.RED, Point(1, 2.0), UUID(int=1),
+        ("a", 1), [1, 2.5], 2**70, Decimal("1E+3"), bytearray(b"a"),
+        Order(number=1, at=Point(1, 2.0), colour=Colour.RED),
+    ],
+    ids=repr,
+)  # fmt: skip
+def test_a_batch_accepts_what_an_output_accepts(value: Any) -> None:
+    rows = [{"x": value}, {"x": None}, {"x": value}]
+    (batch,) = batches_of(rows)
+    assert pa.table(batch).equals(table_of(rows))
+
+
+def test_objects_are_rows_of_a_batch() -> None:
+    (batch,) = batches_of([Point(1, 2.0), {"y": 3}])
+    assert batch.to_pydict() == {"y": [1, 3], "x": [2.0, None]}
