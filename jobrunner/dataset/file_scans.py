@@ -26,23 +26,26 @@ from jobrunner.formats.tabular.value_ranges import UNKNOWN, ValueRange, bounds_o
 from jobrunner.formats.tabular.widening import plain_schema, united_schema
 from jobrunner.formats.textual.csv import Csv
 from jobrunner.spec.plan_values import InputFile
-from jobrunner.spec.settings import InputSection
+from jobrunner.spec.settings import Settings
+from jobrunner.storage.compression import BadCompression
 from jobrunner.storage.listing import list_sources
 from jobrunner.storage.partition_columns import file_columns
 from jobrunner.storage.urls import shown_url
 from jobrunner.submission.input_check import check_directories
-from jobrunner.submission.pipes import pipe_name
+from jobrunner.submission.pipes import pipe_name, read_pipe_ahead
 
 _FOOTERS_MAX = 256  # Their row groups are judged together.
 
 
-def open_files(urls: Sequence[str], format: FileInputFormat, section: InputSection) -> Scan | None:
+def open_files(urls: Sequence[str], format: FileInputFormat, settings: Settings) -> Scan | None:
     """Raises Unreadable, and SpecError for conflicting types."""
-    if pipes := [name for name in map(pipe_name, urls) if name]:
-        raise Unreadable(f"input: found {pipes[0]}, allowed: files, because a pipe can be read only once")
+    section = settings.input
+    bytes_max = settings.limits.job_data_bytes_max
+    pipes = {url: read_pipe_ahead(url, bytes_max=bytes_max) for url in urls if pipe_name(url)}
     try:
         require_extras([format])
-        listing = check_directories(list_sources([urls]), refuses=section.directory_checks == "fail", warns=False)
+        listing = list_sources([urls], stored=pipes)
+        listing = check_directories(listing, refuses=section.directory_checks == "fail", warns=False)
     except SpecError as error:
         raise Unreadable(error.message) from error
     context = local_context(section)
@@ -74,7 +77,7 @@ def _open_listed(
         if type(format) is Parquet:
             return _ParquetScan(urls, format, files, context)
         stored = format.table_schema(files, context)
-    except BadInput as error:
+    except (BadInput, BadCompression) as error:
         raise Unreadable(f"input: {error.message}") from error
     except OSError as error:  # Workers may have permissions that this client lacks.
         raise Unreadable(shown_url(f"input: {error}")) from error
@@ -198,7 +201,7 @@ class _FileScan(Scan):
         stored = pa.schema([field for field in schema if field.name not in self._partitions])
         try:
             size = self._stored_size(chosen, stored)
-        except (BadInput, OSError):
+        except (BadInput, BadCompression, OSError):
             return None
         if size is None:
             return None

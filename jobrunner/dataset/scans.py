@@ -54,7 +54,7 @@ def load_scan(source: Input, settings: Settings | Mapping[str, object] | None) -
     resolved = resolve_settings(settings)
     use_config_dir(resolved.storage.config_dir)
     if isinstance(format, FileInputFormat):
-        return file_scans.open_files(urls, format, resolved.input)
+        return file_scans.open_files(urls, format, resolved)
     if is_table(format):
         from jobrunner.dataset.table_scans import open_tables
 

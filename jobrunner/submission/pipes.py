@@ -1,6 +1,7 @@
 """Input that can be read only once: standard input, process substitution and named pipes.
 
-It is copied to a large blob at submission, and then planned and read like any other file.
+It is copied to a large blob at submission, and then planned and read like any other file. A dataset needs the
+columns earlier, so it reads the pipe ahead, and the next submission takes that copy.
 """
 
 import logging
@@ -19,6 +20,8 @@ logger = logging.getLogger(__name__)
 
 _STDIN = "<stdin>"
 
+_read_ahead: dict[str, Spools] = {}  # By the name of the pipe.
+
 
 def pipe_name(url: str) -> str:
     """Return the name under which a pipe is stored, or "" for any other input."""
@@ -36,17 +39,37 @@ def pipe_name(url: str) -> str:
     return ""
 
 
+def read_pipe_ahead(url: str, *, bytes_max: int) -> str:
+    """Store a pipe before its job is submitted, unless it is stored already, and return its name. Raises SpecError."""
+    name = pipe_name(url)
+    if name not in _read_ahead:
+        spools = Spools(bytes_max)
+        store_pipe(url, spools)
+        _read_ahead[name] = spools
+    return name
+
+
 def store_pipe(url: str, spools: Spools) -> str:
     """Read a pipe to its end, unless another input has done so, and return its name. Raises SpecError."""
     name = pipe_name(url)
     if name not in spools.by_name:
         spool = spools.create(name)
+        if name in _read_ahead:
+            chunks = _stored_chunks(_read_ahead.pop(name), name)
+        else:
+            chunks = _chunks(url, is_stdin=name == _STDIN)
         try:
-            spool.append(_chunks(url, is_stdin=name == _STDIN))
+            spool.append(chunks)
         except (OSError, ValueError) as error:  # A closed stream raises ValueError.
             raise SpecError(f"input: {name} cannot be read: {getattr(error, 'strerror', None) or error}") from error
         spool.finish()
     return name
+
+
+def _stored_chunks(spools: Spools, name: str) -> Iterator[bytes]:
+    spool = spools.by_name[name]
+    for offset in range(0, spool.size, CHUNK_BYTES):
+        yield spool.read_at(offset, CHUNK_BYTES)
 
 
 def _open_pipe(url: str, *, is_stdin: bool) -> AbstractContextManager[BinaryIO]:

@@ -112,7 +112,7 @@ class Pipelines:
                 with path.open("w", newline="") as file:
                     csv.writer(file).writerows([schema.names, *(row.values() for row in some)])
         if kind == "csv":
-            return jr.read_csv(directory, types={field.name: "int64" for field in schema if field.type == pa.int64()})
+            return jr.read_csv(directory, types={field.name: field.type for field in schema})
         return jr.read_json(directory) if kind == "json" else jr.read_parquet(directory)
 
     def _other(self) -> Table:

@@ -16,7 +16,6 @@ from typing import Any, BinaryIO
 
 import msgspec
 
-from jobrunner.errors import SpecError
 from jobrunner.formats.encoding import ENDLESS
 from jobrunner.formats.inputs import (
     ByteRange,
@@ -36,7 +35,7 @@ from jobrunner.formats.outputs import (
 )
 from jobrunner.formats.textual.csv_options import CsvOptions
 from jobrunner.formats.textual.csv_reader import CsvBatchReader, CsvReader
-from jobrunner.formats.textual.csv_schema import check_columns, infer_schema
+from jobrunner.formats.textual.csv_schema import check_columns, infer_schema, refuse_inference
 from jobrunner.formats.textual.lines import (
     LineFormat,
     split_lines,
@@ -96,7 +95,7 @@ class Csv(CsvOptions, frozen=True):
         whole = super().check_files(files, context)
         if self._scanned is None:  # Otherwise `table_schema` has checked all files.
             if self.infer_types:
-                raise SpecError("Csv: found infer_types=True, which is only for read_csv; a Job needs Csv(types=...)")
+                refuse_inference(self, files, context)
             check_columns(self, files, context)
         return whole
 

@@ -9,8 +9,7 @@ from __future__ import annotations
 
 import io
 import logging
-from collections.abc import Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
 from typing import BinaryIO
@@ -19,7 +18,7 @@ from msgspec.structs import replace
 
 from jobrunner.errors import BadInput, SpecError, TaskError
 from jobrunner.formats.encoding import ENDLESS, HEAD_BYTES
-from jobrunner.formats.inputs import ByteRange, ReadContext, ignore_record, sample_of
+from jobrunner.formats.inputs import ByteRange, ReadContext, ignore_record, map_files, sample_of
 from jobrunner.formats.lazy import arrow, np, pa, pc, value_texts
 from jobrunner.formats.textual.csv_options import CsvOptions
 from jobrunner.formats.textual.csv_reader import NULL_SPELLINGS, SAMPLE_BLOCK_BYTES, CsvBatchReader, CsvReader
@@ -31,7 +30,6 @@ from jobrunner.storage.urls import is_local, shown_url
 SAMPLE_BYTES = 16 << 20  # Of text. The sampled files share it equally, but each gives at least one block.
 _SAMPLED_FILES = 32  # Apart from those that introduce a column.
 _PLACES = 8  # In a file that exceeds its share.
-_THREADS = 16
 
 logger = logging.getLogger(__name__)
 
@@ -60,6 +58,21 @@ def check_columns(options: CsvOptions, files: Sequence[InputFile], context: Read
         logger.warning("%s, based on %d of %d files", problem, len(sample), len(files))
 
 
+def refuse_inference(options: CsvOptions, files: Sequence[InputFile], context: ReadContext) -> None:
+    """Raise SpecError for files that would be read as text although types were asked for, unless they are empty."""
+    try:
+        if infer_schema(options, files, context) is None:
+            return
+    except TaskError as error:
+        raise SpecError(f"input: {error.message}") from error
+    except OSError as error:
+        raise SpecError(shown_url(f"input: cannot infer the types: {error}; pass infer_types=False")) from error
+    raise SpecError(
+        "Csv: types are inferred only for read_csv, from files that exist when its job is made; "
+        "pass infer_types=False, and declare them with types="
+    )
+
+
 def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
     """Return the columns of all files in the order of their first appearance, or None if no file has any.
 
@@ -67,7 +80,7 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
     """
     files = [file for file in files if file.bytes]
     first_files: dict[str, InputFile] = {}
-    for file, header in zip(files, _all_names(options, files, context), strict=True):
+    for file, header in zip(files, map_files(partial(_names_of, options, context), files), strict=True):
         for name in header:
             first_files.setdefault(name, file)
     names = list(first_files or options.names)
@@ -89,15 +102,6 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
 
 
 # --- names -----------------------------------------------------------------------------------------------------------
-
-
-def _all_names(options: CsvOptions, files: Sequence[InputFile], context: ReadContext) -> Iterator[Sequence[str]]:
-    names_of = partial(_names_of, options, context)
-    if all(is_local(file.url) or is_file_server(file.url) for file in files):
-        yield from map(names_of, files)
-        return
-    with ThreadPoolExecutor(_THREADS) as pool:
-        yield from pool.map(names_of, files)
 
 
 def _names_of(options: CsvOptions, context: ReadContext, file: InputFile) -> Sequence[str]:

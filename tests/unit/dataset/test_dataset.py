@@ -356,7 +356,8 @@ def test_function_may_modify_the_values_of_joined_records(broadcast: bool, right
 @both_joins
 @pytest.mark.parametrize("key", [7, date(2026, 1, 2)])
 def test_text_key_against_number_or_date_names_types(broadcast: bool, key: Any, tmp_path: Path) -> None:
-    texts, others = jr.read_csv(write(tmp_path / "a.csv", f"id,a\n{key},x\n")), jr.from_items([{"id": key, "a": "x"}])
+    texts = jr.read_csv(write(tmp_path / "a.csv", f"id,a\n{key},x\n"), infer_types=False)
+    others = jr.from_items([{"id": key, "a": "x"}])
     assert 'types={"id": "int64"}' in failure(others.join(texts, ["a", "id"], broadcast=broadcast))
     assert 'types={"id": "int64"}' in failure(texts.join(others, "id", suffix="_r", broadcast=broadcast))
 

@@ -1,6 +1,10 @@
 """The schemas of sources, and what a stage reads of them."""
 
+import gzip
+import io
+import json
 import os
+import zipfile
 from datetime import UTC, date, datetime
 from decimal import Decimal
 
@@ -144,8 +148,7 @@ def test_problems_are_left_to_submission(tmp_path):
     os.truncate(tmp_path / "cut/a.parquet", 40)
     write(tmp_path, "unfinished/a.parquet", x=[1])
     (tmp_path / "unfinished/_temporary").mkdir()
-    os.mkfifo(tmp_path / "pipe")
-    for name in ("missing", "cut", "unfinished", "pipe"):
+    for name in ("missing", "cut", "unfinished"):
         assert scan_of(tmp_path / name) is None, name
     for format in (jr.Parquet(columns=["y"]), Doubled(), "text", "jsonl", "arrow"):
         assert scan_of(tmp_path / "good", format) is None, format
@@ -169,6 +172,29 @@ def test_csv_has_inferred_columns(tmp_path):
     scan = scan_of(tmp_path / "n=3", "csv")
     assert job_rows(scan.narrow(["n", "x"], []), tmp_path / "out") == [{"n": 3, "x": 1}]
     assert len(table_of(scan, [])) == 1
+
+
+def test_piped_csv_has_inferred_columns_and_is_read_once(tmp_path, monkeypatch):
+    for number in range(2):
+        data = gzip.compress(f"x\n{number}\n".encode())
+        monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(data)))
+        assert table_of(scan_of("-", "csv")).to_pylist() == [{"x": number}]
+        narrowed = scan_of("-", "csv").narrow(["x"], [])
+        assert narrowed.rows is not None
+        assert job_rows(narrowed, tmp_path / str(number)) == [{"x": number}]
+
+
+def test_csv_and_json_files_lack_columns_in_any_number_of_tasks(tmp_path):
+    (tmp_path / "in").mkdir()
+    (tmp_path / "in/a.csv").write_text("x,y\n" + "1,NA\n" * 9)
+    with zipfile.ZipFile(tmp_path / "in/b.csv.zip", "w") as archive:
+        archive.writestr("b.csv", "x\n" + "1.5\n" * 9)
+    rows = [{"x": 1.0, "y": None}] * 9 + [{"x": 1.5, "y": None}] * 9
+    (tmp_path / "a.json").write_text(json.dumps(rows, indent=1))
+    csv_scan = scan_of(tmp_path / "in", jr.Csv(null_values=["NA"]))
+    json_scan = scan_of(tmp_path / "a.json", jr.JsonLines(schema=csv_scan.schema))
+    for number, scan in enumerate((csv_scan, json_scan)):
+        assert job_rows(scan.narrow(["x", "y"], []), tmp_path / str(number), mappers=5) == rows
 
 
 def test_avro_has_declared_types(tmp_path):

@@ -16,6 +16,7 @@ from jobrunner.errors import BadInput, SpecError
 from jobrunner.formats.inputs import BadRecord, ReadContext
 from jobrunner.formats.registry import describe_format, load_format, output_format
 from jobrunner.formats.textual.json_documents import DocumentLines
+from jobrunner.formats.values.batches import batch_of_rows
 from jobrunner.storage.filesystem import stat_input
 from tests.support.format_io import read_file
 
@@ -138,3 +139,10 @@ def test_schema_is_only_for_input() -> None:
         output_format(JsonLines(schema=SCHEMA))
     with pytest.raises(SpecError, match=r"allowed: a pyarrow\.Schema"):
         JsonLines(schema={"a": "int64"})
+
+
+def test_values_are_those_of_converted_rows(tmp_path: Path) -> None:
+    schema = pa.schema({"i": "uint64", "f": "float32", "s": "large_string", "l": pa.list_(pa.struct({"b": "bool"}))})
+    rows = [{"i": 2**64 - 1, "f": 0.1, "s": "é", "l": [{"b": True}, {}, None]}, {"i": 1.0, "f": float("-inf")}, {}]
+    path = write(tmp_path / "a.jsonl", "\n".join(map(json.dumps, rows)) + "\n")
+    assert read_file(JsonLines(schema=schema), path, batches=True) == [batch_of_rows(rows, schema)]
