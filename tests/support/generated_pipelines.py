@@ -263,8 +263,8 @@ def _by_key(keys: list[str]) -> str:
 
 
 def _shuffled_join_order(on: list[str], right_on: list[str]) -> str:
-    """Order by key, then by left and right record. Records with null keys are one group, with the right ones first."""
+    """Order by key, then by left and right record. Records with null keys come last, the right ones first."""
     keys = [f"coalesce(l.{one}, r.{other})" for one, other in zip(on, right_on, strict=True)]
     is_null = " OR ".join(f"{key} IS NULL" for key in keys)
     by_key = ", ".join(f"CASE WHEN {is_null} THEN NULL ELSE {key} END" for key in keys)
-    return f"({is_null}) {'DESC' * (len(on) > 1)}, {by_key}, l._o NULLS FIRST, r._o"
+    return f"({is_null}), {by_key}, l._o NULLS FIRST, r._o"
