@@ -23,6 +23,7 @@ from jobrunner.encoding.arrow import NoPythonValue, python_values
 from jobrunner.encoding.missing import is_missing
 from jobrunner.errors import Fatal
 from jobrunner.expressions.errors import ExpressionError, RowError
+from jobrunner.expressions.evaluate import Evaluator
 from jobrunner.expressions.tree import Call, Column, Expression
 from jobrunner.formats.values.object_reuse import IMMUTABLE, copy_if_mutable, item_bytes
 from jobrunner.formats.values.rows import capture_rows, column_of, struct_of
@@ -66,8 +67,6 @@ class RowEvaluator:
     """Evaluates expressions on rows in one task. `method` is named in errors."""
 
     def __init__(self, method: str, expressions: Sequence[Expression]) -> None:
-        from jobrunner.expressions.evaluate import Evaluator  # type: ignore[import-not-found, unused-ignore]
-
         self._method = method
         self._names = list(dict.fromkeys(name for expression in expressions for name in expression.columns))
         self._fields = FieldReader(method, self._names)
@@ -84,7 +83,7 @@ class RowEvaluator:
         ]
 
     def _flattened(self, expression: Expression) -> Expression:
-        """Replace each field of a column by a column of its own, so that a dict may lack the field as a row may."""
+        """Replace each field of a column by a column of its own, so that the other fields need no Arrow type."""
         if not isinstance(expression, Call):
             return expression
         operands = tuple(map(self._flattened, expression.operands))
@@ -123,7 +122,8 @@ class RowEvaluator:
                 try:
                     lists = list(map(python_values, evaluator.evaluate(batch)))
                 except RowError as error:
-                    raise blame(error, rows[indexes[error.row]])  # noqa: B904 - it keeps its own cause
+                    failure = error.__cause__ or error  # That of a user's function is retried, as in map().
+                    raise blame(failure, rows[indexes[error.row]]) from failure.__cause__
                 except (ExpressionError, NoPythonValue) as error:
                     raise blame(Fatal(f"{self._method}: {error}"), rows[indexes[0]]) from None
                 for position, values in zip(positions, lists, strict=True):

@@ -33,7 +33,7 @@ from jobrunner.formats.lazy import object_reuse
 from jobrunner.formats.values.fields import as_row
 from jobrunner.functions.reducers import BuiltinReducer, Collect, Count, First, Reducer
 
-_CHUNK_VALUES = 2_048  # Values that are folded at once in a reduce task.
+_CHUNK_VALUES = 2_048  # Values that are folded at once. They stay in the CPU cache for all reducers.
 _CHUNK_RECORDS = 32  # Records that are unpickled at once.
 
 
@@ -300,7 +300,8 @@ class Aggregation(msgspec.Struct, frozen=True):
         return "aggregate"
 
     def __call__(self, key: object, values: Iterable[Any]) -> Iterator[tuple[object, Partials]]:
-        yield key, self._gather(key, list(values))
+        for partials in self._gathered(key, iter(values)):
+            yield key, partials
 
     def reduce(self, key: object, values: Iterable[Any]) -> list[object]:
         """Return the result of each reducer. The shuffle may or may not have combined any of the values."""
