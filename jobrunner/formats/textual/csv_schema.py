@@ -204,6 +204,7 @@ def _sample_file(
         start = (file.bytes - place_bytes) * place // (places - 1)
         stream.seek(0)
         reader = _SampleReader(stream, ByteRange(file, start, start + place_bytes, strict), options)
+        reader._names = head._names  # Reading the header again could download the whole file.
         rows = reader.first_batches(place_bytes)
         if not reader.has_line_breaks:
             batches += rows
