@@ -12,7 +12,7 @@ from jobrunner.errors import SpecError
 from jobrunner.formats.inputs import InputFormat
 from jobrunner.formats.outputs import OutputFormat
 from jobrunner.formats.registry import input_format, output_format
-from jobrunner.functions.decorators import is_async, is_batch, is_fused, takes_blocks, takes_split
+from jobrunner.functions.decorators import is_async, is_batch, is_fused, takes_of, takes_split
 from jobrunner.functions.rate_limit import CallLimits
 from jobrunner.functions.reducers import BuiltinReducer, Count, Each, First, Max, Min, Sum, refuse_field
 from jobrunner.functions.total_order import TotalOrder
@@ -390,7 +390,7 @@ class Job(FrontEnd):
 
     def _check_steps(self, steps: Sequence[Step], maps: Sequence[Sequence[object]], main_format: OutputFormat) -> None:
         for number, step in enumerate(steps[1:], 2):
-            if takes_blocks(step.map):
+            if takes_of(step.map) == "blocks":
                 name = type(step.map).__name__
                 raise SpecError(f"steps: step {number} has {name}, which reads text, allowed: in step 1 only")
         for step, own_maps in zip(steps, maps, strict=True):

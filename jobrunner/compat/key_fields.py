@@ -18,7 +18,7 @@ import msgspec
 from jobrunner.compat.lines import cells, column_of, contents, find_separator, joined, spans, trailing_numbers
 from jobrunner.errors import SpecError
 from jobrunner.formats.lazy import arrow, np, pa, pc
-from jobrunner.functions.decorators import whole_task
+from jobrunner.functions.decorators import stage_function
 
 if TYPE_CHECKING:
     from jobrunner.encoding.arrow import Bytes, Integers
@@ -88,7 +88,7 @@ def parse_key_parts(name: str, options: str) -> tuple[KeyPart, ...]:
     return tuple(part if part.flags else msgspec.structs.replace(part, flags=flags) for part in parts)
 
 
-@whole_task
+@stage_function("columns", "columns")  # As a partition function, it is called with whole columns of keys.
 class Shuffling(msgspec.Struct, frozen=True):
     """The order of keys and their assignment to reducers. An instance is the partition function of its step.
 

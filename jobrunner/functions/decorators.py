@@ -21,37 +21,48 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Literal, TypeVar, cast, get_args
 
-_MARK = "__jobrunner_batch__"
-_BLOCKS_MARK = "__jobrunner_blocks__"
-_TASK_MARK = "__jobrunner_whole_task__"
+_EACH = "__jobrunner_each__"  # What a function takes one at a time, if not records.
 _TAKES = "__jobrunner_takes__"
 _GIVES = "__jobrunner_gives__"
 
-# A stage function is called once in each task, with its whole input, and returns an iterator.
+# A stage function is called once in each task, with its whole input, and returns an iterator. The runtime adapts all
+# other functions to this convention.
 Takes = Literal[
     "records",  # Of a source, or the pairs of one-to-one edges.
     "batches",  # The same as Arrow record batches.
+    "blocks",  # Nonempty bytes of complete lines, as valid UTF-8 straight from the file.
+    "columns",  # Record batches without positions. In a reduce stage: plain columns `key` and `value`, sorted by key.
     "rows",  # The batches of shuffle rows of one-to-one edges, not decoded.
     "groups",  # In a reduce stage: (key, values) for each key.
     "stored",  # A list with the StoredBatches of each one-to-one or shuffle edge, whose source gives "partitioned".
 ]
 Gives = Literal[
     "records",  # Pairs, or rows for an output.
-    "batches",  # Record batches for an output.
+    "tables",  # The same as Arrow tables: pairs if the columns are `key` and `value`, and otherwise rows.
+    "columns",  # Tables of pairs with plain columns: each has only strings, only bytes, only numbers or only None.
+    "rows",  # Batches of shuffle rows.
+    "batches",  # Record batches of rows for an output.
     "partitioned",  # Tuples (partition, record batch) for later stages. The batches must not change afterwards.
 ]
+PAIR_TABLES: tuple[Gives, ...] = ("tables", "columns")  # The kinds that hold pairs as Arrow columns.
 
 Function = TypeVar("Function")
 
 
 def batch(function: Function) -> Function:
     """Mark a map function, or a class with `__call__`, as taking record batches."""
-    setattr(function, _MARK, True)
+    setattr(function, _EACH, "batches")
+    return function
+
+
+def blocks(function: Function) -> Function:
+    """Like `batch`, for a function that takes "blocks"."""
+    setattr(function, _EACH, "blocks")
     return function
 
 
 def is_batch(function: object) -> bool:
-    return getattr(function, _MARK, False) is True
+    return getattr(function, _EACH, None) in ("batches", "blocks")
 
 
 def whole_split(function: Function) -> Function:
@@ -71,18 +82,23 @@ def stage_function(takes: Takes, gives: Gives) -> Callable[[Function], Function]
 
 
 def takes_split(function: object) -> bool:
+    """Return whether this is a stage function."""
     return getattr(function, _TAKES, None) in get_args(Takes)
 
 
 def takes_of(function: object) -> Takes:
     if takes_split(function):
         return cast(Takes, getattr(function, _TAKES))
+    if is_batch(function):
+        return cast(Takes, getattr(function, _EACH))
     return "records"
 
 
 def gives_of(function: object) -> Gives:
     if takes_split(function):
         return cast(Gives, getattr(function, _GIVES))
+    if is_batch(function):
+        return "tables"
     return "records"
 
 
@@ -99,31 +115,6 @@ def user_functions(function: object) -> tuple[Any, ...]:
 def takes_headers(reduce: object) -> bool:
     """Return whether the values of the key None go to every task of this reduce function, where they arrive first."""
     return getattr(reduce, "__jobrunner_headers__", False) is True
-
-
-def blocks(function: Function) -> Function:
-    """Like `batch`, but pass the function nonempty bytes of complete lines, as valid UTF-8 straight from the file."""
-    setattr(function, _BLOCKS_MARK, True)
-    return batch(function)
-
-
-def takes_blocks(function: object) -> bool:
-    return getattr(function, _BLOCKS_MARK, False) is True
-
-
-def whole_task(function: Function) -> Function:
-    """Mark a map or reduce function as taking an iterator over all record batches of a task, and yielding tables.
-
-    The batches of a reduce function have the columns `key` and `value`, and are sorted by key. Each column must hold
-    only strings, only bytes, only numbers or only None. A partition function with this mark takes a column of `bytes`
-    keys, and returns a numpy array. This is for jobrunner's own functions.
-    """
-    setattr(function, _TASK_MARK, True)
-    return batch(function)
-
-
-def takes_task(function: object) -> bool:
-    return getattr(function, _TASK_MARK, False) is True
 
 
 def is_async(function: object) -> bool:

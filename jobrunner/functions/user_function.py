@@ -33,11 +33,8 @@ from jobrunner.functions.decorators import (
     gives_of,
     has_slot_setup,
     is_async,
-    is_batch,
-    takes_blocks,
     takes_of,
     takes_split,
-    takes_task,
 )
 from jobrunner.functions.rate_limit import CallLimits
 from jobrunner.functions.reducers import BuiltinReducer, Count
@@ -73,15 +70,12 @@ class UserFunction(msgspec.Struct, frozen=True):
     setup: Callable[[], Any] | None = None
     close: Callable[[], Any] | None = None
     always_iterable: bool = False  # True for generator functions without a return value, which need no validation.
-    batch: bool = False  # Takes and returns Arrow tables.
-    blocks: bool = False  # A batch function that takes complete lines as bytes.
-    whole: bool = False  # Called once, with an iterator of records.
+    takes: Takes = "records"
+    gives: Gives = "records"
+    whole: bool = False  # A stage function. Any other is called for each item of its input.
     counted: bool = False
     is_async: bool = False  # `call` returns a coroutine or an async generator. See runtime/async_calls.py.
     limits: CallLimits = CallLimits()  # Of an async function. Any other `call` waits for the rate limit itself.
-    per_task: bool = False  # A batch function that is called once, with an iterator of batches, and yields tables.
-    takes: Takes = "records"  # Of a `whole` function.
-    gives: Gives = "records"
 
     def opening(self) -> Iterable[Any]:
         """Run setup() and return its pairs or tables. Raises BadResult."""
@@ -118,10 +112,6 @@ class UserFunction(msgspec.Struct, frozen=True):
             elif result is not None:
                 yield items_of(result, counted=self.counted)
 
-    def table(self, batch: object) -> Iterable[Any]:
-        """Call the function on a record batch. Return a tuple of zero or one tables. Raises BadResult."""
-        return _tables(self.call(batch))
-
     def _results_of(self, part: str, function: Callable[[], Any] | None) -> Iterable[Any]:
         if function is None:
             return ()
@@ -129,7 +119,7 @@ class UserFunction(msgspec.Struct, frozen=True):
 
     def items(self, result: object, part: str = "") -> Iterable[Any]:
         """Return the pairs or tables in the result of a call. Raises BadResult."""
-        if self.batch:
+        if self.gives == "tables":
             return _tables(result, part)
         return items_of(result, part, counted=self.counted)
 
@@ -300,12 +290,9 @@ def prepare_function(function: Any, *, counted: bool = False) -> UserFunction:
         setup=hook("setup"),
         close=hook("close"),
         always_iterable=_is_plain_generator(method),
-        batch=is_batch(instance),
-        blocks=takes_blocks(instance),
         whole=takes_split(instance),
         counted=counted,
         is_async=is_async(instance),
-        per_task=takes_task(instance),
         takes=takes_of(instance),
         gives=gives_of(instance),
     )
@@ -369,12 +356,9 @@ def _prepare_routine(function: Any, counted: bool) -> UserFunction:
         name=function_name(function),
         call=function,
         always_iterable=_is_plain_generator(function),
-        batch=is_batch(function),
-        blocks=takes_blocks(function),
         whole=takes_split(function),
         counted=counted,
         is_async=is_async(function),
-        per_task=takes_task(function),
         takes=takes_of(function),
         gives=gives_of(function),
     )

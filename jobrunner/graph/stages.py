@@ -11,7 +11,7 @@ from jobrunner.errors import SpecError
 from jobrunner.formats.inputs import InputFormat
 from jobrunner.formats.outputs import OutputFormat
 from jobrunner.formats.textual.text import Text
-from jobrunner.functions.decorators import gives_of, has_slot_setup, is_batch, takes_blocks, user_functions
+from jobrunner.functions.decorators import gives_of, has_slot_setup, is_batch, takes_of, user_functions
 from jobrunner.functions.rate_limit import CallLimits
 from jobrunner.functions.reducers import BuiltinReducer
 from jobrunner.protocol.values import MAIN_OUTPUT, ResourceRequest
@@ -31,7 +31,7 @@ class Source(msgspec.Struct, frozen=True):
     format_name: str = ""  # Set if the format was given by name. Each such source has its own format object.
 
     def __post_init__(self) -> None:
-        if takes_blocks(self.map) and type(self.format) is not Text:
+        if takes_of(self.map) == "blocks" and type(self.format) is not Text:
             name = type(self.map).__name__
             raise SpecError(f"input_format: found {self.format}, allowed: 'text', because {name} reads text")
         if is_batch(self.map) and self.format.one_record_per_file:

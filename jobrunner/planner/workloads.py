@@ -6,7 +6,7 @@ from jobrunner.functions.decorators import (
     has_slot_setup,
     is_async,
     is_batch,
-    takes_blocks,
+    takes_of,
     takes_split,
     user_functions,
 )
@@ -31,8 +31,9 @@ def workloads_of(graph: JobGraph) -> list[Workload]:
                 format=format,
                 fills_slots=has_unsized_work or stage.name in feeding or _is_expensive(source.map),
                 prefers_large_splits=combines_batches or writes_partitions,
-                takes_split=takes_split(source.map),
-                takes_blocks=takes_blocks(source.map),
+                # The programs of Streaming and mrjob expect any split that Hadoop could give them.
+                takes_split=takes_split(source.map) and takes_of(source.map) != "columns",
+                takes_blocks=takes_of(source.map) == "blocks",
                 scan=source.format.scan_work,
             )
             workloads.append(workload)

@@ -13,7 +13,7 @@ from importlib.util import find_spec
 import msgspec
 
 from jobrunner.formats.registry import load_format, require_extras
-from jobrunner.functions.decorators import is_batch
+from jobrunner.functions.decorators import PAIR_TABLES, gives_of
 from jobrunner.functions.random_numbers import seed_task
 from jobrunner.graph.stages import StageFunctions
 from jobrunner.planner.plan import JobPlan, StagePlan, decode_plan
@@ -164,7 +164,8 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
         reuse_processes=bundle.reuse_processes,
     )
     _import_format_libraries(code.plan_with_formats())
-    if any(is_batch(function) for stage in functions.stages.values() for function in (stage.map, *stage.maps)):
+    maps = [function for stage in functions.stages.values() for function in (stage.map, *stage.maps)]
+    if any(gives_of(function) in PAIR_TABLES for function in maps):
         import numpy.ma  # noqa: F401 - pyarrow imports it when a function makes a column of a numpy array
     return code
 

@@ -42,9 +42,10 @@ from jobrunner.runtime import ipc
 from jobrunner.runtime.inputs import TaskStorage
 from jobrunner.runtime.user_code import name_function_in_errors
 from jobrunner.shuffle.files.blocks import block_path
-from jobrunner.shuffle.kernels.columns import make_rows, value_column
+from jobrunner.shuffle.kernels.columns import make_rows, plain_cells, plain_columns, value_column
 from jobrunner.shuffle.map_side.batch_rows import table_pairs
 from jobrunner.shuffle.map_side.writer import write_partitions
+from jobrunner.shuffle.reduce_side.reduce import pairs_of
 from jobrunner.shuffle.timing import phase, stopwatch
 from jobrunner.spec.column_types import NO_PAIRS, is_row_schema
 from jobrunner.spec.notes import TallyFunction
@@ -199,7 +200,7 @@ class FinalOutputs:
         items: Iterator[Any] = chain((first,), rest)
         if is_row(first) or (self._expects_rows and not is_pair(first)):
             return self._write_rows(lambda buffer: buffer.add_all(items))
-        with self.writing_pairs() as writer:
+        with self._writing_pairs() as writer:
             writer.write_pairs(items)
         return writer.records
 
@@ -230,15 +231,32 @@ class FinalOutputs:
         return self._write_rows(lambda buffer: buffer.add_tables(same_kind()))
 
     def write_columns(self, tables: Iterable[pa.Table | pa.RecordBatch]) -> int:
-        """Write the pairs of a `whole_task` function, in columnar form if the format supports it. Count them."""
-        with self.writing_pairs() as writer:
+        """Write pairs from plain columns, in columnar form if the format supports it. Count them."""
+        with self._writing_pairs() as writer:
             for table in tables:
                 if not writer.write_columns(table.column("key"), table.column("value")):
                     writer.write_pairs(table_pairs(table))
         return writer.records
 
+    def write_shuffle_rows(self, batches: Iterable[pa.RecordBatch]) -> int:
+        """Write shuffle rows as pairs, in columnar form if the format supports it, and return their number."""
+        rest = filter(len, batches)
+        first = next(rest, None)
+        if first is None:
+            return self._write_nothing()
+        with self._writing_pairs() as writer:
+            for rows in chain((first,), rest):
+                if writer.accepts_cells:
+                    cells = plain_cells(rows)
+                    if cells and writer.write_cells(*cells):
+                        continue
+                columns = plain_columns(rows)
+                if columns is None or not writer.write_columns(*columns):
+                    writer.write_pairs(pairs_of(rows))
+        return writer.records
+
     @contextmanager
-    def writing_pairs(self) -> Iterator[PartWriter]:
+    def _writing_pairs(self) -> Iterator[PartWriter]:
         """Open the part for at least one pair."""
         if reason := self._output.format.rows_required():
             raise BadOutput(f"got (key, value) pairs, but {reason}: yield rows, such as {{'id': key, 'total': value}}")

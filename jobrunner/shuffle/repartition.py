@@ -24,7 +24,7 @@ _TASK_KEYS = 512  # A sample has between this many keys and twice as many, unles
 _STAGE_KEYS = 8_192
 
 
-@stage_function("rows", "records")
+@stage_function("rows", "rows")
 class ForwardRows(msgspec.Struct, frozen=True):
     """A map function that passes on shuffle rows as they are. With `by_range`, its stage partitions them by range."""
 

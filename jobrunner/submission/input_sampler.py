@@ -15,6 +15,7 @@ from jobrunner.errors import JobrunnerError, SpecError
 from jobrunner.formats.bad_records import BadRecords
 from jobrunner.formats.inputs import RecordReader, open_file_range
 from jobrunner.functions.context import Task, running
+from jobrunner.functions.decorators import PAIR_TABLES
 from jobrunner.functions.keys import encode_key
 from jobrunner.functions.slot_state import new_slot
 from jobrunner.functions.total_order import cut_points
@@ -179,8 +180,8 @@ def _mapped_keys(source: MapRunner) -> Iterator[bytes]:
     Raises UnsupportedKey, BadPair, or any error from the function.
     """
     with source.locate_errors():
-        if source.function.batch:
-            for table in source.tables():
+        if source.gives in PAIR_TABLES:
+            for table in source.results():
                 keys_only = "value" not in table.schema.names
                 for column, _ in table_chunks(table, bytes_max=1 << 24, keys_only=keys_only):
                     yield from column_keys(column).encoded.to_pylist()

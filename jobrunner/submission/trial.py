@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from jobrunner.errors import JobrunnerError, SpecError
-from jobrunner.functions.decorators import is_batch, takes_of
+from jobrunner.functions.decorators import takes_of
 from jobrunner.planner.request import JobRequest
 from jobrunner.planner.splits import Division
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan, OutputTarget
@@ -41,7 +41,7 @@ def trial_division(request: JobRequest, division: Division) -> Division:
     last_records = []
     plans = input_plans(request.graph, division.section)
     for source, plan, splits in zip(request.graph.sources, plans, division.splits, strict=True):
-        batches = is_batch(source.map) or takes_of(source.map) == "batches"
+        batches = takes_of(source.map) != "records"
         kept = 1
         left = request.limit
         for split in splits[:-1]:

@@ -25,7 +25,7 @@ from jobrunner.formats.values.row_buffer import RowBuffer
 from jobrunner.formats.values.rows import field_names
 from jobrunner.formats.values.spool import Workspace
 from jobrunner.functions.context import SplitInfo, Task, is_built_in
-from jobrunner.functions.decorators import takes_blocks
+from jobrunner.functions.decorators import takes_of
 from jobrunner.functions.keys import UnsupportedKey, encode_key
 from jobrunner.functions.random_numbers import advance_generators, draw_seeds
 from jobrunner.graph.stages import JobGraph
@@ -163,7 +163,7 @@ class _Lists(TaskStorage):
         self.parts: dict[int, Pairs] = {}
         self._rows: dict[str, dict[int, list[dict[str, Any]]]] = {}  # By output and partition.
         self._splits = splits
-        self._takes_blocks = [takes_blocks(source.map) for source in job.sources]
+        self._takes_blocks = [takes_of(source.map) == "blocks" for source in job.sources]
 
     def open_split(self, plan: JobPlan, task: Task, bad: BadRecords) -> MapInput:
         split = plan.split_of(task.attempt_id)

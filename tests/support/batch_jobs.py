@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import psutil
 import pyarrow as pa
 import pyarrow.compute as pc
 
@@ -84,3 +85,46 @@ def batch_job_in(directory: Path, **options: Any) -> Job:
 def expected_rows(tasks: int = 5) -> list[dict[str, int]]:
     """Return the job's output in order: by task of `second`, then by task of `first`, then as in the input."""
     return [{"n": FACTOR * n} for n in sorted(NUMBERS, key=lambda n: (n // 10 % tasks, n % 3))]
+
+
+@stage_function("stored", "batches")
+def unchanged(edges: list[StoredBatches]) -> Iterator[pa.RecordBatch]:
+    return iter(edges[0])
+
+
+def tiny_job(numbers: Path) -> Job:
+    """Return a chain of stages with one task each."""
+    graph = GraphBuilder()
+    first = graph.reduce("first", by_tens, graph.read("numbers", numbers, parse), tasks=1)
+    second = graph.reduce("second", by_tens, first, tasks=1)
+    graph.write(graph.reduce("third", unchanged, second, tasks=1), format="parquet")
+    return Job.from_graph(graph.build())
+
+
+@stage_function("records", "partitioned")
+def generate(lines: Iterator[str]) -> Partitioned:
+    """Give 8 MiB as many times as the input says."""
+    for number in range(int(next(lines))):
+        yield number % task().output_partitions, pa.record_batch([number_column(np.arange(1 << 20))], ["n"])
+
+
+@stage_function("stored", "partitioned")
+def pass_on(edges: list[StoredBatches]) -> Partitioned:
+    return ((0, batch) for batch in edges[0])
+
+
+@stage_function("stored", "records")
+def measure(edges: list[StoredBatches]) -> Iterator[dict[str, int]]:
+    size = resident = 0
+    for batch in edges[0]:
+        assert pc.max(batch.column("n")).as_py() < 1 << 20  # Touches every page.
+        size += 8 * len(batch)
+        resident = max(resident, psutil.Process().memory_info().rss)
+    yield {"bytes": size, "resident": resident}
+
+
+def large_job(count: Path, **options: Any) -> Job:
+    graph = GraphBuilder()
+    passed = graph.reduce("pass_on", pass_on, graph.read("generate", count, generate), tasks=2)
+    graph.write(graph.reduce("measure", measure, passed, tasks=1), format="parquet")
+    return Job.from_graph(graph.build(settings={"shuffle.compression": "none"}), **options)

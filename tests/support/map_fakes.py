@@ -10,6 +10,7 @@ from jobrunner.formats.textual.text import Text
 from jobrunner.functions.user_function import prepare_function
 from jobrunner.runtime.inputs import Split
 from jobrunner.runtime.map_task import MapRunner
+from jobrunner.spec.notes import AttemptNotes
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
 
 
@@ -19,6 +20,8 @@ def mapped(path: Path, function: Any, task: Any = None) -> MapRunner:
     file = InputFile(url=path.as_uri(), bytes=size, mtime_ns=path.stat().st_mtime_ns, etag="")
     words = InputPlan(Text(), errors="replace", line_bytes_max=1 << 20)
     plan: Any = SimpleNamespace(inputs=[file], input_of=lambda _: words)
-    task = task or SimpleNamespace(clock=time.monotonic, progress=lambda: None, split=None, counted=dict)
+    task = task or SimpleNamespace(
+        clock=time.monotonic, progress=lambda: None, split=None, counted=dict, notes=AttemptNotes
+    )
     ranges = [FileRange(0, 0, size // 2), FileRange(0, size // 2, size - size // 2)]
     return MapRunner(Split(plan, ranges, task, BadRecords(words)), prepare_function(function), task)

@@ -17,6 +17,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 from hypothesis import strategies as st
 
+from jobrunner.functions.reducers import Count
 from jobrunner.ids import AttemptId, JobId, StageName, Token
 from jobrunner.shuffle.files.blocks import block_path, read_partition_bytes
 from jobrunner.shuffle.files.runs import BytesRun
@@ -40,7 +41,9 @@ def write(directory: Path, pairs: Any, *, number: int = 0, reducers: int = 1, co
     scratch.mkdir(exist_ok=True)
     plan = msgspec.structs.replace(MAP_PLAN, sort_values=how.get("sort_values", False))
     writer = MapOutputWriter(scratch, path, attempt, Token(7 + number), reducers, plan, combine, how.get("partition"))
-    add = writer.add_table if how.get("table") else writer.add_counted if how.get("bare") else writer.add
+    add = writer.add_table if how.get("table") else writer.add
+    if isinstance(combine, Count) and not (how.get("table") or how.get("tables") or how.get("bare")):
+        pairs = ((key, 1) for key, _ in pairs)  # Count() takes no other values.
     for some in pairs if how.get("tables") else [pairs]:
         (writer.add_table if how.get("tables") else add)(some)
     return path, writer.finish()

@@ -108,7 +108,7 @@ class PartitionFunction:
 
     def numbers(self, keys: KeyColumns) -> ReducerNumbers:
         """Return the reducer of each key. Raises BadResult."""
-        if self._function.per_task:  # One of jobrunner's own, which takes a column of bytes.
+        if self._function.takes == "columns":  # One of jobrunner's own, which takes a column of bytes.
             return np.asarray(self._function.call(without_tags(keys.encoded), self._reducers), np.uint32)
         if keys.originals is None:
             call = self._function.call

@@ -400,19 +400,17 @@ class PairBuffer:
 
 
 class KeyOnlyBuffer(PairBuffer):
-    """A buffer for Count(), which stores no values. `take` returns None in their place."""
+    """A buffer for Count(), which stores no values. `add_counted` replaces `fill`, and `take` gives no values."""
 
-    def _add_values(self, column: pa.Array) -> None:
-        pass
-
-    def add_counted(self, items: list[object]) -> None:
-        """Add bare keys and (key, 1) pairs. Raises BadPair, UnsupportedKey."""
+    def add_counted(self, items: list[object]) -> int:
+        """Add bare keys and (key, 1) pairs, and return their count. Raises BadPair, UnsupportedKey."""
         are_strings = countOf(map(type, items), str) == len(items)
         if are_strings:
             self._keys.add(items, are_strings=True)
         else:
             self._keys.add(counted_keys(items))
         self.rows += len(items)
+        return len(items)
 
 
 class DistinctBuffer(PairBuffer):

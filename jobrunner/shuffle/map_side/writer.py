@@ -80,7 +80,7 @@ NO_ROWS = BlockSummary(digest=0, rows=0, bytes=0, spills=0, weights=Weights())
 class MapOutputWriter:
     """The writer of one map attempt's block file. Not thread-safe.
 
-    Call `add`, `add_counted` or `add_table` any number of times, then `finish` once. These methods raise
+    Call `add`, `add_table` or `add_rows` any number of times, then `finish` once. These methods raise
     UnsupportedKey, BadPair or BadValue for invalid output from user code.
     """
 
@@ -136,28 +136,26 @@ class MapOutputWriter:
         self._hold_all(self._combiner.opening())
 
     def add(self, pairs: Iterable[object], progress: Callable[[], None] = _ignore_progress) -> int:
-        """Add (key, value) pairs, as tuples or lists, and return their count. Calls `progress` after every chunk."""
-        source = iter(pairs)
+        """Add (key, value) pairs, as tuples or lists, and return their count. Calls `progress` after every chunk.
+
+        For Count(), the items are bare keys and (key, 1) pairs.
+        """
         total = 0
-        while rows := self._buffer.fill(source):
+        for rows in self._fill(iter(pairs)):
             if self._buffer.is_full:
                 self._flush()
             total += rows
             progress()
         return total
 
-    def add_counted(self, items: Iterable[object], progress: Callable[[], None] = _ignore_progress) -> int:
-        """Add bare keys and (key, 1) pairs for Count(). Otherwise the same as `add`."""
-        buffer = self._buffer
-        assert isinstance(buffer, KeyOnlyBuffer), "bare keys are for Count()"
-        total = 0
-        for chunk in chunks(items):
-            buffer.add_counted(chunk)
-            if buffer.is_full:
-                self._flush()
-            total += len(chunk)
-            progress()
-        return total
+    def _fill(self, source: Iterator[object]) -> Iterator[int]:
+        """Move the items to the buffer a chunk at a time, and yield the size of each chunk."""
+        if isinstance(self._buffer, KeyOnlyBuffer):
+            for chunk in chunks(source):
+                yield self._buffer.add_counted(chunk)
+        else:
+            while rows := self._buffer.fill(source):  # The combiner may switch to another buffer at any flush.
+                yield rows
 
     def add_table(self, table: pa.RecordBatch | pa.Table) -> int:
         """Add a pa.RecordBatch or pa.Table with the columns `key` and `value`, and return its row count.

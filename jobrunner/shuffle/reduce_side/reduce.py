@@ -1,6 +1,6 @@
 """Reduction of one partition's sorted runs to output pairs, in key order."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -8,7 +8,6 @@ from typing import Any
 
 import pyarrow as pa
 
-from jobrunner.functions.decorators import takes_of
 from jobrunner.functions.reducers import BuiltinReducer, Count, Distinct, Each
 from jobrunner.functions.user_function import UserFunction, prepare_function
 from jobrunner.shuffle.files.merge import fold_batches, merge_all, sort_group
@@ -30,7 +29,8 @@ def reduce_partition(
     `runs` must be in map order. `scratch` is a directory for multi-pass merges. With a built-in reducer, the
     runs must contain its partial results, so the maps must have used it as their combiner.
 
-    Any other reducer is user code. Its setup() and close() run, and `groups` calls it for each key.
+    Any other reducer is user code. Its setup() and close() run, and `groups` calls it for each key, unless it is a
+    stage function.
 
     Raises CorruptData, BadValue, BadResult, and propagates exceptions from user code.
     """
@@ -42,10 +42,13 @@ def reduce_partition(
         sorter = partial(sort_group, limits, scratch)
     groups = groups or Groups()
     batches = merge_all(runs, limits, scratch)
-    if takes_of(reducer) == "groups":
-        results: Iterable[Any] = function.call(groups.apply(_EACH_GROUP, batches, sorter))
-        return iter(results)
-    return function.around(groups.apply(function, batches, sorter))
+    if function.takes == "groups":
+        results = function.call(groups.apply(_EACH_GROUP, batches, sorter))
+    elif function.takes == "columns":
+        results = function.call(map(_as_columns, batches))
+    else:
+        results = groups.apply(function, batches, sorter)
+    return function.around(results)
 
 
 def reduce_rows(
@@ -57,17 +60,10 @@ def reduce_rows(
     return with_first_keys(merge_all(runs, limits, scratch))
 
 
-def reduce_tables(runs: Sequence[Run], reducer: object, limits: ShufflePlan, scratch: Path) -> Iterator[Any]:
-    """Yield the tables of a `whole_task` reduce function."""
-
-    def batches() -> Iterator[pa.RecordBatch]:
-        for rows in merge_all(runs, limits, scratch):
-            columns = plain_columns(rows)
-            assert columns is not None, "a whole_task function needs plain keys and values"
-            yield pa.record_batch(list(columns), ["key", "value"])
-
-    function = prepare_function(reducer)
-    return function.around(function.call(batches()))
+def _as_columns(rows: pa.RecordBatch) -> pa.RecordBatch:
+    columns = plain_columns(rows)
+    assert columns is not None, "a function that takes columns needs plain keys and values"
+    return pa.record_batch(list(columns), ["key", "value"])
 
 
 def gives_rows(reducer: object) -> bool:

@@ -2,10 +2,12 @@
 
 from pathlib import Path
 
+from jobrunner import open_output
 from jobrunner.cli.output.present import status_text
 from jobrunner.commit.reader import verify_output
 from jobrunner.protocol.client import JobState
 from jobrunner.testing.local import wait_until
+from tests.support.batch_jobs import NUMBERS, batch_job_in, expected_rows, large_job, tiny_job
 from tests.support.crash_cluster import check_no_temporary_files, cluster_for
 from tests.support.graph_jobs import check_sales_output, sales_job
 
@@ -35,3 +37,40 @@ def test_diamond_broadcast_and_two_outputs_survive_killed_worker(tmp_path: Path)
     ]
     assert verify_output(str(output)).problems == []
     check_no_temporary_files(output)
+
+
+def test_batches_survive_worker_killed_between_shuffles(tmp_path: Path) -> None:
+    """The last task of `second` waits for a slot, so it needs the lost output of a reduce stage, and of its parents."""
+    output, gate = tmp_path / "out", tmp_path / "gate"
+    with cluster_for(tmp_path, masters=1, workers=2, slots=2) as cluster:
+        job = batch_job_in(tmp_path / "in", outputs={"notes": "jsonl"})
+        params = {"gate": gate, "notes": True}
+        handle = cluster.client.submit(job, output=output, params=params, mappers=6)
+        wait_until(lambda: any(one.name == "second" and one.running == 4 for one in handle.status().stages), what="4")
+        cluster.kill_worker(next(one.worker_id for one in handle.attempts() if one.attempt.stage == "first"))
+        wait_until(lambda: any(one.attempts["lost"] for one in handle.status().stages), what="the loss of the worker")
+        gate.touch()
+        status = handle.ended(120, cleanup=True)
+    assert status.state == JobState.COMMITTED, status
+    stages = {stage.name: stage for stage in status.stages}
+    assert stages["first"].attempts["started"] > 3, "the reduce stage was not rerun"
+    assert all(stage.attempts["failed"] == 0 for stage in status.stages)
+    assert [stages[name].rows for name in ("numbers", "second", "scaled")] == [len(NUMBERS)] * 3
+    assert stages["second"].bytes > 8 * len(NUMBERS)
+    assert list(open_output(output)) == expected_rows()
+    assert list(open_output(output, name="notes")) == [{"rows": 200, "tasks": 3}] * 3
+    assert verify_output(str(output)).problems == []
+    check_no_temporary_files(output)
+
+
+def test_task_moves_many_times_its_memory_in_batches(tmp_path: Path) -> None:
+    (tmp_path / "in.txt").write_text("128\n")
+    with cluster_for(tmp_path, masters=1, workers=1, slots=1) as cluster:
+        chained = cluster.client.submit(tiny_job(tmp_path / "in.txt"), output=tmp_path / "tiny").wait(120)
+        assert list(open_output(tmp_path / "tiny")) == [{"n": 128}]
+        assert chained.counters["reduce.output_records"] == 3
+        job = large_job(tmp_path / "in.txt", memory="256MiB")
+        cluster.client.submit(job, output=tmp_path / "out").wait(240)
+    rows = list(open_output(tmp_path / "out"))
+    assert sum(row["bytes"] for row in rows) == 1 << 30
+    assert max(row["resident"] for row in rows) < 300 << 20, "mapped pages have piled up"

@@ -20,6 +20,7 @@ from jobrunner.functions.user_function import prepare_map
 from jobrunner.ids import AttemptId, StageName, job_id_from_number
 from jobrunner.runtime.inputs import Split
 from jobrunner.runtime.map_task import MapRunner
+from jobrunner.shuffle.map_side.batch_rows import table_pairs
 from jobrunner.spec.load import resolve_settings
 from jobrunner.submission.prepare import make_request, prepare
 from jobrunner.testing import run_inline
@@ -191,7 +192,11 @@ def lines_by_file(directory: Path, function: Any, settings: dict[str, object]) -
     for ranges in plan.splits:
         with running(Task(ATTEMPT, {}, "/nowhere")) as current:
             split = Split(plan, ranges, current, BadRecords(plan.input))
-            for name, count in MapRunner(split, prepare_map(job.graph.stages[0].functions), current).pairs():
+            runner = MapRunner(split, prepare_map(job.graph.stages[0].functions), current)
+            pairs = runner.results()
+            if runner.gives == "tables":
+                pairs = (pair for table in pairs for pair in table_pairs(table))
+            for name, count in pairs:
                 totals[name] = totals.get(name, 0) + count
     return totals
 

@@ -484,6 +484,31 @@ def test_task_that_read_its_number_reruns_under_another(project: Project) -> Non
     assert project.resume().reused == {"map": 2, "reduce": 0}
 
 
+def test_task_that_read_the_number_of_tasks_reruns_with_another(project: Project) -> None:
+    fail_in_reduce(project, "int(number)", "jr.task().stage_tasks")
+    assert project.resume().reused == ALL_MAPS
+    project.write("in/4.txt", "a 100\n")
+    assert project.resume().reused == NO_MAPS
+
+
+BATCH_FLOW = """
+from tests.support.batch_jobs import batch_job
+
+job = batch_job(numbers="in", factor="factor.txt", tasks=2)
+"""
+
+
+def test_batches_are_reused_only_with_the_same_number_of_partitions(project: Project) -> None:
+    for number in range(4):
+        project.write(f"in/{number}.txt", f"{number}\n{number + 10}\n")
+    project.write("factor.txt", "2\n")
+    project.write("flow.py", BATCH_FLOW)
+    assert len(project.run().records) == 8
+    assert project.resume().reused == {"numbers": 4, "factor": 1, "first": 3, "second": 2, "scaled": 2}
+    project.edit("tasks=2", "tasks=3")
+    assert project.resume().reused == {"numbers": 4, "factor": 1, "first": 0, "second": 0, "scaled": 0}
+
+
 IGNORING = {"resume": True, "ignore_code_changes": True}
 
 

@@ -48,8 +48,8 @@ def test_all_chunks_of_split_form_one_stream(tmp_path: Path) -> None:
     """If called once per chunk, a class would reset its totals in the middle of a task."""
     (tmp_path / "in").write_text("".join(f"{number}\n" for number in range(10_000)))
     source = mapped(tmp_path / "in", Adding)
-    assert list(source.pairs()) == [("setup", 1), ("lines", 10_000)]
-    assert source.counters()["input.records"] == 10_000
+    assert list(source.results()) == [("setup", 1), ("lines", 10_000)]
+    assert source.tally()[0]["input.records"] == 10_000
 
 
 def test_error_has_position_of_last_consumed_record(tmp_path: Path) -> None:
@@ -63,7 +63,7 @@ def test_error_has_position_of_last_consumed_record(tmp_path: Path) -> None:
 
     source = mapped(tmp_path / "in", numbers)
     with pytest.raises(UserCodeError) as caught, source.locate_errors():
-        list(source.pairs())
+        list(source.results())
     assert caught.value.position.offset == 6
 
 

@@ -54,7 +54,7 @@ def give(made: MapOutputWriter, how: str) -> None:
     """Add three pairs, the second of which is large."""
     pairs = [("small", "v"), ("heavy", "v" * 300_000), ("other", "v")]
     if how == "keys":
-        made.add_counted(["small", "heavy" * 100_000, "other"])
+        made.add(["small", "heavy" * 100_000, "other"])
     elif how == "table":
         made.add_table(pa.table({"key": [key for key, _ in pairs], "value": [value for _, value in pairs]}))
     else:
