@@ -2,6 +2,7 @@
 
 import operator
 from collections.abc import Callable
+from contextlib import suppress
 
 import numpy as np
 import pyarrow as pa
@@ -28,11 +29,13 @@ from jobrunner.expressions.errors import Mismatch, NoResult
 from jobrunner.expressions.exact import (
     FLOAT_INTEGER_MAX,
     FLOAT_SCALE_MAX,
+    WORD_DIGITS,
     Computed,
     Exact,
     Operand,
     aligned,
     as_array,
+    decimal_words,
     exact_of,
     fitted,
     floats_of,
@@ -48,6 +51,7 @@ _OPERATORS: dict[str, Callable[[Numbers, Numbers], Numbers]] = {
     "//": operator.floordiv,
     "%": operator.mod,
 }
+_ARROW = {"+": "add", "-": "subtract", "*": "multiply"}
 _DIVISIONS = ("/", "//", "%")
 _BY_ZERO = "division by zero; protect it with jr.when() or an earlier filter()"
 _COUNTABLE = NUMBERS | {Family.BOOL}
@@ -69,6 +73,9 @@ def calculate(symbol: str, left: Operand, right: Operand) -> Operand:
             return _calculate_floats(symbol, left, right)
         if symbol == "/":
             return _quotient(exact_of(left), exact_of(right))
+        if symbol in _ARROW and (_wide_bound(left) or _wide_bound(right)):
+            with suppress(pa.ArrowInvalid):  # Some result might need more than 38 digits.
+                return _calculate_wide(symbol, left, right)
         return _typed(_calculate_exactly(symbol, exact_of(left), exact_of(right)), families)
     if families == {Family.TEXT} and symbol == "+":
         return _concatenate(as_array(left), as_array(right))
@@ -108,6 +115,44 @@ def _calculate_exactly(symbol: str, left: Exact, right: Exact) -> Exact:
         return measured(left.units % _divisors(right.units, valid), left.scale, valid)
     bound = left.bound + right.bound
     return Exact(_OPERATORS[symbol](left.units_up_to(bound), right.units), left.scale, bound, valid)
+
+
+def _wide_bound(operand: Operand) -> int | None:
+    """Return a bound on the units of a decimal128 array, if they need more than 64 bits."""
+    kind = operand.type
+    if isinstance(operand, Computed) or not pa.types.is_decimal128(kind):
+        return None
+    if kind.precision <= WORD_DIGITS or kind.scale < 0:
+        return None
+    high = decimal_words(operand)[:, 1]
+    words = max(int(high.max(initial=0)) + 1, -int(high.min(initial=0)))
+    if words == 1:
+        return None
+    return words << 64
+
+
+def _calculate_wide(symbol: str, left: Operand, right: Operand) -> pa.Array:
+    """Calculate in Arrow, which is faster than Python's integers. Raises ArrowInvalid.
+
+    Arrow judges by precisions whether a result fits, so each operand gets the least that its values allow.
+    """
+    operands = []
+    for operand in (left, right):
+        bound = _wide_bound(operand)
+        if bound is None:
+            numbers = exact_of(operand)
+            operands.append(as_array(fitted(numbers, _decimal_type(numbers.bound, numbers.scale))))
+        else:
+            operands.append(as_array(operand).view(_decimal_type(bound, operand.type.scale)))
+    result = pc.call_function(_ARROW[symbol], broadcast(*operands))
+    return result.view(pa.decimal128(DIGITS_MAX, result.type.scale))
+
+
+def _decimal_type(bound: int, scale: int) -> pa.DataType:
+    digits = max(len(str(bound)), scale)
+    if digits > DIGITS_MAX:
+        raise pa.ArrowInvalid(f"{digits} digits")
+    return pa.decimal128(digits, scale)
 
 
 def _quotient(left: Exact, right: Exact) -> pa.Array:

@@ -36,6 +36,7 @@ from jobrunner.expressions.constants import WIDE_DIGITS_MAX
 from jobrunner.expressions.errors import Mismatch, NoResult
 from jobrunner.expressions.exact import (
     FLOAT_SCALE_MAX,
+    WORD_DIGITS,
     Exact,
     as_array,
     exact_of,
@@ -52,7 +53,6 @@ from jobrunner.formats.values.types import NoColumn
 
 _NUMBER = re.compile(r"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d{1,3})?", re.ASCII)
 _SURE_DIGITS = {16: 3, 32: 6, 64: 15}  # A float of this many bits keeps any number with this many digits.
-_WORD_DIGITS = 18
 _NESTED = frozenset({Family.LIST, Family.STRUCT, Family.OTHER})
 
 
@@ -89,6 +89,10 @@ def _convert_numbers(array: pa.Array, kind: pa.DataType) -> pa.Array:
         return _to_floats(array, kind)
     if family(array.type) is Family.FLOAT:
         return as_array(fitted(_from_floats(array, max(scale_of(kind), 0)), kind))
+    if pa.types.is_decimal(kind) and kind.id == array.type.id:
+        only_widens = kind.scale == array.type.scale and kind.precision >= array.type.precision
+        if only_widens:
+            return array.view(kind)
     return as_array(fitted(exact_of(array), kind))
 
 
@@ -185,9 +189,9 @@ def _from_text(texts: pa.Array, kind: pa.DataType) -> pa.Array:
 
 def _parse_numbers(texts: pa.Array, scale: int) -> Exact:
     """Arrow parses only the plainest numbers, because it also accepts hexadecimal and misses some overflows."""
-    if scale == 0 and all_match(texts, rf"-?\d{{1,{_WORD_DIGITS}}}"):
+    if scale == 0 and all_match(texts, rf"-?\d{{1,{WORD_DIGITS}}}"):
         return exact_of(texts.cast(pa.int64()))
-    if 0 < scale <= _WORD_DIGITS and all_match(texts, rf"-?\d{{1,{_WORD_DIGITS}}}(\.\d{{1,{scale}}})?"):
+    if 0 < scale <= WORD_DIGITS and all_match(texts, rf"-?\d{{1,{WORD_DIGITS}}}(\.\d{{1,{scale}}})?"):
         return exact_of(texts.cast(pa.decimal128(DIGITS_MAX, scale)))
     units: Numbers = map_distinct(texts, partial(_units_of_text, scale=scale), object)
     return measured(units, scale, validity(texts))

@@ -5,6 +5,7 @@ import operator
 from collections.abc import Callable, Sequence
 from decimal import Decimal
 from fractions import Fraction
+from functools import lru_cache
 from typing import Any
 
 import msgspec
@@ -32,8 +33,10 @@ from jobrunner.expressions.constants import constant_array, meaning_beside
 from jobrunner.expressions.errors import Mismatch
 from jobrunner.expressions.exact import (
     FLOAT_INTEGER_MAX,
+    WORD_DIGITS,
     aligned,
     array_of_units,
+    decimal_words,
     exact_of,
     nearest_floats,
     scale_of,
@@ -75,9 +78,9 @@ def compare(symbol: str, left: pa.Array, right: pa.Array) -> pa.Array:
     if left.null_count == len(left) or right.null_count == len(right):
         return pa.nulls(length, pa.bool_())
     if families == {Family.BOOL}:
-        return _in_arrow(symbol, left.cast(pa.int8()), right.cast(pa.int8()))
+        return _compare_alike(symbol, left.cast(pa.int8()), right.cast(pa.int8()))
     if left.type == right.type or not families & _COUNTED:
-        return _in_arrow(symbol, left, right)
+        return _compare_alike(symbol, left, right)
     if len(right) == 1:
         return _with_constant(symbol, left, _number(right))
     if len(left) == 1:
@@ -96,15 +99,20 @@ def compare(symbol: str, left: pa.Array, right: pa.Array) -> pa.Array:
     return array_of(_PYTHON[symbol](first.units, second.units), pa.bool_(), valid)
 
 
-def _in_arrow(symbol: str, left: pa.Array, right: pa.Array) -> pa.Array:
+def _compare_alike(symbol: str, left: pa.Array, right: pa.Array) -> pa.Array:
+    """Compare two operands of one type, or else text or bytes."""
+    if family(left.type) is Family.DECIMAL and left.type.precision <= WORD_DIGITS:  # Arrow compares all 128 bits.
+        answers = _PYTHON[symbol](decimal_words(left)[:, 0], decimal_words(right)[:, 0])
+        return array_of(answers, pa.bool_(), both_valid(validity(left), validity(right), len(answers)))
     if scale_of(left.type) < 0:  # Arrow refuses these, but both sides have the same scale.
         unscaled = pa.decimal256(left.type.precision)
         if pa.types.is_decimal128(left.type):
             unscaled = pa.decimal128(left.type.precision)
-        return _in_arrow(symbol, left.view(unscaled), right.view(unscaled))
+        return _compare_alike(symbol, left.view(unscaled), right.view(unscaled))
     return pc.call_function(_ARROW[symbol], broadcast(left, right))
 
 
+@lru_cache(maxsize=256)
 def _unit(kind: pa.DataType) -> Fraction:
     """Return the value of one stored unit, in nanoseconds for a temporal type."""
     if family(kind) in TEMPORAL:
@@ -114,12 +122,11 @@ def _unit(kind: pa.DataType) -> Fraction:
 
 def _number(constant: pa.Array) -> Fraction | float:
     """Return the only value of an array, like `_unit`. The result is a float only if it is not finite."""
-    if family(constant.type) is Family.FLOAT:
+    kind = constant.type
+    if family(kind) is Family.FLOAT:
         return _fraction(float(stored(constant, np.float64)[0]))
-    numbers = exact_of(constant)
-    if family(constant.type) in TEMPORAL:
-        return int(numbers.units[0]) * _unit(constant.type)
-    return Fraction(int(numbers.units[0]), 10**numbers.scale)
+    data = stored(constant, (np.uint8, kind.byte_width)).tobytes()
+    return int.from_bytes(data, "little", signed=not pa.types.is_unsigned_integer(kind)) * _unit(kind)
 
 
 def _fraction(number: float | Decimal) -> Fraction | float:
@@ -134,26 +141,31 @@ def _always(answer: bool, column: pa.Array) -> pa.Array:
 
 def _with_constant(symbol: str, column: pa.Array, number: Fraction | float) -> pa.Array:
     """Round the constant down to the column's type, so that the column needs no conversion."""
-    if isinstance(number, float):
+    constant, is_exact = _rounded_down(number, column.type)
+    if constant is None:
         return _always(_PYTHON[symbol](0, number), column)
-    if family(column.type) is Family.FLOAT:
+    if is_exact:
+        return _compare_alike(symbol, column, constant)
+    if symbol in _INEXACT:
+        return _compare_alike(_INEXACT[symbol], column, constant)
+    return _always(symbol == "!=", column)
+
+
+@lru_cache(maxsize=256)
+def _rounded_down(number: Fraction | float, kind: pa.DataType) -> tuple[pa.Array | None, bool]:
+    """Return the greatest value of a type up to `number`, or None if that is out of range, and whether it is equal."""
+    if isinstance(number, float):
+        return None, False
+    if family(kind) is Family.FLOAT:
         below = float(number)
         if below > number:
             below = math.nextafter(below, -math.inf)
-        is_exact = below == number
-        constant = array_of(np.array([below]), pa.float64())
-    else:
-        units = number / _unit(column.type)
-        least, greatest = unit_range(column.type)
-        if not least <= units <= greatest:
-            return _always(_PYTHON[symbol](0, units), column)
-        is_exact = units.denominator == 1
-        constant = array_of_units(np.array([math.floor(units)], object), column.type)
-    if is_exact:
-        return _in_arrow(symbol, column, constant)
-    if symbol in _INEXACT:
-        return _in_arrow(_INEXACT[symbol], column, constant)
-    return _always(symbol == "!=", column)
+        return array_of(np.array([below]), kind), below == number
+    units = number / _unit(kind)
+    least, greatest = unit_range(kind)
+    if not least <= units <= greatest:
+        return None, False
+    return array_of_units(np.array([math.floor(units)], object), kind), units.denominator == 1
 
 
 def _with_floats(symbol: str, exact: pa.Array, floats: pa.Array) -> pa.Array:

@@ -309,11 +309,15 @@ class Evaluator:
             array = as_array(self._values(value, rows.subset(remaining)))
             if not isinstance(array.type, pa.BaseExtensionType):
                 array = plain(array)  # A dictionary may hold nulls too.
-            is_present = np.broadcast_to(is_true(array.is_valid()), len(remaining))
-            if not is_present.all():
-                array = take_rows(array, np.flatnonzero(is_present))
-            branches.append((value, np.compress(is_present, remaining), array))
-            remaining = np.compress(~is_present, remaining)
+            if array.null_count:
+                is_present = np.broadcast_to(is_true(array.is_valid()), len(remaining))
+                branches.append(
+                    (value, np.compress(is_present, remaining), take_rows(array, np.flatnonzero(is_present)))
+                )
+                remaining = np.compress(~is_present, remaining)
+            else:
+                branches.append((value, remaining, array))
+                remaining = remaining[:0]
         last = call.operands[-1]
         branches.append((last, remaining, as_array(self._values(last, rows.subset(remaining)))))
         return branches

@@ -15,10 +15,10 @@ from jobrunner.expressions.arrays import Family, Mask, Numbers, array_of, fail_w
 INT64_MAX = 2**63 - 1
 FLOAT_INTEGER_MAX = 2**53  # A float64 holds every integer up to this one.
 FLOAT_SCALE_MAX = 22  # And every power of ten up to this one.
+WORD_DIGITS = 18  # An int64 holds any number with this many digits.
 
 _WORD_BITS = 64
 _WORD_MASK = 2**64 - 1
-_WORD_DIGITS = 18
 
 
 class Exact(msgspec.Struct, frozen=True, eq=False):
@@ -108,12 +108,17 @@ def _integer_dtype(kind: pa.DataType) -> str:
     return f"i{kind.byte_width}"
 
 
+def decimal_words(array: pa.Array) -> Numbers:
+    """Return a view of a decimal128 or decimal256 array with a row of int64 for each value, least significant first."""
+    return stored(array, (np.int64, array.type.bit_width // _WORD_BITS))
+
+
 def _decimal_units(array: pa.Array, valid: Mask | None) -> Numbers:
     if array.type.bit_width <= _WORD_BITS:
         return stored(array, _integer_dtype(array.type))
-    words = stored(array, (np.int64, array.type.bit_width // _WORD_BITS))  # The least significant comes first.
+    words = decimal_words(array)
     low = np.ascontiguousarray(words[:, 0])
-    if array.type.precision <= _WORD_DIGITS:
+    if array.type.precision <= WORD_DIGITS:
         return low
     is_wide = words[:, 1:] != (low >> 63)[:, None]
     if valid is not None:

@@ -4,12 +4,13 @@ import re
 from collections.abc import Callable
 from functools import lru_cache
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.encoding.arrow import python_values, text_column
+from jobrunner.encoding.arrow import number_column, python_values, text_column
 from jobrunner.expressions.arrays import Family, family, is_true, locating
-from jobrunner.expressions.errors import Mismatch
+from jobrunner.expressions.errors import Mismatch, NoResult
 
 # The characters that Python's `str.strip` removes.
 _WHITE_SPACE = (
@@ -73,13 +74,18 @@ def to_uppercase(array: pa.Array) -> pa.Array:
 
 def _change_case(texts: pa.Array, in_ascii: Callable[[pa.Array], pa.Array], change: Callable[[str], str]) -> pa.Array:
     """Arrow maps one code point to one, which is wrong for such letters as the German sharp s and the final sigma."""
-    needs_python = pc.invert(pc.string_is_ascii(texts))
+    rows = np.flatnonzero(is_true(pc.invert(pc.string_is_ascii(texts))))
     changed = in_ascii(texts)
-    if not is_true(needs_python).any():
+    if not len(rows):
         return changed
-    others = locating(python_values, pc.if_else(needs_python, texts, pa.nulls(1, texts.type)[0]))
-    replacements = text_column([text and change(text) for text in others])
-    return pc.coalesce(replacements.cast(texts.type), changed)
+    try:
+        others = locating(python_values, texts.take(number_column(rows)))
+    except NoResult as failure:
+        raise NoResult(int(rows[failure.row]), str(failure)) from None
+    replacements = text_column(list(map(change, others))).cast(texts.type)
+    sources = np.arange(len(texts))
+    sources[rows] = len(texts) + np.arange(len(rows))
+    return pa.concat_arrays([changed, replacements]).take(number_column(sources))
 
 
 def strip_chars(array: pa.Array, *, characters: str | None) -> pa.Array:

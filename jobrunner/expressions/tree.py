@@ -307,7 +307,10 @@ class Between(Call, frozen=True, eq=False):
 
 
 class Cases(Call, frozen=True, eq=False):
-    """The call "when". Its operands are conditions and values in turn, and then the value of `otherwise`, if any."""
+    """The result of `then`: an expression that takes more cases.
+
+    Its operands are conditions and values in turn, and then the value of `otherwise`, if any.
+    """
 
     def when(self, *predicates: Expression | str) -> When:
         """Add a case for the rows that no earlier case has taken."""

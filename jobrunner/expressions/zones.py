@@ -1,6 +1,7 @@
 """The offsets of time zones, for vectors of seconds since 1970.
 
-The rules are those of Python's `zoneinfo`, so that a timestamp has the same local time here as in a Python row.
+The rules are those of Python's `zoneinfo`, so that a timestamp has the same local time here as in a Python row. Arrow's
+own functions know no daylight saving time after 2037.
 """
 
 import re

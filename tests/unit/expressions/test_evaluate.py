@@ -7,6 +7,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Callable
+from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from fractions import Fraction
@@ -22,6 +23,7 @@ import jobrunner as jr
 from jobrunner import Expression, lit, when
 from jobrunner.encoding.arrow import python_values
 from jobrunner.expressions.evaluate import Evaluator, ExpressionError, RowError, result_type, to_float64
+from jobrunner.testing import run_inline
 from tests.support.arrow_columns import COLUMNS
 
 A = jr.col("a")
@@ -72,8 +74,9 @@ NUMBERS = [
     pa.array([0.1, 3.0, None], pa.float32()),
     decimals(pa.decimal128(15, 2), "0", "0.10", "-7.50", "9999999999999.99"),
     decimals(pa.decimal128(38, 18), "3", "-1E-18", "9" * 20),
+    decimals(pa.decimal128(38, 18), "1234.5", "-99.000000000000000001"),
     decimals(pa.decimal256(60, 1), "0.1", "-1E50"),
-    decimals(pa.decimal128(5, -2), "300"),
+    decimals(pa.decimal128(20, -2), "300"),
 ]
 ARITHMETIC = [operator.add, operator.sub, operator.mul, operator.truediv, operator.floordiv, operator.mod]
 COMPARISONS = [operator.eq, operator.ne, operator.lt, operator.le, operator.gt, operator.ge]
@@ -383,7 +386,7 @@ def test_every_type_passes_through_branches(name: str) -> None:
     batch = pa.record_batch([column, pa.array(range(len(column)))], ["a", "b"])
     expressions = [A, A.is_null(), when(B > 0).then(A), A.fill_null(A)]
     same_column, is_null, later, filled = Evaluator(expressions).evaluate(batch)
-    expected = column.to_pylist()
+    expected = [float(value) if isinstance(value, np.floating) else value for value in column.to_pylist()]
     assert same_column.type == column.type
     assert is_null.to_pylist() == [value is None for value in expected]
     assert same(later.to_pylist(), [None, *expected[1:]])
@@ -473,6 +476,37 @@ def test_exception_of_function_is_cause(error: Exception) -> None:
     found = failure(when(A % 2 == 0).then(jr.apply(check, "a", type="int64")), range(200))
     assert found.row == 150
     assert found.__cause__ is error or "StopIteration" in str(found.__cause__)
+
+
+class Loaded:
+    def setup_slot(self) -> None:
+        self.factor = 3
+
+    def __call__(self, value: int) -> int:
+        return self.factor * value
+
+
+@pytest.mark.parametrize("function", [Loaded, Loaded()], ids=["class", "object"])
+def test_apply_sets_up_slot_and_reports_progress(function: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    reports = []
+    expression = jr.apply(function, "a", type="int64")
+
+    def total(line: str) -> list[tuple[str, int]]:
+        monkeypatch.setattr(type(jr.task()), "progress", lambda task: reports.append(line))
+        return [(line, sum(values(expression, range(1000))))]
+
+    assert run_inline(jr.Job(map=total), ["x", "y"]) == [("x", 1_498_500), ("y", 1_498_500)]
+    assert reports.count("x") >= 1000 / 64
+
+
+def test_apply_converts_results_as_outputs_do() -> None:
+    @dataclass
+    class Point:
+        x: int
+
+    assert values(jr.apply(Point, "a", type=pa.struct({"x": pa.int8()})), [1, 2]) == [{"x": 1}, {"x": 2}]
+    assert values(jr.apply(np.float32, "a", type="float32"), [1, 2]) == [1.0, 2.0]
+    assert failure(jr.apply(lambda a: a, "a", type="string"), [None, 1]).row == 1
 
 
 def test_schema_may_change_between_batches() -> None:
