@@ -187,7 +187,7 @@ class Job(FrontEnd):
     input_format: InputFormat | str = "text"
     output_format: OutputFormat | str = "text"
     outputs: Mapping[str, OutputFormat | str] = field(default_factory=dict, hash=False)
-    steps: Sequence[Step] | JobGraph = ()  # For a graph, see `from_graph`.
+    steps: Sequence[Step] = ()
     inputs: Sequence[Input] = ()
     files: Sequence[str | PathLike[str]] = ()
     archives: Sequence[str | PathLike[str]] = ()
@@ -201,6 +201,7 @@ class Job(FrontEnd):
     concurrency: int | None = None
     rate_limit: float | None = None
     _module: str = field(default_factory=_calling_module, repr=False, compare=False)  # Workers import it first.
+    _given_graph: JobGraph | None = field(default=None, repr=False)  # Instead of steps. See `from_graph`.
     graph: JobGraph = field(init=False, repr=False, compare=False)
 
     function_attributes: ClassVar[tuple[str, ...]] = ROLES
@@ -211,13 +212,12 @@ class Job(FrontEnd):
         self._check_arguments()
         # The graph is built once, so a later change to one of these lists would have no effect.
         object.__setattr__(self, "inputs", tuple(self.inputs))
-        if not isinstance(self.steps, JobGraph):
-            object.__setattr__(self, "steps", tuple(self.steps))
-        if isinstance(self.steps, JobGraph):
-            built = self.steps
-            self._check_graph(built)
-        else:
+        object.__setattr__(self, "steps", tuple(self.steps))
+        built = self._given_graph
+        if built is None:
             built = self._chain(self.steps or [self._only_step()], main_format)
+        else:
+            self._check_graph(built)
         # The options are added here for all front ends, so that `dataclasses.replace` can change them on any job.
         graph = msgspec.structs.replace(
             built,
@@ -241,7 +241,7 @@ class Job(FrontEnd):
 
         `options` are the arguments of Job that concern the whole job. Raises SpecError.
         """
-        return cls(steps=graph, output_format=graph.output_format, **options)
+        return cls(_given_graph=graph, output_format=graph.output_format, **options)
 
     @takes_options(RunOptions)
     def run(self, **options: Unpack[RunOptions]) -> "JobResult":
@@ -355,14 +355,14 @@ class Job(FrontEnd):
             raise _invalid("on_error", self.on_error, "'fail', 'skip' or 'keep'")
         if not all(isinstance(one, Input) for one in self.inputs):
             raise _invalid("inputs", self.inputs, "a list of Input(...)")
-        is_graph = isinstance(self.steps, JobGraph)
+        is_graph = self._given_graph is not None
         if (self.inputs or is_graph) and self.input_format != "text":
             raise SpecError("input_format: given together with inputs, allowed: in each Input(..., format)")
         has_functions = self.sort_values or any(getattr(self, role) is not None for role in ROLES)
-        if self.steps and has_functions:
+        if (self.steps or is_graph) and has_functions:
             keys = "map, reduce, combine, partition or sort_values"
             raise SpecError(f"steps: given together with {keys}, allowed: one or the other")
-        if not isinstance(self.steps, JobGraph) and not all(isinstance(step, Step) for step in self.steps):
+        if not all(isinstance(step, Step) for step in self.steps):
             raise _invalid("steps", self.steps, "a list of Step(...)")
         for key, paths in (("files", self.files), ("archives", self.archives), ("depends_on", self.depends_on)):
             if isinstance(paths, str | bytes | PathLike) or not all(isinstance(path, str | PathLike) for path in paths):
@@ -370,6 +370,8 @@ class Job(FrontEnd):
 
     def _check_graph(self, graph: JobGraph) -> None:
         """Reject the arguments that only steps can have."""
+        if self.steps:
+            raise SpecError("steps: given for a dataset, allowed: none, because it has its own stages")
         if self.inputs:
             raise SpecError("inputs: given for a dataset, allowed: none, because it reads its own sources")
         maps = [stage.functions.map for stage in graph.stages if not stage.is_reduce]

@@ -103,7 +103,9 @@ def open_client(where: ClusterOptions, *, config: Path | None = None, sets: Sequ
 
     located = locate(where)
     settings = settings_of(where, config=config or located.settings_file, sets=sets)
-    return Client(located.addresses, token=located.token, cluster_id=located.cluster_id, settings=settings)
+    return Client(
+        located.addresses, token=located.token, cluster_id=located.cluster_id, settings=settings, _is_validated=True
+    )
 
 
 def find_path(client: "Client", text: str) -> JobId | TaskId | AttemptId:

@@ -45,7 +45,7 @@ from jobrunner.protocol.locks import ForceRelease, ListLocks, LockList, LockOwne
 from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.run_options import SubmitOptions, check_names, takes_options
 from jobrunner.protocol.status import ClusterHistory, ClusterInfo, JobList, JobStatus, limit_note_of
-from jobrunner.spec.load import resolve_settings
+from jobrunner.spec.load import checked_settings, resolve_settings
 from jobrunner.spec.settings import Settings
 from jobrunner.submission.prepare import make_request
 from jobrunner.system.clock import parse_rfc3339
@@ -78,6 +78,7 @@ class Client:
         token: str | None = None,
         cluster_id: str = "",
         settings: Settings | Mapping[str, object] | None = None,
+        _is_validated: bool = False,  # Spares our own callers the slow import of the validator.
     ) -> None:
         """Create a client for the masters at `addresses`, given as "host:port,host:port" or as a list.
 
@@ -87,7 +88,10 @@ class Client:
         Raises SpecError if an address or setting is invalid, or if no token is found.
         """
         self.addresses = parse_addresses(addresses)
-        self.settings = resolve_settings(settings)
+        if _is_validated:
+            self.settings = resolve_settings(settings)
+        else:
+            self.settings = checked_settings(settings)
         if token is None:
             token = default_token()
         self._token = token
@@ -112,8 +116,10 @@ class Client:
         if settings is None:
             settings = cluster.settings()
         else:
-            settings = resolve_settings(settings, cluster.path / SETTINGS_FILE)
-        client = cls(cluster.addresses, token=cluster.token, cluster_id=cluster.cluster_id, settings=settings)
+            settings = checked_settings(settings, cluster.path / SETTINGS_FILE)
+        client = cls(
+            cluster.addresses, token=cluster.token, cluster_id=cluster.cluster_id, settings=settings, _is_validated=True
+        )
         client.connection.options = f"--dir {quote(str(directory))}"
         return client
 
@@ -124,7 +130,7 @@ class Client:
         async def connect() -> Calls:
             return calls
 
-        client = cls("fake:1", token="", settings=settings or Settings())
+        client = cls("fake:1", token="", settings=settings or Settings(), _is_validated=True)
         client.connection = ClusterConnection(connect, client.settings.limits)
         client.lock_sessions = Sessions(client.connection)
         return client

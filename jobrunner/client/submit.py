@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, BinaryIO, Protocol
 
 from jobrunner.client.cluster_connection import ClusterConnection
-from jobrunner.client.handle import ENDED, JobHandle
+from jobrunner.client.handle import CLEAN_UP_S, ENDED, JobHandle
 from jobrunner.errors import JobrunnerError, OutputBusy, Refused, SpecError, Unknown, UnknownJob
 from jobrunner.failpoints import failpoint
 from jobrunner.ids import Hash, JobId
@@ -19,6 +19,7 @@ from jobrunner.protocol.client import BlobsHeld, GetJob, HaveBlobs, PutBlob, Sub
 from jobrunner.protocol.host import is_loopback
 from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.status import JobStatus
+from jobrunner.rpc.transfer import BlobId
 from jobrunner.spec.settings import Settings
 from jobrunner.storage.blobs import open_blob
 from jobrunner.storage.urls import shown_url
@@ -29,7 +30,6 @@ if TYPE_CHECKING:
     from jobrunner.resume.submitter.resumption import KeptWork
     from jobrunner.spec.plan_values import CommitPlan
 
-_CLEAN_UP_S = 10.0  # Upper bound on the cleanup time of a finished job.
 _SMALL_BLOB_SHARE = 16  # Blobs up to 1/16 of a chunk are sent inline with the job, which saves a round trip.
 _SUBMIT_TRIES = 3
 
@@ -96,8 +96,6 @@ def _small_blobs(built: "BuiltJob", settings: Settings) -> dict[Hash, bytes]:
 def _upload_large(cluster: Destination, built: "BuiltJob") -> None:
     """Store the blobs that bypass the log on a commit quorum of the masters."""
     for large in built.submit.large_blobs:
-        from jobrunner.rpc.transfer import BlobId  # Imports aiohttp, which is slow.
-
         with _open_large(built, large.hash) as file:
             cluster.connection.upload_blob(BlobId(built.submit.job, large.hash), file, large.bytes)
 
@@ -167,6 +165,6 @@ def _wait_for_clean_up(cluster: Destination, refusal: Refused) -> bool:
         return False
     holder = JobHandle(cluster.connection, JobId(refusal.fields["job"]))
     try:
-        return holder.status().state in ENDED and bool(holder.ended(_CLEAN_UP_S, cleanup=True))
+        return holder.status().state in ENDED and bool(holder.ended(CLEAN_UP_S, cleanup=True))
     except (TimeoutError, UnknownJob):
         return False

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from jobrunner.client.client import Client
-from jobrunner.client.handle import ENDED, JobHandle, add_resume_note
+from jobrunner.client.handle import CLEAN_UP_S, ENDED, JobHandle, add_resume_note
 from jobrunner.client.submit import send
 from jobrunner.errors import JobrunnerError, SpecError, Unavailable
 from jobrunner.launch.progress import OnStatus, Outcome, wait_for_end
@@ -37,7 +37,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_CLEAN_UP_S = 10.0  # The documented bound on deleting a finished job's temporary files.
 _NOTIFICATIONS_S = 10.0
 _POLL_S = 0.05
 _TOO_LATE = "too late"
@@ -137,7 +136,10 @@ def run_built(cluster: "JobCluster", built: "BuiltJob", on_status: OnStatus | No
 
 def _send_and_follow(cluster: "JobCluster", built: "BuiltJob", on_status: OnStatus | None) -> JobStatus:
     settings = cluster.settings
-    with Client(cluster.addresses, token=cluster.token, cluster_id=cluster.cluster_id, settings=settings) as client:
+    client = Client(
+        cluster.addresses, token=cluster.token, cluster_id=cluster.cluster_id, settings=settings, _is_validated=True
+    )
+    with client:
         handle = send(client, built)
         has_workers = True
 
@@ -219,9 +221,9 @@ def _wait_for_notifications(handle: JobHandle) -> None:
 
 def _wait_for_clean_up(handle: JobHandle) -> JobStatus | None:
     try:
-        status = handle.ended(_CLEAN_UP_S, cleanup=True)
+        status = handle.ended(CLEAN_UP_S, cleanup=True)
     except TimeoutError:
-        logger.warning("job %s: cleanup did not finish within %g s", handle.id, _CLEAN_UP_S)
+        logger.warning("job %s: cleanup did not finish within %g s", handle.id, CLEAN_UP_S)
         return None
     assert status.state in ENDED
     if status.lock is not None:
@@ -233,7 +235,7 @@ def _wait_for_release(handle: JobHandle) -> None:
     """Wait briefly for the masters to release the job's external lock, since they exit with this run."""
     started = time.monotonic()
     while (lock := handle.status().lock) is not None:
-        if time.monotonic() - started > _CLEAN_UP_S:
+        if time.monotonic() - started > CLEAN_UP_S:
             logger.warning("job %s: lock %s at %s may remain held for up to 30 s", handle.id, lock.name, lock.service)
             return
         time.sleep(_POLL_S)

@@ -60,10 +60,10 @@ def resolve_settings(settings: Settings | Mapping[str, object] | None, file: Pat
     return load_settings(file, [f"{key}={value}" for key, value in settings.items()])
 
 
-def checked_settings(settings: Settings | Mapping[str, object] | None) -> Settings:
+def checked_settings(settings: Settings | Mapping[str, object] | None, file: Path | None = None) -> Settings:
     """Like `resolve_settings`, but also validate a Settings object, because daemons will trust it."""
     if not isinstance(settings, Settings):
-        return resolve_settings(settings)
+        return resolve_settings(settings, file)
     from jobrunner.spec.setting_validator import validate
 
     return msgspec.convert(validate([Source("settings", msgspec.to_builtins(settings))]), Settings)

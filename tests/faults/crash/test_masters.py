@@ -107,49 +107,64 @@ def paused(cluster: LocalCluster, *slots: int) -> Iterator[None]:
         cluster.resume(pids)
 
 
-def test_paused_leader_is_replaced_and_resumes_as_follower(field: Testbed) -> None:
-    """The pause outlasts every lease and leaves sockets open. After resuming, the old leader must expire no session."""
-    ended_before = count_commands(field.cluster, EndSession)
-    handle = field.submit_until("map", map_s=0.3)
+def test_paused_leader_is_replaced_and_loses_no_attempt(patient: Testbed) -> None:
+    """The pause leaves the sockets open, so only the silence tells the others."""
+    handle = patient.submit_until("map", map_s=0.3)
+    leader = patient.cluster.leader().id
+    with paused(patient.cluster, leader):
+        status = patient.check(handle)
+        assert patient.cluster.leader().id != leader
+    assert_nothing_was_redone(status)
+
+
+def test_leader_that_resumes_after_every_lease_expires_no_session(field: Testbed) -> None:
     leader = field.cluster.leader().id
     with paused(field.cluster, leader):
-        status = field.check(handle)
-        assert field.cluster.leader().id != leader
         time.sleep(TTL_S + 0.5)
+        assert field.cluster.leader().id != leader
+        ended_before = count_commands(field.cluster, EndSession)
     make_ready(field.cluster)
-    assert_nothing_was_redone(status)
     assert count_commands(field.cluster, EndSession) == ended_before, "a worker session expired"
     field.check(field.submit_slow())
 
 
-def test_paused_follower_does_not_block_and_catches_up(field: Testbed) -> None:
+def test_paused_follower_does_not_block_and_catches_up(patient: Testbed) -> None:
     """After many election timeouts, the follower must not disrupt the leader when it resumes."""
-    ended_before = count_commands(field.cluster, EndSession)
-    leader = field.cluster.leader().id
-    follower = next(master.id for master in field.cluster.masters if master.id != leader)
-    with paused(field.cluster, follower):
-        status = field.check(field.submit_slow(map_s=0.3))
+    cluster = patient.cluster
+    ended_before = count_commands(cluster, EndSession)
+    leader = cluster.leader().id
+    follower = next(master.id for master in cluster.masters if master.id != leader)
+    with paused(cluster, follower):
+        status = patient.check(patient.submit_slow(map_s=0.3))
         time.sleep(TTL_S + 1)
-        leader, epoch = field.cluster.leader().id, field.cluster.status().epoch
+        leader, epoch = cluster.leader().id, cluster.status().epoch
     assert_nothing_was_redone(status)
-    applied = {master.id: master.applied_index for master in field.cluster.status().masters}[leader]
-    wait_until(lambda: field.cluster.status().masters[follower].applied_index >= applied, what="catch-up")
-    info = field.cluster.status()
+    applied = {master.id: master.applied_index for master in cluster.status().masters}[leader]
+    wait_until(lambda: cluster.status().masters[follower].applied_index >= applied, what="catch-up")
+    info = cluster.status()
     assert (info.leader, info.epoch) == (leader, epoch), "the resumed follower disrupted the leader"
-    assert count_commands(field.cluster, EndSession) == ended_before
+    assert count_commands(cluster, EndSession) == ended_before
+
+
+def test_pausing_all_masters_loses_no_attempt(patient: Testbed) -> None:
+    """Attempts end during the pause, and keep their reports until a leader accepts them."""
+    handle = patient.submit_until("map", map_s=0.3, reduce_s=0.3)
+    with paused(patient.cluster, 0, 1, 2):
+        patient.open_gate(handle)
+        time.sleep(TTL_S + 1)
+    status = patient.check(handle)
+    assert_no_worker_was_lost(status)
+    assert_nothing_was_redone(status)
 
 
 def test_pausing_all_masters_expires_no_lease(field: Testbed) -> None:
     """This models a suspended host: leases must not run down while no master can receive heartbeats."""
     ended_before = count_commands(field.cluster, EndSession)
-    handle = field.submit_until("map", map_s=0.3, reduce_s=0.3)
     with paused(field.cluster, 0, 1, 2):
-        field.open_gate(handle)
         time.sleep(TTL_S + 1)
-    status = field.check(handle)
-    assert_no_worker_was_lost(status)
-    assert_nothing_was_redone(status)
+    make_ready(field.cluster)
     assert count_commands(field.cluster, EndSession) == ended_before
+    field.check(field.submit_slow())
 
 
 # --- quorum loss ------------------------------------------------------------------------------------------------------

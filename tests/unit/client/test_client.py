@@ -322,3 +322,9 @@ def test_token_lookup_matches_cli(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setenv("JOBRUNNER_TOKEN_FILE", str(tmp_path / "nothing"))
     with pytest.raises(SpecError, match="nothing: cannot be read"):
         Client("127.0.0.1:7100")
+
+
+def test_settings_object_is_validated() -> None:
+    """Otherwise a chunk size of 0 would fail only in the middle of an upload."""
+    with pytest.raises(SpecError, match=r"limits\.chunk_bytes"):
+        Client("localhost:1", token="t", settings=Settings(limits=LimitsSection(chunk_bytes=0)))
