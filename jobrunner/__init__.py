@@ -17,9 +17,12 @@ Public names are imported lazily, so `import jobrunner` is fast.
 """
 
 import importlib
-from typing import TYPE_CHECKING, Any
+
+TYPE_CHECKING = False  # The command imports this module twice (see system/hash_seed.py), and `typing` is slow.
 
 if TYPE_CHECKING:
+    from typing import Any
+
     from jobrunner.api.job import Input, Job, Step
     from jobrunner.client.async_client import AsyncClient
     from jobrunner.client.client import Client
@@ -138,7 +141,7 @@ _HOMES = {
 _HOME = {name: module for module, names in _HOMES.items() for name in names}
 
 
-def __getattr__(name: str) -> Any:
+def __getattr__(name: str) -> "Any":
     if name not in _HOME:
         raise AttributeError(f"module 'jobrunner' has no attribute {name!r}")
     value = getattr(importlib.import_module(_HOME[name]), name)

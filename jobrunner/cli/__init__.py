@@ -14,24 +14,41 @@ Job validation and planning belong in `submission`, and cluster startup in `clus
 import os
 import sys
 
-from jobrunner.system.hash_seed import restart_with_hash_seed
+from jobrunner.system.hash_seed import has_hash_seed, restart_with_hash_seed
 
 # These import a job, whose globals must agree with what its tasks compute, or fork the processes that run tasks.
 _NEED_HASH_SEED = frozenset({"run", "submit", "replay", "streaming", "mrjob", "worker"})
 _PROGRAMS = ("jobrunner", os.path.join("jobrunner", "__main__.py"))  # Another program cannot safely start again.
+_NOT_EMBEDDED = ("--cluster", "--dir", "--inline", "--ray", "--help", "-h")
 
 
 def main() -> None:
     """Run the CLI and exit. This is the entry point of the `jobrunner` script."""
-    if _NEED_HASH_SEED.intersection(sys.argv[1:2]) and sys.argv[0].endswith(_PROGRAMS):
+    is_program = sys.argv[0].endswith(_PROGRAMS)
+    if is_program and _NEED_HASH_SEED.intersection(sys.argv[1:2]):
         restart_with_hash_seed()
+    from contextlib import ExitStack
+
     from jobrunner.cli.output.stdio import escape_unprintable, guard_streams, open_closed
     from jobrunner.system.gc_pause import gc_paused
 
     open_closed()
     escape_unprintable()
     guard_streams()
-    with gc_paused():
-        from jobrunner.cli.app import run_app
+    with ExitStack() as stack:
+        if is_program and _looks_like_embedded_run(sys.argv[1:]):
+            with gc_paused():
+                from jobrunner.cluster.head_start import head_start
 
-    run_app()
+            stack.enter_context(head_start(forks_tasks=has_hash_seed()))
+        with gc_paused():
+            from jobrunner.cli.app import run_app
+
+        run_app()
+
+
+def _looks_like_embedded_run(arguments: list[str]) -> bool:
+    """Guess before the arguments are parsed. A wrong guess costs only time."""
+    if arguments[:1] != ["run"] or os.environ.get("JOBRUNNER_CLUSTER"):
+        return False
+    return not any(argument.startswith(_NOT_EMBEDDED) for argument in arguments)

@@ -68,6 +68,12 @@ def run_loop(work: Coroutine[Any, Any, T]) -> T:
         return runner.run(work)
 
 
+def import_http() -> None:
+    """Import what a daemon needs for HTTP now, to spare its first request the wait."""
+    with gc_paused():
+        import jobrunner.rpc.http  # noqa: F401
+
+
 def load_master_web() -> "type[MasterWebHandler]":
     from jobrunner.web.servers.on_master import MasterWebHandler
 
@@ -226,6 +232,7 @@ def run_master(config: Path, master_id: int, *, init: bool, join: bool, bind: st
         return 0
     directory = ClusterDir.read(path)
     address = master_address(directory.master(master_id), settings)
+    import_http()
     return run_logged(lambda: serve_master_of(directory, master_id, address, handle_sigint=True))
 
 
@@ -308,6 +315,7 @@ def run_worker(config: Path, number: int | None, options: WorkerOptions) -> int:
     address = worker_address(directory, settings)
     fork_server = start_fork_server(may_fork=has_hash_seed())
     chosen = _claim_number(directory, number)  # After the fork, so that no child inherits the lock.
+    import_http()
     status = run_logged(lambda: serve_worker_of(directory, chosen, settings, address, fork_server, handle_sigint=True))
     if status == RESTART_STATUS:
         _restart_worker(directory, chosen, options)

@@ -1,6 +1,6 @@
 """The embedded cluster: masters and workers that are forked from one `jobrunner run` and exit with it.
 
-    command ─fork─► fork server: imports Arrow in the meantime
+    command ─fork─► fork server: imports Arrow in the meantime (head_start.py)
         │ imports what it shares with masters and workers
         ├─fork─► supervisor: imports the rest of their modules, and waits
         │ start(directory) ───────────────►  ├─fork─► master 0..n
@@ -32,6 +32,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from jobrunner.cluster.head_start import import_for_all, take_fork_server
 from jobrunner.cluster.job_cluster import JobCluster
 from jobrunner.cluster.run_directory import (
     PREFIX,
@@ -49,10 +50,11 @@ from jobrunner.rpc.address import split_address
 from jobrunner.spec.settings import ResumeSection, Settings
 from jobrunner.system import portable
 from jobrunner.system.gc_pause import gc_paused
+from jobrunner.worker.process.forkserver import ForkServerHandle, open_stdio, start_fork_server
+from jobrunner.worker.process.processes import run_child
 
 if TYPE_CHECKING:
     from jobrunner.cluster.directory import ClusterDir
-    from jobrunner.worker.process.forkserver import ForkServerHandle
 
 logger = logging.getLogger(__name__)
 
@@ -200,18 +202,10 @@ def prefork_embedded(*, forks_tasks: bool) -> EmbeddedLauncher:
     If the process has other threads, as a notebook does, both children are fresh interpreters, which start more slowly.
     With `forks_tasks`, tasks share this process's hash seed and the modules that it has imported, where that is safe.
     """
-    from jobrunner.shipping.loading.importing import refuse_during_import
-    from jobrunner.worker.process.forkserver import start_fork_server
-    from jobrunner.worker.process.processes import run_child
-
-    refuse_during_import()
-    if portable.can_fork() and forks_tasks:
-        with gc_paused():
-            _import_for_all()
-    fork_server = start_fork_server(one_job=True, may_fork=forks_tasks)
+    fork_server = take_fork_server(forks_tasks=forks_tasks)
     if portable.can_fork():
         with gc_paused():
-            _import_for_all()
+            import_for_all()
             _import_for_rpc()
             if next(_launches):  # A program that runs many jobs should not import these for each.
                 _import_for_daemons()
@@ -224,7 +218,7 @@ def prefork_embedded(*, forks_tasks: bool) -> EmbeddedLauncher:
     return EmbeddedLauncher(ours, (pid, fork_server.pid))
 
 
-def _supervisor_main(command: socket.socket, fork_server: "ForkServerHandle", forks_tasks: bool) -> int:
+def _supervisor_main(command: socket.socket, fork_server: ForkServerHandle, forks_tasks: bool) -> int:
     for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)  # The supervisor exits only when the command does.
     with gc_paused():
@@ -284,7 +278,7 @@ class _Child(msgspec.Struct):
 class _Supervisor:
     """The parent of the cluster's processes. It has no event loop or threads, so it can fork at any time."""
 
-    def __init__(self, command: socket.socket, fork_server: "ForkServerHandle", forks_tasks: bool) -> None:
+    def __init__(self, command: socket.socket, fork_server: ForkServerHandle, forks_tasks: bool) -> None:
         self._command = command
         self._forks_tasks = forks_tasks
         self._children: list[_Child] = []
@@ -310,12 +304,15 @@ class _Supervisor:
         return 0
 
     def _start(self, path: Path) -> None:
+        from jobrunner.cluster.daemons import import_http
         from jobrunner.cluster.directory import ClusterDir
 
         self._path = path
         hold(path)  # Children inherit the lock, so the directory is in use while any of them is alive.
         directory = ClusterDir.read(path)
         settings = directory.settings()  # The children inherit the parsed file.
+        if len(directory.file.workers) > 1 or settings.notify or settings.web.listen:
+            import_http()  # Once for all children. Other clusters rarely get or make an HTTP request.
         if settings.resume.bytes_max:
             self._finished = finished_directories(path)
         for daemon in directory.file.masters:
@@ -326,8 +323,6 @@ class _Supervisor:
             self._fork(child)
 
     def _fork(self, child: _Child) -> None:
-        from jobrunner.worker.process.processes import run_child
-
         die_with_parent = portable.parent_death_hook()
         pid = os.fork()
         if pid == 0:
@@ -356,7 +351,6 @@ class _Supervisor:
     def _worker(self, directory: "ClusterDir", number: int) -> int:
         from jobrunner.cluster.addresses import BindAddress
         from jobrunner.cluster.daemons import run_logged, serve_worker_of
-        from jobrunner.worker.process.forkserver import start_fork_server
 
         fork_server = self._fork_server
         if number != 0 or fork_server is None:
@@ -375,16 +369,20 @@ class _Supervisor:
             timeout_s = None
             if due:
                 timeout_s = max(0.0, min(due) - time.monotonic())
-            ready, _, _ = select.select([self._command, self._wake], [], [], timeout_s)
-            if self._command in ready:
+            if self._command in self._wait([self._command, self._wake], timeout_s):
                 return
-            with contextlib.suppress(BlockingIOError):
-                self._wake.recv(4096)
             self._collect_dead()
             for child in self._children:
                 if not child.pid and child.due and child.due <= time.monotonic():
                     child.due = 0.0
                     self._fork(child)
+
+    def _wait(self, sockets: list[socket.socket], timeout_s: float | None) -> list[socket.socket]:
+        """Return those of `sockets` that are readable. The death of a child makes `_wake` readable once."""
+        ready, _, _ = select.select(sockets, [], [], timeout_s)
+        with contextlib.suppress(BlockingIOError):
+            self._wake.recv(4096)
+        return ready
 
     def _collect_dead(self) -> None:
         """Reap dead children and schedule their restarts."""
@@ -426,28 +424,20 @@ class _Supervisor:
 
         Masters have persisted everything they acknowledged, and there is no successor to transfer leadership to.
         """
-        for child in self._children:
+        for child in reversed(self._children):  # The workers are last, and take longest.
             if child.pid:
                 os.kill(child.pid, signal.SIGTERM if child.is_worker else signal.SIGKILL)
                 os.kill(child.pid, signal.SIGCONT)
         deadline = time.monotonic() + _STOP_S
+        self._collect_dead()
         while time.monotonic() < deadline and any(child.pid for child in self._children):
-            time.sleep(0.002)
+            self._wait([self._wake], _CHECK_S)
             self._collect_dead()
         for child in self._children:
             if child.pid:
                 os.kill(child.pid, signal.SIGKILL)
                 with contextlib.suppress(ChildProcessError):
                     os.waitpid(child.pid, 0)
-
-
-def _import_for_all() -> None:
-    """Import the modules shared by the fork server and the other processes. None imports numpy or Arrow."""
-    import jobrunner.commit.registry
-    import jobrunner.functions.reducers
-    import jobrunner.shipping.bundle
-    import jobrunner.worker.core.attempts
-    import jobrunner.worker.directory  # noqa: F401
 
 
 def _import_for_rpc() -> None:
@@ -484,7 +474,6 @@ def _become_daemon(path: Path, name: str, close: list[socket.socket]) -> None:
         sock.close()
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     from jobrunner.cluster.daemons import redirect_to_log, start_logging
-    from jobrunner.worker.process.forkserver import open_stdio
 
     redirect_to_log(path / name)
     open_stdio()  # In a notebook, sys.stderr does not write to file descriptor 2.

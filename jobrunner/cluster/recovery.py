@@ -270,11 +270,11 @@ def _check_stopped(cluster: ClusterDir) -> None:
 def _check_unreachable(cluster: ClusterDir) -> None:
     """Raise SpecError if any master responds: two groups with the same state would run the same jobs."""
     from jobrunner.master.group.bootstrap import fetch_peer_statuses
-    from jobrunner.rpc.dialing import new_session
+    from jobrunner.rpc.dialing import Session
     from jobrunner.rpc.tls import certificates_of
 
     async def check() -> list[MemberId]:
-        http = new_session(cluster.token, certificates_of(cluster.settings().cluster))
+        http = Session(cluster.token, certificates_of(cluster.settings().cluster))
         try:
             masters = {MemberId(daemon.member): daemon.address for daemon in cluster.file.masters}
             timeout_s = cluster.settings().probe_timeout_s

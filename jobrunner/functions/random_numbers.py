@@ -14,7 +14,6 @@ import struct
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
@@ -194,7 +193,7 @@ def _copy_state(source: Any, target: Any) -> None:
         target.__setstate__(source.__getstate__())  # Since numpy 2, includes the seed sequence used by `spawn`.
 
 
-class _SeededImport(MetaPathFinder):
+class _SeededImport:
     """An import hook that seeds numpy.random when it is loaded."""
 
     seed: Sequence[int] = ()

@@ -11,7 +11,7 @@ nearly everything lazily, and takes the job and the settings as functions, to ca
 
 import signal
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from types import FrameType
@@ -78,6 +78,23 @@ def run_job(launch: Launch, progress: Progress) -> Outcome:
 
 def run_from_python(job: "FrontEnd", given: RunOptions) -> "JobResult":
     """Implement `Job.run`."""
+    with expecting_run(given):
+        return _run_from_python(job, given)
+
+
+@contextmanager
+def expecting_run(given: Mapping[str, object]) -> Iterator[None]:
+    """Begin to start the embedded cluster of a `Job.run` with these options, while the block prepares the job."""
+    with ExitStack() as stack:
+        if not any(given.get(name) for name in _EXCLUDED):
+            from jobrunner.cluster.head_start import head_start
+
+            with exclusive():  # The workers inherit the working directory.
+                stack.enter_context(head_start(forks_tasks=False))
+        yield
+
+
+def _run_from_python(job: "FrontEnd", given: RunOptions) -> "JobResult":
     from jobrunner.client.client import Client
     from jobrunner.client.handle import result_for_python
     from jobrunner.client.notebook import notebook_progress

@@ -18,8 +18,9 @@ from jobrunner.errors import JobrunnerError, SpecError, Unavailable, error_from_
 # --- envelopes -------------------------------------------------------------------------------------------------------
 # Envelope bodies are opaque here; other packages define them.
 #
-# After the HTTP upgrade, whose headers carry the cluster token, the caller sends `Hello`. The server responds with
-# `Welcome`, or with `Rejection` and closes the connection. Both sides then exchange msgpack arrays of envelopes.
+# The caller sends `Opening`, with the cluster token, and the server responds with `Answer`. Unless that fails or has a
+# path, the caller then sends `Hello`. The server responds with `Welcome`, or with `Rejection` and closes
+# the connection. Both sides then exchange msgpack arrays of envelopes.
 
 PROTOCOL = 1  # Increment on changes that older peers cannot understand.
 
@@ -28,6 +29,22 @@ ROLES: frozenset[str] = frozenset(("master", "bulk", "worker", "client"))
 
 DEADLINE_MS_MAX = 86_400_000  # One day. To wait longer, resend the request.
 ID_MAX = (1 << 63) - 1
+OPENING_BYTES_MAX = 8_192  # So the first byte of a connection is 0, which no HTTP request starts with.
+
+
+class Opening(msgspec.Struct, frozen=True):
+    """The first frame of a connection."""
+
+    cluster_token: str
+    address: str  # The server's, as the caller knows it.
+    path: str = ""  # Set for a value or a stream (see RpcServer) instead of calls.
+
+
+class Answer(msgspec.Struct, frozen=True):
+    """The response to `Opening`. A value follows it as `size` plain bytes, since it may not fit in a frame."""
+
+    status: int  # As in HTTP.
+    size: Annotated[int, msgspec.Meta(ge=0)] = 0
 
 
 class Hello(msgspec.Struct, frozen=True, tag="hello", tag_field="type"):

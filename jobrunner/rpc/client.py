@@ -35,12 +35,12 @@ from jobrunner.rpc.dialing import (
     OnConnection,
     OnPush,
     OnRequest,
+    Session,
     connect,
     fetch,
-    new_session,
 )
 from jobrunner.rpc.tls import certificates_of
-from jobrunner.rpc.transfer import BlobId, download, post
+from jobrunner.rpc.transfer import BlobId, BlobRequest, download, post
 from jobrunner.spec.settings import Settings
 from jobrunner.system.clock import Clock, SystemClock
 
@@ -105,7 +105,7 @@ class MasterClient:
         self.addresses = tuple(addresses)
         self.leader_address = ""
         self.leader_epoch = 0
-        self.session = new_session(cluster_token, certificates_of(settings.cluster))  # For `fetch`.
+        self.session = Session(cluster_token, certificates_of(settings.cluster))
         self._cluster_id = cluster_id
         self._role: Role = role
         self._identity = identity
@@ -359,7 +359,7 @@ class MasterClient:
         return bool(self.connected)
 
     async def fetch(self, path: str, *, bytes_max: int, timeout_s: float | None = None) -> bytes:
-        """GET `path` from the leader, falling back to other connected masters.
+        """Fetch the value at `path` from the leader, falling back to other connected masters.
 
         Every master eventually stores every blob. Raises the last master's Unavailable, Refused or Denied error.
         """
@@ -403,15 +403,15 @@ class MasterClient:
 
     async def _upload_to(self, address: str, blob: BlobId, file: BinaryIO, size: int) -> None:
         try:
-            status = await post(self.session, address, f"{blob.route}/replicate")
+            status = await post(self.session, address, BlobRequest("replicate", blob))
         except Refused as error:
             if error.fields.get("status") != 404:
                 raise
             file.seek(0)
-            await post(self.session, address, blob.route, file, size)
+            await post(self.session, address, BlobRequest("put", blob, size), file)
             status = 202
         while status == 202:  # Each copy ends, because a transfer fails if it stalls.
-            status = await post(self.session, address, f"{blob.route}/replicate")
+            status = await post(self.session, address, BlobRequest("replicate", blob))
 
     def _by_preference(self, *, leader_first: bool) -> list[str]:
         """Return the connected masters in random order, except for the leader. Unresponsive ones come last."""
@@ -442,6 +442,7 @@ class MasterClient:
             return await connect(
                 address,
                 cluster_id=self._cluster_id,
+                cluster_token=self.session.cluster_token,
                 role=self._role,
                 identity=self._identity,
                 name=self._name,
@@ -450,7 +451,6 @@ class MasterClient:
                 on_request=self._on_request,
                 settings=self._settings,
                 timeout_s=self._settings.limits.call_timeout_ms / 1000,
-                session=self.session,
                 clock=self._clock,
             )
 

@@ -1,4 +1,4 @@
-"""One end of a connection: a WebSocket, its channel, and the I/O between them.
+"""One end of a connection: a wire, its channel, and the I/O between them.
 
 A reader task processes frames in order. Replies complete calls, pushes go to the handler, and each request runs in its
 own task. Sending never blocks: a writer task absorbs backpressure from the peer.
@@ -11,28 +11,23 @@ import asyncio
 import contextlib
 import logging
 import socket as sockets
-import types
-from collections.abc import Awaitable, Callable, Coroutine, Generator
+from collections.abc import Callable
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Protocol
 
-import aiohttp
 import msgspec
 
 from jobrunner.errors import JobrunnerError, Refused, SpecError, Unavailable, Unknown
 from jobrunner.rpc.channel import BadFrame, Channel, Envelope, Failure, Push, Reply, Request, remote_error
+from jobrunner.rpc.wire import Wire
 from jobrunner.spec.settings import Settings
 from jobrunner.system import portable
 from jobrunner.system.clock import Clock, SystemClock
 
-if TYPE_CHECKING:
-    from aiohttp import web
-
 logger = logging.getLogger(__name__)
 
 _AT_ONCE_BYTES = 16_384  # Less than the high-water mark of any transport.
-_WRITE_ERRORS = (aiohttp.ClientError, OSError, RuntimeError)
 _FLUSH_S = 0.2  # How long `close` waits for the queue to drain. A healthy peer needs a millisecond.
 # The kernel drops the connection after this many session.ttl_ms periods without a TCP acknowledgement.
 _UNACKNOWLEDGED_TTLS = 3
@@ -77,45 +72,6 @@ class Peer(msgspec.Struct, frozen=True):
         return f"{self.name or self.role} at {self.address}"
 
 
-class Wire(msgspec.Struct, frozen=True):
-    """An aiohttp WebSocket that carries only binary messages, and its transport.
-
-    Closing goes through the transport, because the WebSocket's closing handshake would block on a dead peer.
-    """
-
-    socket: "aiohttp.ClientWebSocketResponse | web.WebSocketResponse"
-    transport: asyncio.Transport
-    response: aiohttp.ClientResponse | None = None  # The response to the upgrade request, on the side that dialled.
-
-    async def receive(self) -> bytes:
-        """Return the next frame. Raises Unavailable if the connection ends or the peer violates the protocol."""
-        message = await self.socket.receive()
-        if message.type is aiohttp.WSMsgType.BINARY:
-            frame: bytes = message.data
-            return frame
-        if isinstance(message.data, aiohttp.WebSocketError):
-            is_too_big = message.data.code == aiohttp.WSCloseCode.MESSAGE_TOO_BIG
-            if is_too_big:
-                reason = "a frame exceeds limits.frame_bytes_max"
-            else:
-                reason = f"invalid frame: {message.data}"
-        elif message.type in (aiohttp.WSMsgType.TEXT, aiohttp.WSMsgType.PING, aiohttp.WSMsgType.PONG):
-            reason = f"unexpected {message.type.name} frame"
-        else:
-            raise Unavailable("closed by the peer")
-        logger.warning("closing the connection to %s: %s", self.transport.get_extra_info("peername"), reason)
-        raise Unavailable(reason)
-
-    def close(self, *, linger: bool = False) -> None:
-        """Close immediately, or with `linger` once the transport's buffer has been written."""
-        if linger:
-            self.transport.close()
-        else:
-            self.transport.abort()
-        if self.response is not None:
-            self.response.close()  # Otherwise aiohttp reports an unclosed connection.
-
-
 class Outbox:
     """Connections with responses deferred to the end of the event loop iteration, to coalesce them into one frame.
 
@@ -156,7 +112,7 @@ class Connection:
         fast_path: FastPath | None = None,
         outbox: Outbox | None = None,
     ) -> None:
-        """Wrap a WebSocket that has completed the handshake.
+        """Wrap a wire that has completed the handshake.
 
         `fast_path` is tried before `on_request` to avoid creating a task for frequent requests. It returns True to
         accept the request, and must then call its third argument once with the response, at any time. Responses are
@@ -182,6 +138,7 @@ class Connection:
             queue_bytes_max=settings.raft.queue_bytes_max,
             calls_max=settings.limits.calls_max,
         )
+        self._frame_bytes_max = settings.limits.frame_bytes_max
         self._stall_s = settings.session.ttl_ms / 1000
         self._loop = asyncio.get_running_loop()
         self._futures: dict[int, asyncio.Future[msgspec.Struct]] = {}
@@ -189,8 +146,7 @@ class Connection:
         self._runner: asyncio.Task[None] | None = None
         self._reader: asyncio.Task[None] | None = None
         self._writer: asyncio.Task[None] | None = None
-        # Awaited by the writer while it is idle. The result is a suspended send for the writer to finish, if any.
-        self._wake: asyncio.Future[Awaitable[None] | None] | None = None
+        self._wake: asyncio.Future[None] | None = None  # Awaited by the writer while it is idle.
         self._writing_since: float | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = inf  # The deadline that `_timer` is set for.
@@ -250,7 +206,7 @@ class Connection:
             self._flush()
 
     def abort(self, reason: str = "aborted") -> None:
-        """Close immediately, dropping queued messages. Skips the closing handshake, which blocks on a dead peer."""
+        """Close immediately, dropping queued messages."""
         self._end(reason)
 
     async def close(self) -> None:
@@ -262,17 +218,9 @@ class Connection:
             await asyncio.sleep(0.002)
         return self._end("closed with unsent messages")
 
-    def start(self, at_end: Callable[[], Awaitable[None]] | None = None) -> None:
-        """Run the connection in a task, then call `at_end`. Nothing is received before the caller's next await."""
-
-        async def run() -> None:
-            try:
-                await self.run()
-            finally:
-                if at_end is not None:
-                    await at_end()
-
-        self._runner = self._loop.create_task(run())
+    def start(self) -> None:
+        """Run the connection in a task. Nothing is received before the caller's next await."""
+        self._runner = self._loop.create_task(self.run())
 
     async def run(self) -> None:
         """Serve the connection until it closes. Call only once."""
@@ -292,9 +240,14 @@ class Connection:
     async def _read(self) -> None:
         while self._open:
             try:
-                frame = await self._wire.receive()
-            except Unavailable as error:
-                self._end(str(error))
+                frame = await self._wire.receive(self._frame_bytes_max)
+            except BadFrame:
+                reason = "a frame exceeds limits.frame_bytes_max"
+                logger.warning("closing the connection to %s: %s", self.peer, reason)
+                self._end(reason)
+                return
+            except OSError:
+                self._end("closed by the peer")
                 return
             try:
                 self._on_frame(frame)
@@ -354,16 +307,16 @@ class Connection:
     async def _write(self) -> None:
         try:
             while True:
-                if (frame := self._channel.next_frame()) is not None:
-                    sending: Awaitable[None] | None = self._wire.socket.send_bytes(frame)
-                else:
+                frame = self._channel.next_frame()
+                if frame is None:
                     self._wake = self._loop.create_future()
-                    sending = await self._wake
-                if sending is not None:
-                    self._writing_since = self._clock.now()
-                    await sending
-                    self._writing_since = None
-        except _WRITE_ERRORS as error:
+                    await self._wake
+                    continue
+                self._wire.send(frame)
+                self._writing_since = self._clock.now()
+                await self._wire.drain()
+                self._writing_since = None
+        except OSError as error:
             self._write_failed(error)
 
     def _write_failed(self, error: Exception) -> None:
@@ -382,12 +335,7 @@ class Connection:
         elif frame := self._channel.next_frame():
             self._wrote_this_turn = True
             self._loop.call_soon(self._next_turn)
-            try:
-                if suspended := _start_eagerly(self._wire.socket.send_bytes(frame)):
-                    self._wake.set_result(suspended)
-            except _WRITE_ERRORS as error:
-                self._wake.cancel()  # Stop the writer, so that no later frame can take the place of this one.
-                self._write_failed(error)
+            self._wire.send(frame)
 
     def _is_idle(self) -> bool:
         return not self._transport.is_closing() and self._transport.get_write_buffer_size() == 0
@@ -498,24 +446,7 @@ class Connection:
             logger.exception("%s of the connection to %s failed", name, self.peer)
 
 
-def _start_eagerly(coroutine: Coroutine[Any, Any, None]) -> Awaitable[None] | None:
-    """Run a coroutine until it first suspends. Return an awaitable for the remainder, or None if it has finished.
-
-    This is the equivalent of Python 3.12's eager tasks, without the cost of a task.
-    """
-    try:
-        return _resume(coroutine, coroutine.send(None))
-    except StopIteration:
-        return None
-
-
-@types.coroutine
-def _resume(coroutine: Any, awaited: object) -> Generator[Any, None, None]:
-    yield awaited
-    yield from coroutine
-
-
-def _limit_unacknowledged(transport: asyncio.Transport, timeout_ms: int) -> None:
+def _limit_unacknowledged(transport: asyncio.BaseTransport, timeout_ms: int) -> None:
     """Make the kernel drop connections to unreachable hosts instead of retransmitting for 15 minutes."""
     sock = transport.get_extra_info("socket")
     if sock is not None and sock.family in (sockets.AF_INET, sockets.AF_INET6):

@@ -1,22 +1,39 @@
-"""Outgoing connections: the client handshake, HTTP downloads, and reconnection with backoff."""
+"""Outgoing connections: the client handshake, fetching values, and reconnection with backoff."""
 
 import asyncio
+import contextlib
 import logging
 import os
 import random
 import socket as sockets
-from collections.abc import Awaitable, Callable
-from contextvars import ContextVar
+import ssl
+from collections.abc import Awaitable, Callable, Iterator
+from http import HTTPStatus
+from typing import TYPE_CHECKING
 
-import aiohttp
 import msgspec
 
 from jobrunner.errors import Denied, JobrunnerError, Refused, Unavailable
-from jobrunner.rpc.channel import PROTOCOL, Hello, Rejection, Role, Welcome
-from jobrunner.rpc.connection import Connection, Peer, Wire
+from jobrunner.rpc.address import split_address
+from jobrunner.rpc.channel import (
+    OPENING_BYTES_MAX,
+    PROTOCOL,
+    Answer,
+    BadFrame,
+    Hello,
+    Opening,
+    Rejection,
+    Role,
+    Welcome,
+)
+from jobrunner.rpc.connection import Connection, Peer
 from jobrunner.rpc.tls import Certificates, certificates_of, client_context
+from jobrunner.rpc.wire import Wire
 from jobrunner.spec.settings import Settings
 from jobrunner.system.clock import Clock
+
+if TYPE_CHECKING:
+    import aiohttp
 
 logger = logging.getLogger(__name__)
 
@@ -25,44 +42,39 @@ OnPush = Callable[[Connection, msgspec.Struct], None]
 OnRequest = Callable[[msgspec.Struct], Awaitable[msgspec.Struct]]
 OnConnection = Callable[[Connection], None]
 
-_CLOSE_S = 0.1  # Timeout for the closing handshake after a rejected frame.
-_CHUNK_BYTES = 65_536
 
-# Collects the HTTP responses during `ws_connect`. Only a request trace exposes aiohttp's transport publicly.
-_upgrade_responses: ContextVar[list[aiohttp.ClientResponse]] = ContextVar("upgrade_responses")
+class Session:
+    """The credentials for a cluster's ports, and an HTTP client that uses them. Must be closed after use."""
 
+    def __init__(self, cluster_token: str, certificates: Certificates | None = None) -> None:
+        self.cluster_token = cluster_token
+        self.context: ssl.SSLContext | None = None
+        if certificates is not None:
+            self.context = client_context(certificates)
+        self._client: aiohttp.ClientSession | None = None
 
-class HttpSession(msgspec.Struct, frozen=True):
-    """An HTTP client with the cluster token and optional TLS certificates. Must be closed after use."""
+    @property
+    def client(self) -> "aiohttp.ClientSession":
+        """The HTTP client, which is created on first use."""
+        if self._client is None:
+            import aiohttp
 
-    client: aiohttp.ClientSession
-    tls: bool
+            self._client = aiohttp.ClientSession(
+                headers={"Authorization": f"Bearer {self.cluster_token}"},
+                connector=aiohttp.TCPConnector(limit=0, ssl=self.context or True),
+                cookie_jar=aiohttp.DummyCookieJar(),
+                timeout=aiohttp.ClientTimeout(total=None),
+            )
+        return self._client
 
-    def url(self, scheme: str, address: str, path: str) -> str:
-        """Build a URL. `scheme` is "http" or "ws"."""
-        return f"{scheme}{'s' if self.tls else ''}://{address}{path}"
+    def url(self, address: str, path: str) -> str:
+        if self.context is None:
+            return f"http://{address}{path}"
+        return f"https://{address}{path}"
 
     async def close(self) -> None:
-        await self.client.close()
-
-
-async def _collect_response(
-    session: aiohttp.ClientSession, context: object, end: aiohttp.TraceRequestEndParams
-) -> None:
-    _upgrade_responses.get([]).append(end.response)
-
-
-def new_session(cluster_token: str, certificates: Certificates | None = None) -> HttpSession:
-    trace = aiohttp.TraceConfig()
-    trace.on_request_end.append(_collect_response)
-    client = aiohttp.ClientSession(
-        headers={"Authorization": f"Bearer {cluster_token}"},
-        connector=aiohttp.TCPConnector(limit=0, ssl=client_context(certificates) if certificates else True),
-        cookie_jar=aiohttp.DummyCookieJar(),
-        timeout=aiohttp.ClientTimeout(total=None),
-        trace_configs=[trace],
-    )
-    return HttpSession(client, certificates is not None)
+        if self._client is not None:
+            await self._client.close()
 
 
 class _Callbacks:
@@ -100,7 +112,7 @@ async def connect(
     address: str,
     *,
     cluster_id: str,
-    cluster_token: str = "",
+    cluster_token: str,
     role: Role,
     identity: str = "",
     name: str = "",
@@ -112,20 +124,16 @@ async def connect(
     on_close: OnConnection | None = None,
     settings: Settings,
     timeout_s: float,
-    session: HttpSession | None = None,
     clock: Clock | None = None,
 ) -> Connection:
     """Connect to the server at `address`. A background task serves the connection until it closes.
 
-    `expects` is the required server identity, or "" for any. `reached_at` is this process's listen address. `session`
-    (see `new_session`) can be shared and is left open; by default a private one is created with `cluster_token`.
+    `expects` is the required server identity, or "" for any. `reached_at` is this process's listen address.
     Nothing is received before the caller's next await.
 
     Raises Denied (wrong token, cluster, protocol or identity) or Unavailable (unreachable or timed out).
     """
-    own_session = None
-    if session is None:
-        own_session = new_session(cluster_token, certificates_of(settings.cluster))
+    session = Session(cluster_token, certificates_of(settings.cluster))
     consensus = settings.cluster.consensus, settings.cluster.commit_quorum
     hello = Hello(
         protocol=PROTOCOL,
@@ -137,62 +145,55 @@ async def connect(
         address=reached_at,
         consensus=consensus,
     )
-    wire: Wire | None = None
     try:
         async with asyncio.timeout(timeout_s):
-            wire = await _upgrade(session or own_session, address, settings)
-            welcome = await _handshake(wire, hello, address)
-    except BaseException as error:
-        if wire is not None:
-            wire.close()
-        if own_session:
-            await own_session.close()
-        if isinstance(error, TimeoutError):
-            raise Unavailable(f"{address} did not answer within {timeout_s:g} s", address=address) from None
-        if isinstance(error, aiohttp.ClientError | OSError):
-            text = f"{address} cannot be reached: {_reason(error)}"
-            raise Unavailable(text, address=address, is_unresolved=_is_unresolved(error)) from None
-        raise
+            wire, _ = await open_wire(session, address)
+            with _closed_on_error(wire, address):
+                wire.send(msgspec.msgpack.encode(hello))
+                welcome = _checked_welcome(await wire.receive(settings.limits.frame_bytes_max), hello, address)
+    except TimeoutError:
+        raise Unavailable(f"{address} did not answer within {timeout_s:g} s", address=address) from None
     peer = Peer(welcome.role, welcome.identity, welcome.name, address)
     handler = _Callbacks(decode, on_push, on_request, on_close)
     connection = Connection(wire, peer, handler=handler, settings=settings, clock=clock)
-    connection.start(own_session.close if own_session else None)
+    connection.start()
     return connection
 
 
-async def _upgrade(session: HttpSession | None, address: str, settings: Settings) -> Wire:
-    assert session is not None
-    responses: list[aiohttp.ClientResponse] = []
-    token = _upgrade_responses.set(responses)
+async def open_wire(session: Session, address: str, path: str = "") -> tuple[Wire, Answer]:
+    """Open a connection and present the token. The caller must close it. Raises Denied or Unavailable."""
+    host, port = split_address(address)
     try:
-        socket = await session.client.ws_connect(
-            session.url("ws", address, "/rpc"),
-            timeout=aiohttp.ClientWSTimeout(ws_close=_CLOSE_S),
-            autoping=False,
-            autoclose=False,
-            compress=0,
-            max_msg_size=settings.limits.frame_bytes_max + 1,  # aiohttp's limit is exclusive.
-        )
-    except aiohttp.WSServerHandshakeError as error:
-        if error.status in (401, 403):
-            what = "the server rejects this host name"
-            if error.status == 401:
-                what = "wrong token"
-            raise Denied(f"{address}: {what}", address=address) from None
-        raise Unavailable(f"{address} responded with HTTP status {error.status}", address=address) from None
-    finally:
-        _upgrade_responses.reset(token)
-    response = responses[-1]
-    assert response.connection is not None and response.connection.transport is not None
-    return Wire(socket, response.connection.transport, response)
+        reader, writer = await asyncio.open_connection(host, port, ssl=session.context)
+    except (OSError, ValueError, OverflowError) as error:  # The last two are for an impossible name or port.
+        text = f"{address} cannot be reached: {_reason(error)}"
+        raise Unavailable(text, address=address, is_unresolved=isinstance(error, sockets.gaierror)) from None
+    wire = Wire(reader, writer)
+    with _closed_on_error(wire, address):
+        wire.send(msgspec.msgpack.encode(Opening(session.cluster_token, address, path)))
+        answer = msgspec.msgpack.decode(await wire.receive(OPENING_BYTES_MAX), type=Answer)
+        if answer.status == HTTPStatus.UNAUTHORIZED:
+            raise Denied(f"{address}: wrong token", address=address)
+        if answer.status == HTTPStatus.FORBIDDEN:
+            raise Denied(f"{address}: the server rejects this host name", address=address)
+    return wire, answer
 
 
-async def _handshake(wire: Wire, hello: Hello, address: str) -> Welcome:
-    await wire.socket.send_bytes(msgspec.msgpack.encode(hello))
+@contextlib.contextmanager
+def _closed_on_error(wire: Wire, address: str) -> Iterator[None]:
+    """Close the connection if the body raises, and raise a failure of the connection as Unavailable."""
     try:
-        data = await wire.receive()
-    except Unavailable:
-        raise Unavailable(f"{address} closed the connection", address=address) from None
+        yield
+    except BaseException as error:
+        wire.close()
+        if isinstance(error, BadFrame | msgspec.DecodeError):
+            raise Unavailable(f"{address} is neither a master nor a worker", address=address) from None
+        if isinstance(error, OSError):
+            raise Unavailable(f"{address} closed the connection", address=address) from None
+        raise
+
+
+def _checked_welcome(data: bytes, hello: Hello, address: str) -> Welcome:
     try:
         response: Welcome | Rejection = msgspec.msgpack.decode(data, type=Welcome | Rejection)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
@@ -211,48 +212,36 @@ async def _handshake(wire: Wire, hello: Hello, address: str) -> Welcome:
     return response
 
 
-async def fetch(session: HttpSession, address: str, path: str, *, bytes_max: int, timeout_s: float) -> bytes:
-    """Return the body of GET http://address/path. `session` carries the token (see `new_session`).
+async def fetch(session: Session, address: str, path: str, *, bytes_max: int, timeout_s: float) -> bytes:
+    """Return the value at `path` (see `RpcServer.values`).
 
     Raises Unavailable (unreachable, truncated or server error), Denied, or Refused (not found, with a `status` field,
     or larger than `bytes_max`).
     """
-    chunks: list[bytes] = []
-    size = 0
     try:
-        async with asyncio.timeout(timeout_s), session.client.get(session.url("http", address, path)) as response:
-            if response.status in (401, 403):
-                raise Denied(f"{address}: GET {path} is refused", address=address)
-            if response.status >= 500:
-                raise Unavailable(f"{address}: GET {path} returned status {response.status}", address=address)
-            if response.status != 200:
-                raise Refused(f"{address} has no {path}", address=address, status=response.status)
-            async for chunk in response.content.iter_chunked(_CHUNK_BYTES):
-                size += len(chunk)
-                if size > bytes_max:
+        async with asyncio.timeout(timeout_s):
+            wire, answer = await open_wire(session, address, path)
+            with _closed_on_error(wire, address):
+                if answer.status == HTTPStatus.NOT_FOUND:
+                    raise Refused(f"{address} has no {path}", address=address, status=answer.status)
+                if answer.status != HTTPStatus.OK:
+                    raise Unavailable(f"{address}: GET {path} returned status {answer.status}", address=address)
+                if answer.size > bytes_max:
                     raise Refused(f"{address}: {path} is larger than {bytes_max} bytes", address=address)
-                chunks.append(chunk)
+                value = await wire.read(answer.size)
     except TimeoutError:
         raise Unavailable(f"{address}: GET {path} took longer than {timeout_s:g} s", address=address) from None
-    except (aiohttp.ClientError, OSError) as error:
-        raise Unavailable(f"{address}: GET {path}: {_reason(error)}", address=address) from None
-    return b"".join(chunks)
-
-
-def _is_unresolved(error: Exception) -> bool:
-    return isinstance(getattr(error, "os_error", error), sockets.gaierror)
+    wire.close()
+    return value
 
 
 def _reason(error: Exception) -> str:
-    """Describe a connection error. aiohttp's own message misleadingly mentions SSL settings."""
-    if isinstance(error, OSError) and _is_unresolved(error):
+    """Describe a connection error."""
+    if isinstance(error, sockets.gaierror):
         return f"cannot resolve its name: {error.strerror}"
-    number = None
-    if isinstance(error, OSError):
-        number = error.errno
-    if number:
-        return os.strerror(number)
-    return str(error)
+    if isinstance(error, OSError) and error.errno and not isinstance(error, ssl.SSLError):
+        return os.strerror(error.errno)
+    return str(error) or type(error).__name__
 
 
 class Backoff:

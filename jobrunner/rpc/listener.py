@@ -12,8 +12,9 @@ import errno
 import logging
 import resource
 import socket as sockets
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from ssl import SSLContext
+from typing import cast
 
 import msgspec
 
@@ -61,23 +62,59 @@ class _PendingConnection(msgspec.Struct, frozen=True):
     timer: asyncio.TimerHandle
 
 
+class Arrival(asyncio.Protocol):
+    """The protocol of a new connection, until its first bytes show which protocol it needs."""
+
+    transport: asyncio.Transport
+
+    def __init__(self) -> None:
+        self.data = b""
+        self.owner: asyncio.Protocol = self  # The connection's current protocol.
+        self.is_settled = asyncio.Event()  # Set once there is data, or there will be none.
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+
+    def data_received(self, data: bytes) -> None:
+        self.data += data
+        self.transport.pause_reading()
+        self.is_settled.set()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.is_settled.set()
+
+    def hand_over(self, protocol: asyncio.Protocol) -> None:
+        """Pass the connection and its data to `protocol`. Raises OSError if the connection is closed."""
+        if self.transport.is_closing():
+            raise ConnectionResetError("the connection is closed")
+        self.owner = protocol
+        self.transport.set_protocol(protocol)
+        protocol.connection_made(self.transport)
+        self.transport.resume_reading()
+        protocol.data_received(self.data)
+
+
 class Listener:
-    """Accept loop for a bound socket. The owner must call `authenticated` for protocols that present the token."""
+    """Accept loop for a bound socket.
+
+    `serve` runs in a task for each connection that has sent something. The owner must call `authenticated` for
+    connections that present the token.
+    """
 
     def __init__(
         self,
         sock: sockets.socket,
-        make_protocol: Callable[[], asyncio.Protocol],
+        serve: Callable[[Arrival], Awaitable[None]],
         *,
         authenticate_s: float,
         context: SSLContext | None = None,
     ) -> None:
         self._socket = sock
-        self._make_protocol = make_protocol
+        self._serve = serve
         self._authenticate_s = authenticate_s
         self._context = context
         self._loop = asyncio.get_running_loop()
-        self._pending: dict[asyncio.BaseProtocol, _PendingConnection] = {}  # Oldest first.
+        self._pending: dict[Arrival, _PendingConnection] = {}  # Oldest first.
         self._tasks: set[asyncio.Task[None]] = set()
         self._resume: asyncio.TimerHandle | None = None
         self._warned_at = -_WARN_S
@@ -87,20 +124,28 @@ class Listener:
         self._socket.listen(_BACKLOG)
         self._loop.add_reader(self._socket, self._accept)
 
-    async def stop(self) -> None:
+    def stop_accepting(self) -> None:
         """Stop listening, and close the pending connections."""
         if self._resume is not None:
             self._resume.cancel()
         self._loop.remove_reader(self._socket)
         self._socket.close()
-        for protocol in list(self._pending):
-            self._drop(protocol)
+        for arrival in list(self._pending):
+            self._drop(arrival)
+
+    async def stop(self) -> None:
+        """Close the connections that are still being served. Call `stop_accepting` first."""
+        await asyncio.sleep(0)  # A task that is cancelled before it starts would not close its socket.
+        for task in self._tasks:
+            task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def authenticated(self, protocol: asyncio.BaseProtocol) -> None:
         """Mark the connection of `protocol` as authenticated."""
-        if pending := self._pending.pop(protocol, None):
-            pending.timer.cancel()
+        for arrival in reversed(self._pending):
+            if arrival.owner is protocol:
+                self._pending.pop(arrival).timer.cancel()
+                return
 
     def warn(self, text: str) -> None:
         """Log a warning, at most once per minute."""
@@ -133,33 +178,46 @@ class Listener:
         sock.setblocking(False)
         with contextlib.suppress(OSError):  # Already closed.
             sock.setsockopt(sockets.IPPROTO_TCP, sockets.TCP_NODELAY, 1)
-        protocol = self._make_protocol()
-        timer = self._loop.call_later(self._authenticate_s, self._drop, protocol)
-        self._pending[protocol] = _PendingConnection(sock, host, timer)
-        task = self._loop.create_task(self._connect(sock, protocol))
+            sock.setsockopt(sockets.SOL_SOCKET, sockets.SO_KEEPALIVE, 1)
+        arrival = Arrival()
+        timer = self._loop.call_later(self._authenticate_s, self._drop, arrival)
+        self._pending[arrival] = _PendingConnection(sock, host, timer)
+        task = self._loop.create_task(self._connect(sock, arrival))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _connect(self, sock: sockets.socket, protocol: asyncio.Protocol) -> None:
+    async def _connect(self, sock: sockets.socket, arrival: Arrival) -> None:
         if self._context:
             limits = {"ssl_handshake_timeout": self._authenticate_s}
         else:
             limits = {}
         try:
-            await self._loop.connect_accepted_socket(lambda: protocol, sock, ssl=self._context, **limits)
+            await self._loop.connect_accepted_socket(lambda: arrival, sock, ssl=self._context, **limits)
         except OSError as error:  # This includes TLS errors. A port scan must not fill the log.
             logger.debug("a connection was not accepted: %s", error)
-            self._drop(protocol)
+            self._drop(arrival)
             sock.close()
+            return
+        try:
+            await arrival.is_settled.wait()
+            if arrival.data:
+                await self._serve(arrival)
+        except asyncio.CancelledError:
+            arrival.transport.abort()
+            raise
+        except Exception:
+            if not arrival.transport.is_closing():
+                logger.exception("a connection could not be served")
+            arrival.transport.abort()
 
     def _evict_pending(self, host: str) -> None:
         """Evict pending connections until one more from `host` fits within the limits."""
         limit = max(16, min(_PENDING_MAX, descriptor_limit() // _PENDING_SHARE))
         if len(self._pending) < limit // 2:
             return
-        for protocol in [each for each, pending in self._pending.items() if pending.socket.fileno() < 0]:
-            self._drop(protocol)  # Closed without authenticating.
-        neighbours = [protocol for protocol, pending in self._pending.items() if pending.host == host]
+        for arrival in [each for each, pending in self._pending.items() if pending.socket.fileno() < 0]:
+            self._drop(arrival)  # Closed without authenticating.
+        neighbours = [arrival for arrival, pending in self._pending.items() if pending.host == host]
         if len(neighbours) >= limit // 2:
             self.warn(f"{host} opens connections without the cluster's token: the oldest are closed")
             self._drop(neighbours[0])
@@ -167,9 +225,9 @@ class Listener:
             self.warn("many hosts open connections without the cluster's token: the oldest are closed")
             self._drop(next(iter(self._pending)))
 
-    def _drop(self, protocol: asyncio.BaseProtocol) -> None:
+    def _drop(self, arrival: Arrival) -> None:
         """Close a pending connection. Shutting down the socket works in any state, even during a TLS handshake."""
-        if pending := self._pending.pop(protocol, None):
+        if pending := self._pending.pop(arrival, None):
             pending.timer.cancel()
             with contextlib.suppress(OSError):  # Already closed.
                 pending.socket.shutdown(sockets.SHUT_RDWR)

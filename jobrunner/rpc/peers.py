@@ -15,8 +15,7 @@ import msgspec
 from jobrunner.ids import MemberId
 from jobrunner.rpc.channel import Role
 from jobrunner.rpc.connection import Connection
-from jobrunner.rpc.dialing import Backoff, Dialer, connect, new_session
-from jobrunner.rpc.tls import certificates_of
+from jobrunner.rpc.dialing import Backoff, Dialer, connect
 from jobrunner.spec.settings import Settings
 from jobrunner.system.clock import Clock
 
@@ -78,7 +77,7 @@ class PeerLinks:
         self._rng = rng or random.Random()
         self._clock = clock
         self._loop = asyncio.get_running_loop()
-        self._session = new_session(cluster_token, certificates_of(settings.cluster))
+        self._cluster_token = cluster_token
         self._links: dict[MemberId, _Link] = {}
         self._stopping: set[asyncio.Task[None]] = set()
         self._unreachable: set[MemberId] = set()  # Reported at the end of this loop iteration.
@@ -124,13 +123,13 @@ class PeerLinks:
         self._links.clear()
         self._unreachable.clear()
         await asyncio.gather(*(link.stop() for link in links), *self._stopping)
-        await self._session.close()
 
     def _keep_connected(self, member: MemberId, address: str, role: Role) -> Dialer:
         async def dial() -> Connection:
             return await connect(
                 address,
                 cluster_id=self._cluster_id,
+                cluster_token=self._cluster_token,
                 role=role,
                 identity=self._member,
                 name=self._name,
@@ -139,7 +138,6 @@ class PeerLinks:
                 decode=_refuse,
                 settings=self._settings,
                 timeout_s=self._settings.probe_timeout_s,  # The kernel accepts connections for a suspended process.
-                session=self._session,
                 clock=self._clock,
             )
 

@@ -1,11 +1,7 @@
-"""The server on a process's single port: `/rpc`, internal HTTP routes, and the hook for the HTTP front end.
+"""The server for a process's single port: RPC, values that other processes fetch, streams, and HTTP.
 
-`/rpc` and the internal routes serve other cluster processes and require the cluster token. Requests that a web page may
-have triggered (an `Origin` header or a foreign `Host`) are rejected even with the token. `listener.py` closes
-connections that do not authenticate in time.
-
-All other paths go to the HTTP front end, which does its own authorization (see `web/access/authorization.py`). Without
-a front end, they require the cluster token too.
+The first byte of a connection tells frames (`wire.py`) from HTTP (`http.py`). Frames require the cluster token, and a
+web page cannot send them. `listener.py` closes connections that do not authenticate in time.
 
 Unauthenticated requests are not logged, so a port scan cannot fill the disk.
 """
@@ -16,29 +12,43 @@ import hmac
 import logging
 import socket as sockets
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Generic, Protocol, TypeVar
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
 import msgspec
-from aiohttp import ClientError, web
-from aiohttp.http_exceptions import HttpProcessingError
 
-from jobrunner.errors import SpecError, Unavailable
+from jobrunner.errors import JobrunnerError, SpecError
 from jobrunner.rpc.address import canonical_host, join_address, split_address
-from jobrunner.rpc.channel import PROTOCOL, ROLES, Hello, Rejection, Role, Welcome
-from jobrunner.rpc.connection import Connection, FastPath, Handler, Outbox, Peer, Wire
-from jobrunner.rpc.listener import Listener, clients_max
+from jobrunner.rpc.channel import (
+    OPENING_BYTES_MAX,
+    PROTOCOL,
+    ROLES,
+    BadFrame,
+    Hello,
+    Opening,
+    Rejection,
+    Role,
+    Welcome,
+)
+from jobrunner.rpc.connection import Connection, FastPath, Handler, Outbox, Peer
+from jobrunner.rpc.listener import Arrival, Listener, clients_max
 from jobrunner.rpc.tls import certificates_of, server_context
+from jobrunner.rpc.wire import Wire
 from jobrunner.spec.settings import Settings
 from jobrunner.system.clock import Clock
 
-logger = logging.getLogger(__name__)
-http_logger = logging.getLogger(f"{__name__}.http")  # aiohttp's messages, mostly handler tracebacks.
-http_logger.addFilter(lambda record: not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError)))
+if TYPE_CHECKING:
+    from aiohttp import web
 
-HttpHandler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+    from jobrunner.rpc.http import HttpHandler
+
+logger = logging.getLogger(__name__)
+
+# Returns the value with a name, or None if there is none. Raises JobrunnerError if it cannot tell now.
+ReadValue = Callable[[str], Awaitable[bytes | None]]
+RouteLoader = Callable[[], Iterable["web.RouteDef"]]
 
 _LOOPBACK = frozenset(("localhost", "127.0.0.1", "::1"))
-_CLOSE_S = 0.1  # Timeout for the closing handshake after a rejection.
 _REFUSED_MAX = 100
 _HEX = frozenset("0123456789abcdef")
 
@@ -66,46 +76,35 @@ class RpcServer:
         self.outbox = Outbox()  # Batches the responses of one loop iteration.
         self._refused: set[tuple[str, str]] = set()  # (identity, reason) pairs, to log each rejection once.
         self.address = ""
+        # The next four are to be filled before the first request.
+        self.values: dict[str, ReadValue] = {}  # By path, for `fetch` and HTTP. A name follows a path that ends in "/".
+        self.streams: dict[str, Callable[[Wire], Awaitable[None]]] = {}  # By path. Each takes over a connection.
+        self.load_routes: RouteLoader = list  # Called in a thread, so it may import slow modules.
         self.frontend: HttpHandler | None = None  # The HTTP front end. Handles all unregistered paths.
         self._welcome = Welcome(protocol=PROTOCOL, cluster_id=cluster_id, role=role, identity=identity, name=name)
-        self._authorization = f"Bearer {cluster_token}".encode()
+        self._cluster_token = cluster_token.encode()
         self._settings = settings
         self._handler = handler
         self._host_names = {*_LOOPBACK, *map(canonical_host, (settings.cluster.host, *host_names))}
         self._admit = admit
         self._clock = clock
         self._fast_path = fast_path
-        self._app = web.Application(middlewares=[self._authorize])
-        self._app.router.add_get("/rpc", self._rpc)
-        self._runner: web.AppRunner | None = None
+        self._http: asyncio.Task[web.AppRunner] | None = None  # Started by the first HTTP request.
         self._listener: Listener | None = None
-
-    def add_get(self, path: str, handler: HttpHandler) -> None:
-        """Serve GET and HEAD at an aiohttp path pattern. Must be called before `start`."""
-        self._app.router.add_get(path, handler)
-
-    def add_post(self, path: str, handler: HttpHandler) -> None:
-        """Serve POST at an aiohttp path pattern. Must be called before `start`."""
-        self._app.router.add_post(path, handler)
 
     async def start(self, sock: sockets.socket | None = None, host: str = "127.0.0.1", port: int = 0) -> str:
         """Listen on a bound socket, or on (host, port). Port 0 lets the system choose. Return "host:port".
 
         Raises SpecError if the address is in use or does not belong to this machine.
         """
-        self._runner = web.AppRunner(
-            self._app, access_log=None, handle_signals=False, shutdown_timeout=_CLOSE_S, logger=http_logger
-        )
-        await self._runner.setup()
         if sock is None:
             sock = bind(host, port)
         certificates = certificates_of(self._settings.cluster)
         context = None
         if certificates:
             context = server_context(certificates)
-        assert self._runner.server is not None
         self._listener = Listener(
-            sock, self._runner.server, authenticate_s=self._settings.limits.call_timeout_ms / 1000, context=context
+            sock, self._serve, authenticate_s=self._settings.limits.call_timeout_ms / 1000, context=context
         )
         self._listener.start()
         bound, port = sock.getsockname()[:2]
@@ -115,62 +114,93 @@ class RpcServer:
 
     async def stop(self) -> None:
         """Stop listening, briefly flush queued messages, and close all connections."""
-        if self._runner is None:
+        if self._listener is None:
             return
-        if self._listener is not None:
-            await self._listener.stop()
+        listener = self._listener
+        self._listener = None
+        listener.stop_accepting()
         await asyncio.gather(*(connection.close() for connection in list(self.connections)))
-        await self._runner.cleanup()
-        self._runner = None
+        await listener.stop()
+        if self._http is not None:
+            runner = await self._http
+            await runner.cleanup()
 
-    # --- HTTP ---
+    def is_token(self, token: str) -> bool:
+        """Return whether `token` is the cluster token."""
+        return hmac.compare_digest(token.encode(errors="surrogateescape"), self._cluster_token)
 
-    def mark_authenticated(self, request: web.Request) -> None:
+    def is_own_address(self, address: str) -> bool:
+        """Return whether the host of `address` is one of this server's names."""
+        host, _ = split_address(address)
+        return host in self._host_names
+
+    def mark_authenticated(self, request: "web.Request") -> None:
         """Mark the request's connection as authenticated so that the listener keeps it open."""
         if self._listener is not None:
             self._listener.authenticated(request.protocol)
 
-    @web.middleware
-    async def _authorize(self, request: web.Request, handler: HttpHandler) -> web.StreamResponse:
-        if self.frontend is not None and isinstance(request.match_info.http_exception, web.HTTPNotFound):
-            return await self.frontend(request)
-        authorization = request.headers.get("Authorization", "").encode(errors="surrogateescape")
-        if not hmac.compare_digest(authorization, self._authorization):
-            refusal = web.Response(status=401)
-            refusal.force_close()
-            return refusal
-        self.mark_authenticated(request)
-        if "Origin" in request.headers:
-            return web.Response(status=403, text="browser requests are not allowed (Origin header)\n")
-        if split_address(request.headers.get("Host", ""))[0] not in self._host_names:
-            return web.Response(status=403, text="unknown host name (Host header)\n")
-        return await handler(request)
-
-    # --- /rpc ---
-
-    async def _rpc(self, request: web.Request) -> web.StreamResponse:
-        limits = self._settings.limits
-        socket = web.WebSocketResponse(
-            compress=False,
-            autoping=False,  # Otherwise the reader would write a pong.
-            autoclose=False,
-            timeout=_CLOSE_S,
-            max_msg_size=limits.frame_bytes_max + 1,  # aiohttp's limit is exclusive.
-        )
-        wire = peer = None
+    async def read_value(self, path: str) -> tuple[HTTPStatus, bytes]:
+        """Return the status and the body of the response to a request for a value."""
+        name = ""
+        if path not in self.values:
+            directory, _, name = path.rpartition("/")
+            path = f"{directory}/"
+        if path not in self.values:
+            return HTTPStatus.NOT_FOUND, b""
         try:
-            async with asyncio.timeout(limits.call_timeout_ms / 1000):
-                await socket.prepare(request)
-                if request.transport is not None:
-                    wire = Wire(socket, request.transport)
-                    peer = await self._handshake(wire, _peer_address(request))
-        except (TimeoutError, ClientError, OSError) as error:  # The caller disconnected, which is harmless.
-            logger.debug("%s: no handshake: %s", _peer_address(request), error)
-        if wire is None:  # The connection closed during the upgrade.
-            return web.Response(status=400)
+            value = await self.values[path](name)
+        except JobrunnerError as error:
+            return HTTPStatus.SERVICE_UNAVAILABLE, f"{error}\n".encode()
+        if value is None:
+            return HTTPStatus.NOT_FOUND, b""
+        return HTTPStatus.OK, value
+
+    async def _serve(self, arrival: Arrival) -> None:
+        if arrival.data[0] == 0:
+            await self._serve_frames(arrival)
+            return
+        if self._http is None:
+            self._http = asyncio.create_task(self._start_http())
+        runner = await asyncio.shield(self._http)
+        assert runner.server is not None
+        arrival.hand_over(runner.server())
+
+    async def _start_http(self) -> "web.AppRunner":
+        def load() -> "web.AppRunner":
+            from jobrunner.rpc.http import make_runner
+
+            return make_runner(self, self.load_routes(), self.values)
+
+        try:
+            runner = await asyncio.to_thread(load)  # Blocking the loop for that long could trigger an election.
+        except Exception:  # Such as a lack of file descriptors. The next request tries again.
+            self._http = None
+            raise
+        await runner.setup()
+        return runner
+
+    # --- frames ---
+
+    async def _serve_frames(self, arrival: Arrival) -> None:
+        reader = asyncio.StreamReader()
+        protocol = asyncio.StreamReaderProtocol(reader)
+        arrival.hand_over(protocol)
+        wire = Wire(reader, asyncio.StreamWriter(arrival.transport, protocol, reader, asyncio.get_running_loop()))
+        address = _peer_address(arrival.transport)
+        peer = None
+        try:
+            opening = await self._authenticate(wire, protocol)
+            if opening is not None and opening.path:
+                await self._serve_path(wire, opening.path)
+            elif opening is not None:
+                wire.answer(HTTPStatus.OK)
+                async with asyncio.timeout(self._settings.limits.call_timeout_ms / 1000):
+                    peer = await self._handshake(wire, address)
+        except (BadFrame, OSError) as error:  # The caller disconnected or is too slow, which is harmless.
+            logger.debug("%s: %s", address, error)
         if peer is None:
             wire.close(linger=True)
-            return socket
+            return
         connection = Connection(
             wire,
             peer,
@@ -185,14 +215,37 @@ class RpcServer:
             await connection.run()
         finally:
             self.connections.discard(connection)
-        return socket
+
+    async def _serve_path(self, wire: Wire, path: str) -> None:
+        if path in self.streams:
+            wire.answer(HTTPStatus.OK)
+            await self.streams[path](wire)
+        else:
+            status, value = await self.read_value(path)
+            wire.answer(status, value)
+        await wire.drain()
+
+    async def _authenticate(self, wire: Wire, protocol: asyncio.Protocol) -> Opening | None:
+        """Return the first frame, or None if the caller was refused."""
+        try:
+            opening = msgspec.msgpack.decode(await wire.receive(OPENING_BYTES_MAX), type=Opening)
+        except (BadFrame, msgspec.MsgspecError, ValueError, RecursionError):
+            return None
+        if not self.is_token(opening.cluster_token):
+            wire.answer(HTTPStatus.UNAUTHORIZED)
+            return None
+        if self._listener is None:  # The server is stopping.
+            return None
+        self._listener.authenticated(protocol)
+        if not self.is_own_address(opening.address):  # Otherwise only the caller's HTTP requests would fail, later.
+            wire.answer(HTTPStatus.FORBIDDEN)
+            return None
+        return opening
 
     async def _handshake(self, wire: Wire, address: str) -> Peer | None:
         try:
-            hello = msgspec.msgpack.decode(await wire.receive(), type=Hello)
-        except Unavailable:
-            return None
-        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+            hello = msgspec.msgpack.decode(await wire.receive(self._settings.limits.frame_bytes_max), type=Hello)
+        except (BadFrame, msgspec.MsgspecError, ValueError, RecursionError) as error:
             logger.warning("%s sent no handshake: %s", address, error)
             return None
         if reason := self._refusal_reason(hello):
@@ -200,7 +253,7 @@ class RpcServer:
                 self._refused = {*list(self._refused)[:_REFUSED_MAX], (hello.identity, reason)}
                 text = "%s (%s) at %s was rejected: %s"
                 logger.warning(text, hello.name or hello.role, hello.identity, address, reason)
-            await wire.socket.send_bytes(msgspec.msgpack.encode(Rejection(reason)))
+            wire.send(msgspec.msgpack.encode(Rejection(reason)))
             return None
         reason = ""
         if self._admit is not None:
@@ -208,9 +261,9 @@ class RpcServer:
         if hello.role == "client" and self._is_full():
             reason = "too many clients are connected"
         if reason:
-            await wire.socket.send_bytes(msgspec.msgpack.encode(Rejection(reason, for_now=True)))
+            wire.send(msgspec.msgpack.encode(Rejection(reason, for_now=True)))
             return None
-        await wire.socket.send_bytes(msgspec.msgpack.encode(self._welcome))
+        wire.send(msgspec.msgpack.encode(self._welcome))
         return Peer(
             role=hello.role, identity=hello.identity, name=hello.name, address=address, reached_at=hello.address
         )
@@ -274,10 +327,8 @@ def bind(host: str, port: int, *, shared: bool = False) -> sockets.socket:
     return sock
 
 
-def _peer_address(request: web.Request) -> str:
-    name = None
-    if request.transport:
-        name = request.transport.get_extra_info("peername")
+def _peer_address(transport: asyncio.Transport) -> str:
+    name = transport.get_extra_info("peername")
     if not name:
         return "?"
     return join_address(name[0], name[1])
@@ -289,7 +340,7 @@ def _peer_address(request: web.Request) -> str:
 class WebHandler(Protocol):
     """Handler for HTTP requests from browsers and API clients."""
 
-    async def handle(self, request: web.Request) -> web.StreamResponse: ...
+    async def handle(self, request: "web.Request") -> "web.StreamResponse": ...
     async def close(self) -> None: ...
 
 
@@ -312,7 +363,7 @@ class LazyHandler(Generic[Host]):
             self._made = asyncio.create_task(self._make())
         return self._made
 
-    async def __call__(self, request: web.Request) -> web.StreamResponse:
+    async def __call__(self, request: "web.Request") -> "web.StreamResponse":
         handler = await asyncio.shield(self.begin())  # One cancelled request must not cancel the shared load.
         return await handler.handle(request)
 

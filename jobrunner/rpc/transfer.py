@@ -1,9 +1,9 @@
-"""Transfer of large blobs over HTTP, between files. `master/service/large_blobs.py` describes the protocol.
+"""Transfer of large blobs between files. `master/service/large_blobs.py` describes the protocol.
 
 Data moves in chunks, and all hashing and disk I/O runs in threads, so neither memory nor heartbeats depend on a blob's
 size. A file gets its final name only after its hash is verified. A transfer has no deadline, but fails if it stalls.
 
-Masters may be far apart, so they ask each other for compressed chunks: each is an LZ4 block, preceded by its length.
+Masters may be far apart, so they ask each other for compressed chunks: each is a frame with an LZ4 block.
 """
 
 import asyncio
@@ -15,29 +15,27 @@ import re
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, BinaryIO
+from http import HTTPStatus
+from typing import Annotated, BinaryIO, Literal
 
-import aiohttp
 import msgspec
-from aiohttp.http_exceptions import HttpProcessingError
 
-from jobrunner.errors import CorruptData, Denied, Refused, Unavailable
+from jobrunner.errors import CorruptData, Refused, Unavailable
 from jobrunner.ids import Hash, JobId
-from jobrunner.rpc.dialing import HttpSession
+from jobrunner.rpc.channel import OPENING_BYTES_MAX, Answer, BadFrame
+from jobrunner.rpc.dialing import Session, open_wire
+from jobrunner.rpc.wire import Wire
 from jobrunner.system.files import TEMPORARY, name_in_errors
 from jobrunner.system.portable import sync_data
 
-if TYPE_CHECKING:
-    from aiohttp import web
-
 HASH = re.compile(r"[0-9a-f]{64}")
 DIRECTORY = "blobs"  # In a master's directory.
+PATH = "/large-blobs"  # Of the masters' stream.
 STALL_S = 30.0  # Timeout for one chunk.
 
 _CHUNK_BYTES = 1 << 19
 _SYNC_BYTES = 16 << 20  # Syncing a master's log can wait for other files' dirty pages, so keep those few.
-_COMPRESSED = "Jobrunner-Compressed"  # A request header. In the response, it has the size of the blob.
-_LENGTH_BYTES = 4
+_REASON_BYTES_MAX = 4_096
 
 ReadChunk = Callable[[int], Awaitable[bytes]]  # Returns the next chunk of a body, which has this size.
 
@@ -48,9 +46,13 @@ class BlobId(msgspec.Struct, frozen=True):
     job: JobId
     hash: Hash
 
-    @property
-    def route(self) -> str:
-        return f"/blobs/{self.job}/{self.hash}"
+
+class BlobRequest(msgspec.Struct, frozen=True):
+    """The first frame of a stream. The response is an Answer, followed by the blob or by the reason for an error."""
+
+    action: Literal["get", "get compressed", "put", "replicate", "copy"]
+    blob: BlobId
+    size: Annotated[int, msgspec.Meta(ge=0)] = 0  # For "put" and "copy".
 
 
 @contextlib.contextmanager
@@ -87,62 +89,54 @@ async def receive(read: ReadChunk, size: int, blob: Hash, path: str, *, is_durab
             raise CorruptData(f"blob {blob[:12]}: the content does not match its hash")
 
 
-def _compressed_chunk(file: BinaryIO) -> bytes:
-    """Read and compress the next chunk of a file. Return b"" at its end."""
-    import lz4.block  # Few processes need it.
-
+def _read_chunk(file: BinaryIO, *, compresses: bool) -> bytes:
+    """Read the next chunk of a file. Return b"" at its end."""
     chunk = file.read(_CHUNK_BYTES)
-    if not chunk:
-        return b""
-    block: bytes = lz4.block.compress(chunk, store_size=False)
-    return len(block).to_bytes(_LENGTH_BYTES) + block
+    if chunk and compresses:
+        import lz4.block  # Few processes need it.
+
+        chunk = lz4.block.compress(chunk, store_size=False)
+    return chunk
 
 
-async def _read_compressed(content: aiohttp.StreamReader, size: int) -> bytes:
+async def _read_compressed(wire: Wire, size: int) -> bytes:
     import lz4.block
 
-    length = int.from_bytes(await content.readexactly(_LENGTH_BYTES))
-    if length > 2 * _CHUNK_BYTES:
-        raise CorruptData(f"a compressed chunk claims to have {length} bytes")
-    block = await content.readexactly(length)
     try:
+        block = await wire.receive(2 * _CHUNK_BYTES)
         chunk: bytes = await asyncio.to_thread(lz4.block.decompress, block, uncompressed_size=size)
-    except lz4.block.LZ4BlockError as error:
+    except (BadFrame, lz4.block.LZ4BlockError) as error:
         raise CorruptData(f"a compressed chunk is damaged: {error}") from None
     return chunk
 
 
-async def send_file(request: "web.Request", path: str) -> "web.StreamResponse":
-    """Respond with a file, or with status 404 if it cannot be opened."""
-    from aiohttp import web  # Clients do not need aiohttp's server.
+async def _send_chunks(wire: Wire, file: BinaryIO, *, compresses: bool) -> None:
+    while chunk := await asyncio.to_thread(_read_chunk, file, compresses=compresses):
+        if compresses:
+            wire.send(chunk)
+        else:
+            wire.write(chunk)
+        async with asyncio.timeout(STALL_S):
+            await wire.drain()
 
+
+async def send_file(wire: Wire, path: str, *, compresses: bool) -> None:
+    """Respond with a file, or with status 404 if it cannot be opened."""
     try:
         file = await asyncio.to_thread(lambda: open(path, "rb"))  # noqa: SIM115 - closed below
     except OSError:
-        return web.Response(status=404)
+        wire.answer(HTTPStatus.NOT_FOUND)
+        return
     with file:
-        response = web.StreamResponse()
-        size = os.fstat(file.fileno()).st_size
-        read: Callable[[], bytes]
-        if _COMPRESSED in request.headers:
-            response.headers[_COMPRESSED] = str(size)
-            read = partial(_compressed_chunk, file)
-        else:
-            response.content_length = size
-            read = partial(file.read, _CHUNK_BYTES)
         try:
-            await response.prepare(request)
-            while request.method != "HEAD" and (chunk := await asyncio.to_thread(read)):
-                async with asyncio.timeout(STALL_S):
-                    await response.write(chunk)
-        except (TimeoutError, OSError):  # The client detects the short body.
-            if request.transport is not None:
-                request.transport.abort()
-    return response
+            wire.send(msgspec.msgpack.encode(Answer(HTTPStatus.OK, os.fstat(file.fileno()).st_size)))
+            await _send_chunks(wire, file, compresses=compresses)
+        except OSError:  # The client detects the short body.
+            wire.close()
 
 
 async def download(
-    session: HttpSession, addresses: list[str], blob: BlobId, path: str, *, bytes_max: int, is_durable: bool
+    session: Session, addresses: list[str], blob: BlobId, path: str, *, bytes_max: int, is_durable: bool
 ) -> None:
     """Store a blob at `path`, from the first of these masters that has an intact copy.
 
@@ -150,50 +144,35 @@ async def download(
     Raises Unavailable if a master that might have one is unreachable or busy, else Refused, CorruptData or OSError.
     """
     failure: Exception = Unavailable("no master is connected")
-    headers = {_COMPRESSED: "lz4"} if is_durable else {}
+    request = BlobRequest("get compressed" if is_durable else "get", blob)
     for number, address in enumerate(addresses):
         try:
-            with _network_errors(address):
-                async with asyncio.timeout(STALL_S):
-                    response = await session.client.get(session.url("http", address, blob.route), headers=headers)
-            async with response:
-                await _check_status(response, address)
-                read: ReadChunk = response.content.readexactly
-                size = response.content_length
-                if _COMPRESSED in response.headers:
-                    read = partial(_read_compressed, response.content)
-                    size = int(response.headers[_COMPRESSED])
-                if size is None or size > bytes_max:
+            async with _requested(session, address, request) as wire:
+                answer = await _read_answer(wire, address)
+                if answer.size > bytes_max:
                     raise Refused(f"{address}: blob {blob.hash[:12]} exceeds limits.job_data_bytes_max")
-                return await receive(read, size, blob.hash, path, is_durable=is_durable)
+                read: ReadChunk = wire.read
+                if is_durable:
+                    read = partial(_read_compressed, wire)
+                return await receive(read, answer.size, blob.hash, path, is_durable=is_durable)
         except (Unavailable, Refused, CorruptData) as error:
             if number == 0 or not isinstance(failure, Unavailable):  # A retry may succeed, so that error is kept.
                 failure = error
     raise failure
 
 
-async def post(session: HttpSession, address: str, route: str, body: BinaryIO | None = None, size: int = 0) -> int:
-    """Send a request with the `size` bytes of `body`, and return its status, 200 or 202.
+async def post(session: Session, address: str, request: BlobRequest, body: BinaryIO | None = None) -> int:
+    """Send a request, and `body` if the master asks for it. Return the status, 200 or 202.
 
     Raises Unavailable, Denied, or Refused with the field `status`.
     """
-    loop = asyncio.get_running_loop()
-
-    async def chunks(file: BinaryIO) -> AsyncIterator[bytes]:
-        while chunk := await asyncio.to_thread(file.read, _CHUNK_BYTES):
-            yield chunk
-            with contextlib.suppress(RuntimeError):  # The response has already arrived.
-                timeout.reschedule(loop.time() + STALL_S)
-
-    url = session.url("http", address, route)
-    data = chunks(body) if body and size else None
-    with _network_errors(address):
-        async with (
-            asyncio.timeout(STALL_S) as timeout,
-            session.client.post(url, data=data, headers={"Content-Length": str(size)}) as response,
-        ):
-            await _check_status(response, address)
-            return response.status
+    async with _requested(session, address, request) as wire:
+        answer = await _read_answer(wire, address)
+        if answer.status == HTTPStatus.CONTINUE and body is not None:
+            with _network_errors(address):
+                await _send_chunks(wire, body, compresses=False)
+            answer = await _read_answer(wire, address)
+        return answer.status
 
 
 def link_copy(cluster_dir: str, blob: BlobId, path: str, *, verifies: bool) -> bool:
@@ -212,18 +191,33 @@ def link_copy(cluster_dir: str, blob: BlobId, path: str, *, verifies: bool) -> b
     return False
 
 
-async def _check_status(response: aiohttp.ClientResponse, address: str) -> None:
-    if response.status in (200, 202):
-        return
+@contextlib.asynccontextmanager
+async def _requested(session: Session, address: str, request: BlobRequest) -> AsyncIterator[Wire]:
     with _network_errors(address):
         async with asyncio.timeout(STALL_S):
-            reason = (await response.content.read(4_096)).decode(errors="replace").strip()
-    text = f"master {address}: {reason or f'no such blob (status {response.status})'}"
-    if response.status in (401, 403):
-        raise Denied(f"master {address} refuses this token", address=address)
-    if response.status in (500, 503):
+            wire, answer = await open_wire(session, address, PATH)
+    try:
+        if answer.status != HTTPStatus.OK:  # A new master that has yet to join its group.
+            raise Refused(f"master {address} stores no blobs yet", address=address, status=answer.status)
+        with _network_errors(address):
+            wire.send(msgspec.msgpack.encode(request))
+        yield wire
+    finally:
+        wire.close()
+
+
+async def _read_answer(wire: Wire, address: str) -> Answer:
+    """Return the next Answer, or raise the error that it reports."""
+    with _network_errors(address):
+        async with asyncio.timeout(STALL_S):
+            answer = msgspec.msgpack.decode(await wire.receive(OPENING_BYTES_MAX), type=Answer)
+            if answer.status < HTTPStatus.BAD_REQUEST:
+                return answer
+            reason = await wire.read(min(answer.size, _REASON_BYTES_MAX))
+    text = f"master {address}: {reason.decode(errors='replace') or 'no such blob'}"
+    if answer.status == HTTPStatus.SERVICE_UNAVAILABLE:
         raise Unavailable(text, address=address)
-    raise Refused(text, address=address, status=response.status)
+    raise Refused(text, address=address, status=answer.status)
 
 
 @contextlib.contextmanager
@@ -232,5 +226,5 @@ def _network_errors(what: str) -> Iterator[None]:
         yield
     except TimeoutError:
         raise Unavailable(f"{what}: the transfer stalled for {STALL_S:g} s") from None
-    except (aiohttp.ClientError, HttpProcessingError, asyncio.IncompleteReadError, OSError) as error:
+    except (BadFrame, msgspec.DecodeError, OSError) as error:
         raise Unavailable(f"{what}: the transfer failed: {error}") from None

@@ -598,7 +598,7 @@ class Settings(Section):
     def probe_timeout_s(self) -> float:
         """The time in which a daemon must accept a new connection and answer a small request, or count as down.
 
-        TCP, TLS, the WebSocket upgrade, the greeting and the request take five round trips, and a round trip is shorter
+        TCP, TLS, the token, the greeting and the request take five round trips, and a round trip is shorter
         than the election timeout of any group that works.
         """
         return max(6 * self.raft.election_ms, self.limits.call_timeout_ms / 4) / 1000

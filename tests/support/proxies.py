@@ -15,11 +15,11 @@ CUT_WORKER = """
 import os
 import sys
 from jobrunner.rpc import dialing
-dial = dialing._upgrade
+dial = dialing.open_wire
 routes = dict(pair.split("=") for pair in os.environ["ROUTES"].split(","))
-async def upgrade(session, address, settings):
-    return await dial(session, routes.get(address, address), settings)
-dialing._upgrade = upgrade
+async def open_wire(session, address, path=""):
+    return await dial(session, address if path else routes.get(address, address), path)
+dialing.open_wire = open_wire
 from jobrunner.cli import main
 main()
 """

@@ -9,9 +9,11 @@ import msgspec
 import uvloop
 
 from jobrunner.errors import JobrunnerError
+from jobrunner.rpc.channel import Hello
 from jobrunner.rpc.connection import Connection
-from jobrunner.rpc.dialing import connect
+from jobrunner.rpc.dialing import Session, connect, open_wire
 from jobrunner.rpc.server import RpcServer
+from jobrunner.rpc.wire import Wire
 from jobrunner.spec.settings import LimitsSection, RaftSection, SessionSection, Settings
 
 CLUSTER = "c" * 32
@@ -122,6 +124,26 @@ async def dial(address: str, **options: Any) -> Connection:
         "timeout_s": 5,
     }  # fmt: skip
     return await connect(address, **(given | options))
+
+
+async def raw_wire(address: str, hello: Hello | bytes | None, token: str = TOKEN) -> Wire:
+    """Present the token and send `hello`, without reading the response to it."""
+    wire, _ = await open_wire(Session(token), address)
+    if isinstance(hello, Hello):
+        wire.send(msgspec.msgpack.encode(hello))
+    elif hello is not None:
+        wire.send(hello)
+    return wire
+
+
+async def frames_until_closed(wire: Wire) -> list[bytes]:
+    """Read frames until the peer closes the connection."""
+    frames = []
+    with contextlib.suppress(OSError):
+        while True:
+            frames.append(await wire.receive(1 << 20))
+    wire.close()
+    return frames
 
 
 async def outcome(call: Coroutine[Any, Any, Any]) -> JobrunnerError:

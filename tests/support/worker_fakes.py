@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from aiohttp import web
 
 from jobrunner.cluster.daemons import load_worker_web
 from jobrunner.commit.directory.paths import hidden_name
@@ -185,7 +184,7 @@ class FakeMaster:
         self.server = RpcServer(
             cluster_id=CLUSTER, cluster_token=TOKEN, settings=SETTINGS, handler=self, identity="a" * 32
         )
-        self.server.add_get("/blobs/{hash}", self._blob)
+        self.server.values["/blobs/"] = self._blob
 
     async def start(self, sock: socket.socket | None = None) -> str:
         return await self.server.start(sock)
@@ -305,10 +304,9 @@ class FakeMaster:
         end = asked.offset + self.page_rows
         return Winners(rows[asked.offset : end], {}, len(rows) > end)
 
-    async def _blob(self, request: web.Request) -> web.StreamResponse:
+    async def _blob(self, name: str) -> bytes | None:
         self.asked.append("blob")
-        data = self.blobs.get(Hash(request.match_info["hash"]))
-        return web.Response(status=404) if data is None else web.Response(body=data)
+        return self.blobs.get(Hash(name))
 
 
 class Cluster:

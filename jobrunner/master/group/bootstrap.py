@@ -17,7 +17,6 @@ from pathlib import Path
 from socket import socket
 
 import msgspec
-from aiohttp import web
 
 from jobrunner.consensus.core.admission import Admission, PeerStatus, admit_new, check_not_outdated
 from jobrunner.consensus.driver import Driver
@@ -27,7 +26,7 @@ from jobrunner.ids import MemberId
 from jobrunner.master.config import MasterConfig
 from jobrunner.rpc.address import split_address
 from jobrunner.rpc.connection import Connection
-from jobrunner.rpc.dialing import HttpSession, fetch, new_session
+from jobrunner.rpc.dialing import Session, fetch
 from jobrunner.rpc.server import RpcServer
 from jobrunner.rpc.tls import certificates_of
 from jobrunner.system.files import RealFiles, write_atomically
@@ -67,7 +66,7 @@ class BootstrapRecord(msgspec.Struct, frozen=True):
 
 
 async def fetch_peer_statuses(
-    http: HttpSession, member: MemberId, others: Mapping[MemberId, str], *, timeout_s: float
+    http: Session, member: MemberId, others: Mapping[MemberId, str], *, timeout_s: float
 ) -> dict[MemberId, PeerStatus]:
     """Fetch each peer's status for `member`. Peers that do not respond in time are omitted."""
 
@@ -87,7 +86,7 @@ async def check_no_lost_state(config: MasterConfig, store: Store) -> None:
     """Raise CorruptData if this directory has lost votes or entries that another master has on record."""
     named = {one.id: one.address for one in store.log.memberships.current.members.values()}
     others = {one: address for one, address in named.items() if one != config.member}
-    http = new_session(config.cluster_token, certificates_of(config.settings.cluster))
+    http = Session(config.cluster_token, certificates_of(config.settings.cluster))
     try:
         peers = await fetch_peer_statuses(http, config.member, others, timeout_s=config.settings.probe_timeout_s)
     finally:
@@ -105,15 +104,15 @@ class PeerStatusHandler:
         self._driver = driver
         self._record = BootstrapRecord.read(config.directory)
 
-    async def handle(self, request: web.Request) -> web.Response:
-        member = MemberId(request.match_info["member"])
+    async def read_status(self, name: str) -> bytes:
+        member = MemberId(name)
         term, index = self._driver.acknowledged_by(member)
         # A joining master has no log yet.
         new = ""
         if self._driver.status().last_index == 0:
             new = self._config.member
         peers = PeerStatus(new=new, heard=self._record.heard.get(member, ""), term=term, index=index)
-        return web.Response(body=msgspec.json.encode(peers))
+        return msgspec.json.encode(peers)
 
 
 class _NullHandler:
@@ -160,9 +159,9 @@ async def wait_admission(config: MasterConfig, sock: socket | None, host: str, p
             f"master {config.master_id} is new{waits}: a new group starts once its masters have discovered each other"
         )
 
-    async def handle(request: web.Request) -> web.Response:
-        heard = record.heard.get(MemberId(request.match_info["member"]), "")
-        return web.Response(body=msgspec.json.encode(PeerStatus(new=record.directory, heard=heard)))
+    async def read_status(member: str) -> bytes:
+        heard = record.heard.get(MemberId(member), "")
+        return msgspec.json.encode(PeerStatus(new=record.directory, heard=heard))
 
     server = RpcServer(
         cluster_id=config.cluster_id,
@@ -174,9 +173,9 @@ async def wait_admission(config: MasterConfig, sock: socket | None, host: str, p
         host_names=[split_address(config.address)[0]],
         admit=lambda _: waits_for(),
     )
-    server.add_get(PATH + "{member}", handle)
+    server.values[PATH] = read_status
     await server.start(sock, host, port)
-    http = new_session(config.cluster_token, certificates_of(config.settings.cluster))
+    http = Session(config.cluster_token, certificates_of(config.settings.cluster))
     try:
         timeout_s = config.settings.probe_timeout_s
         began = reminded = time.monotonic()

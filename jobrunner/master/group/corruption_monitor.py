@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
 import msgspec
-from aiohttp import web
 
 from jobrunner.consensus.core.messages import Member
 from jobrunner.errors import JobrunnerError, StorageFailed
@@ -61,14 +60,13 @@ class CorruptionMonitor:
     def restored(self) -> None:
         self._check.restored()
 
-    async def handle(self, request: web.Request) -> web.StreamResponse:
-        index = request.match_info["index"]
+    async def read_hash(self, index: str) -> bytes | None:
         known = None
         if index.isascii() and index.isdigit():
             known = self._check.at(int(index))
         if known is None:
-            return web.Response(status=404)
-        return web.Response(body=msgspec.json.encode(known))
+            return None
+        return msgspec.json.encode(known)
 
     def tick(self, state: MasterState, now: float) -> None:
         if self._running is not None or not self._check.may_be_due(now) or len(list(self._members())) < 2:

@@ -19,7 +19,7 @@ from jobrunner.master.config import MasterConfig
 from jobrunner.protocol.cluster import MasterList, MasterMember
 from jobrunner.protocol.status import MasterInfo
 from jobrunner.rpc.connection import Peer
-from jobrunner.rpc.dialing import HttpSession, fetch
+from jobrunner.rpc.dialing import Session, fetch
 from jobrunner.rpc.peers import PeerLinks
 
 logger = logging.getLogger(__name__)
@@ -47,7 +47,7 @@ class Roster:
         self,
         config: MasterConfig,
         links: PeerLinks,
-        http: HttpSession,
+        http: Session,
         *,
         on_change: Callable[[MasterList], None],
         on_removed: Callable[[], None],

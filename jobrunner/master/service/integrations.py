@@ -3,14 +3,17 @@
 import asyncio
 import logging
 from functools import partial
+from typing import TYPE_CHECKING
 
 from jobrunner.errors import JobrunnerError, NotLeader
-from jobrunner.external_locks.holder import ExternalLockReport, LockHolder
 from jobrunner.external_locks.table import ExternalLockTable
 from jobrunner.master.leader.controller import Controller
 from jobrunner.master.service.handlers import Master, Requests
 from jobrunner.master.state.commands import RecordExternalLock, RecordNotification
 from jobrunner.notifications.outbox import Notification
+
+if TYPE_CHECKING:
+    from jobrunner.external_locks.holder import ExternalLockReport, LockHolder
 
 
 async def send_notifications(master: Master, requests: Requests, controller: Controller) -> None:
@@ -63,6 +66,8 @@ class LockHolders:
         for lock_service in services:
             holder = self._lock_holders.get(lock_service)
             if holder is None:
+                from jobrunner.external_locks.holder import LockHolder  # Lazy: most jobs have no external lock.
+
                 forward = partial(self._forward_report, lock_service)
                 holder = self._lock_holders[lock_service] = LockHolder(lock_service, forward)
             holder.want(table.sessions.get(lock_service, ""), table.of(lock_service))
@@ -75,14 +80,14 @@ class LockHolders:
         for task in self._recording.values():
             task.cancel()
 
-    def _forward_report(self, lock_service: str, report: ExternalLockReport) -> None:
+    def _forward_report(self, lock_service: str, report: "ExternalLockReport") -> None:
         """Forward a report from the holder's thread to the event loop."""
         try:
             self._loop.call_soon_threadsafe(self._on_report, lock_service, report)
         except RuntimeError:  # The loop is closed, so the process is exiting.
             self._lock_holders.clear()
 
-    def _on_report(self, lock_service: str, report: ExternalLockReport) -> None:
+    def _on_report(self, lock_service: str, report: "ExternalLockReport") -> None:
         table = self._master.state.external_locks
         changes = [response for response in report.responses if table.is_change(response)]
         has_changes = bool(changes) or report.session != table.sessions.get(lock_service, "")

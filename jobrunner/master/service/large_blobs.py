@@ -2,10 +2,10 @@
 
     master-N/blobs/JOB/HASH
 
-    POST /blobs/JOB/HASH                   store the body
-    POST /blobs/JOB/HASH/replicate         have a commit quorum store this master's copy; 202 until they do
-    POST /blobs/JOB/HASH/copy?bytes=N      fetch a copy from another master; 202 until it is stored
-    GET  /blobs/JOB/HASH
+    put          store the bytes that follow the answer 100
+    replicate    have a commit quorum store this master's copy; 202 until they do
+    copy         fetch a copy from another master; 202 until it is stored
+    get          return the blob, in compressed chunks for another master
 
 A client uploads each blob to one master, and submits the job once the blob is durable on a commit quorum, like a log
 entry. The log holds only the hashes. Each master then compares its files with its state: it fetches the missing blobs
@@ -26,7 +26,6 @@ import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 
 import msgspec
-from aiohttp import web
 
 from jobrunner.consensus.core.messages import Member
 from jobrunner.consensus.core.quorums import quorums_of
@@ -34,9 +33,20 @@ from jobrunner.errors import CorruptData, JobrunnerError, Refused, Unavailable
 from jobrunner.ids import Hash, JobId, parse_job_id
 from jobrunner.master.config import MasterConfig
 from jobrunner.master.state.model import MasterState
-from jobrunner.rpc.dialing import HttpSession
-from jobrunner.rpc.server import HttpHandler, RpcServer
-from jobrunner.rpc.transfer import DIRECTORY, HASH, BlobId, download, link_copy, post, receive, send_file
+from jobrunner.rpc.dialing import Session
+from jobrunner.rpc.transfer import (
+    DIRECTORY,
+    HASH,
+    STALL_S,
+    BlobId,
+    BlobRequest,
+    download,
+    link_copy,
+    post,
+    receive,
+    send_file,
+)
+from jobrunner.rpc.wire import Wire
 from jobrunner.system.files import TEMPORARY, RealFiles, make_directories, remove_tree
 
 logger = logging.getLogger(__name__)
@@ -51,6 +61,8 @@ _COPIES_MAX = 4  # Concurrent downloads from other masters.
 # A blob must leave its own size free for the log, within these bounds.
 _RESERVE_BYTES_MIN = 64 << 20
 _RESERVE_BYTES_MAX = 1 << 30
+_REQUEST_BYTES_MAX = 1_024
+_SKIP_BYTES = 1 << 19
 _NOT_FOUND = 404
 _TOO_LARGE = 413
 _NO_SPACE = 507
@@ -64,13 +76,25 @@ class _Failures(msgspec.Struct, frozen=True):
     error: BaseException
 
 
+def _parse_request(frame: bytes) -> BlobRequest:
+    """Raises Refused, above all for names that could lead out of the store's directory."""
+    try:
+        request = msgspec.msgpack.decode(frame, type=BlobRequest)
+        blob = BlobId(parse_job_id(request.blob.job), request.blob.hash)
+    except (msgspec.DecodeError, ValueError) as error:
+        raise Refused(str(error)) from None
+    if not HASH.fullmatch(blob.hash):
+        raise Refused("a blob's name is its SHA-256 hash")
+    return BlobRequest(request.action, blob, request.size)
+
+
 class LargeBlobs:
-    """The store and its HTTP handlers. `state` returns None while this master may be far behind the leader."""
+    """The store and its request handlers. `state` returns None while this master may be far behind the leader."""
 
     def __init__(
         self,
         config: MasterConfig,
-        http: HttpSession,
+        http: Session,
         *,
         state: Callable[[], MasterState | None],
         voters: Callable[[], Sequence[Member]],
@@ -92,12 +116,6 @@ class LargeBlobs:
         if os.path.isdir(self._root):
             for job in os.listdir(self._root):
                 self._adopt(JobId(job))
-
-    def add_routes(self, server: RpcServer) -> None:
-        server.add_get("/blobs/{job}/{hash}", self._handler(self._get))
-        server.add_post("/blobs/{job}/{hash}", self._handler(self._upload))
-        server.add_post("/blobs/{job}/{hash}/replicate", self._handler(self._replicate))
-        server.add_post("/blobs/{job}/{hash}/copy", self._handler(self._copy))
 
     async def run(self) -> None:
         """Keep the files in line with the state, until cancelled."""
@@ -154,59 +172,74 @@ class LargeBlobs:
 
     # --- requests ----------------------------------------------------------------------------------------------------
 
-    def _handler(self, handle: Callable[[web.Request, BlobId], Awaitable[web.StreamResponse]]) -> HttpHandler:
-        async def checked(request: web.Request) -> web.StreamResponse:
-            try:
-                blob = BlobId(parse_job_id(request.match_info["job"]), Hash(request.match_info["hash"]))
-            except ValueError as error:
-                return web.Response(status=400, text=f"{error}\n")
-            if not HASH.fullmatch(blob.hash):
-                return web.Response(status=400, text="a blob's name is its SHA-256 hash\n")
-            if blob.job in self._used_at:
-                self._used_at[blob.job] = time.monotonic()
-            try:
-                return await handle(request, blob)
-            except Refused as error:
-                return web.Response(status=error.fields.get("status", 400), text=f"{error}\n")
-            except (Unavailable, CorruptData) as error:
-                return web.Response(status=503, text=f"{error}\n")
+    async def serve(self, wire: Wire) -> None:
+        """Answer the request on a stream. Raises OSError if the connection fails."""
+        try:
+            async with asyncio.timeout(STALL_S):
+                request = _parse_request(await wire.receive(_REQUEST_BYTES_MAX))
+            await self._answer(wire, request)
+        except Refused as error:
+            wire.answer(error.fields.get("status", 400), str(error).encode(errors="replace"))
+        except (Unavailable, CorruptData) as error:
+            wire.answer(503, str(error).encode(errors="replace"))
 
-        return checked
+    async def _answer(self, wire: Wire, request: BlobRequest) -> None:
+        blob = request.blob
+        if blob.job in self._used_at:
+            self._used_at[blob.job] = time.monotonic()
+        if request.action == "put":
+            await self._upload(wire, blob, request.size)
+            wire.answer(200)
+        elif request.action == "replicate":
+            wire.answer(await self._replicate(blob))
+        elif request.action == "copy":
+            wire.answer(await self._copy(blob, request.size))
+        else:
+            with self._transfer():
+                await send_file(wire, self._path(blob), compresses=request.action == "get compressed")
 
-    async def _get(self, request: web.Request, blob: BlobId) -> web.StreamResponse:
+    async def _upload(self, wire: Wire, blob: BlobId, size: int) -> None:
+        unread = 0
+
+        async def read(count: int) -> bytes:
+            nonlocal unread
+            unread -= count
+            return await wire.read(count)
+
+        async def write(path: str) -> None:
+            nonlocal unread
+            wire.answer(100)
+            unread = size
+            await receive(read, size, blob.hash, path, is_durable=True)
+
         with self._transfer():
-            return await send_file(request, self._path(blob))
+            try:
+                await self._store(blob, size, write)
+            except Refused:  # The disk is full. The client reads the reason only after it has sent everything.
+                while unread:
+                    await asyncio.wait_for(read(min(unread, _SKIP_BYTES)), STALL_S)
+                raise
 
-    async def _upload(self, request: web.Request, blob: BlobId) -> web.StreamResponse:
-        size = request.content_length or 0
-        read = request.content.readexactly
-        with self._transfer():
-            await self._store(blob, size, lambda path: receive(read, size, blob.hash, path, is_durable=True))
-        return web.Response()
-
-    async def _copy(self, request: web.Request, blob: BlobId) -> web.StreamResponse:
-        size = request.query.get("bytes", "")
-        if not (size.isascii() and size.isdecimal() and len(size) < 19):
-            raise Refused("bytes: allowed: the size of the blob")
+    async def _copy(self, blob: BlobId, size: int) -> int:
         if blob not in self._held:
             if self._is_backing_off(blob, time.monotonic()):
                 raise self._failures[blob].error.with_traceback(None)
-            done, _ = await asyncio.wait([self._start_copy(blob, int(size))], timeout=_POLL_S)
+            done, _ = await asyncio.wait([self._start_copy(blob, size)], timeout=_POLL_S)
             for task in done:
                 if task.cancelled():
                     raise Unavailable("the copy was cancelled")
                 task.result()
-        return web.Response(status=200 if blob in self._held else 202)
+        return 200 if blob in self._held else 202
 
-    async def _replicate(self, request: web.Request, blob: BlobId) -> web.StreamResponse:
+    async def _replicate(self, blob: BlobId) -> int:
         try:
-            route = f"{blob.route}/copy?bytes={os.path.getsize(self._path(blob))}"
+            request = BlobRequest("copy", blob, os.path.getsize(self._path(blob)))
         except OSError:
-            return web.Response(status=_NOT_FOUND)
+            return _NOT_FOUND
         voters = self._voters()
         quorum = quorums_of(len(voters), self._config.settings.cluster.commit_quorum).commit
         errors: list[JobrunnerError] = []
-        calls = [asyncio.create_task(post(self._http, one.address, route)) for one in self._others()]
+        calls = [asyncio.create_task(post(self._http, one.address, request)) for one in self._others()]
         statuses = [200] * (len(voters) - len(calls))
         try:
             for call in asyncio.as_completed(calls):
@@ -221,7 +254,7 @@ class LargeBlobs:
                 task.cancel()
                 task.add_done_callback(lambda done: done.cancelled() or done.exception())
         if len(statuses) >= quorum:
-            return web.Response(status=200 if statuses.count(200) >= quorum else 202)
+            return 200 if statuses.count(200) >= quorum else 202
         text = f"no quorum of the masters can store the job's data: {'; '.join(map(str, errors))}"
         refusals = [error for error in errors if error.fields.get("status") in (_TOO_LARGE, _NO_SPACE)]
         if refusals and len(voters) - len(refusals) < quorum:

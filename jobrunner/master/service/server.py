@@ -14,7 +14,6 @@ from socket import socket
 from typing import Any
 
 import msgspec
-from aiohttp import web
 
 from jobrunner.consensus.core.engine import Engine
 from jobrunner.consensus.core.interfaces import Rules
@@ -76,10 +75,11 @@ from jobrunner.protocol.worker import (
 from jobrunner.raft.engine import RaftEngine
 from jobrunner.rpc.address import split_address
 from jobrunner.rpc.connection import Connection, Respond
-from jobrunner.rpc.dialing import HttpSession, fetch, new_session
+from jobrunner.rpc.dialing import Session, fetch
 from jobrunner.rpc.peers import PeerLinks
 from jobrunner.rpc.server import LazyHandler, RpcServer, WebLoader
 from jobrunner.rpc.tls import certificates_of
+from jobrunner.rpc.transfer import PATH as LARGE_BLOBS_PATH
 from jobrunner.spec.settings_file import dump_toml
 from jobrunner.system.clock import SystemClock
 from jobrunner.system.portable import process_alive
@@ -160,7 +160,7 @@ class MasterParts(msgspec.Struct, frozen=True):
     driver: Driver
     roster: Roster
     server: RpcServer
-    http: HttpSession
+    http: Session
 
 
 class MasterServer:
@@ -192,9 +192,9 @@ class MasterServer:
         self._clones = CloneWatch()
         self._links = self._make_links()
         self._server = self._make_server()
-        self._http = new_session(config.cluster_token, certificates_of(config.settings.cluster))
+        self._http = Session(config.cluster_token, certificates_of(config.settings.cluster))
         self._large_blobs = LargeBlobs(config, self._http, state=self._current_state, voters=self._voters)
-        self._large_blobs.add_routes(self._server)
+        self._server.streams[LARGE_BLOBS_PATH] = self._large_blobs.serve
         self._roster = Roster(config, self._links, self._http, on_change=self._broadcast, on_removed=self._removed)
         self._corruption = CorruptionMonitor(
             config.member,
@@ -203,9 +203,9 @@ class MasterServer:
             members=self._voters,
             fetch=self._fetch,
         )
-        self._server.add_get("/state-hash/{index}", self._corruption.handle)
+        self._server.values["/state-hash/"] = self._corruption.read_hash
         self._driver = self._make_driver(store)
-        self._server.add_get(PEER_STATUS_PATH + "{member}", PeerStatusHandler(config, self._driver).handle)
+        self._server.values[PEER_STATUS_PATH] = PeerStatusHandler(config, self._driver).read_status
         self.membership = GroupMembership(
             config,
             self._driver,
@@ -238,9 +238,9 @@ class MasterServer:
             host_names=[split_address(config.address)[0]],
             fast_path=self._begin,
         )
-        server.add_get("/blobs/{hash}", self._get_blob)
-        server.add_get("/member", self._get_member)
-        server.add_get("/backup", self._get_backup)
+        server.values["/blobs/"] = self._get_blob
+        server.values["/member"] = self._get_member
+        server.values["/backup"] = self._get_backup
         return server
 
     def _make_driver(self, store: Store) -> Driver:
@@ -621,23 +621,17 @@ class MasterServer:
                 self.wake()
                 return
 
-    # --- HTTP endpoints and status -----------------------------------------------------------------------------------
+    # --- values and status -------------------------------------------------------------------------------------------
 
-    async def _get_blob(self, request: web.Request) -> web.StreamResponse:
-        blob = self.state.blobs.get(Hash(request.match_info["hash"]))
-        if blob is None:
-            return web.Response(status=404)
-        return web.Response(body=blob)
+    async def _get_blob(self, name: str) -> bytes | None:
+        return self.state.blobs.get(Hash(name))
 
-    async def _get_member(self, request: web.Request) -> web.StreamResponse:
-        return web.Response(body=msgspec.json.encode((await self.member_info()).info))
+    async def _get_member(self, name: str) -> bytes:
+        return msgspec.json.encode(self._own_info())
 
-    async def _get_backup(self, request: web.Request) -> web.StreamResponse:
-        """Respond with a backup that includes every write acknowledged before the request. Leader only."""
-        try:
-            await self.barrier()
-        except JobrunnerError as error:
-            return web.Response(status=503, text=f"{error}\n")
+    async def _get_backup(self, name: str) -> bytes:
+        """Return a backup that includes every write acknowledged before the request. Leader only."""
+        await self.barrier()
         config = self._config
         status = self._driver.status()
         about = BackupInfo(
@@ -652,7 +646,7 @@ class MasterServer:
             settings=dump_toml(self.settings),
         )
         backup = Backup(about, self.snapshot())
-        return web.Response(body=await self._loop.run_in_executor(None, encode_backup, backup))
+        return await self._loop.run_in_executor(None, encode_backup, backup)
 
     def _own_info(self) -> MasterInfo:
         status = self._driver.status()

@@ -18,7 +18,6 @@ import threading
 import traceback
 from collections.abc import Iterator, Sequence
 from functools import cache
-from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, SourceFileLoader
 from importlib.util import decode_source, spec_from_file_location
 from types import CodeType, ModuleType
@@ -148,7 +147,7 @@ def _show_lines(file: str, source: bytes) -> None:
     linecache.cache[file] = (len(source), None, lines, file)  # Without an mtime, linecache never checks the file.
 
 
-class _BundleFinder(MetaPathFinder):
+class _BundleFinder:
     def __init__(self, modules: dict[str, ModuleSource]) -> None:
         self._modules = modules
 

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from jobrunner.errors import Unavailable
 from jobrunner.protocol.client import AttemptInfo
 from jobrunner.protocol.values import Message
-from jobrunner.rpc.dialing import HttpSession
+from jobrunner.rpc.dialing import Session
 from jobrunner.spec.settings import Settings
 from jobrunner.system.files import start_of
 
@@ -35,7 +35,7 @@ class Source(Protocol):
 
     settings: Settings
     cluster_id: str
-    http: HttpSession  # For requests to workers, with the cluster's credentials.
+    http: Session  # For requests to workers, with the cluster's credentials.
 
     async def call(self, message: Message) -> Message:
         """Return the response to a client request.
@@ -76,7 +76,7 @@ async def log_of_worker(source: Source, info: AttemptInfo, stream: str, offset: 
     if not info.worker:
         raise Unavailable(f"attempt {info.attempt}: its worker is gone")
     http = source.http
-    url = http.url("http", info.worker, f"/logs/{info.attempt}?{urlencode({'stream': stream, 'offset': offset})}")
+    url = http.url(info.worker, f"/logs/{info.attempt}?{urlencode({'stream': stream, 'offset': offset})}")
     try:
         async with asyncio.timeout(source.settings.probe_timeout_s), http.client.get(url) as response:
             if response.status == 404 and info.state == "running":  # No output yet.

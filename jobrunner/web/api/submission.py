@@ -109,7 +109,7 @@ async def submit_at_worker(source: Source, body: SubmitBody) -> JobId:
     workers = live or [worker for worker in info.workers if worker.state != "lost"]
     failures: list[Exception] = []
     for worker in random.sample(workers, min(_TRIES, len(workers))):
-        url = source.http.url("http", worker.address, PATH)
+        url = source.http.url(worker.address, PATH)
         headers = {"Content-Type": "application/json"}
         try:
             async with asyncio.timeout(_SUBMIT_S + 5):

@@ -20,8 +20,9 @@ from aiohttp import web
 from jobrunner.errors import Denied, SpecError
 from jobrunner.protocol.host import ui_address
 from jobrunner.rpc.address import join_address
-from jobrunner.rpc.listener import Listener
-from jobrunner.rpc.server import bind, http_logger
+from jobrunner.rpc.http import http_logger
+from jobrunner.rpc.listener import Arrival, Listener
+from jobrunner.rpc.server import bind
 from jobrunner.spec.settings import WebSection
 from jobrunner.web.access.authorization import AUTHORIZER, READS, Authorizer, Caller, WebRole
 from jobrunner.web.access.login import LOGIN, TICKETS, Login
@@ -159,8 +160,13 @@ class UiServer:
             app, access_log=None, handle_signals=False, shutdown_timeout=_CLOSE_S, logger=http_logger
         )
         await self._runner.setup()
-        assert self._runner.server is not None
-        listener = Listener(sock, self._runner.server, authenticate_s=_UNAUTHENTICATED_S, context=context)
+        make_protocol = self._runner.server
+        assert make_protocol is not None
+
+        async def serve(arrival: Arrival) -> None:
+            arrival.hand_over(make_protocol())
+
+        listener = Listener(sock, serve, authenticate_s=_UNAUTHENTICATED_S, context=context)
         self._frontend.on_authenticated.append(lambda request: listener.authenticated(request.protocol))
         self._listener = listener
         listener.start()
@@ -168,6 +174,7 @@ class UiServer:
 
     async def stop(self) -> None:
         if self._listener is not None:
+            self._listener.stop_accepting()
             await self._listener.stop()
         if self._runner is not None:
             await self._runner.cleanup()

@@ -14,8 +14,8 @@ from jobrunner.web.access.authorization import READS, Authorizer, Caller, WebRol
 from jobrunner.web.api.submission import PATH, handle_submit
 from jobrunner.web.monitoring.metrics import METRICS, build_info, counter, gauge, metrics_response
 from jobrunner.web.servers.frontend import FrontEnd, HealthCheck, refuse
-from jobrunner.worker.daemon.http_server import WorkerParts
 from jobrunner.worker.daemon.master_session import measure_load
+from jobrunner.worker.daemon.server import WorkerParts
 
 
 async def worker_metrics(parts: WorkerParts) -> Iterable[Metric]:

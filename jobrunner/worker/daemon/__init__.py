@@ -1,1 +1,1 @@
-"""The worker's long-lived process: `agent` (event loop), `master_session`, `artifact_cache` and `http_server`."""
+"""The worker's long-lived process: `agent` (event loop), `master_session`, `artifact_cache` and `server`."""

@@ -57,8 +57,8 @@ from jobrunner.worker.core import actions
 from jobrunner.worker.core.attempts import USER_KINDS, Attempts
 from jobrunner.worker.core.slots import QUEUE_MAX, PrefetchPolicy, SlotOwners, is_tiny
 from jobrunner.worker.daemon.artifact_cache import ArtifactCache
-from jobrunner.worker.daemon.http_server import WorkerParts, WorkerTotals, make_server
 from jobrunner.worker.daemon.master_session import MasterSession, watch_load
+from jobrunner.worker.daemon.server import WorkerParts, WorkerTotals, make_server
 from jobrunner.worker.directory import (
     AgentConfig,
     Janitor,

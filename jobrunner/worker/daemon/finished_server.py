@@ -18,14 +18,13 @@ from aiohttp import web
 from jobrunner.resume.records import JOURNAL, encode_records, find_task
 from jobrunner.resume.retention import expire
 from jobrunner.resume.stores import FILE, LINEAGE, ROUTE, DirectoryStore
-from jobrunner.rpc.server import RpcServer
 from jobrunner.spec.settings import ResumeSection
 
 _NUMBER = re.compile(r"[0-9]{1,18}")
 
 
-def serve_finished(server: RpcServer, root: str, limits: ResumeSection) -> None:
-    """Add the routes for the store in the directory `root`."""
+def finished_routes(root: str, limits: ResumeSection) -> list[web.RouteDef]:
+    """Return the routes for the store in the directory `root`."""
     store = DirectoryStore(root)
 
     def names(request: web.Request) -> web.StreamResponse:
@@ -57,10 +56,12 @@ def serve_finished(server: RpcServer, root: str, limits: ResumeSection) -> None:
         store.delete(_lineage(request))
         return web.Response()
 
-    server.add_get(ROUTE, _in_thread(names))
-    server.add_get(ROUTE + "/{lineage}", _in_thread(record))
-    server.add_get(ROUTE + "/{lineage}/{name}", _in_thread(file))
-    server.add_post(ROUTE + "/{lineage}/delete", _in_thread(delete))
+    return [
+        web.get(ROUTE, _in_thread(names)),
+        web.get(ROUTE + "/{lineage}", _in_thread(record)),
+        web.get(ROUTE + "/{lineage}/{name}", _in_thread(file)),
+        web.post(ROUTE + "/{lineage}/delete", _in_thread(delete)),
+    ]
 
 
 def _lineage(request: web.Request) -> str:

@@ -1,66 +1,26 @@
-"""The agent's HTTP server, and the totals that it exposes as metrics.
+"""The agent's HTTP routes.
 
-    POST /blocks                          partitions of map outputs (shuffle/files/blocks.py)
-    GET /logs/JOB/STAGE/17/2?stream=stdout|stderr|traceback&offset=0      up to 1 MiB of a log; empty at EOF;
-                                          a negative offset is relative to the end
-    GET /jobs/JOB/plan, code or HASH      for `jobrunner replay`, if an attempt of the job failed on this host
-    /finished                             finished work (finished_server.py)
-
-The agent accepts no requests on /rpc. Instructions arrive on its outgoing connections to the masters.
+POST /blocks                          partitions of map outputs (shuffle/files/blocks.py)
+GET /logs/JOB/STAGE/17/2?stream=stdout|stderr|traceback&offset=0      up to 1 MiB of a log; empty at EOF;
+                                      a negative offset is relative to the end
+GET /jobs/JOB/plan, code or HASH      for `jobrunner replay`, if an attempt of the job failed on this host
+/finished                             finished work (finished_server.py)
 """
 
 import asyncio
 import logging
 import re
-import time
+from collections.abc import Callable
 from pathlib import Path
 
-import msgspec
 from aiohttp import web
 
-from jobrunner.errors import Refused
 from jobrunner.ids import AttemptId, parse_job_id, parse_path
-from jobrunner.protocol.values import TaskKind
-from jobrunner.protocol.worker import MapDone, OutputDone
-from jobrunner.rpc.client import MasterClient
-from jobrunner.rpc.connection import Connection
-from jobrunner.rpc.server import RpcServer
-from jobrunner.rpc.transfer import send_file
-from jobrunner.runtime import ipc
 from jobrunner.shuffle.files.blocks import PATH
 from jobrunner.shuffle.map_side.block_server import blocks_handler
-from jobrunner.spec.notes import add_counts
-from jobrunner.worker.core.attempts import Attempts
-from jobrunner.worker.daemon.finished_server import serve_finished
+from jobrunner.worker.daemon.finished_server import finished_routes
 from jobrunner.worker.directory import AgentConfig
 from jobrunner.worker.logs import STREAMS, LogRead, LogStore, is_replay_file, read_log, replay_file
-
-# Cumulative metrics since the worker started.
-
-
-class WorkerTotals:
-    def __init__(self) -> None:
-        self.session_began = 0.0  # Unix seconds. The worker gets a new session whenever its session expires.
-        self.served_bytes = 0  # Bytes of map output served.
-        self.phase_us: dict[TaskKind, dict[str, int]] = {}  # By kind and phase, as in AttemptNotes.
-        self.phase_bytes: dict[TaskKind, dict[str, int]] = {}
-        self.lost_inputs: dict[str, int] = {}  # Attempts that could not read map output, by LossKind.
-
-    def begin_session(self) -> None:
-        self.session_began = time.time()
-
-    def serve(self, count: int) -> None:
-        self.served_bytes += count
-
-    def add(self, message: ipc.AttemptEvent) -> None:
-        """Update the totals from an attempt event."""
-        if isinstance(message, ipc.LostInput):
-            self.lost_inputs[message.kind] = self.lost_inputs.get(message.kind, 0) + 1
-        elif isinstance(message, ipc.Finished) and isinstance(message.report, MapDone | OutputDone):
-            notes = message.report.notes
-            add_counts(self.phase_us.setdefault(message.kind, {}), notes.phase_us)
-            add_counts(self.phase_bytes.setdefault(message.kind, {}), notes.phase_bytes)
-
 
 logger = logging.getLogger(__name__)
 
@@ -69,49 +29,10 @@ _STAGE = re.compile(r"[\w-]+")
 _OFFSET = re.compile(r"-?[0-9]{1,18}", re.ASCII)
 
 
-class WorkerParts(msgspec.Struct, frozen=True):
-    """The worker components that probes and metrics read."""
-
-    config: AgentConfig
-    core: Attempts
-    masters: MasterClient
-    server: RpcServer
-    totals: WorkerTotals
-
-
-class _NoRequests:
-    """An /rpc handler that rejects every request."""
-
-    def decode(self, role: str, body: bytes) -> msgspec.Struct:
-        raise Refused("workers do not accept requests")
-
-    async def on_request(self, peer: Connection, message: msgspec.Struct) -> msgspec.Struct:
-        raise Refused("workers do not accept requests")
-
-    def on_push(self, peer: Connection, message: msgspec.Struct) -> None:
-        pass
-
-    def on_open(self, peer: Connection) -> None:
-        pass
-
-    def on_close(self, peer: Connection) -> None:
-        pass
-
-
-def make_server(
-    config: AgentConfig, totals: WorkerTotals, store: LogStore, *, identity: str, blocks: Path, finished: str
-) -> RpcServer:
-    """Create the agent's server without starting it."""
-    server = RpcServer(
-        cluster_id=config.cluster_id,
-        cluster_token=config.cluster_token,
-        settings=config.settings,
-        handler=_NoRequests(),
-        role="worker",
-        identity=identity,
-        name=f"worker-{config.name}",
-        host_names=[config.host, config.advertised_host or config.host],
-    )
+def worker_routes(
+    config: AgentConfig, store: LogStore, *, blocks: Path, finished: str, on_sent: Callable[[int], None]
+) -> list[web.RouteDef]:
+    """Return the routes. `on_sent` receives the size of each response with map output."""
 
     async def logs(request: web.Request) -> web.StreamResponse:
         return await _serve_log(request, config.cluster_dir, store)
@@ -119,11 +40,12 @@ def make_server(
     async def replay_files(request: web.Request) -> web.StreamResponse:
         return await _serve_replay_file(request, config.cluster_dir)
 
-    server.add_post(PATH, blocks_handler(blocks, totals.serve))
-    server.add_get("/logs/{job}/{stage}/{partition}/{attempt}", logs)
-    server.add_get("/jobs/{job}/{name}", replay_files)
-    serve_finished(server, finished, config.settings.resume)
-    return server
+    return [
+        web.post(PATH, blocks_handler(blocks, on_sent)),
+        web.get("/logs/{job}/{stage}/{partition}/{attempt}", logs),
+        web.get("/jobs/{job}/{name}", replay_files),
+        *finished_routes(finished, config.settings.resume),
+    ]
 
 
 async def _serve_log(request: web.Request, cluster_dir: str, store: LogStore) -> web.StreamResponse:
@@ -169,4 +91,4 @@ async def _serve_replay_file(request: web.Request, cluster_dir: str) -> web.Stre
         return web.Response(status=400, text=f"{error}\n")
     if not is_replay_file(name):
         return web.Response(status=404)
-    return await send_file(request, replay_file(cluster_dir, job, name))
+    return web.FileResponse(replay_file(cluster_dir, job, name))

@@ -494,7 +494,7 @@ class Pool:
             self.forget(owner)
         deadline = asyncio.get_running_loop().time() + timeout_s
         while self._base.open and self._slots and asyncio.get_running_loop().time() < deadline:
-            await asyncio.sleep(0.005)
+            await asyncio.sleep(0.001)
         for timer in (self._poll_timer, self._spare_server_timer, self._spare_slot_timer):
             if timer is not None:
                 timer.cancel()

@@ -6,11 +6,11 @@ import pickle
 import socket
 from pathlib import Path
 
-import aiohttp
 import msgspec
 
 from jobrunner.cluster.directory import ClusterFile
-from jobrunner.rpc.channel import PROTOCOL, Hello
+from jobrunner.rpc.channel import PROTOCOL, Hello, Welcome
+from tests.support.rpc_fakes import frames_until_closed, raw_wire
 
 ANSWER_S = 30.0
 
@@ -39,6 +39,8 @@ def unauthenticated_payloads() -> list[bytes]:
     return [
         os.urandom(4096),
         b"\x16\x03\x01\x02\x00" + os.urandom(500),  # The start of a TLS handshake.
+        b"\x00\x00\x01\x00" + os.urandom(256),  # A frame that is no Opening.
+        b"\x00\xff\xff\xff",  # The length of a frame that is too long for one.
         b"GET /rpc HTTP/1.1\r\nHost: local",  # Truncated.
         b"GET /rpc HTTP/1.1\r\nHost: localhost\r\n\r\n",
         b"GET /rpc HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer no\r\n\r\n",
@@ -70,14 +72,9 @@ def authenticated_frames(cluster: ClusterFile, member: str, bomb: Path, frame_by
 
 async def send_frames(address: str, token: str, frames: list[bytes]) -> None:
     """Send frames and wait for the daemon to close the connection. Raise TimeoutError if it does not."""
-    async with (
-        asyncio.timeout(ANSWER_S),
-        aiohttp.ClientSession(headers={"Authorization": f"Bearer {token}"}) as session,
-        session.ws_connect(f"http://{address}/rpc", max_msg_size=0) as wire,
-    ):
-        await wire.send_bytes(frames[0])
+    async with asyncio.timeout(ANSWER_S):
+        wire = await raw_wire(address, frames[0], token)
         for frame in frames[1:]:
-            assert (await wire.receive()).type is aiohttp.WSMsgType.BINARY, "the handshake was rejected"
-            await wire.send_bytes(frame)
-        while (await wire.receive()).type is aiohttp.WSMsgType.BINARY:
-            pass
+            msgspec.msgpack.decode(await wire.receive(1 << 20), type=Welcome)
+            wire.send(frame)
+        await frames_until_closed(wire)

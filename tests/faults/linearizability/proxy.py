@@ -10,7 +10,7 @@ from functools import partial
 
 import msgspec
 
-from jobrunner.rpc.channel import Hello
+from jobrunner.rpc.channel import Hello, Opening
 from tests.support.loop_thread import LoopThread
 
 OTHERS = -1  # Clients and workers, as a source.
@@ -128,19 +128,27 @@ class _Link:
             writer.transport.abort()
 
     def learn(self, data: bytes, members: Mapping[str, int]) -> None:
-        """Identify the caller from the HTTP request head and the first (masked) WebSocket message."""
+        """Identify the caller from the first two frames."""
         if self.source is not None:
             return
         self._start += data
-        head, _, rest = self._start.partition(b"\r\n\r\n")
-        if b"upgrade: websocket" not in head.lower():
+        if self._start[0] != 0:  # HTTP.
             self.source = OTHERS
             return
-        long = len(rest) > 1 and rest[1] & 0x7F == 126
-        size = int.from_bytes(rest[2:4], "big") if long else rest[1] & 0x7F if len(rest) > 1 else 0
-        begin = 4 if long else 2
-        if size == 0 or len(rest) < begin + 4 + size:
+        opening, rest = _split_frame(bytes(self._start))
+        if opening and msgspec.msgpack.decode(opening, type=Opening).path:
+            self.source = OTHERS
             return
-        mask, masked = rest[begin : begin + 4], rest[begin + 4 : begin + 4 + size]
-        hello = msgspec.msgpack.decode(bytes(byte ^ mask[n % 4] for n, byte in enumerate(masked)), type=Hello)
+        frame, _ = _split_frame(rest)
+        if not frame:
+            return
+        hello = msgspec.msgpack.decode(frame, type=Hello)
         self.source = members.get(hello.identity, OTHERS)
+
+
+def _split_frame(data: bytes) -> tuple[bytes, bytes]:
+    """Return the first frame and the bytes after it. Both are empty if the frame is incomplete."""
+    end = 4 + int.from_bytes(data[:4])
+    if len(data) < end:
+        return b"", b""
+    return data[4:end], data[end:]

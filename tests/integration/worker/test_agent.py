@@ -199,20 +199,20 @@ def test_logs_are_served(tmp_path: Path, fork_server: ForkServerHandle) -> None:
         return [(line, 1)]
 
     async def main() -> None:
-        from jobrunner.errors import Denied, Refused
-        from jobrunner.rpc.dialing import fetch, new_session
+        from jobrunner.rpc.dialing import Session
 
         async with Cluster(tmp_path, fork_server) as cluster:
             done = await cluster.master.do(cluster.job(StageFunctions(prints, Sum()), ["a\nb\n"]), TaskKind.MAP)
-            session, stranger = new_session("secret"), new_session("wrong")
+            session, stranger = Session("secret"), Session("wrong")
             try:
                 address = cluster.agent.address
-                path = f"/logs/{done.attempt}?stream=stdout&offset=6"
-                assert await fetch(session, address, path, bytes_max=1000, timeout_s=60) == b"a\nhello b\n"
-                with pytest.raises(Refused):
-                    await fetch(session, address, f"/logs/{done.attempt}?stream=passwd", bytes_max=1000, timeout_s=60)
-                with pytest.raises(Denied):
-                    await fetch(stranger, address, path, bytes_max=1000, timeout_s=60)
+                url = session.url(address, f"/logs/{done.attempt}")
+                async with session.client.get(f"{url}?stream=stdout&offset=6") as response:
+                    assert await response.read() == b"a\nhello b\n"
+                async with session.client.get(f"{url}?stream=passwd") as response:
+                    assert response.status == 400
+                async with stranger.client.get(f"{url}?stream=stdout") as response:
+                    assert response.status == 401
             finally:
                 await session.close()
                 await stranger.close()

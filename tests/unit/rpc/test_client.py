@@ -9,7 +9,6 @@ from typing import Any
 
 import msgspec
 import pytest
-from aiohttp import web
 
 from jobrunner.errors import Denied, NotLeader, Refused, SpecError, Unavailable, Unknown
 from jobrunner.rpc.client import MasterClient
@@ -70,12 +69,12 @@ class FakeMaster(Recorder):
             cluster_id=CLUSTER, cluster_token=TOKEN, settings=SETTINGS, handler=self, identity=MEMBER
         )
 
-        async def blob(request: web.Request) -> web.Response:
-            if request.match_info["hash"] != f"h{self.number}":
-                raise web.HTTPNotFound
-            return web.Response(body=f"of {self.number}".encode())
+        async def blob(name: str) -> bytes | None:
+            if name != f"h{self.number}":
+                return None
+            return f"of {self.number}".encode()
 
-        self.server.add_get("/blobs/{hash}", blob)
+        self.server.values["/blobs/"] = blob
         self.address = await self.server.start(bind("127.0.0.1", port))
 
     async def stop(self) -> None:

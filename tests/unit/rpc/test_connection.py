@@ -1,29 +1,26 @@
 """Tests for connections over real sockets: calls, pushes, slow readers and dead peers."""
 
 import asyncio
-import gc
 import select
 import time
 from typing import Any
 
-import aiohttp
 import msgspec
 import pytest
 
 from jobrunner.errors import NotLeader, Refused, SpecError, Unavailable, Unknown
 from jobrunner.rpc.channel import PROTOCOL, Hello
 from jobrunner.rpc.connection import Connection
-from jobrunner.rpc.dialing import new_session
+from jobrunner.rpc.wire import Wire
 from tests.support.rpc_fakes import (
     CLUSTER,
     SETTINGS,
-    TOKEN,
     EchoRequest,
     EchoResponse,
     Recorder,
-    decode,
     dial,
     outcome,
+    raw_wire,
     run,
     serving,
     until,
@@ -193,15 +190,12 @@ def test_only_calls_over_limit_are_rejected() -> None:
     run(main)
 
 
-async def deaf_link(address: str) -> tuple[aiohttp.ClientSession, Any]:
+async def deaf_link(address: str) -> Wire:
     """Open a connection that never reads after the handshake. Keep a reference to prevent garbage collection."""
-    session = aiohttp.ClientSession(headers={"Authorization": f"Bearer {TOKEN}"})
-    wire = await session.ws_connect(f"http://{address}/rpc", compress=0)
-    await wire.send_bytes(msgspec.msgpack.encode(Hello(PROTOCOL, CLUSTER, "client", "", "deaf")))
-    await wire.receive()
-    transport = wire._writer.transport  # type: ignore[union-attr]
-    transport.pause_reading()
-    return session, wire
+    wire = await raw_wire(address, Hello(PROTOCOL, CLUSTER, "client", "", "deaf"))
+    await wire.receive(1_000)
+    wire.transport.pause_reading()  # type: ignore[attr-defined]
+    return wire
 
 
 @LOOPS
@@ -211,7 +205,7 @@ def test_slow_reader_does_not_delay_other_peers(loop: str) -> None:
     async def main() -> None:
         handler = Recorder()
         async with serving(handler) as server:
-            session, _wire = await deaf_link(server.address)
+            wire = await deaf_link(server.address)
             await until(lambda: handler.opened)
             deaf, other = handler.opened[0], await dial(server.address)
             accepted = 0
@@ -229,7 +223,7 @@ def test_slow_reader_does_not_delay_other_peers(loop: str) -> None:
             deaf.abort()
             await until(lambda: handler.closed == [deaf])
             await other.close()
-            await session.close()
+            wire.close()
 
     run(main, loop=loop)
 
@@ -249,7 +243,7 @@ def test_queue_stalled_for_session_ttl_aborts_connection() -> None:
     async def main() -> None:
         handler, clock = Recorder(), Jumping()
         async with serving(handler, clock=clock) as server:
-            session, _wire = await deaf_link(server.address)
+            wire = await deaf_link(server.address)
             await until(lambda: handler.opened)
             (deaf,) = handler.opened
             async with asyncio.timeout(60):
@@ -259,7 +253,7 @@ def test_queue_stalled_for_session_ttl_aborts_connection() -> None:
             clock.offset = SETTINGS.session.ttl_ms / 1000 + 1
             assert not deaf.push(EchoRequest("x", bytes(50_000)))
             assert deaf.closed.is_set()
-            await session.close()
+            wire.close()
 
     run(main)
 
@@ -270,7 +264,7 @@ def test_peer_that_never_reads_replies_is_disconnected() -> None:
     async def main() -> None:
         handler = Recorder()
         async with serving(handler) as server:
-            session, wire = await deaf_link(server.address)
+            wire = await deaf_link(server.address)
             await until(lambda: handler.opened)
             body = msgspec.msgpack.encode(EchoRequest("fill"))
             for number in range(1, 2_000):
@@ -278,13 +272,13 @@ def test_peer_that_never_reads_replies_is_disconnected() -> None:
                     break
                 frame = msgspec.msgpack.encode([[0, number, 60_000, msgspec.Raw(body)]])
                 try:
-                    await wire.send_bytes(frame)
-                except (aiohttp.ClientError, OSError):
+                    wire.send(frame)
+                except OSError:
                     break
                 await asyncio.sleep(0)
             await until(lambda: handler.closed == handler.opened)
             assert len(handler.asked) < 500
-            await session.close()
+            wire.close()
 
     run(main)
 
@@ -327,25 +321,22 @@ def test_small_message_is_sent_before_push_returns(loop: str) -> None:
 
 
 @LOOPS
-def test_send_that_suspends_keeps_message_order(loop: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """aiohttp may apply backpressure to a send that was started outside the writer task."""
-    send_bytes = aiohttp.ClientWebSocketResponse.send_bytes
-
-    async def suspending(socket: aiohttp.ClientWebSocketResponse, data: bytes) -> None:
-        await asyncio.sleep(0.001)
-        await send_bytes(socket, data)
+def test_backpressure_keeps_message_order(loop: str) -> None:
+    """Small messages may bypass the writer task, but not the large ones that it still holds."""
 
     async def main() -> None:
         handler = Recorder()
         async with serving(handler) as server:
             connection = await dial(server.address)
             await connection.call(EchoRequest("start"), 5)
-            monkeypatch.setattr(aiohttp.ClientWebSocketResponse, "send_bytes", suspending)
-            for number in range(20):
-                connection.push(EchoRequest(str(number)))
+            handler.opened[0]._transport.pause_reading()
+            sent = 0
+            while connection.push(EchoRequest(str(sent), bytes(sent % 2 * 50_000))):
+                sent += 1
                 await asyncio.sleep(0)
-            await until(lambda: len(handler.pushed) == 20)
-            assert [message for _, message in handler.pushed] == [EchoRequest(str(number)) for number in range(20)]
+            handler.opened[0]._transport.resume_reading()
+            await until(lambda: len(handler.pushed) == sent)
+            assert [message.text for _, message in handler.pushed] == [str(number) for number in range(sent)]
             await connection.close()
 
     run(main, loop=loop)
@@ -451,44 +442,6 @@ def test_request_from_newer_client_gets_version_error() -> None:
             assert "invented_later" in str(error) and "another version" in str(error)
             assert (await connection.call(EchoRequest("fine"), 5)).text == "FINE"  # type: ignore[attr-defined]
             await connection.close()
-
-    run(main)
-
-
-@LOOPS
-def test_lost_connection_leaks_nothing_in_http_client(loop: str) -> None:
-    """Otherwise aiohttp prints "Unclosed connection" on the user's terminal."""
-    reports: list[dict[str, Any]] = []
-
-    async def main() -> None:
-        asyncio.get_running_loop().set_exception_handler(lambda _, context: reports.append(context))
-        handler = Recorder()
-        async with serving(handler) as server:
-            session = new_session(TOKEN)
-            connection = await dial(server.address, session=session)
-            await until(lambda: handler.opened)
-            handler.opened[0].abort()
-            await connection.closed.wait()
-            await asyncio.sleep(0)
-            del connection
-            gc.collect()
-            await session.close()
-
-    run(main, loop=loop)
-    assert not reports
-
-
-def test_shared_session_outlives_its_connections() -> None:
-    """Reconnects reuse the session."""
-
-    async def main() -> None:
-        async with serving(Recorder()) as server:
-            session = new_session(TOKEN)
-            for _ in range(3):
-                connection = await dial(server.address, session=session, decode=decode)
-                await connection.close()
-            assert not session.client.closed
-            await session.close()
 
     run(main)
 

@@ -112,7 +112,7 @@ def test_flood_of_idle_connections_does_not_block_clients(loop: str) -> None:
                 await new.close()
             url = f"http://{server.address}/rpc"
             async with session.get(url, headers={"Authorization": f"Bearer {TOKEN}"}) as response:
-                assert response.status == 400
+                assert response.status == 404
             assert (await old.call(EchoRequest("old"), 5)).text == "OLD"  # type: ignore[attr-defined]
             await old.close()
 

@@ -13,8 +13,8 @@ from aiohttp import web
 
 from jobrunner.errors import Denied, Refused, SpecError, Unavailable
 from jobrunner.rpc.address import join_address, split_address
-from jobrunner.rpc.channel import PROTOCOL, Hello, Push, Rejection, Welcome
-from jobrunner.rpc.dialing import fetch, new_session
+from jobrunner.rpc.channel import PROTOCOL, Hello, Opening, Push, Rejection, Welcome
+from jobrunner.rpc.dialing import Session, fetch
 from jobrunner.rpc.server import RpcServer, bind
 from tests.support.rpc_fakes import (
     CLUSTER,
@@ -24,7 +24,9 @@ from tests.support.rpc_fakes import (
     EchoRequest,
     Recorder,
     dial,
+    frames_until_closed,
     outcome,
+    raw_wire,
     run,
     serving,
     until,
@@ -33,17 +35,10 @@ from tests.support.rpc_fakes import (
 GOOD = {"Authorization": f"Bearer {TOKEN}"}
 
 
-async def status_of(address: str, headers: dict[str, str], path: str = "/rpc") -> tuple[int, str]:
+async def status_of(address: str, headers: dict[str, str], path: str = "/nothing") -> tuple[int, str]:
     async with aiohttp.ClientSession() as session:
         async with session.get(f"http://{address}{path}", headers=headers) as response:
             return response.status, await response.text()
-
-
-async def raw_link(session: aiohttp.ClientSession, address: str, hello: Hello | bytes | None) -> Any:
-    wire = await session.ws_connect(f"http://{address}/rpc", headers=GOOD, compress=0, max_msg_size=0)
-    if hello is not None:
-        await wire.send_bytes(hello if isinstance(hello, bytes) else msgspec.msgpack.encode(hello))
-    return wire
 
 
 def client_hello(**changes: Any) -> Hello:
@@ -70,42 +65,38 @@ def test_valid_handshake_is_accepted(loop: str) -> None:
     run(main, loop=loop)
 
 
-def test_disconnect_during_handshake_logs_no_traceback(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The transport raises if the caller disconnects before the response, which is not a handler failure."""
-
-    async def main() -> None:
-        async with serving(Recorder()) as server:
-            monkeypatch.setattr(web.WebSocketResponse, "send_bytes", closing)
-            async with aiohttp.ClientSession() as session:
-                wire = await raw_link(session, server.address, client_hello())
-                assert (await wire.receive()).type is not aiohttp.WSMsgType.BINARY
-
-    async def closing(socket: web.WebSocketResponse, payload: bytes) -> None:
-        raise ConnectionResetError("the connection is closing")
-
-    run(main)
-    assert not [record for record in caplog.records if record.levelname == "ERROR"]
-
-
-def test_disconnect_before_upgrade_logs_no_traceback(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
+def test_disconnect_during_handshake_logs_no_traceback(caplog: pytest.LogCaptureFixture, loop: str) -> None:
     """Aborted connection attempts are harmless and must not fill a master's log."""
-
-    async def gone(self: web.WebSocketResponse, request: web.BaseRequest) -> None:
-        raise ConnectionResetError("Cannot write to closing transport")
+    frames = [msgspec.msgpack.encode(each) for each in (Opening(TOKEN, "localhost"), client_hello())]
+    whole = b"".join(len(frame).to_bytes(4) + frame for frame in frames)
 
     async def main() -> None:
         async with serving(Recorder()) as server:
-            with monkeypatch.context() as patch:
-                patch.setattr(web.WebSocketResponse, "prepare", gone)
-                assert (await status_of(server.address, GOOD))[0] == 400
+            for said in (*(whole[:end] for end in range(0, len(whole), 7)), whole, b"GET / HTTP/1.1\r\n"):
+                _, writer = await asyncio.open_connection(*split_address(server.address))
+                writer.write(said)
+                writer.transport.abort()
+            assert await status_of(server.address, {}) == (401, "")
             await (await dial(server.address)).close()
 
+    run(main, loop=loop)
+    assert not [record for record in caplog.records if record.levelname in ("WARNING", "ERROR")]
+
+
+@pytest.mark.parametrize(
+    "said", [b"\x00\xff\xff\xff", b"\x00\x00\x00\x00", b"\x00\x00\x10\x00" + b"\x91" * 4_096], ids=len
+)
+def test_malformed_opening_gets_no_response(caplog: pytest.LogCaptureFixture, said: bytes) -> None:
+    async def main() -> None:
+        async with serving(Recorder()) as server:
+            reader, writer = await asyncio.open_connection(*split_address(server.address))
+            writer.write(said)
+            assert await reader.read() == b""
+            writer.close()
+
     run(main)
-    assert not [record for record in caplog.records if record.levelname == "ERROR"]
+    assert not [record for record in caplog.records if record.levelname in ("WARNING", "ERROR")]
 
 
 def test_every_path_requires_token_and_reveals_nothing() -> None:
@@ -114,10 +105,10 @@ def test_every_path_requires_token_and_reveals_nothing() -> None:
     async def main() -> None:
         server = RpcServer(cluster_id=CLUSTER, cluster_token=TOKEN, settings=SETTINGS, handler=Recorder())
 
-        async def blob(request: web.Request) -> web.Response:
-            return web.Response(body=b"secret")
+        async def blob(name: str) -> bytes:
+            return b"secret"
 
-        server.add_get("/blobs/{hash}", blob)
+        server.values["/blobs/"] = blob
         address = await server.start()
         for headers in (
             {},
@@ -125,7 +116,7 @@ def test_every_path_requires_token_and_reveals_nothing() -> None:
             {"Authorization": TOKEN},
             {"Authorization": "Bearer \xff"},
         ):
-            for path in ("/rpc", "/blobs/x", "/nothing"):
+            for path in ("/blobs/x", "/nothing"):
                 assert await status_of(address, headers, path) == (401, "")
         assert await status_of(address, GOOD, "/blobs/x") == (200, "secret")
         assert (await status_of(address, GOOD, "/nothing"))[0] == 404
@@ -146,12 +137,12 @@ def test_only_unregistered_paths_reach_front_end() -> None:
 
     async def main() -> None:
         server = RpcServer(cluster_id=CLUSTER, cluster_token=TOKEN, settings=SETTINGS, handler=Recorder())
-        server.add_get("/blobs/{hash}", blob)
+        server.load_routes = lambda: [web.get("/blobs/{hash}", blob)]
         server.frontend = frontend
         address = await server.start()
-        for path in ("/", "/api/v1/jobs", "/rpc/x", "/blobs"):
+        for path in ("/", "/api/v1/jobs", "/blobs/x/y", "/blobs"):
             assert await status_of(address, {"Origin": "http://x"}, path) == (200, "page")
-        for path in ("/rpc", "/blobs/x", "/blobs/x?y", "/%62lobs/x"):
+        for path in ("/blobs/x", "/blobs/x?y", "/%62lobs/x"):
             assert await status_of(address, {}, path) == (401, "")
         async with aiohttp.ClientSession() as session, session.post(f"http://{address}/blobs/x") as answer:
             assert answer.status == 401
@@ -172,8 +163,7 @@ def test_browser_requests_are_rejected() -> None:
             for host in ("evil.example", f"evil.example:{port}", "[::2]", "127.0.0.1.evil.example"):
                 assert (await status_of(address, GOOD | {"Host": host}))[0] == 403, host
             for host in ("localhost", f"LOCALHOST:{port}", f"[::1]:{port}", "master.example", address):
-                # Authorized, but not a WebSocket.
-                assert (await status_of(address, GOOD | {"Host": host}))[0] == 400, host
+                assert (await status_of(address, GOOD | {"Host": host}))[0] == 404, host
             assert not handler.opened
 
     run(main)
@@ -184,10 +174,10 @@ def test_client_without_cluster_id_is_accepted() -> None:
 
     async def main() -> None:
         handler = Recorder()
-        async with serving(handler) as server, aiohttp.ClientSession() as session:
-            wire = await raw_link(session, server.address, client_hello(cluster_id=""))
-            msgspec.msgpack.decode((await wire.receive()).data, type=Welcome)
-            await wire.close()
+        async with serving(handler) as server:
+            wire = await raw_wire(server.address, client_hello(cluster_id=""))
+            msgspec.msgpack.decode(await wire.receive(1_000), type=Welcome)
+            wire.close()
 
     run(main)
 
@@ -214,11 +204,10 @@ def test_invalid_handshake_is_rejected_with_reason(changes: dict[str, Any], reas
         def admit(hello: Hello) -> str:
             return "not a member" if hello.name == "removed" else ""
 
-        async with serving(handler, admit=admit) as server, aiohttp.ClientSession() as session:
-            wire = await raw_link(session, server.address, client_hello(**changes))
-            answer = msgspec.msgpack.decode((await wire.receive()).data, type=Rejection)
-            assert reason in answer.reason
-            assert (await wire.receive()).type in (aiohttp.WSMsgType.CLOSE, aiohttp.WSMsgType.CLOSED)
+        async with serving(handler, admit=admit) as server:
+            wire = await raw_wire(server.address, client_hello(**changes))
+            (answer,) = await frames_until_closed(wire)
+            assert reason in msgspec.msgpack.decode(answer, type=Rejection).reason
             assert not handler.opened and not server.connections
 
     run(main)
@@ -231,6 +220,8 @@ def test_wrong_cluster_identity_or_host_name_raises_denied() -> None:
         async with serving(Recorder()) as server:
             for options in ({"cluster_id": "d" * 32}, {"expects": "e" * 32}, {"role": "worker", "identity": "x"}):
                 assert isinstance(await outcome(dial(server.address, **options)), Denied)
+            error = await outcome(dial(server.address.replace("127.0.0.1", "127.1")))
+            assert isinstance(error, Denied) and "host name" in str(error)
         assert isinstance(await outcome(dial(server.address)), Unavailable)
 
     run(main)
@@ -240,10 +231,10 @@ def test_hello_with_unknown_fields_gets_protocol_error() -> None:
     """During an upgrade, a version mismatch must not look like a network failure."""
 
     async def main() -> None:
-        async with serving(Recorder()) as server, aiohttp.ClientSession() as session:
+        async with serving(Recorder()) as server:
             fields = msgspec.to_builtins(client_hello(protocol=PROTOCOL + 1)) | {"type": "hello", "moon": "full"}
-            wire = await raw_link(session, server.address, msgspec.msgpack.encode(fields))
-            assert "protocol" in msgspec.msgpack.decode((await wire.receive()).data, type=Rejection).reason
+            wire = await raw_wire(server.address, msgspec.msgpack.encode(fields))
+            assert "protocol" in msgspec.msgpack.decode(await wire.receive(1_000), type=Rejection).reason
 
     run(main)
 
@@ -255,10 +246,9 @@ def test_connection_without_handshake_times_out() -> None:
         settings = msgspec.structs.replace(
             SETTINGS, limits=msgspec.structs.replace(SETTINGS.limits, call_timeout_ms=100)
         )
-        async with serving(Recorder(), settings=settings) as server, aiohttp.ClientSession() as session:
-            wire = await raw_link(session, server.address, None)
-            message = await wire.receive(timeout=60)
-            assert message.type in (aiohttp.WSMsgType.CLOSED, aiohttp.WSMsgType.ERROR)
+        async with serving(Recorder(), settings=settings) as server:
+            wire = await raw_wire(server.address, None)
+            assert not await frames_until_closed(wire)
 
     run(main)
 
@@ -286,17 +276,13 @@ def test_malformed_frame_closes_only_its_connection(what: str) -> None:
 
     async def main() -> None:
         handler = Recorder()
-        async with serving(handler) as server, aiohttp.ClientSession() as session:
+        async with serving(handler) as server:
             other = await dial(server.address)
-            wire = await raw_link(session, server.address, client_hello())
-            await wire.receive()
+            wire = await raw_wire(server.address, client_hello())
+            await wire.receive(1_000)
             before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-            try:
-                await wire.send_bytes(HOSTILE[what])
-                while (await wire.receive(timeout=60)).type is aiohttp.WSMsgType.BINARY:
-                    pass
-            except (aiohttp.ClientError, OSError):
-                pass  # Dropped while still sending.
+            wire.send(HOSTILE[what])
+            await frames_until_closed(wire)
             await until(lambda: len(server.connections) == 1)
             assert (await other.call(EchoRequest("still here"), 5)).text == "STILL HERE"  # type: ignore[attr-defined]
             assert handler.asked == ["still here"] and not handler.pushed
@@ -314,46 +300,30 @@ def test_oversized_frame_is_rejected_by_its_header(caplog: pytest.LogCaptureFixt
         handler = Recorder()
         async with serving(handler) as server:
             connection = await dial(server.address)
-            connection._transport.write(b"\x82\xff" + (1 << 30).to_bytes(8, "big") + bytes(4))
+            connection._transport.write((1 << 30).to_bytes(4))
             await until(lambda: handler.closed and connection.closed.is_set())
 
     run(main)
     assert "a frame exceeds limits.frame_bytes_max" in caplog.text
 
 
-def test_text_frame_or_ping_closes_connection() -> None:
-    """The protocol uses neither, and replying to pings would make the reader write."""
-
-    async def main() -> None:
-        async with serving(Recorder()) as server, aiohttp.ClientSession() as session:
-            for send in ("text", "ping"):
-                wire = await raw_link(session, server.address, client_hello())
-                await wire.receive()
-                await (wire.send_str("hello") if send == "text" else wire.ping())
-                assert (await wire.receive(timeout=60)).type is not aiohttp.WSMsgType.BINARY
-            await until(lambda: not server.connections)
-
-    run(main)
-
-
 def test_fetch_distinguishes_refusals_from_transient_errors() -> None:
     """Server errors are transient; a missing or oversized blob is not."""
 
     async def main() -> None:
-        async def blob(request: web.Request) -> web.StreamResponse:
-            name = request.match_info["hash"]
+        async def blob(name: str) -> bytes | None:
             if name == "missing":
-                raise web.HTTPNotFound
+                return None
             if name == "broken":
-                raise web.HTTPServiceUnavailable
+                raise Unavailable("no leader")
             if name == "slow":
                 await asyncio.sleep(20)
-            return web.Response(body=b"x" * 100_000)
+            return b"x" * 100_000
 
         server = RpcServer(cluster_id=CLUSTER, cluster_token=TOKEN, settings=SETTINGS, handler=Recorder())
-        server.add_get("/blobs/{hash}", blob)
+        server.values["/blobs/"] = blob
         address = await server.start()
-        session, stranger = new_session(TOKEN), new_session("wrong")
+        session, stranger = Session(TOKEN), Session("wrong")
         assert await fetch(session, address, "/blobs/x", bytes_max=100_000, timeout_s=60) == b"x" * 100_000
         for name, kind in (("missing", Refused), ("broken", Unavailable)):
             error = await outcome(fetch(session, address, f"/blobs/{name}", bytes_max=10, timeout_s=60))

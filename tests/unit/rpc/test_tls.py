@@ -9,7 +9,7 @@ from cryptography import x509
 from jobrunner.cluster.certificates import make_certificates
 from jobrunner.cluster.directory import create_cluster_dir
 from jobrunner.errors import SpecError, Unavailable
-from jobrunner.rpc.dialing import fetch, new_session
+from jobrunner.rpc.dialing import Session, fetch
 from jobrunner.rpc.tls import Certificates, certificates_of
 from jobrunner.spec.settings import ClusterSection, Settings
 from tests.support.rpc_fakes import SETTINGS, TOKEN, EchoRequest, EchoResponse, Recorder, dial, outcome, run, serving
@@ -30,11 +30,13 @@ def test_cluster_processes_communicate_over_tls(tmp_path: Path, loop: str) -> No
             assert await link.call(EchoRequest("hello", b"x" * 50_000), timeout_s=60) == EchoResponse(
                 "HELLO", b"x" * 50_000
             )
-            session = new_session(TOKEN, certificates_of(settings.cluster))
+            session = Session(TOKEN, certificates_of(settings.cluster))
             assert (
                 type(await outcome(fetch(session, server.address, "/none", bytes_max=9, timeout_s=60)))
                 is not Unavailable
             )
+            async with session.client.get(session.url(server.address, "/none")) as response:
+                assert response.status == 404
             await session.close()
             await link.close()
 

@@ -8,7 +8,6 @@ from typing import Any
 
 import msgspec
 import pytest
-from aiohttp import test_utils, web
 
 from jobrunner.consensus.core.interfaces import FollowerStatus, Members
 from jobrunner.consensus.core.messages import Member
@@ -20,8 +19,9 @@ from jobrunner.master.group.peers import Roster
 from jobrunner.protocol.cluster import AddMaster, MasterList, MasterMember
 from jobrunner.protocol.status import MasterInfo
 from jobrunner.rpc.connection import Peer
-from jobrunner.rpc.dialing import HttpSession, new_session
+from jobrunner.rpc.dialing import Session
 from jobrunner.spec.settings import LimitsSection, RaftSection, Settings
+from tests.support.rpc_fakes import TOKEN, Recorder, serving
 
 A, B, C, D = (MemberId(letter * 32) for letter in "abcd")
 SETTINGS = Settings(
@@ -209,7 +209,7 @@ class FakeLinks:
         self.members = dict(members)
 
 
-def roster(http: HttpSession | None = None) -> tuple[Roster, FakeLinks, list[MasterList], list[str]]:
+def roster(http: Session | None = None) -> tuple[Roster, FakeLinks, list[MasterList], list[str]]:
     links, told, removed = FakeLinks(), list[MasterList](), list[str]()
     made = Roster(
         config(),
@@ -254,9 +254,10 @@ def test_slow_master_is_not_down_and_is_seen_to_recover(monkeypatch: pytest.Monk
     async def main() -> None:
         statuses: asyncio.Queue[int] = asyncio.Queue()
 
-        async def respond(request: web.Request) -> web.Response:
-            info = MasterInfo(1, B, "", 11, "follower", 1, 1, 1)
-            return web.Response(status=await statuses.get(), body=msgspec.json.encode(info))
+        async def respond(name: str) -> bytes:
+            if await statuses.get() != 200:
+                raise Unavailable("broken")
+            return msgspec.json.encode(MasterInfo(1, B, "", 11, "follower", 1, 1, 1))
 
         async def query(status: int | None = None) -> tuple[str, int | None]:
             if status is not None:
@@ -264,12 +265,10 @@ def test_slow_master_is_not_down_and_is_seen_to_recover(monkeypatch: pytest.Monk
             _, other = await made.infos(own)
             return other.role, other.pid
 
-        app = web.Application()
-        app.router.add_get("/member", respond)
-        http = new_session("t")
-        made, *_ = roster(http)
-        async with asyncio.timeout(60), test_utils.TestServer(app) as server, http.client:
-            made.on_members(Members(1, True, (member(A, 0), Member(B, 1, f"127.0.0.1:{server.port}"))))
+        made, *_ = roster(Session(TOKEN))
+        async with asyncio.timeout(60), serving(Recorder()) as server:
+            server.values["/member"] = respond
+            made.on_members(Members(1, True, (member(A, 0), Member(B, 1, server.address))))
             assert await query(200) == ("follower", 11)
             assert await query(500) == ("down", 11)
             assert await query() == ("down", 11)  # Does not wait for the response.

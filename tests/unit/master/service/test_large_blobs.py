@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import errno
 import hashlib
 import io
 import os
@@ -12,21 +13,23 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
 from jobrunner.consensus.core.messages import Member
 from jobrunner.errors import CorruptData, Denied, Refused, Unavailable
-from jobrunner.ids import Hash, MemberId, job_id_from_number
+from jobrunner.ids import Hash, JobId, MemberId, job_id_from_number
 from jobrunner.master.config import MasterConfig
 from jobrunner.master.service.large_blobs import ORPHAN_S, LargeBlobs
 from jobrunner.protocol.client import LargeBlob
+from jobrunner.rpc import transfer
 from jobrunner.rpc.client import MasterClient
-from jobrunner.rpc.dialing import new_session
+from jobrunner.rpc.dialing import Session, open_wire
 from jobrunner.rpc.server import RpcServer
-from jobrunner.rpc.transfer import BlobId, download, post
+from jobrunner.rpc.transfer import PATH, BlobId, BlobRequest, download, post
 from jobrunner.spec.settings import ClusterSection, Settings
-from tests.support.rpc_fakes import CLUSTER, SETTINGS, TOKEN, Recorder, decode, run, until
+from tests.support.rpc_fakes import CLUSTER, SETTINGS, TOKEN, Recorder, decode, frames_until_closed, run, until
 
 DATA = os.urandom(1_200_000)
 JOB = job_id_from_number(1)
@@ -39,7 +42,7 @@ class Masters:
 
     def __init__(self, home: Path, settings: Settings) -> None:
         self.settings = settings
-        self.home, self.http = home, new_session(TOKEN)
+        self.home, self.http = home, Session(TOKEN)
         self.state: Any = SimpleNamespace(active={}, jobs={})
         self.voters: list[Member] = []
         self.servers: list[RpcServer] = []
@@ -74,7 +77,7 @@ async def started(home: Path, settings: Settings = LIMITED) -> AsyncIterator[Mas
         server = RpcServer(cluster_id=CLUSTER, cluster_token=TOKEN, settings=LIMITED, handler=Recorder())
         masters.servers.append(server)
         masters.stores.append(masters.store(number))
-        masters.stores[-1].add_routes(server)
+        server.streams[PATH] = masters.stores[-1].serve
         masters.voters.append(Member(MemberId(str(number) * 32), number, await server.start()))
     addresses = [one.address for one in masters.voters]
     impatient = replace(LIMITED, limits=replace(LIMITED.limits, connect_timeout_ms=100))
@@ -152,9 +155,10 @@ async def test_masters_copy_compressed_chunks(masters: Masters) -> None:
     blob = BlobId(JOB, Hash(hashlib.sha256(data).hexdigest()))
     await masters.client.upload_blob(blob, io.BytesIO(data), len(data))
     await until(lambda: len(list(masters.home.glob(f"*/*/blobs/{JOB}/{blob.hash}"))) == 3)
-    url = masters.http.url("http", masters.voters[0].address, blob.route)
-    async with masters.http.client.get(url, headers={"Jobrunner-Compressed": "lz4"}) as response:
-        assert len(await response.read()) < len(data) / 10
+    wire, _ = await open_wire(masters.http, masters.voters[0].address, PATH)
+    wire.send(msgspec.msgpack.encode(BlobRequest("get compressed", blob)))
+    _, *chunks = await frames_until_closed(wire)
+    assert 0 < sum(map(len, chunks)) < len(data) / 10
 
 
 @with_masters
@@ -191,22 +195,33 @@ async def test_orphans_expire_only_while_state_is_current(masters: Masters) -> N
     assert not masters.copies()
 
 
+def no_space(fd: int) -> None:
+    raise OSError(errno.ENOSPC, "No space left on device")
+
+
 @with_masters
 async def test_invalid_uploads_leave_no_file(masters: Masters) -> None:
     address = masters.voters[0].address
     with pytest.raises(Refused, match="job_data_bytes_max"):
         await masters.upload(DATA * 2)
     with pytest.raises(Unavailable, match="does not match its hash"):
-        await post(masters.http, address, BLOB.route, io.BytesIO(b"other"), 5)
+        await post(masters.http, address, BlobRequest("put", BLOB, 5), io.BytesIO(b"other"))
     with pytest.raises(Refused, match="SHA-256"):
-        await post(masters.http, address, f"/blobs/{JOB}/member.json", io.BytesIO(b"other"), 5)
+        await post(masters.http, address, BlobRequest("put", BlobId(JOB, Hash("member.json")), 5), io.BytesIO(b"other"))
+    with pytest.raises(Refused):
+        await post(masters.http, address, BlobRequest("put", BlobId(JobId(".."), BLOB.hash), 5), io.BytesIO(b"other"))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(transfer, "_SYNC_BYTES", 1)
+        patch.setattr(transfer, "sync_data", no_space)
+        with pytest.raises(Refused, match="No space left"):
+            await masters.upload()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=10 << 20))
         with pytest.raises(Refused, match="has 10 MiB free"):
             await masters.upload()
-    stranger = new_session("wrong")
+    stranger = Session("wrong")
     with pytest.raises(Denied):
-        await post(stranger, address, f"{BLOB.route}/replicate")
+        await post(stranger, address, BlobRequest("replicate", BLOB))
     await stranger.close()
     assert not [path for path in masters.home.rglob("*") if path.is_file()]
 

@@ -1,0 +1,67 @@
+"""The HTTP side of a process's port. `server.py` imports it for the first request, because aiohttp is slow to import.
+
+The internal routes serve other cluster processes and require the cluster token. Requests that a web page may have
+triggered (an `Origin` header or a foreign `Host`) are rejected even with the token.
+
+All other paths go to the HTTP front end, which does its own authorization (see `web/access/authorization.py`). Without
+a front end, they require the cluster token too.
+"""
+
+import logging
+from collections.abc import Awaitable, Callable, Iterable
+from http import HTTPStatus
+from typing import Protocol
+
+from aiohttp import web
+from aiohttp.http_exceptions import HttpProcessingError
+
+http_logger = logging.getLogger(__name__)  # aiohttp's messages, mostly handler tracebacks.
+http_logger.addFilter(lambda record: not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError)))
+
+HttpHandler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
+_SHUTDOWN_S = 0.1
+
+
+class Server(Protocol):
+    """The part of `RpcServer` that HTTP needs."""
+
+    frontend: HttpHandler | None
+
+    def is_token(self, token: str) -> bool: ...
+    def is_own_address(self, address: str) -> bool: ...
+    def mark_authenticated(self, request: web.Request) -> None: ...
+    async def read_value(self, path: str) -> tuple[HTTPStatus, bytes]: ...
+
+
+def make_runner(server: Server, routes: Iterable[web.RouteDef], value_paths: Iterable[str]) -> web.AppRunner:
+    """Return the runner for the routes, the values and the front end of `server`."""
+
+    @web.middleware
+    async def authorize(request: web.Request, handler: HttpHandler) -> web.StreamResponse:
+        if server.frontend is not None and isinstance(request.match_info.http_exception, web.HTTPNotFound):
+            return await server.frontend(request)
+        scheme, _, token = request.headers.get("Authorization", "").partition(" ")
+        if scheme != "Bearer" or not server.is_token(token):
+            refusal = web.Response(status=HTTPStatus.UNAUTHORIZED)
+            refusal.force_close()
+            return refusal
+        server.mark_authenticated(request)
+        if "Origin" in request.headers:
+            return web.Response(status=HTTPStatus.FORBIDDEN, text="browser requests are not allowed (Origin header)\n")
+        if not server.is_own_address(request.headers.get("Host", "")):
+            return web.Response(status=HTTPStatus.FORBIDDEN, text="unknown host name (Host header)\n")
+        return await handler(request)
+
+    async def get_value(request: web.Request) -> web.StreamResponse:
+        status, body = await server.read_value(request.path)
+        return web.Response(status=status, body=body)
+
+    app = web.Application(middlewares=[authorize])
+    app.add_routes(routes)
+    for path in value_paths:
+        pattern = path
+        if path.endswith("/"):
+            pattern += "{name}"
+        app.router.add_get(pattern, get_value)
+    return web.AppRunner(app, access_log=None, handle_signals=False, shutdown_timeout=_SHUTDOWN_S, logger=http_logger)

@@ -1,0 +1,104 @@
+"""The agent's server, and the totals that it exposes as metrics. `http_server.py` has its routes.
+
+The agent accepts no RPC requests on its port. Instructions arrive on its outgoing connections to the masters.
+"""
+
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from jobrunner.errors import Refused
+from jobrunner.protocol.values import TaskKind
+from jobrunner.protocol.worker import MapDone, OutputDone
+from jobrunner.rpc.client import MasterClient
+from jobrunner.rpc.connection import Connection
+from jobrunner.rpc.server import RpcServer
+from jobrunner.runtime import ipc
+from jobrunner.spec.notes import add_counts
+from jobrunner.worker.core.attempts import Attempts
+from jobrunner.worker.directory import AgentConfig
+from jobrunner.worker.logs import LogStore
+
+if TYPE_CHECKING:
+    from aiohttp import web
+
+
+class WorkerTotals:
+    """Cumulative metrics since the worker started."""
+
+    def __init__(self) -> None:
+        self.session_began = 0.0  # Unix seconds. The worker gets a new session whenever its session expires.
+        self.served_bytes = 0  # Bytes of map output served.
+        self.phase_us: dict[TaskKind, dict[str, int]] = {}  # By kind and phase, as in AttemptNotes.
+        self.phase_bytes: dict[TaskKind, dict[str, int]] = {}
+        self.lost_inputs: dict[str, int] = {}  # Attempts that could not read map output, by LossKind.
+
+    def begin_session(self) -> None:
+        self.session_began = time.time()
+
+    def serve(self, count: int) -> None:
+        self.served_bytes += count
+
+    def add(self, message: ipc.AttemptEvent) -> None:
+        """Update the totals from an attempt event."""
+        if isinstance(message, ipc.LostInput):
+            self.lost_inputs[message.kind] = self.lost_inputs.get(message.kind, 0) + 1
+        elif isinstance(message, ipc.Finished) and isinstance(message.report, MapDone | OutputDone):
+            notes = message.report.notes
+            add_counts(self.phase_us.setdefault(message.kind, {}), notes.phase_us)
+            add_counts(self.phase_bytes.setdefault(message.kind, {}), notes.phase_bytes)
+
+
+class WorkerParts(msgspec.Struct, frozen=True):
+    """The worker components that probes and metrics read."""
+
+    config: AgentConfig
+    core: Attempts
+    masters: MasterClient
+    server: RpcServer
+    totals: WorkerTotals
+
+
+class _NoRequests:
+    """An RPC handler that rejects every request."""
+
+    def decode(self, role: str, body: bytes) -> msgspec.Struct:
+        raise Refused("workers do not accept requests")
+
+    async def on_request(self, peer: Connection, message: msgspec.Struct) -> msgspec.Struct:
+        raise Refused("workers do not accept requests")
+
+    def on_push(self, peer: Connection, message: msgspec.Struct) -> None:
+        pass
+
+    def on_open(self, peer: Connection) -> None:
+        pass
+
+    def on_close(self, peer: Connection) -> None:
+        pass
+
+
+def make_server(
+    config: AgentConfig, totals: WorkerTotals, store: LogStore, *, identity: str, blocks: Path, finished: str
+) -> RpcServer:
+    """Create the agent's server without starting it."""
+    server = RpcServer(
+        cluster_id=config.cluster_id,
+        cluster_token=config.cluster_token,
+        settings=config.settings,
+        handler=_NoRequests(),
+        role="worker",
+        identity=identity,
+        name=f"worker-{config.name}",
+        host_names=[config.host, config.advertised_host or config.host],
+    )
+
+    def load_routes() -> list["web.RouteDef"]:
+        from jobrunner.worker.daemon.http_server import worker_routes
+
+        return worker_routes(config, store, blocks=blocks, finished=finished, on_sent=totals.serve)
+
+    server.load_routes = load_routes
+    return server
