@@ -133,6 +133,7 @@ _COMMANDS = {
     "history": "jobs.history",
     "report": "report.report",
     "replay": "replay.replay",
+    "head": "head.head",
     "verify": "outputs.verify",
     "recover": "outputs.recover",
     "gc": "outputs.gc",

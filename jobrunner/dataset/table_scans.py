@@ -53,6 +53,7 @@ class _Table:
         self.scan.check_decodable()
         self.schema = self.scan.schema
         self._footers: dict[str, Footer | None] = {}
+        self._ranges: dict[str, dict[str, ValueRange]] = {}  # By column and URL.
 
     def choose(self, filters: Sequence[Expression], schema: pa.Schema) -> list[ScanFile]:
         """Return the files to read, with their row groups. `schema` is that of all tables together."""
@@ -66,11 +67,16 @@ class _Table:
         return [file for file in files if file.groups != ()]
 
     def _file_ranges(self, name: str, kind: pa.DataType) -> list[ValueRange]:
-        ranges: dict[str, ValueRange] = {}
-        if name in self.schema.names and self.schema.field(name).type == kind:
-            with table_errors("read", self.address):
-                ranges = self.snapshot.value_ranges(self.scan.stored_schema.field(name), self.scan.files)
+        ranges = self._recorded_ranges(name, kind)
         return [ranges.get(file.url, UNKNOWN) for file in self.scan.files]
+
+    def _recorded_ranges(self, name: str, kind: pa.DataType) -> dict[str, ValueRange]:
+        if name not in self.schema.names or self.schema.field(name).type != kind:  # Another table has widened it.
+            return {}
+        if name not in self._ranges:
+            with table_errors("read", self.address):
+                self._ranges[name] = self.snapshot.value_ranges(self.scan.stored_schema.field(name), self.scan.files)
+        return self._ranges[name]
 
     def _choose_groups(
         self, files: Sequence[ScanFile], filters: Sequence[Expression], schema: pa.Schema
@@ -79,14 +85,14 @@ class _Table:
         footers = [(file, footer) for file, footer in zip(files, self.footers(files), strict=True) if footer]
 
         def ranges_of(name: str, kind: pa.DataType) -> list[ValueRange]:
-            of_files = dict(zip((file.url for file in self.scan.files), self._file_ranges(name, kind), strict=True))
+            recorded = self._recorded_ranges(name, kind)
             ranges = []
             for file, footer in footers:
                 stored = self._stored_names(file, footer, [name])
                 if stored:
                     ranges += footer.value_ranges(stored[0], kind)
                 else:
-                    ranges += [of_files[file.url]] * len(footer.groups)
+                    ranges += [recorded.get(file.url, UNKNOWN)] * len(footer.groups)
             return ranges
 
         blocks = sum(len(footer.groups) for _, footer in footers)

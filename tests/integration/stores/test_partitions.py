@@ -12,6 +12,7 @@ import jobrunner as jr
 from jobrunner.commit.registry import committer_at
 from jobrunner.errors import CommitRefused
 from tests.support.local_jobs import run_locally
+from tests.support.scans import scan_of, table_of
 
 SERVERS = {"s3": "seaweed_server", "gs": "fake_gcs_server", "abfs": "azurite_server"}
 ROWS = [{"day": date(2026, 1, 1 + n % 3), "shop": ["a/b c%", "größe"][n % 2], "n": n} for n in range(6)]
@@ -47,6 +48,7 @@ def test_partitions_and_named_outputs(root: str, tmp_path: Path) -> None:
     assert numbered(jr.open_output(url, name="copies")) == ROWS
     copy = jr.Job(map=lambda row: [row], input_format="parquet", output_format="jsonl")
     assert numbered(run_locally(copy, tmp_path, url, "copy")) == ROWS
+    assert table_of(scan_of(url), ["n", "day"], [jr.col("n") == 4]).to_pylist() == [{"n": 4, "day": date(2026, 1, 2)}]
     assert committer_at(url).verify(url).problems == [] and committer_at(url).open_location(url).leftovers() == []
     with pytest.raises(jr.SpecError, match=f"is inside .*/out, the output of {output.job}"):
         run_locally(copy, tmp_path, str(tmp_path / "copy"), f"{url}/main/day=2026-01-04")

@@ -1,0 +1,42 @@
+"""The `head` command, which shows the start of a file, directory, output or table without a cluster."""
+
+from typing import Annotated
+
+import typer
+
+from jobrunner.cli.options import ConfigOpt, SetOpt
+
+PathArg = Annotated[
+    str, typer.Argument(metavar="PATH", help="File, directory, glob, URL or Iceberg identifier.", show_default=False)
+]
+RowsOpt = Annotated[int, typer.Option("-n", "--rows", metavar="N", min=0, help="Number of rows.")]
+FormatOpt = Annotated[
+    str | None,
+    typer.Option(
+        "--format",
+        metavar="NAME[:OPTIONS]",
+        help="Input format, if the extension, the manifest or the table's log does not tell it.",
+    ),
+]
+
+
+def head(
+    path: PathArg, rows: RowsOpt = 10, format: FormatOpt = None, config: ConfigOpt = None, sets: SetOpt = None
+) -> None:
+    """Print the columns and first rows of data.
+
+    Reads a file, a directory, the output of a job, or a Delta or Iceberg table, as a dataset would. It needs no
+    cluster. Long values are cut, and columns that do not fit the terminal continue below.
+
+    \b
+    Examples:
+      jobrunner head orders.csv
+      jobrunner head s3://bucket/sales -n 3
+      jobrunner head export.dat --format 'csv:delimiter=;'
+      jobrunner head shop.sales --format iceberg:catalog=./lake
+    """
+    from jobrunner.dataset.display import format_table
+    from jobrunner.dataset.first_rows import first_rows
+    from jobrunner.spec.load import load_settings
+
+    print(format_table(first_rows(path, rows, format=format, settings=load_settings(config, sets or ()))))

@@ -1,0 +1,138 @@
+"""The first rows of data whose format nobody has named, for `jobrunner head`."""
+
+import os
+from collections.abc import Iterable, Iterator
+from itertools import chain, islice
+
+import pyarrow as pa
+
+from jobrunner.api.job import Input
+from jobrunner.commit.reader import Output, open_output
+from jobrunner.commit.table.maintenance import find_table
+from jobrunner.dataset.narrowing import Scan, local_context
+from jobrunner.dataset.scans import load_scan, read_head
+from jobrunner.encoding.arrow import text_column
+from jobrunner.errors import CorruptData, SpecError, TaskError
+from jobrunner.formats.inputs import ByteRange, FileInputFormat, InputFormat, open_range, open_split
+from jobrunner.formats.registry import input_format, require_extras
+from jobrunner.formats.values.rows import column_of
+from jobrunner.formats.values.types import NoColumn
+from jobrunner.spec.settings import Settings
+from jobrunner.storage.filesystem import use_config_dir
+from jobrunner.storage.listing import list_first, list_sources, refuse_inputs
+from jobrunner.storage.urls import compression_of, is_local, local_path, shown_url
+from jobrunner.submission.input_check import check_directories
+
+_FORMATS = {
+    ".parquet": "parquet", ".parq": "parquet", ".pq": "parquet", ".arrow": "arrow", ".arrows": "arrow",
+    ".feather": "arrow", ".ipc": "arrow", ".orc": "orc", ".avro": "avro", ".csv": "csv", ".tsv": "csv",
+    ".json": "jsonl", ".jsonl": "jsonl", ".ndjson": "jsonl", ".warc": "warc", ".seq": "sequence",
+}  # fmt: skip
+_SCANNED_OUTPUTS = ("parquet", "arrow")  # The types of other outputs are in their manifests.
+_FILES_EXAMINED = 20
+
+
+def first_rows(url: str, count: int, *, format: str | None, settings: Settings) -> pa.Table:
+    """Return up to `count` rows. Records that are not rows get a column or two. Raises SpecError or CorruptData."""
+    use_config_dir(settings.storage.config_dir)
+    try:
+        if format is None:
+            output = _output_at(url)
+            if output is not None and not _is_scanned(output):
+                return _table_of_records(output, count, is_pair=output.columns is None)
+            format = _detect_format(url, output)
+        resolved = input_format(format)
+        scan = load_scan(Input(url, resolved), settings)
+        if scan is None:
+            return _table_of_records(_records(url, resolved, settings), count, is_pair=False)
+        return _table_of_scan(scan, count)
+    except TaskError as error:  # There is no job that could have failed.
+        raise SpecError(error.message) from error
+    except OSError as error:
+        raise SpecError(shown_url(f"{url} cannot be read: {error.strerror or error}")) from error
+
+
+def _output_at(url: str) -> Output | None:
+    if os.path.splitext(url)[1].lower() in _FORMATS and not (is_local(url) and os.path.isdir(local_path(url))):
+        return None
+    try:
+        return open_output(url)
+    except (SpecError, CorruptData):  # Spark writes a _SUCCESS too. The check of the input reports any real problem.
+        return None
+
+
+def _format_name(output: Output) -> str:
+    entry = output.manifest.format_of(output.name)
+    if entry is None:
+        return ""
+    return entry.type
+
+
+def _is_scanned(output: Output) -> bool:
+    return _format_name(output) in _SCANNED_OUTPUTS
+
+
+def _detect_format(url: str, output: Output | None) -> str:
+    if output is not None:
+        return _format_name(output)
+    if table := find_table(url):
+        return table.kind
+    files, problems = list_first(url, _FILES_EXAMINED)
+    refuse_inputs(problems)
+    for file in files:
+        name = (file.link or file.url).partition("?")[0].lower()
+        if compression_of(name):
+            name = os.path.splitext(name)[0]
+        if found := _FORMATS.get(os.path.splitext(name)[1]):
+            return found
+    return "text"
+
+
+def _table_of_scan(scan: Scan, count: int) -> pa.Table:
+    batches = []
+    left = count
+    if left:
+        for batch in read_head(scan.narrow(scan.schema.names, [])):
+            batches.append(batch.slice(0, left))
+            left -= len(batches[-1])
+            if not left:
+                break
+    return pa.Table.from_batches(batches, scan.schema)
+
+
+def _records(url: str, format: InputFormat, settings: Settings) -> Iterator[object]:
+    require_extras([format])
+    context = local_context(settings.input)
+    if not isinstance(format, FileInputFormat):
+        for split in format.splits([url], context):
+            yield from chain.from_iterable(open_split(format, split, context))
+        return
+    files = check_directories(list_sources([[url]]), refuses=settings.input.directory_checks == "fail").files
+    for file in files:
+        format.check_files([file], context)
+        yield from chain.from_iterable(open_range(format, ByteRange(file, 0, abs(file.bytes), context)))
+
+
+def _table_of_records(records: Iterable[object], count: int, *, is_pair: bool) -> pa.Table:
+    """With `is_pair`, a tuple of two is a key and its value."""
+    rows = [_as_row(record, is_pair=is_pair) for record in islice(records, max(1, count))]
+    names = dict.fromkeys(chain.from_iterable(rows))
+    columns = [_column([row.get(name) for row in rows]) for name in names]
+    return pa.Table.from_arrays(columns, [str(name) for name in names]).slice(0, count)
+
+
+def _as_row(record: object, *, is_pair: bool) -> dict[object, object]:
+    if isinstance(record, dict):
+        return record
+    if is_pair and isinstance(record, tuple) and len(record) == 2:
+        return {"key": record[0], "value": record[1]}
+    if isinstance(record, str):
+        return {"line": record}
+    return {"record": record}
+
+
+def _column(values: list[object]) -> pa.Array:
+    try:
+        return column_of(values)
+    except NoColumn:  # They have several types.
+        return text_column([repr(value) for value in values])
