@@ -23,6 +23,7 @@ import jobrunner as jr
 from jobrunner import Expression, lit, when
 from jobrunner.encoding.arrow import python_values
 from jobrunner.expressions.evaluate import Evaluator, ExpressionError, RowError, result_type, to_float64
+from jobrunner.functions.context import Task
 from jobrunner.testing import run_inline
 from tests.support.arrow_columns import COLUMNS
 
@@ -492,11 +493,11 @@ def test_apply_sets_up_slot_and_reports_progress(function: Any, monkeypatch: pyt
     expression = jr.apply(function, "a", type="int64")
 
     def total(line: str) -> list[tuple[str, int]]:
-        monkeypatch.setattr(type(jr.task()), "progress", lambda task: reports.append(line))
         return [(line, sum(values(expression, range(1000))))]
 
+    monkeypatch.setattr(Task, "progress", lambda task: reports.append(task.stage))
     assert run_inline(jr.Job(map=total), ["x", "y"]) == [("x", 1_498_500), ("y", 1_498_500)]
-    assert reports.count("x") >= 1000 / 64
+    assert len(reports) >= 2 * 1000 / 64
 
 
 def test_apply_converts_results_as_outputs_do() -> None:
