@@ -29,6 +29,7 @@ NUMPY = (np.generic, np.ndarray)  # Scalars and arrays.
 
 _BYTES_MAX = (1 << 31) - 1  # Per column.
 _BINARY = pa.binary()
+_SHORT_TEXT_CHARS = 48
 _DECIMAL128_DIGITS = 38
 _COMMON_DAYS = 36_525  # From 1970 on, these dates are created once and shared.
 _SHARED_DATES_ROWS_MIN = 512  # Short columns are not worth creating them.
@@ -69,29 +70,51 @@ def text_column(values: Sequence[str | None]) -> pa.Array:
         valid = pa.py_buffer(np.packbits(~missing, bitorder="little"))
         texts = [value or "" for value in values]
         joined = "".join(texts)
-    parts: Sequence[str | bytes] = texts  # An ASCII string has as many bytes as characters.
+    data = joined.encode("utf-8", "surrogatepass")
+    if len(data) > _BYTES_MAX:
+        raise pa.ArrowCapacityError(f"{len(data)} bytes in one column")
+    ends = np.zeros(len(values) + 1, np.int32)
+    ends[1:] = _text_ends(texts, joined)
+    return pa.Array.from_buffers(pa.string(), len(values), [valid, pa.py_buffer(ends), pa.py_buffer(data)])
+
+
+def _text_ends(texts: Sequence[str], joined: str) -> Integers:
+    """Return the offset after each string in the UTF-8 of their concatenation, `joined`."""
+    is_short = len(joined) <= _SHORT_TEXT_CHARS * len(texts)
+    if texts and is_short and "\0" not in joined:  # Finding separators is faster than measuring each string.
+        separated = np.frombuffer("\0".join(texts).encode("utf-8", "surrogatepass") + b"\0", np.uint8)
+        return np.flatnonzero(separated == 0) - np.arange(len(texts))
+    parts: Sequence[str | bytes] = texts
     if not joined.isascii():
         parts = [text.encode("utf-8", "surrogatepass") for text in texts]
-    ends = np.zeros(len(values) + 1, np.int64)
-    np.cumsum(np.fromiter(map(len, parts), np.int64, len(values)), out=ends[1:])
-    if ends[-1] > _BYTES_MAX:
-        raise pa.ArrowCapacityError(f"{ends[-1]} bytes in one column")
-    data = pa.py_buffer(joined.encode("utf-8", "surrogatepass"))
-    return pa.Array.from_buffers(pa.string(), len(values), [valid, pa.py_buffer(ends.astype(np.int32)), data])
+    return np.cumsum(np.fromiter(map(len, parts), np.int64, len(texts)))
 
 
 def decimal_column(values: Sequence[Decimal], kind: pa.DataType) -> pa.Array:
     """Convert decimals to a column of a decimal type. Raises ArrowInvalid unless each value fits exactly."""
-    texts = text_column(list(map(str, values)))
-    _, ends, data = texts.buffers()
-    longest = np.diff(np.frombuffer(ends, np.int32)).max(initial=0)
-    has_letters = np.frombuffer(data, np.uint8).max(initial=0) > ord("9")  # An exponent, NaN or infinity.
-    # Arrow's parser is fastest, but it can wrap around if a number overflows when places are added.
-    if pa.types.is_decimal128(kind) and 0 <= kind.scale <= _DECIMAL128_DIGITS - longest and not has_letters:
+    texts = text_column([value.to_eng_string() if value else "0" for value in values])  # Faster than `str`.
+    if pa.types.is_decimal128(kind) and _can_parse(texts, kind.scale):
         with suppress(pa.ArrowInvalid):  # The message below names the value.
             return texts.cast(kind)
     numbers = [_unscaled(value, kind).to_bytes(kind.byte_width, "little", signed=True) for value in values]
     return pa.Array.from_buffers(kind, len(values), [None, pa.py_buffer(b"".join(numbers))])
+
+
+def _can_parse(texts: pa.Array, scale: int) -> bool:
+    """Return True if numbers cannot overflow 128 bits when places are added. Arrow's parser would wrap around."""
+    _, offset_buffer, data_buffer = texts.buffers()
+    offsets = np.frombuffer(offset_buffer, np.int32)
+    codes = np.frombuffer(data_buffer, np.uint8)
+    longest = np.diff(offsets).max(initial=0)
+    has_letters = codes.max(initial=0) > ord("9")  # An exponent, NaN or infinity.
+    if has_letters or scale < 0 or longest > _DECIMAL128_DIGITS:
+        return False
+    if longest + scale <= _DECIMAL128_DIGITS:
+        return True
+    points = np.flatnonzero(codes == ord("."))
+    marks = np.sort(np.concatenate([offsets, points]))
+    is_whole_part = codes[marks[:-1]] != ord(".")
+    return bool(np.diff(marks)[is_whole_part].max(initial=0) + scale <= _DECIMAL128_DIGITS)
 
 
 def _unscaled(value: Decimal, kind: pa.DataType) -> int:

@@ -62,3 +62,15 @@ def test_partitions_and_named_outputs(root: str, tmp_path: Path) -> None:
     assert list(run_locally(job, tmp_path, ["0"], url, if_exists="replace")) == ROWS[:1]
     assert list(run_locally(copy, tmp_path, url, "second-copy")) == ROWS[:1]
     assert committer_at(url).verify(url).problems == []
+
+
+def test_several_files_for_a_part_and_none_without_columns(root: str, tmp_path: Path) -> None:
+    rows = [{"n": n, "wide": "x" * 70_000} for n in range(3)]
+    job = jr.Job(map=lambda line: rows, output_format=jr.Parquet(max_file_bytes=1 << 16))
+    divided = run_locally(job, tmp_path, ["a", "b"], f"{root}/divided")
+    assert (list(divided), len(divided.parts)) == (rows * 2, 6)
+    jr.from_items([1]).flat_map(lambda _: []).write_parquet(f"{root}/empty", inline=True)
+    assert jr.open_output(f"{root}/empty").parts == []
+    for url in (f"{root}/divided", f"{root}/empty"):
+        assert committer_at(url).verify(url).problems == []
+        assert committer_at(url).open_location(url).leftovers() == []

@@ -6,7 +6,7 @@ from decimal import Decimal
 import pyarrow as pa
 import pytest
 
-from jobrunner.encoding.arrow import NoPythonValue, decimal_column, python_values
+from jobrunner.encoding.arrow import NoPythonValue, decimal_column, python_values, text_column
 from tests.support.arrow_columns import COLUMNS
 
 NAMES = ["int8", "uint64", "float32", "decimal", "decimal38", "hundreds", "date", "repeated_hour", "offset_ms"]
@@ -33,7 +33,7 @@ def test_long_columns_of_dates(first: int) -> None:
     "kind", [pa.decimal128(5, 2), pa.decimal128(38, 18), pa.decimal128(38, 37), pa.decimal256(50, 0)]
 )
 def test_decimals_convert_exactly_or_not_at_all(kind: pa.DataType) -> None:
-    numbers = [0, 1, 99_999, 100_000, 2**63, -(2**63), 10**20, 10**38 - 1, 2**128 // 100 + 1, 2**128]
+    numbers = [0, 1, 99_999, 10**37 + 1, 100_000, 2**63, -(2**63), 10**20, 10**38 - 1, 2**128 // 100 + 1, 2**128]
     for value in (Decimal(f"{number}E{exponent}") for number in numbers for exponent in (-40, -19, -2, 0, 2)):
         with decimal.localcontext(prec=200):
             scaled = value.scaleb(kind.scale)
@@ -43,3 +43,8 @@ def test_decimals_convert_exactly_or_not_at_all(kind: pa.DataType) -> None:
         else:
             with pytest.raises(pa.ArrowInvalid):
                 decimal_column([value], kind)
+
+
+@pytest.mark.parametrize("texts", [[], [""], [None], ["é", "", None, "\udcff", "b"], ["a\0", "é"], ["é" * 200, "a"]])
+def test_strings_convert_back(texts: list[str | None]) -> None:
+    assert python_values(text_column(texts)) == texts

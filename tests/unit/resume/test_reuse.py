@@ -778,6 +778,21 @@ def test_partitions_and_named_outputs_are_renumbered(project: Project) -> None:
     assert project.resume().reused == {"map": 4}
 
 
+def test_all_files_of_a_part_are_reused_and_renumbered(project: Project) -> None:
+    flow = (
+        "import jobrunner as jr\n"
+        "rows = lambda line: [{'line': line, 'n': n, 'wide': 'x' * 70_000} for n in range(2)]\n"
+        "job = jr.Job(map=rows, output_format=jr.Parquet(max_file_bytes=1 << 16))"
+    )
+    project.write("flow.py", flow)
+    first = project.run()
+    project.write("in/+first.txt", "a 100\n")
+    again = project.resume()
+    assert again.reused == {"map": 4} and len(again.records) == len(first.records) + 2
+    assert all(row in again.records for row in first.records)
+    assert "out/part-00004-00001.parquet" in again.files
+
+
 def test_regrouped_rows_are_reused_unless_the_partitioning_changes(project: Project) -> None:
     flow = (
         "import jobrunner as jr\n"
