@@ -92,7 +92,10 @@ def _text_ends(texts: Sequence[str], joined: str) -> Integers:
 
 def decimal_column(values: Sequence[Decimal], kind: pa.DataType) -> pa.Array:
     """Convert decimals to a column of a decimal type. Raises ArrowInvalid unless each value fits exactly."""
-    texts = text_column([value.to_eng_string() if value else "0" for value in values])  # Faster than `str`.
+    strings = list(map(Decimal.to_eng_string, values))  # Faster than `str`.
+    if "E" in "".join(strings):  # A zero with many places has an exponent too.
+        strings = [string if value else "0" for string, value in zip(strings, values, strict=True)]
+    texts = text_column(strings)
     if pa.types.is_decimal128(kind) and _can_parse(texts, kind.scale):
         with suppress(pa.ArrowInvalid):  # The message below names the value.
             return texts.cast(kind)

@@ -111,6 +111,10 @@ class RowTexts(Protocol):
         """Return the string columns that the format's RowWriter receives, without the fields `omitted`."""
         ...
 
+    def encode_batch(self, batch: pa.RecordBatch, omitted: Sequence[str]) -> dict[str, pa.Array]:
+        """Like `encode`, for the rows of a non-empty record batch. Raises NoRows."""
+        ...
+
     def declare(self, schema: pa.Schema) -> None:
         """Include the types of fields that may never have a value."""
         ...

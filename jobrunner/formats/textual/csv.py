@@ -57,6 +57,7 @@ from jobrunner.storage.partition_columns import file_column_types
 _CRLF = "\r\n"  # Makes csv quote fields that contain \r or \n, both of which readers treat as line terminators.
 
 _WRITTEN_ROWS = 1 << 14
+_PLAIN_PLACES_MAX = 6  # A decimal with more places may be written with an exponent.
 _DATASET_TYPES = {"int": "int64", "float": "float64", "bool": "bool", "date": "date32"}  # Others are read as text.
 
 
@@ -221,6 +222,22 @@ class CsvTexts(NotingTexts):
         columns = row_values.transpose(rows)
         self._note(columns)
         return {name: None if name in omitted else _text_column(name, values) for name, values in columns.items()}
+
+    def encode_batch(self, batch: pa.RecordBatch, omitted: Sequence[str]) -> dict[str, Any]:
+        self._merge(dict.fromkeys(batch.schema.names, "null"))  # Records the order of the fields.
+        direct = pa.schema([field for field in batch.schema if _is_spelled_alike(field.type)])
+        self.declare(direct)
+        columns = {name: batch.column(name).cast(pa.string()) for name in direct.names}
+        if others := [name for name in batch.schema.names if name not in columns]:
+            columns |= self.encode(self._captured_rows(batch.select(others)), omitted)
+        return {name: columns[name] for name in batch.schema.names}
+
+
+def _is_spelled_alike(kind: pa.DataType) -> bool:
+    """Return True if Arrow writes the values of a type as `_field` does."""
+    if pa.types.is_decimal128(kind):
+        return bool(0 <= kind.scale <= _PLAIN_PLACES_MAX)
+    return bool(pa.types.is_integer(kind)) or kind in (pa.string(), pa.large_string(), pa.bool_(), pa.date32())
 
 
 def _text_column(name: str, values: list[Any]) -> Any:

@@ -367,6 +367,9 @@ class JsonTexts(NotingTexts):
             raise
         return {WHOLE_ROW: arrow.binary_column(lines).view(pa.string())}
 
+    def encode_batch(self, batch: pa.RecordBatch, omitted: Sequence[str]) -> dict[str, Any]:
+        return self.encode(self._captured_rows(batch), omitted)
+
 
 class JsonRowWriter(RowWriter):
     def __init__(self, stream: BinaryIO) -> None:

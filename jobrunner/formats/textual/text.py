@@ -30,6 +30,7 @@ import msgspec
 from jobrunner.formats.inputs import (
     ByteRange,
     RecordReader,
+    rows_of,
 )
 from jobrunner.formats.lazy import arrow, np, object_reuse, pa, pa_csv, pc, row_values, value_types
 from jobrunner.formats.outputs import (
@@ -164,6 +165,12 @@ class NotingTexts:
 
     def _note(self, columns: dict[str, list[Any]]) -> None:
         self._merge({name: value_types.noted_type(values) for name, values in columns.items()})
+
+    def _captured_rows(self, batch: pa.RecordBatch) -> list[dict[str, Any]]:
+        rows = rows_of(batch)
+        if "extension<" in str(batch.schema.types):  # Its values may be objects, such as UUIDs.
+            return row_values.capture_rows(rows)
+        return rows
 
     def declare(self, schema: pa.Schema) -> None:
         self._merge({field.name: row_values.scalar_type(field.type) for field in schema})

@@ -189,7 +189,7 @@ class RowBuffer:
                 elif not len(column) and self._format.shares_schema:
                     self._add_text_fields(table.schema.names)
                 else:
-                    self._add_as_text(pa.RecordBatch.from_struct_array(column))
+                    self._add_as_text(self._texts, column)
 
     def add_tables(self, tables: Iterable[pa.Table | pa.RecordBatch]) -> None:
         """Add the last tables. If the schema is fixed, they are consumed and counted only as `parts` is."""
@@ -199,13 +199,19 @@ class RowBuffer:
         for table in tables:
             self.add_table(table)
 
-    def _add_as_text(self, batch: pa.RecordBatch) -> None:
-        has_objects = "extension<" in str(batch.schema.types)  # Such as UUIDs.
-        for start in range(0, len(batch), _CHUNK_ROWS_MAX):
-            rows = rows_of(batch.slice(start, _CHUNK_ROWS_MAX))
-            if has_objects:
-                rows = row_values.capture_rows(rows)
-            self.add_rows(rows)
+    def _add_as_text(self, texts: RowTexts, column: pa.StructArray) -> None:
+        for start in range(0, len(column), _CHUNK_ROWS_MAX):
+            chunk = pa.concat_arrays([column.slice(start, _CHUNK_ROWS_MAX)])  # A copy, which has its own size.
+            batch = pa.RecordBatch.from_struct_array(chunk)
+            columns = texts.encode_batch(batch, self._partition_by)
+            for name in self._partition_by:
+                columns[name] = pa.nulls(len(batch))
+                if name in batch.schema.names:
+                    columns[name] = batch.column(name)
+                row_values.check_text(columns[name], name)
+            self._hold(row_values.struct_of(columns, len(batch)))
+            if self.copies is not None:
+                self.copies += rows_of(batch)
 
     def _add_column(self, column: pa.StructArray) -> None:
         row_values.check_text(column)

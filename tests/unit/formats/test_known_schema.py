@@ -22,7 +22,7 @@ from jobrunner.formats.values.rows import encode_arrow_schema
 from jobrunner.formats.values.spool import Spool
 from jobrunner.formats.values.types import NoColumn
 from tests.support.arrow_columns import COLUMNS, batch_of
-from tests.support.local_jobs import write_batches
+from tests.support.local_jobs import run_locally, write_batches
 
 KEPT = (
     "int32", "uint64", "float32", "decimal", "large_string", "zoned_ns", "map", "vector", "struct", "tensor", "uuid",
@@ -124,6 +124,16 @@ def test_an_output_without_rows_has_the_schema(tmp_path: Path, format: Any, part
 def test_what_cannot_be_written_is_refused_at_once(tmp_path: Path, format: Any, name: str, message: str) -> None:
     with pytest.raises(SpecError, match=message):
         write_batches(tmp_path, [[]], batch_of("int8", name).schema, format)
+
+
+@pytest.mark.parametrize("format", [jr.Csv(), jr.Csv(partition_by="int8"), jr.JsonLines(partition_by="dictionary")])
+def test_a_batch_has_the_same_text_as_its_rows(tmp_path: Path, format: Any) -> None:
+    batch = batch_of(*(name for name in COLUMNS if name != "duration"))
+    direct = write_batches(tmp_path, [[batch]], batch.schema, format)
+    rows = rows_of(batch)
+    converted = run_locally(jr.Job(map=lambda _: rows, output_format=format), tmp_path, ["line"], "rows")
+    assert list(direct.lines()) == list(converted.lines())
+    assert list(direct) == list(converted)
 
 
 def test_the_schema_of_the_format_wins(tmp_path: Path) -> None:
