@@ -151,13 +151,14 @@ class KeyReader:
         return records
 
     def _evaluated(self, records: Iterator[object]) -> Iterator[object]:
-        from jobrunner.dataset.records.evaluation import RowEvaluator, chunks_of
+        from jobrunner.dataset.records.chunks import chunks_of
+        from jobrunner.dataset.records.evaluation import RowEvaluator
 
         evaluator = RowEvaluator(self._key.method, self._key.expressions)
         for chunk in chunks_of(records):
             for values in zip(*evaluator.evaluate(chunk), strict=True):
                 self._computed.extend(values)
-            yield from chunk
+            yield from chunk.replay(chunk.records)
 
     def key_of(self, record: object) -> Any:
         """Return the `canonical` key of the next record, for a caller whose speed does not depend on this."""

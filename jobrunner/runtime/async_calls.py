@@ -26,7 +26,7 @@ from jobrunner.functions.context import PROGRESS_S, AsyncCall, SharedSplit, Spli
 from jobrunner.functions.rate_limit import RateLimiter
 from jobrunner.functions.slot_state import slot_state
 from jobrunner.functions.user_function import UserFunction
-from jobrunner.runtime.user_code import RecordCursor
+from jobrunner.runtime.user_code import Mark, RecordCursor
 
 CONCURRENCY = 16  # The default number of calls in flight.
 WINDOW_FACTOR = 16  # A slow call stalls the others only after this multiple of the concurrency has been started.
@@ -39,7 +39,7 @@ Item = TypeVar("Item")
 class _Call(msgspec.Struct, Generic[Tag], eq=False):
     tag: Tag
     split: SplitInfo | SharedSplit | None
-    mark: RecordCursor | None  # The input record from which the argument comes.
+    mark: Mark | None  # The input record from which the argument comes.
     items: deque[Any] = msgspec.field(default_factory=deque)
     named_rows: deque[tuple[str, Any]] = msgspec.field(default_factory=deque)
     error: BaseException | None = None

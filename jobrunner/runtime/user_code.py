@@ -117,6 +117,24 @@ class ProgressMeter:
             size = next_step(size, time.monotonic() - started)
 
 
+class Mark(msgspec.Struct, frozen=True, gc=False):
+    """A place of a RecordCursor. One is made for each record that is read ahead, so it must be cheap."""
+
+    source: RecordReader | None = None
+    index: int = 0  # In the source's record list.
+    record: object = msgspec.UNSET  # Unset for a batch.
+
+    def position(self) -> RecordPosition | None:
+        if self.source is None:
+            return None
+        return self.source.position(max(0, self.index))
+
+    def shown_record(self) -> str:
+        if self.record is msgspec.UNSET:
+            return ""
+        return _shown_record(self.record)
+
+
 class RecordCursor:
     """The position of the record that the map function is processing."""
 
@@ -127,7 +145,7 @@ class RecordCursor:
         self._records: list[object] = []  # Records of the current step.
         self._count = 0
         self._positions: RecordReader | None = None
-        self.pinned: RecordCursor | None = None  # A mark that overrides the current record.
+        self.pinned: Mark | None = None  # A mark that overrides the current record.
 
     def enter(self, source: RecordReader, count: int = 1) -> None:
         """Start a new batch, or a list of `count` records, from `source`."""
@@ -154,20 +172,18 @@ class RecordCursor:
         """The number of records that are left in the current step."""
         return length_hint(self._step)
 
-    def mark(self) -> "RecordCursor":
-        """Return a cursor that stays at the current record when this one advances."""
+    def mark(self) -> Mark:
+        """Return the place of the current record, which stays valid when the cursor advances."""
         if self.pinned is not None:
             return self.pinned
-        mark = RecordCursor()
-        left = length_hint(self._step)
-        if self._source is not None:
-            if self._positions is None:
-                self._positions = self._source.positions(self._count)
-            index = len(self._records) - left - 1
-            mark._source = self._positions
-            mark._end = self._end - left
-            mark._records = self._records[index : index + 1]
-        return mark
+        if self._source is None:
+            return Mark()
+        if self._positions is None:
+            self._positions = self._source.positions(self._count)
+        behind = length_hint(self._step) + 1
+        if behind > len(self._records):
+            return Mark(self._positions, self._end - behind)
+        return Mark(self._positions, self._end - behind, self._records[-behind])
 
     def position(self) -> RecordPosition | None:
         """Return the position of the current record or batch, or None if it is not from a file."""

@@ -5,6 +5,7 @@
     joins        shuffle and broadcast joins
     folds        the reducers of aggregate
     evaluation   expressions on rows, whose fields it converts to Arrow
+    chunks       reading records ahead for that
 
 Rows give the same values in the same order here as they do in Arrow columns. No result may depend on which records
 share a task or a chunk.

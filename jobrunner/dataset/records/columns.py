@@ -5,7 +5,6 @@ two calls in one job need different names.
 """
 
 from collections.abc import Iterator, Sequence
-from types import NoneType
 from typing import Any
 
 from jobrunner.dataset.fields import FieldReader, blame
@@ -29,18 +28,20 @@ class Compute(Operator, frozen=True):
         return tuple(function for _, expression in self.columns for function in expression.functions)
 
     def run(self, items: Iterator[object]) -> Iterator[Fields]:
-        from jobrunner.dataset.records.evaluation import RowEvaluator, chunks_of
+        from jobrunner.dataset.records.chunks import chunks_of
+        from jobrunner.dataset.records.evaluation import RowEvaluator
 
         method = self.method or ("with_columns" if self.keeps_others else "select")
         evaluator = RowEvaluator(method, [expression for _, expression in self.columns])
-        for rows in chunks_of(_rows_of(items, method)):
-            columns = evaluator.evaluate(rows)
+        for chunk in chunks_of(_rows_of(items, method)):
+            columns = evaluator.evaluate(chunk)
+            rows = chunk.records
             if not self.keeps_others:
                 rows = [{} for _ in rows]
             for (name, _), values in zip(self.columns, columns, strict=True):
                 for row, value in zip(rows, values, strict=True):
                     row[name] = value
-            yield from rows
+            yield from chunk.replay(rows)
 
 
 class Where(Operator, frozen=True):
@@ -54,19 +55,20 @@ class Where(Operator, frozen=True):
         return self.condition.functions
 
     def run(self, items: Iterator[object]) -> Iterator[object]:
-        from jobrunner.dataset.records.evaluation import RowEvaluator, chunks_of
+        from jobrunner.dataset.records.chunks import chunks_of
+        from jobrunner.dataset.records.evaluation import RowEvaluator
 
         evaluator = RowEvaluator(self.method, [self.condition])
-        for records in chunks_of(items):
-            (results,) = evaluator.evaluate(records)
-            if not {bool, NoneType}.issuperset(map(type, results)):
-                results = list(map(self._is_true, results, records))
-            yield from (record for record, keeps in zip(records, results, strict=True) if keeps)
+        for chunk in chunks_of(items):
+            (results,) = evaluator.evaluate(chunk)
+            for record, result in zip(chunk.replay(chunk.records), results, strict=True):
+                if result is True or (result is not False and self._is_true(result, record)):
+                    yield record
 
     def _is_true(self, result: object, record: object) -> bool:
         if result is None or is_missing(result):
             return False
-        if type(result).__name__ not in ("bool", "bool_"):  # That of Python or of numpy.
+        if type(result).__name__ not in ("bool", "bool_"):  # That of numpy.
             found = f"{self.condition} is {result!r:.200} of type {type(result).__name__}"
             raise blame(Fatal(f"{self.method}: {found}, allowed: true, false or None; write a comparison"), record)
         return bool(result)
@@ -117,7 +119,7 @@ class Explode(Operator, frozen=True):
     method: str = "explode"
 
     def run(self, items: Iterator[object]) -> Iterator[Fields]:
-        from jobrunner.dataset.records.evaluation import own_copy
+        from jobrunner.dataset.records.chunks import own_copy
 
         name = self.name
         for row in _rows_of(items, self.method, [name]):

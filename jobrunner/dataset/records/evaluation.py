@@ -6,10 +6,10 @@ The result for a row must not depend on the rows beside it. So each value has th
 1 stays an integer beside a 1.5, a Decimal keeps its scale, a time keeps its zone, and None has the null type.
 """
 
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Hashable, Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from itertools import islice, repeat
+from itertools import repeat
 from operator import attrgetter, is_
 from types import NoneType
 from typing import Any
@@ -18,22 +18,18 @@ from uuid import UUID
 import msgspec
 import pyarrow as pa
 
-from jobrunner.dataset.fields import FieldReader, blame
+from jobrunner.dataset.fields import FieldReader
+from jobrunner.dataset.records.chunks import Chunk
 from jobrunner.encoding.arrow import NoPythonValue, python_values
 from jobrunner.encoding.missing import is_missing
 from jobrunner.errors import Fatal
 from jobrunner.expressions.errors import ExpressionError, RowError
 from jobrunner.expressions.evaluate import Evaluator
 from jobrunner.expressions.tree import Call, Column, Expression
-from jobrunner.formats.values.object_reuse import IMMUTABLE, copy_if_mutable, item_bytes
 from jobrunner.formats.values.rows import capture_rows, column_of, struct_of
 from jobrunner.formats.values.types import NoColumn
 from jobrunner.functions.context import task
 
-_FIRST_CHUNK_ROWS = 16
-_CHUNK_ROWS_MAX = 2_048
-_CHUNK_BYTES = 8 << 20  # Estimated from a few rows of the previous chunk.
-_SAMPLED_ROWS = 8
 _DECIMAL_DIGITS = 38
 _WIDE_DECIMAL_DIGITS = 76
 _INT64 = range(-(1 << 63), 1 << 63)
@@ -42,25 +38,6 @@ _ARROW_TYPES: dict[type, pa.DataType] = {
     date: pa.date32(), time: pa.time64("us"), timedelta: pa.duration("us"),
 }  # fmt: skip
 _PLAIN = frozenset({*_ARROW_TYPES, int, Decimal, datetime, UUID})
-
-
-def chunks_of(records: Iterator[object]) -> Iterator[list[Any]]:
-    """Yield non-empty lists of copies of the records, which share no mutable value with them."""
-    rows = _FIRST_CHUNK_ROWS
-    while chunk := list(map(own_copy, islice(records, rows))):
-        sample = chunk[:: len(chunk) // _SAMPLED_ROWS + 1]
-        fitting_rows = _CHUNK_BYTES // max(1, *map(item_bytes, sample))
-        rows = max(1, min(4 * rows, _CHUNK_ROWS_MAX, fitting_rows))
-        yield chunk
-
-
-def own_copy(record: Any) -> Any:
-    """Return a copy of a record that shares no mutable value with it."""
-    if type(record) is not dict:
-        return copy_if_mutable(record)
-    if IMMUTABLE.issuperset(map(type, record.values())):
-        return record.copy()
-    return {name: copy_if_mutable(value) for name, value in record.items()}
 
 
 class RowEvaluator:
@@ -100,8 +77,9 @@ class RowEvaluator:
         name, _ = self._nested[parent, field]
         return Column(name)
 
-    def evaluate(self, rows: Sequence[object]) -> list[list[object]]:
+    def evaluate(self, chunk: Chunk) -> list[list[object]]:
         """Return a list of values for each expression. Those of a bare column are not converted. Raises Fatal."""
+        rows = chunk.records
         fields = {name: self._fields.column(rows, name) for name in self._names}
         for (parent, field), (name, reader) in self._nested.items():
             fields[name] = [_nested_value(reader, value, field) for value in fields[parent]]
@@ -115,7 +93,7 @@ class RowEvaluator:
         for names, positions, evaluator in self._evaluators:
             for name in names:
                 if name not in columns:
-                    columns[name] = _Values(self._method, name, fields[name], rows)
+                    columns[name] = _Values(self._method, name, fields[name], chunk)
             for indexes in _alike([columns[name] for name in names], len(rows)):
                 arrays = {name: columns[name].to_arrow(indexes) for name in names}
                 batch = pa.RecordBatch.from_struct_array(struct_of(arrays, len(indexes)))
@@ -123,9 +101,9 @@ class RowEvaluator:
                     lists = list(map(python_values, evaluator.evaluate(batch)))
                 except RowError as error:
                     failure = error.__cause__ or error  # That of a user's function is retried, as in map().
-                    raise blame(failure, rows[indexes[error.row]]) from failure.__cause__
+                    raise chunk.blame(failure, indexes[error.row]) from failure.__cause__
                 except (ExpressionError, NoPythonValue) as error:
-                    raise blame(Fatal(f"{self._method}: {error}"), rows[indexes[0]]) from None
+                    raise chunk.blame(Fatal(f"{self._method}: {error}"), indexes[0]) from None
                 for position, values in zip(positions, lists, strict=True):
                     _scatter(values, indexes, into=results[position])
         task().progress()
@@ -149,10 +127,10 @@ def _scatter(values: list[object], indexes: Sequence[int], *, into: list[object]
 class _Values:
     """A field of some rows, as built-in values. Values have the same Arrow type if they have equal `forms`."""
 
-    def __init__(self, method: str, name: str, values: list[object], rows: Sequence[object]) -> None:
+    def __init__(self, method: str, name: str, values: list[object], chunk: Chunk) -> None:
         self._method = method
         self._name = name
-        self._rows = rows
+        self._chunk = chunk
         self._values = values
         self._whole: pa.Array | None = None
         if not _PLAIN.issuperset(map(type, values)):
@@ -202,7 +180,7 @@ class _Values:
 
     def _refuse(self, index: int, error: NoColumn) -> Fatal:
         message = f"{self._method}: {error}; an expression needs values that Arrow can hold, so use map() or filter(fn)"
-        return blame(Fatal(message), self._rows[index])
+        return self._chunk.blame(Fatal(message), index)
 
 
 def _alike(columns: Sequence[_Values], count: int) -> list[Sequence[int]]:
@@ -258,7 +236,17 @@ def _arrow_type(value: Any, name: str) -> pa.DataType:
         items = [item for item in value if item is not None]
         if len(set(map(type, items))) == 1 and _classes_tell_types(items):
             return pa.list_(_arrow_type(items[0], name))
+        if items and all(type(item) is tuple and len(item) == 2 and item[0] is not None for item in value):
+            keys, entries = zip(*items, strict=True)  # Arrow's maps become such lists of pairs.
+            return pa.map_(_item_type(keys, name), _item_type(entries, name))
     return column_of([value], None, name).type
+
+
+def _item_type(items: Sequence[object], name: str) -> pa.DataType:
+    kind = _arrow_type(list(items), name)
+    if pa.types.is_map(kind):  # The items are pairs themselves.
+        kind = column_of([list(items)], None, name).type
+    return kind.value_type
 
 
 def _decimal_digits(value: Decimal) -> tuple[int, int]:

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
+from pathlib import Path
 from typing import Any
 from zoneinfo import ZoneInfo
 
@@ -68,6 +69,17 @@ def test_dict_may_lack_a_field_unless_all_do() -> None:
     values = [{"a": {"b": 1}, "other": {2}}, {"a": {}}, {}, None]
     assert computed(c("x").struct.field("a").struct.field("b") + 1, values) == [2, None, None, None]
     assert "no record has the field 'z'" in failure(applying(select(y=c("x").struct.field("z")), [{"x": {"a": 1}}]))
+
+
+def test_list_of_pairs_is_a_map() -> None:
+    values = [[("a", 1), ("b", None)], [(1, (2, 3))], [], None]
+    shown = computed(jr.apply(repr, "x", type="string"), values)
+    assert shown == [
+        "[('a', 1), ('b', None)]",
+        "[(1, [2, 3])]",
+        "[]",
+        "None",
+    ]
 
 
 def test_filter_keeps_only_true_and_leaves_records_as_they_are() -> None:
@@ -149,3 +161,14 @@ def test_expressions_are_keys_of_joins(broadcast: bool) -> None:
     joined = jr.from_items(NUMBERS).join(rights, c("n") - 1, c("m") * 2, broadcast=broadcast)
     assert collect(joined) == [NUMBERS[3] | {"m": 1}, NUMBERS[97] | {"m": 48}]
     assert collect(joined.groupby(c("m") + 1).aggregate(n=jr.Max("n"))) == [{"key": 2, "n": 3}, {"key": 49, "n": 97}]
+
+
+def test_reading_ahead_changes_neither_the_split_nor_the_position_of_a_failure(tmp_path: Path) -> None:
+    for name, numbers in (("a", "12"), ("b", "304")):
+        (tmp_path / name).write_text("".join(f'{{"n": {number}}}\n' for number in numbers))
+    rows = jr.read_json(tmp_path).map(dict)
+    joined = rows.join(jr.from_items([{"m": 0}]), c("n") * 0, "m", broadcast=True)
+    files = joined.map(lambda row: Path(jr.task().split.path).name)  # type: ignore[union-attr]
+    assert collect(files, slots=1, mappers=1) == list("aabbb")
+    for failing in (rows.sort(1 // c("n")), joined.map(lambda row: 1 // row["n"])):
+        assert f"{tmp_path / 'b'} at byte 9" in failure(failing)
