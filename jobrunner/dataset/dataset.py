@@ -1,17 +1,31 @@
 """Dataset and GroupedDataset: the methods that extend a plan, and those that run it."""
 
 import inspect
-from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from importlib.util import find_spec
 from os import PathLike
-from typing import TYPE_CHECKING, Any, Generic, Literal, NoReturn, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar, Unpack, get_args, overload
 
 from msgspec.structs import replace
 
 from jobrunner.api.job import Job
 from jobrunner.dataset import results
 from jobrunner.dataset.keys import Key, parse_key
-from jobrunner.dataset.operators import Apply, Filter, FlatMap, Map, MapBatches, Ungroup
-from jobrunner.dataset.plan import Concat, Joined, Limit, Narrow, Node, Shuffle, called
+from jobrunner.dataset.operators import Apply, BatchFormat, Filter, FlatMap, Map, MapBatches, Operator, Ungroup
+from jobrunner.dataset.plan import (
+    TOP_RECORDS_MAX,
+    Aggregated,
+    Concat,
+    Joined,
+    Limit,
+    Narrow,
+    Node,
+    Sampled,
+    Shuffle,
+    called,
+)
+from jobrunner.dataset.planning.schemas import resolve
+from jobrunner.dataset.records.columns import Compute, Drop, Explode, Rename, Where
 from jobrunner.dataset.records.grouping import (
     ByKey,
     ByKeyThenOrder,
@@ -21,10 +35,14 @@ from jobrunner.dataset.records.grouping import (
     MapGroups,
     aggregating,
 )
-from jobrunner.dataset.records.joins import JoinSpec, Summarize
+from jobrunner.dataset.records.joins import How, JoinSpec
 from jobrunner.errors import SpecError
+from jobrunner.expressions.tree import Column, Expression, col, lit
+from jobrunner.formats.lakehouse.formats import Delta, Iceberg
+from jobrunner.formats.lakehouse.table import Mode
+from jobrunner.formats.lazy import pa
 from jobrunner.formats.outputs import OutputFormat
-from jobrunner.formats.tabular.parquet import Parquet
+from jobrunner.formats.tabular.parquet import Compression, Parquet
 from jobrunner.formats.textual.csv import Csv
 from jobrunner.formats.textual.jsonl import JsonLines
 from jobrunner.functions.decorators import is_async, is_batch, takes_split
@@ -36,17 +54,15 @@ from jobrunner.protocol.run_options import CollectOptions, WriteOptions, takes_o
 from jobrunner.shipping.loop_variables import note_variables
 
 if TYPE_CHECKING:
-    import pyarrow as pa
+    import pandas as pd
 
     from jobrunner.client.handle import JobResult
 
 T = TypeVar("T", covariant=True)
 U = TypeVar("U")
 Row = dict[str, Any]
-KeyOf = str | Sequence[str] | Callable[[U], Any]
+KeyOf = str | Expression | Sequence[str | Expression] | Callable[[U], Any]
 Url = str | PathLike[str]
-
-_TOP_RECORDS_MAX = 10_000  # Up to this limit after sort(), each task keeps only its own first records.
 
 
 class Dataset(Generic[T]):
@@ -60,8 +76,9 @@ class Dataset(Generic[T]):
     in which a dataset that is used twice is computed once. Methods return a new dataset, and raise SpecError for
     invalid arguments. Those that run the job also raise the errors of `Job.run`.
 
-    A key is a field name, a list of field names, or a function of a record. A row is a dict, a dataclass or a pydantic
-    model. A row that lacks a field has None there, but the job fails if no record has the field.
+    A key is a field name, an expression, a list of those, or a function of a record. A row is a dict, a dataclass or a
+    pydantic model. Rows with a `schema` stay in Arrow, and their names and types are checked before the job starts.
+    Otherwise a row that lacks a field has None there, but the job fails if no record has the field.
     """
 
     def __init__(self, node: Node) -> None:
@@ -72,8 +89,17 @@ class Dataset(Generic[T]):
         return f"<Dataset: {results.summary(self._node)}>"
 
     def _repr_html_(self) -> str:
-        """Render a preview for a notebook. It is computed in this process, from the first records of each source."""
-        return results.preview_html(self.limit(results.PREVIEW_ROWS)._node)
+        """Render the schema and the plan for a notebook, and the first rows if that calls none of your functions."""
+        return results.notebook_html(self._node, self._limited(results.PREVIEW_ROWS))
+
+    @property
+    def schema(self) -> "pa.Schema | None":
+        """The names and types of the columns, or None if they are unknown, as after a `map` without `schema=`.
+
+        It reads footers, table logs or a sample of CSV, but runs no job and none of your functions. Raises SpecError
+        if an operation has a wrong name or type.
+        """
+        return resolve(self._node).schemas.get(self._node)
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("a task cannot use a Dataset; join() it, or use the list that its collect() returns")
@@ -83,36 +109,53 @@ class Dataset(Generic[T]):
     # A function and a class have separate overloads, because mypy cannot infer a lambda against a union.
     @overload
     def map(
-        self, fn: Callable[[T], Awaitable[U]], *, concurrency: int | None = None, rate_limit: float | None = None
+        self,
+        fn: Callable[[T], Awaitable[U]],
+        *,
+        schema: "pa.Schema | None" = None,
+        concurrency: int | None = None,
+        rate_limit: float | None = None,
     ) -> "Dataset[U]": ...
     @overload
     def map(
         self,
         fn: Callable[[], Callable[[T], Awaitable[U]]],
         *,
+        schema: "pa.Schema | None" = None,
         concurrency: int | None = None,
         rate_limit: float | None = None,
     ) -> "Dataset[U]": ...
     @overload
-    def map(self, fn: Callable[[T], U], *, rate_limit: float | None = None) -> "Dataset[U]": ...
-    @overload
-    def map(self, fn: Callable[[], Callable[[T], U]], *, rate_limit: float | None = None) -> "Dataset[U]": ...
     def map(
-        self, fn: Callable[..., Any], *, concurrency: int | None = None, rate_limit: float | None = None
+        self, fn: Callable[[T], U], *, schema: "pa.Schema | None" = None, rate_limit: float | None = None
+    ) -> "Dataset[U]": ...
+    @overload
+    def map(
+        self, fn: Callable[[], Callable[[T], U]], *, schema: "pa.Schema | None" = None, rate_limit: float | None = None
+    ) -> "Dataset[U]": ...
+    def map(
+        self,
+        fn: Callable[..., Any],
+        *,
+        schema: "pa.Schema | None" = None,
+        concurrency: int | None = None,
+        rate_limit: float | None = None,
     ) -> "Dataset[Any]":
         """Replace each record by `fn(record)`.
 
         Here and in `flat_map`, `filter` and `map_batches`, `fn` may be async, and it may be a callable object or a
         class, with the methods `setup_slot`, `setup` and `close`. See `Step` for these, and for `concurrency` and
-        `rate_limit`.
+        `rate_limit`. With `schema`, the results are rows of that `pyarrow.Schema`, and one that does not fit fails the
+        job. Later operations then run on columns, and are checked before the job starts.
         """
-        return self._apply(Map, fn, concurrency, rate_limit)
+        return self._apply(Map, fn, concurrency, rate_limit, schema=schema)
 
     @overload
     def flat_map(
         self,
         fn: Callable[[T], AsyncIterable[U] | Awaitable[Iterable[U] | None] | Iterable[U] | None],
         *,
+        schema: "pa.Schema | None" = None,
         concurrency: int | None = None,
         rate_limit: float | None = None,
     ) -> "Dataset[U]": ...
@@ -121,15 +164,23 @@ class Dataset(Generic[T]):
         self,
         fn: Callable[[], Callable[[T], AsyncIterable[U] | Awaitable[Iterable[U] | None] | Iterable[U] | None]],
         *,
+        schema: "pa.Schema | None" = None,
         concurrency: int | None = None,
         rate_limit: float | None = None,
     ) -> "Dataset[U]": ...
     def flat_map(
-        self, fn: Callable[..., Any], *, concurrency: int | None = None, rate_limit: float | None = None
+        self,
+        fn: Callable[..., Any],
+        *,
+        schema: "pa.Schema | None" = None,
+        concurrency: int | None = None,
+        rate_limit: float | None = None,
     ) -> "Dataset[Any]":
         """Replace each record by the records that `fn(record)` yields or returns. None means no records."""
-        return self._apply(FlatMap, fn, concurrency, rate_limit)
+        return self._apply(FlatMap, fn, concurrency, rate_limit, schema=schema)
 
+    @overload
+    def filter(self, fn: Expression) -> "Dataset[T]": ...
     @overload
     def filter(
         self, fn: Callable[[T], object], *, concurrency: int | None = None, rate_limit: float | None = None
@@ -143,37 +194,105 @@ class Dataset(Generic[T]):
         rate_limit: float | None = None,
     ) -> "Dataset[T]": ...
     def filter(
-        self, fn: Callable[..., Any], *, concurrency: int | None = None, rate_limit: float | None = None
+        self, fn: Callable[..., Any] | Expression, *, concurrency: int | None = None, rate_limit: float | None = None
     ) -> "Dataset[T]":
-        """Keep the records for which `fn(record)` is true."""
-        return self._apply(Filter, fn, concurrency, rate_limit)
+        """Keep the records for which an expression, or `fn(record)`, is true. None does not count as true.
+
+        An expression, such as `col("day") >= date(2026, 12, 1)`, is much faster, and lets the job skip files. A
+        function must not change its record.
+        """
+        if not isinstance(fn, Expression):
+            return self._apply(Filter, fn, concurrency, rate_limit)
+        check_call_limits(concurrency, rate_limit, [])
+        return self._then(Where(fn), "filter", str(fn))
 
     def map_batches(
         self,
-        fn: "Callable[[pa.RecordBatch], Any] | Callable[[], Callable[[pa.RecordBatch], Any]]",
+        fn: Callable[..., Any],
         batch_size: int | None = None,
         *,
+        batch_format: BatchFormat = "arrow",
+        schema: "pa.Schema | None" = None,
         concurrency: int | None = None,
         rate_limit: float | None = None,
     ) -> "Dataset[Row]":
-        """Pass the records to `fn` as Arrow record batches. It returns a pyarrow.Table, a RecordBatch or None.
+        """Pass the records to `fn` in batches, and continue with the rows that it returns or yields.
 
-        A batch has a column for each field; lines of text are in the column `line`. It has at most `batch_size` rows,
-        and by default as many as the input format reads at once, or 4,096. From files through `map_batches` to an
-        output, the data stays in Arrow and keeps its types.
+        A batch has a column for each field; lines of text are in the column `line`. `fn` returns anything with
+        `__arrow_c_stream__`, such as a pyarrow table or a pandas or Polars frame, or a dict of arrays, or None. The
+        data stays in Arrow and keeps its types up to the output, or without `schema` up to the next shuffle.
+
+        batch_size:   The maximum number of rows. By default as many as the input has at once, or 4,096 Python records.
+        batch_format: "arrow" for a `pyarrow.RecordBatch`, "pandas" for a data frame, or "numpy" for a dict of arrays.
+        schema:       The columns of the results, as for `map`.
         """
         if batch_size is not None:
             _check_count("batch_size", batch_size, least=1)
-        return self._apply(MapBatches, fn, concurrency, rate_limit, batch_size=batch_size)
+        if batch_format not in get_args(BatchFormat):
+            raise SpecError(f"map_batches: found batch_format={batch_format!r}, allowed: 'arrow', 'pandas' or 'numpy'")
+        if batch_format == "pandas":
+            _check_pandas("map_batches")
+        options = {"batch_size": batch_size, "batch_format": batch_format}
+        return self._apply(MapBatches, fn, concurrency, rate_limit, schema=schema, **options)
 
     def _apply(
-        self, kind: type[Apply], fn: Any, concurrency: int | None, rate_limit: float | None, **options: Any
+        self,
+        kind: type[Apply],
+        fn: Any,
+        concurrency: int | None,
+        rate_limit: float | None,
+        *,
+        schema: "pa.Schema | None" = None,
+        **options: Any,
     ) -> "Dataset[Any]":
         _check_function(kind, fn)
+        _check_schema(kind.method, schema)
         check_call_limits(concurrency, rate_limit, [fn])
         limits = CallLimits(concurrency or 0, float(rate_limit or 0))
         call = called(kind.method, short_name(fn), short_name(fn))
-        return Dataset(Narrow(call, (self._node,), kind(fn, limits, **options)))
+        return Dataset(Narrow(call, (self._node,), kind(fn, limits, **options), schema=schema))
+
+    # --- columns -----------------------------------------------------------------------------------------------------
+
+    def select(self, /, *names: str, **expressions: Expression | str) -> "Dataset[Row]":
+        """Keep only the columns `names`, followed by the named expressions: `select("id", net=col("price") * 0.8)`.
+
+        A string among the expressions is the name of a column.
+        """
+        kept = _column_names("select", names)
+        columns = [(name, col(name)) for name in kept] + _named_expressions("select", expressions)
+        _column_names("select", [name for name, _ in columns], least=1)
+        arguments = [*map(repr, kept), *(f"{name}={expression}" for name, expression in columns[len(kept) :])]
+        return self._then(Compute(tuple(columns), keeps_others=False), "select", ", ".join(arguments))
+
+    def with_columns(self, /, **expressions: Expression | str) -> "Dataset[Row]":
+        """Add columns, or replace them in place. All expressions see the row as it was before."""
+        columns = _named_expressions("with_columns", expressions)
+        arguments = ", ".join(f"{name}={expression}" for name, expression in columns)
+        return self._then(Compute(tuple(columns), keeps_others=True), "with_columns", arguments)
+
+    def drop(self, *names: str) -> "Dataset[Row]":
+        """Remove columns, which must exist."""
+        dropped = _column_names("drop", names)
+        return self._then(Drop(dropped), "drop", ", ".join(map(repr, dropped)))
+
+    def rename(self, names: Mapping[str, str]) -> "Dataset[Row]":
+        """Rename columns, given as `{old: new}`. They keep their places."""
+        if not isinstance(names, Mapping):
+            raise SpecError(f"rename: found {names!r:.200}, allowed: a dict such as {{'old': 'new'}}")
+        pairs = zip(_column_names("rename", list(names)), _column_names("rename", list(names.values())), strict=True)
+        return self._then(Rename(tuple(pairs)), "rename", repr(dict(names)))
+
+    def explode(self, name: str) -> "Dataset[Row]":
+        """Replace each row by one for each item of its list `name`. Rows whose list is empty or None are dropped."""
+        (name,) = _column_names("explode", [name])
+        return self._then(Explode(name), "explode", repr(name))
+
+    def _then(self, operator: Operator, method: str, arguments: str) -> "Dataset[Any]":
+        function = ""
+        if operator.functions:
+            function = short_name(operator.functions[0])
+        return Dataset(Narrow(called(method, arguments, function), (self._node,), operator))
 
     # --- with a shuffle ----------------------------------------------------------------------------------------------
 
@@ -181,12 +300,21 @@ class Dataset(Generic[T]):
         """Group the records by a key, for `aggregate` or `map_groups`. None is a key like any other."""
         return GroupedDataset(self._node, parse_key("groupby", key))
 
+    def aggregate(self, /, **reducers: Reducer) -> "Dataset[Row]":
+        """Return one row with the result of each reducer for all records, even if there are none.
+
+        See `GroupedDataset.aggregate` for the reducers.
+        """
+        if not reducers:
+            raise SpecError('aggregate: found no reducer, allowed: at least one, such as total=Sum("cents")')
+        return GroupedDataset[T](self._node, Key("aggregate")).aggregate(**reducers)
+
     def join(
         self,
         other: "Dataset[U]",
         on: KeyOf[T],
         right_on: KeyOf[U] | None = None,
-        how: Literal["inner", "left", "outer", "semi", "anti"] = "inner",
+        how: How = "inner",
         *,
         broadcast: bool | None = None,
         suffix: str | None = None,
@@ -202,12 +330,13 @@ class Dataset(Generic[T]):
         on:        The key of this dataset, and of `other` unless `right_on` is given.
         right_on:  The key of `other`.
         how:       "left" also keeps the unmatched records of this dataset, and "outer" those of both. They have None in
-                   the other side's fields.
+                   the other side's fields. "semi" keeps each record of this dataset that has a match, unchanged, and
+                   "anti" each that has none.
         broadcast: True gives each task all of `other`, which must fit in its memory, so that this dataset needs no
-                   shuffle. By default, that happens if `other` is known to be small. An outer join always shuffles.
+                   shuffle. By default, that happens to a side that is known to be small. An outer join always shuffles.
         suffix:    Appended to the field names of `other` that this dataset has too. Without it, they fail the job.
         left_fields, right_fields: The fields of a side if it turns out to have no records at all. They are needed only
-                   for a side that your own function computes; without them, the job then warns.
+                   for a side without a schema that your own function computes; without them, the job then warns.
         """
         _check_dataset("join", other)
         left = parse_key("join", on)
@@ -232,10 +361,7 @@ class Dataset(Generic[T]):
             left_fields=_field_names("left_fields", left_fields),
             right_fields=_field_names("right_fields", right_fields),
         )
-        inputs = [self._node, other._node]
-        if broadcast and suffix and how != "outer":
-            inputs.append(Narrow(call, (self._node,), Summarize()))
-        return Dataset(Joined(call, tuple(inputs), spec, broadcast))
+        return Dataset(Joined(call, (self._node, other._node), spec, broadcast))
 
     def distinct(self, key: KeyOf[T] | None = None) -> "Dataset[T]":
         """Keep the first record for each key, or by default one of each set of equal records."""
@@ -264,12 +390,7 @@ class Dataset(Generic[T]):
             parsed = _whole_record("sort")
         else:
             parsed = parse_key("sort", key)
-        if not isinstance(descending, bool):
-            is_list = isinstance(descending, list | tuple) and all(isinstance(one, bool) for one in descending)
-            if not (is_list and parsed.is_tuple and len(descending) == len(parsed.fields)):
-                allowed = "True, False, or a list of them with one for each field in a list"
-                raise SpecError(f"sort: found descending={descending!r}, allowed: {allowed}")
-            descending = tuple(descending)
+        descending = _directions("sort", descending, parsed)
         call = called("sort", str(parsed))
         return Dataset(Shuffle(call, (self._node,), ByOrder(parsed, descending), Ungroup(), is_sorted=True))
 
@@ -286,18 +407,31 @@ class Dataset(Generic[T]):
         The steps that follow run in a single task, up to the next shuffle.
         """
         _check_count("limit", n, least=0)
+        return Dataset(self._limited(n))
+
+    def _limited(self, n: int) -> Limit:
         node = self._node
-        call = called("limit", str(n))
-        if isinstance(node, Shuffle) and isinstance(node.before, ByOrder) and 0 < n <= _TOP_RECORDS_MAX:
+        if isinstance(node, Shuffle) and isinstance(node.before, ByOrder) and 0 < n <= TOP_RECORDS_MAX:
             call = replace(node.call, arguments=f"{node.call.arguments}, limit={n}".removeprefix(", "))
-            return Dataset(Limit(call, node.inputs, n, replace(node.before, count=n)))
-        return Dataset(Limit(call, (node,), n))
+            return Limit(call, node.inputs, n, replace(node.before, count=n))
+        return Limit(called("limit", str(n)), (node,), n)
+
+    def sample(self, fraction: float, seed: int = 0) -> "Dataset[T]":
+        """Keep each record with the probability `fraction`, from 0 to 1.
+
+        The choice depends only on `seed` and on the record's position in the dataset, not on the number of tasks. To
+        find those positions, the job stores the records before it samples them.
+        """
+        if isinstance(fraction, bool) or not isinstance(fraction, int | float) or not 0 <= fraction <= 1:
+            raise SpecError(f"sample: found {fraction!r}, allowed: a fraction from 0 to 1; for a count, add limit()")
+        _check_count("seed", seed, least=0)
+        return Dataset(Sampled(called("sample", f"{fraction}, seed={seed}"), (self._node,), float(fraction), seed))
 
     def explain(self) -> str:
         """Return a description of the job's stages, with the functions in each, for `print`.
 
-        Before a run it has the size of local input files. Afterwards it describes that run, with the rows and bytes
-        that each stage read and wrote.
+        For a table, it has the columns that are read, the filters, and the number of files that these rule out. After a
+        run it describes that run, with the rows and bytes that each stage read and wrote.
         """
         return self._runs.explain()
 
@@ -306,7 +440,7 @@ class Dataset(Generic[T]):
 
         `options` are arguments of `Job`, such as `name`, `files`, `requirements`, `memory` and `gpus`.
         """
-        return results.writing_job(self._node, output_format, **options)
+        return results.writing_job(resolve(self._node), output_format, **options).job
 
     # --- running the job ---------------------------------------------------------------------------------------------
 
@@ -314,12 +448,34 @@ class Dataset(Generic[T]):
     def take(self, n: int, **options: Unpack[CollectOptions]) -> list[T]:
         """Run the job and return the first `n` records, as `limit(n).collect()` does."""
         _check_count("take", n, least=0)
-        return self._runs.collect(self.limit(n)._node, options)
+        return self._runs.collect(self._limited(n), options)
 
     @takes_options(CollectOptions)
     def collect(self, **options: Unpack[CollectOptions]) -> list[T]:
         """Run the job and return all records, which must be picklable and fit in this process's memory."""
         return self._runs.collect(self._node, options)
+
+    @takes_options(CollectOptions)
+    def show(self, n: int = 10, **options: Unpack[CollectOptions]) -> None:
+        """Print the first `n` records as a table, with the types of its columns.
+
+        A source with only filters and selections of columns is read in this process, unless options are given.
+        """
+        _check_count("show", n, least=0)
+        print(results.as_text(self._runs.first_rows(self._limited(n), options)))
+
+    @takes_options(CollectOptions)
+    def to_arrow(self, **options: Unpack[CollectOptions]) -> "pa.Table":
+        """Run the job and return all rows as a `pyarrow.Table`, which must fit in this process's memory."""
+        return self._runs.to_arrow(options)
+
+    @takes_options(CollectOptions)
+    def to_pandas(self, **options: Unpack[CollectOptions]) -> "pd.DataFrame":
+        """Like `to_arrow`, as a pandas data frame. An integer column with nulls gets a nullable dtype such as Int64."""
+        from jobrunner.dataset.tables.frames import to_frame
+
+        _check_pandas("to_pandas")
+        return to_frame(self._runs.to_arrow(options))
 
     @takes_options(CollectOptions)
     def count(self, **options: Unpack[CollectOptions]) -> int:
@@ -342,10 +498,43 @@ class Dataset(Generic[T]):
         *,
         partition_by: Sequence[str] = (),
         schema: "pa.Schema | None" = None,
+        compression: Compression = "snappy",
+        max_file_bytes: int | None = None,
         **options: Unpack[WriteOptions],
     ) -> "JobResult":
-        """Run the job and write the rows as Parquet. See `Parquet` for `partition_by` and `schema`."""
-        return self.write(url, Parquet(partition_by=partition_by, schema=schema), **options)
+        """Run the job and write the rows as Parquet. See `Parquet` for the options of the format."""
+        format = Parquet(
+            partition_by=partition_by, schema=schema, compression=compression, max_file_bytes=max_file_bytes
+        )
+        return self.write(url, format, **options)
+
+    @takes_options(WriteOptions)
+    def write_delta(
+        self,
+        url: Url,
+        *,
+        mode: Mode = "error",
+        partition_by: Sequence[str] = (),
+        schema: "pa.Schema | None" = None,
+        **options: Unpack[WriteOptions],
+    ) -> "JobResult":
+        """Run the job and commit the rows to a Delta table, in one transaction. See `Delta` for the options."""
+        return self.write(url, Delta(mode=mode, partition_by=partition_by, schema=schema), **options)
+
+    @takes_options(WriteOptions)
+    def write_iceberg(
+        self,
+        table: str,
+        *,
+        catalog: str | PathLike[str] | Mapping[str, str] | None = None,
+        mode: Mode = "error",
+        partition_by: Sequence[str] = (),
+        schema: "pa.Schema | None" = None,
+        **options: Unpack[WriteOptions],
+    ) -> "JobResult":
+        """Run the job and commit the rows to an Iceberg table, in one transaction. See `Iceberg` for the options."""
+        format = Iceberg(catalog=catalog, mode=mode, partition_by=partition_by, schema=schema)
+        return self.write(table, format, **options)
 
     @takes_options(WriteOptions)
     def write_csv(
@@ -382,15 +571,15 @@ class GroupedDataset(Generic[T]):
     def __repr__(self) -> str:
         return f"<GroupedDataset by {self._key}: call aggregate() or map_groups()>"
 
-    def aggregate(self, **reducers: Reducer) -> Dataset[Row]:
+    def aggregate(self, /, **reducers: Reducer) -> Dataset[Row]:
         """Return one row for each group, with the key's fields and the result of each reducer under its name.
 
             orders.groupby(["day", "country"]).aggregate(total=Sum("cents"), orders=Count())
 
-        The key of a function is in the field `key`. `Sum`, `Mean`, `Min`, `Max` and `Distinct` take a field name and
-        then skip None; if nothing is left, `Distinct` gives 0 and the others None. Without a name, reducers receive
-        whole records, as `First()`, `TopK(n)` and `Collect()` always do. Each task combines its records before the
-        shuffle.
+        The key of a function or of an expression is in the field `key`, or in a list `key_0`, `key_1` and so on.
+        Every reducer takes a field name or an expression. All but `First` and `Collect` then skip None; if nothing is
+        left, `Count` and `Distinct` give 0, `TopK` an empty list, and the others None. Without a field, reducers
+        receive whole records. Each task combines its records before the shuffle.
         """
         key_names = self._key.names
         for name, reducer in reducers.items():
@@ -400,40 +589,141 @@ class GroupedDataset(Generic[T]):
             if name in key_names:
                 raise SpecError(f"aggregate: found the name {name!r}, which the key has too, allowed: another name")
         before, aggregation, after = aggregating(self._key, reducers)
-        arguments = [f"by {self._key}", *(f"{name}={reducer}" for name, reducer in reducers.items())]
-        call = called("aggregate", ", ".join(arguments))
-        sees_order = any(map(_sees_order, reducers.values()))
-        return Dataset(
-            Shuffle(
-                call=call, inputs=(self._node,), before=before, after=after, combine=aggregation, sees_order=sees_order
-            )
+        arguments = [f"{name}={reducer}" for name, reducer in reducers.items()]
+        if key_names:
+            arguments.insert(0, f"by {self._key}")
+        node = Aggregated(
+            call=called("aggregate", ", ".join(arguments)),
+            inputs=(self._node,),
+            before=before,
+            after=after,
+            combine=aggregation,
+            sees_order=any(map(_sees_order, reducers.values())),
+            reducers=reducers,
         )
+        return Dataset(node)
 
     @overload
-    def map_groups(self, fn: Callable[[Any, Iterator[T]], Row], sort_by: KeyOf[T] | None = None) -> Dataset[Row]: ...
+    def map_groups(
+        self,
+        fn: Callable[[Any, Iterator[T]], Row],
+        sort_by: KeyOf[T] | None = None,
+        descending: bool | Sequence[bool] = False,
+        *,
+        schema: "pa.Schema | None" = None,
+    ) -> Dataset[Row]: ...
     @overload
     def map_groups(
-        self, fn: Callable[[Any, Iterator[T]], Iterable[U] | None], sort_by: KeyOf[T] | None = None
+        self,
+        fn: Callable[[Any, Iterator[T]], Iterable[U] | None],
+        sort_by: KeyOf[T] | None = None,
+        descending: bool | Sequence[bool] = False,
+        *,
+        schema: "pa.Schema | None" = None,
     ) -> Dataset[U]: ...
     @overload
     def map_groups(
-        self, fn: Callable[[], Callable[[Any, Iterator[T]], Iterable[U] | None]], sort_by: KeyOf[T] | None = None
+        self,
+        fn: Callable[[], Callable[[Any, Iterator[T]], Iterable[U] | None]],
+        sort_by: KeyOf[T] | None = None,
+        descending: bool | Sequence[bool] = False,
+        *,
+        schema: "pa.Schema | None" = None,
     ) -> Dataset[U]: ...
     @overload
-    def map_groups(self, fn: Callable[[Any, Iterator[T]], U], sort_by: KeyOf[T] | None = None) -> Dataset[U]: ...
-    def map_groups(self, fn: Callable[..., Any], sort_by: KeyOf[T] | None = None) -> Dataset[Any]:
+    def map_groups(
+        self,
+        fn: Callable[[Any, Iterator[T]], U],
+        sort_by: KeyOf[T] | None = None,
+        descending: bool | Sequence[bool] = False,
+        *,
+        schema: "pa.Schema | None" = None,
+    ) -> Dataset[U]: ...
+    def map_groups(
+        self,
+        fn: Callable[..., Any],
+        sort_by: KeyOf[T] | None = None,
+        descending: bool | Sequence[bool] = False,
+        *,
+        schema: "pa.Schema | None" = None,
+    ) -> Dataset[Any]:
         """Replace each group by the records that `fn(key, records)` yields or returns. It may return a single row.
 
-        `records` is a single-pass iterator, so a group need not fit in memory. With `sort_by`, it is in the order of
-        `Dataset.sort`. The key of a list of fields is a tuple.
+        `records` is a single-pass iterator, so a group need not fit in memory. With `sort_by` and `descending`, it is
+        in the order of `Dataset.sort`. The key of a list of fields is a tuple. For `schema`, see `Dataset.map`.
         """
         _check_function(MapGroups, fn)
+        _check_schema("map_groups", schema)
         is_sorted = sort_by is not None
         before: ByKey | ByKeyThenOrder = ByKey(self._key)
         if is_sorted:
-            before = ByKeyThenOrder(self._key, parse_key("map_groups", sort_by))
+            order = parse_key("map_groups", sort_by)
+            before = ByKeyThenOrder(self._key, order, _directions("map_groups", descending, order))
+        elif descending is not False:
+            raise SpecError("map_groups: found descending= without sort_by=, allowed: both or neither")
         call = called("map_groups", f"by {self._key}, {short_name(fn)}", short_name(fn))
-        return Dataset(Shuffle(call, (self._node,), before, MapGroups(fn, is_sorted=is_sorted), sort_values=is_sorted))
+        after = MapGroups(fn, is_sorted=is_sorted)
+        return Dataset(Shuffle(call, (self._node,), before, after, sort_values=is_sorted, schema=schema))
+
+
+def _directions(method: str, descending: object, key: Key) -> bool | tuple[bool, ...]:
+    if isinstance(descending, bool):
+        return descending
+    if isinstance(descending, list | tuple) and key.is_tuple:
+        directions = tuple(descending)
+        if len(directions) == len(key.fields) and all(isinstance(one, bool) for one in directions):
+            return directions
+    allowed = "True, False, or a list of them with one for each field in a list"
+    raise SpecError(f"{method}: found descending={descending!r}, allowed: {allowed}")
+
+
+def _column_names(method: str, names: Sequence[object], *, least: int = 0) -> tuple[str, ...]:
+    """Return the names of columns, which may also be given as `col(name)` or in one list. Raises SpecError."""
+    if len(names) == 1 and isinstance(names[0], list | tuple) and method in ("select", "drop"):
+        names = names[0]
+    parsed: list[str] = []
+    for given in names:
+        name = given
+        if isinstance(given, Column):
+            name = given.name
+        if isinstance(name, Expression) and method == "select":
+            raise SpecError(f"select: found {name} without a name; write select(name={name})")
+        if not isinstance(name, str):
+            raise SpecError(f"{method}: found {name!r:.200}, allowed: the name of a column")
+        if name in parsed:
+            raise SpecError(f"{method}: found the name {name!r} twice, allowed: once")
+        parsed.append(name)
+    if len(parsed) < least:
+        raise SpecError(f"{method}: found no column, allowed: at least one")
+    return tuple(parsed)
+
+
+def _named_expressions(method: str, expressions: Mapping[str, object]) -> list[tuple[str, Expression]]:
+    named = []
+    for name, given in expressions.items():
+        if isinstance(given, Expression):
+            named.append((name, given))
+        elif isinstance(given, str):
+            named.append((name, col(given)))
+        elif callable(given):
+            fix = f'write {name}=apply({short_name(given)}, "column", type=...)'
+            raise SpecError(f"{method}: found a function for {name}, allowed: an expression; {fix}")
+        else:
+            named.append((name, lit(given)))
+    return named
+
+
+def _check_schema(method: str, schema: object) -> None:
+    if schema is None:
+        return
+    if not isinstance(schema, pa.Schema) or len(set(schema.names)) < len(schema):
+        allowed = 'a pyarrow.Schema with different names, such as pyarrow.schema({"id": "int64", "name": "string"})'
+        raise SpecError(f"{method}: found schema={schema!r:.200}, allowed: {allowed}")
+
+
+def _check_pandas(method: str) -> None:
+    if find_spec("pandas") is None:
+        raise SpecError(f"{method}: pandas is not installed; run: pip install pandas")
 
 
 def _sees_order(reducer: Reducer) -> bool:
@@ -448,7 +738,7 @@ def _whole_record(method: str) -> Key:
 
 
 def _check_join_options(*, how: object, broadcast: object, suffix: object) -> None:
-    if how not in ("inner", "left", "outer", "semi", "anti"):
+    if how not in get_args(How):
         allowed = "'inner', 'left', 'outer', 'semi' or 'anti'"
         raise SpecError(f"join: found how={how!r}, allowed: {allowed}; for 'right', swap the sides")
     if not isinstance(broadcast, bool | None):

@@ -11,17 +11,17 @@ import base64
 import inspect
 import struct
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, count, islice, repeat
 from operator import itemgetter
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
-from typing import Any, ClassVar, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
 
 import msgspec
 
 from jobrunner.dataset.fields import blame
 from jobrunner.errors import Fatal
-from jobrunner.formats.inputs import rows_of
+from jobrunner.formats.inputs import NoRows, rows_of
 from jobrunner.formats.lazy import object_reuse, pa, value_batches
 from jobrunner.formats.textual.text import WHOLE_LINE
 from jobrunner.formats.values.fields import as_row
@@ -30,20 +30,25 @@ from jobrunner.functions.decorators import Gives, Takes
 from jobrunner.functions.rate_limit import CallLimits
 from jobrunner.functions.user_function import AWAIT_IT, UserFunction, items_of, prepare_callable, with_limits
 
+if TYPE_CHECKING:
+    from jobrunner.expressions.tree import Expression
+
 Pair = tuple[object, object]
 Group = tuple[Any, Iterator[Any]]  # A key and its values, whose types depend on the operator before the shuffle.
 
-_BATCH_RECORDS = 4_096  # The default size of a batch that is made from records, and of a list that is made from one.
+_BATCH_RECORDS = 4_096  # The default size of a batch that is made from records.
+_LIST_ROWS = 1_024  # Rows that become dicts at once. They are still in the CPU cache when a function receives them.
 _POSITION = struct.Struct(">HIQ")  # Branch, task, and a number within the task. It sorts in the order of the dataset.
 _RUN_RECORDS = 64  # Consecutive records that share a key in `ByPosition`.
 _UNAWAITED = frozenset({CoroutineType, AsyncGeneratorType})
 
 
 class Operator(msgspec.Struct, frozen=True):
-    """One link of a stage's chain. Its items are records, unless the class says that they are Arrow record batches."""
+    """One link of a stage's chain. It takes and gives records, unless its class says otherwise."""
 
-    takes_batches: ClassVar[bool] = False
-    gives_batches: ClassVar[bool] = False
+    takes: ClassVar[Takes] = "records"
+    gives: ClassVar[Gives] = "records"
+    only_filters: ClassVar[bool] = False  # It gives some of its records, unchanged.
     has_headers: ClassVar[bool] = False  # See `functions.decorators.takes_headers`.
 
     def run(self, items: Iterator[Any]) -> Iterator[object]:
@@ -56,11 +61,26 @@ class Operator(msgspec.Struct, frozen=True):
     @property
     def functions(self) -> tuple[object, ...]:
         """The user's functions that it calls."""
-        return ()
+        return tuple(function for expression in self.expressions for function in expression.functions)
 
     def for_branch(self, branch: int) -> Self:
         """Return the operator for one of the stages whose outputs, in order, make up a dataset."""
         return self
+
+    @property
+    def expressions(self) -> tuple["Expression", ...]:
+        """The expressions that it evaluates."""
+        return ()
+
+    @property
+    def on_records(self) -> "Operator | None":
+        """For an operator on batches, one that is faster if the next operator takes records anyway."""
+        return None
+
+
+class OnBatches(Operator, frozen=True):
+    takes = "batches"
+    gives = "batches"
 
 
 class Fused(msgspec.Struct, frozen=True):
@@ -98,12 +118,12 @@ class Fused(msgspec.Struct, frozen=True):
         are_batches = self.takes == "batches"
         closings: list[Iterator[object]] = []
         for operator in self.operators:
-            if are_batches and not operator.takes_batches:
-                items = _records_in(items)
+            if are_batches and operator.takes == "records":
+                items = records_in(items)
             elif isinstance(operator, MapBatches):
                 items = operator.batches_of(items, are_batches=are_batches)
             items = operator.start(items, closings)
-            are_batches = operator.gives_batches
+            are_batches = operator.gives == "batches"
         return chain(items, _finish(closings))
 
 
@@ -113,11 +133,47 @@ def _finish(closings: list[Iterator[object]]) -> Iterator[object]:
     yield from ()
 
 
-def _records_in(batches: Iterator["pa.RecordBatch"]) -> Iterator[object]:
-    return chain.from_iterable(map(rows_of, _slices(batches, _BATCH_RECORDS)))
+def records_in(batches: Iterable["pa.RecordBatch"]) -> Iterator[object]:
+    """Return the rows of batches as dicts, and report progress as they are consumed."""
+    return watched(row_lists(batches))
 
 
-def _slices(batches: Iterator["pa.RecordBatch"], rows_max: int | None) -> Iterator["pa.RecordBatch"]:
+def row_lists(batches: Iterable["pa.RecordBatch"]) -> Iterator[list[dict[str, object]]]:
+    return map(dict_rows, small_batches(batches))
+
+
+def small_batches(batches: Iterable["pa.RecordBatch"]) -> Iterator["pa.RecordBatch"]:
+    return _slices(batches, _LIST_ROWS)
+
+
+def dict_rows(batch: "pa.RecordBatch") -> list[dict[str, object]]:
+    """Raises Fatal for a value that Python cannot hold."""
+    try:
+        return rows_of(batch)
+    except NoRows as error:
+        raise Fatal(f"{error}; drop() or cast() that column before a function receives the rows") from None
+
+
+def watched(lists: Iterable[Sequence[object]]) -> Iterator[object]:
+    """Return the records of all lists. Progress is reported in steps, which shrink if the records are slow."""
+    from jobrunner.runtime.user_code import next_step
+
+    def steps() -> Iterator[Sequence[object]]:
+        current = task()
+        size = 1
+        for records in lists:
+            end = 0
+            while end < len(records):
+                started = current.clock()
+                yield records[end : end + size]
+                end += size
+                current.progress()
+                size = next_step(size, current.clock() - started)
+
+    return chain.from_iterable(steps())
+
+
+def _slices(batches: Iterable["pa.RecordBatch"], rows_max: int | None) -> Iterator["pa.RecordBatch"]:
     """Cut batches to at most `rows_max` rows, and drop empty ones."""
     for batch in filter(len, batches):
         for start in range(0, len(batch), rows_max or len(batch)):
@@ -131,7 +187,7 @@ def records_of(result: object, method: str) -> Iterable[object]:
     if isinstance(result, list | tuple):
         return result
     if isinstance(result, pa.RecordBatch | pa.Table):
-        return _records_in(iter(_batches_in(result)))
+        return records_in(iter(_batches_in(result)))
     _refuse_unawaited(result, method)
     is_one = isinstance(result, str | bytes | bytearray | Mapping) or as_row(result) is not None
     if is_one or not isinstance(result, Iterable) or hasattr(result, "columns"):
@@ -203,7 +259,8 @@ class Apply(Operator, frozen=True):
     def _apply_async(self, function: UserFunction, items: Iterator[object]) -> Iterator[object]:
         from jobrunner.runtime.async_calls import AsyncCalls  # Lazy: asyncio is slow to import.
 
-        if self.takes_batches:
+        takes_batches = self.takes == "batches"
+        if takes_batches:
             copy = _same
         else:
             copy = object_reuse.copy_if_mutable
@@ -212,7 +269,7 @@ class Apply(Operator, frozen=True):
             return self.awaited(record, await function.call(record))
 
         def yielded(item: object) -> Iterable[object]:
-            if self.takes_batches:
+            if takes_batches:
                 return self.several(item)
             return (copy(item),)
 
@@ -220,11 +277,11 @@ class Apply(Operator, frozen=True):
         if not inspect.isasyncgenfunction(function.call):
             called = msgspec.structs.replace(function, call=call)
         calls = AsyncCalls[object](
-            called, returned=lambda results: map(copy, results), yielded=yielded, batches=self.takes_batches
+            called, returned=lambda results: map(copy, results), yielded=yielded, batches=takes_batches
         )
         for record, results, error in calls.run((record, record) for record in map(copy, items)):
             if error is not None:
-                if not self.takes_batches:
+                if not takes_batches:
                     blame(error, record)
                 raise error
             yield from results
@@ -255,23 +312,24 @@ class Map(Apply, frozen=True):
 
 class Filter(Apply, frozen=True):
     method = "filter"
+    only_filters = True
 
     def apply(self, call: Callable[..., object], items: Iterator[object]) -> Iterator[object]:
         for record in items:
             try:
                 keeps = call(record)
-                if keeps is True or (keeps is not False and self._is_true(keeps)):
+                if keeps is True or (keeps is not False and self.is_true(keeps)):
                     yield record
             except Exception as error:
                 blame(error, record)
                 raise
 
     def awaited(self, record: object, result: object) -> Iterable[object]:
-        if not self._is_true(result):
+        if not self.is_true(result):
             return ()
         return (record,)
 
-    def _is_true(self, result: object) -> bool:
+    def is_true(self, result: object) -> bool:
         _refuse_unawaited(result, self.method)  # It would keep every record.
         return bool(result)
 
@@ -293,50 +351,61 @@ class FlatMap(Apply, frozen=True):
                 raise
 
 
+BatchFormat = Literal["arrow", "pandas", "numpy"]
+
+
 class MapBatches(Apply, frozen=True):
     """`batch_size` is the maximum number of rows in a batch. With None, batches that exist are passed as they are."""
 
     batch_size: int | None = None
+    batch_format: BatchFormat = "arrow"
 
     method = "map_batches"
-    takes_batches = True
-    gives_batches = True
+    takes = "batches"
+    gives = "batches"
 
-    def batches_of(self, items: Iterator[Any], *, are_batches: bool) -> Iterator["pa.RecordBatch"]:
+    def batches_of(self, items: Iterator[Any], *, are_batches: bool) -> Iterator[object]:
         """Yield the function's arguments."""
-        size = self.batch_size
+        from jobrunner.dataset.tables.frames import in_format
+
         if are_batches:
-            yield from _slices(items, size)
-            return
-        while records := list(map(_own_row, islice(items, size or _BATCH_RECORDS))):
+            batches = _slices(items, self.batch_size)
+        else:
+            batches = self._converted(items)
+        return (in_format(batch, self.batch_format) for batch in batches)
+
+    def _converted(self, records: Iterator[object]) -> Iterator["pa.RecordBatch"]:
+        for rows in own_rows(records, self.batch_size or _BATCH_RECORDS):
             try:
-                batches = list(value_batches.batches_of(records))
+                batches = list(value_batches.batches_of(rows))
             except value_batches.NoColumns as error:
                 reason = error.message.partition(": read it with")[0]
                 raise Fatal(f"map_batches: {reason}; convert the records to rows with map() first") from error
             yield from batches
 
-    def apply(self, call: Callable[..., object], items: Iterator["pa.RecordBatch"]) -> Iterator["pa.RecordBatch"]:
+    def apply(self, call: Callable[..., object], items: Iterator[object]) -> Iterator["pa.RecordBatch"]:
         for batch in items:
             yield from self.several(call(batch))
             task().progress()
 
     def several(self, result: object) -> Iterable["pa.RecordBatch"]:
+        from jobrunner.dataset.tables.frames import batches_in
+
         if type(result) is GeneratorType:
             return chain.from_iterable(map(self.several, result))
         if result is None:
             return ()
-        if isinstance(result, pa.RecordBatch | pa.Table):
-            return _batches_in(result)
         _refuse_unawaited(result, self.method)
-        raise Fatal(
-            f"map_batches: the function returned a {type(result).__name__}, expected a pyarrow.Table, a RecordBatch or "
-            "None; pyarrow.table() converts a dict of columns or a DataFrame"
-        )
+        return batches_in(result)
+
+
+def own_rows(records: Iterator[object], size: int = _BATCH_RECORDS) -> Iterator[list[object]]:
+    """Yield lists of copies of the records, with rows as dicts."""
+    while rows := list(map(_own_row, islice(records, size))):
+        yield rows
 
 
 def _own_row(record: object) -> object:
-    """Return a copy of a record, as a dict if it is a row."""
     row = as_row(record)
     if row is None:
         return object_reuse.copy_if_mutable(record)
@@ -414,15 +483,6 @@ def _row_or_pair(record: object) -> object:
     return record
 
 
-class BatchesToOutput(Operator, frozen=True):
-    """The replacement for ToOutput where the records are already in Arrow."""
-
-    takes_batches = True
-
-    def run(self, items: Iterator["pa.RecordBatch"]) -> Iterator["pa.RecordBatch"]:
-        return items
-
-
 class ToLines(Operator, frozen=True):
     """Pairs for a text format. A record that is neither a pair nor a row is a line of its own."""
 
@@ -457,6 +517,20 @@ class ToCount(Operator, frozen=True):
         if last:
             total, _ = last.pop()
         yield str(total), ""
+
+
+class BatchesToCount(ToCount, frozen=True):
+    takes = "batches"
+
+    def run(self, items: Iterator[Any]) -> Iterator[tuple[str, str]]:
+        yield str(sum(map(len, items))), ""
+
+
+class BatchesToOutput(OnBatches, frozen=True):
+    """The batches, unchanged."""
+
+    def run(self, items: Iterator["pa.RecordBatch"]) -> Iterator["pa.RecordBatch"]:
+        return items
 
 
 class ToPickles(Operator, frozen=True):

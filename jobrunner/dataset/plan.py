@@ -2,12 +2,24 @@
 
 import os
 import sys
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from jobrunner.api.job import Input
+from jobrunner.dataset.keys import Key
 from jobrunner.dataset.operators import Operator
+from jobrunner.dataset.records.columns import Compute, Drop, Rename, Where
+from jobrunner.dataset.records.grouping import ByOrder, Keyed
 from jobrunner.dataset.records.joins import JoinSpec
+from jobrunner.expressions.tree import Expression
+from jobrunner.functions.reducers import Reducer
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+TOP_RECORDS_MAX = 10_000  # Up to this limit after sort(), each task keeps only its own first records.
 
 
 class Call(msgspec.Struct, frozen=True):
@@ -33,19 +45,41 @@ def called(method: str, arguments: str = "", function: str = "") -> Call:
     return Call(method=method, arguments=arguments, place=place, function=function)
 
 
-class Node(msgspec.Struct, frozen=True, eq=False):
+class _Declared(msgspec.Struct, frozen=True, eq=False, kw_only=True):
+    schema: "pa.Schema | None" = None  # The one that the user has declared for the result of a function.
+
+
+class Node(_Declared, frozen=True, eq=False):
     call: Call
     inputs: tuple["Node", ...]
+
+    @property
+    def functions(self) -> tuple[object, ...]:
+        """The user's functions that the node calls."""
+        return ()
+
+    @property
+    def expressions(self) -> tuple[Expression, ...]:
+        return ()
 
 
 class Read(Node, frozen=True, eq=False):
     source: Input
+    hints: tuple[Expression, ...] = ()  # Conditions that later filters check, so rows that fail one need not be read.
 
 
 class Narrow(Node, frozen=True, eq=False):
     """An operator that is fused into the stage that produces its input."""
 
     operator: Operator
+
+    @property
+    def functions(self) -> tuple[object, ...]:
+        return self.operator.functions
+
+    @property
+    def expressions(self) -> tuple[Expression, ...]:
+        return self.operator.expressions
 
 
 class Concat(Node, frozen=True, eq=False):
@@ -55,26 +89,77 @@ class Concat(Node, frozen=True, eq=False):
 class Shuffle(Node, frozen=True, eq=False):
     """`before` ends the stages of the input, and `after` starts a reduce stage."""
 
-    before: Operator
+    before: Keyed
     after: Operator
     combine: object = None
     sort_values: bool = False
     is_sorted: bool = False  # The keys must be in order across all tasks.
     sees_order: bool = True  # Its result depends on the order of its input.
 
+    @property
+    def functions(self) -> tuple[object, ...]:
+        return *self.before.functions, *self.after.functions
+
+    @property
+    def expressions(self) -> tuple[Expression, ...]:
+        return self.before.key.expressions
+
+
+class Aggregated(Shuffle, frozen=True, eq=False, kw_only=True):
+    reducers: Mapping[str, Reducer]
+
+    @property
+    def key(self) -> Key:
+        return self.before.key
+
+    @property
+    def is_total(self) -> bool:
+        """True if all records are one group."""
+        return not self.key.names
+
+    @property
+    def expressions(self) -> tuple[Expression, ...]:
+        fields = [reducer.field for reducer in self.reducers.values()]
+        return *self.key.expressions, *(field for field in fields if isinstance(field, Expression))
+
 
 class Limit(Node, frozen=True, eq=False):
-    """The first `count` records. `before` selects each task's candidates, if they are not simply its first records."""
+    """The first `count` records, in the order of `before` if it is given."""
 
     count: int
-    before: Operator | None = None
+    before: ByOrder | None = None
+
+    @property
+    def functions(self) -> tuple[object, ...]:
+        if self.before is None:
+            return ()
+        return self.before.functions
+
+
+class Sampled(Node, frozen=True, eq=False):
+    fraction: float
+    seed: int
 
 
 class Joined(Node, frozen=True, eq=False):
-    """The inputs are the left side, the right side, and for a broadcast join with a suffix the left side's summary."""
+    """The inputs are the left side and the right side."""
 
     spec: JoinSpec
     broadcast: bool | None
+
+    @property
+    def functions(self) -> tuple[object, ...]:
+        return *self.spec.left.functions, *self.spec.right.functions
+
+    @property
+    def expressions(self) -> tuple[Expression, ...]:
+        return *self.spec.left.expressions, *self.spec.right.expressions
+
+
+def is_plain(node: Node) -> bool:
+    """Return whether a node only filters or projects columns, without a user's function."""
+    is_on_columns = isinstance(node, Narrow) and isinstance(node.operator, Compute | Drop | Rename | Where)
+    return is_on_columns and not node.functions
 
 
 def topological(root: Node) -> list[Node]:

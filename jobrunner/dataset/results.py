@@ -4,22 +4,29 @@
 submitter reads and deletes.
 """
 
+from __future__ import annotations
+
 import base64
 import json
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING, Any
+from html import escape
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from jobrunner.api.job import Job
-from jobrunner.dataset.compiler import compile_job
-from jobrunner.dataset.estimates import local_files
-from jobrunner.dataset.operators import Operator, ToCount, ToLines, ToOutput, ToPickles
-from jobrunner.dataset.plan import Node, topological
-from jobrunner.errors import SpecError, TaskError
+from jobrunner.dataset.operators import Fused, dict_rows
+from jobrunner.dataset.plan import Limit, Node, is_plain, topological
+from jobrunner.dataset.planning.compiler import Compiled, Compiler, Sink, compile_job
+from jobrunner.dataset.planning.estimates import local_files
+from jobrunner.dataset.planning.schemas import Resolved, resolve
+from jobrunner.dataset.scans import read_head
+from jobrunner.errors import JobrunnerError, SpecError, TaskError
+from jobrunner.formats.lazy import pa
 from jobrunner.formats.outputs import OutputFormat
 from jobrunner.formats.registry import output_format
+from jobrunner.formats.tabular.arrow_ipc import Arrow, ArrowStream
 from jobrunner.formats.textual.text import Lines, Text
 from jobrunner.formats.values.fields import as_row
 from jobrunner.protocol.client import NO_ACCESS_ERROR
@@ -35,6 +42,8 @@ from jobrunner.submission.exclusive import exclusive
 
 if TYPE_CHECKING:
     from jobrunner.client.handle import JobResult
+
+T = TypeVar("T")
 
 PREVIEW_ROWS = 10
 PREVIEW_INPUT_RECORDS = 1_000
@@ -53,13 +62,18 @@ class Explanation(str):
         return str(self)
 
 
-def writing_job(node: Node, format: OutputFormat | str, **options: Any) -> Job:
-    """Return the job that writes the records of a node. `options` are those of `compile_job`."""
+def writing_job(plan: Resolved, format: OutputFormat | str, **options: Any) -> Compiled:
+    """Return the job that writes the records of a plan. `options` are those of `compile_job`."""
     resolved = output_format(format)
-    sink: Operator = ToOutput()
+    sink: Sink = "rows"
     if type(resolved) in (Text, Lines):
-        sink = ToLines()
-    return compile_job(node, sink, resolved, **options)
+        sink = "lines"
+    return compile_job(plan, sink, resolved, **options)
+
+
+def _resolved(node: Node, options: WriteOptions, group: type) -> Resolved:
+    check_names(group, options)
+    return resolve(node, options.get("settings"))
 
 
 class Runs:
@@ -67,29 +81,62 @@ class Runs:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._last: tuple[Job, JobResult] | None = None
+        self._last: tuple[Compiled, JobResult] | None = None
 
-    def write(self, url: "str | os.PathLike[str]", format: OutputFormat | str, options: WriteOptions) -> "JobResult":
-        check_names(WriteOptions, options)
-        job = writing_job(self._node, format, parts=options.get("reducers"), **select_options(TaskOptions, options))
-        return self._run(job, {**options, "output": url})
+    def write(self, url: str | os.PathLike[str], format: OutputFormat | str, options: WriteOptions) -> JobResult:
+        plan = _resolved(self._node, options, WriteOptions)
+        compiled = writing_job(plan, format, parts=options.get("reducers"), **select_options(TaskOptions, options))
+        return self._run(compiled, {**options, "output": url})
 
     def count(self, options: CollectOptions) -> int:
-        _, _, lines = self._lines(self._node, ToCount(), options, is_ordered=False)
-        return sum(map(int, lines))
+        plan = _resolved(self._node, options, CollectOptions)
+        compiled = compile_job(plan, "count", "lines", **select_options(TaskOptions, options))
+        return self._read_back(compiled, options, lambda result: sum(map(int, result.results())))
 
     def collect(self, node: Node, options: CollectOptions) -> list[Any]:
-        job, job_id, lines = self._lines(node, ToPickles(), options, is_ordered=True)
-        return _unpickle(job, job_id, lines)
+        return self._records(_resolved(node, options, CollectOptions), options)
 
-    def _lines(
-        self, node: Node, sink: Operator, options: CollectOptions, *, is_ordered: bool
-    ) -> tuple[Job, str, list[str]]:
-        """Run the job, and return it with its id and the lines of its output."""
+    def to_arrow(self, options: CollectOptions) -> pa.Table:
+        return self._table(_resolved(self._node, options, CollectOptions), options)
+
+    def first_rows(self, node: Limit, options: CollectOptions) -> pa.Table | list[object]:
+        """Return the records of a limit, as a table if they have a schema. A plain scan starts no cluster."""
+        plan = _resolved(node, options, CollectOptions)
+        is_local = _is_scan(node) and options.keys() <= {"settings"}
+        if node in plan.schemas:
+            if is_local:
+                return _scan_here(plan)
+            return self._table(plan, options)
+        if is_local:
+            return Runs(node)._records(plan, {**options, "inline": True, "slots": 1})
+        return self._records(plan, options)
+
+    def _records(self, plan: Resolved, options: CollectOptions) -> list[Any]:
+        if plan.root in plan.schemas:
+            return [row for batch in self._table(plan, options).to_batches() for row in dict_rows(batch)]
+        compiled = compile_job(plan, "pickles", "lines", is_collected=True, **select_options(TaskOptions, options))
+        return self._read_back(
+            compiled, options, lambda result: _unpickle(compiled.job, result.id, list(result.results()))
+        )
+
+    def _table(self, plan: Resolved, options: CollectOptions) -> pa.Table:
+        from jobrunner.commit.reader import open_output
+
+        format = Arrow()
+        schema = plan.schemas.get(plan.root)
+        if schema is not None and format.stored_schema(schema) != schema:
+            format = ArrowStream()
+
+        def read(result: JobResult) -> pa.Table:
+            return pa.RecordBatchReader.from_stream(open_output(result.output, format=format)).read_all()
+
+        compiled = compile_job(plan, "rows", format, is_collected=True, **select_options(TaskOptions, options))
+        return self._read_back(compiled, options, read)
+
+    def _read_back(self, compiled: Compiled, options: CollectOptions, read: Callable[[JobResult], T]) -> T:
+        """Run a job, and read its output before that is deleted."""
         from jobrunner.cluster.run_directory import temporary_output
 
-        check_names(CollectOptions, options)
-        job = compile_job(node, sink, "lines", is_ordered=is_ordered, **select_options(TaskOptions, options))
         output: AbstractContextManager[object]
         if options.get("output"):
             output = nullcontext(options["output"])
@@ -97,26 +144,45 @@ class Runs:
             output = temporary_output()
         with output as url:
             try:
-                result = self._run(job, {**options, "output": url})
+                result = self._run(compiled, {**options, "output": url})
             except TaskError as error:
                 is_unshared = error.fields.get("kind") == NO_ACCESS_ERROR and str(url) in error.message
                 if is_unshared and not options.get("output"):
                     raise SpecError(_UNSHARED) from None
                 raise
-            return job, result.id, list(result.results())
+            return read(result)
 
-    def _run(self, job: Job, options: dict[str, Any]) -> "JobResult":
+    def _run(self, compiled: Compiled, options: dict[str, Any]) -> JobResult:
+        job = compiled.job
         if options.get("reducers") and not job.graph.has_reduce:
             del options["reducers"]  # Whether a join needs a shuffle is not the caller's concern.
         result = job.run(**{name: value for name, value in options.items() if name not in declared(TaskOptions)})
-        self._last = job, result
+        self._last = compiled, result
         return result
 
     def explain(self) -> str:
         if self._last is None:
-            return Explanation("\n".join(_stage_lines(writing_job(self._node, "jsonl"), None)))
-        job, result = self._last
-        return Explanation("\n".join([f"job {result.id}", *_stage_lines(job, result)]))
+            return Explanation("\n".join(_stage_lines(writing_job(resolve(self._node), "arrow"), None)))
+        compiled, result = self._last
+        return Explanation("\n".join([f"job {result.id}", *_stage_lines(compiled, result)]))
+
+
+def _is_scan(node: Limit) -> bool:
+    """Return whether a limit follows a source with only filters and projections in between."""
+    _, *between, _ = topological(node)
+    return node.before is None and all(map(is_plain, between))
+
+
+def _scan_here(plan: Resolved) -> pa.Table:
+    """Compute a limit of a plain scan in this process. It reads no further than it must."""
+    limit = plan.root
+    assert isinstance(limit, Limit)
+    compiler = Compiler(Resolved(limit.inputs[0], plan.schemas, plan.scans))
+    (branch,) = compiler.final_branches()
+    (narrowed,) = compiler.inputs.values()
+    operators = branch.head(limit.count).operators
+    batches = Fused(operators, "batches", "batches")(read_head(narrowed))
+    return pa.Table.from_batches(list(batches), plan.schemas[limit])
 
 
 @exclusive()
@@ -136,12 +202,17 @@ def _unpickle(job: Job, job_id: str, lines: list[str]) -> list[Any]:
     return load_rows(b"".join(base64.b64decode(line.rpartition(" ")[2]) for line in lines))
 
 
-def _stage_lines(job: Job, result: "JobResult | None") -> Iterator[str]:
+# --- descriptions ----------------------------------------------------------------------------------------------------
+
+
+def _stage_lines(compiled: Compiled, result: JobResult | None) -> Iterator[str]:
     statuses = {}
     if result:
         statuses = {str(stage.name): stage for stage in result.status.stages}
-    for stage in job.graph.stages:
+    for stage in compiled.job.graph.stages:
         yield f"{stage.name}: {stage.label}"
+        notes = compiled.notes.get(stage.name, ())
+        yield from (f"    {note}" for note in notes)
         if stage.parents:
             edge = "shuffle" if stage.is_reduce else "one-to-one"
             yield f"    reads {', '.join(stage.parents)} ({edge})"
@@ -150,7 +221,7 @@ def _stage_lines(job: Job, result: "JobResult | None") -> Iterator[str]:
         if result is not None:
             status = statuses[stage.name]
             yield f"    {_counted(status.tasks, 'task')}; {status.describe_totals()}"
-        elif stage.sources and (files := local_files(stage.sources[0])):
+        elif stage.sources and not notes and (files := local_files(stage.sources[0])):
             size = sum(max(0, file.bytes) for file in files)
             yield f"    reads {size} bytes in {_counted(len(files), 'file')}"
 
@@ -166,17 +237,69 @@ def summary(node: Node) -> str:
     return ", ".join(f"{one.call.method}({one.call.arguments})" for one in topological(node))
 
 
-def preview_html(node: Node) -> str:
-    """Compute the records of a node from the start of each source, in this process, and return them as a table."""
-    from jobrunner.client.notebook import table_html
-
-    records = Runs(node).collect(node, {"inline": True, "limit": PREVIEW_INPUT_RECORDS, "slots": 1})
-    rows = []
+def _as_rows(records: Sequence[object]) -> tuple[list[object], list[Mapping[object, object]]]:
+    """Return the names of all fields, and the records as rows. One that is not a row is in the field `record`."""
+    rows: list[Mapping[object, object]] = []
     for record in records:
         row = as_row(record)
         if row is None:
             row = {"record": record}
         rows.append(row)
-    names = list({name: None for row in rows for name in row})
-    caption = f"Preview: up to {PREVIEW_ROWS} records, computed from the first {PREVIEW_INPUT_RECORDS:,} of each source"
+    return list({name: None for row in rows for name in row}), rows
+
+
+def as_text(first_rows: pa.Table | list[object]) -> str:
+    """Return the result of `Runs.first_rows` as a table for a terminal."""
+    from jobrunner.dataset.display import format_table
+    from jobrunner.formats.values.rows import column_of
+    from jobrunner.formats.values.types import NoColumn
+
+    if isinstance(first_rows, pa.Table):
+        return format_table(first_rows)
+    names, rows = _as_rows(first_rows)
+    columns = []
+    for name in names:
+        values = [row.get(name) for row in rows]
+        try:
+            columns.append(column_of(values))
+        except NoColumn:
+            columns.append(column_of(list(map(repr, values))))
+    return format_table(pa.Table.from_arrays(columns, names=list(map(str, names))))
+
+
+def notebook_html(node: Node, limited: Limit) -> str:
+    """Return the schema and the plan of a node, and the rows of its limit if they need none of the user's functions."""
+    from jobrunner.client.notebook import table_html
+
+    parts = []
+    try:
+        schema = resolve(node).schemas.get(node)
+        if schema is not None:
+            parts.append(
+                table_html(["column", "type"], zip(schema.names, map(str, schema.types), strict=True), "Schema")
+            )
+        parts.append(f"<pre>{escape(Runs(node).explain())}</pre>")
+        if not any(one.functions for one in topological(node)):
+            parts.insert(0, _preview_html(limited))
+    except JobrunnerError as error:
+        parts.append(f"<pre>{escape(error.message)}</pre>")
+    return "".join(parts)
+
+
+def _preview_html(node: Limit) -> str:
+    from jobrunner.client.notebook import table_html
+
+    options: CollectOptions = {}
+    caption = f"The first {PREVIEW_ROWS} rows at most"
+    if not _is_scan(node):
+        options = {"inline": True, "limit": PREVIEW_INPUT_RECORDS, "slots": 1}
+        caption = (
+            f"Preview: up to {PREVIEW_ROWS} rows, computed from the first {PREVIEW_INPUT_RECORDS:,} of each source"
+        )
+    records = Runs(node).first_rows(node, options)
+    if not isinstance(records, list):
+        from jobrunner.dataset.tables.columns import shown_row
+
+        records = [shown_row(batch, row) for batch in records.to_batches() for row in range(len(batch))]
+    names, rows = _as_rows(records)
     return table_html(names, ([row.get(name) for name in names] for row in rows), caption)

@@ -24,8 +24,12 @@ class Compute(Operator, frozen=True):
     method: str = ""
 
     @property
-    def functions(self) -> tuple[object, ...]:
-        return tuple(function for _, expression in self.columns for function in expression.functions)
+    def expressions(self) -> tuple[Expression, ...]:
+        return tuple(expression for _, expression in self.columns)
+
+    @property
+    def reads(self) -> tuple[str, ...]:
+        return tuple(dict.fromkeys(name for expression in self.expressions for name in expression.columns))
 
     def run(self, items: Iterator[object]) -> Iterator[Fields]:
         from jobrunner.dataset.records.chunks import chunks_of
@@ -50,9 +54,11 @@ class Where(Operator, frozen=True):
     condition: Expression
     method: str = "filter"
 
+    only_filters = True
+
     @property
-    def functions(self) -> tuple[object, ...]:
-        return self.condition.functions
+    def expressions(self) -> tuple[Expression, ...]:
+        return (self.condition,)
 
     def run(self, items: Iterator[object]) -> Iterator[object]:
         from jobrunner.dataset.records.chunks import chunks_of
@@ -78,6 +84,10 @@ class Drop(Operator, frozen=True):
     names: tuple[str, ...]
     method: str = "drop"
 
+    @property
+    def reads(self) -> tuple[str, ...]:
+        return self.names
+
     def run(self, items: Iterator[object]) -> Iterator[Fields]:
         for row in _rows_of(items, self.method, self.names):
             kept = row.copy()
@@ -91,6 +101,10 @@ class Rename(Operator, frozen=True):
 
     names: tuple[tuple[str, str], ...]
     method: str = "rename"
+
+    @property
+    def reads(self) -> tuple[str, ...]:
+        return tuple(old for old, _ in self.names)
 
     def run(self, items: Iterator[object]) -> Iterator[Fields]:
         new_names: dict[object, object] = dict(self.names)

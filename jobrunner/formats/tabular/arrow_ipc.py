@@ -66,7 +66,7 @@ class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=
         return read_pairs(part, _read_batches)
 
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
-        return ArrowRowWriter(stream, schema)
+        return ArrowRowWriter(pa.ipc.new_file(stream, schema))
 
     def batch_reader(self) -> ReadBatches:
         return _read_batches
@@ -97,9 +97,22 @@ class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=
         return f"polars.read_ipc('{parts}')"
 
 
+class ArrowStream(Arrow, frozen=True):
+    """Output in the IPC stream format, which keeps dictionaries. It is internal: `Dataset.to_arrow` reads it back."""
+
+    def stored_schema(self, schema: pa.Schema) -> pa.Schema:
+        return schema
+
+    def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
+        return ArrowRowWriter(pa.ipc.new_stream(stream, schema))
+
+    def batch_reader(self) -> ReadBatches:
+        return lambda file: iter(pa.ipc.open_stream(file))
+
+
 class ArrowRowWriter(RowWriter):
-    def __init__(self, stream: BinaryIO, schema: pa.Schema) -> None:
-        self._writer = pa.ipc.new_file(stream, schema)
+    def __init__(self, writer: pa.ipc.RecordBatchStreamWriter | pa.ipc.RecordBatchFileWriter) -> None:
+        self._writer = writer
 
     def write_batch(self, batch: pa.RecordBatch) -> None:
         self._writer.write_batch(batch)

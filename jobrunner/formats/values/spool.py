@@ -37,8 +37,9 @@ def decode_table(data: bytes) -> pa.Table:
 class Spool:
     """Tables in a file without a name, which is created on first use and disappears with this object."""
 
-    def __init__(self, workspace: Workspace) -> None:
+    def __init__(self, workspace: Workspace, *, compression: str | None = "lz4") -> None:
         self._workspace = workspace
+        self._compression = compression
         self._file: IO[bytes] | None = None
         self._end = 0
 
@@ -48,7 +49,7 @@ class Spool:
             import tempfile
 
             self._file = tempfile.TemporaryFile(dir=self._workspace.directory())  # noqa: SIM115
-        data = encode_table(table, "lz4")
+        data = encode_table(table, self._compression)
         position = self._file.seek(self._end)
         self._end += self._file.write(_LENGTH.pack(len(data)))
         self._end += self._file.write(data)

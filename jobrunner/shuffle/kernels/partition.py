@@ -39,7 +39,7 @@ _NAN = np.uint64(0x7FF8000000000000)
 _LONG = 256  # Longer rows are hashed individually; otherwise every 8 bytes of one would cost a vectorized pass.
 
 
-def _mix(x: Words) -> Words:
+def mix(x: Words) -> Words:
     """Apply the splitmix64 finalizer (Steele, Lea, Flood, OOPSLA 2014)."""
     x = (x ^ (x >> np.uint64(30))) * _M1
     x = (x ^ (x >> np.uint64(27))) * _M2
@@ -47,7 +47,7 @@ def _mix(x: Words) -> Words:
 
 
 # Pseudorandom odd constants, one per word of a row.
-_FACTORS: Words = _mix(np.arange(1, _LONG // 8 + 1, dtype=np.uint64) * _G) | np.uint64(1)
+_FACTORS: Words = mix(np.arange(1, _LONG // 8 + 1, dtype=np.uint64) * _G) | np.uint64(1)
 
 
 def hash_column(column: pa.Array) -> Words:
@@ -55,7 +55,7 @@ def hash_column(column: pa.Array) -> Words:
     if len(column) == 0:
         return np.empty(0, np.uint64)
     starts, lengths, padded, words = row_words(column)
-    hashes = _mix((lengths.astype(np.uint64) + np.uint64(1)) * _G)
+    hashes = mix((lengths.astype(np.uint64) + np.uint64(1)) * _G)
     rows = np.flatnonzero(lengths <= _LONG)
     offset = 0
     while True:
@@ -63,7 +63,7 @@ def hash_column(column: pa.Array) -> Words:
         if not len(rows):
             break
         word = words[starts[rows] + offset] & _MASK[np.minimum(lengths[rows] - offset, 8)]
-        hashes[rows] = _mix((hashes[rows] ^ word) * _G)
+        hashes[rows] = mix((hashes[rows] ^ word) * _G)
         offset += 8
     _hash_long(hashes, starts, lengths, padded)
     return hashes
@@ -149,7 +149,7 @@ class PartitionFunction:
 
 def row_hashes(keys: pa.Array, values: pa.Array) -> Words:
     """Return the digest hash of each (key, value) row. `values` may have any type from columns.py."""
-    return _mix(_mix(_row_sums(keys)) ^ _hash_values(values))
+    return mix(mix(_row_sums(keys)) ^ _hash_values(values))
 
 
 class OutputDigest:
@@ -222,14 +222,14 @@ def _hash_values(values: pa.Array) -> Words:
     if pa.types.is_binary(values.type):
         return _row_sums(values) * _M1
     if is_mean(values):
-        return _mix(_hash_values(values.field(0)) ^ _hash_values(values.field(1)) * _M2)
+        return mix(_hash_values(values.field(0)) ^ _hash_values(values.field(1)) * _M2)
     bits: Words = np.frombuffer(values.buffers()[1], np.uint64)[values.offset : values.offset + len(values)]
     if pa.types.is_int64(values.type):
-        return _mix(bits + _G)
+        return mix(bits + _G)
     nans = np.isnan(bits.view(np.float64))  # A sum may produce any NaN bit pattern, so normalize them.
     if nans.any():
         bits = np.where(nans, _NAN, bits)
-    return _mix(bits + _M1)
+    return mix(bits + _M1)
 
 
 # The most frequent keys are estimated by sampling, and `status` reports them when a partition is skewed.

@@ -1,0 +1,255 @@
+"""Stages that are still open, and closing them.
+
+A node compiles to *branches*: open stages whose outputs, in order, are its records. A narrow operator is appended to
+each branch. A branch is closed, and becomes a stage, at a shuffle, at a broadcast, at the output, and at a node with
+several consumers, whose records are stored so that they are computed once.
+"""
+
+import re
+from collections.abc import Callable, Sequence
+
+import msgspec
+from msgspec.structs import replace
+
+from jobrunner.api.job import Input
+from jobrunner.dataset.operators import Apply, ByPosition, Fused, Head, Load, Operator, Store, Ungroup
+from jobrunner.dataset.plan import Call
+from jobrunner.dataset.records.grouping import Project
+from jobrunner.dataset.records.joins import BroadcastJoin, Filtered, Join
+from jobrunner.formats.registry import input_format
+from jobrunner.formats.values.items import Items
+from jobrunner.functions.decorators import Takes
+from jobrunner.functions.total_order import TotalOrder
+from jobrunner.graph.builder import GraphBuilder
+from jobrunner.protocol.client import EDGES_MAX
+
+_BRANCHES_MAX = (EDGES_MAX - 1) // 2  # Of one input of a stage, which may have two.
+_NAME_CHARS_MAX = 22  # The stages that the graph adds have longer names.
+
+
+class Shuffling(msgspec.Struct, frozen=True, kw_only=True):
+    """The options of the shuffle that feeds a reduce stage. See `GraphBuilder.reduce`."""
+
+    is_sorted: bool = False
+    tasks: int = 0
+    combine: object = None
+    sort_values: bool = False
+    keeps_order: bool = False
+
+
+class Branch(msgspec.Struct, frozen=True, eq=False):
+    """An open stage. It reads `source`, or the one stage in `parents`, or, if it has `shuffle`, reduces all of them."""
+
+    source: Input | None = None
+    is_table: bool = False  # The source has a schema.
+    parents: tuple[str, ...] = ()
+    shuffle: Shuffling | None = None
+    operators: tuple[Operator, ...] = ()
+    calls: tuple[Call, ...] = ()
+    broadcasts: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()  # Lines for `explain`.
+
+    def then(self, operator: Operator, call: Call | None = None) -> "Branch":
+        """Return the branch with one more operator."""
+        earlier = self.operators
+        if operator.takes == "records":
+            earlier = _ending_on_records(earlier)
+        if isinstance(operator, Project) and earlier and isinstance(earlier[-1], BroadcastJoin):
+            earlier = (*earlier[:-1], replace(earlier[-1], wanted=operator.fields_read))
+        if isinstance(operator, Apply) and operator.takes == "records":
+            earlier = tuple(map(_with_copied_rows, earlier))
+        return replace(self, operators=(*earlier, operator)).named(call)
+
+    def named(self, call: Call | None) -> "Branch":
+        """Return the branch with one more call in its label."""
+        if call is None or call in self.calls[-1:]:
+            return self
+        return replace(self, calls=(*self.calls, call))
+
+    def with_filters_joined(self) -> "Branch":
+        """Return the branch with the filters at its end in one `Filtered`."""
+        operators = _ending_on_records(self.operators)
+        at = len(operators)
+        while at and operators[at - 1].only_filters:
+            at -= 1
+        filters = operators[at:]
+        if filters:
+            return replace(self, operators=(*operators[:at], Filtered(filters)))
+        return self
+
+    def head(self, count: int, call: Call | None = None) -> "Branch":
+        """Return the branch with only the first records of each task."""
+        if not self.gives_batches:
+            return self.then(Head(count), call)
+        from jobrunner.dataset.tables.exchange import HeadRows
+
+        return self.then(HeadRows(count), call)
+
+    @property
+    def has_one_task(self) -> bool:
+        return self.shuffle is not None and self.shuffle.tasks == 1
+
+    @property
+    def has_task_per_reducer(self) -> bool:
+        return self.shuffle is not None and not self.shuffle.tasks
+
+    @property
+    def gives_batches(self) -> bool:
+        if self.operators:
+            return self.operators[-1].gives == "batches"
+        return self.is_table
+
+
+def _ending_on_records(operators: tuple[Operator, ...]) -> tuple[Operator, ...]:
+    """Make the last operators work on records where they can, so that rows are converted to Python only once."""
+    last: list[Operator] = []
+    while operators and (on_records := operators[-1].on_records) is not None:
+        last.insert(0, on_records)
+        operators = operators[:-1]
+    return (*operators, *last)
+
+
+def _with_copied_rows(operator: Operator) -> Operator:
+    """Make a join copy its rows, because a later function may change them."""
+    if isinstance(operator, Join | BroadcastJoin):
+        return replace(operator, spec=replace(operator.spec, copies=True))
+    return operator
+
+
+class Stages:
+    """The stages of one job. Methods that return names have added those stages to `builder`."""
+
+    def __init__(self) -> None:
+        self.builder = GraphBuilder()
+        self.notes: dict[str, tuple[str, ...]] = {}  # Those of the branch that became each stage.
+
+    def close(self, branch: Branch) -> str:
+        name = _stage_name(len(self.notes) + 1, branch.calls)
+        self.notes[name] = branch.notes
+        label = " -> ".join(map(str, branch.calls)) or "copying"
+        broadcasts = branch.broadcasts
+        function = Fused(branch.operators, _input_kind(branch), branch.operators[-1].gives)
+        if branch.source is not None:
+            format = input_format(branch.source.format)
+            return self.builder.read(
+                name, branch.source.urls, function, format=format, broadcasts=broadcasts, label=label
+            )
+        shuffle = branch.shuffle
+        if shuffle is None:
+            return self.builder.map(name, function, *branch.parents, broadcasts=broadcasts, label=label)
+        return self.builder.reduce(
+            name,
+            function,
+            *branch.parents,
+            combine=shuffle.combine,
+            partition=TotalOrder() if shuffle.is_sorted else None,
+            sort_values=shuffle.sort_values,
+            tasks=shuffle.tasks,
+            keeps_order=shuffle.keeps_order,
+            broadcasts=broadcasts,
+            label=label,
+        )
+
+    def close_all(self, branches: Sequence[Branch], last: Operator, call: Call | None = None) -> tuple[str, ...]:
+        """End each branch with the operator `last`."""
+        ended = [branch.then(last.for_branch(position), call) for position, branch in enumerate(branches)]
+        return tuple(map(self.close, ended))
+
+    def stored(self, branch: Branch) -> Branch:
+        """Return a branch that only loads the records of this one, so that it can be continued in several ways."""
+        if not branch.gives_batches:
+            return self.stored_records(branch)
+        from jobrunner.dataset.tables.exchange import LoadBatches, StoreBatches
+
+        return self._stored(branch, store=StoreBatches(), load=LoadBatches())
+
+    def stored_records(self, branch: Branch) -> Branch:
+        return self._stored(branch, store=Store(), load=Load())
+
+    def _stored(self, branch: Branch, *, store: Operator, load: Operator) -> Branch:
+        only_loads = branch.shuffle is None and list(map(type, branch.operators)) == [type(load)]
+        if only_loads and not branch.broadcasts:
+            return branch
+        return Branch(parents=(self.close(branch.then(store)),), operators=(load,))
+
+    def with_broadcasts(self, branch: Branch, stages: Sequence[str]) -> tuple[Branch, tuple[int, ...]]:
+        """Return a branch that receives these stages, and their positions among its broadcast edges.
+
+        Operators refer to an edge by its position, because they hold no stage names.
+        """
+        if len(branch.parents) + len({*branch.broadcasts, *stages}) > EDGES_MAX:
+            branch = self.stored(branch)
+        broadcasts = tuple(dict.fromkeys((*branch.broadcasts, *stages)))
+        return replace(branch, broadcasts=broadcasts), tuple(map(broadcasts.index, stages))
+
+    def few(self, branches: Sequence[Branch]) -> Sequence[Branch]:
+        """Return the same records in so few branches that one stage can read them."""
+        step = EDGES_MAX - 1
+        while len(branches) > _BRANCHES_MAX:
+            branches = [self.gather(branches[at : at + step]) for at in range(0, len(branches), step)]
+        return branches
+
+    def gather(self, branches: Sequence[Branch], *, tasks: int = 0, call: Call | None = None) -> Branch:
+        """Return one branch with the records of all, in order. Unless it has one task, it has one for each reducer."""
+        if not all(branch.gives_batches for branch in branches):
+            if tasks == 1:
+                parents = self.close_all(branches, Store(), call)
+            else:
+                parents = self.close_all(branches, ByPosition(), call)
+            return Branch(parents=parents, shuffle=Shuffling(is_sorted=not tasks, tasks=tasks)).then(Ungroup())
+        from jobrunner.dataset.tables.exchange import EvenRanges, LoadBatches, StoreBatches
+
+        if tasks == 1:
+            parents = self.close_all(branches, StoreBatches(), call)
+        else:
+            numbered = self.numbered(branches, lambda _, edges, position: EvenRanges(edges, position), call)
+            parents = tuple(map(self.close, numbered))
+        return Branch(parents=parents, shuffle=Shuffling(tasks=tasks, keeps_order=True)).then(LoadBatches())
+
+    def numbered(
+        self, branches: Sequence[Branch], make: Callable[[Branch, tuple[int, ...], int], Operator], call: Call | None
+    ) -> list[Branch]:
+        """Continue each branch with a `RowNumbers` operator. `make` receives the branch, its edges and its position."""
+        from jobrunner.dataset.tables.exchange import CountRecords, CountRows
+
+        stored = list(map(self.stored, branches))
+        counts = []
+        for branch in stored:
+            counting: Operator = CountRecords()
+            if branch.gives_batches:
+                counting = CountRows()
+            counts.append(self.close(branch.then(counting, call)))
+        numbered = []
+        for position, branch in enumerate(stored):
+            receiving, edges = self.with_broadcasts(branch, counts)
+            numbered.append(receiving.then(make(branch, edges, position), call))
+        return numbered
+
+
+def _input_kind(branch: Branch) -> Takes:
+    takes = branch.operators[0].takes
+    if branch.source is None:
+        if takes == "stored":
+            return "stored"
+        return "records" if branch.shuffle is None else "groups"
+    if branch.is_table:
+        return "batches"
+    format = input_format(branch.source.format)
+    if isinstance(format, Items) or format.one_record_per_file:
+        return "records"
+    return takes
+
+
+def _stage_name(number: int, calls: Sequence[Call]) -> str:
+    """Return a name such as "2-parse-is_paid". If not everything fits, the user's own functions are preferred."""
+    everything = [call.function or call.method for call in calls] or ["copy"]
+    functions = [call.function for call in calls if call.function] or everything
+    for words in (everything, functions):
+        name = re.sub(r"[^A-Za-z0-9_-]", "", "-".join([str(number), *dict.fromkeys(words)]))
+        if len(name) <= _NAME_CHARS_MAX:
+            return name
+    # One more character shows whether the last word that fits is complete.
+    name = name[: _NAME_CHARS_MAX + 1]
+    if name.count("-") > 1:
+        return name.rpartition("-")[0]
+    return name[:-1]

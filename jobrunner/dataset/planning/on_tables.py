@@ -1,0 +1,504 @@
+"""The stages of operations on rows with a schema.
+
+Sorting is postponed. A `Table` has the columns by which its rows are to be ordered, and only an operation that can
+observe the order, such as a user's function or the output, has them sorted. So a filter after a sort runs before it,
+a `limit` after it is a top-N, and a sort of an aggregate is the only one: the aggregate's keys just break its ties.
+"""
+
+from collections.abc import Mapping, Sequence
+from functools import reduce
+from operator import and_
+
+import msgspec
+import pyarrow as pa
+from msgspec.structs import replace
+
+from jobrunner.dataset.keys import Key
+from jobrunner.dataset.operators import Filter, Operator
+from jobrunner.dataset.plan import (
+    TOP_RECORDS_MAX,
+    Aggregated,
+    Call,
+    Concat,
+    Joined,
+    Limit,
+    Narrow,
+    Node,
+    Sampled,
+    Shuffle,
+)
+from jobrunner.dataset.planning.branches import Branch, Shuffling, Stages
+from jobrunner.dataset.planning.estimates import Estimates
+from jobrunner.dataset.planning.on_records import RecordPlanner, first_records
+from jobrunner.dataset.planning.schemas import Resolved
+from jobrunner.dataset.planning.type_rules import expression_of, key_types, right_names, type_of
+from jobrunner.dataset.records.columns import Compute, Drop, Explode, Rename, Where
+from jobrunner.dataset.records.grouping import ByKey, ByKeyThenOrder, ByOrder, ByValue, MapGroups
+from jobrunner.dataset.tables.aggregation import FoldRows, Grouping, MergeGroups, Result, reducing
+from jobrunner.dataset.tables.columns import (
+    HIDDEN,
+    ConformBatches,
+    EncodeKey,
+    ExplodeRows,
+    ProjectColumns,
+    RowsWhere,
+    ToBatches,
+    Widen,
+    outputs_of,
+)
+from jobrunner.dataset.tables.exchange import AddPositions, ByHash, LoadBatches, StoreBatches
+from jobrunner.dataset.tables.joins import BroadcastJoin, Matching, ShuffleJoin
+from jobrunner.dataset.tables.keys import SortKey, is_comparable
+from jobrunner.dataset.tables.sorting import ByRange, RowGroups, SampleKeys, Sort, TopRows
+from jobrunner.expressions.tree import Column, Expression, when
+
+Types = dict[str, pa.DataType]
+
+
+class Table(msgspec.Struct, frozen=True, eq=False):
+    """Branches that give batches with the columns `types`. Its rows are theirs, after a stable sort by `order`."""
+
+    branches: Sequence[Branch]
+    types: Types
+    order: tuple[SortKey, ...] = ()
+    order_call: Call | None = None  # The call that has defined the order.
+
+    @property
+    def schema(self) -> pa.Schema:
+        return pa.schema(self.types)
+
+    def then(self, operator: Operator, call: Call | None = None, *, types: Types | None = None) -> "Table":
+        branches = [branch.then(operator, call) for branch in self.branches]
+        return replace(self, branches=branches, types=self.types if types is None else types)
+
+    def ordered_by(self, keys: Sequence[SortKey], call: Call) -> "Table":
+        return replace(self, order=(*keys, *self.order), order_call=call)
+
+
+def types_of(schema: pa.Schema) -> Types:
+    return dict(zip(schema.names, schema.types, strict=True))
+
+
+def _key_expressions(key: Key) -> list[Expression]:
+    return [expression_of(field) for field in key.fields if field is not None]
+
+
+def _copies(names: Sequence[str]) -> dict[str, Expression]:
+    return {name: Column(name) for name in names}
+
+
+class TablePlanner:
+    """Continues the tables of a node's inputs. `needed` has the columns that each node must give."""
+
+    def __init__(
+        self,
+        plan: Resolved,
+        needed: Mapping[Node, Sequence[str]],
+        *,
+        stages: Stages,
+        estimates: Estimates,
+        records: RecordPlanner,
+    ) -> None:
+        self._plan = plan
+        self._needed = needed
+        self._stages = stages
+        self._estimates = estimates
+        self._records = records
+        self._hidden_columns = 0
+
+    def can_compile(self, node: Node) -> bool:
+        """Return whether there are operators on tables for a node whose inputs all have a schema."""
+        schemas = [self._plan.schemas[source] for source in node.inputs]
+        match node:
+            case Joined():
+                return key_types(node.spec, *schemas) is not None
+            case Aggregated():
+                return node in self._plan.schemas and None not in self._results(node, inputs={})
+            case Shuffle(after=MapGroups()):  # The function receives the key, which need not have an Arrow type.
+                return node.before.key.function is None
+        return node in self._plan.schemas and node.schema is None
+
+    def compile(self, node: Node, inputs: Sequence[Table], *, is_ordered: bool) -> Table | Sequence[Branch]:
+        """With `is_ordered`, a later operation can observe the order of the result."""
+        table = inputs[0]
+        if isinstance(node, Joined):
+            return self._join(node, *inputs, is_ordered=is_ordered)
+        if isinstance(node, Concat):
+            return self._concat(node, inputs)
+        if node.functions:
+            table = self.in_order(table)
+        match node:
+            case Narrow():
+                return self._narrow(node, table)
+            case Aggregated():
+                return self._aggregate(node, table, is_ordered=is_ordered)
+            case Shuffle(before=ByValue(key=key)):
+                return self._distinct(node, key, table, is_ordered=is_ordered)
+            case Shuffle(before=ByOrder() as by_order):
+                return self._sort(by_order, table, node.call)
+            case Shuffle(before=ByKey() | ByKeyThenOrder() as before, after=MapGroups() as after):
+                return self._map_groups(node, before, after, table, is_ordered=is_ordered)
+            case Limit():
+                return self._limit(node, table)
+        assert isinstance(node, Sampled), node
+        table = self.in_order(table)
+        return replace(table, branches=self._records.sample(node, table.branches))
+
+    def scanned(self, node: Node, branch: Branch) -> Table:
+        schema = self._plan.schemas[node]
+        return Table([branch], {name: schema.field(name).type for name in self._needed[node]})
+
+    def finished(self, node: Node, result: Table | Sequence[Branch]) -> Table:
+        """Return the needed columns of a node with a schema, whichever kind of operators has computed it."""
+        if not isinstance(result, Table):
+            result = self._converted(node, result)
+        return self._keep(result, self._needed[node])
+
+    def _converted(self, node: Node, branches: Sequence[Branch]) -> Table:
+        schema = self._plan.schemas[node]
+        converted = []
+        for branch in branches:
+            if branch.gives_batches:
+                converted.append(branch.then(ConformBatches(schema, node.call.method)))
+            else:
+                converted.append(branch.then(ToBatches(schema, node.call.method)))
+        return Table(converted, types_of(schema))
+
+    # --- columns -----------------------------------------------------------------------------------------------------
+
+    def _hidden(self) -> str:
+        self._hidden_columns += 1
+        return f"{HIDDEN}{self._hidden_columns}"
+
+    def _name_in(self, outputs: dict[str, Expression], expression: Expression) -> str:
+        """Return the name of an output with the values of an expression. A hidden one is added if there is none."""
+        for name, output in outputs.items():
+            are_columns = isinstance(output, Column) and isinstance(expression, Column)
+            if output is expression or (are_columns and output.columns == expression.columns):
+                return name
+        name = self._hidden()
+        outputs[name] = expression
+        return name
+
+    def _project(self, table: Table, outputs: Mapping[str, Expression], call: Call | None = None) -> Table:
+        """Return a table with these columns, and those that its order needs."""
+        outputs = dict(outputs)
+        order = tuple(replace(key, name=self._name_in(outputs, Column(key.name))) for key in table.order)
+        table = replace(table, branches=[branch.named(call) for branch in table.branches], order=order)
+        are_copies = all(isinstance(output, Column) and output.name == name for name, output in outputs.items())
+        if are_copies and list(outputs) == list(table.types):
+            return table
+        schema = table.schema
+        types = {name: type_of(output, schema) for name, output in outputs.items()}
+        return table.then(ProjectColumns(Compute(tuple(outputs.items()), keeps_others=False)), types=types)
+
+    def _keep(self, table: Table, names: Sequence[str]) -> Table:
+        return self._project(table, _copies(names))
+
+    def _widened(self, table: Table, types: Types, call: Call) -> Table:
+        if list(types.items()) == list(table.types.items()):
+            return table
+        return table.then(Widen(pa.schema(types), call.method), types=types)
+
+    def _narrow(self, node: Narrow, table: Table) -> Table:
+        needed = self._needed[node]
+        match node.operator:
+            case Compute() | Drop() | Rename() as projection:
+                outputs = outputs_of(projection, self._plan.schemas[node.inputs[0]].names)
+                return self._project(table, {name: outputs[name] for name in needed}, node.call)
+            case Where(condition=condition):
+                kept = {*needed, *(key.name for key in table.order)}
+                types = {name: kind for name, kind in table.types.items() if name in kept}
+                return table.then(RowsWhere(condition, tuple(types)), node.call, types=types)
+            case Explode(name=name):
+                item_type = self._plan.schemas[node].field(name).type
+                return table.then(ExplodeRows(name), node.call, types=table.types | {name: item_type})
+        assert isinstance(node.operator, Filter), node
+        return replace(table, branches=self._records.narrow(node, table.branches))
+
+    def _concat(self, node: Concat, inputs: Sequence[Table]) -> Table:
+        schema = self._plan.schemas[node]
+        types = {name: schema.field(name).type for name in self._needed[node]}
+        widened = [self._widened(self.in_order(table), types, node.call) for table in inputs]
+        return Table([branch for table in widened for branch in table.branches], types)
+
+    # --- order -------------------------------------------------------------------------------------------------------
+
+    def unordered(self, table: Table) -> Table:
+        """Return a table for an operation that does not depend on the order of the rows."""
+        return self._without_hidden(replace(table, order=(), order_call=None))
+
+    def _without_hidden(self, table: Table) -> Table:
+        return self._keep(table, [name for name in table.types if not name.startswith(HIDDEN)])
+
+    def in_order(self, table: Table, *, in_one_task: bool = False) -> Table:
+        """Return a table whose branches give the rows in order. `in_one_task` saves three stages, for few rows."""
+        if not table.order:
+            return table
+        branch = table.branches[0]
+        if len(table.branches) > 1 or not branch.has_one_task:
+            if in_one_task:
+                branch = self._stages.gather(self._stages.few(table.branches), tasks=1)
+            else:
+                branch = self._by_range(table, table.order, table.order_call)
+        return self.unordered(Table([branch.then(Sort(table.order), table.order_call)], table.types))
+
+    def _by_range(self, table: Table, keys: tuple[SortKey, ...], call: Call | None) -> Branch:
+        """Return a branch whose tasks are in the order of the keys."""
+        stages = self._stages
+        stored = list(map(stages.stored, stages.few(table.branches)))
+        samples = stages.close_all(stored, SampleKeys(keys), _as_step(call, "sample"))
+        parents = []
+        for branch in stored:
+            receiving, edges = stages.with_broadcasts(branch, samples)
+            parents.append(stages.close(receiving.then(ByRange(keys, edges), _as_step(call, "ranges"))))
+        return Branch(parents=tuple(parents), shuffle=Shuffling(keeps_order=True)).then(LoadBatches())
+
+    def _by_hash(self, table: Table, keys: Sequence[str], call: Call) -> tuple[str, ...]:
+        return self._stages.close_all(self._stages.few(table.branches), ByHash(tuple(keys)), call)
+
+    def _with_positions(self, table: Table) -> Table:
+        """Return a table whose order survives a shuffle by other columns, since no two rows tie."""
+        name = self._hidden()
+        few = self._stages.few(table.branches)
+        branches = [branch.then(AddPositions(name, position)) for position, branch in enumerate(few)]
+        return replace(
+            table, branches=branches, types=table.types | {name: pa.int64()}, order=(*table.order, SortKey(name))
+        )
+
+    def _with_keys(self, table: Table, key: Key) -> tuple[Table, list[str]]:
+        """Return a table that has a column for each field of a key, and the names of those columns."""
+        outputs = _copies(list(table.types))
+        names = [self._name_in(outputs, expression) for expression in _key_expressions(key)]
+        return self._project(table, outputs), names
+
+    def _with_encoded(self, table: Table, key: Key, descending: bool | None = None) -> tuple[Table, str]:
+        name = self._hidden()
+        return table.then(EncodeKey(name, key, descending), types=table.types | {name: pa.binary()}), name
+
+    def _sort(self, by: ByOrder, table: Table, call: Call) -> Table:
+        if by.key.function is not None:
+            table, name = self._with_encoded(table, by.key, by.descending is True)
+            return table.ordered_by([SortKey(name)], call)
+        table, names = self._with_keys(table, by.key)
+        directions = by.descending
+        if isinstance(directions, bool):
+            directions = (directions,) * len(names)
+        keys = [SortKey(name, descending, nulls_last=True) for name, descending in zip(names, directions, strict=True)]
+        return table.ordered_by(keys, call)
+
+    def _limit(self, node: Limit, table: Table) -> Table:
+        if isinstance(node.before, ByOrder):
+            table = self._keep(self._sort(node.before, table, node.call), self._needed[node])
+        if not table.order or node.count > TOP_RECORDS_MAX:
+            table = self.in_order(table)
+            return replace(table, branches=[first_records(self._stages, table.branches, node)])
+        top = TopRows(table.order, node.count)
+        candidates = table.then(top, node.call).branches
+        if len(candidates) > 1 or not candidates[0].has_one_task:
+            candidates = [self._stages.gather(self._stages.few(candidates), tasks=1).then(top, node.call)]
+        return self.unordered(Table(candidates, table.types))
+
+    # --- groups ------------------------------------------------------------------------------------------------------
+
+    def _grouped(self, table: Table, merging: MergeGroups, call: Call, types: Types) -> Table:
+        keys = merging.grouping.keys
+        folded = table.then(FoldRows(merging.grouping), call)
+        if keys:
+            branch = Branch(parents=self._by_hash(folded, keys, call), shuffle=Shuffling())
+        else:
+            parents = self._stages.close_all(self._stages.few(folded.branches), StoreBatches())
+            branch = Branch(parents=parents, shuffle=Shuffling(tasks=1))
+        return Table([branch.then(merging, call)], types)
+
+    def _results(self, node: Aggregated, *, inputs: dict[str, Expression]) -> list[Result | None]:
+        """Return how to compute each reducer, and add the columns that they read to `inputs`."""
+        results = []
+        for name, reducer in node.reducers.items():
+            source = None
+            if reducer.field is not None:
+                source = self._name_in(inputs, expression_of(reducer.field))
+            source_type = type_of(reducer.field, self._plan.schemas[node.inputs[0]])
+            field = self._plan.schemas[node].field(name)
+            results.append(reducing(reducer, source=source, source_type=source_type, result=field))
+        return results
+
+    def _aggregate(self, node: Aggregated, table: Table, *, is_ordered: bool) -> Table:
+        schema = self._plan.schemas[node]
+        keys = node.key.names
+        inputs = dict(zip(keys, _key_expressions(node.key), strict=True))
+        results = list(filter(None, self._results(node, inputs=inputs)))
+        states = {state.name: state for result in results for state in result.states}
+        merging = MergeGroups(Grouping(keys, tuple(states.values())), tuple(results))
+        grouped = self._grouped(self._project(self.in_order(table), inputs), merging, node.call, types_of(schema))
+        if is_ordered:
+            return grouped.ordered_by(list(map(SortKey, keys)), node.call)
+        return grouped
+
+    def _distinct(self, node: Shuffle, key: Key, table: Table, *, is_ordered: bool) -> Table:
+        table = self.in_order(table)
+        if key.function is not None:
+            table, name = self._with_encoded(table, key)
+            names = [name]
+        elif key.columns is None:
+            names = sorted(table.types)
+        else:
+            table, names = self._with_keys(table, key)
+        for position, name in enumerate(names):
+            if not is_comparable(table.types[name]):
+                table, names[position] = self._with_encoded(table, Key(key.method, (name,)))
+        table = self._keep(table, list(dict.fromkeys([*self._needed[node], *names])))
+        distinct = self._grouped(table, MergeGroups(Grouping(tuple(names))), node.call, table.types)
+        if is_ordered:
+            return distinct.ordered_by(list(map(SortKey, names)), node.call)
+        return distinct
+
+    def _map_groups(
+        self, node: Shuffle, before: ByKey | ByKeyThenOrder, after: MapGroups, table: Table, *, is_ordered: bool
+    ) -> Sequence[Branch]:
+        columns = tuple(table.types)
+        if isinstance(before, ByKeyThenOrder):
+            table = self._sort(ByOrder(before.order, before.descending), table, node.call)
+        table, names = self._with_keys(table, before.key)
+        keys = tuple(map(SortKey, names))
+        if is_ordered:
+            branch = self._by_range(table, keys, node.call)
+        else:
+            branch = Branch(parents=self._by_hash(table, names, node.call), shuffle=Shuffling()).then(LoadBatches())
+        groups = branch.then(Sort((*keys, *table.order))).then(RowGroups(tuple(names), before.key.is_tuple, columns))
+        return [groups.then(replace(after, is_sorted=False), node.call)]
+
+    # --- joins -------------------------------------------------------------------------------------------------------
+
+    def _join(self, node: Joined, left: Table, right: Table, *, is_ordered: bool) -> Table:
+        spec = node.spec
+        schemas = [self._plan.schemas[source] for source in node.inputs]
+        common_types = key_types(spec, *schemas)
+        assert common_types is not None
+        if node.functions:
+            left = self.in_order(left)
+            right = self.in_order(right)
+        added = right_names(spec, *schemas)
+        needed = self._needed[node]
+        left_outputs = _copies([name for name in needed if name not in added])
+        right_outputs: dict[str, Expression] = {name: Column(added[name]) for name in needed if name in added}
+        sides = (
+            self._side(node, left, left_outputs, spec.left, common_types),
+            self._side(node, right, right_outputs, spec.right, common_types),
+        )
+        broadcast_side = self._broadcast_side(node)
+        if broadcast_side is not None:
+            return self._broadcast_join(node, streamed=sides[1 - broadcast_side], held=sides[broadcast_side])
+        joined = self._shuffle_join(node, *sides, is_ordered=is_ordered)
+        outputs = _copies(needed)
+        if spec.how == "outer":
+            for field, name in zip(spec.left.fields, sides[0].keys, strict=True):
+                if isinstance(field, str) and field in spec.shared and field in outputs:
+                    outputs[field] = Column(name)
+        return self._project(joined, outputs)
+
+    def _side(
+        self, node: Joined, table: Table, outputs: dict[str, Expression], key: Key, common_types: Sequence[pa.DataType]
+    ) -> "_Side":
+        """Return one side of a join, with the names that its columns have in the result."""
+        columns = list(outputs)
+        keys = []
+        for expression, kind in zip(_key_expressions(key), common_types, strict=True):
+            if node.spec.how != "outer" and type_of(expression, table.schema) == kind:
+                keys.append(self._name_in(outputs, expression))
+            else:
+                keys.append(self._hidden())
+                outputs[keys[-1]] = expression
+        # The order gets columns of its own, since a key's type and nulls may change.
+        order = tuple(replace(one, name=self._hidden()) for one in table.order)
+        outputs |= {new.name: Column(old.name) for new, old in zip(order, table.order, strict=True)}
+        projected = replace(self._project(replace(table, order=()), outputs), order=order)
+        types = projected.types | dict(zip(keys, common_types, strict=True))
+        return _Side(self._widened(projected, types, node.call), tuple(keys), tuple(columns))
+
+    def _broadcast_side(self, node: Joined) -> int | None:
+        """Return the position of the input that every task receives, or None to shuffle both."""
+        left, right = node.inputs
+        if node.spec.how == "outer" or node.broadcast is False:
+            return None
+        if node.broadcast or self._estimates.is_small(right):
+            return 1
+        if node.spec.how == "inner" and self._estimates.is_small(left):
+            return 0
+        return None
+
+    def _broadcast_join(self, node: Joined, *, streamed: "_Side", held: "_Side") -> Table:
+        stages = self._stages
+        rows = held.table
+        if rows.order and not node.spec.filters:  # The matches of a row are in the order of the broadcast side.
+            gathered = stages.gather(stages.few(rows.branches), tasks=1)
+            rows = Table([gathered.then(Sort(rows.order), rows.order_call)], rows.types)
+        sources = [stages.stored(branch).parents[0] for branch in stages.few(rows.branches)]
+        left_types = streamed.types([key.name for key in streamed.table.order])
+        right_types = held.types()
+        matching = Matching(node.spec.how, streamed.keys, held.keys, pa.schema(left_types), pa.schema(right_types))
+        branches = []
+        for branch in streamed.table.branches:
+            receiving, edges = stages.with_broadcasts(branch, sources)
+            branches.append(receiving.then(BroadcastJoin(matching, edges), node.call))
+        return replace(streamed.table, branches=branches, types=left_types | right_types)
+
+    def _shuffle_join(self, node: Joined, left: "_Side", right: "_Side", *, is_ordered: bool) -> Table:
+        how = node.spec.how
+        left = self._shuffled_side(left, is_ordered=is_ordered, keeps_unmatched=how in ("left", "outer", "anti"))
+        right = self._shuffled_side(
+            right, is_ordered=is_ordered and not node.spec.filters, keeps_unmatched=how == "outer"
+        )
+        left_extras = [key.name for key in left.table.order]
+        if is_ordered or how == "outer":
+            left_extras += left.keys
+        left_types = left.types(left_extras)
+        right_types = right.types([key.name for key in right.table.order])
+        matching = Matching(how, left.keys, right.keys, pa.schema(left_types), pa.schema(right_types))
+        lefts = self._by_hash(left.table, left.keys, node.call)
+        rights = self._by_hash(right.table, right.keys, node.call)
+        branch = Branch(parents=(*lefts, *rights), shuffle=Shuffling())
+        joined = Table([branch.then(ShuffleJoin(matching, len(lefts)), node.call)], left_types | right_types)
+        if not is_ordered:
+            return joined
+        outputs = _copies(list(joined.types))
+        keys = left.keys
+        if len(keys) > 1 and how not in ("inner", "semi"):  # All keys that contain a null are one key.
+            has_key = _are_present(keys)
+            keys = tuple(self._name_in(outputs, when(has_key).then(Column(name))) for name in keys)
+        order = [SortKey(name, nulls_last=True) for name in keys]
+        if how == "outer":  # Among the rows without a key, those of the right side come first.
+            has_left_position = Column(left.table.order[-1].name).is_not_null()
+            order.append(SortKey(self._name_in(outputs, has_left_position)))
+        return self._project(joined, outputs).ordered_by([*order, *left.table.order, *right.table.order], node.call)
+
+    def _shuffled_side(self, side: "_Side", *, is_ordered: bool, keeps_unmatched: bool) -> "_Side":
+        table = side.table
+        if not keeps_unmatched:
+            table = table.then(RowsWhere(_are_present(side.keys)))
+        if is_ordered:
+            return replace(side, table=self._with_positions(table))
+        return replace(side, table=self._keep(replace(table, order=()), list(side.types(side.keys))))
+
+
+class _Side(msgspec.Struct, frozen=True, eq=False):
+    """An input of a join. `columns` are those that the result needs."""
+
+    table: Table
+    keys: tuple[str, ...]
+    columns: tuple[str, ...]
+
+    def types(self, extras: Sequence[str] = ()) -> Types:
+        return {name: self.table.types[name] for name in (*self.columns, *extras)}
+
+
+def _are_present(names: Sequence[str]) -> Expression:
+    condition: Expression = reduce(and_, [Column(name).is_not_null() for name in names])
+    return condition
+
+
+def _as_step(call: Call | None, step: str) -> Call | None:
+    """Return a call under which a stage that only prepares for it gets a name of its own."""
+    if call is None:
+        return None
+    return replace(call, function=f"{call.method}-{step}")

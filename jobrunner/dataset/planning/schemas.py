@@ -1,0 +1,56 @@
+"""The schema of each node of a plan, where it can be known without running anything."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from jobrunner.dataset.plan import Node, Read, topological
+from jobrunner.dataset.scans import Scan, open_scan
+from jobrunner.errors import SpecError
+from jobrunner.spec.settings import Settings
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+
+class Resolved(msgspec.Struct, frozen=True):
+    """A plan with what is known about its nodes."""
+
+    root: Node
+    schemas: dict[Node, pa.Schema]  # Of the nodes that have one.
+    scans: dict[Node, Scan]  # Of the sources that have one.
+
+    def input_schemas(self, node: Node) -> list[pa.Schema] | None:
+        """Return the schemas of a node's inputs, or None unless all have one."""
+        if all(source in self.schemas for source in node.inputs):
+            return [self.schemas[source] for source in node.inputs]
+        return None
+
+
+def resolve(root: Node, settings: Settings | Mapping[str, object] | None = None) -> Resolved:
+    """Read the schemas of the sources and derive the others. Raises SpecError for a wrong name or type."""
+    plan = Resolved(root, schemas={}, scans={})
+    for node in topological(root):
+        schema = None
+        if isinstance(node, Read):
+            scan = open_scan(node.source, settings)
+            if scan is not None:
+                plan.scans[node] = scan
+                schema = scan.schema
+        elif any(source in plan.schemas for source in node.inputs) or node.schema is not None:
+            schema = _derived(node, [plan.schemas.get(source) for source in node.inputs])
+        if schema is not None:
+            plan.schemas[node] = schema
+    return plan
+
+
+def _derived(node: Node, inputs: list[pa.Schema | None]) -> pa.Schema | None:
+    from jobrunner.dataset.planning.type_rules import schema_of  # Lazy, because it imports pyarrow.
+
+    try:
+        return schema_of(node, inputs)
+    except SpecError as error:
+        raise SpecError(f"{node.call.method} at {node.call.place}: {error.message}") from None

@@ -1,0 +1,287 @@
+"""The schema that each operation makes of the schemas of its inputs. All functions raise SpecError."""
+
+from collections.abc import Iterable, Sequence
+
+import pyarrow as pa
+
+from jobrunner.dataset.keys import Key
+from jobrunner.dataset.operators import Filter
+from jobrunner.dataset.plan import Aggregated, Concat, Joined, Limit, Narrow, Node, Sampled, Shuffle
+from jobrunner.dataset.records.columns import Compute, Drop, Explode, Rename, Where
+from jobrunner.dataset.records.grouping import ByKey, ByKeyThenOrder, ByOrder, ByValue
+from jobrunner.dataset.records.joins import JoinSpec
+from jobrunner.dataset.tables.columns import is_condition, is_list, no_condition, no_list, outputs_of
+from jobrunner.dataset.tables.keys import is_comparable, value_type
+from jobrunner.errors import SpecError
+from jobrunner.expressions.evaluate import result_type
+from jobrunner.expressions.tree import Column, Expression
+from jobrunner.formats.tabular.widening import NoCommonType, plain_schema, wider_type
+from jobrunner.functions.reducers import Collect, Count, Distinct, First, Mean, Quantile, Reducer, Sum, TopK
+
+_DECIMAL128_DIGITS = 38
+_DECIMAL256_DIGITS = 76
+_EXACT_FLOAT_BITS = 32  # Integers up to this width are exact as float64.
+
+
+def schema_of(node: Node, inputs: Sequence[pa.Schema | None]) -> pa.Schema | None:
+    """Return the schema of a node, or None if it is unknown. Check the node against the schemas that are known."""
+    if isinstance(node, Joined):
+        return _joined(node.spec, *inputs)
+    schema = inputs[0]
+    if isinstance(node, Concat):
+        if any(one is None for one in inputs):
+            return None
+        return _united(inputs)
+    derived = None
+    if schema is not None:
+        derived = _after(node, schema)
+    if node.schema is not None:
+        return plain_schema(node.schema)
+    return derived
+
+
+def _after(node: Node, schema: pa.Schema) -> pa.Schema | None:
+    match node:
+        case Narrow(operator=Compute() | Drop() | Rename() as projection):
+            for name in projection.reads:
+                type_of(name, schema)
+            outputs = outputs_of(projection, schema.names)
+            return pa.schema({name: type_of(expression, schema) for name, expression in outputs.items()})
+        case Narrow(operator=Where(condition=condition)):
+            if not is_condition(type_of(condition, schema)):
+                raise SpecError(no_condition(condition, type_of(condition, schema)))
+            return schema
+        case Narrow(operator=Explode(name=name)):
+            return _exploded(name, schema)
+        case Aggregated():
+            return _aggregated(node, schema)
+        case Shuffle(before=ByValue(key=key)):
+            _types_of(key, schema)
+            return schema
+        case Shuffle(before=ByOrder(key=key)) | Limit(before=ByOrder(key=key)):
+            _check_comparable(key, schema)
+            return schema
+        case Shuffle(before=ByKey() | ByKeyThenOrder() as before):
+            _check_comparable(before.key, schema)
+            if isinstance(before, ByKeyThenOrder):
+                _check_comparable(before.order, schema)
+        case Narrow(operator=Filter()) | Limit() | Sampled():
+            return schema
+    return None
+
+
+def expression_of(field: object) -> Expression:
+    """Return a field of a key or of a reducer, which is a name or an expression, as an expression."""
+    if isinstance(field, str):
+        return Column(field)
+    assert isinstance(field, Expression), field
+    return field
+
+
+def type_of(field: object, schema: pa.Schema) -> pa.DataType:
+    """Return the type of a column, of an expression, or for None that of a whole row."""
+    if field is None:
+        return pa.struct(list(schema))
+    expression = expression_of(field)
+    if isinstance(expression, Column) and expression.name in schema.names:
+        return schema.field(expression.name).type
+    return result_type(expression, schema)
+
+
+def _types_of(key: Key, schema: pa.Schema) -> list[pa.DataType]:
+    return [type_of(field, schema) for field in key.fields]
+
+
+def _check_comparable(key: Key, schema: pa.Schema) -> None:
+    for field, kind in zip(key.fields, _types_of(key, schema), strict=True):
+        if field is None:
+            raise SpecError(f"rows have no order of their own; name a key, such as {schema.names[:1]}")
+        if not is_comparable(kind):
+            raise SpecError(
+                f"the key {field!r} has the type {kind}, allowed: numbers, text, bytes, booleans, dates and times; "
+                "use .struct.field(), explode() or a key function"
+            )
+
+
+def _exploded(name: str, schema: pa.Schema) -> pa.Schema:
+    kind = type_of(name, schema)
+    if pa.types.is_null(kind):
+        return schema
+    if not is_list(kind):
+        raise SpecError(no_list(name, kind))
+    return schema.set(schema.get_field_index(name), pa.field(name, kind.value_type))
+
+
+def _united(schemas: Iterable[pa.Schema]) -> pa.Schema:
+    types: dict[str, pa.DataType] = {}
+    for schema in schemas:
+        for field in schema:
+            known = types.get(field.name, pa.null())
+            try:
+                types[field.name] = wider_type(known, field.type)
+            except NoCommonType:
+                found = f"the column {field.name!r} is {known} in one dataset and {field.type} in the other"
+                raise SpecError(f"{found}; cast() one of them") from None
+    return pa.schema(types)
+
+
+# --- aggregates ------------------------------------------------------------------------------------------------------
+
+
+def _aggregated(node: Aggregated, schema: pa.Schema) -> pa.Schema | None:
+    _check_comparable(node.key, schema)
+    results = {name: _reduced_type(name, reducer, schema) for name, reducer in node.reducers.items()}
+    if node.key.function is not None:
+        return None
+    keys = dict(zip(node.key.names, _types_of(node.key, schema), strict=True))
+    return pa.schema(keys | results)
+
+
+def _reduced_type(name: str, reducer: Reducer, schema: pa.Schema) -> pa.DataType:
+    kind = type_of(reducer.field, schema)
+    if isinstance(reducer, Count | Distinct):
+        return pa.int64()
+    if isinstance(reducer, First):
+        return kind
+    if isinstance(reducer, Collect):
+        return pa.list_(kind)
+    if reducer.field is None:
+        raise SpecError(f"{name}={reducer} would receive whole rows; name a field, such as {schema.names[-1]!r}")
+    if isinstance(reducer, Sum | Mean | Quantile):
+        return _computed_type(name, reducer, value_type(kind))
+    if not (is_comparable(kind) or is_list(kind)):
+        raise SpecError(f"{name}={reducer} cannot compare values of the type {kind}")
+    if isinstance(reducer, TopK):
+        return pa.list_(kind)
+    return kind
+
+
+def _computed_type(name: str, reducer: Sum | Mean | Quantile, kind: pa.DataType) -> pa.DataType:
+    if pa.types.is_duration(kind) and not isinstance(reducer, Quantile):
+        if isinstance(reducer, Mean) and kind.unit != "ns":
+            return pa.duration("us")
+        return kind
+    is_unordered = isinstance(reducer, Quantile) and pa.types.is_boolean(kind)
+    if _family(kind) not in ("a number", None) or is_unordered:
+        fix = "cast() it"
+        if _family(kind) == "text" and isinstance(reducer.field, str):
+            fix += f', or read a CSV column as numbers with types={{"{reducer.field}": "int64"}} and null_values='
+        raise SpecError(f"{name}={reducer} cannot take values of the type {kind}, allowed: numbers; {fix}")
+    if not isinstance(reducer, Sum) or pa.types.is_floating(kind):
+        return pa.float64()
+    if not pa.types.is_decimal(kind):
+        return pa.int64()
+    if kind.precision <= _DECIMAL128_DIGITS:
+        return pa.decimal128(_DECIMAL128_DIGITS, kind.scale)
+    return pa.decimal256(_DECIMAL256_DIGITS, kind.scale)
+
+
+# --- joins -----------------------------------------------------------------------------------------------------------
+
+
+def _family(kind: pa.DataType) -> str | None:
+    """Return a name for the values that a value of this type can equal, or None if it has only nulls."""
+    kind = value_type(kind)
+    if pa.types.is_null(kind):
+        return None
+    if pa.types.is_timestamp(kind):
+        if kind.tz:
+            return "a time with a zone"
+        return "a time without a zone"
+    families = {
+        "a number": (pa.types.is_integer, pa.types.is_floating, pa.types.is_decimal, pa.types.is_boolean),
+        "text": (pa.types.is_string, pa.types.is_large_string),
+        "bytes": (pa.types.is_binary, pa.types.is_large_binary, pa.types.is_fixed_size_binary),
+        "a date": (pa.types.is_date,),
+        "a time of day": (pa.types.is_time,),
+        "a duration": (pa.types.is_duration,),
+    }
+    for family, tests in families.items():
+        if any(test(kind) for test in tests):
+            return family
+    return str(kind)
+
+
+def key_types(spec: JoinSpec, left: pa.Schema, right: pa.Schema) -> list[pa.DataType] | None:
+    """Return a type for each key column that holds the values of both sides exactly, or None if there is none."""
+    if spec.left.function is not None or spec.right.function is not None:
+        return None
+    common = []
+    for left_type, right_type in zip(_types_of(spec.left, left), _types_of(spec.right, right), strict=True):
+        try:
+            kind = wider_type(left_type, right_type)
+        except NoCommonType:
+            return None
+        if pa.types.is_floating(kind) and (_is_long_integer(left_type) or _is_long_integer(right_type)):
+            return None
+        common.append(kind)
+    return common
+
+
+def _is_long_integer(kind: pa.DataType) -> bool:
+    kind = value_type(kind)
+    return bool(pa.types.is_integer(kind) and kind.bit_width > _EXACT_FLOAT_BITS)
+
+
+def right_names(spec: JoinSpec, left: pa.Schema, right: pa.Schema) -> dict[str, str]:
+    """Return the columns that the right side adds to a join: their names in the result, and in the right side."""
+    if spec.filters:
+        return {}
+    added = [name for name in right.names if name not in spec.shared]
+    clashes = [name for name in added if name in left.names]
+    if clashes and spec.suffix is None:
+        noun = "fields" if len(clashes) > 1 else "field"
+        shown = ", ".join(map(repr, clashes))
+        fix = 'pass suffix="_right" to rename those of the right side'
+        raise SpecError(f"both sides have the {noun} {shown:.500}; {fix}")
+    names = {}
+    for name in added:
+        new_name = name
+        if name in clashes:
+            new_name = f"{name}{spec.suffix}"
+            if new_name in left.names or new_name in right.names:
+                raise SpecError(f"suffix={spec.suffix!r} makes the name {new_name!r}, which is taken; choose another")
+        names[new_name] = name
+    return names
+
+
+def _joined(spec: JoinSpec, left: pa.Schema | None, right: pa.Schema | None) -> pa.Schema | None:
+    for side, key, schema in (("left", spec.left, left), ("right", spec.right, right)):
+        if schema is not None:
+            try:
+                _check_comparable(key, schema)
+            except SpecError as error:
+                raise SpecError(f"{side} side: {error.message}") from None
+    if left is not None and right is not None and spec.left.fields and spec.right.fields:
+        _check_matching(spec, left, right)
+    if spec.filters:
+        return left
+    if left is None or right is None:
+        return None
+    types = dict(zip(left.names, left.types, strict=True))
+    if spec.how == "outer":  # A shared key has the values of both sides.
+        for name in spec.shared:
+            try:
+                types[name] = wider_type(types[name], right.field(name).type)
+            except NoCommonType:
+                found = f"the key {name!r} is {types[name]} on the left and {right.field(name).type} on the right"
+                raise SpecError(f"{found}, and an outer join needs one type for both; cast() one side") from None
+    added = {new: right.field(old).type for new, old in right_names(spec, left, right).items()}
+    return pa.schema(types | added)
+
+
+def _check_matching(spec: JoinSpec, left: pa.Schema, right: pa.Schema) -> None:
+    for left_field, right_field in zip(spec.left.fields, spec.right.fields, strict=True):
+        left_type = type_of(left_field, left)
+        right_type = type_of(right_field, right)
+        families = (_family(left_type), _family(right_type))
+        if None in families or families[0] == families[1]:
+            continue
+        fix = "cast() one side"
+        if "text" in families:
+            field = (left_field, right_field)[families.index("text")]
+            fix += f', or read a CSV column as numbers with types={{"{field}": "int64"}}'
+        raise SpecError(
+            f"the key {left_field!r} is {families[0]} ({left_type}), and {right_field!r} on the right is {families[1]} "
+            f"({right_type}), so nothing would match; {fix}"
+        )

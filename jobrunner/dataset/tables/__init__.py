@@ -1,0 +1,20 @@
+"""The operators on Arrow record batches, which run wherever a dataset's schema is known.
+
+    columns       expressions, explode and filters; conversion from Python values
+    aggregation   aggregate and distinct
+    joins         shuffle and broadcast joins
+    sorting       sort and top-N; partitioning by range; the groups of map_groups
+    exchange      partitioning by hash or by position; reading what another stage has stored
+    folding       exact sums, minima and the other reductions of one column
+    keys          comparing, numbering and hashing the rows of key columns
+    batches       taking, concatenating and spilling batches
+
+Kernels compute only row numbers from the keys. All other columns follow with `take`, so they can have any type.
+
+Only `sorting` knows about order. Joins and aggregates give their rows in any order that is the same in every attempt.
+If a later operation can observe it, the planner carries hidden columns that define the order, and sorts by them.
+
+Each operator holds at most a few times `task().buffer_bytes`, and spills the rest to its scratch directory.
+
+These modules import pyarrow, so a submitter loads them only for a plan that has a schema.
+"""

@@ -1,0 +1,423 @@
+"""`aggregate` and `distinct` on record batches.
+
+    rows ─► FoldRows ─► ByHash ─► shuffle ─► MergeGroups ─► one row for each group
+
+A reducer has one or two *states*, such as the sum and the count of a mean. They are columns, which can be folded again.
+
+Two reducers need all values of a group, so their values cross the shuffle in batches of their own. The reduce task
+turns those into states in bounded memory, however large a group is: `Distinct` by removing duplicates, and `Quantile`
+by sorting.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from decimal import Decimal
+from itertools import chain
+from typing import Literal
+
+import msgspec
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+
+from jobrunner.dataset.operators import OnBatches, Operator
+from jobrunner.dataset.tables import folding
+from jobrunner.dataset.tables.batches import (
+    Columns,
+    Spilled,
+    batch_of,
+    chunks,
+    columns_of,
+    concatenated,
+    nulls_of,
+    open_spool,
+    selected,
+    take,
+    validity,
+    where,
+    with_columns,
+    with_validity,
+)
+from jobrunner.dataset.tables.columns import HIDDEN, shown_row
+from jobrunner.dataset.tables.exchange import LEVELS_MAX, Edges, bucket_count, spill_buckets
+from jobrunner.dataset.tables.keys import Groups, SortKey, comparable, float_values, groups_of, is_comparable
+from jobrunner.dataset.tables.sorting import group_pieces, sorted_batches
+from jobrunner.encoding.arrow import Integers, number_column, numbers_of
+from jobrunner.errors import Fatal
+from jobrunner.expressions.evaluate import to_float64
+from jobrunner.functions.context import StoredBatches, task
+from jobrunner.functions.reducers import Collect, Count, Distinct, First, Max, Mean, Min, Quantile, Reducer, Sum
+
+Fold = Literal["count", "sum", "min", "max", "first", "list", "distinct", "quantile"]
+Floats = npt.NDArray[np.float64]
+
+_GROUP_BYTES = 32  # What folding needs for each row, besides the row itself.
+
+
+class State(msgspec.Struct, frozen=True):
+    """A column of partial results. `source` is the column that it reduces, or None to count rows."""
+
+    fold: Fold
+    source: str | None
+    type: pa.DataType
+    fraction: float = 0.0  # Of a quantile.
+
+    @property
+    def name(self) -> str:
+        """The name of the column. Reducers that need the same state share it."""
+        return f"{HIDDEN}{self.fold}({self.source!r}, {self.fraction})"
+
+    @property
+    def values_name(self) -> str:
+        """The name of the values in the batches of a distinct count or a quantile."""
+        return f"{self.name} values"
+
+    def start(self, rows: pa.RecordBatch, groups: Groups) -> pa.Array:
+        """Fold input rows."""
+        if self.source is None:
+            return folding.count(None, groups)
+        column = rows.column(self.source)
+        if self.fold == "count":
+            return folding.count(column, groups)
+        if self.fold == "list":
+            return folding.listed(column, groups)
+        if self.fold == "distinct":
+            return pa.nulls(len(groups.first_rows), self.type)
+        if self.fold == "quantile":  # The result of a group that has no other value.
+            column = folding.only_nans(_as_floats(column))
+        return self.merge(column, groups)
+
+    def merge(self, states: pa.Array, groups: Groups) -> pa.Array:
+        """Fold partial results, which are in the order of their rows."""
+        if self.fold == "first":
+            return states.take(number_column(groups.first_rows))
+        if self.fold == "list":
+            return folding.joined_lists(states, groups)
+        if self.fold in ("min", "max", "quantile"):
+            return folding.extreme(states, groups, is_largest=self.fold == "max")
+        return folding.total(states, groups, self.type)
+
+
+class Result(msgspec.Struct, frozen=True):
+    """A column of the result. It is the state `state`, divided by the state `count` if there is one."""
+
+    name: str
+    type: pa.DataType
+    state: State
+    count: State | None = None
+    shown: str = ""  # The reducer as the user wrote it.
+
+    @property
+    def states(self) -> tuple[State, ...]:
+        if self.count is None:
+            return (self.state,)
+        return self.state, self.count
+
+
+def reducing(reducer: Reducer, *, source: str | None, source_type: pa.DataType, result: pa.Field) -> Result | None:
+    """Return how to compute a reducer of the column `source`, or None if only the operators on Python values can."""
+    count = State("count", source, pa.int64())
+    if isinstance(reducer, Count):
+        return Result(result.name, result.type, count)
+    if source is None:
+        return None
+    if isinstance(reducer, Sum | Mean):
+        total_type = folding.sum_type(source_type)
+        if total_type is None or (isinstance(reducer, Mean) and pa.types.is_duration(result.type)):
+            return None
+        total = State("sum", source, total_type)
+        if isinstance(reducer, Mean):
+            return Result(result.name, result.type, total, count)
+        return Result(result.name, result.type, total, shown=str(reducer))
+    if isinstance(reducer, Quantile):
+        return Result(result.name, result.type, State("quantile", source, result.type, float(reducer.q)))
+    folds: dict[type, Fold] = {First: "first", Collect: "list"}
+    if is_comparable(source_type):
+        folds |= {Min: "min", Max: "max", Distinct: "distinct"}
+    if type(reducer) not in folds:
+        return None
+    return Result(result.name, result.type, State(folds[type(reducer)], source, result.type))
+
+
+class Grouping(msgspec.Struct, frozen=True):
+    """How to fold rows with equal `keys`. A column that is not one of the `states` keeps the value of the first row."""
+
+    keys: tuple[str, ...]
+    states: tuple[State, ...] = ()
+
+    def start(self, rows: pa.RecordBatch) -> pa.RecordBatch:
+        if not self.states:
+            return self.merge(rows)
+        groups = groups_of(rows, self.keys)
+        states = {state.name: state.start(rows, groups) for state in self.states}
+        return with_columns(take(selected(rows, self.keys), groups.first_rows), states)
+
+    def merge(self, partials: pa.RecordBatch) -> pa.RecordBatch:
+        groups = groups_of(partials, self.keys)
+        if len(groups.first_rows) == len(partials):
+            return partials
+        states = {state.name: state.merge(partials.column(state.name), groups) for state in self.states}
+        others = [name for name in partials.schema.names if name not in states]
+        return with_columns(take(selected(partials, others), groups.first_rows), states)
+
+    def value_states(self) -> list[State]:
+        return [state for state in self.states if state.fold in ("distinct", "quantile")]
+
+    def of_values(self, state: State) -> "Grouping":
+        """Return the grouping that removes the duplicates among the values of a distinct count."""
+        return Grouping((*self.keys, state.values_name))
+
+
+def _as_floats(numbers: pa.Array) -> pa.Array:
+    numbers = folding.decoded(numbers)
+    if pa.types.is_floating(numbers.type):
+        return with_validity(pa.float64(), float_values(numbers), validity(numbers))
+    if pa.types.is_null(numbers.type):
+        numbers = comparable(numbers)
+    return to_float64(numbers)
+
+
+# --- the map side ----------------------------------------------------------------------------------------------------
+
+
+class _Combiner:
+    """A buffer of partial results, which are folded again whenever it is full."""
+
+    def __init__(self, grouping: Grouping, *, bytes_max: int) -> None:
+        self._grouping = grouping
+        self._bytes_max = bytes_max
+        self._held: list[pa.RecordBatch] = []
+        self._bytes = 0
+
+    def add(self, rows: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
+        """Fold input rows, and yield the partial results that there is no room for."""
+        partials = self._grouping.start(rows)
+        if len(partials) > 0.9 * len(rows):  # Keys hardly repeat, so folding them again would not pay.
+            yield from self.drain()
+            yield partials
+            return
+        self._hold(partials)
+        if self._bytes > self._bytes_max:
+            (folded,) = self.drain()
+            self._hold(folded)
+            if self._bytes > self._bytes_max // 2:
+                yield from self.drain()
+
+    def drain(self) -> list[pa.RecordBatch]:
+        held = self._held
+        self._held = []
+        self._bytes = 0
+        if len(held) > 1:
+            return [self._grouping.merge(concatenated(held))]
+        return held
+
+    def _hold(self, partials: pa.RecordBatch) -> None:
+        self._held.append(partials)
+        self._bytes += partials.nbytes + _GROUP_BYTES * len(partials)
+
+
+class FoldRows(OnBatches, frozen=True):
+    """Partial results, and the values of the reducers that need them all."""
+
+    grouping: Grouping
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        value_states = self.grouping.value_states()
+        bytes_max = task().buffer_bytes // (2 + len(value_states))
+        combiner = _Combiner(self.grouping, bytes_max=bytes_max)
+        value_combiners = {
+            state.name: _Combiner(self.grouping.of_values(state), bytes_max=bytes_max)
+            for state in value_states
+            if state.fold == "distinct"
+        }
+        for rows in filter(len, items):
+            yield from combiner.add(rows)
+            for state in value_states:
+                values = self._values(rows, state)
+                if state.fold == "quantile":
+                    yield values
+                elif len(values):
+                    yield from value_combiners[state.name].add(values)
+        for one in (combiner, *value_combiners.values()):
+            yield from one.drain()
+
+    def _values(self, rows: pa.RecordBatch, state: State) -> pa.RecordBatch:
+        """Return the keys and the values that count for a distinct count or a quantile."""
+        column = rows.column(state.source)
+        if state.fold == "quantile":
+            floats = _as_floats(column)
+            column = with_validity(pa.float64(), float_values(floats) + 0.0, _are_numbers(floats))
+        else:
+            column = comparable(column)
+        values = with_columns(selected(rows, self.grouping.keys), {state.values_name: column})
+        valid = validity(column)
+        if valid is None:
+            return values
+        return where(values, valid)
+
+
+def _are_numbers(floats: pa.Array) -> npt.NDArray[np.bool_]:
+    are_numbers = ~np.isnan(float_values(floats))
+    valid = validity(floats)
+    if valid is None:
+        return are_numbers
+    return are_numbers & valid
+
+
+# --- the reduce side -------------------------------------------------------------------------------------------------
+
+
+def _merged(
+    partials: Iterable[pa.RecordBatch], grouping: Grouping, size: int, level: int = 0
+) -> Iterator[pa.RecordBatch]:
+    """Fold about `size` bytes of partial results, and yield each group once."""
+    bytes_max = task().buffer_bytes // 2
+    if size > bytes_max and grouping.keys and level < LEVELS_MAX:
+        for bucket in spill_buckets(partials, grouping.keys, buckets=bucket_count(size, bytes_max), level=level):
+            yield from _merged(bucket, grouping, bucket.bytes, level + 1)
+        return
+    folded: list[pa.RecordBatch] = []
+    for chunk, _ in chunks(partials, bytes_max):
+        folded = [grouping.merge(concatenated([*folded, chunk]))]
+    yield from folded
+
+
+class MergeGroups(Operator, frozen=True):
+    """One row for each group, with its keys and `results`. Without keys there is exactly one row."""
+
+    grouping: Grouping
+    results: tuple[Result, ...] = ()
+
+    takes = "stored"
+    gives = "batches"
+
+    def run(self, items: Iterator[StoredBatches]) -> Iterator[pa.RecordBatch]:
+        stored = Edges(list(items))
+        value_states = self.grouping.value_states()
+        value_names = {state.values_name for state in value_states}
+        # These come first, so that a group's first row is one of them.
+        partials: Iterable[pa.RecordBatch] = (batch for batch in stored if value_names.isdisjoint(batch.schema.names))
+        for state in value_states:
+            partials = chain(partials, self._from_values(stored, state))
+        is_empty = True
+        for groups in _merged(partials, self.grouping, stored.bytes):
+            is_empty = False
+            yield self._finished(groups)
+        if is_empty and not self.grouping.keys and self.results:
+            yield self._finished(self._with_other_states(batch_of({}, 1), {}))
+
+    def _from_values(self, stored: Edges, state: State) -> Iterator[pa.RecordBatch]:
+        """Yield partial results in which only `state` is not null."""
+        keys = self.grouping.keys
+        values = (batch for batch in stored if state.values_name in batch.schema.names)
+        if state.fold == "quantile":
+            for group_keys, quantiles in _quantiles(values, keys, state):
+                yield self._with_other_states(group_keys, {state.name: number_column(quantiles)})
+            return
+        for distinct in _merged(values, self.grouping.of_values(state), stored.bytes):
+            groups = groups_of(distinct, keys)
+            group_keys = take(selected(distinct, keys), groups.first_rows)
+            yield self._with_other_states(group_keys, {state.name: folding.count(None, groups)})
+
+    def _with_other_states(self, keys: pa.RecordBatch, known: Columns) -> pa.RecordBatch:
+        schema = pa.schema([(state.name, state.type) for state in self.grouping.states])
+        return with_columns(keys, nulls_of(schema, len(keys)) | known)
+
+    def _finished(self, groups: pa.RecordBatch) -> pa.RecordBatch:
+        if not self.results:
+            return groups
+        keys = selected(groups, self.grouping.keys)
+        columns = columns_of(keys)
+        for result in self.results:
+            try:
+                columns[result.name] = _result_column(result, groups)
+            except folding.SumOverflow as error:
+                total = Decimal(f"{error.unscaled}e{-result.state.type.scale}")
+                raise Fatal(
+                    f"aggregate: {result.name}={result.shown} is {total} for the group {shown_row(keys, error.row)}, "
+                    f"which overflows {result.type}; cast the values to a decimal with fewer places, or to float64"
+                ) from None
+        return batch_of(columns, len(groups))
+
+
+def _result_column(result: Result, groups: pa.RecordBatch) -> pa.Array:
+    """Raises SumOverflow."""
+    states = groups.column(result.state.name)
+    if result.count is not None:
+        counts = numbers_of(folding.or_zero(groups.column(result.count.name)))
+        means = float_values(_as_floats(states)) / np.maximum(counts, 1)
+        return with_validity(pa.float64(), means, counts > 0)
+    if result.state.fold in ("count", "distinct"):
+        return folding.or_zero(states)
+    if result.state.fold == "sum":
+        return folding.narrowed(states, result.type)
+    if result.state.fold == "list" and states.null_count:  # There were no rows at all.
+        return folding.joined_lists(states, groups_of(groups, ()))
+    return states
+
+
+# --- quantiles -------------------------------------------------------------------------------------------------------
+
+
+def _quantiles(
+    values: Iterable[pa.RecordBatch], keys: Sequence[str], state: State
+) -> Iterator[tuple[pa.RecordBatch, Floats]]:
+    """Yield the keys of groups, with their quantiles."""
+    in_order = sorted_batches(values, [SortKey(name) for name in (*keys, state.values_name)])
+    unfinished: _LongGroup | None = None
+    for batch, starts in group_pieces(in_order, keys):
+        if not starts:
+            assert unfinished is not None
+            unfinished.add(batch)
+            continue
+        if unfinished is not None:
+            unfinished.add(batch.slice(0, starts[0]))
+            yield unfinished.result()
+        bounds = np.array(starts)
+        numbers = numbers_of(batch.column(state.values_name))
+        low_rows, high_rows, shares = _neighbors(np.diff(bounds), state.fraction)
+        quantiles = _between(numbers[bounds[:-1] + low_rows], numbers[bounds[:-1] + high_rows], shares)
+        yield take(selected(batch, keys), bounds[:-1]), quantiles
+        unfinished = _LongGroup(batch.slice(starts[-1]), keys, state)
+    if unfinished is not None:
+        yield unfinished.result()
+
+
+class _LongGroup:
+    """The sorted values of a group that may continue in the next batch. They are spilled if it does."""
+
+    def __init__(self, start: pa.RecordBatch, keys: Sequence[str], state: State) -> None:
+        self._start = start
+        self._keys = keys
+        self._state = state
+        self._rest = Spilled(open_spool())
+        self._rows = len(start)
+
+    def add(self, batch: pa.RecordBatch) -> None:
+        if len(batch):
+            self._rest.append(selected(batch, [self._state.values_name]))
+            self._rows += len(batch)
+
+    def result(self) -> tuple[pa.RecordBatch, Floats]:
+        low_rows, high_rows, shares = _neighbors(np.array([self._rows]), self._state.fraction)
+        quantiles = _between(self._value_at(low_rows[0]), self._value_at(high_rows[0]), shares)
+        return selected(self._start, self._keys).slice(0, 1), quantiles
+
+    def _value_at(self, row: int) -> Floats:
+        for batch in chain([self._start], self._rest):
+            if row < len(batch):
+                return numbers_of(batch.column(self._state.values_name))[row : row + 1]
+            row -= len(batch)
+        raise AssertionError(row)
+
+
+def _neighbors(sizes: Integers, fraction: float) -> tuple[Integers, Integers, Floats]:
+    """Return the rows on both sides of the quantile of each group, and how far it is from the lower one."""
+    positions = fraction * (sizes - 1)
+    low_rows = positions.astype(np.int64)
+    return low_rows, np.minimum(low_rows + 1, sizes - 1), positions - low_rows
+
+
+def _between(lows: Floats, highs: Floats, shares: Floats) -> Floats:
+    with np.errstate(invalid="ignore", over="ignore"):
+        interpolated = lows + (highs - lows) * shares
+    return np.where((shares == 0) | (lows == highs), lows, interpolated)

@@ -1,0 +1,212 @@
+"""Taking, concatenating and spilling record batches. All functions accept batches without columns."""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from jobrunner.encoding.arrow import Integers, number_column, numbers_of
+from jobrunner.formats.values.spool import Spool, Workspace
+from jobrunner.functions.context import task
+
+Mask = npt.NDArray[np.bool_]
+Columns = dict[str, pa.Array]
+
+BATCH_ROWS = 1 << 17  # Of the batches that an operator makes. Their keys and row numbers fit in the CPU cache.
+_OFFSET_BYTES = 4
+_PIECE_BYTES_MIN = 1 << 14  # Smaller batches cost more than they save.
+
+
+def batch_of(columns: Mapping[str, pa.Array], rows: int) -> pa.RecordBatch:
+    if columns:
+        return pa.RecordBatch.from_arrays(list(columns.values()), names=list(columns))
+    without_fields = pa.Array.from_buffers(pa.struct([]), rows, [None], children=[])
+    return pa.RecordBatch.from_struct_array(without_fields)
+
+
+def columns_of(batch: pa.RecordBatch) -> Columns:
+    return dict(zip(batch.schema.names, batch.columns, strict=True))
+
+
+def with_columns(batch: pa.RecordBatch, columns: Mapping[str, pa.Array]) -> pa.RecordBatch:
+    return batch_of({**columns_of(batch), **columns}, len(batch))
+
+
+def selected(batch: pa.RecordBatch, names: Iterable[str]) -> pa.RecordBatch:
+    return batch_of({name: batch.column(name) for name in names}, len(batch))
+
+
+def nulls_of(schema: pa.Schema, rows: int) -> Columns:
+    return {field.name: pa.nulls(rows, field.type) for field in schema}
+
+
+def validity(column: pa.Array) -> Mask | None:
+    """Return which values are not null, or None if all are."""
+    if not column.null_count:
+        return None
+    return numbers_of(column.is_valid()).view(np.bool_)
+
+
+def with_validity(kind: pa.DataType, data: npt.NDArray[np.generic], valid: Mask | None) -> pa.Array:
+    """Return a column of a fixed-width type, with one value for each row of `data`."""
+    bitmap = None
+    if valid is not None and not valid.all():
+        bitmap = pa.py_buffer(np.packbits(valid, bitorder="little"))
+    return pa.Array.from_buffers(kind, len(data), [bitmap, pa.py_buffer(np.ascontiguousarray(data))])
+
+
+def take(batch: pa.RecordBatch, rows: Integers, valid: Mask | None = None) -> pa.RecordBatch:
+    """Return the rows with these numbers. Where `valid` is false, the number is ignored and the row is null."""
+    if not len(batch):
+        return batch_of(nulls_of(batch.schema, len(rows)), len(rows))
+    indices = with_validity(pa.int64(), rows.astype(np.int64, copy=False), valid)
+    columns = {name: pc.take(column, indices, boundscheck=False) for name, column in columns_of(batch).items()}
+    return batch_of(columns, len(rows))
+
+
+def where(batch: pa.RecordBatch, mask: Mask) -> pa.RecordBatch:
+    rows = np.flatnonzero(mask)
+    if len(rows) == len(batch):
+        return batch
+    return take(batch, rows)
+
+
+def concatenated(batches: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
+    """Concatenate one or more batches that have the same names and types."""
+    if len(batches) == 1:
+        return batches[0]
+    columns = {}
+    for number, name in enumerate(batches[0].schema.names):
+        columns[name] = pa.concat_arrays([batch.column(number) for batch in batches])
+    return batch_of(columns, sum(map(len, batches)))
+
+
+def list_items(lists: pa.Array) -> tuple[pa.Array, Integers]:
+    """Return the items of all lists, and the row of each item."""
+    return lists.flatten(), np.repeat(np.arange(len(lists)), _or_zero(pc.list_value_length(lists)))
+
+
+def _or_zero(lengths: pa.Array) -> Integers:
+    if lengths.null_count:
+        lengths = lengths.fill_null(number_column(np.zeros(1, np.int64)).cast(lengths.type)[0])
+    return numbers_of(lengths).astype(np.int64)
+
+
+# --- sizes -----------------------------------------------------------------------------------------------------------
+
+
+def row_bytes(batch: pa.RecordBatch) -> Integers:
+    """Return the approximate size of each row."""
+    sizes = np.ones(len(batch), np.int64)
+    for column in batch.columns:
+        sizes += _value_bytes(column)
+    return sizes
+
+
+def _value_bytes(column: pa.Array) -> Integers | int:
+    kind = column.type
+    if isinstance(column, pa.ExtensionArray):
+        return _value_bytes(column.storage)
+    if kind in (pa.string(), pa.large_string(), pa.binary(), pa.large_binary()):
+        return _or_zero(pc.binary_length(column)) + _OFFSET_BYTES
+    if pa.types.is_struct(kind):
+        return sum(map(_value_bytes, column.flatten()))
+    if pa.types.is_map(kind):
+        entries = pa.list_(pa.struct([kind.key_field, kind.item_field]))
+        return _value_bytes(column.cast(entries))
+    if pa.types.is_nested(kind) and not pa.types.is_union(kind):
+        items, rows = list_items(column)
+        item_bytes = np.broadcast_to(_value_bytes(items), len(items))
+        return np.bincount(rows, item_bytes, len(column)).astype(np.int64) + _OFFSET_BYTES
+    if pa.types.is_dictionary(kind):
+        column = column.indices
+    return int(column.nbytes // max(1, len(column)))
+
+
+def piece_bytes(per_buffer: int = 8) -> int:
+    """Return the size limit of a batch that an operator makes, of which `per_buffer` fit in the task's buffer."""
+    return max(task().buffer_bytes // per_buffer, _PIECE_BYTES_MIN)
+
+
+def pieces(sizes: Integers, bytes_max: int) -> Iterator[slice]:
+    """Divide rows of these sizes into ranges of at most `bytes_max`, or of a single row."""
+    ends = np.cumsum(sizes)
+    start = 0
+    while start < len(ends):
+        bytes_before = ends[start] - sizes[start]
+        fitting = int(np.searchsorted(ends, bytes_before + bytes_max, side="right"))
+        stop = min(max(fitting, start + 1), start + BATCH_ROWS)
+        yield slice(start, stop)
+        start = stop
+
+
+def take_in_pieces(batch: pa.RecordBatch, rows: Integers, bytes_max: int) -> Iterator[pa.RecordBatch]:
+    for piece in pieces(row_bytes(batch)[rows], bytes_max):
+        task().progress()
+        yield take(batch, rows[piece])
+
+
+def chunks(batches: Iterable[pa.RecordBatch], bytes_max: int) -> Iterator[tuple[pa.RecordBatch, bool]]:
+    """Yield the rows in batches of about `bytes_max` at most, and say which one is the last."""
+    held: list[pa.RecordBatch] = []
+    held_bytes = 0
+    for batch, size in _limited(batches, bytes_max):
+        if held and held_bytes + size > bytes_max:
+            yield _drained(held), False
+            held_bytes = 0
+        held.append(batch)
+        held_bytes += size
+    if held:
+        yield _drained(held), True
+
+
+def _drained(held: list[pa.RecordBatch]) -> pa.RecordBatch:
+    """Concatenate batches and empty their list, so that the rows are in memory only once."""
+    chunk = concatenated(held)
+    held.clear()
+    return chunk
+
+
+def _limited(batches: Iterable[pa.RecordBatch], bytes_max: int) -> Iterator[tuple[pa.RecordBatch, int]]:
+    """Yield batches with their sizes, after cutting those that are too large."""
+    for batch in filter(len, batches):
+        size = batch.nbytes + len(batch)  # Rows without columns are not free: kernels give each a number.
+        if size <= bytes_max:
+            yield batch, size
+            continue
+        sizes = row_bytes(batch)
+        for piece in pieces(sizes, bytes_max):
+            yield batch[piece], int(sizes[piece].sum())
+
+
+# --- spilling --------------------------------------------------------------------------------------------------------
+
+
+def open_spool() -> Spool:
+    """Return a temporary file of the running task. It is not compressed, since most spills stay in the page cache."""
+    current = task()
+    return Spool(Workspace(lambda: current.scratch_directory, current.progress), compression=None)
+
+
+class Spilled:
+    """A sequence of batches in a spool, which can be read repeatedly. Several sequences may share one spool."""
+
+    def __init__(self, spool: Spool, batches: Iterable[pa.RecordBatch] = ()) -> None:
+        self.rows = 0
+        self.bytes = 0
+        self._spool = spool
+        self._positions: list[int] = []
+        for batch in batches:
+            self.append(batch)
+
+    def append(self, batch: pa.RecordBatch) -> None:
+        self._positions.append(self._spool.add(batch))
+        self.rows += len(batch)
+        self.bytes += batch.nbytes
+
+    def __iter__(self) -> Iterator[pa.RecordBatch]:
+        for position in self._positions:
+            task().progress()
+            yield from self._spool.read(position).to_batches()

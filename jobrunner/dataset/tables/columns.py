@@ -1,0 +1,362 @@
+"""The operators on record batches that need no shuffle, and the conversion of rows to a declared schema.
+
+Those with a `method` also run on the batches of `map_batches`, whose columns the plan does not know. As for Python
+rows, a column that a batch lacks is None, and the job fails if no batch has it.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import islice
+from typing import TypeVar
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from jobrunner.dataset.fields import FieldReader, blame
+from jobrunner.dataset.keys import Key, frozen, sort_encoder
+from jobrunner.dataset.operators import (
+    Filter,
+    OnBatches,
+    Operator,
+    own_rows,
+    records_in,
+    row_lists,
+    watched,
+)
+from jobrunner.dataset.records.columns import Compute, Drop, Rename
+from jobrunner.dataset.tables.batches import (
+    BATCH_ROWS,
+    batch_of,
+    columns_of,
+    list_items,
+    piece_bytes,
+    pieces,
+    row_bytes,
+    selected,
+    take,
+    where,
+    with_columns,
+)
+from jobrunner.dataset.tables.keys import value_type
+from jobrunner.encoding.arrow import NoPythonValue, binary_column, numbers_of, python_values
+from jobrunner.errors import Fatal
+from jobrunner.expressions.errors import ExpressionError, RowError
+from jobrunner.expressions.evaluate import Evaluator
+from jobrunner.expressions.tree import Column, Expression
+from jobrunner.formats.tabular.widening import Misfit, conform_batch
+from jobrunner.formats.values.batches import batch_of_rows
+from jobrunner.formats.values.rows import conform
+from jobrunner.formats.values.types import NoColumn
+from jobrunner.functions.context import task
+from jobrunner.functions.keys import encode_key
+
+Projection = Compute | Drop | Rename
+T = TypeVar("T")
+
+HIDDEN = "__jobrunner_"  # The prefix of the columns that the planner adds.
+
+
+def shown_row(batch: pa.RecordBatch, row: int) -> dict[str, object]:
+    """Return a row for a message. It has only the columns that the job needs."""
+    shown = {}
+    for name, column in columns_of(batch.slice(row, 1)).items():
+        if not name.startswith(HIDDEN):
+            try:
+                (shown[name],) = python_values(column)
+            except NoPythonValue:
+                shown[name] = column.to_string(indent=0, top_level_indent=0).strip("[]\n")
+    return shown
+
+
+def _evaluated(evaluator: Evaluator, batch: pa.RecordBatch) -> list[pa.Array]:
+    """Evaluate expressions, and make a failure show its row."""
+    try:
+        return evaluator.evaluate(batch)
+    except ExpressionError as error:
+        raise Fatal(error.message) from None
+    except RowError as error:
+        failure = error.__cause__ or error
+        row = shown_row(batch, error.row)
+    raise blame(failure, row)
+
+
+def _completed(batches: Iterator[pa.RecordBatch], names: Sequence[str], method: str) -> Iterator[pa.RecordBatch]:
+    """Add the columns among `names` that a batch lacks. Without a method, the plan has shown that none does."""
+    if not method:
+        yield from filter(len, batches)
+        return
+    reader = FieldReader(method, names)
+    for batch in filter(len, batches):
+        present = dict.fromkeys(batch.schema.names)
+        for name in names:
+            reader.field(present, name)
+        yield with_columns(batch, {name: pa.nulls(len(batch)) for name in names if name not in present})
+
+
+def outputs_of(projection: Projection, names: Iterable[str]) -> dict[str, Expression]:
+    """Return each column that a projection makes of the columns `names`. Raises ExpressionError."""
+    outputs: dict[str, Expression] = {name: Column(name) for name in names}
+    if isinstance(projection, Compute):
+        if not projection.keeps_others:
+            outputs = {}
+        return outputs | dict(projection.columns)
+    if isinstance(projection, Drop):
+        return {name: column for name, column in outputs.items() if name not in projection.names}
+    new_names = dict(projection.names)
+    for old, new in projection.names:
+        if new in outputs and new not in new_names:
+            raise ExpressionError(f"cannot rename {old!r} to {new!r}, which exists; drop() that column first")
+    return {new_names.get(name, name): column for name, column in outputs.items()}
+
+
+class ProjectColumns(OnBatches, frozen=True):
+    projection: Projection
+    method: str = ""
+
+    @property
+    def functions(self) -> tuple[object, ...]:
+        return self.projection.functions
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        computed = []
+        if isinstance(self.projection, Compute):
+            computed = [(name, one) for name, one in self.projection.columns if not isinstance(one, Column)]
+        evaluator = Evaluator([expression for _, expression in computed])
+        for batch in _completed(items, self.projection.reads, self.method):
+            results = dict(zip([name for name, _ in computed], _evaluated(evaluator, batch), strict=True))
+            try:
+                outputs = outputs_of(self.projection, batch.schema.names)
+            except ExpressionError as error:
+                raise Fatal(f"{self.method}: {error.message}") from None
+            columns = {}
+            for name, expression in outputs.items():
+                if isinstance(expression, Column):
+                    columns[name] = batch.column(expression.name)
+                else:
+                    columns[name] = results[name]
+            yield batch_of(columns, len(batch))
+
+
+class RowsWhere(OnBatches, frozen=True):
+    """The rows for which a condition is true. With `columns`, only those columns of them."""
+
+    condition: Expression
+    columns: tuple[str, ...] | None = None
+    method: str = ""
+
+    @property
+    def functions(self) -> tuple[object, ...]:
+        return self.condition.functions
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        evaluator = Evaluator([self.condition])
+        for batch in _completed(items, self.condition.columns, self.method):
+            (results,) = _evaluated(evaluator, batch)
+            if results.null_count == len(results):
+                continue
+            if results.type != pa.bool_():
+                results = self._as_booleans(results)
+            if results.null_count:
+                results = pc.and_kleene(results, results.is_valid())
+            if self.columns is not None:
+                batch = selected(batch, self.columns)
+            yield where(batch, numbers_of(results).view(np.bool_))
+
+    def _as_booleans(self, results: pa.Array) -> pa.Array:
+        if not is_condition(results.type):
+            raise Fatal(f"{self.method}: {no_condition(self.condition, results.type)}")
+        return results.cast(pa.bool_())
+
+
+def is_condition(kind: pa.DataType) -> bool:
+    return value_type(kind) in (pa.bool_(), pa.null())
+
+
+def no_condition(expression: Expression, kind: pa.DataType) -> str:
+    return f"{expression} has the type {kind}, allowed: bool; write a comparison"
+
+
+class ExplodeRows(OnBatches, frozen=True):
+    name: str
+    method: str = ""
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        for batch in _completed(items, [self.name], self.method):
+            lists = batch.column(self.name)
+            if pa.types.is_null(lists.type):
+                continue
+            if not is_list(lists.type):
+                raise Fatal(f"{self.method}: {no_list(self.name, lists.type)}")
+            values, rows = list_items(lists)
+            others = with_columns(batch, {self.name: pa.nulls(len(batch))})
+            for piece in pieces(row_bytes(others)[rows], piece_bytes()):
+                task().progress()
+                yield with_columns(take(others, rows[piece]), {self.name: values[piece]})
+
+
+def is_list(kind: pa.DataType) -> bool:
+    return isinstance(kind, pa.ListType | pa.LargeListType | pa.FixedSizeListType) and not pa.types.is_map(kind)
+
+
+def no_list(name: str, kind: pa.DataType) -> str:
+    return f"the column {name!r} has the type {kind}, allowed: a list"
+
+
+class Widen(OnBatches, frozen=True):
+    """Batches of exactly this schema, whose types hold those of the input. Missing columns are null."""
+
+    schema: pa.Schema
+    method: str
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        for batch in items:
+            try:
+                yield conform_batch(batch, self.schema)
+            except Misfit as error:
+                raise Fatal(f"{self.method}: {error}; cast() both sides to one type") from None
+
+
+# --- at the boundary of a Python function ----------------------------------------------------------------------------
+
+
+def _with_results(
+    batches: Iterator[pa.RecordBatch], compute: Callable[[Iterator[pa.RecordBatch]], Iterator[T]]
+) -> Iterator[tuple[pa.RecordBatch, list[T]]]:
+    """Yield batches with the results of `compute`, which gives one for each row and may read ahead."""
+    waiting: deque[pa.RecordBatch] = deque()
+
+    def noted() -> Iterator[pa.RecordBatch]:
+        for batch in _growing(batches):
+            waiting.append(batch)
+            yield batch
+
+    results = compute(noted())
+    for first in results:
+        batch = waiting.popleft()
+        yield batch, [first, *islice(results, len(batch) - 1)]
+
+
+def _growing(batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    """Cut the first batches into slices of growing size, so that a `limit` wastes few calls of a function."""
+    size = 1
+    for batch in batches:
+        while len(batch):
+            yield batch.slice(0, size)
+            batch = batch.slice(size)
+            size = min(2 * size, BATCH_ROWS)
+
+
+class _Verdicts(Filter, frozen=True):
+    """Whether the function keeps each row."""
+
+    def apply(self, call: Callable[..., object], items: Iterator[object]) -> Iterator[object]:
+        for record in items:
+            try:
+                keeps = call(record)
+                yield keeps is True or (keeps is not False and self.is_true(keeps))
+            except Exception as error:
+                blame(error, record)
+                raise
+
+    def awaited(self, record: object, result: object) -> Iterable[object]:
+        return (self.is_true(result),)
+
+    def several(self, result: object) -> Iterable[object]:
+        for record in super().several(result):
+            raise Fatal(f"filter: setup() or close() gave {record!r:.200}, but a filter adds no rows; use flat_map()")
+        return ()
+
+
+class FilterRows(OnBatches, frozen=True):
+    """A filter whose function receives dicts, while the rows stay in Arrow."""
+
+    filter: Filter
+
+    @property
+    def functions(self) -> tuple[object, ...]:
+        return self.filter.functions
+
+    @property
+    def on_records(self) -> Operator:
+        return self.filter
+
+    def start(self, items: Iterator[pa.RecordBatch], closings: list[Iterator[object]]) -> Iterator[pa.RecordBatch]:
+        decide = _Verdicts(self.filter.function, self.filter.limits)
+        with_verdicts = _with_results(items, lambda batches: decide.start(_unchanged_rows(batches), closings))
+        return (where(batch, np.array(verdicts)) for batch, verdicts in with_verdicts)
+
+
+def _unchanged_rows(batches: Iterator[pa.RecordBatch]) -> Iterator[object]:
+    """Return rows for a function whose changes to them would be lost. Raises Fatal if it makes any."""
+
+    def checked_lists() -> Iterator[Sequence[object]]:
+        for rows in row_lists(batches):
+            originals = list(map(dict.copy, rows))
+            yield rows
+            if rows != originals:
+                changed = next(row for row, original in zip(rows, originals, strict=True) if row != original)
+                raise blame(Fatal("filter: the function has changed a row of a table; do that with map()"), changed)
+
+    return watched(checked_lists())
+
+
+class EncodeKey(OnBatches, frozen=True):
+    """Add a binary column that stands for a key which only Python can compare, as for records without a schema.
+
+    Its order is that of `sort` if `descending` is given, and otherwise that of `distinct`.
+    """
+
+    name: str
+    key: Key
+    descending: bool | None = None
+
+    @property
+    def functions(self) -> tuple[object, ...]:
+        return self.key.functions
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        for batch, keys in _with_results(items, self._encoded_keys):
+            yield with_columns(batch, {self.name: binary_column(keys)})
+
+    def _encoded_keys(self, batches: Iterator[pa.RecordBatch]) -> Iterator[bytes]:
+        names = self.key.columns
+        if names is not None:
+            batches = (selected(batch, names) for batch in batches)
+        pairs = self.key.pairs(records_in(batches))
+        if self.descending is None:
+            return (encode_key(frozen(key)) for key, _ in pairs)
+        encode = sort_encoder(self.descending)
+        return (encode(key) for key, _ in pairs)
+
+
+class ToBatches(Operator, frozen=True):
+    """Batches of a declared schema, made of rows."""
+
+    schema: pa.Schema
+    method: str
+
+    gives = "batches"
+
+    def run(self, items: Iterator[object]) -> Iterator[pa.RecordBatch]:
+        for rows in own_rows(items):
+            try:
+                yield batch_of_rows(rows, self.schema)
+            except NoColumn as error:
+                raise blame(Fatal(f"{self.method}: {error}"), rows[error.row]) from None
+
+
+class ConformBatches(OnBatches, frozen=True):
+    """Batches of a declared schema, made of those that a function has returned."""
+
+    schema: pa.Schema
+    method: str
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        row_type = pa.struct(list(self.schema))
+        for batch in filter(len, items):
+            try:
+                rows = conform(batch.to_struct_array(), row_type)
+            except NoColumn as error:
+                raise Fatal(f"{self.method}: {error}") from None
+            yield pa.RecordBatch.from_struct_array(rows)

@@ -1,0 +1,233 @@
+"""The operators at the ends of a stage that exchanges record batches with other stages."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, compress, count
+
+import numpy as np
+import pyarrow as pa
+
+from jobrunner.dataset.operators import OnBatches, Operator
+from jobrunner.dataset.tables.batches import (
+    Mask,
+    Spilled,
+    batch_of,
+    chunks,
+    open_spool,
+    take,
+    where,
+    with_columns,
+)
+from jobrunner.dataset.tables.keys import Codes, row_hashes, stable_order
+from jobrunner.encoding.arrow import Integers, number_column, numbers_of
+from jobrunner.functions.context import StoredBatches, task
+from jobrunner.shuffle.kernels.partition import mix, partition_of
+
+Part = tuple[int, pa.RecordBatch]
+
+LEVELS_MAX = 3  # How often the input of one task is divided into buckets.
+_BUCKETS_MAX = 64
+_BRANCH_SHIFT = 60  # A position has the branch in its top bits, then the task, and then the row.
+_TASK_SHIFT = 36
+_DECIDED_RECORDS = 4_096
+_STEP = np.uint64(0x9E3779B97F4A7C15)  # Of the splitmix64 generator.
+
+
+class Edges:
+    """The batches of several edges, one edge after the other."""
+
+    def __init__(self, edges: Sequence[StoredBatches]) -> None:
+        self._edges = edges
+        self.rows = sum(edge.rows for edge in edges)
+        self.bytes = sum(edge.bytes for edge in edges)
+
+    def __iter__(self) -> Iterator[pa.RecordBatch]:
+        return chain.from_iterable(self._edges)
+
+
+def broadcast(edges: Sequence[int]) -> Edges:
+    """Return the batches of the stage's broadcast edges with these positions."""
+    stages = list(task().broadcasts)
+    return Edges([task().stored_broadcasts[stages[edge]] for edge in edges])
+
+
+class LoadBatches(Operator, frozen=True):
+    """The batches that the stage's parents have stored for this task."""
+
+    takes = "stored"
+    gives = "batches"
+
+    def run(self, items: Iterator[StoredBatches]) -> Iterator[pa.RecordBatch]:
+        return chain.from_iterable(items)
+
+
+class Partitioner(Operator, frozen=True):
+    takes = "batches"
+    gives = "partitioned"
+
+
+class StoreBatches(Partitioner, frozen=True):
+    """All batches in one partition, in order."""
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
+        return ((0, batch) for batch in items)
+
+
+def divided(batch: pa.RecordBatch, partitions: Codes) -> Iterator[Part]:
+    """Yield the rows of each partition in order."""
+    sizes = np.bincount(partitions.numbers, minlength=partitions.limit)
+    used = np.flatnonzero(sizes).tolist()
+    if len(used) > 1:
+        batch = take(batch, stable_order(partitions))
+    start = 0
+    for partition in used:
+        yield partition, batch.slice(start, sizes[partition])
+        start += sizes[partition]
+
+
+# --- by hash ---------------------------------------------------------------------------------------------------------
+
+
+def _divided_by_hash(batch: pa.RecordBatch, keys: Sequence[str], *, partitions: int, seed: int) -> Iterable[Part]:
+    if partitions == 1:
+        return [(0, batch)]
+    numbers = partition_of(row_hashes(batch, keys, seed=seed), partitions)
+    return divided(batch, Codes(numbers.astype(np.int64), partitions))
+
+
+class ByHash(Partitioner, frozen=True):
+    keys: tuple[str, ...]
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
+        for batch in filter(len, items):
+            yield from _divided_by_hash(batch, self.keys, partitions=task().output_partitions, seed=0)
+
+
+def bucket_count(size: int, bytes_max: int) -> int:
+    """Return into how many buckets to divide `size` bytes, so that each is likely to have at most `bytes_max`."""
+    return min(_BUCKETS_MAX, 2 * size // bytes_max + 1)
+
+
+def spill_buckets(batches: Iterable[pa.RecordBatch], keys: Sequence[str], *, buckets: int, level: int) -> list[Spilled]:
+    """Divide rows by a hash of their keys, which is independent of the shuffle's and of other levels' hashes."""
+    spool = open_spool()
+    spilled = [Spilled(spool) for _ in range(buckets)]
+    for chunk, _ in chunks(batches, task().buffer_bytes // 4):
+        for number, part in _divided_by_hash(chunk, keys, partitions=buckets, seed=level + 1):
+            spilled[number].append(part)
+    return spilled
+
+
+# --- by position -----------------------------------------------------------------------------------------------------
+
+
+class AddPositions(OnBatches, frozen=True):
+    """Add a column that ascends with the order of the rows, across all tasks and branches."""
+
+    name: str
+    branch: int
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        position = (self.branch << _BRANCH_SHIFT) + (task().partition << _TASK_SHIFT)
+        for batch in items:
+            positions = np.arange(position, position + len(batch))
+            position += len(batch)
+            yield with_columns(batch, {self.name: number_column(positions)})
+
+
+class CountRecords(Operator, frozen=True):
+    """Store the number of the task's records, for `RowNumbers`."""
+
+    gives = "partitioned"
+
+    def run(self, items: Iterator[object]) -> Iterator[Part]:
+        yield _count_part(sum(1 for _ in items))
+
+
+class CountRows(Partitioner, frozen=True):
+    """Like `CountRecords`, for batches."""
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
+        yield _count_part(sum(map(len, items)))
+
+
+def _count_part(rows: int) -> Part:
+    return 0, batch_of({"rows": number_column(np.array([rows]))}, 1)
+
+
+class RowNumbers(Operator, frozen=True):
+    """An operator that knows the number of each row in the whole dataset, however that is divided into tasks.
+
+    `edges` are the broadcast edges with the counts of each branch, of which this task reads number `branch`.
+    """
+
+    edges: tuple[int, ...]
+    branch: int
+
+    def counts(self, edges: Sequence[int]) -> list[int]:
+        return [rows for batch in broadcast(edges) for rows in numbers_of(batch.column("rows")).tolist()]
+
+    def first_number(self) -> int:
+        earlier_branches = self.counts(self.edges[: self.branch])
+        own_branch = self.counts([self.edges[self.branch]])
+        return sum(earlier_branches) + sum(own_branch[: task().partition])
+
+
+class EvenRanges(RowNumbers, frozen=True):
+    """Partitions of consecutive rows, whose sizes differ by at most one row."""
+
+    takes = "batches"
+    gives = "partitioned"
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
+        partitions = task().output_partitions
+        total = sum(self.counts(self.edges))
+        number = self.first_number()
+        for batch in items:
+            while len(batch):
+                partition = number * partitions // total
+                end = -(-(partition + 1) * total // partitions)
+                part = batch.slice(0, end - number)
+                yield partition, part
+                number += len(part)
+                batch = batch.slice(len(part))
+
+
+class SampleRecords(RowNumbers, frozen=True):
+    """Keep each record with the probability `fraction`, as decided by the seed and the record's number."""
+
+    fraction: float
+    seed: int
+
+    def run(self, items: Iterator[object]) -> Iterator[object]:
+        starts = count(self.first_number(), _DECIDED_RECORDS)
+        masks = (self.are_kept(np.arange(start, start + _DECIDED_RECORDS)).tolist() for start in starts)
+        return compress(items, chain.from_iterable(masks))
+
+    def are_kept(self, numbers: Integers) -> Mask:
+        start = mix(np.array([self.seed], np.uint64) + _STEP)
+        random_bits = mix(start + numbers.view(np.uint64) * _STEP) >> np.uint64(11)
+        return random_bits < np.uint64(self.fraction * (1 << 53))
+
+
+class SampleRows(SampleRecords, frozen=True):
+    takes = "batches"
+    gives = "batches"
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        number = self.first_number()
+        for batch in items:
+            yield where(batch, self.are_kept(np.arange(number, number + len(batch))))
+            number += len(batch)
+
+
+class HeadRows(OnBatches, frozen=True):
+    """The first `count` rows."""
+
+    count: int
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        missing = self.count
+        while missing and (batch := next(items, None)) is not None:
+            batch = batch.slice(0, missing)
+            missing -= len(batch)
+            yield batch

@@ -1,0 +1,112 @@
+"""The arguments and the results of a `map_batches` function: Arrow data, data frames, or dicts of numpy arrays."""
+
+import sys
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING
+
+import numpy as np
+import pyarrow as pa
+
+from jobrunner.dataset.tables.batches import batch_of, columns_of
+from jobrunner.errors import Fatal
+from jobrunner.formats.tabular.widening import conform_batch, plain_schema
+from jobrunner.formats.values.rows import column_of
+from jobrunner.formats.values.types import NoColumn
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+
+def in_format(batch: pa.RecordBatch, batch_format: str) -> object:
+    """Return the argument of a function. A frame or an array is a copy, which the function may modify."""
+    if batch_format == "pandas":
+        return to_frame(pa.Table.from_batches([batch])).copy()
+    if batch_format == "numpy":
+        return {name: _to_numpy(column) for name, column in columns_of(batch).items()}
+    return batch
+
+
+def to_frame(table: pa.Table) -> "pd.DataFrame":
+    """Convert a table as pyarrow does, but give integers with nulls a nullable dtype instead of rounding them."""
+    import pandas as pd
+
+    frame = table.to_pandas(integer_object_nulls=True, use_threads=False)
+    for position, column in enumerate(table.columns):
+        if pa.types.is_integer(column.type) and column.null_count:
+            dtype = str(column.type).replace("uint", "UInt").replace("int", "Int")
+            frame.isetitem(position, pd.array(frame.iloc[:, position], dtype=dtype))
+    return frame
+
+
+def _to_numpy(column: pa.Array) -> np.ndarray:
+    """Integers with nulls become objects, since floats would round them. Lists of one length become a matrix."""
+    if pa.types.is_dictionary(column.type):
+        column = column.dictionary_decode()
+    if isinstance(column, pa.FixedShapeTensorArray) and not column.null_count:
+        return np.array(column.to_numpy_ndarray())
+    if pa.types.is_fixed_size_list(column.type) and not column.null_count:
+        items = _to_numpy(column.flatten())
+        return items.reshape(len(column), column.type.list_size, *items.shape[1:])
+    if pa.types.is_integer(column.type) and column.null_count:
+        return np.array(column.to_pylist(), object)
+    array: np.ndarray = column.to_numpy(zero_copy_only=False, writable=True)
+    return array
+
+
+def batches_in(result: object) -> Iterator[pa.RecordBatch]:
+    """Yield copies of the batches in the result of a function, which may reuse its memory. Raises Fatal."""
+    for batch in _as_batches(result):
+        names = batch.schema.names
+        if len(set(names)) < len(names):
+            raise Fatal(f"map_batches: the function returned columns with the same name: {names}; rename one")
+        if len(batch):
+            plain = conform_batch(batch, plain_schema(batch.schema))
+            yield batch_of({name: pa.concat_arrays([column]) for name, column in columns_of(plain).items()}, len(batch))
+
+
+def _as_batches(result: object) -> Iterator[pa.RecordBatch]:
+    pandas = sys.modules.get("pandas")
+    if isinstance(result, pa.RecordBatch):
+        yield result
+    elif isinstance(result, pa.Table):
+        yield from result.to_batches()
+    elif pandas is not None and isinstance(result, pandas.DataFrame):
+        has_named_index = any(name is not None for name in result.index.names)  # Such as the keys after a groupby.
+        yield from pa.Table.from_pandas(result, preserve_index=has_named_index, nthreads=1).to_batches()
+    elif isinstance(result, Mapping):
+        yield _batch_of_arrays(result)
+    elif hasattr(result, "__arrow_c_stream__"):
+        yield from pa.RecordBatchReader.from_stream(result)
+    else:
+        raise Fatal(
+            f"map_batches: the function returned a {type(result).__name__}, expected a pyarrow table or batch, a data "
+            "frame, a dict of arrays, or None"
+        )
+
+
+def _batch_of_arrays(arrays: Mapping[str, object]) -> pa.RecordBatch:
+    columns = {name: _column(name, values) for name, values in arrays.items()}
+    lengths = {name: len(column) for name, column in columns.items()}
+    if len(set(lengths.values())) > 1:
+        raise Fatal(f"map_batches: the function returned arrays of different lengths: {lengths}")
+    return batch_of(columns, max(lengths.values(), default=0))
+
+
+def _column(name: str, values: object) -> pa.Array:
+    if isinstance(values, pa.Array):
+        return values
+    if isinstance(values, np.ndarray) and values.ndim > 1:
+        items = _column(name, values.reshape(-1, *values.shape[2:]))
+        return pa.FixedSizeListArray.from_arrays(items, values.shape[1])
+    if isinstance(values, np.ndarray) and values.ndim == 1 and values.dtype.kind in "biufmM":
+        return pa.array(values)
+    if hasattr(values, "__arrow_c_stream__"):  # A chunked array, or a series.
+        return pa.chunked_array(values).combine_chunks()
+    if isinstance(values, list | tuple) or (isinstance(values, np.ndarray) and values.ndim):
+        try:
+            return column_of(list(values), path=name)
+        except NoColumn as error:
+            raise Fatal(f"map_batches: {error}") from None
+    raise Fatal(
+        f"map_batches: the function returned {values!r:.200} for the column {name!r}, expected an array or a list"
+    )

@@ -1,0 +1,327 @@
+"""Hash joins of record batches. The right side is indexed, and the left side streams past it.
+
+    shuffle     right ─► ByHash ─┐                            broadcast   right ─► StoreBatches ─┐ (to every task)
+                left ──► ByHash ─┴─► shuffle ─► ShuffleJoin               left ─────────────► BroadcastJoin
+
+If the right side of a shuffle join exceeds the task's buffer, both sides are divided into buckets on disk. A bucket
+that is still too large has a hot key. Its right rows are indexed in chunks, and its left rows are read once for each.
+
+Source: Kitsuregawa, Tanaka and Moto-oka, Application of Hash to Data Base Machine and Its Architecture, 1983.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from jobrunner.dataset.operators import OnBatches, Operator
+from jobrunner.dataset.records.joins import How
+from jobrunner.dataset.tables.batches import (
+    BATCH_ROWS,
+    Mask,
+    batch_of,
+    chunks,
+    columns_of,
+    concatenated,
+    nulls_of,
+    piece_bytes,
+    pieces,
+    row_bytes,
+    selected,
+    take,
+    take_in_pieces,
+    validity,
+    where,
+    with_columns,
+)
+from jobrunner.dataset.tables.exchange import LEVELS_MAX, Edges, broadcast, bucket_count, spill_buckets
+from jobrunner.dataset.tables.keys import Codes, comparable, stable_order, stored
+from jobrunner.encoding.arrow import Bytes, Integers, number_column, numbers_of
+from jobrunner.functions.context import StoredBatches, task
+
+_MISSING = -1
+
+
+class Matching(msgspec.Struct, frozen=True):
+    """A join of sides whose keys have the same types. The result has the columns of `left` and then of `right`.
+
+    In an outer join, the left keys are among those columns. A right row without a match has its own key there.
+    """
+
+    how: How
+    left_keys: tuple[str, ...]
+    right_keys: tuple[str, ...]
+    left: pa.Schema
+    right: pa.Schema
+
+    @property
+    def keeps_unmatched_left(self) -> bool:
+        return self.how in ("left", "outer")
+
+
+class _ValueIndex:
+    """Numbers in [0, size) for the distinct values of a result of `comparable`."""
+
+    def __init__(self, column: pa.Array) -> None:
+        self._values: pa.Array | None = None
+        self._low = np.uint64(0)
+        self._table: Integers | None = None
+        present = column.drop_null()
+        if column.type == pa.int64() and len(present):
+            self._fill_table(numbers_of(present))
+        if self._table is None:
+            self._values = pc.unique(present)
+            self.size = len(self._values)
+
+    @property
+    def is_direct(self) -> bool:
+        return self._table is not None
+
+    def _fill_table(self, numbers: Integers) -> None:
+        """Index integers in an array instead of a hash table, if their range is small enough."""
+        low = numbers.min()
+        span = int(numbers.max()) - int(low) + 1
+        if span > max(4 * len(numbers), task().buffer_bytes // 8):
+            return
+        is_used = np.zeros(span, np.bool_)
+        is_used[numbers - low] = True
+        used = np.flatnonzero(is_used)
+        self._low = low.astype(np.uint64)
+        self._table = np.full(span + 1, _MISSING, np.int32)  # The last entry is for values outside the range.
+        self._table[used] = np.arange(len(used))
+        self.size = len(used)
+
+    def find(self, column: pa.Array) -> Integers:
+        """Return the number of each value, or _MISSING."""
+        if self._table is None:
+            found = pc.index_in(column, value_set=self._values, skip_nulls=True)
+            numbers = stored(found, np.dtype(np.int32))
+            valid = validity(found)
+        else:
+            offsets = stored(column, np.dtype(np.uint64)) - self._low  # Smaller values wrap around.
+            np.minimum(offsets, np.uint64(len(self._table) - 1), out=offsets)
+            numbers = self._table[offsets.view(np.int64)]
+            valid = validity(column)
+        numbers = numbers.astype(np.int64)
+        if valid is not None:
+            numbers[~valid] = _MISSING
+        return numbers
+
+
+class _KeyIndex:
+    """Numbers in [0, size) for the distinct keys of a batch. A key with a null has none."""
+
+    def __init__(self, batch: pa.RecordBatch, keys: Sequence[str]) -> None:
+        self._columns = [_ValueIndex(comparable(batch.column(name))) for name in keys]
+        self._prefixes: list[_ValueIndex] = []  # For the first two columns, the first three, and so on.
+        self.numbers = self.find(batch, keys)
+        self.size = [*self._columns, *self._prefixes][-1].size
+
+    @property
+    def is_direct(self) -> bool:
+        return all(index.is_direct for index in (*self._columns, *self._prefixes))
+
+    def find(self, batch: pa.RecordBatch, keys: Sequence[str]) -> Integers:
+        numbers = self._columns[0].find(comparable(batch.column(keys[0])))
+        for position, (index, name) in enumerate(zip(self._columns[1:], keys[1:], strict=True)):
+            added = index.find(comparable(batch.column(name)))
+            is_found = (numbers != _MISSING) & (added != _MISSING)
+            pairs = number_column((numbers * index.size + added)[is_found])
+            if position == len(self._prefixes):
+                self._prefixes.append(_ValueIndex(pairs))
+            numbers = np.full(len(batch), _MISSING)
+            numbers[is_found] = self._prefixes[position].find(pairs)
+        return numbers
+
+
+class _Table:
+    """Right rows in memory. The rows with key number N are `rows[starts[N]:][:counts[N]]`."""
+
+    def __init__(self, matching: Matching, right: pa.RecordBatch) -> None:
+        self._matching = matching
+        self._index = _KeyIndex(right, matching.right_keys)
+        self._keys = [right.column(name) for name in matching.right_keys]
+        self._right = selected(right, matching.right.names)
+        self._is_key_matched = np.zeros(self._index.size + 1, np.bool_)  # Index -1, for _MISSING, is the last.
+        if matching.how in ("semi", "anti"):
+            return
+        numbers = self._index.numbers
+        with_key = np.flatnonzero(numbers != _MISSING)
+        self._counts = np.bincount(numbers[with_key], minlength=self._index.size + 1)
+        self._starts = np.cumsum(self._counts) - self._counts
+        self._is_unique = len(with_key) == self._index.size
+        # One more entry, so that unmatched rows have something to point to.
+        self._rows = np.append(with_key[stable_order(Codes(numbers[with_key], self._index.size + 1))], 0)
+        self._row_bytes = np.append(row_bytes(self._right), 0)
+
+    def probes(self, left: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        """Return the left rows in batches that are worth a lookup: Arrow builds its hash table again for each."""
+        if self._index.is_direct:
+            return filter(len, left)
+        bytes_max = min(64 * len(self._right), task().buffer_bytes // 2)
+        if bytes_max < piece_bytes() // 8:
+            return filter(len, left)
+        return (chunk for chunk, _ in chunks(left, max(bytes_max, piece_bytes())))
+
+    def find(self, left: pa.RecordBatch) -> Integers:
+        numbers = self._index.find(left, self._matching.left_keys)
+        if self._matching.how == "outer":
+            self._is_key_matched[numbers] = True
+            self._is_key_matched[_MISSING] = False
+        return numbers
+
+    def join(self, left: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
+        """Join left rows with a table that holds all right rows. The result is in the order of the left rows."""
+        numbers = self.find(left)
+        how = self._matching.how
+        if how in ("semi", "anti"):
+            is_kept = (numbers != _MISSING) == (how == "semi")
+            yield where(selected(left, self._matching.left.names), is_kept)
+        else:
+            yield from self.pairs(left, numbers, keeps_unmatched=self._matching.keeps_unmatched_left)
+
+    def pairs(self, left: pa.RecordBatch, numbers: Integers, *, keeps_unmatched: bool) -> Iterator[pa.RecordBatch]:
+        left = selected(left, self._matching.left.names)
+        left_bytes = None
+        if not self._is_unique:
+            left_bytes = row_bytes(left)
+        for left_rows, right_rows in self._row_numbers(numbers, keeps_unmatched=keeps_unmatched):
+            sizes = self._row_bytes[right_rows]
+            if left_bytes is not None:
+                sizes += left_bytes[left_rows]
+            for piece in pieces(sizes, piece_bytes()):
+                task().progress()
+                rows = left_rows[piece]
+                is_matched = None
+                if keeps_unmatched:
+                    is_matched = numbers[rows] != _MISSING
+                added = take(self._right, right_rows[piece], is_matched)
+                yield with_columns(self._left_rows(left, rows), columns_of(added))
+
+    def _left_rows(self, left: pa.RecordBatch, rows: Integers) -> pa.RecordBatch:
+        are_consecutive = self._is_unique and rows[-1] - rows[0] == len(rows) - 1
+        if are_consecutive:
+            return left.slice(rows[0], len(rows))
+        return take(left, rows)
+
+    def _row_numbers(self, numbers: Integers, *, keeps_unmatched: bool) -> Iterator[tuple[Integers, Integers]]:
+        """Yield the numbers of the left and the right rows that make up the result, a limited number at once."""
+        if keeps_unmatched:
+            left_rows = np.arange(len(numbers))
+        else:
+            left_rows = np.flatnonzero(numbers != _MISSING)
+            numbers = numbers[left_rows]
+        starts = self._starts[numbers]
+        if self._is_unique or not len(numbers):
+            yield left_rows, self._rows[starts]
+            return
+        counts = np.maximum(self._counts[numbers], 1)
+        ends = np.cumsum(counts)
+        shifts = starts - (ends - counts)  # From a position in the result to one in `_rows`.
+        for first in range(0, ends[-1], BATCH_ROWS):
+            positions = np.arange(first, min(first + BATCH_ROWS, ends[-1]))
+            owners = np.searchsorted(ends, positions, side="right")
+            yield left_rows[owners], self._rows[positions + shifts[owners]]
+
+    def unmatched_right(self) -> Iterator[pa.RecordBatch]:
+        """Yield what an outer join adds once all left rows have been looked up."""
+        if self._matching.how != "outer":
+            return
+        rows = np.flatnonzero(~self._is_key_matched[self._index.numbers])
+        with_keys = with_columns(self._right, dict(zip(self._matching.left_keys, self._keys, strict=True)))
+        for right in take_in_pieces(with_keys, rows, piece_bytes()):
+            yield batch_of(nulls_of(self._matching.left, len(right)) | columns_of(right), len(right))
+
+
+def _joined(
+    matching: Matching, left: Iterable[pa.RecordBatch], right: pa.RecordBatch | None
+) -> Iterator[pa.RecordBatch]:
+    """Join with all right rows, of which there may be none."""
+    if right is None:
+        for batch in left:
+            yield from _left_only(matching, batch, np.zeros(len(batch), np.bool_))
+        return
+    table = _Table(matching, right)
+    for batch in table.probes(left):
+        yield from table.join(batch)
+    yield from table.unmatched_right()
+
+
+def _left_only(matching: Matching, left: pa.RecordBatch, is_matched: Mask) -> Iterator[pa.RecordBatch]:
+    """Yield the results that are not made of a left and a right row."""
+    left = selected(left, matching.left.names)
+    if matching.how == "semi":
+        yield where(left, is_matched)
+    elif matching.how != "inner":
+        unmatched = where(left, ~is_matched)
+        yield with_columns(unmatched, nulls_of(matching.right, len(unmatched)))
+
+
+def _joined_in_chunks(matching: Matching, left: StoredBatches, right: StoredBatches) -> Iterator[pa.RecordBatch]:
+    """Join with right rows that do not fit in memory. It takes one bit for each left row."""
+    matched_bits: dict[int, Bytes] = {}  # By left batch.
+    for chunk, _ in chunks(right, task().buffer_bytes // 2):
+        table = _Table(matching, chunk)
+        for position, batch in enumerate(left):
+            numbers = table.find(batch)
+            bits = np.packbits(numbers != _MISSING)
+            if position in matched_bits:
+                bits |= matched_bits[position]
+            matched_bits[position] = bits
+            if matching.how not in ("semi", "anti"):
+                yield from table.pairs(batch, numbers, keeps_unmatched=False)
+        yield from table.unmatched_right()
+    for position, batch in enumerate(left):
+        is_matched = np.unpackbits(matched_bits[position], count=len(batch)).view(np.bool_)
+        yield from _left_only(matching, batch, is_matched)
+
+
+def _whole(batches: Iterable[pa.RecordBatch]) -> pa.RecordBatch | None:
+    held = list(batches)
+    if not held:
+        return None
+    return concatenated(held)
+
+
+class BroadcastJoin(OnBatches, frozen=True):
+    """A join with rows that every task holds in memory. `edges` are the broadcast edges that carry them."""
+
+    matching: Matching
+    edges: tuple[int, ...]
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        yield from _joined(self.matching, items, _whole(broadcast(self.edges)))
+
+
+class ShuffleJoin(Operator, frozen=True):
+    """A join of one partition of each side. The first `left_edges` of the stage's edges carry the left side."""
+
+    matching: Matching
+    left_edges: int
+
+    takes = "stored"
+    gives = "batches"
+
+    def run(self, items: Iterator[StoredBatches]) -> Iterator[pa.RecordBatch]:
+        edges = list(items)
+        return self._join(Edges(edges[: self.left_edges]), Edges(edges[self.left_edges :]), level=0)
+
+    def _join(self, left: StoredBatches, right: StoredBatches, *, level: int) -> Iterator[pa.RecordBatch]:
+        matching = self.matching
+        bytes_max = task().buffer_bytes // 2  # The index may be larger than the rows.
+        if right.bytes <= bytes_max:
+            yield from _joined(matching, left, _whole(right))
+            return
+        if level == LEVELS_MAX:
+            yield from _joined_in_chunks(matching, left, right)
+            return
+        buckets = bucket_count(right.bytes, bytes_max)
+        rights = spill_buckets(right, matching.right_keys, buckets=buckets, level=level)
+        lefts = spill_buckets(left, matching.left_keys, buckets=buckets, level=level)
+        for left_bucket, right_bucket in zip(lefts, rights, strict=True):
+            next_level = level + 1
+            if right_bucket.bytes > 0.9 * right.bytes:  # A hot key, which no hash divides.
+                next_level = LEVELS_MAX
+            yield from self._join(left_bucket, right_bucket, level=next_level)

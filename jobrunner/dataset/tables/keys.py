@@ -1,0 +1,291 @@
+"""Comparing, numbering and hashing the rows of key columns, with the rules of `functions/keys.py`.
+
+Each column is first reduced to integers, decimals or byte strings that compare as its values should: all NaNs are one
+value above infinity, -0.0 equals 0.0, and a time is its instant. Arrow's own kernels tell those values apart.
+
+The rows of several columns then become one integer *code* each, so grouping and sorting work on a single array.
+"""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import msgspec
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from jobrunner.dataset.tables.batches import Mask, concatenated, selected, validity, with_validity
+from jobrunner.encoding.arrow import Integers, Words, number_column, numbers_of, numpy_type
+from jobrunner.shuffle.kernels.partition import hash_column, mix
+
+_CODES_MAX = 1 << 32  # Of one column. The product with the number of rows must fit in 63 bits.
+_INT64_MAX = (1 << 63) - 1
+_SIGN = np.int64(-1 << 63)
+_NULL_HASH = np.uint64(0x9E3779B97F4A7C15)
+_BYTE_STRINGS = (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
+NAN_NUMBER = 0x7FF8000000000000  # What `comparable` makes of every NaN.
+
+
+class SortKey(msgspec.Struct, frozen=True):
+    name: str
+    descending: bool = False
+    nulls_last: bool = False
+
+
+class Codes(NamedTuple):
+    """A number in [0, limit) for each row. Two rows have the same number exactly if their keys are equal."""
+
+    numbers: Integers
+    limit: int
+
+
+class Groups(NamedTuple):
+    ids: Integers  # For each row, the index of its group in `first_rows`.
+    first_rows: Integers
+
+
+def value_type(kind: pa.DataType) -> pa.DataType:
+    """Return the type of a dictionary's values, or any other type itself."""
+    if pa.types.is_dictionary(kind):
+        return kind.value_type
+    return kind
+
+
+def is_comparable(kind: pa.DataType) -> bool:
+    """Return whether these kernels can compare the values of a type."""
+    kind = value_type(kind)
+    if isinstance(kind, pa.BaseExtensionType):
+        return is_comparable(kind.storage_type)
+    if pa.types.is_interval(kind):
+        return False
+    is_scalar = pa.types.is_primitive(kind) or pa.types.is_decimal(kind) or pa.types.is_null(kind)
+    return bool(is_scalar or pa.types.is_fixed_size_binary(kind) or kind in _BYTE_STRINGS)
+
+
+def comparable(column: pa.Array) -> pa.Array:
+    """Return int64, decimal128, decimal256 or byte strings with the equality, the order and the nulls of a column."""
+    kind = column.type
+    if kind == pa.int64() or kind in _BYTE_STRINGS:
+        return column
+    if pa.types.is_dictionary(kind):
+        return comparable(column.dictionary_decode())
+    if isinstance(column, pa.ExtensionArray):
+        return comparable(column.storage)
+    if pa.types.is_decimal(kind):
+        if kind.bit_width < 128:
+            return column.cast(pa.decimal128(kind.precision, kind.scale))
+        return column
+    if pa.types.is_fixed_size_binary(kind):
+        return column.cast(pa.binary())
+    if pa.types.is_null(kind) or pa.types.is_boolean(kind):
+        return column.cast(pa.int64())
+    return with_validity(pa.int64(), _ordered_numbers(column), validity(column))
+
+
+def _ordered_numbers(column: pa.Array) -> Integers:
+    kind = column.type
+    if pa.types.is_floating(kind):
+        floats = float_values(column) + 0.0  # The sum of -0.0 and 0.0 is 0.0.
+        bits = np.where(np.isnan(floats), NAN_NUMBER, floats.view(np.int64))
+        bits ^= (bits >> 63) & _INT64_MAX  # The magnitude of a negative float counts downwards.
+        return bits
+    if kind == pa.uint64():
+        shifted: Integers = stored(column, np.dtype(np.int64)) ^ _SIGN
+        return shifted
+    if pa.types.is_integer(kind):
+        return stored(column, numpy_type(kind)).astype(np.int64)
+    return stored(column, np.dtype(f"int{kind.bit_width}")).astype(np.int64, copy=False)
+
+
+def float_values(column: pa.Array) -> npt.NDArray[np.float64]:
+    """Return floats of any width as float64, with 0.0 for nulls."""
+    with np.errstate(invalid="ignore"):  # Any bits may be stored under a null, such as a signalling NaN.
+        floats = stored(column, numpy_type(column.type)).astype(np.float64, copy=False)
+    valid = validity(column)
+    if valid is None:
+        return floats
+    return np.where(valid, floats, 0.0)
+
+
+def stored(column: pa.Array, dtype: np.dtype) -> np.ndarray:
+    """Return the data of a fixed-width column without a copy. Under a null it is arbitrary."""
+    if not len(column):
+        return np.empty(0, dtype)
+    return np.frombuffer(column.buffers()[1], dtype, len(column), column.offset * dtype.itemsize)
+
+
+def words_of(column: pa.Array) -> Integers:
+    """Return int64 or decimals as rows of 64-bit words in two's complement, lowest first, with 0 for nulls."""
+    width = column.type.bit_width // 64
+    words: Integers = stored(column, np.dtype((np.int64, (width,)))).reshape(-1, width)
+    valid = validity(column)
+    if valid is None:
+        return words
+    return np.where(valid[:, np.newaxis], words, 0)
+
+
+def fit_one_word(words: Integers) -> bool:
+    return bool((words[:, 1:] == words[:, :1] >> 63).all())
+
+
+def as_int64(column: pa.Array) -> Integers | None:
+    """Return a result of `comparable` as numbers, with 0 for nulls. Return None unless all values fit in int64."""
+    if column.type in _BYTE_STRINGS:
+        return None
+    words = words_of(column)
+    if not fit_one_word(words):
+        return None
+    return words[:, 0]
+
+
+# --- codes -----------------------------------------------------------------------------------------------------------
+
+
+def ranks(column: pa.Array) -> Integers:
+    """Return numbers in the order of the values of a column. Those of nulls are arbitrary."""
+    column = comparable(column)
+    numbers = as_int64(column)
+    if numbers is None:
+        return _dictionary_codes(column, is_ordered=True).numbers
+    return numbers
+
+
+def _value_codes(column: pa.Array, valid: Mask | None, *, is_ordered: bool) -> Codes:
+    """Return the codes of a result of `comparable`. Those of nulls are arbitrary, but below the limit."""
+    numbers = as_int64(column)
+    if numbers is None:
+        return _dictionary_codes(column, is_ordered=is_ordered)
+    if valid is not None:
+        numbers = np.where(valid, numbers, numbers[valid.argmax()])
+    low = int(numbers.min())
+    limit = int(numbers.max()) - low + 1
+    if limit <= _CODES_MAX:
+        return Codes(numbers - low, limit)
+    return _dense_codes(numbers, is_ordered=is_ordered)
+
+
+def _dictionary_codes(column: pa.Array, *, is_ordered: bool) -> Codes:
+    encoded = pc.dictionary_encode(column, null_encoding="encode")
+    numbers = numbers_of(encoded.indices).astype(np.int64)
+    limit = len(encoded.dictionary)
+    if not is_ordered:
+        return Codes(numbers, limit)
+    rank_of_entry = np.empty(limit, np.int64)
+    rank_of_entry[numbers_of(pc.sort_indices(encoded.dictionary))] = np.arange(limit)
+    return Codes(rank_of_entry[numbers], limit)
+
+
+def _dense_codes(numbers: Integers, *, is_ordered: bool) -> Codes:
+    """Return codes whose limit is the number of distinct values."""
+    if not is_ordered:
+        return _dictionary_codes(number_column(numbers), is_ordered=False)
+    order = np.argsort(numbers)
+    in_order = numbers[order]
+    rank_in_order = np.zeros(len(numbers), np.int64)
+    np.cumsum(in_order[1:] != in_order[:-1], out=rank_in_order[1:])
+    dense = np.empty_like(rank_in_order)
+    dense[order] = rank_in_order
+    return Codes(dense, int(rank_in_order[-1]) + 1)
+
+
+def _key_codes(column: pa.Array, key: SortKey, *, is_ordered: bool) -> Codes:
+    column = comparable(column)
+    valid = validity(column)
+    numbers, limit = _value_codes(column, valid, is_ordered=is_ordered)
+    if key.descending:
+        numbers = limit - 1 - numbers
+    if valid is None:
+        return Codes(numbers, limit)
+    if key.nulls_last:
+        return Codes(np.where(valid, numbers, limit), limit + 1)
+    return Codes(np.where(valid, numbers + 1, 0), limit + 1)
+
+
+def row_codes(batch: pa.RecordBatch, keys: Sequence[SortKey], *, is_ordered: bool = True) -> Codes:
+    """Return a code for each row of a batch that is not empty. With `is_ordered`, they are in the order of `keys`."""
+    if not keys:
+        return Codes(np.zeros(len(batch), np.int64), 1)
+    codes = _key_codes(batch.column(keys[0].name), keys[0], is_ordered=is_ordered)
+    for key in keys[1:]:
+        added = _key_codes(batch.column(key.name), key, is_ordered=is_ordered)
+        if codes.limit * added.limit > _INT64_MAX:
+            codes = _dense_codes(codes.numbers, is_ordered=is_ordered)
+            if codes.limit == len(batch):  # There are no ties left to break.
+                break
+        codes = Codes(codes.numbers * added.limit + added.numbers, codes.limit * added.limit)
+    return codes
+
+
+def stable_order(codes: Codes) -> Integers:
+    """Return the row numbers in the order of their codes. Equal codes keep their order."""
+    rows = len(codes.numbers)
+    if codes.limit <= 1 << 16:  # numpy has a radix sort for these types.
+        return np.argsort(codes.numbers.astype(np.min_scalar_type(codes.limit - 1)), kind="stable")
+    row_bits = rows.bit_length()
+    if codes.limit << row_bits > _INT64_MAX:
+        codes = _dense_codes(codes.numbers, is_ordered=True)
+    # With the row number in the low bits all values differ, so the much faster unstable sort gives the same result.
+    packed: Integers = (codes.numbers << row_bits) | np.arange(rows)
+    packed.sort()
+    return packed & ((1 << row_bits) - 1)
+
+
+def sort_order(batch: pa.RecordBatch, keys: Sequence[SortKey]) -> Integers:
+    return stable_order(row_codes(batch, keys))
+
+
+def _equality_codes(batch: pa.RecordBatch, names: Sequence[str]) -> Codes:
+    return row_codes(batch, list(map(SortKey, names)), is_ordered=False)
+
+
+def groups_of(batch: pa.RecordBatch, names: Sequence[str]) -> Groups:
+    """Group the rows of a batch that is not empty. Null is a key like any other."""
+    rows = len(batch)
+    codes = _equality_codes(batch, names)
+    if codes.limit > 4 * rows:
+        codes = _dense_codes(codes.numbers, is_ordered=False)
+    first_rows = np.full(codes.limit, rows)
+    np.minimum.at(first_rows, codes.numbers, np.arange(rows))
+    is_used = first_rows < rows
+    if is_used.all():
+        return Groups(codes.numbers, first_rows)
+    id_of_code = np.cumsum(is_used) - 1
+    return Groups(id_of_code[codes.numbers], first_rows[is_used])
+
+
+def group_starts(batch: pa.RecordBatch, names: Sequence[str], previous: pa.RecordBatch | None) -> Integers:
+    """Return the numbers of the rows whose key differs from the row before, which may be the last of `previous`."""
+    keys = selected(batch, names)
+    if previous is None:
+        numbers = _equality_codes(keys, names).numbers
+        return np.flatnonzero(np.diff(numbers, prepend=-1))
+    last = selected(previous, names).slice(len(previous) - 1)
+    numbers = _equality_codes(concatenated([last, keys]), names).numbers
+    return np.flatnonzero(np.diff(numbers))
+
+
+# --- hashes ----------------------------------------------------------------------------------------------------------
+
+
+def row_hashes(batch: pa.RecordBatch, names: Sequence[str], *, seed: int = 0) -> Words:
+    """Hash the keys of each row. Different seeds give independent hashes."""
+    hashes: Words = np.full(len(batch), seed, np.uint64)
+    for name in names:
+        hashes = mix((hashes + _NULL_HASH) ^ _value_hashes(comparable(batch.column(name))))
+    return hashes
+
+
+def _value_hashes(column: pa.Array) -> Words:
+    valid = validity(column)
+    if valid is not None:
+        hashes: Words = np.full(len(column), _NULL_HASH)
+        hashes[valid] = _value_hashes(column.drop_null())
+        return hashes
+    if column.type in _BYTE_STRINGS:
+        return hash_column(column)
+    words = words_of(column).view(np.uint64)
+    hashes = words[:, 0]
+    for place in range(1, words.shape[1]):
+        hashes = mix(hashes) ^ words[:, place]
+    return hashes

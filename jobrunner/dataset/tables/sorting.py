@@ -1,0 +1,263 @@
+"""Sorting in bounded memory, and partitioning by range.
+
+    stored rows ─┬─► SampleKeys ─┐ (broadcast)
+                 └─────────────► ByRange ─► shuffle ─► Sort
+
+Every sort is stable. A shuffle delivers rows by task and then in the order written, so rows with equal keys keep the
+order that they had in the dataset.
+
+Source: O'Malley, TeraByte Sort on Apache Hadoop, 2008 (sampled cut points).
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby, pairwise
+from operator import itemgetter
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from jobrunner.dataset.operators import Group, OnBatches, Operator, dict_rows, small_batches
+from jobrunner.dataset.tables.batches import (
+    Spilled,
+    chunks,
+    columns_of,
+    concatenated,
+    open_spool,
+    piece_bytes,
+    selected,
+    take,
+    take_in_pieces,
+    with_columns,
+)
+from jobrunner.dataset.tables.exchange import Part, Partitioner, broadcast, divided
+from jobrunner.dataset.tables.keys import Codes, SortKey, group_starts, row_codes, sort_order
+from jobrunner.encoding.arrow import number_column, numbers_of
+from jobrunner.functions.context import task
+from jobrunner.functions.total_order import CUT_BYTES_MAX
+from jobrunner.shuffle.kernels.groups import read_once
+
+_MERGED_RUNS_MAX = 32
+_STAGE_KEYS = 16_384  # The size of the sample that every task receives, unless the stage has very many tasks.
+_TASK_KEYS_MIN = 16
+_TASK_KEYS_MAX = 1_024
+_WEIGHT = "__jobrunner_weight__"
+
+
+def _names(keys: Sequence[SortKey]) -> list[str]:
+    return [key.name for key in keys]
+
+
+def sorted_batches(batches: Iterable[pa.RecordBatch], keys: Sequence[SortKey]) -> Iterator[pa.RecordBatch]:
+    """Yield the rows in order. What exceeds the task's buffer is spilled as sorted runs, which are then merged."""
+    run_piece_bytes = piece_bytes(per_buffer=2 * _MERGED_RUNS_MAX)
+    spool = open_spool()
+    runs: list[Iterable[pa.RecordBatch]] = []
+    for chunk, is_last in chunks(batches, task().buffer_bytes):
+        order = sort_order(chunk, keys)
+        if is_last:
+            runs.append(take_in_pieces(chunk, order, piece_bytes()))
+        else:
+            runs.append(Spilled(spool, take_in_pieces(chunk, order, run_piece_bytes)))
+        del chunk, order  # Otherwise they stay in memory while the next chunk is read.
+    while len(runs) > _MERGED_RUNS_MAX:
+        spool = open_spool()
+        longer_runs: list[Iterable[pa.RecordBatch]] = []
+        for start in range(0, len(runs), _MERGED_RUNS_MAX):
+            merged = _merged(runs[start : start + _MERGED_RUNS_MAX], keys)
+            longer_runs.append(Spilled(spool, (piece for piece, _ in chunks(merged, run_piece_bytes))))
+        runs = longer_runs
+    yield from _merged(runs, keys)
+
+
+class _Cursor:
+    """The next rows of a sorted run."""
+
+    def __init__(self, run: Iterable[pa.RecordBatch], *, bytes_min: int) -> None:
+        self.held: list[pa.RecordBatch] = []
+        self.has_more = True
+        self._batches = iter(run)
+        self._bytes_min = bytes_min
+
+    def fill(self) -> None:
+        size = sum(batch.nbytes for batch in self.held)
+        while self.has_more and (not self.held or size < self._bytes_min):
+            batch = next(self._batches, None)
+            if batch is None:
+                self.has_more = False
+            else:
+                self.held.append(batch)
+                size += batch.nbytes
+
+    def pop(self, rows: int) -> Iterator[pa.RecordBatch]:
+        while rows:
+            first = self.held.pop(0)
+            if len(first) > rows:
+                self.held.insert(0, first.slice(rows))
+                first = first.slice(0, rows)
+            rows -= len(first)
+            yield first
+
+
+def _merged(runs: Sequence[Iterable[pa.RecordBatch]], keys: Sequence[SortKey]) -> Iterator[pa.RecordBatch]:
+    """Merge sorted runs. Each round sorts the rows in memory, and gives those that no unread row can precede."""
+    if len(runs) <= 1:
+        for run in runs:
+            yield from run
+        return
+    cursors = [_Cursor(run, bytes_min=piece_bytes(per_buffer=4 * len(runs))) for run in runs]
+    while True:
+        for cursor in cursors:
+            cursor.fill()
+        cursors = [cursor for cursor in cursors if cursor.held]
+        if not cursors:
+            return
+        held_keys = [selected(batch, _names(keys)) for cursor in cursors for batch in cursor.held]
+        order = sort_order(concatenated(held_keys), keys)
+        ends = np.cumsum([sum(map(len, cursor.held)) for cursor in cursors])
+        rank_of_row = np.empty_like(order)
+        rank_of_row[order] = np.arange(len(order))
+        last_rows = ends[[cursor.has_more for cursor in cursors]] - 1
+        ready = int(rank_of_row[last_rows].min(initial=len(order) - 1)) + 1
+        ready_before_row = np.concatenate([[0], np.cumsum(rank_of_row < ready)])
+        counts = np.diff(ready_before_row[ends], prepend=0).tolist()
+        parts = [part for cursor, rows in zip(cursors, counts, strict=True) for part in cursor.pop(rows)]
+        yield take(concatenated(parts), ready_before_row[order[:ready]])
+
+
+class Sort(OnBatches, frozen=True):
+    keys: tuple[SortKey, ...]
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        return sorted_batches(items, self.keys)
+
+
+class TopRows(OnBatches, frozen=True):
+    """The first `count` rows of `Sort`. They must fit in memory."""
+
+    keys: tuple[SortKey, ...]
+    count: int
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        best: list[pa.RecordBatch] = []
+        for batch in filter(len, items):
+            best = [self._top(concatenated([*best, self._top(batch)]))]
+        yield from best
+
+    def _top(self, batch: pa.RecordBatch) -> pa.RecordBatch:
+        return take(batch, sort_order(batch, self.keys)[: self.count])
+
+
+# --- by range --------------------------------------------------------------------------------------------------------
+
+
+class SampleKeys(Partitioner, frozen=True):
+    """Store the keys of evenly spaced rows, with the number of rows that each stands for."""
+
+    keys: tuple[SortKey, ...]
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
+        wanted = min(max(_STAGE_KEYS // task().stage_tasks, _TASK_KEYS_MIN), _TASK_KEYS_MAX)
+        sample: list[pa.RecordBatch] = []  # Every row of the task whose number is a multiple of `stride`.
+        stride = 1
+        seen = 0
+        for batch in items:
+            while (seen + len(batch)) // stride > 2 * wanted:
+                stride *= 2
+                if sample:
+                    earlier = concatenated(sample)
+                    sample = [take(earlier, np.arange(0, len(earlier), 2))]
+            rows = np.arange(-seen % stride, len(batch), stride)
+            if len(rows):
+                sample.append(_shortened(take(selected(batch, _names(self.keys)), rows)))
+            seen += len(batch)
+        for keys in sample:
+            yield 0, with_columns(keys, {_WEIGHT: number_column(np.full(len(keys), stride))})
+
+
+def _shortened(keys: pa.RecordBatch) -> pa.RecordBatch:
+    """Truncate long keys, since a prefix is an equally valid cut point."""
+    columns = {}
+    for name, column in columns_of(keys).items():
+        if column.type in (pa.string(), pa.large_string()):
+            columns[name] = pc.utf8_slice_codeunits(column, 0, CUT_BYTES_MAX)
+        elif column.type in (pa.binary(), pa.large_binary()):
+            columns[name] = pc.binary_slice(column, 0, CUT_BYTES_MAX)
+    return with_columns(keys, columns)
+
+
+class ByRange(Partitioner, frozen=True):
+    """Partitions that are in the order of the keys. `edges` are the broadcast edges that carry `SampleKeys`."""
+
+    keys: tuple[SortKey, ...]
+    edges: tuple[int, ...]
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
+        partitions = task().output_partitions
+        cuts = None
+        for batch in filter(len, items):
+            if partitions == 1:
+                yield 0, batch
+                continue
+            if cuts is None:
+                cuts = self._cuts(partitions)
+            cuts_and_keys = concatenated([cuts, selected(batch, _names(self.keys))])
+            numbers = row_codes(cuts_and_keys, self.keys).numbers
+            chosen = np.searchsorted(numbers[: len(cuts)], numbers[len(cuts) :], side="right")
+            yield from divided(batch, Codes(chosen, partitions))
+
+    def _cuts(self, partitions: int) -> pa.RecordBatch:
+        """Return the lower bounds of all partitions but the first."""
+        sample = concatenated(list(broadcast(self.edges)))
+        order = sort_order(sample, self.keys)
+        rows_so_far = np.cumsum(numbers_of(sample.column(_WEIGHT))[order])
+        shares = np.arange(1, partitions) * (rows_so_far[-1] / partitions)
+        chosen = order[np.searchsorted(rows_so_far, shares, side="right")]
+        return take(selected(sample, _names(self.keys)), chosen)
+
+
+# --- groups ----------------------------------------------------------------------------------------------------------
+
+
+def group_pieces(batches: Iterable[pa.RecordBatch], keys: Sequence[str]) -> Iterator[tuple[pa.RecordBatch, list[int]]]:
+    """Yield each sorted batch with the numbers of the rows at which a group starts."""
+    previous = None
+    for batch in filter(len, batches):
+        yield batch, group_starts(batch, keys, previous).tolist()
+        previous = batch
+
+
+class RowGroups(Operator, frozen=True):
+    """The groups of sorted batches as a reduce function receives them: a key, and an iterator of dicts."""
+
+    keys: tuple[str, ...]
+    is_tuple: bool
+    columns: tuple[str, ...]  # Those of the dicts.
+
+    takes = "batches"
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Group]:
+        for (_, key), lists in groupby(self._row_lists(items), itemgetter(0)):
+            rows = read_once(map(itemgetter(1), lists))
+            rows.key = key
+            yield key, rows
+
+    def _row_lists(self, batches: Iterator[pa.RecordBatch]) -> Iterator[tuple[tuple[int, object], Sequence[object]]]:
+        """Yield lists of rows, each with the number and the key of its group."""
+        group: tuple[int, object] = (0, None)
+        for batch, starts in group_pieces(small_batches(batches), self.keys):
+            rows = dict_rows(selected(batch, self.columns))
+            first_keys = take(selected(batch, self.keys), np.array(starts, np.int64))
+            keys = map(self._key_of, dict_rows(first_keys))
+            bounds = [*starts, len(rows)]
+            if bounds[0]:
+                yield group, rows[: bounds[0]]
+            for key, (start, stop) in zip(keys, pairwise(bounds), strict=True):
+                task().progress()
+                group = (group[0] + 1, key)
+                yield group, rows[start:stop]
+
+    def _key_of(self, row: dict[str, object]) -> object:
+        if self.is_tuple:
+            return tuple(row[name] for name in self.keys)
+        return row[self.keys[0]]

@@ -1,0 +1,363 @@
+"""Datasets with a schema, run in this process. The operators on Python values give the expected values and order."""
+
+import math
+import random
+from collections.abc import Callable, Iterator
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+import jobrunner as jr
+from tests.support.arrow_columns import COLUMNS
+
+c = jr.col
+SPILLING = {"shuffle.buffer_bytes_max": 65_536}
+Source = Callable[..., jr.Dataset[Any]]
+
+
+@pytest.fixture
+def source(tmp_path: Path) -> Source:
+    """A function that stores columns in `files` Arrow files, and returns their dataset."""
+    numbers = count()
+
+    def stored(*, files: int = 1, **columns: Any) -> jr.Dataset[Any]:
+        table = pa.table(columns)
+        directory = tmp_path / f"table{next(numbers)}"
+        directory.mkdir()
+        size = max(1, -(-len(table) // files))
+        for number in range(files):
+            with pa.ipc.new_file(directory / f"{number}.arrow", table.schema) as writer:
+                writer.write(table.slice(number * size, size))
+        return jr.read(directory, "arrow")
+
+    return stored
+
+
+def collect(dataset: jr.Dataset[Any], **options: Any) -> list[Any]:
+    return dataset.collect(inline=True, **{"slots": 2, **options})
+
+
+def as_records(dataset: jr.Dataset[Any]) -> jr.Dataset[Any]:
+    return dataset.map(lambda row: row)
+
+
+def failure(dataset: jr.Dataset[Any]) -> str:
+    with pytest.raises(jr.TaskError) as caught:
+        collect(dataset)
+    return "\n".join([str(caught.value.__cause__), str(caught.value), *getattr(caught.value, "__notes__", ())])
+
+
+def stage_names(dataset: jr.Dataset[Any]) -> list[str]:
+    return [stage.name for stage in dataset.to_job("parquet").graph.stages]
+
+
+# --- types -----------------------------------------------------------------------------------------------------------
+
+
+def test_carried_columns_of_all_types_keep_their_types_and_values(source: Source) -> None:
+    rows = source(n=[2, 0, 1], **COLUMNS)
+    keys = source(n=[0, 1, 2, 2])
+    carried = rows.filter(lambda row: True).join(keys, "n", how="left", broadcast=False).distinct("n").sort("n")
+    assert carried.schema == rows.schema
+    result = carried.to_arrow(inline=True, slots=2, reducers=2)
+    assert result.schema == rows.schema
+    assert result.to_pylist() == rows.to_arrow(inline=True).take([1, 2, 0]).to_pylist()
+
+
+def test_schema_follows_every_operation(source: Source) -> None:
+    sales = source(shop=pa.array([1], pa.int8()), price=pa.array([2], pa.decimal128(9, 2)), tags=[["a"]])
+    assert sales.explode("tags").rename({"tags": "tag"}).drop("price").sample(0.5).limit(1).schema == pa.schema(
+        {"shop": pa.int8(), "tag": pa.string()}
+    )
+    totals = sales.groupby(["shop", c("shop") + 1]).aggregate(
+        sum=jr.Sum("price"), mean=jr.Mean("price"), top=jr.TopK(2, "price"), first=jr.First("tags"), n=jr.Count()
+    )
+    assert totals.schema == pa.schema(
+        {
+            "shop": pa.int8(),
+            "key_1": pa.int64(),
+            "sum": pa.decimal128(38, 2),
+            "mean": pa.float64(),
+            "top": pa.list_(pa.decimal128(9, 2)),
+            "first": pa.list_(pa.string()),
+            "n": pa.int64(),
+        }
+    )
+    assert totals.to_arrow(inline=True).schema == totals.schema
+    assert sales.union(source(shop=[300], note=["x"])).schema.types[::3] == [pa.int64(), pa.string()]
+    assert sales.sort(len).distinct(len).schema == sales.schema
+    assert sales.map(dict).schema is sales.groupby(len).aggregate().schema is jr.from_items([{"a": 1}]).schema is None
+
+
+def test_declared_schema_types_the_results_of_functions() -> None:
+    schema = pa.schema({"n": pa.int8(), "note": pa.string()})
+    numbers = jr.from_items([1, 2])
+    rows = [{"n": 1, "note": None}, {"n": 2, "note": None}]
+    for dataset in (
+        numbers.map(lambda n: {"n": n}, schema=schema),
+        numbers.flat_map(lambda n: [{"n": n}], schema=schema),
+        numbers.groupby(int).map_groups(lambda n, _: {"n": n}, schema=schema),
+        numbers.map(lambda n: {"n": n}).map_batches(lambda batch: batch, schema=schema),
+    ):
+        assert dataset.to_arrow(inline=True) == pa.Table.from_pylist(rows, schema)
+    assert "the record was {'n': 200}" in failure(numbers.map(lambda n: {"n": n * 100}, schema=schema))
+
+
+@pytest.mark.parametrize(
+    ("mistake", "message"),
+    [
+        (lambda rows: rows.select("cent"), r"select at test_tables.py:\d+: .*'cent'.*'cents'"),
+        (lambda rows: rows.drop("cent"), "'cent'"),
+        (lambda rows: rows.rename({"cents": "shop"}), "which exists"),
+        (lambda rows: rows.filter(c("cents")), "write a comparison"),
+        (lambda rows: rows.filter(c("shop") > 1), "string"),
+        (lambda rows: rows.explode("shop"), "allowed: a list"),
+        (lambda rows: rows.sort("tags"), "explode"),
+        (lambda rows: rows.sort(), "name a key"),
+        (lambda rows: rows.aggregate(n=jr.Sum("shop")), "allowed: numbers"),
+        (lambda rows: rows.aggregate(n=jr.Max()), "name a field"),
+        (lambda rows: rows.join(rows, "shop"), "suffix="),
+        (lambda rows: rows.join(rows, "shop", "cents", how="semi"), "nothing would match"),
+        (lambda rows: rows.join(jr.from_items([]), "shops"), "left side: .*'shops'"),
+        (lambda rows: rows.union(rows.select(shop="cents")), "string in one dataset and int64"),
+        (lambda rows: rows.select(c("cents") * 2), "without a name"),
+        (lambda rows: rows.with_columns(n=len), "apply"),
+        (lambda rows: rows.sample(10), "from 0 to 1"),
+        (lambda rows: rows.map(dict, schema={"a": "int64"}), "pyarrow.Schema"),
+    ],
+)
+def test_wrong_name_or_type_is_refused_before_any_work(mistake: Source, message: str, source: Source) -> None:
+    with pytest.raises(jr.SpecError, match=message):
+        mistake(source(shop=["a"], cents=[1], tags=[[1]])).to_job("parquet")
+
+
+# --- the same values in the same order as for Python values ----------------------------------------------------------
+
+
+def random_columns(rows: int, seed: int) -> dict[str, pa.Array]:
+    chance = random.Random(seed)
+    return {
+        "k": pa.array([chance.choice([None, 7, chance.randrange(rows)]) for _ in range(rows)], pa.int32()),
+        "x": pa.array([chance.choice([None, math.nan, -0.0, 0.0, -1.5, math.inf]) for _ in range(rows)]),
+        "text": pa.array([chance.choice([None, "", "é" * 40, f"{chance.random()}"]) for _ in range(rows)]),
+        "n": pa.array(range(rows)),
+    }
+
+
+PIPELINES: dict[str, Callable[[Any, Any], Any]] = {
+    "sort": lambda left, _: left.sort(["x", "text"], descending=[True, False]),
+    "top": lambda left, _: left.sort("k").filter(c("n") > 5).select("n").limit(20),
+    "distinct": lambda left, _: left.sort("text").distinct(["x", "k"]),
+    "aggregate": lambda left, _: left.groupby("k").aggregate(
+        rows=jr.Count(),
+        texts=jr.Distinct("text"),
+        first=jr.First("text"),
+        largest=jr.Max("text"),
+        least=jr.Min(c("x") + 1),
+        sum=jr.Sum("n"),
+        median=jr.Quantile("n", 0.3),
+    ),
+    "total": lambda left, _: left.aggregate(median=jr.Quantile("n", 0.5), all=jr.Collect("k"), x=jr.Max("x")),
+    "groups": lambda left, _: left.groupby("k").map_groups(
+        lambda k, rows: [(k, [row["n"] for row in rows])], "text", True
+    ),
+    "outer": lambda left, right: left.join(right.limit(40), ["k", "text"], how="outer", suffix="_r"),
+    "anti": lambda left, right: left.join(right, ["text", "x"], how="anti", broadcast=False),
+    "sample": lambda left, right: left.union(right).sample(0.1, seed=3),
+}
+
+
+@pytest.mark.parametrize("name", PIPELINES)
+def test_tables_that_spill_agree_with_python_values(name: str, source: Source) -> None:
+    left = source(files=2, **random_columns(3_000, seed=1))
+    right = source(**random_columns(2_000, seed=2))
+    expected = collect(PIPELINES[name](as_records(left), as_records(right)), slots=1)
+    assert repr(collect(PIPELINES[name](left, right), settings=SPILLING)) == repr(expected)
+
+
+@pytest.mark.parametrize("how", ["inner", "left", "outer", "semi", "anti"])
+def test_join_of_a_key_whose_rows_exceed_the_buffer(how: str, source: Source) -> None:
+    left = source(k=[1, None, 2, 1, 4], l=range(5))
+    right = source(k=[1] * 500 + [None, 3, 2], r=[f"{n:0200}" for n in range(503)])
+    joined = left.join(right, "k", how=how, broadcast=False)
+    expected = as_records(left).join(as_records(right), "k", how=how, broadcast=False)
+    assert collect(joined, settings=SPILLING, slots=1) == collect(expected, slots=1)
+
+
+@pytest.mark.parametrize(
+    ("left", "right", "matches"),
+    [
+        (pa.array([1, 2], pa.int8()), pa.array([2, 2**40]), [1]),
+        (pa.array([2**53 + 1, 2]), pa.array([2.0**53, 2.0]), [1]),
+        (pa.array([-1, 1]), pa.array([2**64 - 1, 1], pa.uint64()), [1]),
+        (pa.array([Decimal("1.50"), Decimal("2.00")]), pa.array([2]), [1]),
+        (pa.array([math.nan, -0.0, None], pa.float32()), pa.array([0.0, -math.nan, None]), [0, 1]),
+        (pa.array(["a", "b"]).dictionary_encode(), pa.array(["b"], pa.large_string()), [1]),
+        (pa.array([1, 2], pa.timestamp("s", "Asia/Tokyo")), pa.array([2_000], pa.timestamp("ms", "UTC")), [1]),
+    ],
+)
+def test_keys_of_different_types_match_by_value(
+    left: pa.Array, right: pa.Array, matches: list[int], source: Source
+) -> None:
+    joined = source(k=left, n=range(len(left))).join(source(k=right), "k")
+    assert joined.schema.field("k").type == left.type or pa.types.is_dictionary(left.type)
+    assert [row["n"] for row in collect(joined, slots=1)] == matches
+
+
+def test_sums_are_exact_or_fail(source: Source) -> None:
+    largest = Decimal("9" * 36 + ".99")
+    rows = source(
+        files=2,
+        n=[2**63 - 1, 2**63 - 1, -(2**63), 1 - 2**63],
+        d=pa.array([largest, largest, largest.copy_negate(), None], pa.decimal128(38, 2)),
+        t=pa.array([1, 2, None, 4], pa.duration("s")),
+    )
+    totals = rows.aggregate(n=jr.Sum("n"), d=jr.Sum("d"), t=jr.Sum("t"), mean=jr.Mean("d"))
+    assert collect(totals) == [{"n": -1, "d": largest, "t": timedelta(seconds=7), "mean": 1e36 / 3}]
+    assert "n=Sum(field='n') is 18446744073709551614" in failure(rows.limit(2).aggregate(n=jr.Sum("n")))
+    assert "overflows decimal128(38, 2)" in failure(rows.limit(2).aggregate(d=jr.Sum("d")))
+
+
+@pytest.mark.parametrize("has_schema", [True, False])
+def test_total_of_no_rows_is_one_row(has_schema: bool, source: Source) -> None:
+    rows = source(n=[1])
+    if not has_schema:
+        rows = as_records(rows)
+    reducers = {"rows": jr.Count(), "sum": jr.Sum("n"), "kinds": jr.Distinct("n"), "all": jr.Collect("n")}
+    totals = rows.filter(c("n") > 1).aggregate(**reducers, median=jr.Quantile("n", 0.5), mean=jr.Mean("n"))
+    assert collect(totals) == [{"rows": 0, "sum": None, "kinds": 0, "all": [], "median": None, "mean": None}]
+
+
+# --- failures --------------------------------------------------------------------------------------------------------
+
+
+def test_expression_fails_only_for_rows_that_reach_it(source: Source) -> None:
+    rows = source(a=[6, 7], b=[2, 0])
+    keys = source(a=[6])
+    assert "the record was {'a': 7, 'b': 0}" in failure(rows.with_columns(q=c("a") // c("b")).filter(c("b") != 0))
+    for protected in (rows.filter(c("b") != 0), rows.join(keys, "a"), rows.limit(1)):
+        assert collect(protected.filter(c("a") // c("b") > 1), slots=1) == [{"a": 6, "b": 2}]
+
+
+def test_exception_in_an_applied_function_shows_its_line_and_row(source: Source) -> None:
+    text = failure(source(b=[2, 0]).select(q=jr.apply(lambda b: 1 / b, "b", type="float64")))
+    assert "ZeroDivisionError" in text and "lambda b: 1 / b" in text and "the record was {'b': 0}" in text
+
+
+def test_filter_that_changes_its_row_is_refused(source: Source) -> None:
+    assert "do that with map()" in failure(source(a=[1], b=[2]).filter(lambda row: row.pop("a")))
+
+
+# --- planning --------------------------------------------------------------------------------------------------------
+
+
+def test_filters_and_columns_reach_the_scans(tmp_path: Path, source: Source) -> None:
+    for day in (1, 2, 3):
+        (tmp_path / f"sales/day={day}").mkdir(parents=True)
+        pq.write_table(
+            pa.table({"shop": [1, 2], "cents": [day, 10], "note": ["a", "b"]}), tmp_path / f"sales/day={day}/a.parquet"
+        )
+    sales = jr.read_parquet(tmp_path / "sales").with_columns(double=c("cents") * 2).rename({"day": "date"})
+    joined = sales.join(source(shop=[1, 2], city=["x", "y"]), "shop").filter((c("date") == 2) & (c("city") == "x"))
+    total = joined.aggregate(total=jr.Sum("double"))
+    text = total.explain()
+    assert "columns (3 of 4): shop, cents, day" in text and "files: 1 read, 2 skipped" in text
+    assert "filters: col('city') == 'x'" in text.replace('"', "'")
+    assert collect(total) == [{"total": 4}]
+
+
+def test_no_filter_moves_across_a_function(source: Source, tmp_path: Path) -> None:
+    def counted(value: object) -> bool:
+        jr.counter("calls").add()
+        return True
+
+    rows = source(n=[1, 2, 3])
+    for earlier in (rows.filter(counted), rows.with_columns(b=jr.apply(counted, "n", type="bool")), rows.sort(counted)):
+        result = earlier.filter(c("n") > 2).write_json(tmp_path / "out", inline=True, slots=1, if_exists="replace")
+        assert result.counters["calls"] == 3
+
+
+def test_filter_stays_after_a_join_that_adds_nulls(source: Source) -> None:
+    left = source(k=[1, 2])
+    right = source(k=[1], r=["a"])
+    for how in ("left", "outer"):
+        assert collect(left.join(right, "k", how=how).filter(c("r").is_null()), slots=1) == [{"k": 2, "r": None}]
+
+
+def test_small_side_is_broadcast_without_a_hint(source: Source) -> None:
+    small = source(k=[1])
+    unknown = jr.from_items([{"k": 1}]).map(dict, schema=small.schema)
+    for how in ("inner", "left", "semi", "anti", "outer"):
+        assert ("(broadcast)" in unknown.join(small, "k", how=how).explain()) == (how != "outer")
+        assert ("(broadcast)" in small.join(unknown, "k", how=how).explain()) == (how == "inner")
+    assert "(broadcast)" in as_records(unknown).join(small, "k").explain()
+
+
+def test_limit_after_the_sort_of_an_aggregate_needs_no_ranges(source: Source) -> None:
+    totals = source(k=[1, 2, 2]).groupby("k").aggregate(n=jr.Count())
+    assert len(stage_names(totals.sort("n").with_columns(m=c("n") + 1).limit(1))) == 3
+
+
+@pytest.mark.parametrize("parts", [1, 3])
+def test_reducers_divides_batches_evenly_in_order(parts: int, source: Source, tmp_path: Path) -> None:
+    rows = source(files=2, n=pa.array(range(9), pa.int8())).map_batches(lambda batch: batch)
+    output = jr.open_output(rows.write_parquet(tmp_path / "out", reducers=parts, inline=True).output)
+    assert [part.records for part in output.parts] == [9 // parts] * parts
+    assert pq.read_table(tmp_path / "out") == pa.table({"n": pa.array(range(9), pa.int8())})
+
+
+# --- batches and results ---------------------------------------------------------------------------------------------
+
+
+def test_numpy_batches_are_exact_and_may_be_reused(source: Source) -> None:
+    class Embed:
+        def setup(self) -> None:
+            self.buffer = np.zeros((1, 2))
+
+        def __call__(self, arrays: dict[str, Any]) -> dict[str, Any]:
+            self.buffer[:] = arrays["x"][0]
+            return {"n": arrays["n"], "vector": self.buffer}
+
+    rows = source(n=[2**60 + 1, None], x=[1.0, 2.0]).map_batches(Embed, batch_size=1, batch_format="numpy")
+    assert rows.limit(2).to_arrow(inline=True).to_pydict() == {"n": [2**60 + 1, None], "vector": [[1, 1], [2, 2]]}
+
+
+def test_pandas_batches_keep_integers_with_nulls(source: Source) -> None:
+    pytest.importorskip("pandas")
+    rows = source(n=[2**60 + 1, None, 3]).map_batches(lambda frame: frame[frame.index < 2], batch_format="pandas")
+    frame = rows.to_pandas(inline=True)
+    assert list(frame.columns) == ["n"] and str(frame["n"].dtype) == "Int64" and frame["n"][0] == 2**60 + 1
+
+
+def test_expressions_keep_batches_without_a_schema_in_arrow(source: Source) -> None:
+    batches = source(n=pa.array([1, 2], pa.int8()), tags=[[1], [2, 3]]).map_batches(lambda batch: batch)
+    table = batches.filter(c("n") > 1).explode("tags").rename({"n": "m"}).to_arrow(inline=True)
+    assert table == pa.table({"m": pa.array([2, 2], pa.int8()), "tags": [2, 3]})
+    assert "no record has the field 'm'" in failure(batches.select("m"))
+
+
+def test_show_runs_no_job_for_a_plain_scan(
+    source: Source, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(jr.Job, "run")
+    rows = source(day=[date(2026, 1, day) for day in (1, 2, 3)], at=[datetime(2026, 1, 1, tzinfo=UTC)] * 3)
+    rows.filter(c("day") > date(2026, 1, 1)).select("day").show(1)
+    text = capsys.readouterr().out
+    assert "date32" in text and "2026-01-02" in text and "2026-01-03" not in text
+
+
+def test_notebook_shows_rows_only_without_calling_a_function(source: Source) -> None:
+    def fail(row: object) -> Iterator[object]:
+        raise AssertionError
+
+    rows = source(**{"<n>": [12345]})
+    assert "12345" in rows._repr_html_() and "12345" in rows.sort("<n>")._repr_html_()
+    html = rows.filter(fail)._repr_html_()
+    assert "12345" not in html and "&lt;n&gt;" in html and "int64" in html and "filter(fail)" in html
