@@ -1,0 +1,38 @@
+"""The workloads of benchmarks/tpch on small tables, in this process, against DuckDB."""
+
+from pathlib import Path
+
+import pytest
+
+from benchmarks.tpch.answers import is_same, read_answer
+from benchmarks.tpch.data import generator_path, prepare
+from benchmarks.tpch.timed import connect_duckdb, dataset_of, run_duckdb
+from benchmarks.tpch.workloads import SQL, TPCH, WORKLOADS, split_workload
+
+SCALE = 0.01
+
+pytestmark = pytest.mark.skipif(generator_path() is None, reason="tpchgen-cli is not installed")
+
+
+@pytest.fixture(scope="module")
+def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("tpch")
+
+
+@pytest.mark.parametrize("query", TPCH)
+def test_query_gives_the_rows_of_duckdb_in_their_order(query: str, data: Path) -> None:
+    prepare(data, [query], SCALE)
+    expected = connect_duckdb(query, str(data)).sql(SQL[query])
+    dataset = dataset_of("jobrunner", query, str(data))
+    assert dataset.schema.names == expected.columns
+    found = [tuple(row.values()) for row in dataset.collect(inline=True, slots=2)]
+    assert is_same(found, expected.fetchall()), dataset.explain()
+
+
+@pytest.mark.parametrize("workload", [name for name in WORKLOADS if name not in TPCH])
+def test_workload_writes_the_rows_of_duckdb(workload: str, data: Path, tmp_path: Path) -> None:
+    query, _ = split_workload(workload)
+    prepare(data, [workload], SCALE)
+    run_duckdb(query, data=str(data), output=str(tmp_path / "expected"))
+    dataset_of("jobrunner", workload, str(data)).write_parquet(tmp_path / "found", inline=True, slots=2)
+    assert is_same(read_answer(query, tmp_path / "found"), read_answer(query, tmp_path / "expected"))
