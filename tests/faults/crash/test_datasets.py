@@ -14,7 +14,8 @@ import jobrunner as jr
 from jobrunner.cli.output.present import status_text
 from jobrunner.testing.local import wait_until
 from tests.support.crash_cluster import SETTINGS, cluster_for
-from tests.support.generated_pipelines import Pipelines
+from tests.support.pipelines.steps import generate
+from tests.support.pipelines.tables import Tables
 
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(1, 4))]
 MEMORY = 300 << 20  # Of the whole worker, so a task cannot be retried with more.
@@ -23,10 +24,10 @@ Side = tuple[int, int]
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_generated_pipelines_agree_with_duckdb_while_worker_and_leader_are_killed(seed: int, tmp_path: Path) -> None:
-    chance, cases = random.Random(seed), []
+    chance, tables, cases = random.Random(seed), Tables(tmp_path / "tables"), []
     for number in range(4):
-        (tmp_path / str(number)).mkdir()
-        cases.append(Pipelines(1_000 + 4 * seed + number, tmp_path / str(number)).generate(4))
+        pipeline = generate(1_000 + 4 * seed + number, tables, steps=4, allows_failure=False)
+        cases.append((pipeline.dataset(("typed", "python")[number % 2]), pipeline))
     gate, waiting = tmp_path / "gate", tmp_path / "waiting"
 
     def hold(row: Any) -> Any:
@@ -37,7 +38,7 @@ def test_generated_pipelines_agree_with_duckdb_while_worker_and_leader_are_kille
         return row
 
     # The longest pipeline that has records cannot end before the faults.
-    cases.sort(key=lambda case: (bool(case[1]), len(case[0].explain())))
+    cases.sort(key=lambda case: (bool(case[1].rows), len(case[0].explain())))
     cases[-1] = cases[-1][0].map(hold), cases[-1][1]
     with (
         cluster_for(tmp_path, masters=3, workers=2, slots=2) as cluster,
@@ -59,8 +60,8 @@ def test_generated_pipelines_agree_with_duckdb_while_worker_and_leader_are_kille
             kill()
         gate.touch()
         cluster.start_missing()
-        for result, (dataset, expected) in zip(results, cases, strict=True):
-            assert result.result(180) == expected, dataset.explain()
+        for result, (_, pipeline) in zip(results, cases, strict=True):
+            pipeline.check_rows(result.result(180))
 
 
 def test_status_names_functions_and_masters_find_a_misspelled_field(tmp_path: Path) -> None:

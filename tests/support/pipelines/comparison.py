@@ -1,0 +1,110 @@
+"""Running one pipeline on both paths, with random numbers of tasks, and comparing the results with DuckDB's."""
+
+import random
+import tempfile
+import traceback
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+
+import jobrunner as jr
+from tests.support.pipelines.scripts import Difference, Pipeline
+from tests.support.pipelines.steps import generate
+from tests.support.pipelines.tables import Tables
+
+Options = dict[str, Any]
+_BUFFER_BYTES_MIN = 65_536
+
+
+def compare_group(seeds: list[int], kept: Path | None) -> list[tuple[int, str, str]]:
+    """Run pipelines that share their tables. Return the seed and outcome of each, and a report if it differs."""
+    results = []
+    with tempfile.TemporaryDirectory() as directory:
+        tables = Tables(kept or Path(directory))
+        for seed in seeds:
+            try:
+                results.append((seed, compare(seed, tables), ""))
+            except Difference as difference:
+                cause = traceback.format_tb(difference.__cause__.__traceback__)[-3:]
+                results.append((seed, difference.kind, f"{difference}\n{''.join(cause)}"))
+            except Exception as error:
+                results.append((seed, f"the generator has raised {type(error).__name__}", traceback.format_exc()))
+    return results
+
+
+def compare(seed: int, tables: Tables) -> str:
+    """Run the pipeline of a seed, and return the outcome that it had to have. Raises Difference."""
+    pipeline = generate(seed, tables)
+    chance = random.Random(f"run {seed}")
+    typed_check = chance.choice([_to_arrow] * 6 + [_collect, _write, _write, _count])
+    python_check = chance.choice([_collect] * 9 + [_count])
+    for path, check in (("typed", typed_check), ("python", python_check)):
+        options = _random_options(chance)
+        with pipeline.reporting(path, f"{check.__name__.removeprefix('_')}(**{options})"):
+            _run(pipeline, path, check, options)
+    if pipeline.must_fail:
+        return "must fail"
+    if pipeline.may_fail:
+        return "may fail"
+    if not pipeline.rows:
+        return "no rows"
+    return "rows"
+
+
+def _random_options(chance: random.Random) -> Options:
+    settings = {"input.split_files_max": chance.choice([1, 2]), "shuffle.batch_rows_max": chance.choice([16, 16_384])}
+    if chance.random() < 0.3:
+        settings["shuffle.buffer_bytes_max"] = _BUFFER_BYTES_MIN
+    return {
+        "inline": True,
+        "slots": chance.choice([1, 2, 4]),
+        "mappers": chance.choice([None, 1, 2, 5]),
+        "reducers": chance.choice([None, 1, 2, 3]),
+        "settings": settings,
+    }
+
+
+def _run(pipeline: Pipeline, path: str, check: Callable[[Pipeline, Any, Options], None], options: Options) -> None:
+    dataset = pipeline.dataset(path)
+    if path == "typed":
+        pipeline.check_schema(dataset.schema)
+    if check in (_to_arrow, _write) and dataset.schema is None:  # Inference could change the values.
+        check = _collect
+    try:
+        check(pipeline, dataset, options)
+    except jr.TaskError:
+        if not pipeline.may_fail:
+            raise
+        return
+    if pipeline.must_fail and check is not _count:
+        raise Difference("an expression should have failed", "")
+
+
+def _collect(pipeline: Pipeline, dataset: jr.Dataset[Any], options: Options) -> None:
+    pipeline.check_rows(dataset.collect(**options))
+
+
+def _to_arrow(pipeline: Pipeline, dataset: jr.Dataset[Any], options: Options) -> None:
+    table = dataset.to_arrow(**options)
+    if table.schema != dataset.schema:
+        raise Difference("the result differs from the schema", f"{table.schema}\n--\n{dataset.schema}")
+    table.validate(full=True)
+    pipeline.check_rows(table.to_pylist())
+
+
+def _write(pipeline: Pipeline, dataset: jr.Dataset[Any], options: Options) -> None:
+    """Check a written output, for which shuffles partition by hash instead of by range."""
+    with tempfile.TemporaryDirectory() as directory:
+        dataset.write(f"{directory}/out", "arrow", **options)
+        table = pa.table(jr.open_output(f"{directory}/out"))
+        if table.schema != dataset.schema:
+            raise Difference("the output differs from the schema", f"{table.schema}\n--\n{dataset.schema}")
+        pipeline.check_rows(table.to_pylist(), is_ordered=False)
+
+
+def _count(pipeline: Pipeline, dataset: jr.Dataset[Any], options: Options) -> None:
+    count = dataset.count(**options)
+    if count != len(pipeline.rows):
+        raise Difference("wrong count", f"found {count}, expected {len(pipeline.rows)}")
