@@ -38,9 +38,8 @@ def frame_of(query: str, read: Read) -> DataFrame:
         sql = _Q21
     if query in _TOO_WIDE:
         sql = sql.replace(_REVENUE, f"cast({_REVENUE} as decimal(15, 4))")
-    if query in ("q8", "q14"):  # The quotients of the sums.
-        sql = sql.replace("/ sum(volume)", "/ cast(sum(volume) as double)")
-        sql = sql.replace("100 * sum(", "cast(100 as double) * sum(")
+    if query in ("q8", "q14"):  # Daft has no common type for a decimal and 0, and rounds quotients of decimals.
+        sql = sql.replace("as decimal(15, 4))", "as double)")
     return daft.sql(sql, **{table: read(table) for table in tables_of(query)})
 
 

@@ -1,5 +1,6 @@
 """Running one pipeline on both paths, with random numbers of tasks, and comparing the results with DuckDB's."""
 
+import logging
 import random
 import tempfile
 import traceback
@@ -20,6 +21,7 @@ _BUFFER_BYTES_MIN = 65_536
 
 def compare_group(seeds: list[int], kept: Path | None) -> list[tuple[int, str, str]]:
     """Run pipelines that share their tables. Return the seed and outcome of each, and a report if it differs."""
+    logging.getLogger("jobrunner").setLevel(logging.ERROR)  # Small tables cannot be split as often as requested.
     results = []
     with tempfile.TemporaryDirectory() as directory:
         tables = Tables(kept or Path(directory))
