@@ -32,7 +32,7 @@ def compare_group(seeds: list[int], kept: Path | None) -> list[tuple[int, str, s
                 cause = traceback.format_tb(difference.__cause__.__traceback__)[-3:]
                 results.append((seed, difference.kind, f"{difference}\n{''.join(cause)}"))
             except Exception as error:
-                results.append((seed, f"the generator has raised {type(error).__name__}", traceback.format_exc()))
+                results.append((seed, f"the generator has raised {type(error).__name__}", traceback.format_exc(-6)))
     return results
 
 

@@ -260,10 +260,10 @@ class Expressions:
         return self._node(f"({left.code} {symbol} {right.code})", compared(left, symbol, right), BOOL, left, right)
 
     def _logic(self, depth: int) -> Term:
-        left = self.term(max(depth, 0), "bool")
+        left = self._operand(depth, "bool")
         if self._chance.random() < 0.25:
             return self._node(f"(~{left.code})", f"NOT {left.sql}", BOOL, left)
-        right = self.term(max(depth, 0), "bool")
+        right = self._operand(depth, "bool")
         symbol, word = self._chance.choice([("&", "AND"), ("|", "OR")])
         term = self._node(f"({left.code} {symbol} {right.code})", f"{left.sql} {word} {right.sql}", BOOL, left, right)
         return replace(term, must_fail="false")  # One side may decide alone.
@@ -289,7 +289,7 @@ class Expressions:
         return self._node(code, " OR ".join(compared(operand, "==", value) for value in values), BOOL, operand)
 
     def _when(self, depth: int) -> Term:
-        condition = self.term(max(depth, 0), "bool")
+        condition = self._operand(depth, "bool")
         first, second, kind, first_sql, second_sql = self._alternatives(depth)
         code = f"jr.when({condition.code}).then({first.code})"
         if second.kind == first.kind and self._chance.random() < 0.2:
