@@ -4,13 +4,16 @@ import logging
 import random
 import tempfile
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pyarrow as pa
 
 import jobrunner as jr
+from jobrunner.shipping.packing import isolation
 from tests.support.pipelines.scripts import Difference, Pipeline
 from tests.support.pipelines.steps import generate
 from tests.support.pipelines.tables import Tables
@@ -23,7 +26,7 @@ def compare_group(seeds: list[int], kept: Path | None) -> list[tuple[int, str, s
     """Run pipelines that share their tables. Return the seed and outcome of each, and a report if it differs."""
     logging.getLogger("jobrunner").setLevel(logging.ERROR)  # Small tables cannot be split as often as requested.
     results = []
-    with tempfile.TemporaryDirectory() as directory:
+    with tempfile.TemporaryDirectory() as directory, _without_unrelated_work():
         tables = Tables(kept or Path(directory))
         for seed in seeds:
             try:
@@ -34,6 +37,17 @@ def compare_group(seeds: list[int], kept: Path | None) -> list[tuple[int, str, s
             except Exception as error:
                 results.append((seed, f"the generator has raised {type(error).__name__}", traceback.format_exc(-6)))
     return results
+
+
+@contextmanager
+def _without_unrelated_work() -> Iterator[None]:
+    """Skip what takes much of a tiny job's time and cannot change its rows. The tests call `compare` without this."""
+    with (
+        mock.patch("os.fsync", return_value=None),
+        mock.patch("jobrunner.shipping.packing.pickling.refuse_table_writes", return_value=None),
+        mock.patch.object(isolation.Isolation, "_check_contents", return_value=None),
+    ):
+        yield
 
 
 def compare(seed: int, tables: Tables) -> str:
@@ -90,10 +104,15 @@ def _collect(pipeline: Pipeline, dataset: jr.Dataset[Any], options: Options) -> 
 
 def _to_arrow(pipeline: Pipeline, dataset: jr.Dataset[Any], options: Options) -> None:
     table = dataset.to_arrow(**options)
-    if table.schema != dataset.schema:
-        raise Difference("the result differs from the schema", f"{table.schema}\n--\n{dataset.schema}")
     table.validate(full=True)
     pipeline.check_rows(table.to_pylist())
+    _check_types(table, dataset)
+
+
+def _check_types(table: pa.Table, dataset: jr.Dataset[Any]) -> None:
+    for found, declared in zip(table.schema, dataset.schema, strict=True):
+        if found != declared:
+            raise Difference(f"the schema has {declared.type}, the result {found.type}", f"{found}\n{declared}")
 
 
 def _write(pipeline: Pipeline, dataset: jr.Dataset[Any], options: Options) -> None:
@@ -101,9 +120,8 @@ def _write(pipeline: Pipeline, dataset: jr.Dataset[Any], options: Options) -> No
     with tempfile.TemporaryDirectory() as directory:
         dataset.write(f"{directory}/out", "arrow", **options)
         table = pa.table(jr.open_output(f"{directory}/out"))
-        if table.schema != dataset.schema:
-            raise Difference("the output differs from the schema", f"{table.schema}\n--\n{dataset.schema}")
         pipeline.check_rows(table.to_pylist(), is_ordered=False)
+        _check_types(table, dataset)
 
 
 def _count(pipeline: Pipeline, dataset: jr.Dataset[Any], options: Options) -> None:

@@ -60,7 +60,7 @@ class Pipeline:
 
     def dataset(self, path: str = "typed") -> jr.Dataset[Row]:
         """Build the dataset for the path "typed" or "python"."""
-        namespace: dict[str, Any] = {"__name__": "__main__", "types": TYPES}
+        namespace: dict[str, Any] = {"__name__": "generated_pipeline", "types": TYPES}
         exec(_IMPORTS + self.script(path), namespace)
         return namespace[self.lines[-1].name]
 
