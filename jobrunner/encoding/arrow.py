@@ -230,7 +230,8 @@ def _datetimes(column: pa.Array) -> list[Any] | None:
     if not column.type.tz:
         return cast("list[Any]", numbers.astype(f"M8[{unit}]").tolist())
     in_utc = map(_EPOCH.__add__, numbers.astype(f"m8[{unit}]").tolist())
-    return list(map(datetime.astimezone, in_utc, repeat(column[0].as_py().tzinfo)))
+    zone = pa.lib.string_to_tzinfo(column.type.tz)  # The `as_py` of a time with a zone imports pandas.
+    return list(map(datetime.astimezone, in_utc, repeat(zone)))
 
 
 def _fit_python(numbers: Integers, unit: str) -> bool:
