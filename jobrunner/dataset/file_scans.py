@@ -1,5 +1,6 @@
 """The scan of a source that consists of files. Filters skip its partition directories and Parquet's row groups."""
 
+import json
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
@@ -19,6 +20,7 @@ from jobrunner.formats.inputs import ByteRange, FileInputFormat, ReadContext, Sc
 from jobrunner.formats.lazy import row_values, value_texts
 from jobrunner.formats.narrowed import NarrowedFiles
 from jobrunner.formats.registry import require_extras
+from jobrunner.formats.schemas import load_schema
 from jobrunner.formats.tabular.avro import Avro
 from jobrunner.formats.tabular.columnar import ColumnFormat
 from jobrunner.formats.tabular.parquet import Parquet
@@ -63,8 +65,12 @@ def _declared_schema(urls: Sequence[str]) -> pa.Schema | None:
         with suppress(SpecError, CorruptData):
             output = open_output(url)
             entry = output.manifest.format_of(output.name)
-            if entry is not None and entry.schema:
+            if entry is None:
+                continue
+            if entry.schema:
                 schemas.append((url, row_values.decode_arrow_schema(entry.schema)))
+            elif option := json.loads(entry.options).get("schema"):
+                schemas.append((url, load_schema(option)))
     if not schemas:
         return None
     return united_schema(schemas)

@@ -48,7 +48,8 @@ class RowGroups:
         group = source.metadata.row_group(number)
         if sum(group.column(leaf).total_compressed_size for leaf in self.leaves) > _LOADED_BYTES_MAX:
             source = open_parquet(self._stream, source.metadata, buffer_bytes=_LOADED_BYTES_MAX // len(self.leaves))
-        fitting_rows = group.num_rows * _BATCH_BYTES_MAX // max(1, memory_bytes(group, self.leaves))
+        batches = 1 + memory_bytes(group, self.leaves) // _BATCH_BYTES_MAX
+        fitting_rows = -(-group.num_rows // batches)
         batch_rows = max(1, min(rows, fitting_rows))
         yield from source.iter_batches(batch_rows, [number], self._columns, use_threads=False)
 

@@ -78,9 +78,10 @@ class ArrowData(InputFormat):
 
 
 def _without_row_numbers(data: Any) -> Any:
-    """Drop the unnamed index of a pandas frame, which would become a column once rows have been filtered out."""
+    """Copy a pandas frame without an unnamed index, which would become a column once rows have been filtered out."""
     if type(data).__module__.partition(".")[0] != "pandas" or not hasattr(data, "columns"):
         return data
+    data = data.copy()  # Arrow would share the frame's memory, which the caller may change before the job runs.
     unnamed = [level for level, name in enumerate(data.index.names) if name is None]
     if unnamed:
         data = data.reset_index(level=unnamed, drop=True)

@@ -16,6 +16,7 @@ import jobrunner as jr
 from jobrunner.dataset.scans import open_scan, read_head
 from jobrunner.errors import BadInput, SpecError
 from jobrunner.formats.tabular.widening import conform, plain_type
+from tests.support.arrow_columns import COLUMNS
 from tests.support.scans import job_rows, scan_of, table_of
 
 
@@ -267,3 +268,40 @@ def test_pandas_index_is_kept_only_with_name():
         (frame.set_index("y", append=True), ["x", "y"]),
     ):
         assert open_scan(jr.from_arrow(data)._node.source, None).schema.names == names
+
+
+def test_later_change_of_frame_is_not_seen():
+    frame = pytest.importorskip("pandas").DataFrame({"x": [1]})
+    source = jr.from_arrow(frame)._node.source
+    frame.loc[0, "x"] = 2
+    assert table_of(open_scan(source, None)).to_pydict() == {"x": [1]}
+
+
+def test_every_type_is_read_and_can_be_filtered(tmp_path):
+    table = pa.table(COLUMNS)
+    with pa.ipc.new_file(tmp_path / "a.arrow", table.schema) as writer:
+        writer.write_table(table)
+    for scan in (scan_of(tmp_path, "arrow"), open_scan(jr.from_arrow(table)._node.source, None)):
+        read = table_of(scan)
+        read.validate(full=True)
+        assert read.schema.names == table.schema.names
+        assert len(pa.concat_tables([read, read]).combine_chunks().take([0, len(read)])) == 2
+
+
+def test_output_without_parts_has_its_columns(tmp_path):
+    schema = pa.schema({"x": pa.int32(), "day": pa.date32()})
+    job = jr.Job(map=lambda row: [], output_format=jr.Parquet(schema=schema, partition_by=["day"]))
+    job.run(items=[1], output=tmp_path / "out", inline=True)
+    scan = scan_of(tmp_path / "out")
+    assert scan.schema == schema
+    assert job_rows(scan.narrow(["x"], [jr.col("x") > 1]), tmp_path / "copy") == []
+
+
+def test_wide_rows_come_in_small_batches(tmp_path, monkeypatch):
+    monkeypatch.setattr("jobrunner.formats.tabular.parquet_groups._BATCH_BYTES_MAX", 50_000)
+    monkeypatch.setattr("jobrunner.formats.tabular.parquet_groups._LOADED_BYTES_MAX", 1_000)
+    texts = [f"{number:01000}" for number in range(200)]
+    write(tmp_path, "a.parquet", text=texts, same=texts[:1] * 200)
+    table = table_of(scan_of(tmp_path))
+    assert table["text"].to_pylist() == texts
+    assert max(batch.nbytes for batch in table.to_batches()) <= 50_000
