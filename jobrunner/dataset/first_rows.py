@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from itertools import chain, islice
 
 import pyarrow as pa
@@ -15,7 +16,8 @@ from jobrunner.encoding.arrow import text_column
 from jobrunner.errors import CorruptData, SpecError, TaskError
 from jobrunner.formats.inputs import ByteRange, FileInputFormat, InputFormat, open_range, open_split
 from jobrunner.formats.registry import input_format, require_extras
-from jobrunner.formats.values.rows import column_of
+from jobrunner.formats.values.batches import batch_of_rows
+from jobrunner.formats.values.rows import column_of, decode_arrow_schema
 from jobrunner.formats.values.types import NoColumn
 from jobrunner.spec.settings import Settings
 from jobrunner.storage.filesystem import use_config_dir
@@ -39,7 +41,7 @@ def first_rows(url: str, count: int, *, format: str | None, settings: Settings) 
         if format is None:
             output = _output_at(url)
             if output is not None and not _is_scanned(output):
-                return _table_of_records(output, count, is_pair=output.columns is None)
+                return _table_of_output(output, count)
             format = _detect_format(url, output)
         resolved = input_format(format)
         scan = load_scan(Input(url, resolved), settings)
@@ -70,6 +72,16 @@ def _format_name(output: Output) -> str:
 
 def _is_scanned(output: Output) -> bool:
     return _format_name(output) in _SCANNED_OUTPUTS
+
+
+def _table_of_output(output: Output, count: int) -> pa.Table:
+    """Use the types that the job's rows had, if they were known before it ran and the format has kept the values."""
+    entry = output.manifest.format_of(output.name)
+    if entry is not None and entry.schema:
+        with suppress(NoColumn):
+            batch = batch_of_rows(list(islice(output, count)), decode_arrow_schema(entry.schema))
+            return pa.Table.from_batches([batch])
+    return _table_of_records(output, count, is_pair=output.columns is None)
 
 
 def _detect_format(url: str, output: Output | None) -> str:

@@ -39,6 +39,13 @@ def test_output_has_its_types(tmp_path, format):
     assert head(tmp_path / "out") == [["key", "value"], ["string", "int64"], ["007", "1"]]
 
 
+def test_text_output_of_dataset_has_its_types(tmp_path):
+    table = pa.table({"price": pa.array([Decimal("0.5")], pa.decimal128(5, 2))})
+    jr.from_arrow(table).write_json(tmp_path / "out", inline=True)
+    assert head(tmp_path / "out") == [["price"], ["decimal128(5,", "2)"], ["0.50"]]
+    assert head(tmp_path / "out", "-n", 0) == [["price"], ["decimal128(5,", "2)"]]
+
+
 def test_table_is_found_by_its_log(tmp_path):
     deltalake = pytest.importorskip("deltalake")
     deltalake.write_deltalake(tmp_path, pa.table({"n": [1]}))
