@@ -7,8 +7,8 @@ The two small tables are sent to every task, so only the partial totals are shuf
 
 import jobrunner as jr
 
-sales = jr.read_csv("examples/data/shop/sales.csv", types={"quantity": "int64"})
-products = jr.read_csv("examples/data/shop/products.csv", types={"cents": "int64"})
+sales = jr.read_csv("examples/data/shop/sales.csv")
+products = jr.read_csv("examples/data/shop/products.csv")
 stores = jr.read_csv("examples/data/shop/stores.csv")
 
 report = (

@@ -6,6 +6,8 @@
 from collections.abc import Iterable, Sequence
 from typing import Any, TypeVar, cast
 
+from msgspec.structs import replace
+
 from jobrunner.api.job import Input
 from jobrunner.dataset.dataset import Dataset, Row
 from jobrunner.dataset.plan import Read, called
@@ -38,7 +40,10 @@ def read_text(urls: Urls, **options: object) -> Dataset[str]:
 
 
 def read_csv(urls: Urls, **options: object) -> Dataset[Row]:
-    """Return the rows of CSV files as dicts. `options` are those of `Csv`; values are strings unless in `types`."""
+    """Return the rows of CSV files as dicts. Numbers, booleans, dates and times are inferred from a sample.
+
+    `options` are those of `Csv`, such as `null_values=["NA"]`, `types={"zip": "string"}` or `infer_types=False`.
+    """
     return _read("read_csv", urls, _format("read_csv", Csv, options))
 
 
@@ -110,6 +115,8 @@ def _read(method: str, urls: Urls, format: InputFormat) -> Dataset[Any]:
     parsed = parse_urls(method, urls)
     if not parsed:
         raise SpecError(f"{method}: found no input, allowed: at least one file, glob, directory or URL")
+    if type(format) is Csv and format.infer_types is None:  # Files that cannot be sampled must not silently give text.
+        format = replace(format, infer_types=True)
     first = shown_url(parsed[0])
     if len(first) > _SHOWN_CHARS:
         first = f"...{first[-_SHOWN_CHARS:]}"

@@ -305,3 +305,13 @@ def test_wide_rows_come_in_small_batches(tmp_path, monkeypatch):
     table = table_of(scan_of(tmp_path))
     assert table["text"].to_pylist() == texts
     assert max(batch.nbytes for batch in table.to_batches()) <= 50_000
+
+
+def test_read_csv_infers_types_or_refuses(tmp_path):
+    path = tmp_path / "a.csv"
+    early = jr.read_csv(path).to_job("jsonl")
+    path.write_text("n,zip\n10,007\nNA,8\n")
+    rows = jr.read_csv(path, null_values=["NA"]).collect(inline=True)
+    assert rows == [{"n": 10, "zip": "007"}, {"n": None, "zip": "8"}]
+    with pytest.raises(SpecError, match="files that exist when its job is made"):
+        early.run(output=tmp_path / "out", inline=True)
