@@ -76,6 +76,13 @@ def _resolved(node: Node, options: WriteOptions, group: type) -> Resolved:
     return resolve(node, options.get("settings"))
 
 
+def _expecting_run(options: Mapping[str, object]) -> AbstractContextManager[None]:
+    """Let an embedded cluster import Arrow while this process does so for planning."""
+    from jobrunner.launch.run import expecting_run  # Workers import this module too.
+
+    return expecting_run(options)
+
+
 class Runs:
     """The runs of one dataset. It remembers the last one, for `explain`."""
 
@@ -84,20 +91,24 @@ class Runs:
         self._last: tuple[Compiled, JobResult] | None = None
 
     def write(self, url: str | os.PathLike[str], format: OutputFormat | str, options: WriteOptions) -> JobResult:
-        plan = _resolved(self._node, options, WriteOptions)
-        compiled = writing_job(plan, format, parts=options.get("reducers"), **select_options(TaskOptions, options))
-        return self._run(compiled, {**options, "output": url})
+        with _expecting_run(options):
+            plan = _resolved(self._node, options, WriteOptions)
+            compiled = writing_job(plan, format, parts=options.get("reducers"), **select_options(TaskOptions, options))
+            return self._run(compiled, {**options, "output": url})
 
     def count(self, options: CollectOptions) -> int:
-        plan = _resolved(self._node, options, CollectOptions)
-        compiled = compile_job(plan, "count", "lines", **select_options(TaskOptions, options))
-        return self._read_back(compiled, options, lambda result: sum(map(int, result.results())))
+        with _expecting_run(options):
+            plan = _resolved(self._node, options, CollectOptions)
+            compiled = compile_job(plan, "count", "lines", **select_options(TaskOptions, options))
+            return self._read_back(compiled, options, lambda result: sum(map(int, result.results())))
 
     def collect(self, node: Node, options: CollectOptions) -> list[Any]:
-        return self._records(_resolved(node, options, CollectOptions), options)
+        with _expecting_run(options):
+            return self._records(_resolved(node, options, CollectOptions), options)
 
     def to_arrow(self, options: CollectOptions) -> pa.Table:
-        return self._table(_resolved(self._node, options, CollectOptions), options)
+        with _expecting_run(options):
+            return self._table(_resolved(self._node, options, CollectOptions), options)
 
     def first_rows(self, node: Limit, options: CollectOptions) -> pa.Table | list[object]:
         """Return the records of a limit, as a table if they have a schema. A plain scan starts no cluster."""
