@@ -103,6 +103,7 @@ class GraphBuilder:
         tasks: int = 0,
         samples_input: bool = False,
         keeps_order: bool = False,
+        input_bytes: int = 0,
         broadcasts: Sequence[str] = (),
         label: str = "",
     ) -> str:
@@ -112,6 +113,7 @@ class GraphBuilder:
         `sort_values` are as in Step. `tasks` defaults to the run's number of reducers. `samples_input` says that the
         only parent reads all of the job's input in one way, so that the submitter can sample it for TotalOrder().
         `keeps_order` says that the parents partition their batches by range, so the output must not be regrouped.
+        With `input_bytes`, a run that gives no number of reducers has so many tasks that each input fits in a buffer.
         """
         is_sorted = isinstance(partition, TotalOrder)
         if reduce is None or tasks < 0 or (tasks and is_sorted):
@@ -129,6 +131,7 @@ class GraphBuilder:
             is_sorted=is_sorted,
             samples_input=is_sorted and samples_input,
             keeps_order=keeps_order,
+            input_bytes=input_bytes,
             label=label or label_of(reduce),
         )
         return self.add(stage)

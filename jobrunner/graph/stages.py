@@ -89,6 +89,7 @@ class Stage(msgspec.Struct, frozen=True):
     is_sorted: bool = False  # Of a reduce stage: its keys are in order across all tasks, as with TotalOrder().
     samples_input: bool = False  # Of a sorted stage: the submitter chooses its key ranges, which saves three stages.
     keeps_order: bool = False  # Of a reduce stage: its parents have partitioned their batches by range.
+    input_bytes: int = 0  # Of a reduce stage that holds its input in memory: the size of that input, if it is known.
     output: str = ""  # The output that it writes, or "" if other stages read it.
     label: str = ""  # The user's functions that it runs, for display.
 

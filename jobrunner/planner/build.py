@@ -49,6 +49,7 @@ _BUFFERS = 8  # Peak memory as a multiple of the buffer size, reached by Count()
 _PROCESS_BYTES = 64 << 20  # Baseline memory of an attempt, excluding buffers.
 _BUFFER_BYTES_MIN = 65_536
 _SPECULATIVE_MIN = 10
+_WAVES_MAX = 64  # Beyond this many tasks for each slot, small blocks cost more than spilling.
 _LOGGED_SHARE = 16
 _NAME_CHARS_MAX = 26  # Of a stage whose name is part of the name of its side stage.
 _LABEL_CHARS_MAX = 500
@@ -92,6 +93,8 @@ def build_plan(
 ) -> JobPlan:
     """Build the plan with all limits resolved. Raise SpecError if a stage would have too many tasks."""
     graph = request.graph
+    if not request.options["reducers"]:
+        graph = _with_tasks_for_input(graph, shuffling.reducers, settings)
     splits, split_counts, split_limits = _stage_splits(graph, division)
     _check_task_counts(len(splits), division, shuffling.reducers, settings.limits.tasks_max)
     sources = input_plans(graph, division.section)
@@ -140,6 +143,18 @@ def build_plan(
         output_settings=settings.output,
         storage=settings.storage,
     )
+
+
+def _with_tasks_for_input(graph: JobGraph, reducers: int, settings: Settings) -> JobGraph:
+    """Give each stage with `input_bytes` so many waves of tasks that they need not spill."""
+    buffer_bytes = _fitting(settings.shuffle.buffer_bytes_max, settings.attempt.memory_bytes)
+    stages = []
+    for stage in graph.stages:
+        if stage.input_bytes:
+            waves = min(-(-stage.input_bytes // (reducers * buffer_bytes)), _WAVES_MAX)
+            stage = replace(stage, tasks=min(waves * reducers, settings.limits.tasks_max))
+        stages.append(stage)
+    return replace(graph, stages=tuple(stages))
 
 
 def input_plans(graph: JobGraph, section: InputSection) -> list[InputPlan]:

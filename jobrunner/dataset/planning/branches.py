@@ -16,6 +16,7 @@ from jobrunner.dataset.operators import Apply, ByPosition, Fused, Head, Load, Op
 from jobrunner.dataset.plan import Call
 from jobrunner.dataset.records.grouping import Project
 from jobrunner.dataset.records.joins import BroadcastJoin, Filtered, Join
+from jobrunner.dataset.scans import Narrowed
 from jobrunner.formats.registry import input_format
 from jobrunner.formats.values.items import Items
 from jobrunner.functions.decorators import Takes
@@ -35,13 +36,14 @@ class Shuffling(msgspec.Struct, frozen=True, kw_only=True):
     combine: object = None
     sort_values: bool = False
     keeps_order: bool = False
+    input_bytes: int = 0
 
 
 class Branch(msgspec.Struct, frozen=True, eq=False):
     """An open stage. It reads `source`, or the one stage in `parents`, or, if it has `shuffle`, reduces all of them."""
 
     source: Input | None = None
-    is_table: bool = False  # The source has a schema.
+    scan: Callable[[Sequence[str]], Narrowed] | None = None  # Of a source with a schema: its rows with other columns.
     parents: tuple[str, ...] = ()
     shuffle: Shuffling | None = None
     operators: tuple[Operator, ...] = ()
@@ -97,7 +99,7 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
     def gives_batches(self) -> bool:
         if self.operators:
             return self.operators[-1].gives == "batches"
-        return self.is_table
+        return self.scan is not None
 
 
 def _ending_on_records(operators: tuple[Operator, ...]) -> tuple[Operator, ...]:
@@ -146,6 +148,7 @@ class Stages:
             sort_values=shuffle.sort_values,
             tasks=shuffle.tasks,
             keeps_order=shuffle.keeps_order,
+            input_bytes=shuffle.input_bytes,
             broadcasts=broadcasts,
             label=label,
         )
@@ -232,7 +235,7 @@ def _input_kind(branch: Branch) -> Takes:
         if takes == "stored":
             return "stored"
         return "records" if branch.shuffle is None else "groups"
-    if branch.is_table:
+    if branch.scan is not None:
         return "batches"
     format = input_format(branch.source.format)
     if isinstance(format, Items) or format.one_record_per_file:

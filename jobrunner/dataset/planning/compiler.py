@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
@@ -196,7 +197,8 @@ class Compiler:
             return
         narrowed = self.inputs[node]
         notes = _scan_notes(node, narrowed, self._needed[node], all_columns=len(self._plan.schemas[node]))
-        branch = Branch(source=narrowed.input, is_table=True, calls=(node.call,), notes=notes)
+        scan = partial(self._plan.scans[node].narrow, filters=node.hints)
+        branch = Branch(source=narrowed.input, scan=scan, calls=(node.call,), notes=notes)
         self._tables[node] = self._on_tables.scanned(node, branch)
 
 

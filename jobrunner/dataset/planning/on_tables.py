@@ -246,13 +246,21 @@ class TablePlanner:
     def _by_range(self, table: Table, keys: tuple[SortKey, ...], call: Call | None) -> Branch:
         """Return a branch whose tasks are in the order of the keys."""
         stages = self._stages
-        stored = list(map(stages.stored, stages.few(table.branches)))
-        samples = stages.close_all(stored, SampleKeys(keys), _as_step(call, "sample"))
+        branches = []
+        sampled = []
+        for branch in stages.few(table.branches):
+            key_scan = _rescanned(branch, [key.name for key in keys])
+            if key_scan is None:
+                branch = stages.stored(branch)
+            branches.append(branch)
+            sampled.append(key_scan or branch)
+        samples = stages.close_all(sampled, SampleKeys(keys), _as_step(call, "sample"))
         parents = []
-        for branch in stored:
+        for branch in branches:
             receiving, edges = stages.with_broadcasts(branch, samples)
             parents.append(stages.close(receiving.then(ByRange(keys, edges), _as_step(call, "ranges"))))
-        return Branch(parents=tuple(parents), shuffle=Shuffling(keeps_order=True)).then(LoadBatches())
+        shuffle = Shuffling(keeps_order=True, input_bytes=_known_bytes(table))
+        return Branch(parents=tuple(parents), shuffle=shuffle).then(LoadBatches())
 
     def _by_hash(self, table: Table, keys: Sequence[str], call: Call) -> tuple[str, ...]:
         return self._stages.close_all(self._stages.few(table.branches), ByHash(tuple(keys)), call)
@@ -490,6 +498,53 @@ class _Side(msgspec.Struct, frozen=True, eq=False):
 
     def types(self, extras: Sequence[str] = ()) -> Types:
         return {name: self.table.types[name] for name in (*self.columns, *extras)}
+
+
+def _columns_scanned(branch: Branch, names: Sequence[str]) -> tuple[list[str], list[Operator]] | None:
+    """Return the columns of its source and the operators that a branch needs to give only `names`.
+
+    Return None unless it merely filters and projects a source with a schema.
+    """
+    if branch.scan is None:
+        return None
+    columns = list(dict.fromkeys(names))
+    operators: list[Operator] = []
+    for operator in reversed(branch.operators):
+        match operator:
+            case ProjectColumns(projection=Compute(keeps_others=False) as compute) if not compute.functions:
+                compute = replace(compute, columns=tuple(one for one in compute.columns if one[0] in columns))
+                operators.insert(0, replace(operator, projection=compute))
+                columns = list(compute.reads)
+            case RowsWhere(condition=condition) if not condition.functions:
+                operators.insert(0, replace(operator, columns=tuple(columns)))
+                columns = list(dict.fromkeys([*columns, *condition.columns]))
+            case _:
+                return None
+    return columns, operators
+
+
+def _rescanned(branch: Branch, names: Sequence[str]) -> Branch | None:
+    """Return a branch that reads some columns of this one's rows again, if that costs less than storing the rows."""
+    scanned = _columns_scanned(branch, names)
+    if scanned is None or branch.scan is None:
+        return None
+    columns, operators = scanned
+    narrowed = branch.scan(columns)
+    if not narrowed.is_cheap_to_repeat:
+        return None
+    return replace(branch, source=narrowed.input, operators=tuple(operators), notes=(f"columns: {', '.join(columns)}",))
+
+
+def _known_bytes(table: Table) -> int:
+    """Return the size of a table that has all rows of its sources, and otherwise 0: filters may leave very few."""
+    total = 0
+    for branch in table.branches:
+        scanned = _columns_scanned(branch, list(table.types))
+        if scanned is None or branch.scan is None or any(isinstance(one, RowsWhere) for one in branch.operators):
+            return 0
+        columns, _ = scanned
+        total += branch.scan(columns).bytes or 0
+    return total
 
 
 def _are_present(names: Sequence[str]) -> Expression:

@@ -1,7 +1,9 @@
 """Sorting in bounded memory, and partitioning by range.
 
-    stored rows ─┬─► SampleKeys ─┐ (broadcast)
-                 └─────────────► ByRange ─► shuffle ─► Sort
+    rows ─┬─► SampleKeys ─┐ (broadcast)
+          └─────────────► ByRange ─► shuffle ─► Sort
+
+The rows are stored first, unless they come straight from columnar files, whose key columns are simply read twice.
 
 Every sort is stable. A shuffle delivers rows by task and then in the order written, so rows with equal keys keep the
 order that they had in the dataset.
