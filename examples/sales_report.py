@@ -14,7 +14,7 @@ stores = jr.read_csv("examples/data/shop/stores.csv")
 report = (
     sales.join(products, on="product")
     .join(stores, on="store")
-    .map(lambda sale: sale | {"amount": sale["quantity"] * sale["cents"]})
+    .with_columns(amount=jr.col("quantity") * jr.col("cents"))
     .groupby(["region", "category"])
     .aggregate(revenue=jr.Sum("amount"), sales=jr.Count(), mean=jr.Mean("amount"))
     .sort("revenue", descending=True)

@@ -116,7 +116,11 @@ class TablePlanner:
                 return node in self._plan.schemas and None not in self._results(node, inputs={})
             case Shuffle(after=MapGroups()):  # The function receives the key, which need not have an Arrow type.
                 return node.before.key.function is None
-        return node in self._plan.schemas and node.schema is None
+            case Shuffle():
+                return isinstance(node.before, ByValue | ByOrder)
+            case Narrow():
+                return isinstance(node.operator, Compute | Drop | Rename | Where | Explode | Filter)
+        return True
 
     def compile(self, node: Node, inputs: Sequence[Table], *, is_ordered: bool) -> Table | Sequence[Branch]:
         """With `is_ordered`, a later operation can observe the order of the result."""
