@@ -16,7 +16,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from jobrunner.dataset.tables.batches import Mask, concatenated, selected, validity, with_validity
-from jobrunner.encoding.arrow import Integers, Words, number_column, numbers_of, numpy_type
+from jobrunner.encoding.arrow import Integers, Words, numbers_of, numpy_type
 from jobrunner.shuffle.kernels.partition import hash_column, mix
 
 _CODES_MAX = 1 << 32  # Of one column. The product with the number of rows must fit in 63 bits.
@@ -162,7 +162,7 @@ def _value_codes(column: pa.Array, valid: Mask | None, *, is_ordered: bool) -> C
     limit = int(numbers.max()) - low + 1
     if limit <= _CODES_MAX:
         return Codes(numbers - low, limit)
-    return _dense_codes(numbers, is_ordered=is_ordered)
+    return _dense_codes(numbers, np.argsort(numbers))
 
 
 def _dictionary_codes(column: pa.Array, *, is_ordered: bool) -> Codes:
@@ -176,17 +176,22 @@ def _dictionary_codes(column: pa.Array, *, is_ordered: bool) -> Codes:
     return Codes(rank_of_entry[numbers], limit)
 
 
-def _dense_codes(numbers: Integers, *, is_ordered: bool) -> Codes:
-    """Return codes whose limit is the number of distinct values."""
-    if not is_ordered:
-        return _dictionary_codes(number_column(numbers), is_ordered=False)
-    order = np.argsort(numbers)
+def _dense_codes(numbers: Integers, order: Integers) -> Codes:
+    """Return the ranks of the distinct numbers, given the rows in their order.
+
+    Sorting integers is several times as fast as Arrow's hash table, unless they have only a few values.
+    """
     in_order = numbers[order]
     rank_in_order = np.zeros(len(numbers), np.int64)
     np.cumsum(in_order[1:] != in_order[:-1], out=rank_in_order[1:])
     dense = np.empty_like(rank_in_order)
     dense[order] = rank_in_order
     return Codes(dense, int(rank_in_order[-1]) + 1)
+
+
+def _compacted(codes: Codes) -> Codes:
+    """Return codes in the same order, whose limit is the number of distinct keys."""
+    return _dense_codes(codes.numbers, stable_order(codes))
 
 
 def _key_codes(column: pa.Array, key: SortKey, *, is_ordered: bool) -> Codes:
@@ -210,7 +215,7 @@ def row_codes(batch: pa.RecordBatch, keys: Sequence[SortKey], *, is_ordered: boo
     for key in keys[1:]:
         added = _key_codes(batch.column(key.name), key, is_ordered=is_ordered)
         if codes.limit * added.limit > _INT64_MAX:
-            codes = _dense_codes(codes.numbers, is_ordered=is_ordered)
+            codes = _compacted(codes)
             if codes.limit == len(batch):  # There are no ties left to break.
                 break
         codes = Codes(codes.numbers * added.limit + added.numbers, codes.limit * added.limit)
@@ -224,7 +229,7 @@ def stable_order(codes: Codes) -> Integers:
         return np.argsort(codes.numbers.astype(np.min_scalar_type(codes.limit - 1)), kind="stable")
     row_bits = rows.bit_length()
     if codes.limit << row_bits > _INT64_MAX:
-        codes = _dense_codes(codes.numbers, is_ordered=True)
+        codes = _dense_codes(codes.numbers, np.argsort(codes.numbers))
     # With the row number in the low bits all values differ, so the much faster unstable sort gives the same result.
     packed: Integers = (codes.numbers << row_bits) | np.arange(rows)
     packed.sort()
@@ -244,7 +249,7 @@ def groups_of(batch: pa.RecordBatch, names: Sequence[str]) -> Groups:
     rows = len(batch)
     codes = _equality_codes(batch, names)
     if codes.limit > 4 * rows:
-        codes = _dense_codes(codes.numbers, is_ordered=False)
+        codes = _compacted(codes)
     first_rows = np.full(codes.limit, rows)
     np.minimum.at(first_rows, codes.numbers, np.arange(rows))
     is_used = first_rows < rows
