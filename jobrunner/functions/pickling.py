@@ -269,6 +269,8 @@ def _dispatch_table() -> dict[Any, Any]:
     table |= {**_own_reducers(), **copyreg.dispatch_table}
     if dateutil_zone := getattr(sys.modules.get("dateutil.tz"), "tzfile", None):
         table[dateutil_zone] = _reduce_dateutil_zone
+    if interval := getattr(sys.modules.get("pyarrow"), "MonthDayNano", None):
+        table[interval] = _reduce_interval
     return table
 
 
@@ -362,6 +364,15 @@ def _dateutil_zone(name: str) -> object:
     if zone is None:
         raise LookupError(f"dateutil does not know the time zone {name} on this worker")
     return zone
+
+
+def _reduce_interval(interval: tuple[int, int, int]) -> Reduction:
+    """pyarrow's class names `builtins` as its module, so pickle cannot find it."""
+    return _interval, tuple(interval)
+
+
+def _interval(months: int, days: int, nanoseconds: int) -> object:
+    return import_module("pyarrow").MonthDayNano((months, days, nanoseconds))
 
 
 class _Nested:

@@ -8,6 +8,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from jobrunner.encoding.arrow import Integers, number_column, numbers_of
+from jobrunner.formats.values.rows import conform, without_dictionaries
 from jobrunner.formats.values.spool import Spool, Workspace
 from jobrunner.functions.context import task
 
@@ -79,8 +80,17 @@ def concatenated(batches: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
         return batches[0]
     columns = {}
     for number, name in enumerate(batches[0].schema.names):
-        columns[name] = pa.concat_arrays([batch.column(number) for batch in batches])
+        columns[name] = _concatenated_column([batch.column(number) for batch in batches])
     return batch_of(columns, sum(map(len, batches)))
+
+
+def _concatenated_column(parts: Sequence[pa.Array]) -> pa.Array:
+    try:
+        return pa.concat_arrays(parts)
+    except pa.ArrowInvalid:  # Arrow cannot unite dictionaries that have a null among their entries.
+        kind = parts[0].type
+        decoded = [conform(part, without_dictionaries(kind)) for part in parts]
+        return conform(pa.concat_arrays(decoded), kind)
 
 
 def list_items(lists: pa.Array) -> tuple[pa.Array, Integers]:

@@ -141,6 +141,8 @@ class TopRows(OnBatches, frozen=True):
     count: int
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        if not self.count:
+            return
         best: list[pa.RecordBatch] = []
         for batch in filter(len, items):
             best = [self._top(concatenated([*best, self._top(batch)]))]

@@ -663,6 +663,11 @@ def _conform_list(column: pa.Array, target: pa.DataType, path: str) -> pa.Array:
         mask = column.is_null()
     if pa.types.is_list_view(target):
         return pa.ListViewArray.from_arrays(offsets[:-1], lengths, items, target, mask=mask)
+    # A cast would refuse the null that a required field has inside a null struct.
+    if pa.types.is_large_list(target):
+        return pa.LargeListArray.from_arrays(offsets.cast(pa.int64()), items, target, mask=mask)
+    if pa.types.is_list(target):
+        return pa.ListArray.from_arrays(offsets, items, target, mask=mask)
     return pa.ListArray.from_arrays(offsets, items, mask=mask).cast(target)
 
 

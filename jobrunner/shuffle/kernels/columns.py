@@ -326,7 +326,7 @@ def column_offsets(column: pa.Array) -> Integers:
 
 def _all_offsets(column: pa.Array) -> Integers:
     """View the offset buffer of a binary column. If the column is a slice, the buffer also covers other rows."""
-    if pa.types.is_large_binary(column.type):
+    if pa.types.is_large_binary(column.type) or pa.types.is_large_string(column.type):
         return np.frombuffer(column.buffers()[1], np.int64)
     return np.frombuffer(column.buffers()[1], np.int32)
 

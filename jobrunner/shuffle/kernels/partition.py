@@ -51,7 +51,7 @@ _FACTORS: Words = mix(np.arange(1, _LONG // 8 + 1, dtype=np.uint64) * _G) | np.u
 
 
 def hash_column(column: pa.Array) -> Words:
-    """Return jrhash1 of each row of a binary or large_binary array without nulls."""
+    """Return jrhash1 of each row of an array of bytes or text without nulls."""
     if len(column) == 0:
         return np.empty(0, np.uint64)
     starts, lengths, padded, words = row_words(column)

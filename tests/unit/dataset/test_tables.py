@@ -211,6 +211,37 @@ def test_keys_of_different_types_match_by_value(
     assert [row["n"] for row in collect(joined, slots=1)] == matches
 
 
+@pytest.mark.parametrize("kind", [pa.large_string(), pa.dictionary(pa.int32(), pa.large_string())])
+def test_equal_keys_with_long_offsets_meet_in_one_task(kind: pa.DataType, source: Source) -> None:
+    words = [f"word {number % 7}" for number in range(70)]
+    counts = source(word=pa.array(words, kind), files=3).groupby("word").aggregate(n=jr.Count())
+    assert collect(counts, reducers=5, mappers=3) == [{"word": word, "n": 10} for word in words[:7]]
+
+
+def test_limit_of_zero_after_a_sort(source: Source) -> None:
+    assert collect(source(n=[3, 1, 2], files=2).sort("n").limit(0)) == []
+
+
+def test_intervals_cross_a_shuffle_as_python_values(source: Source) -> None:
+    rows = source(n=[2, 0, 1], interval=COLUMNS["interval"])
+    assert collect(as_records(rows).sort("n")) == collect(rows.sort("n"))
+
+
+def test_dictionaries_may_have_a_null_among_their_entries(source: Source) -> None:
+    first, second = (pa.array(words).dictionary_encode(null_encoding="encode") for words in (["b", None], [None, "a"]))
+    counts = source(word=first).union(source(word=second)).groupby("word").aggregate(n=jr.Count())
+    assert collect(counts, reducers=1) == [{"word": None, "n": 2}, {"word": "a", "n": 1}, {"word": "b", "n": 1}]
+
+
+@pytest.mark.parametrize("format", ["parquet", "arrow"])
+def test_struct_with_a_required_field_may_become_null(format: str, source: Source, tmp_path: Path) -> None:
+    points = pa.array([{"x": 1}], pa.struct([pa.field("x", pa.int8(), nullable=False)]))
+    joined = source(n=[0, 1]).join(source(n=[0], point=points), "n", how="left")
+    result = joined.sort("n", descending=True).aggregate(first=jr.First("point"), all=jr.Collect("point"))
+    result.write(tmp_path / "out", format, inline=True)
+    assert pa.table(jr.open_output(tmp_path / "out")).to_pylist() == [{"first": None, "all": [None, {"x": 1}]}]
+
+
 def test_sums_are_exact_or_fail(source: Source) -> None:
     largest = Decimal("9" * 36 + ".99")
     rows = source(
