@@ -44,12 +44,13 @@ def main() -> None:
                     if len(differing[outcome]) <= options.reports:
                         print(f"=== {_COMMAND} {seed}\n{report}", flush=True)
         finally:  # Also after an interrupt, or a crash of a process.
-            pool.shutdown(cancel_futures=True)
             different = sum(map(len, differing.values()))
             print(f"{agreed.total()} pipelines agree {dict(agreed)}, {different} differ", end="")
             print(f", in {time.monotonic() - started:.0f} s")
             for kind, some in sorted(differing.items(), key=lambda item: -len(item[1])):
                 print(f"{len(some):6}  {kind}  (seeds {', '.join(map(str, some[:6]))})")
+            sys.stdout.flush()
+            pool.shutdown(cancel_futures=True)
     if differing:
         sys.exit(1)
 

@@ -5,21 +5,23 @@ import random
 import tempfile
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
 import pyarrow as pa
 
 import jobrunner as jr
-from jobrunner.shipping.packing import isolation
+from jobrunner.dataset.planning import estimates
 from tests.support.pipelines.scripts import Difference, Pipeline
 from tests.support.pipelines.steps import generate
 from tests.support.pipelines.tables import Tables
 
 Options = dict[str, Any]
 _BUFFER_BYTES_MIN = 65_536
+_SHARE_WITH_FEWEST_TASKS = {"typed": 0.2, "python": 0.75}  # Of the runs. Their time is mostly a fixed cost per task.
 
 
 def compare_group(seeds: list[int], kept: Path | None) -> list[tuple[int, str, str]]:
@@ -32,22 +34,34 @@ def compare_group(seeds: list[int], kept: Path | None) -> list[tuple[int, str, s
             try:
                 results.append((seed, compare(seed, tables), ""))
             except Difference as difference:
-                cause = traceback.format_tb(difference.__cause__.__traceback__)[-3:]
-                results.append((seed, difference.kind, f"{difference}\n{''.join(cause)}"))
+                results.append((seed, difference.kind, f"{difference}\n{_origin(difference.__cause__)}"))
             except Exception as error:
                 results.append((seed, f"the generator has raised {type(error).__name__}", traceback.format_exc(-6)))
     return results
 
 
+def _origin(error: Any) -> str:
+    """Return the end of an error's traceback, which for a failed job is that of the task."""
+    if isinstance(error, jr.TaskError):
+        return str(error.fields.get("traceback"))[-1_000:]
+    return "".join(traceback.format_tb(error.__traceback__)[-3:])
+
+
 @contextmanager
 def _without_unrelated_work() -> Iterator[None]:
     """Skip what takes much of a tiny job's time and cannot change its rows. The tests call `compare` without this."""
+    no_isolation = SimpleNamespace(task=nullcontext, check_large_objects=_nothing)
     with (
-        mock.patch("os.fsync", return_value=None),
-        mock.patch("jobrunner.shipping.packing.pickling.refuse_table_writes", return_value=None),
-        mock.patch.object(isolation.Isolation, "_check_contents", return_value=None),
+        mock.patch("os.fsync", _nothing),
+        mock.patch("jobrunner.shipping.packing.pickling.refuse_table_writes", _nothing),
+        mock.patch("jobrunner.launch.inline.Isolation", return_value=no_isolation),
+        mock.patch("jobrunner.launch.inline.clean_up_leftovers", _nothing),
     ):
         yield
+
+
+def _nothing(*arguments: object, **options: object) -> None:
+    pass
 
 
 def compare(seed: int, tables: Tables) -> str:
@@ -58,7 +72,12 @@ def compare(seed: int, tables: Tables) -> str:
     python_check = chance.choice([_collect] * 9 + [_count])
     for path, check in (("typed", typed_check), ("python", python_check)):
         options = _random_options(chance)
-        with pipeline.reporting(path, f"{check.__name__.removeprefix('_')}(**{options})"):
+        if chance.random() < _SHARE_WITH_FEWEST_TASKS[path]:
+            options = {"inline": True, "slots": 1, "mappers": 1, "reducers": 1}
+        # With a limit near the size of these tables, either side of a join may be the only small one.
+        bytes_max = chance.choice([0, 300, 1_000, 3_000, estimates.TABLE_BYTES_MAX])
+        call = f"{check.__name__.removeprefix('_')}(**{options})  # TABLE_BYTES_MAX = {bytes_max}"
+        with pipeline.reporting(path, call), mock.patch.object(estimates, "TABLE_BYTES_MAX", bytes_max):
             _run(pipeline, path, check, options)
     if pipeline.must_fail:
         return "must fail"
@@ -75,9 +94,9 @@ def _random_options(chance: random.Random) -> Options:
         settings["shuffle.buffer_bytes_max"] = _BUFFER_BYTES_MIN
     return {
         "inline": True,
-        "slots": chance.choice([1, 2, 4]),
-        "mappers": chance.choice([None, 1, 2, 5]),
-        "reducers": chance.choice([None, 1, 2, 3]),
+        "slots": chance.choice([1, 1, 2]),
+        "mappers": chance.choice([None, 1, 1, 2, 5]),
+        "reducers": chance.choice([None, 1, 2, 2, 3]),
         "settings": settings,
     }
 
@@ -106,11 +125,11 @@ def _to_arrow(pipeline: Pipeline, dataset: jr.Dataset[Any], options: Options) ->
     table = dataset.to_arrow(**options)
     table.validate(full=True)
     pipeline.check_rows(table.to_pylist())
-    _check_types(table, dataset)
+    _check_types(table, dataset.schema)
 
 
-def _check_types(table: pa.Table, dataset: jr.Dataset[Any]) -> None:
-    for found, declared in zip(table.schema, dataset.schema, strict=True):
+def _check_types(table: pa.Table, schema: pa.Schema) -> None:
+    for found, declared in zip(table.schema, schema, strict=True):
         if found != declared:
             raise Difference(f"the schema has {declared.type}, the result {found.type}", f"{found}\n{declared}")
 
@@ -121,7 +140,7 @@ def _write(pipeline: Pipeline, dataset: jr.Dataset[Any], options: Options) -> No
         dataset.write(f"{directory}/out", "arrow", **options)
         table = pa.table(jr.open_output(f"{directory}/out"))
         pipeline.check_rows(table.to_pylist(), is_ordered=False)
-        _check_types(table, dataset)
+        _check_types(table, jr.Arrow().stored_schema(dataset.schema))
 
 
 def _count(pipeline: Pipeline, dataset: jr.Dataset[Any], options: Options) -> None:

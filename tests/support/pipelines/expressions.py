@@ -4,6 +4,7 @@ In SQL, each node is a column of a subquery, and is NULL where the node fails.
 """
 
 import random
+import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from decimal import Decimal
@@ -15,6 +16,9 @@ from tests.support.pipelines.tables import (
     BOOL,
     DATE,
     DATES,
+    DAY,
+    DURATION,
+    DURATIONS,
     FLOAT,
     INT,
     ROUNDED,
@@ -30,7 +34,8 @@ from tests.support.pipelines.tables import (
 )
 
 NUMBERS = ("int", "decimal", "float")
-_COMPARABLE = (*NUMBERS, "text", "bool", "date", "timestamp")
+_COMPARABLE = (*NUMBERS, "text", "bool", "date", "timestamp", "duration")
+_MICROSECONDS_MAX = 9 * 10**15  # More might not fit a type that counts nanoseconds.
 _DIGITS_MAX = 38
 
 
@@ -139,6 +144,18 @@ class Expressions:
             return self.column(self._chance.choice(names))
         return self._operation(depth, families)
 
+    def alternatives(self) -> Term:
+        """Return a condition such as `(a & b) | c` whose parts cannot fail, so that the planner may move them."""
+        either = []
+        for _ in range(self._chance.choice([1, 1, 2, 2, 3])):
+            tests = self._chance.choices([self._comparison] * 3 + [self._null_test], k=self._chance.randint(1, 2))
+            either.append(self._connected([test(-1) for test in tests], "&", "AND"))
+        return self._connected(either, "|", "OR")
+
+    def _connected(self, terms: list[Term], symbol: str, word: str) -> Term:
+        code = f" {symbol} ".join(term.code for term in terms)
+        return self._node(f"({code})", f" {word} ".join(term.sql for term in terms), BOOL, *terms)
+
     def _is_wanted(self, kind: Kind, families: tuple[str, ...]) -> bool:
         return not families or (kind.family in families and kind.is_exact)
 
@@ -221,6 +238,9 @@ class Expressions:
         if family == "date":
             day = chance.choice(DATES)
             return Term(f"date.fromisoformat('{day}')", f"DATE '{day}'", DATE)
+        if family == "duration":
+            length = chance.choice(DURATIONS)
+            return Term(f"timedelta(microseconds={length})", _huge(length), DURATION)
         moment = chance.choice(TIMES)
         offset = "Z" if beside.zone else ""
         return Term(f"datetime.fromisoformat('{moment}{offset}')", f"TIMESTAMP '{moment}'", beside)
@@ -239,6 +259,8 @@ class Expressions:
         """Return two expressions, the kind of a choice between them, and their SQL as that kind."""
         first = self._operand(depth, *_COMPARABLE)
         second = self._partner(depth, first)
+        if second.kind.family == "decimal" and re.fullmatch(r"[-.0-9]+", second.code):
+            second = replace(second, code=f"Decimal('{second.code}')")  # Beside a field of None, it would stay a float.
         if first.kind == second.kind:
             return first, second, first.kind, first.sql, second.sql
         families = {first.kind.family, second.kind.family}
@@ -256,6 +278,10 @@ class Expressions:
         right = self._partner(depth, left)
         if self._chance.random() < 0.2:
             left, right = right, left
+        if {left.kind.family, right.kind.family} == {"decimal", "float"}:  # Our rule is exact, but the SQL rounds.
+            decimal = left if left.kind.family == "decimal" else right
+            is_rounded = f"abs({as_float(decimal)}) > 1e15 OR {as_float(decimal)} % 0.5 != 0"
+            self.unspecified = _any(self.unspecified, _both(f"{as_float(left)} = {as_float(right)}", is_rounded))
         symbol = self._chance.choice(["==", "!=", "!=", "<", "<=", ">", ">="])
         return self._node(f"({left.code} {symbol} {right.code})", compared(left, symbol, right), BOOL, left, right)
 
@@ -349,6 +375,28 @@ class Expressions:
                 ratio = self._define(f"({left} - {rest}) / {right} - ({is_off})::INT")
                 result = f"floor({ratio}) + ({ratio} - floor({ratio}) > 0.5)::INT"
         return f"CASE WHEN {right} != 0 THEN {result} END"
+
+    def _power(self, depth: int) -> Term:
+        base = self._operand(depth, *NUMBERS)
+        family = base.kind.family
+        style = self._chance.random()
+        if family == "float" or (family == "int" and style < 0.2):
+            exponent = self._chance.choice([0.5, 2.0, -1.0])
+            number = self._define(as_float(base))
+            power = self._define(f"pow({number}, {exponent})")
+            sql = f"CASE WHEN isfinite({power}) OR NOT isfinite({number}) THEN {power} END"
+            return self._node(f"({base.code} ** {exponent})", sql, ROUNDED, base, can_fail=True)
+        if family == "int" and style < 0.4:
+            sql = f"CASE WHEN {base.sql} BETWEEN 0 AND 63 THEN pow(2, {base.sql})::HUGEINT END"
+            return self._checked(f"(2 ** {base.code})", sql, INT, base)
+        factors = self._chance.randint(0, 3)
+        kind = INT
+        if family == "decimal":
+            kind = decimal_kind(base.kind.scale * factors)
+        if kind.scale > 30:
+            raise Unsuitable
+        sql = " * ".join([f"({base.sql} * 0 + 1)", *[base.sql] * factors])
+        return self._checked(f"({base.code} ** {factors})", sql, kind, base)
 
     def _sign(self, depth: int) -> Term:
         operand = self._operand(depth, *NUMBERS)
@@ -455,6 +503,43 @@ class Expressions:
         call, sql, kind = self._chance.choice(choices)
         return self._node(f"{operand.code}.dt.{call}", sql, kind, operand)
 
+    def _moment_arithmetic(self, depth: int) -> Term:
+        left = self._operand(depth, "date", "timestamp")
+        start = f"epoch_us({left.sql})::HUGEINT"
+        if self._chance.random() < 0.5:
+            right = self._partner(depth, left)
+            length = self._of_limited_size(f"{start} - epoch_us({right.sql})")
+            return self._node(f"({left.code} - {right.code})", length, DURATION, left, right)
+        right = self._partner(depth, Term("", "", DURATION))
+        symbol = self._chance.choice(["+", "-"])
+        sql = f"make_timestamp({self._of_limited_size(f'{start} {symbol} {right.sql}')}::BIGINT)"
+        if left.kind == DATE:
+            sql = f"CASE WHEN {right.sql} % {DAY} = 0 THEN {sql}::DATE END"
+        if left.kind.zone:  # For other years, the databases of zones differ.
+            self.unspecified = _any(self.unspecified, f"year({sql}) NOT BETWEEN 1969 AND 2036")
+        return self._node(f"({left.code} {symbol} {right.code})", sql, left.kind, left, right, can_fail=True)
+
+    def _duration_arithmetic(self, depth: int) -> Term:
+        left = self._operand(depth, "duration")
+        symbol = self._chance.choice(["+", "-", "*", "/", "//", "%"])
+        if symbol == "*":
+            factor = self._chance.choice([-1, 0, 3])
+            return self._node(
+                f"({left.code} * {factor})", self._of_limited_size(f"{left.sql} * {factor}"), DURATION, left
+            )
+        right = self._partner(depth, left)
+        code = f"({left.code} {symbol} {right.code})"
+        if symbol == "/":
+            sql = self._float_arithmetic(as_float(left), symbol, as_float(right))
+            return self._node(code, sql, ROUNDED, left, right, can_fail=True)
+        sql = self._of_limited_size(_exact_arithmetic(left.sql, symbol, right.sql))
+        return self._node(code, sql, INT if symbol == "//" else DURATION, left, right, can_fail=True)
+
+    def _of_limited_size(self, microseconds: str) -> str:
+        name = self._define(microseconds)
+        self.unspecified = _any(self.unspecified, f"abs({name}) > {_MICROSECONDS_MAX}")
+        return self._define(f"CASE WHEN abs({name}) <= {_MICROSECONDS_MAX} THEN {name} END")
+
     def _nested_method(self, depth: int) -> Term:
         operand = self._operand(-1, "list", "struct")
         if operand.kind.family == "list":
@@ -511,6 +596,9 @@ _OPERATIONS: list[tuple[Callable[[Expressions, int], Any], tuple[str, ...]]] = [
     (Expressions._membership, ("bool",)),
     (Expressions._when, _COMPARABLE),
     (Expressions._coalesce, _COMPARABLE),
+    (Expressions._power, NUMBERS),
+    (Expressions._moment_arithmetic, ("date", "timestamp", "duration")),
+    (Expressions._duration_arithmetic, ("duration", "int")),
     (Expressions._sign, NUMBERS),
     (Expressions._round, NUMBERS),
     (Expressions._cast, (*NUMBERS, "text")),

@@ -17,7 +17,7 @@ from tests.support.pipelines.tables import Column, Row
 IDENTITY = ".map(lambda row: row)"
 
 _IMPORTS = """\
-from datetime import date, datetime
+from datetime import date, datetime, timedelta
 from decimal import Decimal
 from math import inf, nan
 import pyarrow as pa
@@ -113,8 +113,8 @@ class Pipeline:
             value = row.get(name)
             if not column.kind.is_exact and isinstance(value, float) and math.isfinite(value):
                 values.append(value)
-            elif column.kind.family == "decimal" and type(value) is int:  # Beside a column of None, 1 stays an int.
-                values.append(_text(Decimal(value)))
+            elif (column.kind.element or column.kind).family == "decimal":
+                values.append(_text(_as_decimals(value)))
             else:
                 values.append(_text(value))
         return tuple(values)
@@ -134,6 +134,15 @@ def positions_of_sample(pipeline: Pipeline, fraction: float) -> list[int]:
         if fraction in (0, 1) and len(positions) != fraction * len(pipeline.rows):
             raise Difference("wrong size of a sample", f"found {len(positions)} of {len(pipeline.rows)} rows")
     return positions
+
+
+def _as_decimals(value: object) -> object:
+    """Beside a column of None, the constant 1 stays an int."""
+    if isinstance(value, list):
+        return list(map(_as_decimals, value))
+    if type(value) is int:
+        return Decimal(value)
+    return value
 
 
 def _text(value: object) -> str:

@@ -12,6 +12,7 @@ from itertools import count
 import duckdb
 import pyarrow as pa
 
+from jobrunner.protocol.client import EDGES_MAX
 from tests.support.pipelines.expressions import (
     NUMBERS,
     Expressions,
@@ -25,6 +26,8 @@ from tests.support.pipelines.expressions import (
 from tests.support.pipelines.scripts import IDENTITY, Line, Pipeline, positions_of_sample
 from tests.support.pipelines.tables import (
     BOOL,
+    DAY,
+    DURATION,
     INT,
     ROUNDED,
     Column,
@@ -33,6 +36,7 @@ from tests.support.pipelines.tables import (
     Source,
     Tables,
     is_unstable,
+    list_kind,
     python_value,
 )
 
@@ -41,7 +45,9 @@ _TABLES_PER_GROUP = 12
 _ROWS_MAX = 1_000
 _COLUMNS_MAX = 24
 _ATTEMPTS_MAX = 40
-_KEYS = (*NUMBERS, "text", "bool", "date", "timestamp")
+_KEYS = (*NUMBERS, "text", "bool", "date", "timestamp", "duration")
+_ORDERED_REDUCERS = ("First", "Collect")
+_REDUCERS = ("rows", "Count", "Distinct", "Min", "Max", "Sum", "Sum", "Mean", "Quantile", "TopK", *_ORDERED_REDUCERS)
 
 
 @dataclass(frozen=True)
@@ -86,7 +92,7 @@ class _Generator:
 
     def pipeline(self, steps: int | None) -> Pipeline:
         relation = self._source()
-        steps = steps or self._chance.randint(1, 6)
+        steps = steps or self._chance.randint(1, 4)
         for _ in range(_ATTEMPTS_MAX):
             if len(self._earlier) == steps or relation.is_last:
                 break
@@ -233,7 +239,18 @@ class _Generator:
 
     def _filter(self, relation: Relation) -> Relation:
         expressions = self._expressions(relation)
-        condition = expressions.term(self._chance.choice([1, 1, 2, 3]), "bool")
+        return self._where(relation, expressions, expressions.term(self._chance.choice([1, 1, 2, 3]), "bool"))
+
+    def _movable_filter(self, relation: Relation) -> Relation:
+        """Filter the result of an operation that the planner may move a condition through."""
+        step = self._chance.choice(_CROSSED_STEPS)
+        relation = step(self, relation)
+        if relation.is_last:
+            return relation
+        expressions = self._expressions(relation)
+        return self._where(relation, expressions, expressions.alternatives())
+
+    def _where(self, relation: Relation, expressions: Expressions, condition: Term) -> Relation:
         rest = f"FROM {expressions.rows} WHERE {condition.sql}"
         result = self._derive(relation, f"filter({condition.code})", relation.columns, rest=rest)
         return self._evaluated(expressions, [condition], result)
@@ -292,7 +309,7 @@ class _Generator:
         name = self._pick(relation, lambda kind: kind.element)[0]
         column = relation.columns[name]
         element = Column(column.kind.element, column.type and column.type.value_type)
-        item = f"unnest({name})::{'HUGEINT' if element.kind == INT else 'VARCHAR'}"
+        item = f"unnest({name})" + "::HUGEINT" * (element.kind == INT)
         rest = f"FROM (SELECT * REPLACE ({item} AS {name}), generate_subscripts({name}, 1) _i FROM {relation.table})"
         columns = relation.columns | {name: element}
         return self._derive(relation, f"explode({name!r})", columns, rest=rest, order="_o, _i")
@@ -337,6 +354,19 @@ class _Generator:
             other = self._project(other, f"select({arguments})", terms, expressions)
         rest = f"FROM (SELECT *, 0 side FROM {relation.table} UNION ALL SELECT *, 1 FROM {other.table})"
         return self._derive(relation, f"union({other.name})", columns, rest=rest, order="side, _o", other=other)
+
+    def _long_union(self, relation: Relation) -> Relation:
+        """Unite more datasets than one stage can read."""
+        if relation.size > 30 or self._chance.random() < 0.7:  # It is slow.
+            raise Unsuitable
+        expressions = self._expressions(relation)
+        parts = [relation, self._where(relation, expressions, expressions.alternatives())]
+        chosen = self._chance.choices(parts, k=self._chance.choice([6, EDGES_MAX, EDGES_MAX + 2]))
+        call = ".".join(f"union({part.name})" for part in chosen)
+        tables = [f"SELECT *, {side} side FROM {part.table}" for side, part in enumerate([relation, *chosen])]
+        rest = f"FROM ({' UNION ALL '.join(tables)})"
+        united = self._derive(relation, call, relation.columns, rest=rest, order="side, _o", other=parts[1])
+        return self._chance.choice(_ORDERED_STEPS)(self, united)
 
     # --- functions ---
 
@@ -423,6 +453,13 @@ class _Generator:
             return self._limit(result)
         return result
 
+    def _postponed_sort(self, relation: Relation) -> Relation:
+        """Sort before an operation that must keep the order."""
+        relation = self._sort(relation)
+        if relation.is_last:
+            return relation
+        return self._chance.choice(_ORDERED_STEPS)(self, relation)
+
     def _distinct(self, relation: Relation) -> Relation:
         expressions = self._expressions(relation)
         if all(column.kind.is_key for column in relation.columns.values()) and self._chance.random() < 0.4:
@@ -445,7 +482,10 @@ class _Generator:
         if is_function and len(keys) > 1:
             raise Unsuitable
         operands: list[Term] = []
-        results = {self._new_name(): self._reducer(expressions, operands) for _ in range(self._chance.randint(1, 3))}
+        reducers = self._chance.choices(_REDUCERS, k=self._chance.randint(1, 3))
+        if set(reducers) & set(_ORDERED_REDUCERS):
+            self._need_order(relation)
+        results = {self._new_name(): self._reducer(reducer, expressions, operands) for reducer in reducers}
         call = f"aggregate({', '.join(f'{name}={term.code}' for name, term in results.items())})"
         names = [term.sql for term in keys]
         if is_function or (keys and names[0] not in relation.columns):
@@ -469,13 +509,12 @@ class _Generator:
                 result = replace(result, may_fail=True, is_last=True)
         return self._evaluated(expressions, keys + operands, result)
 
-    def _reducer(self, expressions: Expressions, operands: list[Term]) -> Term:
+    def _reducer(self, reducer: str, expressions: Expressions, operands: list[Term]) -> Term:
         """Return a reducer as a term, and add what it reads to `operands`."""
-        reducer = self._chance.choice(["rows", "Count", "Distinct", "Min", "Max", "Sum", "Sum", "Mean", "Quantile"])
         if reducer == "rows":
             return Term("jr.Count()", "count(*)::HUGEINT", INT, pa.int64())
-        families = {"Count": (), "Distinct": _KEYS, "Min": _KEYS, "Max": _KEYS}.get(reducer, NUMBERS)
-        operand = expressions.term(self._chance.choice([0, 0, 1, 2]), *families)
+        families = {"Count": (), "First": (), "Sum": (*NUMBERS, "duration"), "Mean": NUMBERS, "Quantile": NUMBERS}
+        operand = expressions.term(self._chance.choice([0, 0, 1, 2]), *families.get(reducer, _KEYS))
         operands.append(operand)
         value = operand.sql
         argument = repr(value) if operand.code == f"col({value!r})" else operand.code
@@ -490,6 +529,16 @@ class _Generator:
             if is_float:
                 sql = f"coalesce({sql} FILTER (NOT isnan({value})), {sql})"
             return Term(code, sql, operand.kind)
+        if reducer == "First":
+            return Term(code, f"first({value} ORDER BY _o)", operand.kind, operand.type)
+        if reducer == "Collect":
+            return Term(code, f"coalesce(list({value} ORDER BY _o), [])", list_kind(operand.kind))
+        if reducer == "TopK":
+            largest = f"list({value} ORDER BY {value} DESC)"
+            lists = [f"{largest} FILTER (NOT isnan({value}))"] * is_float + [f"{largest} FILTER ({value} IS NOT NULL)"]
+            return Term(f"jr.TopK(2, {argument})", f"coalesce({', '.join(lists)}, [])[:2]", list_kind(operand.kind))
+        if operand.kind == DURATION:  # The sum must fit a type that counts nanoseconds.
+            expressions.unspecified += f" OR abs({value}) > {100 * DAY}"
         if is_float or reducer == "Quantile":  # Large values could cancel out, and leave only the rounding error.
             size = f"abs({as_float(operand)})"
             expressions.unspecified += f" OR {size} > 1e6 AND (isfinite({size}) OR {reducer == 'Quantile'})"
@@ -611,9 +660,18 @@ def _join_order(pairs: list[tuple[Term, Term]], how: str, *, is_shuffled: bool) 
     return f"({is_null}), {by_key}, {order}"
 
 
-_STEPS: list[Callable[[_Generator, Relation], Relation]] = [
-    *[_Generator._join] * 8,
+_Step = Callable[[_Generator, Relation], Relation]
+_ORDERED_STEPS: list[_Step] = [
+    *[_Generator._join] * 4,
+    *[_Generator._aggregate, _Generator._distinct, _Generator._explode, _Generator._union, _Generator._with_columns],
+    *[_Generator._limit, _Generator._rename, _Generator._sort],
+]
+_CROSSED_STEPS = [*_ORDERED_STEPS, *[_Generator._join] * 4]
+_STEPS: list[_Step] = [
+    *[_Generator._join, _Generator._movable_filter] * 6,
     *[_Generator._filter, _Generator._with_columns, _Generator._aggregate] * 4,
+    *[_Generator._postponed_sort] * 3,
+    _Generator._long_union,
     *[_Generator._sort, _Generator._distinct, _Generator._select, _Generator._explode, _Generator._union] * 2,
     _Generator._guarded_division,
     _Generator._drop,

@@ -3,6 +3,7 @@
 DuckDB would change many types, so it holds a simpler form of each value:
 
     integer, decimal        the digits without the point, as a HUGEINT
+    duration                the microseconds, as a HUGEINT
     timestamp with a zone   the time in UTC
     opaque                  its position in the list of the type's values, which is sorted if the type can be a key
 """
@@ -29,7 +30,7 @@ Row = dict[str, Any]
 class Kind:
     """The properties of a type that determine the results of operations."""
 
-    family: str  # int, decimal, float, text, bool, date, timestamp, list, struct or opaque.
+    family: str  # int, decimal, float, text, bool, date, timestamp, duration, list, struct or opaque.
     widest: pa.DataType  # Holds all values of the kind.
     element: "Kind | None" = None
     is_key: bool = True
@@ -68,6 +69,10 @@ def timestamp_kind(zone: str | None) -> Kind:
     return Kind("timestamp", pa.timestamp("us", zone))
 
 
+def list_kind(element: Kind) -> Kind:
+    return Kind("list", pa.list_(element.widest), element=element, is_key=False)
+
+
 INT = Kind("int", pa.int64())
 UINT64 = Kind("int", pa.uint64())
 FLOAT = Kind("float", pa.float64())
@@ -75,8 +80,9 @@ ROUNDED = replace(FLOAT, is_key=False, is_exact=False)
 TEXT = Kind("text", pa.string())
 BOOL = Kind("bool", pa.bool_())
 DATE = Kind("date", pa.date32())
-INTS = Kind("list", pa.list_(pa.int64()), element=INT, is_key=False)
-TEXTS = Kind("list", pa.list_(pa.string()), element=TEXT, is_key=False)
+DURATION = Kind("duration", pa.duration("us"))
+INTS = list_kind(INT)
+TEXTS = list_kind(TEXT)
 STRUCT = Kind("struct", pa.struct([("a", pa.int32()), ("b", pa.string())]), is_key=False)
 
 WORDS = ["", "a", "ab", "b", "Ab", "é", "ß", "z z", " a\t", "10", "9", "-3", "a,b", "😀a", "2024-02-29", "a" * 70]
@@ -88,6 +94,8 @@ TIMES = [  # The middle two are both 02:30 in Berlin.
     datetime(2026, 10, 25, 1, 30),
     datetime(2026, 12, 31, 23, 59, 59),
 ]
+DAY = 86_400_000_000  # In microseconds.
+DURATIONS = [0, DAY, -DAY, 30 * DAY, DAY // 24, -1_000_000]
 _LONG_WORDS = ["x" * 4_000, "x" * 4_000 + "a", "é" * 3_000]  # Longer than statistics, and enough to make tasks spill.
 _UNION = pa.UnionArray.from_dense(
     pa.array([0, 1, 0], pa.int8()), pa.array([0, 0, 1], pa.int32()), [pa.array([1, 2]), pa.array(["a"])]
@@ -97,15 +105,13 @@ _OPAQUE_KEYS = {
     pa.binary(): [b"", b"\0", b"\0\0", b"a", b"\xff"],
     pa.large_binary(): [b"", b"a", b"\xff" * 100],
     pa.binary(2): [b"\0\0", b"ab", b"\xff\xff"],
+    pa.uuid(): [uuid.UUID(int=0), uuid.UUID(int=2**64), uuid.UUID(int=2**128 - 1)],
     pa.time32("ms"): [time(0), time(12, 0, 0, 1_000), time(23, 59, 59)],
     pa.time64("us"): [time(0), time(0, 0, 0, 1), time(23, 59, 59, 999_999)],
-    pa.duration("s"): [timedelta(days=-1), timedelta(0), timedelta(days=100_000)],
-    pa.duration("us"): [timedelta(microseconds=-1), timedelta(0), timedelta(hours=1)],
     pa.decimal256(50, 5): [Decimal("-" + "9" * 45), Decimal("0.00001"), Decimal("9" * 45 + ".99999")],
 }
 OPAQUE_VALUES = _OPAQUE_KEYS | {
     pa.null(): [],
-    pa.uuid(): [uuid.UUID(int=0), uuid.UUID(int=2**128 - 1)],
     pa.map_(pa.string(), pa.int32()): [[], [("a", 1), ("b", None)]],
     pa.list_(pa.list_(pa.float64())): [[], [[], None], [[math.nan, -0.0]]],
     pa.list_(pa.struct([("day", pa.date32())])): [[], [{"day": DATES[0]}, {"day": None}, None]],
@@ -125,6 +131,7 @@ _PLAIN_TYPES = [
     *(pa.string(), pa.string(), pa.large_string(), pa.string_view(), pa.dictionary(pa.int32(), pa.string())),
     *(pa.date32(), pa.date32(), pa.date64(), pa.timestamp("s"), pa.timestamp("us"), pa.timestamp("ns")),
     *(pa.timestamp("ms", "UTC"), pa.timestamp("us", "Europe/Berlin"), pa.timestamp("ns", "Asia/Kolkata")),
+    *(pa.duration("s"), pa.duration("us")),
     *(pa.list_(pa.int32()), pa.list_(pa.int64()), pa.large_list(pa.int64()), STRUCT.widest, STRUCT.widest),
 ]
 _FORMATS = ["parquet"] * 6 + ["arrow"] * 3 + ["from_arrow", "csv", "json", "items"]
@@ -156,6 +163,7 @@ def kind_of(type: pa.DataType) -> Kind:
         (types.is_floating, FLOAT),
         (types.is_boolean, BOOL),
         (types.is_date, DATE),
+        (types.is_duration, DURATION),
         (types.is_struct, STRUCT),
         (types.is_nested, INTS),
     ]
@@ -168,6 +176,10 @@ def python_value(value: Any, kind: Kind) -> Any:
         return None
     if kind.family == "decimal":
         return Decimal(f"{value}e-{kind.scale}")
+    if kind == DURATION:
+        return timedelta(microseconds=value)
+    if kind.element:
+        return [python_value(item, kind.element) for item in value]
     if kind.family == "opaque":
         return OPAQUE_VALUES[kind.widest][value]
     if kind.zone:
@@ -209,6 +221,11 @@ def _choices(chance: random.Random, type: pa.DataType) -> list[Any]:
             extremes = [datetime(1969, 12, 31, 23, 59, 59, 999_000)]
         if not kind.zone:  # For such years, the databases of zones differ.
             extremes += [datetime(1678, 1, 1), datetime(2261, 12, 31)]
+    elif kind == DURATION:
+        values = DURATIONS
+        extremes = [100_000 * DAY]
+        if type.unit != "s":
+            extremes.append(-1)
     elif kind.family == "list":
         values = [[], [1], [1, 2, 3], [None], [0, None, 0]]
     elif kind.family == "struct":
@@ -286,7 +303,7 @@ class Tables:
         arrays = {"_o": pa.array(range(1, len(values["k"]) + 1), pa.int64())}
         selected = []
         for name, column in columns.items():
-            if column.kind.family in ("int", "decimal", "opaque"):
+            if column.kind.family in ("int", "decimal", "duration", "opaque"):
                 arrays[name] = pa.array([None if one is None else str(one) for one in values[name]], pa.string())
                 selected.append(f"{name}::HUGEINT AS {name}")
             else:
