@@ -27,6 +27,7 @@ from jobrunner.rpc.channel import (
     Welcome,
 )
 from jobrunner.rpc.connection import Connection, Peer
+from jobrunner.rpc.hosts import open_stream
 from jobrunner.rpc.tls import Certificates, certificates_of, client_context
 from jobrunner.rpc.wire import Wire
 from jobrunner.spec.settings import Settings
@@ -164,7 +165,7 @@ async def open_wire(session: Session, address: str, path: str = "") -> tuple[Wir
     """Open a connection and present the token. The caller must close it. Raises Denied or Unavailable."""
     host, port = split_address(address)
     try:
-        reader, writer = await asyncio.open_connection(host, port, ssl=session.context)
+        reader, writer = await open_stream(host, port, session.context)
     except (OSError, ValueError, OverflowError) as error:  # The last two are for an impossible name or port.
         text = f"{address} cannot be reached: {_reason(error)}"
         raise Unavailable(text, address=address, is_unresolved=isinstance(error, sockets.gaierror)) from None

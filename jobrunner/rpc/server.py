@@ -33,6 +33,7 @@ from jobrunner.rpc.channel import (
 from jobrunner.rpc.connection import Connection, FastPath, Handler, Outbox, Peer
 from jobrunner.rpc.listener import Arrival, Listener, clients_max
 from jobrunner.rpc.tls import certificates_of, server_context
+from jobrunner.rpc.transfer import send_value
 from jobrunner.rpc.wire import Wire
 from jobrunner.spec.settings import Settings
 from jobrunner.system.clock import Clock
@@ -198,6 +199,8 @@ class RpcServer:
                     peer = await self._handshake(wire, address)
         except (BadFrame, OSError) as error:  # The caller disconnected or is too slow, which is harmless.
             logger.debug("%s: %s", address, error)
+            wire.close()  # Lingering would wait for a caller that does not read.
+            return
         if peer is None:
             wire.close(linger=True)
             return
@@ -222,8 +225,7 @@ class RpcServer:
             await self.streams[path](wire)
         else:
             status, value = await self.read_value(path)
-            wire.answer(status, value)
-        await wire.drain()
+            await send_value(wire, status, value)
 
     async def _authenticate(self, wire: Wire, protocol: asyncio.Protocol) -> Opening | None:
         """Return the first frame, or None if the caller was refused."""

@@ -120,6 +120,19 @@ async def _send_chunks(wire: Wire, file: BinaryIO, *, compresses: bool) -> None:
             await wire.drain()
 
 
+async def send_value(wire: Wire, status: int, value: bytes) -> None:
+    """Respond with a value from memory. Raises OSError if the connection fails or the transfer stalls.
+
+    One large write would be copied and encrypted at once. It would also return early, and the close that follows gives
+    a TLS connection only 30 s to send the rest.
+    """
+    wire.send(msgspec.msgpack.encode(Answer(status, len(value))))
+    for start in range(0, len(value), _CHUNK_BYTES):
+        wire.write(value[start : start + _CHUNK_BYTES])
+        async with asyncio.timeout(STALL_S):
+            await wire.drain()
+
+
 async def send_file(wire: Wire, path: str, *, compresses: bool) -> None:
     """Respond with a file, or with status 404 if it cannot be opened."""
     try:

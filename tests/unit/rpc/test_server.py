@@ -12,9 +12,10 @@ import pytest
 from aiohttp import web
 
 from jobrunner.errors import Denied, Refused, SpecError, Unavailable
+from jobrunner.rpc import transfer
 from jobrunner.rpc.address import join_address, split_address
 from jobrunner.rpc.channel import PROTOCOL, Hello, Opening, Push, Rejection, Welcome
-from jobrunner.rpc.dialing import Session, fetch
+from jobrunner.rpc.dialing import Session, fetch, open_wire
 from jobrunner.rpc.server import RpcServer, bind
 from tests.support.rpc_fakes import (
     CLUSTER,
@@ -383,3 +384,26 @@ def test_server_listens_on_prebound_socket() -> None:
         await connection.closed.wait()
 
     run(main)
+
+
+@pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
+def test_caller_that_stops_reading_a_value_is_disconnected(monkeypatch: pytest.MonkeyPatch, loop: str) -> None:
+    """Otherwise a suspended `jobrunner backup` would hold a copy of the state in the leader's memory."""
+    value = bytes(range(251)) * 100_000  # More than the kernel buffers.
+
+    async def read_value(name: str) -> bytes:
+        return value
+
+    async def main() -> None:
+        async with serving(Recorder()) as server:
+            server.values["/large"] = read_value
+            session = Session(TOKEN)
+            assert await fetch(session, server.address, "/large", bytes_max=len(value), timeout_s=60) == value
+            monkeypatch.setattr(transfer, "STALL_S", 0.01)
+            wire, answer = await open_wire(session, server.address, "/large")
+            await until(lambda: not server._listener._tasks)
+            with pytest.raises(OSError):
+                await wire.read(answer.size)
+            wire.close()
+
+    run(main, loop=loop)

@@ -39,6 +39,7 @@ def test_cluster_processes_communicate_over_tls(tmp_path: Path, loop: str) -> No
                 assert response.status == 404
             await session.close()
             await link.close()
+            await (await dial(server.address.replace("127.0.0.1", "localhost"), settings=settings)).close()
 
     run(main, loop=loop)
 
