@@ -36,8 +36,9 @@ from jobrunner.dataset.records.grouping import (
     aggregating,
 )
 from jobrunner.dataset.records.joins import How, JoinSpec
+from jobrunner.dataset.spellings import DATASET_FIXES, GROUP_FIXES, no_attribute
 from jobrunner.errors import SpecError
-from jobrunner.expressions.tree import Column, Expression, col, lit
+from jobrunner.expressions.tree import Column, Expression, col, is_method_of_expression, lit
 from jobrunner.formats.lakehouse.formats import Delta, Iceberg
 from jobrunner.formats.lakehouse.table import Mode
 from jobrunner.formats.lazy import pa
@@ -103,6 +104,15 @@ class Dataset(Generic[T]):
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("a task cannot use a Dataset; join() it, or use the list that its collect() returns")
+
+    if not TYPE_CHECKING:  # Type checkers would accept any name.
+        __iter__ = None  # Python would otherwise iterate through `__getitem__`.
+
+        def __getattr__(self, name):
+            raise no_attribute(self, name, DATASET_FIXES)
+
+        def __getitem__(self, key):
+            raise TypeError('a Dataset has no [...]; use select() or filter(), and col("name") for a column')
 
     # --- fused into one task -----------------------------------------------------------------------------------------
 
@@ -571,6 +581,11 @@ class GroupedDataset(Generic[T]):
     def __repr__(self) -> str:
         return f"<GroupedDataset by {self._key}: call aggregate() or map_groups()>"
 
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name):
+            raise no_attribute(self, name, GROUP_FIXES)
+
     def aggregate(self, /, **reducers: Reducer) -> Dataset[Row]:
         """Return one row for each group, with the key's fields and the result of each reducer under its name.
 
@@ -706,11 +721,18 @@ def _named_expressions(method: str, expressions: Mapping[str, object]) -> list[t
         elif isinstance(given, str):
             named.append((name, col(given)))
         elif callable(given):
+            _refuse_uncalled(method, given)
             fix = f'write {name}=apply({short_name(given)}, "column", type=...)'
             raise SpecError(f"{method}: found a function for {name}, allowed: an expression; {fix}")
         else:
             named.append((name, lit(given)))
     return named
+
+
+def _refuse_uncalled(method: str, fn: object) -> None:
+    """Catch `col("day").dt.month`, which is a property in pandas."""
+    if inspect.ismethod(fn) and is_method_of_expression(fn):
+        raise SpecError(f"{method}: found {fn.__name__}() without its parentheses, allowed: an expression")
 
 
 def _check_schema(method: str, schema: object) -> None:
@@ -757,9 +779,13 @@ def _field_names(option: str, names: object) -> tuple[str, ...] | None:
 
 def _check_function(kind: type[Apply], fn: object) -> None:
     method = kind.method
+    _refuse_uncalled(method, fn)
     note_variables(fn)
     if not callable(fn) or isinstance(fn, BuiltinReducer):
-        raise SpecError(f"{method}: found {fn!r:.200}, allowed: a function, or a class or object with __call__")
+        allowed = "a function, or a class or object with __call__"
+        if kind is Filter:
+            allowed += ', or an expression such as col("cents") > 0'
+        raise SpecError(f"{method}: found {fn!r:.200}, allowed: {allowed}")
     if takes_split(fn) or (is_batch(fn) and kind is not MapBatches):
         raise SpecError(
             f"{method}: found a @batch or @whole_split function, allowed: one of a record; use map_batches()"
@@ -781,9 +807,8 @@ def _check_function(kind: type[Apply], fn: object) -> None:
 
 def _check_dataset(method: str, other: object) -> None:
     if not isinstance(other, Dataset):
-        raise SpecError(
-            f"{method}: found a {type(other).__name__}, allowed: a Dataset; from_items() makes one of a list"
-        )
+        fix = "from_items() makes one of a list, and from_arrow() of a table or data frame"
+        raise SpecError(f"{method}: found a {type(other).__name__}, allowed: a Dataset; {fix}")
 
 
 def _check_count(name: str, value: object, *, least: int) -> None:

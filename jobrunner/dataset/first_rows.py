@@ -14,6 +14,7 @@ from jobrunner.dataset.narrowing import Scan, local_context
 from jobrunner.dataset.scans import load_scan, read_head
 from jobrunner.encoding.arrow import text_column
 from jobrunner.errors import CorruptData, SpecError, TaskError
+from jobrunner.formats.encoding import is_zip
 from jobrunner.formats.inputs import ByteRange, FileInputFormat, InputFormat, open_range, open_split
 from jobrunner.formats.registry import input_format, require_extras
 from jobrunner.formats.values.batches import batch_of_rows
@@ -93,7 +94,7 @@ def _detect_format(url: str, output: Output | None) -> str:
     refuse_inputs(problems)
     for file in files:
         name = (file.link or file.url).partition("?")[0].lower()
-        if compression_of(name):
+        if compression_of(name) or is_zip(name):
             name = os.path.splitext(name)[0]
         if found := _FORMATS.get(os.path.splitext(name)[1]):
             return found

@@ -106,8 +106,9 @@ def from_arrow(data: object) -> Dataset[Row]:
 
 
 def _format(method: str, kind: Any, options: dict[str, object]) -> InputFormat:
-    for name in options.keys() - set(kind.__struct_fields__):
-        raise TypeError(f"{method}: unknown option {name!r}{nearest(name, kind.__struct_fields__)}")
+    known = [name for name in kind.__struct_fields__ if not name.startswith("_")]
+    for name in options.keys() - set(known):
+        raise TypeError(f"{method}: unknown option {name!r}{nearest(name, known)}")
     return input_format(kind(**options))
 
 

@@ -11,6 +11,7 @@ from uuid import UUID
 
 from jobrunner.expressions.errors import ExpressionError
 from jobrunner.formats.lazy import arrow, pa
+from jobrunner.spec.wording import AMBIGUOUS_FLOAT
 
 if TYPE_CHECKING:
     import pyarrow
@@ -39,6 +40,8 @@ def parse_type(method: str, kind: object) -> "pyarrow.DataType":
     if isinstance(kind, pa.DataType):
         return kind
     if isinstance(kind, str):
+        if kind.lower() == "float":
+            raise ExpressionError(f"{method}: {AMBIGUOUS_FLOAT}")
         try:
             if decimal := _DECIMAL_ALIAS.fullmatch(kind):
                 return pa.decimal128(int(decimal[1]), int(decimal[2]))

@@ -46,7 +46,8 @@ def call_for_rows(
         result = results[failure.row]
         if inspect.iscoroutine(result):
             raise NoResult(failure.row, f"the function returned a coroutine: {AWAIT_IT}, in map()") from None
-        raise NoResult(failure.row, f"the result {result!r:.200} does not fit type={kind}: {failure}") from None
+        reason = str(failure).removeprefix("the rows have ")
+        raise NoResult(failure.row, f"the result {result!r:.200} does not fit type={kind}: {reason}") from None
     return array
 
 

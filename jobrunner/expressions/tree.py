@@ -15,6 +15,7 @@ import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import reduce
 from operator import and_
+from types import MethodType
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import msgspec
@@ -39,6 +40,16 @@ _NEVER_FAILING = frozenset({
 })  # fmt: skip
 _BOUNDS = {"both": (">=", "<="), "left": (">=", "<"), "right": (">", "<="), "none": (">", "<")}
 _USE_APPLY = "for anything else, use jr.apply(function, *columns, type=)"
+_PANDAS_METHODS = {
+    "astype": "cast(type)",
+    "between": "is_between(lower_bound, upper_bound)",
+    "fillna": "fill_null(value)",
+    "isin": "is_in(constants)",
+    "isna": "is_null()",
+    "isnull": "is_null()",
+    "notna": "is_not_null()",
+    "notnull": "is_not_null()",
+}
 
 
 class Expression(msgspec.Struct, frozen=True, eq=False):
@@ -242,6 +253,8 @@ class Expression(msgspec.Struct, frozen=True, eq=False):
 
         def __getattr__(self, name):
             fix = _USE_APPLY
+            if name in _PANDAS_METHODS:
+                fix = f"use {_PANDAS_METHODS[name]}"
             if name == "alias":
                 fix = "name a result with a keyword, as in with_columns(name=expression)"
             if name in ("sum", "mean", "min", "max", "count"):
@@ -592,6 +605,10 @@ def walk(expression: Expression) -> Iterator[Expression]:
             seen.add(id(node))
             yield node
             waiting += reversed(operands_of(node))
+
+
+def is_method_of_expression(method: MethodType) -> bool:
+    return isinstance(method.__self__, Expression | _Methods)
 
 
 def conjuncts(expression: Expression) -> list[Expression]:

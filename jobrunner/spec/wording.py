@@ -5,6 +5,8 @@ from collections.abc import Iterable
 
 _SHOWN_CHARACTERS_MAX = 80
 
+AMBIGUOUS_FLOAT = 'the type "float" has 32 bits in Arrow but 64 in Python; write "float64" or "float32"'
+
 
 def nearest(path: str, known: Iterable[str]) -> str:
     """Return `; did you mean x?` for a similar key of the same section, or else the list of allowed keys."""

@@ -151,7 +151,7 @@ _TABLES = {
     "stream": "the output of a Spark stream",
 }
 _TABLE_FIXES = {
-    "delta": 'read its directory with input_format="delta"',
+    "delta": 'read its directory with input_format="delta" or read_delta()',
     "iceberg": "read it by its identifier with input_format=Iceberg(catalog=...)",
     "ducklake": "export the table to plain files with DuckDB, which reads its catalog",
 }

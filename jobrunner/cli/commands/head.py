@@ -32,6 +32,7 @@ def head(
     Examples:
       jobrunner head orders.csv
       jobrunner head s3://bucket/sales -n 3
+      jobrunner head flights.csv.zip --format csv:null_values=NA
       jobrunner head export.dat --format 'csv:delimiter=;'
       jobrunner head shop.sales --format iceberg:catalog=./lake
     """

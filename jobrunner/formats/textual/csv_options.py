@@ -14,6 +14,7 @@ from jobrunner.formats.lazy import pa, value_texts
 from jobrunner.formats.outputs import PartitionedFormat
 from jobrunner.formats.textual.lines import LineFormat
 from jobrunner.spec.plan_values import InputFile
+from jobrunner.spec.wording import AMBIGUOUS_FLOAT
 
 _TSV = re.compile(r"\.tsv(\.(gz|bgz|bz2|xz|zst|lz4|snappy|deflate|zip))?$", re.IGNORECASE)
 
@@ -101,6 +102,8 @@ class CsvOptions(_CsvKeywords, LineFormat, frozen=True):
 def _type_name(column: str, kind: object) -> str:
     """Return the form in which a plan stores a type of `Csv.types`. Raises SpecError."""
     if isinstance(kind, str):
+        if kind.lower() == "float":
+            raise SpecError(f"Csv: column {column!r}: {AMBIGUOUS_FLOAT}")
         with suppress(ValueError):
             if kind not in ("int64", "float64", "string"):  # The submitter of a Job needs no pyarrow for these.
                 value_texts.named_type(kind)

@@ -33,7 +33,7 @@ def check_items(items: object) -> Sequence[object]:
     elif isinstance(items, Mapping):
         fix = "pass its keys(), values() or items()"
     elif hasattr(type(items), "columns") and not isinstance(items, tuple):  # Tables iterate over their columns.
-        fix = "pass its rows, as from to_pylist(), to_dicts() or to_dict('records')"
+        fix = "pass its rows, as from to_pylist(), to_dicts() or to_dict('records'), or use from_arrow()"
     elif isinstance(items, list | tuple | range):
         return items
     else:

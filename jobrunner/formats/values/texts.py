@@ -105,6 +105,8 @@ def first_failure(count: int, convert: Callable[[int, int], object]) -> int:
 
 def type_name(kind: pa.DataType) -> str:
     """Return the text that stands for a type in a plan: its alias if it has one."""
+    if kind == pa.float32():
+        return "float32"  # `Csv.types` refuses "float".
     with suppress(ValueError):
         if pa.type_for_alias(str(kind)) == kind:
             return str(kind)

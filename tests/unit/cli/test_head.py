@@ -1,6 +1,7 @@
 """`jobrunner head`, and the text of a table."""
 
 import gzip
+import zipfile
 from decimal import Decimal
 
 import pyarrow as pa
@@ -28,7 +29,9 @@ def test_format_follows_extension(tmp_path):
     (tmp_path / "a.csv.gz").write_bytes(gzip.compress(b"n,text\n1,a\n"))
     (tmp_path / "a.jsonl").write_text('{"n": 1, "text": "a"}\n')
     (tmp_path / "a.dat").write_text("n;text\n1;a\n")
-    for arguments in (["a.csv.gz"], ["a.jsonl"], ["a.dat", "--format", "csv:delimiter=;"]):
+    with zipfile.ZipFile(tmp_path / "a.csv.zip", "w") as archive:
+        archive.writestr("a.csv", "n,text\n1,a\n")
+    for arguments in (["a.csv.gz"], ["a.csv.zip"], ["a.jsonl"], ["a.dat", "--format", "csv:delimiter=;"]):
         assert head(tmp_path / arguments[0], *arguments[1:]) == [["n", "text"], ["int64", "string"], ["1", "a"]]
     assert head(tmp_path / "a.dat") == [["line"], ["string"], ["n;text"], ["1;a"]]
 

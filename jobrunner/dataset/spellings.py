@@ -1,0 +1,37 @@
+"""What to write instead of the methods that users know from pandas, Polars and Spark."""
+
+_REDUCE = 'aggregate(total=Sum("cents"), n=Count())'
+
+DATASET_FIXES = {
+    "agg": _REDUCE,
+    "apply": "map(function), or jr.apply() in with_columns()",
+    "assign": "with_columns(name=expression)",
+    "columns": "schema.names",
+    "drop_duplicates": "distinct()",
+    "dropna": 'filter(col("name").is_not_null())',
+    "dtypes": "schema",
+    "fillna": 'with_columns(name=col("name").fill_null(value))',
+    "group_by": "groupby(key)",
+    "head": "show(), or limit(count)",
+    "merge": "join(other, on=key)",
+    "nlargest": "sort(key, descending=True).limit(count)",
+    "query": "filter(expression)",
+    "shape": "count() and schema",
+    "sort_values": "sort(key)",
+    "to_csv": "write_csv(url)",
+    "to_parquet": "write_parquet(url)",
+    "unique": "distinct()",
+    "where": "filter(expression)",
+}
+GROUP_FIXES = {
+    "apply": "map_groups(function)",
+    **dict.fromkeys(("agg", "count", "max", "mean", "min", "size", "sum"), _REDUCE),
+}
+
+
+def no_attribute(owner: object, name: str, fixes: dict[str, str]) -> AttributeError:
+    """Return the error for an attribute that `owner` lacks."""
+    text = f"{type(owner).__name__!r} object has no attribute {name!r}"
+    if name in fixes:
+        text += f"; use {fixes[name]}"
+    return AttributeError(text, name=name, obj=owner)
