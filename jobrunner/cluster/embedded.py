@@ -221,6 +221,7 @@ def prefork_embedded(*, forks_tasks: bool) -> EmbeddedLauncher:
 def _supervisor_main(command: socket.socket, fork_server: ForkServerHandle, forks_tasks: bool) -> int:
     for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)  # The supervisor exits only when the command does.
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])  # See `start_process`.
     with gc_paused():
         _import_for_rpc()
         _import_for_daemons()

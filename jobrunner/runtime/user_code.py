@@ -312,6 +312,8 @@ def describe_failure(error: BaseException) -> FailureReport:
     if isinstance(error, UserCodeError):
         position = error.position
         record = error.record
+        if not record and _BLAMED in original_error(error).__dict__:
+            position = RecordPosition(position.url, -1)  # The offset is that of a batch's first row, not of this one.
     elif isinstance(error, BadInput):
         position = RecordPosition(error.fields["url"], error.fields["offset"])
         if isinstance(error, BadRecord):

@@ -84,7 +84,8 @@ def start_process(main: Callable[[], None], *, close: Iterable[socket.socket] = 
     if not (may_fork and can_fork()):
         inherits_seed = may_fork and os.environ.get(SEED_VARIABLE, "").isdecimal()
         environment = os.environ if inherits_seed else environment_with_hash_seed()
-        return os.posix_spawn(sys.executable, _python_command(main), environment)
+        # Ctrl-C would make a starting interpreter print a fatal error. `main` must unblock the signal.
+        return os.posix_spawn(sys.executable, _python_command(main), environment, setsigmask=[signal.SIGINT])
     _libc()
     pid = os.fork()
     if pid == 0:

@@ -72,7 +72,7 @@ def _check_existing(output: str, if_exists: IfExists) -> None:
         return
     if current.job is not None:
         exists = f"{output} exists (the output of {current.job})"
-        raise SpecError(f"output: {exists}; name another, or use --if-exists replace")
+        raise SpecError(f"output: {exists}; name another, or use --if-exists replace (if_exists='replace' in Python)")
     hint = ""
     if if_exists != "error":
         hint = "; --if-exists replace replaces only jobrunner outputs"

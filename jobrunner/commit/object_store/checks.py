@@ -140,7 +140,8 @@ def _check_tree(tree: Tree, path: str, shown: str, if_exists: IfExists, *, refus
 
 
 def _exists(shown: str, current: OutputState) -> str:
-    return f"output: {shown} exists (the output of {current.job}); name another, or use --if-exists replace"
+    fix = "name another, or use --if-exists replace (if_exists='replace' in Python)"
+    return f"output: {shown} exists (the output of {current.job}); {fix}"
 
 
 def _check_existing(paths: StorePaths, store: ObjectStore, if_exists: IfExists, *, can_swap: bool) -> None:

@@ -1,6 +1,8 @@
 """Tests for the early start of a fork server, and for what a whole embedded run imports."""
 
+import contextlib
 import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -56,6 +58,19 @@ def test_run_takes_only_a_fork_server_with_the_right_hash_seed(started: list[int
     assert len(started) == 1 + forks_tasks and all(map(is_gone, started[:-1]))
     taken.close()
     assert os.waitpid(taken.pid, 0) == (taken.pid, 0)
+
+
+def test_interrupt_of_a_starting_fork_server_is_silent(capfd: pytest.CaptureFixture[str]) -> None:
+    """Ctrl-C reaches it until it has its own process group, which is while a dataset is planned."""
+    fork_server = start_fork_server(one_job=True)
+    status = Path(f"/proc/{fork_server.pid}/status")
+    with contextlib.suppress(OSError):  # Wait until Python would raise KeyboardInterrupt.
+        while not int(status.read_text().partition("SigCgt:")[2].split()[0], 16):
+            os.sched_yield()
+    os.kill(fork_server.pid, signal.SIGINT)
+    fork_server.close()
+    os.waitpid(fork_server.pid, 0)
+    assert capfd.readouterr().err == ""
 
 
 def test_small_run_imports_no_aiohttp_and_its_tasks_collect_garbage(tmp_path: Path) -> None:

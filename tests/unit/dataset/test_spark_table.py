@@ -1,6 +1,5 @@
 """The expressions in the table of Spark's RDD methods in docs/migrating.md run, and give what those methods give."""
 
-import random
 import re
 from operator import neg
 from pathlib import Path
@@ -37,14 +36,12 @@ CASES: list[tuple[str, Any]] = [
     ('a.join(b, "k", how="outer", suffix="2")', [*MATCHED, ("y", 5, None), ("z", None, 8)]),
     ('b.join(a, "k", how="left", suffix="2")', [("x", 7, 1), ("x", 7, 3), ("z", 8, None)]),
     ('other = b; a.join(other, lambda record: 0, broadcast=True, suffix="2").count()', 6),
-    ('a.join(b.map(lambda row: {"k": row["k"], "hit": 1}), "k", how="left").filter(lambda row: not row["hit"])',
-     [("y", 5, None)]),
-    ("a, b = numbers, from_items([2, 2, 4]); a.distinct().join(b.distinct(), lambda x: x).map(lambda pair: pair[0])",
-     [2]),
+    ('a.join(b, "k", how="anti")', [("y", 5)]),
+    ('a, b = numbers, from_items([2, 2, 4]); a.distinct().join(b, lambda x: x, how="semi")', [2]),
     ("other = numbers; numbers.union(other).count(), numbers.distinct().count()", (8, 3)),
     ("f = neg; numbers.sort(f, descending=True).collect()", [1, 2, 2, 3]),
     ('a.sort("k").collect()', [ROWS[0], ROWS[2], ROWS[1]]),
-    ("50 < from_items(range(1000)).filter(lambda record: random.random() < 0.1).count() < 200", True),
+    ("50 < from_items(range(1000)).sample(0.1).count() < 200", True),
     ("n = 2; numbers.take(n), numbers.take(1)[0]", ([3, 2], 3)),
     ("f, n = neg, 2; numbers.sort(f).take(n)", [3, 2]),
     ("numbers.groupby(lambda record: 0).aggregate(total=Sum()).collect()", [{"key": 0, "total": 8}]),
@@ -70,7 +67,7 @@ def inline(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 @pytest.mark.parametrize(("source", "expected"), CASES)
 def test_expression_gives_sparks_result(source: str, expected: Any) -> None:
     Path("lines").write_text("a\nb\n")
-    names = {name: getattr(jr, name) for name in jr.__all__} | {"neg": neg, "random": random, "Path": Path}
+    names = {name: getattr(jr, name) for name in jr.__all__} | {"neg": neg, "Path": Path}
     names |= {"a": jr.from_items(ROWS), "b": jr.from_items(OTHER), "numbers": jr.from_items([3, 2, 1, 2])}
     statements, _, expression = source.rpartition("; ")
     exec(statements, names)

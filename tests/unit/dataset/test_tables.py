@@ -392,3 +392,11 @@ def test_notebook_shows_rows_only_without_calling_a_function(source: Source) -> 
     assert "12345" in rows._repr_html_() and "12345" in rows.sort("<n>")._repr_html_()
     html = rows.filter(fail)._repr_html_()
     assert "12345" not in html and "&lt;n&gt;" in html and "int64" in html and "filter(fail)" in html
+
+
+def test_failure_in_a_batch_does_not_quote_another_row(tmp_path: Path) -> None:
+    path = tmp_path / "a.csv"
+    path.write_text("b\n1\n0\n")
+    rows = jr.read_csv(path)
+    for failing in (rows.select(q=1 // c("b")), rows.map(lambda row: 1 // row["b"])):
+        assert f"it read {path}\nthe record was {{'b': 0}}" in failure(failing)
