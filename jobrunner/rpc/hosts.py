@@ -33,7 +33,7 @@ class _Lookup:
     def _resolve(self, host: str) -> None:
         try:
             found = sockets.getaddrinfo(host, None, type=sockets.SOCK_STREAM)
-            addresses = [sockets.getnameinfo(entry[4], sockets.NI_NUMERICHOST)[0] for entry in found]  # type: ignore[arg-type]
+            addresses = [sockets.getnameinfo(entry[4], sockets.NI_NUMERICHOST)[0] for entry in found]
         except Exception as error:
             self.expires_at = 0.0
             self.addresses.set_exception(error)
