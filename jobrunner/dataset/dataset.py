@@ -232,7 +232,7 @@ class Dataset(Generic[T]):
         `__arrow_c_stream__`, such as a pyarrow table or a pandas or Polars frame, or a dict of arrays, or None. The
         data stays in Arrow and keeps its types up to the output, or without `schema` up to the next shuffle.
 
-        batch_size:   The maximum number of rows. By default as many as the input has at once, or 4,096 Python records.
+        batch_size:   The maximum number of rows. By default as many as the input has at once, or up to 4,096 records.
         batch_format: "arrow" for a `pyarrow.RecordBatch`, "pandas" for a data frame, or "numpy" for a dict of arrays.
         schema:       The columns of the results, as for `map`.
         """
@@ -242,7 +242,7 @@ class Dataset(Generic[T]):
             raise SpecError(f"map_batches: found batch_format={batch_format!r}, allowed: 'arrow', 'pandas' or 'numpy'")
         if batch_format == "pandas":
             _check_pandas("map_batches")
-        options = {"batch_size": batch_size, "batch_format": batch_format}
+        options = {"batch_size": batch_size, "batch_format": batch_format, "result_schema": schema}
         return self._apply(MapBatches, fn, concurrency, rate_limit, schema=schema, **options)
 
     def _apply(

@@ -11,7 +11,7 @@ import base64
 import inspect
 import struct
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain, count, islice, repeat
 from operator import itemgetter
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
 import msgspec
 
 from jobrunner.dataset.fields import blame
+from jobrunner.dataset.origins import sliced, task_cursor
 from jobrunner.errors import Fatal
 from jobrunner.formats.inputs import NoRows, rows_of
 from jobrunner.formats.lazy import object_reuse, pa, value_batches
@@ -29,6 +30,7 @@ from jobrunner.functions.context import task
 from jobrunner.functions.decorators import Gives, Takes
 from jobrunner.functions.rate_limit import CallLimits
 from jobrunner.functions.user_function import AWAIT_IT, UserFunction, items_of, prepare_callable, with_limits
+from jobrunner.runtime.user_code import RecordCursor, next_step
 
 if TYPE_CHECKING:
     from jobrunner.expressions.tree import Expression
@@ -37,6 +39,8 @@ Pair = tuple[object, object]
 Group = tuple[Any, Iterator[Any]]  # A key and its values, whose types depend on the operator before the shuffle.
 
 _BATCH_RECORDS = 4_096  # The default size of a batch that is made from records.
+_BATCH_BYTES = 8 << 20  # It has fewer records if they are large, as estimated from the first of each run.
+_MEASURED_RECORDS = 16  # The length of such a run.
 _LIST_ROWS = 1_024  # Rows that become dicts at once. They are still in the CPU cache when a function receives them.
 _POSITION = struct.Struct(">HIQ")  # Branch, task, and a number within the task. It sorts in the order of the dataset.
 _RUN_RECORDS = 64  # Consecutive records that share a key in `ByPosition`.
@@ -135,11 +139,7 @@ def _finish(closings: list[Iterator[object]]) -> Iterator[object]:
 
 def records_in(batches: Iterable["pa.RecordBatch"]) -> Iterator[object]:
     """Return the rows of batches as dicts, and report progress as they are consumed."""
-    return watched(row_lists(batches))
-
-
-def row_lists(batches: Iterable["pa.RecordBatch"]) -> Iterator[list[dict[str, object]]]:
-    return map(dict_rows, small_batches(batches))
+    return watched((batch, dict_rows(batch)) for batch in small_batches(batches))
 
 
 def small_batches(batches: Iterable["pa.RecordBatch"]) -> Iterator["pa.RecordBatch"]:
@@ -154,21 +154,30 @@ def dict_rows(batch: "pa.RecordBatch") -> list[dict[str, object]]:
         raise Fatal(f"{error}; drop() or cast() that column before a function receives the rows") from None
 
 
-def watched(lists: Iterable[Sequence[object]]) -> Iterator[object]:
-    """Return the records of all lists. Progress is reported in steps, which shrink if the records are slow."""
-    from jobrunner.runtime.user_code import next_step
+def watched(lists: Iterable[tuple["pa.RecordBatch", list[Any]]]) -> Iterator[object]:
+    """Return the records that were made of the rows of batches, with the task's cursor at each.
 
-    def steps() -> Iterator[Sequence[object]]:
+    Progress is reported in steps, which shrink if the records are slow.
+    """
+
+    def steps() -> Iterator[Iterable[object]]:
         current = task()
         size = 1
-        for records in lists:
+        for batch, records in lists:
+            cursor = task_cursor()
+            if origin := cursor.origins.get(id(batch)):
+                cursor.enter(origin, len(records))
+            else:
+                cursor = RecordCursor()  # The task's stays at the source's batch.
             end = 0
             while end < len(records):
                 started = current.clock()
-                yield records[end : end + size]
-                end += size
+                step = records[end : end + size]
+                end += len(step)
+                yield cursor.step(step, end)
                 current.progress()
                 size = next_step(size, current.clock() - started)
+            cursor.leave()
 
     return chain.from_iterable(steps())
 
@@ -176,8 +185,9 @@ def watched(lists: Iterable[Sequence[object]]) -> Iterator[object]:
 def _slices(batches: Iterable["pa.RecordBatch"], rows_max: int | None) -> Iterator["pa.RecordBatch"]:
     """Cut batches to at most `rows_max` rows, and drop empty ones."""
     for batch in filter(len, batches):
-        for start in range(0, len(batch), rows_max or len(batch)):
-            yield batch.slice(start, rows_max)
+        size = rows_max or len(batch)
+        for start in range(0, len(batch), size):
+            yield from sliced(batch, start, size)
 
 
 def records_of(result: object, method: str) -> Iterable[object]:
@@ -359,6 +369,7 @@ class MapBatches(Apply, frozen=True):
 
     batch_size: int | None = None
     batch_format: BatchFormat = "arrow"
+    result_schema: "pa.Schema | None" = None
 
     method = "map_batches"
     takes = "batches"
@@ -375,7 +386,7 @@ class MapBatches(Apply, frozen=True):
         return (in_format(batch, self.batch_format) for batch in batches)
 
     def _converted(self, records: Iterator[object]) -> Iterator["pa.RecordBatch"]:
-        for rows in own_rows(records, self.batch_size or _BATCH_RECORDS):
+        for rows in own_rows(records, self.batch_size):
             try:
                 batches = list(value_batches.batches_of(rows))
             except value_batches.NoColumns as error:
@@ -396,12 +407,22 @@ class MapBatches(Apply, frozen=True):
         if result is None:
             return ()
         _refuse_unawaited(result, self.method)
-        return batches_in(result)
+        return batches_in(result, self.result_schema)
 
 
-def own_rows(records: Iterator[object], size: int = _BATCH_RECORDS) -> Iterator[list[object]]:
-    """Yield lists of copies of the records, with rows as dicts."""
-    while rows := list(map(_own_row, islice(records, size))):
+def own_rows(records: Iterator[object], size: int | None = None) -> Iterator[list[object]]:
+    """Yield lists of copies of the records, with rows as dicts. Without `size`, large records make short lists."""
+    copies = map(_own_row, records)
+    rows: list[object] = []
+    held_bytes = 0
+    while run := list(islice(copies, size or _MEASURED_RECORDS)):
+        rows += run
+        held_bytes += object_reuse.item_bytes(run[0]) * len(run)
+        if size or len(rows) >= _BATCH_RECORDS or held_bytes >= _BATCH_BYTES:
+            yield rows
+            rows = []
+            held_bytes = 0
+    if rows:
         yield rows
 
 

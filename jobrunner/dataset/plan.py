@@ -19,6 +19,7 @@ from jobrunner.functions.reducers import Reducer
 if TYPE_CHECKING:
     import pyarrow as pa
 
+HIDDEN = "__jobrunner_"  # The prefix of the columns that the planner adds.
 TOP_RECORDS_MAX = 10_000  # Up to this limit after sort(), each task keeps only its own first records.
 
 

@@ -38,6 +38,7 @@ from jobrunner.protocol.run_options import (
     declared,
     select_options,
 )
+from jobrunner.runtime.user_code import describe_failure
 from jobrunner.submission.exclusive import exclusive
 
 if TYPE_CHECKING:
@@ -192,8 +193,13 @@ def _scan_here(plan: Resolved) -> pa.Table:
     (branch,) = compiler.final_branches()
     (narrowed,) = compiler.inputs.values()
     operators = branch.head(limit.count).operators
-    batches = Fused(operators, "batches", "batches")(read_head(narrowed))
-    return pa.Table.from_batches(list(batches), plan.schemas[limit])
+    try:
+        batches = list(Fused(operators, "batches", "batches")(read_head(narrowed)))
+    except TaskError as error:
+        if record := describe_failure(error).record:
+            error.add_note(f"the record was {record}")
+        raise
+    return pa.Table.from_batches(batches, plan.schemas[limit])
 
 
 @exclusive()

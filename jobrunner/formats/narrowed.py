@@ -7,6 +7,7 @@ does not depend on the files, so `--resume` can reuse the tasks of those that ha
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from copy import copy
 from typing import Any, BinaryIO
 
 import msgspec
@@ -132,6 +133,11 @@ class _ConformingReader(RecordReader):
 
     def position(self, record: int) -> RecordPosition | None:
         return self._reader.position(self._first + record)
+
+    def positions(self, count: int) -> RecordReader:
+        frozen = copy(self)
+        frozen._reader = self._reader.positions(self._first + count)
+        return frozen
 
     def _bad(self, why: str) -> BadInput:
         return BadInput(f"{shown_url(self._file.url)}: {why}", url=self._file.url, offset=0)

@@ -21,7 +21,7 @@ from jobrunner.functions.context import Task
 from jobrunner.functions.decorators import Takes
 from jobrunner.functions.user_function import UserFunction, items_of
 from jobrunner.runtime.inputs import MapInput, StepOutput
-from jobrunner.runtime.user_code import ProgressMeter, RecordCursor, next_step, original_error, summary
+from jobrunner.runtime.user_code import BatchPositions, ProgressMeter, RecordCursor, next_step, original_error, summary
 from jobrunner.shuffle.kernels.groups import read_once
 from jobrunner.shuffle.timing import phased
 
@@ -37,11 +37,12 @@ class InputReader:
         self.cursor = task.cursor = RecordCursor()
         self._whole_split = task.split  # The input sets `task.split` to each chunk as it is read.
         self._records = 0
+        self._step: Iterator[object] = iter(())
 
     @property
     def records(self) -> int:
         """The number of records read so far."""
-        return self._records - self.cursor.unread  # A limit stops in the middle of a step.
+        return self._records - length_hint(self._step)  # A limit stops in the middle of a step.
 
     def read(self, takes: Takes) -> Iterable[object]:
         """Return the argument of a stage function."""
@@ -71,7 +72,8 @@ class InputReader:
                     step = records[end : end + size]
                     end += len(step)
                     self._records += len(step)
-                    yield self.cursor.step(step, end)
+                    self._step = self.cursor.step(step, end)
+                    yield self._step
                     self.task.progress()
                     size = next_step(size, clock() - started)
                 self.cursor.leave()
@@ -92,7 +94,11 @@ class InputReader:
                 else:
                     self._records += len(batch)
                 self.task.progress()
-                yield batch
+                self.cursor.origins[id(batch)] = BatchPositions(source, len(batch))
+                try:
+                    yield batch
+                finally:
+                    del self.cursor.origins[id(batch)]
                 self.cursor.leave()
         self.leave()
 

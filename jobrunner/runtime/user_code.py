@@ -135,6 +135,23 @@ class Mark(msgspec.Struct, frozen=True, gc=False):
         return _shown_record(self.record)
 
 
+class BatchPositions(RecordReader):
+    """The positions of the rows of a source's current batch. They are saved only once, however many slices ask."""
+
+    def __init__(self, source: RecordReader, rows: int) -> None:
+        self._source = source
+        self._rows = rows
+        self._saved: RecordReader | None = None
+
+    def position(self, record: int) -> RecordPosition | None:
+        return self._source.position(record)
+
+    def positions(self, count: int) -> RecordReader:
+        if self._saved is None:
+            self._saved = self._source.positions(self._rows)
+        return self._saved
+
+
 class RecordCursor:
     """The position of the record that the map function is processing."""
 
@@ -146,6 +163,7 @@ class RecordCursor:
         self._count = 0
         self._positions: RecordReader | None = None
         self.pinned: Mark | None = None  # A mark that overrides the current record.
+        self.origins: dict[int, RecordReader] = {}  # The positions of the rows of batches in use, by the batch's id.
 
     def enter(self, source: RecordReader, count: int = 1) -> None:
         """Start a new batch, or a list of `count` records, from `source`."""
@@ -166,11 +184,6 @@ class RecordCursor:
         self._step = iter(records)
         self._records = records
         return self._step
-
-    @property
-    def unread(self) -> int:
-        """The number of records that are left in the current step."""
-        return length_hint(self._step)
 
     def mark(self) -> Mark:
         """Return the place of the current record, which stays valid when the cursor advances."""

@@ -83,9 +83,13 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
         """Return the branch with only the first records of each task."""
         if not self.gives_batches:
             return self.then(Head(count), call)
+        from jobrunner.dataset.tables.columns import ProjectColumns
         from jobrunner.dataset.tables.exchange import HeadRows
 
-        return self.then(HeadRows(count), call)
+        at = len(self.operators)
+        while at and isinstance(self.operators[at - 1], ProjectColumns):  # They need not compute the other rows.
+            at -= 1
+        return replace(self, operators=(*self.operators[:at], HeadRows(count), *self.operators[at:])).named(call)
 
     @property
     def has_one_task(self) -> bool:

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from jobrunner.dataset.keys import Key
 from jobrunner.dataset.operators import Filter, Operator
 from jobrunner.dataset.plan import (
+    HIDDEN,
     TOP_RECORDS_MAX,
     Aggregated,
     Call,
@@ -36,7 +37,6 @@ from jobrunner.dataset.records.columns import Compute, Drop, Explode, Rename, Wh
 from jobrunner.dataset.records.grouping import ByKey, ByKeyThenOrder, ByOrder, ByValue, MapGroups
 from jobrunner.dataset.tables.aggregation import FoldRows, Grouping, MergeGroups, Result, reducing
 from jobrunner.dataset.tables.columns import (
-    HIDDEN,
     ConformBatches,
     EncodeKey,
     ExplodeRows,

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from jobrunner.dataset.plan import Node, Read, topological
+from jobrunner.dataset.plan import HIDDEN, Node, Read, topological
 from jobrunner.dataset.scans import Scan, open_scan
 from jobrunner.errors import SpecError
 from jobrunner.spec.settings import Settings
@@ -43,8 +43,18 @@ def resolve(root: Node, settings: Settings | Mapping[str, object] | None = None)
         elif any(source in plan.schemas for source in node.inputs) or node.schema is not None:
             schema = _derived(node, [plan.schemas.get(source) for source in node.inputs])
         if schema is not None:
+            _check_names(node, schema)
             plan.schemas[node] = schema
     return plan
+
+
+def _check_names(node: Node, schema: pa.Schema) -> None:
+    for name in schema.names:
+        if name.startswith(HIDDEN):
+            raise SpecError(
+                f"{node.call.method} at {node.call.place}: found the column {name!r}, allowed: names that do not start "
+                f"with {HIDDEN!r}, which is reserved; leave it out with columns=, or name it differently"
+            )
 
 
 def _derived(node: Node, inputs: list[pa.Schema | None]) -> pa.Schema | None:

@@ -9,6 +9,7 @@ from itertools import groupby, islice
 from typing import Any, TypeVar
 
 from jobrunner.dataset.fields import blame
+from jobrunner.dataset.origins import task_cursor
 from jobrunner.formats.values.object_reuse import IMMUTABLE, copy_if_mutable, item_bytes
 from jobrunner.functions.context import task
 from jobrunner.runtime.user_code import Mark, RecordCursor
@@ -45,7 +46,7 @@ class Chunk:
 
 def chunks_of(records: Iterator[object]) -> Iterator[Chunk]:
     current = task()
-    cursor: RecordCursor = current.cursor or RecordCursor()
+    cursor = task_cursor()
     rows = _FIRST_CHUNK_ROWS
     while True:
         splits = []

@@ -20,6 +20,7 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from jobrunner.dataset.operators import OnBatches, Operator
+from jobrunner.dataset.plan import HIDDEN
 from jobrunner.dataset.tables import folding
 from jobrunner.dataset.tables.batches import (
     Columns,
@@ -37,7 +38,7 @@ from jobrunner.dataset.tables.batches import (
     with_columns,
     with_validity,
 )
-from jobrunner.dataset.tables.columns import HIDDEN, shown_row
+from jobrunner.dataset.tables.columns import shown_row
 from jobrunner.dataset.tables.exchange import LEVELS_MAX, Edges, bucket_count, spill_buckets
 from jobrunner.dataset.tables.keys import Groups, SortKey, comparable, float_values, groups_of, is_comparable
 from jobrunner.dataset.tables.sorting import group_pieces, sorted_batches

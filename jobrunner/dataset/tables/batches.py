@@ -7,6 +7,7 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from jobrunner.dataset.origins import derived
 from jobrunner.encoding.arrow import Integers, number_column, numbers_of
 from jobrunner.formats.values.rows import conform, without_dictionaries
 from jobrunner.formats.values.spool import Spool, Workspace
@@ -72,6 +73,17 @@ def where(batch: pa.RecordBatch, mask: Mask) -> pa.RecordBatch:
     if len(rows) == len(batch):
         return batch
     return take(batch, rows)
+
+
+def kept_rows(batch: pa.RecordBatch, mask: Mask, names: Iterable[str] | None = None) -> Iterator[pa.RecordBatch]:
+    """Yield the result of `where` through `derived`. With `names`, it has only those columns."""
+    rows = np.flatnonzero(mask)
+    kept = batch
+    if names is not None:
+        kept = selected(batch, names)
+    if len(rows) < len(batch):
+        kept = take(kept, rows)
+    return derived(kept, batch, rows)
 
 
 def concatenated(batches: Sequence[pa.RecordBatch]) -> pa.RecordBatch:

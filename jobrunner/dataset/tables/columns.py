@@ -6,7 +6,7 @@ rows, a column that a batch lacks is None, and the job fails if no batch has it.
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import islice
+from itertools import chain, islice
 from typing import TypeVar
 
 import numpy as np
@@ -19,23 +19,26 @@ from jobrunner.dataset.operators import (
     Filter,
     OnBatches,
     Operator,
+    dict_rows,
     own_rows,
     records_in,
-    row_lists,
+    small_batches,
     watched,
 )
+from jobrunner.dataset.origins import derived, point_at, sliced, task_cursor
+from jobrunner.dataset.plan import HIDDEN
 from jobrunner.dataset.records.columns import Compute, Drop, Rename
 from jobrunner.dataset.tables.batches import (
     BATCH_ROWS,
     batch_of,
     columns_of,
+    kept_rows,
     list_items,
     piece_bytes,
     pieces,
     row_bytes,
     selected,
     take,
-    where,
     with_columns,
 )
 from jobrunner.dataset.tables.keys import value_type
@@ -53,8 +56,6 @@ from jobrunner.functions.keys import encode_key
 
 Projection = Compute | Drop | Rename
 T = TypeVar("T")
-
-HIDDEN = "__jobrunner_"  # The prefix of the columns that the planner adds.
 
 
 def shown_row(batch: pa.RecordBatch, row: int) -> dict[str, object]:
@@ -78,6 +79,7 @@ def _evaluated(evaluator: Evaluator, batch: pa.RecordBatch) -> list[pa.Array]:
     except RowError as error:
         failure = error.__cause__ or error
         row = shown_row(batch, error.row)
+        point_at(batch, error.row)
     raise blame(failure, row)
 
 
@@ -123,8 +125,14 @@ class ProjectColumns(OnBatches, frozen=True):
         if isinstance(self.projection, Compute):
             computed = [(name, one) for name, one in self.projection.columns if not isinstance(one, Column)]
         evaluator = Evaluator([expression for _, expression in computed])
+        calls_functions = bool(self.functions)
+        growing = _Growing()
+        if calls_functions:
+            items = growing.slices(items)
         for batch in _completed(items, self.projection.reads, self.method):
             results = dict(zip([name for name, _ in computed], _evaluated(evaluator, batch), strict=True))
+            if calls_functions:
+                growing.note_results(results.values(), rows=len(batch))
             try:
                 outputs = outputs_of(self.projection, batch.schema.names)
             except ExpressionError as error:
@@ -135,7 +143,7 @@ class ProjectColumns(OnBatches, frozen=True):
                     columns[name] = batch.column(expression.name)
                 else:
                     columns[name] = results[name]
-            yield batch_of(columns, len(batch))
+            yield from derived(batch_of(columns, len(batch)), batch)
 
 
 class RowsWhere(OnBatches, frozen=True):
@@ -151,6 +159,8 @@ class RowsWhere(OnBatches, frozen=True):
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         evaluator = Evaluator([self.condition])
+        if self.functions:
+            items = _Growing().slices(items)
         for batch in _completed(items, self.condition.columns, self.method):
             (results,) = _evaluated(evaluator, batch)
             if results.null_count == len(results):
@@ -159,9 +169,7 @@ class RowsWhere(OnBatches, frozen=True):
                 results = self._as_booleans(results)
             if results.null_count:
                 results = pc.and_kleene(results, results.is_valid())
-            if self.columns is not None:
-                batch = selected(batch, self.columns)
-            yield where(batch, numbers_of(results).view(np.bool_))
+            yield from kept_rows(batch, numbers_of(results).view(np.bool_), self.columns)
 
     def _as_booleans(self, results: pa.Array) -> pa.Array:
         if not is_condition(results.type):
@@ -192,7 +200,8 @@ class ExplodeRows(OnBatches, frozen=True):
             others = with_columns(batch, {self.name: pa.nulls(len(batch))})
             for piece in pieces(row_bytes(others)[rows], piece_bytes()):
                 task().progress()
-                yield with_columns(take(others, rows[piece]), {self.name: values[piece]})
+                exploded = with_columns(take(others, rows[piece]), {self.name: values[piece]})
+                yield from derived(exploded, batch, rows[piece])
 
 
 def is_list(kind: pa.DataType) -> bool:
@@ -212,7 +221,7 @@ class Widen(OnBatches, frozen=True):
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         for batch in items:
             try:
-                yield conform_batch(batch, self.schema)
+                yield from derived(conform_batch(batch, self.schema), batch)
             except Misfit as error:
                 raise Fatal(f"{self.method}: {error}; cast() both sides to one type") from None
 
@@ -227,24 +236,38 @@ def _with_results(
     waiting: deque[pa.RecordBatch] = deque()
 
     def noted() -> Iterator[pa.RecordBatch]:
-        for batch in _growing(batches):
+        for batch in _Growing().slices(batches):
             waiting.append(batch)
             yield batch
 
     results = compute(noted())
     for first in results:
         batch = waiting.popleft()
-        yield batch, [first, *islice(results, len(batch) - 1)]
+        own_results = [first, *islice(results, len(batch) - 1)]
+        cursor = task_cursor()  # It is at the last row, which has no part in a later failure.
+        cursor.leave()
+        cursor.pinned = None
+        yield batch, own_results
 
 
-def _growing(batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    """Cut the first batches into slices of growing size, so that a `limit` wastes few calls of a function."""
-    size = 1
-    for batch in batches:
-        while len(batch):
-            yield batch.slice(0, size)
-            batch = batch.slice(size)
-            size = min(2 * size, BATCH_ROWS)
+class _Growing:
+    """Slices of growing size, so that a `limit` wastes few calls of a function, and large results fit in memory."""
+
+    def __init__(self) -> None:
+        self._rows_max = BATCH_ROWS
+
+    def slices(self, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        size = 1
+        for batch in batches:
+            start = 0
+            while start < len(batch):
+                yield from sliced(batch, start, size)
+                start += size
+                size = min(2 * size, self._rows_max)
+
+    def note_results(self, results: Iterable[pa.Array], *, rows: int) -> None:
+        size = max(1, sum(column.nbytes for column in results))
+        self._rows_max = min(max(1, piece_bytes() * rows // size), BATCH_ROWS)
 
 
 class _Verdicts(Filter, frozen=True):
@@ -284,16 +307,17 @@ class FilterRows(OnBatches, frozen=True):
     def start(self, items: Iterator[pa.RecordBatch], closings: list[Iterator[object]]) -> Iterator[pa.RecordBatch]:
         decide = _Verdicts(self.filter.function, self.filter.limits)
         with_verdicts = _with_results(items, lambda batches: decide.start(_unchanged_rows(batches), closings))
-        return (where(batch, np.array(verdicts)) for batch, verdicts in with_verdicts)
+        return chain.from_iterable(kept_rows(batch, np.array(verdicts)) for batch, verdicts in with_verdicts)
 
 
 def _unchanged_rows(batches: Iterator[pa.RecordBatch]) -> Iterator[object]:
     """Return rows for a function whose changes to them would be lost. Raises Fatal if it makes any."""
 
-    def checked_lists() -> Iterator[Sequence[object]]:
-        for rows in row_lists(batches):
+    def checked_lists() -> Iterator[tuple[pa.RecordBatch, list[dict[str, object]]]]:
+        for batch in small_batches(batches):
+            rows = dict_rows(batch)
             originals = list(map(dict.copy, rows))
-            yield rows
+            yield batch, rows
             if rows != originals:
                 changed = next(row for row, original in zip(rows, originals, strict=True) if row != original)
                 raise blame(Fatal("filter: the function has changed a row of a table; do that with map()"), changed)
@@ -317,12 +341,12 @@ class EncodeKey(OnBatches, frozen=True):
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         for batch, keys in _with_results(items, self._encoded_keys):
-            yield with_columns(batch, {self.name: binary_column(keys)})
+            yield from derived(with_columns(batch, {self.name: binary_column(keys)}), batch)
 
     def _encoded_keys(self, batches: Iterator[pa.RecordBatch]) -> Iterator[bytes]:
         names = self.key.columns
         if names is not None:
-            batches = (selected(batch, names) for batch in batches)
+            batches = chain.from_iterable(derived(selected(batch, names), batch) for batch in batches)
         pairs = self.key.pairs(records_in(batches))
         if self.descending is None:
             return (encode_key(frozen(key)) for key, _ in pairs)

@@ -7,6 +7,7 @@ import numpy as np
 import pyarrow as pa
 
 from jobrunner.dataset.operators import OnBatches, Operator
+from jobrunner.dataset.origins import sliced
 from jobrunner.dataset.tables.batches import (
     Mask,
     Spilled,
@@ -228,6 +229,5 @@ class HeadRows(OnBatches, frozen=True):
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         missing = self.count
         while missing and (batch := next(items, None)) is not None:
-            batch = batch.slice(0, missing)
-            missing -= len(batch)
-            yield batch
+            yield from sliced(batch, 0, missing)
+            missing -= min(missing, len(batch))

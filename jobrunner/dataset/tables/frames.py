@@ -1,15 +1,17 @@
 """The arguments and the results of a `map_batches` function: Arrow data, data frames, or dicts of numpy arrays."""
 
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
 import numpy as np
 import pyarrow as pa
 
 from jobrunner.dataset.tables.batches import batch_of, columns_of
+from jobrunner.encoding.arrow import NoPythonValue, python_values
 from jobrunner.errors import Fatal
 from jobrunner.formats.tabular.widening import conform_batch, plain_schema
+from jobrunner.formats.values.data_frames import table_of_frame
 from jobrunner.formats.values.rows import column_of
 from jobrunner.formats.values.types import NoColumn
 
@@ -22,7 +24,10 @@ def in_format(batch: pa.RecordBatch, batch_format: str) -> object:
     if batch_format == "pandas":
         return to_frame(pa.Table.from_batches([batch])).copy()
     if batch_format == "numpy":
-        return {name: _to_numpy(column) for name, column in columns_of(batch).items()}
+        try:
+            return {name: _to_numpy(column) for name, column in columns_of(batch).items()}
+        except NoPythonValue as error:
+            raise Fatal(f"map_batches: {error}; drop() or cast() that column first") from None
     return batch
 
 
@@ -30,7 +35,10 @@ def to_frame(table: pa.Table) -> "pd.DataFrame":
     """Convert a table as pyarrow does, but give integers with nulls a nullable dtype instead of rounding them."""
     import pandas as pd
 
-    frame = table.to_pandas(integer_object_nulls=True, use_threads=False)
+    try:
+        frame = table.to_pandas(integer_object_nulls=True, use_threads=False)
+    except (ValueError, OverflowError, pa.ArrowNotImplementedError) as error:
+        raise Fatal(f"pandas cannot hold a value: {error}; drop() or cast() its column first") from None
     for position, column in enumerate(table.columns):
         if pa.types.is_integer(column.type) and column.null_count:
             dtype = str(column.type).replace("uint", "UInt").replace("int", "Int")
@@ -47,15 +55,35 @@ def _to_numpy(column: pa.Array) -> np.ndarray:
     if pa.types.is_fixed_size_list(column.type) and not column.null_count:
         items = _to_numpy(column.flatten())
         return items.reshape(len(column), column.type.list_size, *items.shape[1:])
-    if pa.types.is_integer(column.type) and column.null_count:
-        return np.array(column.to_pylist(), object)
+    if _loses_values(column):
+        return np.fromiter(python_values(column), object, len(column))
     array: np.ndarray = column.to_numpy(zero_copy_only=False, writable=True)
     return array
 
 
-def batches_in(result: object) -> Iterator[pa.RecordBatch]:
-    """Yield copies of the batches in the result of a function, which may reuse its memory. Raises Fatal."""
-    for batch in _as_batches(result):
+def _loses_values(column: pa.Array) -> bool:
+    """Return whether pyarrow's own conversion would make floats of integers, or bytes of UUIDs."""
+    if pa.types.is_struct(column.type):
+        return any(map(_loses_values, column.flatten()))
+    if pa.types.is_map(column.type):
+        return True
+    if pa.types.is_nested(column.type) and not pa.types.is_union(column.type):
+        return _loses_values(column.flatten())
+    is_uuid = getattr(column.type, "extension_name", "") == "arrow.uuid"
+    return is_uuid or (pa.types.is_integer(column.type) and column.null_count > 0)
+
+
+def batches_in(result: object, schema: pa.Schema | None) -> Iterator[pa.RecordBatch]:
+    """Yield copies of the batches in the result of a function, which may reuse its memory. Raises Fatal.
+
+    Python objects in it are converted to the types of a declared `schema`.
+    """
+    types = {field.name: field.type for field in schema or ()}
+    try:
+        batches = _as_batches(result, types)
+    except (NoColumn, pa.ArrowException) as error:
+        raise Fatal(f"map_batches: the function returned a {type(result).__name__} that is no table: {error}") from None
+    for batch in batches:
         names = batch.schema.names
         if len(set(names)) < len(names):
             raise Fatal(f"map_batches: the function returned columns with the same name: {names}; rename one")
@@ -64,49 +92,50 @@ def batches_in(result: object) -> Iterator[pa.RecordBatch]:
             yield batch_of({name: pa.concat_arrays([column]) for name, column in columns_of(plain).items()}, len(batch))
 
 
-def _as_batches(result: object) -> Iterator[pa.RecordBatch]:
+def _as_batches(result: object, types: Mapping[str, pa.DataType]) -> Iterable[pa.RecordBatch]:
     pandas = sys.modules.get("pandas")
+    if pandas is not None and isinstance(result, pandas.DataFrame):
+        result = table_of_frame(result, types)
+    batches: Iterable[pa.RecordBatch]
     if isinstance(result, pa.RecordBatch):
-        yield result
+        batches = [result]
     elif isinstance(result, pa.Table):
-        yield from result.to_batches()
-    elif pandas is not None and isinstance(result, pandas.DataFrame):
-        has_named_index = any(name is not None for name in result.index.names)  # Such as the keys after a groupby.
-        yield from pa.Table.from_pandas(result, preserve_index=has_named_index, nthreads=1).to_batches()
+        batches = result.to_batches()
     elif isinstance(result, Mapping):
-        yield _batch_of_arrays(result)
+        batches = [_batch_of_arrays(result, types)]
     elif hasattr(result, "__arrow_c_stream__"):
-        yield from pa.RecordBatchReader.from_stream(result)
+        batches = pa.RecordBatchReader.from_stream(result)
     else:
         raise Fatal(
             f"map_batches: the function returned a {type(result).__name__}, expected a pyarrow table or batch, a data "
             "frame, a dict of arrays, or None"
         )
+    return batches
 
 
-def _batch_of_arrays(arrays: Mapping[str, object]) -> pa.RecordBatch:
-    columns = {name: _column(name, values) for name, values in arrays.items()}
+def _batch_of_arrays(arrays: Mapping[object, object], types: Mapping[str, pa.DataType]) -> pa.RecordBatch:
+    columns = {str(name): _column(str(name), values, types.get(str(name))) for name, values in arrays.items()}
     lengths = {name: len(column) for name, column in columns.items()}
     if len(set(lengths.values())) > 1:
         raise Fatal(f"map_batches: the function returned arrays of different lengths: {lengths}")
     return batch_of(columns, max(lengths.values(), default=0))
 
 
-def _column(name: str, values: object) -> pa.Array:
+def _column(name: str, values: object, target: pa.DataType | None = None) -> pa.Array:
     if isinstance(values, pa.Array):
         return values
     if isinstance(values, np.ndarray) and values.ndim > 1:
         items = _column(name, values.reshape(-1, *values.shape[2:]))
         return pa.FixedSizeListArray.from_arrays(items, values.shape[1])
     if isinstance(values, np.ndarray) and values.ndim == 1 and values.dtype.kind in "biufmM":
-        return pa.array(values)
+        column = pa.array(values)
+        if isinstance(column.type, pa.TimestampType) and isinstance(target, pa.TimestampType):
+            return column.view(pa.timestamp(column.type.unit, target.tz))  # numpy has no zones, and gets times in UTC.
+        return column
     if hasattr(values, "__arrow_c_stream__"):  # A chunked array, or a series.
         return pa.chunked_array(values).combine_chunks()
     if isinstance(values, list | tuple) or (isinstance(values, np.ndarray) and values.ndim):
-        try:
-            return column_of(list(values), path=name)
-        except NoColumn as error:
-            raise Fatal(f"map_batches: {error}") from None
+        return column_of(list(values), target, name)
     raise Fatal(
         f"map_batches: the function returned {values!r:.200} for the column {name!r}, expected an array or a list"
     )

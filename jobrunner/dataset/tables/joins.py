@@ -17,6 +17,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from jobrunner.dataset.operators import OnBatches, Operator
+from jobrunner.dataset.origins import derived
 from jobrunner.dataset.records.joins import How
 from jobrunner.dataset.tables.batches import (
     BATCH_ROWS,
@@ -25,6 +26,7 @@ from jobrunner.dataset.tables.batches import (
     chunks,
     columns_of,
     concatenated,
+    kept_rows,
     nulls_of,
     piece_bytes,
     pieces,
@@ -178,15 +180,15 @@ class _Table:
         how = self._matching.how
         if how in ("semi", "anti"):
             is_kept = (numbers != _MISSING) == (how == "semi")
-            yield where(selected(left, self._matching.left.names), is_kept)
+            yield from kept_rows(left, is_kept, self._matching.left.names)
         else:
             yield from self.pairs(left, numbers, keeps_unmatched=self._matching.keeps_unmatched_left)
 
     def pairs(self, left: pa.RecordBatch, numbers: Integers, *, keeps_unmatched: bool) -> Iterator[pa.RecordBatch]:
-        left = selected(left, self._matching.left.names)
+        wanted = selected(left, self._matching.left.names)
         left_bytes = None
         if not self._is_unique:
-            left_bytes = row_bytes(left)
+            left_bytes = row_bytes(wanted)
         for left_rows, right_rows in self._row_numbers(numbers, keeps_unmatched=keeps_unmatched):
             sizes = self._row_bytes[right_rows]
             if left_bytes is not None:
@@ -198,7 +200,7 @@ class _Table:
                 if keeps_unmatched:
                     is_matched = numbers[rows] != _MISSING
                 added = take(self._right, right_rows[piece], is_matched)
-                yield with_columns(self._left_rows(left, rows), columns_of(added))
+                yield from derived(with_columns(self._left_rows(wanted, rows), columns_of(added)), left, rows)
 
     def _left_rows(self, left: pa.RecordBatch, rows: Integers) -> pa.RecordBatch:
         are_consecutive = self._is_unique and rows[-1] - rows[0] == len(rows) - 1

@@ -9,6 +9,7 @@ from typing import Any
 from jobrunner.errors import SpecError
 from jobrunner.formats.inputs import InputFormat, InputSplit, ReadContext, TableSize, repeated_name
 from jobrunner.formats.lazy import pa
+from jobrunner.formats.values.types import NoColumn
 from jobrunner.spec.plan_values import InputFile
 
 ARROW_URL = "<arrow>"  # Stands for the table wherever an input's URL is required.
@@ -31,12 +32,12 @@ class ArrowData(InputFormat):
             allowed = "a table of pyarrow, pandas, Polars or DuckDB; for a list of dicts, use from_items"
             raise SpecError(f"from_arrow: found a value of type {type(data).__name__}, allowed: {allowed}")
         try:
-            reader = pa.RecordBatchReader.from_stream(_without_row_numbers(data))
+            reader = pa.RecordBatchReader.from_stream(_without_pandas(data))
             if repeated := repeated_name(list(reader.schema)):
                 raise SpecError(f"from_arrow: found two columns named {repeated}, allowed: different names")
             schema = plain_schema(reader.schema)
             batches = [conform_batch(batch, schema) for batch in reader]
-        except (pa.ArrowException, ValueError, TypeError, OverflowError, OSError) as error:
+        except (pa.ArrowException, NoColumn, ValueError, TypeError, OverflowError, OSError) as error:
             reason = " ".join(str(error).split())
             raise SpecError(f"from_arrow: cannot read the {type(data).__name__} as a table: {reason}") from error
         return cls(pa.Table.from_batches(batches, schema))
@@ -77,15 +78,13 @@ class ArrowData(InputFormat):
         yield from pa.ipc.open_stream(split.data)
 
 
-def _without_row_numbers(data: Any) -> Any:
-    """Copy a pandas frame without an unnamed index, which would become a column once rows have been filtered out."""
+def _without_pandas(data: Any) -> Any:
+    """Convert a pandas frame, whose own stream would have the row numbers as a column once some are filtered out."""
+    from jobrunner.formats.values.data_frames import table_of_frame
+
     if type(data).__module__.partition(".")[0] != "pandas" or not hasattr(data, "columns"):
         return data
-    data = data.copy()  # Arrow would share the frame's memory, which the caller may change before the job runs.
-    unnamed = [level for level, name in enumerate(data.index.names) if name is None]
-    if unnamed:
-        data = data.reset_index(level=unnamed, drop=True)
-    return pa.Table.from_pandas(data, preserve_index=any(name is not None for name in data.index.names))
+    return table_of_frame(data.copy(), {})  # The caller may change the frame before the job runs.
 
 
 def _encode(table: pa.Table) -> bytes:

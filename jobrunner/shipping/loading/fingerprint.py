@@ -223,7 +223,17 @@ class Fingerprinter:
                 attributes = getattr(value, "__dict__", None)
             return [_plain_name(module), reduced, attributes]
         make, arguments, state, items, pairs = (*reduced, None, None, None)[:5]
+        if getattr(make, "__name__", "") == "_restore_array" and make.__module__ == "pyarrow.lib":
+            arguments = _without_null_counts(reduced[1][0])
         return [make, arguments, state, items and list(items), pairs and dict(pairs)]
+
+
+def _without_null_counts(array: tuple[Any, ...] | None) -> tuple[object, ...] | None:
+    """Return the pickled parts of an Arrow array without its null count, which is -1 until something has read it."""
+    if array is None:
+        return None
+    kind, length, _, offset, buffers, children, dictionary = array
+    return kind, length, offset, buffers, list(map(_without_null_counts, children)), _without_null_counts(dictionary)
 
 
 def _reduce_like_pickler(value: object) -> Any:

@@ -2,12 +2,17 @@
 
 import random
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
@@ -20,6 +25,9 @@ from tests.support.pipelines.tables import Tables
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(1, 4))]
 MEMORY = 300 << 20  # Of the whole worker, so a task cannot be retried with more.
 Side = tuple[int, int]
+Table = jr.Dataset[dict[str, Any]]
+HUGE_ROWS = 400_000  # Of 1,000 characters each, which exceeds MEMORY.
+c = jr.col
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -127,3 +135,127 @@ def test_join_key_with_more_data_than_a_task_may_hold(lefts: Side, rights: Side,
     with cluster_for(tmp_path, SETTINGS | {"worker.memory_bytes": MEMORY}, masters=1, workers=1, slots=1) as cluster:
         result = products.collect(cluster=cluster.directory, mappers=3)
     assert result == [{"key": True, "sum": sum(range(lefts[0] + 1)) * sum(range(rights[0] + 1))}]
+
+
+def _numbers(directory: Path, *, factor: int = 1) -> Table:
+    """Store the numbers below 4,000 in four files. Those of the last are multiplied by `factor`."""
+    directory.mkdir(exist_ok=True)
+    for part in range(4):
+        path = directory / f"{part}.parquet"
+        ids = np.arange(1_000 * part, 1_000 * (part + 1))
+        if part == 3 or not path.exists():
+            values = ids * factor ** (part == 3)
+            pq.write_table(pa.table({"id": ids, "key": ids % 7, "value": values}), path, row_group_size=250)
+    return jr.read_parquet(directory)
+
+
+def test_table_has_the_same_rows_in_the_same_order_after_its_shuffles_are_lost(tmp_path: Path) -> None:
+    gate = tmp_path / "gate"
+    waiting = tmp_path / "waiting"
+
+    def hold(number: int) -> int:
+        while not gate.exists():
+            waiting.touch()
+            jr.task().progress()
+            time.sleep(0.02)
+        return number
+
+    numbers = _numbers(tmp_path / "numbers")
+    totals = numbers.groupby("key").aggregate(median=jr.Quantile("value", 0.5), first=jr.First("id"))
+    ordered = numbers.sample(0.5).join(totals, "key", broadcast=False).sort("median", descending=True)
+    held = ordered.with_columns(id=jr.apply(hold, "id", type="int64"))
+    with (
+        cluster_for(tmp_path, masters=1, workers=2, slots=1) as cluster,
+        ThreadPoolExecutor(1) as pool,
+        ExitStack() as cleanup,
+    ):
+        cleanup.callback(gate.touch)
+        result = pool.submit(held.to_arrow, reducers=3, cluster=cluster.directory)
+        wait_until(lambda: waiting.exists() or result.done(), what="the last stage")
+        cluster.kill_worker(0)
+        cluster.kill_worker(1)
+        gate.touch()
+        cluster.start_missing()
+        assert result.result(180) == ordered.to_arrow(inline=True)
+
+
+def test_resumed_table_reuses_only_what_an_edit_has_left_unchanged(tmp_path: Path) -> None:
+    def crash(row: object) -> None:
+        raise jr.Fatal("a bug")
+
+    def totals(*, value: Any = c("value") + 1, below: int = 3_900, factor: int = 1) -> Table:
+        numbers = _numbers(tmp_path / "numbers", factor=factor)
+        return numbers.filter(c("id") < below).groupby("key").aggregate(total=jr.Sum(value))
+
+    def applied(function: Callable[[int], int]) -> dict[str, Any]:
+        return {"value": jr.apply(function, "value", type="int64")}
+
+    edits: list[tuple[dict[str, Any], dict[str, Any], int]] = [  # Before, after, and the number of reused scans.
+        ({}, {}, 3),  # `_numbers` writes the last file again.
+        ({}, {"factor": 2}, 3),
+        ({}, {"value": c("value") + 1.0}, 0),
+        ({}, {"below": 3_100}, 0),
+        (applied(lambda value: value + 1), applied(lambda value: value + 2), 0),
+    ]
+    with cluster_for(tmp_path, masters=1, workers=1, slots=2) as cluster:
+        for number, (before, after, reused) in enumerate(edits):
+            output = tmp_path / f"out{number}"
+            with pytest.raises(jr.TaskError, match="a bug"):
+                totals(**before).map(crash).write_json(output, cluster=cluster.directory, mappers=4)
+            edited = totals(**after).map(dict)
+            result = edited.write_json(output, cluster=cluster.directory, mappers=4, resume=True)
+            assert sorted(map(repr, jr.open_output(output))) == sorted(map(repr, edited.collect(inline=True)))
+            assert result.status.stages[0].reused == reused, after
+
+
+def _characters(rows: Table) -> Table:
+    return rows.aggregate(result=jr.Sum(c("text").str.len_chars()))
+
+
+def _two_rows() -> Table:
+    return jr.from_arrow(pa.table({"key": [1, 1]}))
+
+
+def _huge_case(name: str, pipeline: Callable[[Table], Table], expected: float) -> object:
+    marks = [pytest.mark.extended] * (name not in ("join", "map_groups"))
+    return pytest.param(pipeline, expected, id=name, marks=marks)
+
+
+@pytest.mark.parametrize(
+    ("pipeline", "expected"),
+    [
+        _huge_case("join", lambda rows: _characters(_two_rows().join(rows, "key", how="outer")), 2_000 * HUGE_ROWS),
+        _huge_case("Distinct", lambda rows: rows.groupby("key").aggregate(result=jr.Distinct("text")), HUGE_ROWS),
+        _huge_case("sort", lambda rows: _characters(rows.sort("key").filter(bool)), 1_000 * HUGE_ROWS),
+        _huge_case(
+            "map_groups",
+            lambda rows: rows.groupby("key").map_groups(lambda _, group: {"result": sum(1 for _ in group)}, "text"),
+            HUGE_ROWS,
+        ),
+        _huge_case(
+            "explode",
+            lambda rows: _characters(rows.limit(600).with_columns(c=c("text").str.split("x")).explode("c")),
+            1_000 * sum(1_001 - len(str(number)) for number in range(600)),
+        ),
+        _huge_case(
+            "Quantile",
+            lambda rows: (
+                rows.join(jr.from_arrow(pa.table({"key": [1] * 60, "n": range(60)})), "key")
+                .groupby("key")
+                .aggregate(result=jr.Quantile("n", 0.5))
+            ),
+            29.5,
+        ),
+    ],
+)
+def test_table_key_with_more_data_than_a_task_may_hold(
+    pipeline: Callable[[Table], Table], expected: float, tmp_path: Path
+) -> None:
+    path = tmp_path / "huge.parquet"
+    with pq.ParquetWriter(path, pa.schema({"key": "int64", "text": "string"}), compression="zstd") as writer:
+        for numbers in np.arange(HUGE_ROWS).reshape(20, -1):
+            texts = pc.utf8_rpad(pa.array(numbers).cast("string"), 1_000, "x")
+            writer.write(pa.table({"key": np.ones_like(numbers), "text": texts}))
+    with cluster_for(tmp_path, SETTINGS | {"worker.memory_bytes": MEMORY}, masters=1, workers=1, slots=1) as cluster:
+        (row,) = pipeline(jr.read_parquet(path)).collect(cluster=cluster.directory, memory="256MiB")
+    assert row["result"] == expected

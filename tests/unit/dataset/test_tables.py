@@ -400,3 +400,98 @@ def test_failure_in_a_batch_does_not_quote_another_row(tmp_path: Path) -> None:
     rows = jr.read_csv(path)
     for failing in (rows.select(q=1 // c("b")), rows.map(lambda row: 1 // row["b"])):
         assert f"it read {path}\nthe record was {{'b': 0}}" in failure(failing)
+
+
+def _fails_at_zero(row: dict[str, Any]) -> float:
+    return 1 / row["divisor"]
+
+
+async def _awaits_zero(row: dict[str, Any]) -> float:
+    return 1 / row["divisor"]
+
+
+@pytest.mark.parametrize(
+    "failing",
+    [
+        lambda rows: rows.map(_fails_at_zero),
+        lambda rows: rows.filter(c("id") % 2 == 0).map(_awaits_zero),
+        lambda rows: rows.filter(_fails_at_zero).aggregate(n=jr.Count()),
+        lambda rows: rows.filter(lambda row: row["id"] > 9).aggregate(total=jr.Sum(1 / c("divisor"))),
+        lambda rows: rows.select(q=jr.apply(lambda divisor: 1 / divisor, "divisor", type="float64")),
+        lambda rows: rows.map(dict).with_columns(q=1 / c("divisor")),
+        lambda rows: rows.with_columns(word=c("text").str.split(" ")).explode("word").filter(1 / c("divisor") > 0),
+        lambda rows: rows.join(jr.from_arrow(pa.table({"id": [5, 1_300, 5]})), "id").map(_fails_at_zero),
+    ],
+)
+def test_failure_names_the_position_of_its_row(failing: Source, tmp_path: Path) -> None:
+    text = "id,divisor,text\n" + "".join(f"{number},{int(number != 1_300)},a b\n" for number in range(1_500))
+    (tmp_path / "rows.csv").write_text(text)
+    assert f"rows.csv at byte {text.index('1300,')}\n" in failure(failing(jr.read_csv(tmp_path / "rows.csv")))
+
+
+def test_limit_computes_no_columns_of_later_rows(source: Source) -> None:
+    quotients = source(x=[1, 2, 0]).select(q=2 / c("x"), r=jr.apply(lambda x: 2 // x, "x", type="int64"))
+    assert collect(quotients.limit(2)) == [{"q": 2.0, "r": 2}, {"q": 1.0, "r": 1}]
+    kept = source(x=[1] * 9 + [0]).filter(jr.apply(lambda x: 2 / x > 0, "x", type="bool"))
+    assert collect(kept.limit(2)) == [{"x": 1}] * 2
+
+
+def test_show_names_the_row_that_fails(source: Source) -> None:
+    with pytest.raises(jr.Fatal, match=r"the record was {'x': 0}"):
+        source(x=[1, 0]).select(q=2 / c("x")).show()
+
+
+def test_column_with_the_planners_prefix_is_refused(source: Source) -> None:
+    with pytest.raises(jr.SpecError, match=r"'__jobrunner_1'.*reserved"):
+        collect(source(__jobrunner_1=[1], x=[2]).sort("x"))
+
+
+@pytest.mark.parametrize("kind", ["map", "apply"])
+def test_large_results_of_a_function_make_small_batches(kind: str, source: Source) -> None:
+    numbers = source(n=range(400))
+    texts = numbers.select(text=jr.apply(lambda _: "x" * 100_000, "n", type="string"))
+    if kind == "map":
+        texts = numbers.map(lambda _: {"text": "x" * 100_000}, schema=pa.schema({"text": "string"}))
+    sizes = [row["rows"] for row in collect(texts.map_batches(lambda batch: {"rows": [len(batch)]}), settings=SPILLING)]
+    assert sum(sizes) == 400 and max(sizes) <= 100
+
+
+@pytest.mark.parametrize("batch_format", ["numpy", "pandas"])
+def test_unchanged_batches_keep_their_values_and_declared_types(batch_format: Any, source: Source) -> None:
+    pytest.importorskip("pandas")
+    large = 2**62 + 1
+    rows = source(
+        items=[[large, None], None],
+        nested=[{"items": [large, None]}, None],
+        entries=pa.array([[("a", large), ("b", None)], None], pa.map_(pa.string(), pa.int64())),
+        time=pa.array([1, None], pa.timestamp("ms", "Europe/Paris")),
+        price=pa.array([Decimal("1.50"), None], pa.decimal128(10, 2)),
+    )
+    unchanged = rows.map_batches(lambda batch: batch, batch_format=batch_format, schema=rows.schema)
+    assert unchanged.to_arrow(inline=True) == rows.to_arrow(inline=True)
+
+
+@pytest.mark.parametrize("first", [date(2026, 1, 1), datetime(2026, 1, 1)])
+def test_times_of_a_frame_lose_no_hour_or_zone(first: date, source: Source) -> None:
+    pd = pytest.importorskip("pandas")
+    times = [first, datetime(2026, 1, 1, 5, tzinfo=UTC)]
+    with pytest.raises(jr.SpecError, match=r"from_arrow: .*'time'"):
+        jr.from_arrow(pd.DataFrame({"time": times}))
+    assert "'time'" in failure(source(x=[1]).map_batches(lambda _: pd.DataFrame({"time": times})))
+
+
+def test_index_that_repeats_a_column_adds_none(source: Source) -> None:
+    pytest.importorskip("pandas")
+    indexed = source(x=[7]).map_batches(lambda frame: frame.set_index("x", drop=False), batch_format="pandas")
+    assert collect(indexed) == [{"x": 7}]
+
+
+def test_value_that_pandas_cannot_hold_is_named(source: Source) -> None:
+    pytest.importorskip("pandas")
+    with pytest.raises(jr.Fatal, match="pandas cannot hold a value"):
+        source(day=pa.array([2**30], pa.date32())).to_pandas(inline=True)
+
+
+def test_counting_the_nulls_of_an_array_does_not_change_it(source: Source) -> None:
+    lookup = pa.record_batch({"x": [1, None, 3], "y": [{"a": 1}, {"a": None}, None]}).slice(1)
+    assert collect(source(n=[0]).map(lambda _: [column.null_count for column in lookup.columns])) == [[1, 1]]

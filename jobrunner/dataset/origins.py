@@ -1,0 +1,76 @@
+"""Where in the input the rows of a batch come from, so that a failure can name the place.
+
+    the source's batch ─► filter ─► projection ─► join ─► dicts for a function
+           row 7       ◄── row 2 ◄──── row 2   ◄─ row 5
+
+An operator yields a batch through `derived`, which notes the row numbers for as long as the next operator works on it.
+Nothing is looked up unless a row fails. A batch without such a note has the position of the source's current batch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from jobrunner.formats.inputs import RecordReader
+from jobrunner.functions.context import OutsideTask, task
+from jobrunner.ids import RecordPosition
+from jobrunner.runtime.user_code import Mark, RecordCursor
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+    from jobrunner.encoding.arrow import Integers
+
+
+class _Selection(RecordReader):
+    """The positions of some rows of a `BatchPositions`, or of another selection."""
+
+    def __init__(self, source: RecordReader, rows: Integers | range) -> None:
+        self._source = source
+        self._rows = rows
+
+    def position(self, record: int) -> RecordPosition | None:
+        return self._source.position(int(self._rows[record]))
+
+    def positions(self, count: int) -> RecordReader:
+        return _Selection(self._source.positions(count), self._rows)
+
+
+def task_cursor() -> RecordCursor:
+    """Return the cursor of the running map task, or else one that knows no position."""
+    try:
+        return task().cursor or RecordCursor()
+    except OutsideTask:
+        return RecordCursor()
+
+
+def derived(
+    batch: pa.RecordBatch, parent: pa.RecordBatch, rows: Integers | range | None = None
+) -> Iterator[pa.RecordBatch]:
+    """Yield a batch that is made of these rows of `parent`, or by default of all its rows."""
+    origins = task_cursor().origins
+    origin = origins.get(id(parent))
+    if origin is None or batch is parent:
+        yield batch
+        return
+    if rows is not None:
+        origin = _Selection(origin, rows)
+    origins[id(batch)] = origin
+    try:
+        yield batch
+    finally:
+        del origins[id(batch)]
+
+
+def sliced(batch: pa.RecordBatch, start: int, length: int) -> Iterator[pa.RecordBatch]:
+    """Yield one slice of a batch."""
+    piece = batch.slice(start, length)
+    return derived(piece, batch, range(start, start + len(piece)))
+
+
+def point_at(batch: pa.RecordBatch, row: int) -> None:
+    """Make the failure report name the position of a row, if that is known."""
+    cursor = task_cursor()
+    if origin := cursor.origins.get(id(batch)):
+        cursor.pinned = Mark(origin, row)
