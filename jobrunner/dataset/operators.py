@@ -30,7 +30,7 @@ from jobrunner.functions.context import task
 from jobrunner.functions.decorators import Gives, Takes
 from jobrunner.functions.rate_limit import CallLimits
 from jobrunner.functions.user_function import AWAIT_IT, UserFunction, items_of, prepare_callable, with_limits
-from jobrunner.runtime.user_code import RecordCursor, next_step
+from jobrunner.runtime.user_code import ProgressMeter, RecordCursor, next_step
 
 if TYPE_CHECKING:
     from jobrunner.expressions.tree import Expression
@@ -154,15 +154,31 @@ def dict_rows(batch: "pa.RecordBatch") -> list[dict[str, object]]:
         raise Fatal(f"{error}; drop() or cast() that column before a function receives the rows") from None
 
 
+class Steps:
+    """Cuts lists of records into steps, and reports progress after each. The steps shrink if the records are slow."""
+
+    def __init__(self) -> None:
+        self._task = task()
+        self._size = 1
+
+    def of(self, lists: Iterable[list[Any]]) -> Iterator[list[Any]]:
+        clock = self._task.clock
+        for records in lists:
+            end = 0
+            while end < len(records):
+                started = clock()
+                step = records[end : end + self._size]
+                end += len(step)
+                yield step
+                self._task.progress()
+                self._size = next_step(self._size, clock() - started)
+
+
 def watched(lists: Iterable[tuple["pa.RecordBatch", list[Any]]]) -> Iterator[object]:
-    """Return the records that were made of the rows of batches, with the task's cursor at each.
+    """Return the records that were made of the rows of batches, with the task's cursor at each."""
 
-    Progress is reported in steps, which shrink if the records are slow.
-    """
-
-    def steps() -> Iterator[Iterable[object]]:
-        current = task()
-        size = 1
+    def parts() -> Iterator[Iterable[object]]:
+        steps = Steps()
         for batch, records in lists:
             cursor = task_cursor()
             if origin := cursor.origins.get(id(batch)):
@@ -170,16 +186,12 @@ def watched(lists: Iterable[tuple["pa.RecordBatch", list[Any]]]) -> Iterator[obj
             else:
                 cursor = RecordCursor()  # The task's stays at the source's batch.
             end = 0
-            while end < len(records):
-                started = current.clock()
-                step = records[end : end + size]
+            for step in steps.of([records]):
                 end += len(step)
                 yield cursor.step(step, end)
-                current.progress()
-                size = next_step(size, current.clock() - started)
             cursor.leave()
 
-    return chain.from_iterable(steps())
+    return chain.from_iterable(parts())
 
 
 def _slices(batches: Iterable["pa.RecordBatch"], rows_max: int | None) -> Iterator["pa.RecordBatch"]:
@@ -233,6 +245,7 @@ class Apply(Operator, frozen=True):
     limits: CallLimits | None = None
 
     method: ClassVar[str]
+    may_yield: ClassVar[bool] = True  # One call may give results for a long time.
 
     @property
     def functions(self) -> tuple[object, ...]:
@@ -244,6 +257,8 @@ class Apply(Operator, frozen=True):
             results = self._apply_async(function, items)
         else:
             results = self.apply(function.call, items)
+        if self.may_yield:  # The next operator may hold its results, so that the task writes none.
+            results = ProgressMeter(task().progress).watch(results)
         if function.setup is None and function.close is None:
             return results
         first = self._results_of(function.setup)
@@ -303,6 +318,7 @@ def _same(value: object) -> object:
 
 class Map(Apply, frozen=True):
     method = "map"
+    may_yield = False
 
     def apply(self, call: Callable[..., object], items: Iterator[object]) -> Iterator[object]:
         for record in items:
@@ -322,6 +338,7 @@ class Map(Apply, frozen=True):
 
 class Filter(Apply, frozen=True):
     method = "filter"
+    may_yield = False
     only_filters = True
 
     def apply(self, call: Callable[..., object], items: Iterator[object]) -> Iterator[object]:

@@ -4,7 +4,7 @@
            row 7       ◄── row 2 ◄──── row 2   ◄─ row 5
 
 An operator yields a batch through `derived`, which notes the row numbers for as long as the next operator works on it.
-Nothing is looked up unless a row fails. A batch without such a note has the position of the source's current batch.
+Nothing is looked up unless a row fails. For a batch without such a note, the report names only the file.
 """
 
 from __future__ import annotations
@@ -69,8 +69,8 @@ def sliced(batch: pa.RecordBatch, start: int, length: int) -> Iterator[pa.Record
     return derived(piece, batch, range(start, start + len(piece)))
 
 
-def point_at(batch: pa.RecordBatch, row: int) -> None:
-    """Make the failure report name the position of a row, if that is known."""
+def point_at(batch: pa.RecordBatch, row: int, record: object) -> None:
+    """Make the failure report name the position of a row, whose values are `record`, if that is known."""
     cursor = task_cursor()
     if origin := cursor.origins.get(id(batch)):
-        cursor.pinned = Mark(origin, row)
+        cursor.pinned = Mark(origin, row, record)

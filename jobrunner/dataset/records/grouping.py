@@ -25,7 +25,7 @@ from jobrunner.dataset.keys import (
     sort_encoder,
     unpinned,
 )
-from jobrunner.dataset.operators import Apply, Group, Operator, Pair, positions, records_of
+from jobrunner.dataset.operators import Apply, Group, Operator, Pair, Steps, positions, records_of
 from jobrunner.dataset.records.folds import empty_result, fold_of
 from jobrunner.encoding.missing import is_missing, may_be_missing
 from jobrunner.errors import Fatal, SpecError
@@ -134,10 +134,11 @@ class MapGroups(Apply, frozen=True):
     def apply(self, call: Callable[..., object], items: Iterator[Group]) -> Iterator[object]:
         from jobrunner.shuffle.kernels.groups import read_once
 
+        steps = Steps()
         for key, records in items:
             key = unpinned(key)
             if self.is_sorted:
-                records = read_once(_unpickled(iter(records)))
+                records = read_once(steps.of(_unpickled(iter(records))))
                 records.key = key
             yield from self.several(call(key, records))
 

@@ -79,7 +79,7 @@ def _evaluated(evaluator: Evaluator, batch: pa.RecordBatch) -> list[pa.Array]:
     except RowError as error:
         failure = error.__cause__ or error
         row = shown_row(batch, error.row)
-        point_at(batch, error.row)
+        point_at(batch, error.row, row)
     raise blame(failure, row)
 
 

@@ -14,12 +14,13 @@ Source: O'Malley, TeraByte Sort on Apache Hadoop, 2008 (sampled cut points).
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby, pairwise
 from operator import itemgetter
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.dataset.operators import Group, OnBatches, Operator, dict_rows, small_batches
+from jobrunner.dataset.operators import Group, OnBatches, Operator, Steps, dict_rows, small_batches
 from jobrunner.dataset.tables.batches import (
     Spilled,
     chunks,
@@ -241,12 +242,13 @@ class RowGroups(Operator, frozen=True):
     takes = "batches"
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Group]:
+        steps = Steps()
         for (_, key), lists in groupby(self._row_lists(items), itemgetter(0)):
-            rows = read_once(map(itemgetter(1), lists))
+            rows = read_once(steps.of(map(itemgetter(1), lists)))
             rows.key = key
             yield key, rows
 
-    def _row_lists(self, batches: Iterator[pa.RecordBatch]) -> Iterator[tuple[tuple[int, object], Sequence[object]]]:
+    def _row_lists(self, batches: Iterator[pa.RecordBatch]) -> Iterator[tuple[tuple[int, object], list[Any]]]:
         """Yield lists of rows, each with the number and the key of its group."""
         group: tuple[int, object] = (0, None)
         for batch, starts in group_pieces(small_batches(batches), self.keys):

@@ -8,6 +8,7 @@ from decimal import Decimal
 from itertools import count
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pyarrow as pa
@@ -15,6 +16,9 @@ import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
+from jobrunner.dataset import operators
+from jobrunner.functions.context import Task
+from jobrunner.runtime import user_code
 from tests.support.arrow_columns import COLUMNS
 
 c = jr.col
@@ -399,7 +403,9 @@ def test_failure_in_a_batch_does_not_quote_another_row(tmp_path: Path) -> None:
     path.write_text("b\n1\n0\n")
     rows = jr.read_csv(path)
     for failing in (rows.select(q=1 // c("b")), rows.map(lambda row: 1 // row["b"])):
-        assert f"it read {path}\nthe record was {{'b': 0}}" in failure(failing)
+        assert f"it read '0' of {path} at byte 4\nthe record was {{'b': 0}}" in failure(failing)
+    failing = rows.map_batches(lambda batch: batch).select(q=1 // c("b"))
+    assert f"it read {path}\nthe record was {{'b': 0}}" in failure(failing)
 
 
 def _fails_at_zero(row: dict[str, Any]) -> float:
@@ -495,3 +501,31 @@ def test_value_that_pandas_cannot_hold_is_named(source: Source) -> None:
 def test_counting_the_nulls_of_an_array_does_not_change_it(source: Source) -> None:
     lookup = pa.record_batch({"x": [1, None, 3], "y": [{"a": 1}, {"a": None}, None]}).slice(1)
     assert collect(source(n=[0]).map(lambda _: [column.null_count for column in lookup.columns])) == [[1, 1]]
+
+
+@pytest.mark.parametrize("kind", ["reads a group", "reads a sorted group", "flat_map", "map_groups", "map_batches"])
+def test_slow_function_reports_progress_for_each_record(
+    kind: str, source: Source, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With `next_step`, every step counts as slow. The function notes the number of reports before each record."""
+    reports = Mock()
+    monkeypatch.setattr(Task, "progress", reports)
+    for module in (operators, user_code):
+        monkeypatch.setattr(module, "next_step", lambda size, seconds: 1)
+
+    def reads(key: object, rows: Iterator[object]) -> list[dict[str, int]]:
+        return [{"reports": reports.call_count} for _ in rows]
+
+    def yields(*_: object) -> Iterator[dict[str, int]]:
+        return ({"reports": reports.call_count} for _ in range(5))
+
+    one = source(k=[1]).limit(1)
+    five = source(k=[1] * 5)
+    slow = {
+        "reads a group": five.groupby("k").map_groups(reads),
+        "reads a sorted group": as_records(five).groupby("k").map_groups(reads, sort_by="k"),
+        "flat_map": one.flat_map(yields),
+        "map_groups": one.groupby("k").map_groups(yields),
+        "map_batches": one.map_batches(lambda _: (pa.RecordBatch.from_pylist([row]) for row in yields())),
+    }
+    assert collect(slow[kind].aggregate(different=jr.Distinct("reports"))) == [{"different": 5}]
