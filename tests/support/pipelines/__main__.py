@@ -14,7 +14,7 @@ from concurrent.futures import ProcessPoolExecutor
 from itertools import groupby, repeat
 from pathlib import Path
 
-from tests.support.pipelines.comparison import compare_group
+from tests.support.pipelines.comparison import compare_group, prepare_process
 from tests.support.pipelines.steps import SEEDS_PER_GROUP
 
 _COMMAND = "python -m tests.support.pipelines --pipelines 1 --directory NEW_DIR --seed"
@@ -33,7 +33,7 @@ def main() -> None:
     agreed: Counter[str] = Counter()
     differing: defaultdict[str, list[int]] = defaultdict(list)
     started = time.monotonic()
-    with ProcessPoolExecutor(options.processes, mp_context=multiprocessing.get_context("spawn")) as pool:
+    with ProcessPoolExecutor(options.processes, multiprocessing.get_context("spawn"), prepare_process) as pool:
         try:
             for results in pool.map(compare_group, groups, repeat(options.directory)):
                 for seed, outcome, report in results:

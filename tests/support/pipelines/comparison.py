@@ -1,5 +1,6 @@
 """Running one pipeline on both paths, with random numbers of tasks, and comparing the results with DuckDB's."""
 
+import gc
 import logging
 import random
 import tempfile
@@ -22,6 +23,13 @@ from tests.support.pipelines.tables import Tables
 Options = dict[str, Any]
 _BUFFER_BYTES_MIN = 65_536
 _SHARE_WITH_FEWEST_TASKS = {"typed": 0.2, "python": 0.75}  # Of the runs. Their time is mostly a fixed cost per task.
+
+
+def prepare_process() -> None:
+    """Avoid full garbage collections and hand-overs between threads, which a long run of tiny jobs does not need."""
+    gc.freeze()
+    gc.set_threshold(50_000)
+    pa.set_cpu_count(1)
 
 
 def compare_group(seeds: list[int], kept: Path | None) -> list[tuple[int, str, str]]:
@@ -104,9 +112,10 @@ def _random_options(chance: random.Random) -> Options:
 def _run(pipeline: Pipeline, path: str, check: Callable[[Pipeline, Any, Options], None], options: Options) -> None:
     dataset = pipeline.dataset(path)
     if path == "typed":
-        pipeline.check_schema(dataset.schema)
-    if check in (_to_arrow, _write) and dataset.schema is None:  # Inference could change the values.
-        check = _collect
+        schema = dataset.schema
+        pipeline.check_schema(schema)
+        if schema is None and check is not _count:  # Inference could change the values.
+            check = _collect
     try:
         check(pipeline, dataset, options)
     except jr.TaskError:

@@ -362,10 +362,15 @@ class _Generator:
         expressions = self._expressions(relation)
         parts = [relation, self._where(relation, expressions, expressions.alternatives())]
         chosen = self._chance.choices(parts, k=self._chance.choice([6, EDGES_MAX, EDGES_MAX + 2]))
-        call = ".".join(f"union({part.name})" for part in chosen)
-        tables = [f"SELECT *, {side} side FROM {part.table}" for side, part in enumerate([relation, *chosen])]
+        side = self._new_name()  # It tells the copies of a row apart.
+        calls = [f"with_columns({side}=jr.lit(0))"]
+        tables = [f"SELECT *, 0::HUGEINT {side} FROM {relation.table}"]
+        for number, part in enumerate(chosen, 1):
+            calls.append(f"union({part.name}.with_columns({side}=jr.lit({number})))")
+            tables.append(f"SELECT *, {number} FROM {part.table}")
+        columns = relation.columns | {side: Column(INT)}
         rest = f"FROM ({' UNION ALL '.join(tables)})"
-        united = self._derive(relation, call, relation.columns, rest=rest, order="side, _o", other=parts[1])
+        united = self._derive(relation, ".".join(calls), columns, rest=rest, order=f"{side}, _o", other=parts[1])
         return self._chance.choice(_ORDERED_STEPS)(self, united)
 
     # --- functions ---
