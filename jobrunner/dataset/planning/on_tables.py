@@ -516,7 +516,8 @@ def _columns_scanned(branch: Branch, names: Sequence[str]) -> tuple[list[str], l
     for operator in reversed(branch.operators):
         match operator:
             case ProjectColumns(projection=Compute(keeps_others=False) as compute) if not compute.functions:
-                compute = replace(compute, columns=tuple(one for one in compute.columns if one[0] in columns))
+                results = dict(compute.columns)
+                compute = replace(compute, columns=tuple((name, results[name]) for name in columns))
                 operators.insert(0, replace(operator, projection=compute))
                 columns = list(compute.reads)
             case RowsWhere(condition=condition) if not condition.functions:

@@ -83,7 +83,7 @@ def type_of(field: object, schema: pa.Schema) -> pa.DataType:
     if field is None:
         return pa.struct(list(schema))
     expression = expression_of(field)
-    if isinstance(expression, Column) and expression.name in schema.names:
+    if isinstance(expression, Column) and schema.get_field_index(expression.name) >= 0:
         return schema.field(expression.name).type
     return result_type(expression, schema)
 
@@ -228,7 +228,8 @@ def right_names(spec: JoinSpec, left: pa.Schema, right: pa.Schema) -> dict[str, 
     if spec.filters:
         return {}
     added = [name for name in right.names if name not in spec.shared]
-    clashes = [name for name in added if name in left.names]
+    left_names = set(left.names)
+    clashes = [name for name in added if name in left_names]
     if clashes and spec.suffix is None:
         noun = "fields" if len(clashes) > 1 else "field"
         shown = ", ".join(map(repr, clashes))
@@ -237,9 +238,9 @@ def right_names(spec: JoinSpec, left: pa.Schema, right: pa.Schema) -> dict[str, 
     names = {}
     for name in added:
         new_name = name
-        if name in clashes:
+        if name in left_names:
             new_name = f"{name}{spec.suffix}"
-            if new_name in left.names or new_name in right.names:
+            if new_name in left_names or new_name in right.names:
                 raise SpecError(f"suffix={spec.suffix!r} makes the name {new_name!r}, which is taken; choose another")
         names[new_name] = name
     return names
