@@ -48,6 +48,7 @@ from jobrunner.failpoints import failpoint
 from jobrunner.formats.lakehouse.formats import ADDRESS_FILE, open_table
 from jobrunner.formats.lakehouse.table import (
     Address,
+    Change,
     DataFile,
     Layout,
     Mark,
@@ -190,6 +191,7 @@ class TableJob:
             self._refuse_if_aborted()
             layout, files = inspect()
             check_table(target, layout, snapshot, self.directory.url)
+            change = Change(target.mode, files)
             self._refuse_other_runs(run)
             if not self.directory.exists(self.record_path):
                 table_record = TableRecord(target, record, layout, _version_of(snapshot))
@@ -199,9 +201,9 @@ class TableJob:
                 self._refuse_if_aborted()
                 failpoint("table.publish.before")
                 if snapshot is None:
-                    open_table(self.address).create(mark, layout, self.directory.url, files)
+                    open_table(self.address).create(mark, layout, self.directory.url, change)
                 else:
-                    snapshot.commit(mark, target.mode, files)
+                    snapshot.commit(mark, change)
             failpoint("table.publish.after")
 
         if self._transact(commit, "committed") == "aborted":
@@ -359,9 +361,9 @@ class TableJob:
             table = open_table(self.address)
             try:
                 if snapshot is None:  # Only the table's existence stops a publisher that creates it.
-                    table.create(mark, stored.layout, self.directory.url, [])
+                    table.create(mark, stored.layout, self.directory.url, Change("append", []))
                 else:
-                    snapshot.commit(mark, "append", [])
+                    snapshot.commit(mark, Change("append", []))
             except Exception as error:
                 if table.state_after(error) == "rejected":  # Retries would only delay the job's failure.
                     raise SpecError(f"{self.address}: {describe_error(error)}") from error

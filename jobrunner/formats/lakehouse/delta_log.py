@@ -42,7 +42,9 @@ from jobrunner.formats.lakehouse.scan import (
 )
 from jobrunner.formats.lakehouse.schemas import encode_schema, rebuild, walk, with_only_ids
 from jobrunner.formats.lakehouse.table import (
+    VERSION_PREFIX,
     Address,
+    Change,
     DataFile,
     Layout,
     Mark,
@@ -123,16 +125,16 @@ class DeltaLog(Table):
     def check_new(self, layout: Layout) -> None:
         Schema.from_arrow(layout.schema)
 
-    def create(self, mark: Mark, layout: Layout, location: str, files: Sequence[DataFile]) -> None:
+    def create(self, mark: Mark, layout: Layout, location: str, change: Change) -> None:
         columns = [field.column for field in layout.partition]
         create_table_with_add_actions(
             location,
             Schema.from_arrow(layout.schema),
-            _additions(files, columns),
+            _additions(change.added, columns),
             "error",
             columns,
             storage_options=_storage_options(location),
-            commit_properties=_marked(mark),
+            commit_properties=_marked(mark, change),
             post_commithook_properties=_KEEP_LOG,
         )
         _sync_log(location, 0)
@@ -281,19 +283,25 @@ class _DeltaSnapshot(Snapshot):
         _sync_log(self.location, self.version)  # Its writer may have died before it could.
         return "committed" if mark else "aborted"
 
+    def version_of(self, name: str) -> int | None:
+        version = self._table.transaction_version(VERSION_PREFIX + name)
+        if version is not None:
+            _sync_log(self.location, self.version)  # Its writer may have died before it could.
+        return version
+
     def is_placeholder(self) -> bool:
         return self.version == 0 and any(entry.get(_OUTCOME) == "aborted" for entry in self._table.history())
 
-    def commit(self, mark: Mark, mode: Mode, files: Sequence[DataFile]) -> None:
-        actions: list[AddAction | RemoveAction] = [*_additions(files, self._partition)]
-        if mode == "overwrite_partitions":
-            actions += self._removals(files)
+    def commit(self, mark: Mark, change: Change) -> None:
+        actions: list[AddAction | RemoveAction] = [*_additions(change.added, self._partition)]
+        if change.mode == "overwrite_partitions":
+            actions += self._removals(change.added)
         self._table.create_write_transaction(
             actions,
-            "overwrite" if mode == "overwrite" else "append",
+            "overwrite" if change.mode == "overwrite" else "append",
             self._table.schema(),
             self._partition,
-            commit_properties=_marked(mark),
+            commit_properties=_marked(mark, change),
             post_commithook_properties=_KEEP_LOG,
         )
         _sync_log(self.location, self.version + 1)
@@ -332,10 +340,12 @@ def _has_variant(declared: str | dict[str, Any]) -> bool:
     return any(map(_has_variant, inner))
 
 
-def _marked(mark: Mark) -> CommitProperties:
-    """Return the properties of a commit without retries. The mark has no timestamp, so it never expires."""
+def _marked(mark: Mark, change: Change) -> CommitProperties:
+    """Return the properties of a commit without retries. Its transactions have no timestamp, so they never expire."""
     info = {"jobrunner.job": mark.job, _OUTCOME: mark.outcome}
-    return CommitProperties(info, max_commit_retries=0, app_transactions=[Transaction(mark.job, _MARKS[mark.outcome])])
+    transactions = [Transaction(mark.job, _MARKS[mark.outcome])]
+    transactions += [Transaction(VERSION_PREFIX + name, version) for name, version in change.versions.items()]
+    return CommitProperties(info, max_commit_retries=0, app_transactions=transactions)
 
 
 def _additions(files: Sequence[DataFile], columns: Sequence[str]) -> list[AddAction]:

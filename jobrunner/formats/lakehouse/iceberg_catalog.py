@@ -50,7 +50,9 @@ from jobrunner.formats.lakehouse.scan import Scan, ScanFile, make_scan, stored_a
 from jobrunner.formats.lakehouse.schemas import encode_schema, field_id, mismatch, rebuild, with_only_ids
 from jobrunner.formats.lakehouse.table import (
     OVERWRITING,
+    VERSION_PREFIX,
     Address,
+    Change,
     DataFile,
     Layout,
     Mark,
@@ -218,7 +220,7 @@ class IcebergCatalog(Table):
             raise SpecError(f"partition_by: found {' and '.join(map(str, repeated))}, allowed: one of them")
         new_table_metadata(*_definition(layout), UNSORTED_SORT_ORDER, "unused")
 
-    def create(self, mark: Mark, layout: Layout, location: str, files: Sequence[DataFile]) -> None:
+    def create(self, mark: Mark, layout: Layout, location: str, change: Change) -> None:
         name = self.address.name
         namespace = name.rpartition(".")[0]
         if not self._has_namespace(namespace):
@@ -231,10 +233,10 @@ class IcebergCatalog(Table):
         created = _arrow_schema(transaction.table_metadata.schema())
         if reason := mismatch(list(layout.schema), list(created)):
             raise SpecError(f"the catalog would create {self.address} with another schema: {reason}")
-        self.commit(transaction, mark, added=files, removed=[])
+        self.commit(transaction, mark, change, removed=[])
 
     def commit(
-        self, transaction: Transaction, mark: Mark, *, added: Sequence[DataFile], removed: Sequence[manifest.DataFile]
+        self, transaction: Transaction, mark: Mark, change: Change, *, removed: Sequence[manifest.DataFile]
     ) -> None:
         """Commit one snapshot and the mark. The names of the snapshot's metadata files contain the transaction's id."""
         summary = {_JOB: mark.job, _OUTCOME: mark.outcome, _TRANSACTION: str(mark.transaction)}
@@ -246,9 +248,10 @@ class IcebergCatalog(Table):
                 snapshot.delete_by_predicate(AlwaysTrue())  # Selects the manifests to search, and deletes nothing.
             for file in removed:
                 snapshot.delete_data_file(file)
-            for file in _data_files(transaction.table_metadata, added):
+            for file in _data_files(transaction.table_metadata, change.added):
                 snapshot.append_data_file(file)
-        transaction.set_properties({_MARK + mark.job: mark.outcome})
+        versions = {VERSION_PREFIX + name: str(version) for name, version in change.versions.items()}
+        transaction.set_properties({_MARK + mark.job: mark.outcome, **versions})
         self._write(transaction.commit_transaction)
 
     def state_after(self, error: Exception) -> TransactionState:
@@ -459,20 +462,26 @@ class _IcebergSnapshot(Snapshot):
             return "aborted"
         return "committed"
 
+    def version_of(self, name: str) -> int | None:
+        version = self._table.properties.get(VERSION_PREFIX + name)
+        if version is None:
+            return None
+        return int(version)
+
     def is_placeholder(self) -> bool:
         summaries = [snapshot.summary for snapshot in self._table.snapshots()]
         return len(summaries) == 1 and summaries[0] is not None and summaries[0][_OUTCOME] == "aborted"
 
-    def commit(self, mark: Mark, mode: Mode, files: Sequence[DataFile]) -> None:
+    def commit(self, mark: Mark, change: Change) -> None:
         check_no_plugin(self._address, self._table.properties)
         old = []
-        if mode in OVERWRITING:
+        if change.mode in OVERWRITING:
             old = self._live_files()
-        if mode == "overwrite_partitions":
-            written = {_partition_record(file) for file in files}
+        if change.mode == "overwrite_partitions":
+            written = {_partition_record(file) for file in change.added}
             old = [file for file in old if file.partition in written]
         self._table.metadata.properties[RETRIES] = "0"  # Only in memory. Inside the transaction, it would be too late.
-        self._owner.commit(self._table.transaction(), mark, added=files, removed=old)
+        self._owner.commit(self._table.transaction(), mark, change, removed=old)
 
     def delete_unapplied(self, job: JobId, transactions: Collection[UUID]) -> None:
         summaries = [snapshot.summary for snapshot in self._table.snapshots() if snapshot.summary is not None]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -26,6 +26,7 @@ Outcome = Literal["committed", "aborted"]
 # The state of a transaction after an error. An open one has no definite answer, and may take effect at any time. A
 # server has refused a rejected one, but a gateway may still deliver a copy of its request. An ended one has no future.
 TransactionState = Literal["open", "rejected", "ended"]
+VERSION_PREFIX = "jobrunner."  # Separates the names in `Change.versions` from those of other applications.
 OVERWRITING = ("overwrite", "overwrite_partitions")
 
 
@@ -101,6 +102,16 @@ class DataFile(msgspec.Struct, frozen=True):
     footer: Any  # pyarrow.parquet.FileMetaData
 
 
+class Change(msgspec.Struct, frozen=True):
+    """What one transaction does to a table."""
+
+    mode: Mode
+    added: Sequence[DataFile]
+    removed: Collection[str] = ()  # The `ScanFile.url` of live files to remove, besides those that `mode` replaces.
+    new_layout: Layout | None = None  # Set if the table has another schema afterwards.
+    versions: Mapping[str, int] = {}  # Named numbers to set, from 0 to 2**63 - 1. See `Snapshot.version_of`.
+
+
 class Mark(msgspec.Struct, frozen=True):
     """The record of a job's outcome that a transaction leaves in the table."""
 
@@ -137,12 +148,19 @@ class Snapshot(ABC):
         """Return the mark that a commit of the job has left in the table."""
 
     @abstractmethod
+    def version_of(self, name: str) -> int | None:
+        """Return the number that the latest `Change.versions` with this name has set.
+
+        It outlives compaction, vacuuming, the expiry of snapshots and log entries, and restoring an earlier version.
+        """
+
+    @abstractmethod
     def is_placeholder(self) -> bool:
         """Return True if the table was only created to abort a job. Mode "error" treats it as absent."""
 
     @abstractmethod
-    def commit(self, mark: Mark, mode: Mode, files: Sequence[DataFile]) -> None:
-        """Add the files and the job's mark in one transaction, provided that this is still the latest version.
+    def commit(self, mark: Mark, change: Change) -> None:
+        """Apply the change and add the job's mark in one transaction, provided that this is still the latest version.
 
         The library must not retry on a later version, which may have the job's mark, and must delete nothing. After
         any other exception than SpecError, the commit may have happened, or may happen later.
@@ -172,7 +190,7 @@ class Table(ABC):
         """Raise the error with which `create` would reject this layout. Does no I/O."""
 
     @abstractmethod
-    def create(self, mark: Mark, layout: Layout, location: str, files: Sequence[DataFile]) -> None:
+    def create(self, mark: Mark, layout: Layout, location: str, change: Change) -> None:
         """Like `Snapshot.commit`, provided that the table still does not exist."""
 
     @abstractmethod

@@ -9,6 +9,7 @@ import signal
 import sqlite3
 import uuid
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -22,7 +23,8 @@ from jobrunner.commit.registry import committer_at
 from jobrunner.errors import CommitRefused, CorruptData, Refused, SpecError, StageGone, StorageFailed
 from jobrunner.failpoints import NAMES
 from jobrunner.formats.lakehouse import iceberg_catalog
-from jobrunner.formats.lakehouse.table import Mark
+from jobrunner.formats.lakehouse.formats import open_table
+from jobrunner.formats.lakehouse.table import Change, Mark
 from jobrunner.ids import job_id_from_number
 from jobrunner.protocol.worker import Winners
 from jobrunner.spec.settings import Settings
@@ -243,11 +245,31 @@ def test_pyiceberg_retries_unless_the_property_is_set_in_memory(lake: Lake, monk
     assert first is not None and second is not None
     lake.write(LATER)
     with pytest.raises(Exception, match=r"has changed|sequence number"):
-        first.commit(Mark("j-stale", "committed", uuid.uuid4()), "append", [])
+        first.commit(Mark("j-stale", "committed", uuid.uuid4()), Change("append", []))
     assert lake.version() == 2 and iceberg_catalog.RETRIES not in lake.table().properties
     monkeypatch.setattr(iceberg_catalog, "RETRIES", "unknown")
-    second.commit(Mark("j-stale", "committed", uuid.uuid4()), "append", [])
+    second.commit(Mark("j-stale", "committed", uuid.uuid4()), Change("append", []))
     assert lake.version() == 3
+
+
+@pytest.mark.parametrize("lake", ["delta-disk", "iceberg-disk"], indirect=True)
+def test_versions_outlive_restoring_and_expiry(lake: Lake) -> None:
+    lake.write(OLD)
+    before = lake.table()
+    table = open_table(lake.format().address(lake.name))
+    assert table.load().version_of("a") is None
+    for job, versions in [("j-first", {"a": 1, "b": 2**63 - 1}), ("j-second", {"a": 0})]:
+        table.load().commit(Mark(job, "committed", uuid.uuid4()), Change("append", [], versions=versions))
+    if lake.kind == "delta":
+        lake.write(LATER)
+        lake.table().restore(before.version())
+        lake.table().alter.set_table_properties({"delta.logRetentionDuration": "interval 0 seconds"})
+        lake.table().create_checkpoint()
+        lake.table().cleanup_metadata()
+    else:
+        lake.table().manage_snapshots().rollback_to_snapshot(before.current_snapshot().snapshot_id).commit()
+        lake.table().maintenance.expire_snapshots().older_than(datetime.now(UTC)).commit()
+    assert [table.load().version_of(name) for name in "abc"] == [0, 2**63 - 1, None]
 
 
 @contextlib.contextmanager
