@@ -6,6 +6,7 @@ textual/           text, CSV and JSON Lines
 tabular/           Parquet, Arrow IPC, Avro and ORC
 binary/            fixed-length records, SequenceFiles, web archives and whole files
 lakehouse/         Delta Lake and Iceberg tables
+database/          PostgreSQL and SQLite tables
 values/            conversion between Python values and Arrow columns
 encoding           detection of a file's compression and encoding
 markers            sync markers, the split boundaries of binary files

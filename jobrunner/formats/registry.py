@@ -24,6 +24,7 @@ from jobrunner.formats.lazy import row_values
 from jobrunner.formats.outputs import BadOutput, OutputFormat
 from jobrunner.spec.plan_values import FormatEntry, OutputPlan
 from jobrunner.storage.partition_columns import check_partition_names
+from jobrunner.storage.urls import shown_url
 
 if TYPE_CHECKING:
     from importlib.metadata import EntryPoint
@@ -45,6 +46,7 @@ BUILT_IN = {
     "files": "jobrunner.formats.binary.whole_files:Files",
     "delta": "jobrunner.formats.lakehouse.formats:Delta",
     "iceberg": "jobrunner.formats.lakehouse.formats:Iceberg",
+    "database": "jobrunner.formats.database.format:Database",
 }
 TABLES = ("delta", "iceberg")
 ENTRY_POINT_GROUP = "jobrunner.formats"
@@ -139,7 +141,8 @@ def _resolve(key: str, value: object, kind: type) -> Any:
     if found:  # It is a format of the other kind.
         installed.discard(str(value))
     names += sorted(installed)
-    raise SpecError(f"{key}: found {value!r}, allowed: {', '.join(names)}, or an instance of {kind.__name__}")
+    allowed = f"{', '.join(names)}, or an instance of {kind.__name__}"
+    raise SpecError(f"{key}: found {shown_url(repr(value))}, allowed: {allowed}")
 
 
 def _built_in_choices(kind: type) -> list[str]:
@@ -165,7 +168,8 @@ def _with_options(key: str, format: Any, text: str) -> Any:
         is_list = get_origin(types.get(name)) in (tuple, Sequence)
         is_repeated = name in options and not is_list
         if not equals or name not in types or is_repeated:
-            raise SpecError(f"{key}: found the option {item!r}, allowed: NAME=VALUE for {', '.join(types) or 'none'}")
+            allowed = f"NAME=VALUE for {', '.join(types) or 'none'}"
+            raise SpecError(f"{key}: found the option {shown_url(item)!r}, allowed: {allowed}")
         if get_origin(types[name]) is Literal:
             choices = list(map(str, get_args(types[name])))
             if value not in choices:
@@ -178,7 +182,7 @@ def _with_options(key: str, format: Any, text: str) -> Any:
     try:
         return msgspec.convert(options, format, strict=False)
     except msgspec.ValidationError as error:
-        raise SpecError(f"{key}: found the options {text!r}: {error}") from None
+        raise SpecError(f"{key}: found the options {shown_url(text)!r}: {error}") from None
 
 
 def is_table(format: object) -> bool:
@@ -305,7 +309,7 @@ def _has_same_attributes(one: object, other: object) -> bool:
 def stored_format(entry: FormatEntry, part_name: str) -> OutputFormat:
     """Return the format of a part from its manifest entry. Raises SpecError."""
     options = msgspec.json.decode(entry.options)
-    if entry.type in TABLES:  # Its options would name a catalog.
+    if entry.type in (*TABLES, "database"):  # Its options would name a catalog or a server.
         raise SpecError(f"{part_name} claims the format {entry.type}, which only a table can have")
     if entry.type in BUILT_IN:
         return output_format(load_format({**options, "type": entry.type}))

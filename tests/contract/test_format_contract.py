@@ -44,7 +44,7 @@ SEQUENCE_FILES = ["texts.seq", "texts-record-GzipCodec.seq", "texts-block-Snappy
 
 def test_every_built_in_format_is_checked() -> None:
     """test_orc.py, test_warc.py and test_table_*.py check their formats, on the files of other programs."""
-    assert {*OUTPUTS, "files", "orc", "warc"} == set(BUILT_IN) - set(TABLES)
+    assert {*OUTPUTS, "files", "orc", "warc"} == set(BUILT_IN) - {*TABLES, "database"}
 
 
 def test_files_as_records(tmp_path: Path) -> None:

@@ -26,7 +26,8 @@ from jobrunner.failpoints import NAMES
 from jobrunner.formats.lakehouse import catalog_requests
 from jobrunner.testing import LocalCluster
 from tests.support.spark import TABLES_PYTHON, needs_spark, run_spark, table_settings
-from tests.support.stores.catalogs import postgres, rest_catalog
+from tests.support.stores.catalogs import rest_catalog
+from tests.support.stores.postgres import postgres
 from tests.support.stores.proxy import CUT, DROPPED, REPEATED, Fault, Handler, Proxy, proxy_before
 from tests.support.stores.servers import StoreServer
 from tests.support.tables import Lake, Process, TableWrite, in_order
@@ -61,9 +62,9 @@ class Gateway:
 @pytest.fixture(scope="module")
 def catalog(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Catalog]:
     warehouse = tmp_path_factory.mktemp("warehouse")
-    with postgres() as port, rest_catalog(warehouse, port) as uri:
+    with postgres() as server, rest_catalog(warehouse, server.port) as uri:
         load_catalog("default", uri=uri).create_namespace("shop")
-        yield Catalog(warehouse, rest_uri=uri, sql_uri=f"postgresql+psycopg2://postgres@127.0.0.1:{port}/postgres")
+        yield Catalog(warehouse, rest_uri=uri, sql_uri=server.url.replace("://", "+psycopg2://"))
 
 
 def new_lake(catalog: Catalog, uri: str) -> Lake:

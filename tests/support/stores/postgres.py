@@ -1,0 +1,83 @@
+"""A real PostgreSQL server."""
+
+import os
+import shutil
+import signal
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from jobrunner.cluster.directory import free_ports
+from jobrunner.testing.local import wait_until
+
+GUARDED_USER = "guarded"  # The server asks this role for a password, once a test has created it. It trusts all others.
+
+_AUTHENTICATION = f"host all {GUARDED_USER} 127.0.0.1/32 scram-sha-256\nhost all all 127.0.0.1/32 trust\n"
+
+
+class Postgres:
+    """A server whose superuser and first database are `postgres`. `programs` is the directory of `psql`."""
+
+    def __init__(self, programs: Path, directory: str, *, user: str | None, fsync: bool) -> None:
+        self.programs = programs
+        (self.port,) = free_ports("127.0.0.1", 1)
+        self.url = f"postgresql://postgres@127.0.0.1:{self.port}/postgres"
+        self._directory = directory
+        self._user = user
+        self._fsync = fsync
+        self._numbers = count()
+
+    def start(self) -> None:
+        port = str(self.port)
+        serve = [self.programs / "postgres", "-D", "data", "-k", "", "-h", "127.0.0.1", "-p", port]
+        serve += ["-c", f"fsync={self._fsync}"]
+        probe = [self.programs / "pg_isready", "--quiet", "--host=127.0.0.1", f"--port={port}", "--username=postgres"]
+        self._process = subprocess.Popen(serve, cwd=self._directory, user=self._user)
+        wait_until(lambda: subprocess.call(probe) == 0, what="PostgreSQL to start")
+
+    def stop(self) -> None:
+        """Stop all processes at once, without a checkpoint. The next start recovers as after a crash."""
+        self._process.send_signal(signal.SIGQUIT)
+        self._process.wait()
+
+    def crash(self) -> None:
+        """Crash and recover, which ends all sessions and empties all unlogged tables."""
+        self.stop()
+        self.start()
+
+    def new_database(self) -> str:
+        """Create an empty database, and return its URL."""
+        import psycopg
+
+        name = f"test_{next(self._numbers)}"
+        with psycopg.connect(self.url, autocommit=True) as connection:
+            connection.execute(f"CREATE DATABASE {name}")
+        return f"postgresql://postgres@127.0.0.1:{self.port}/{name}"
+
+
+@contextmanager
+def postgres(*, fsync: bool = False) -> Iterator[Postgres]:
+    """Run a new server, or skip the test if PostgreSQL is not installed."""
+    initdb = shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
+    if initdb is None:
+        pytest.skip("PostgreSQL is not installed")
+    programs = Path(initdb).resolve().parent
+    with tempfile.TemporaryDirectory(dir="/tmp") as directory:  # Other users cannot enter pytest's directories.
+        user = None
+        if os.getuid() == 0:  # It refuses to run as root.
+            user = "nobody"
+            shutil.chown(directory, user)
+        create = [programs / "initdb", "--no-sync", "--auth=trust", "--username=postgres", "--encoding=UTF8", "data"]
+        subprocess.run(create, cwd=directory, user=user, stdout=subprocess.DEVNULL, check=True)
+        Path(directory, "data", "pg_hba.conf").write_text(_AUTHENTICATION)
+        server = Postgres(programs, directory, user=user, fsync=fsync)
+        try:
+            server.start()
+            yield server
+        finally:
+            server.stop()
