@@ -79,6 +79,7 @@ if TYPE_CHECKING:
     from jobrunner.functions.decorators import batch, whole_split
     from jobrunner.functions.reducers import Collect, Count, Distinct, Each, First, Max, Mean, Min, Quantile, Sum, TopK
     from jobrunner.functions.total_order import TotalOrder
+    from jobrunner.protocol.run_report import RunReport
     from jobrunner.shuffle.kernels.words import count_words, split_words
 
 __version__ = "0.1.0"  # pyproject.toml reads the version from here.
@@ -89,7 +90,8 @@ __all__ = [
     "GroupedDataset", "Iceberg", "Input", "InputFormat", "InputSplit", "Job", "JobHandle", "JobKilled", "JobResult",
     "JobrunnerError", "JsonLines", "Lock", "LockBusy", "LockInDoubt", "LockLost", "Max", "Mean", "Min", "Orc", "Output",
     "OutputBusy", "OutputFormat", "Parquet", "Quantile", "ReadContext", "RecordReader", "RecordWriter", "Records",
-    "Refused", "RowWriter", "SequenceFile", "SpecError", "Step", "Sum", "TaskError", "Text", "TopK", "TotalOrder",
+    "Refused", "RowWriter", "RunReport", "SequenceFile", "SpecError", "Step", "Sum", "TaskError", "Text", "TopK",
+    "TotalOrder",
     "Unavailable", "Unknown", "UnknownJob", "Warc", "apply", "batch", "coalesce", "col", "count_words", "counter",
     "from_arrow", "from_items", "lit", "named_output", "open_output", "param", "read", "read_csv", "read_delta",
     "read_files", "read_iceberg", "read_json", "read_parquet", "read_text", "split_words", "task", "when",
@@ -100,6 +102,7 @@ _HOMES = {
     "jobrunner.client.async_client": ("AsyncClient",),
     "jobrunner.client.client": ("Client",),
     "jobrunner.client.handle": ("JobHandle", "JobResult"),
+    "jobrunner.protocol.run_report": ("RunReport",),
     "jobrunner.api.job": ("Input", "Job", "Step"),
     "jobrunner.client.locks": ("AsyncLock", "Lock"),
     "jobrunner.commit.opening": ("open_output",),

@@ -71,7 +71,7 @@ def new_job_id(now_ms: int, random_bits: int) -> JobId:
 
 
 def parse_job_id(text: str) -> JobId:
-    """Parse `j-...`, or a uuid in any common form. Raises ValueError."""
+    """Parse `j-...`, or the same id as a uuid, which is how lineage events and traces show it. Raises ValueError."""
     if text.startswith("j-"):
         body = text[2:].lower()
         if len(body) == 26 and all(digit in _DIGITS for digit in body) and body[0] in "01234567":

@@ -255,7 +255,7 @@ class Job(FrontEnd):
         `input` is one location or a list, and `params` is a dict. The output is complete once it contains _SUCCESS.
 
         Raises SpecError before the job starts if it is invalid, TaskError if it failed, JobKilled if it was killed, and
-        Unavailable or Unknown if no master responded in time. After Unknown, rerun with the same `job_id`.
+        Unavailable or Unknown if no master responded in time. With `job_id`, a run is always safe to repeat.
         """
         from jobrunner.launch.run import run_from_python  # Workers import Job too, and do not need the client.
 

@@ -154,19 +154,19 @@ class Client:
         """Validate, plan and submit a job, and return its handle. Once this returns, the job survives master crashes.
 
         Raises SpecError before anything is sent if the job is invalid, and OutputBusy if another job is writing the
-        same output. After Unknown, resubmit with `job_id` set to the error's `job` field: submission is idempotent per
-        job id.
+        same output. With `job_id`, it is safe to submit again, also after Unknown: the handle is then that of the
+        earlier run if that is still going on, or that of a finished run if the job has committed.
         """
         check_names(SubmitOptions, options)
         return submit(self, make_request(job, **options))
 
-    def job(self, job_id: str) -> JobHandle:
+    def job(self, id: str) -> JobHandle:
         """Return a handle for a previously submitted job, without contacting the masters.
 
-        Raises SpecError if `job_id` is malformed.
+        `id` is that of a run, as in `JobHandle.id`. Raises SpecError if it is malformed.
         """
         try:
-            return JobHandle(self.connection, parse_job_id(job_id))
+            return JobHandle(self.connection, parse_job_id(id))
         except ValueError as error:
             raise SpecError(str(error)) from error
 
@@ -225,7 +225,8 @@ class Client:
         workers = self.cluster().workers
         stores = [WorkerStore(one.address, self._token, certificates) for one in workers if one.state != "lost"]
         jobs = self.jobs(user=user, states=[JobState.COMMITTED])
-        committed = (one for one in jobs if one.output == output and not limit_note_of(one))  # Trials do not count.
+        ran = (one for one in jobs if one.stages and not limit_note_of(one))  # Idle runs and trials do not count.
+        committed = (one for one in ran if one.output == output)
         return KeptWork(stores, max((parse_rfc3339(one.submitted_at) for one in committed), default=-1))
 
     def cluster_history(self) -> ClusterHistory:

@@ -25,6 +25,7 @@ from jobrunner.protocol.client import (
     PrioritizeJob,
     WaitJob,
 )
+from jobrunner.protocol.run_report import RunReport, describe_idle_run
 from jobrunner.protocol.secret_masking import HIDDEN
 from jobrunner.protocol.status import JobHistory, JobStatus, limit_note_of
 from jobrunner.protocol.values import parse_priority
@@ -72,6 +73,12 @@ class JobResult:
     def output(self) -> str:
         """Path or URL of the output directory."""
         return self.status.output
+
+    @property
+    def report(self) -> RunReport:
+        """The rows that the job has read and written, the table's version, and whether this run has committed."""
+        assert self.status.report is not None
+        return self.status.report
 
     @property
     def counters(self) -> dict[str, int]:
@@ -277,6 +284,8 @@ def result_for_python(status: JobStatus, cluster: str, *, is_resumable: bool = T
     except (TaskError, JobKilled) as error:
         _explain(error, status, cluster, is_resumable=is_resumable)
         raise
+    if reason := describe_idle_run(status.report):
+        logger.warning("%s", reason)
     for line in reuse_report(status):
         logger.warning("resume: %s", line)
     for warning in job_warnings(status):
@@ -307,10 +316,7 @@ def _resume_note(command: str) -> str:
         end = words.index("--")
     else:
         end = len(words)
-    # The same job id would refer to the job that has ended.
-    dropped = {at for at, word in enumerate(words[:end]) if word.partition("=")[0] in ("--resume", "--job-id")}
-    dropped |= {at + 1 for at in dropped if words[at] == "--job-id"}
-    kept = [word for at, word in enumerate(words[:end]) if at not in dropped]
+    kept = [word for word in words[:end] if word != "--resume"]
     return f"to resume it: {shlex.join([*kept, '--resume', *words[end:]])}"
 
 
@@ -399,8 +405,11 @@ def output_lines(status: JobStatus) -> Iterator[str]:
         output = open_output(status.output)
     except SpecError as error:
         raise CorruptData(error.message, url=status.output) from error
-    if output.job != status.id and output.manifest.commit != "table":  # A table has no lines, as `lines` explains.
-        message = f"{status.output} is now the output of job {output.job}: that of job {status.id} was replaced"
+    writer = status.id
+    if status.report is not None and status.report.committed_by is not None:
+        writer = status.report.committed_by
+    if output.job != writer and output.manifest.commit != "table":  # A table has no lines, as `lines` explains.
+        message = f"{status.output} is now the output of job {output.job}: that of job {writer} was replaced"
         raise CorruptData(message, url=status.output)
     return output.lines()
 

@@ -6,8 +6,11 @@ submit ─┬─ submission.prepare ──► BuiltJob
 
 import contextlib
 import io
+import logging
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, BinaryIO, Protocol
+
+import msgspec
 
 from jobrunner.client.cluster_connection import ClusterConnection
 from jobrunner.client.handle import CLEAN_UP_S, ENDED, JobHandle
@@ -15,20 +18,33 @@ from jobrunner.errors import JobrunnerError, OutputBusy, Refused, SpecError, Unk
 from jobrunner.failpoints import failpoint
 from jobrunner.ids import Hash, JobId
 from jobrunner.planner.request import JobRequest
-from jobrunner.protocol.client import BlobsHeld, GetJob, HaveBlobs, PutBlob, Submitted, SubmitWithBlobs
+from jobrunner.protocol.client import (
+    BlobsHeld,
+    GetJob,
+    HaveBlobs,
+    JobState,
+    ListJobs,
+    PutBlob,
+    Submitted,
+    SubmitWithBlobs,
+)
 from jobrunner.protocol.host import is_loopback
 from jobrunner.protocol.messages import Ack
-from jobrunner.protocol.status import JobStatus
+from jobrunner.protocol.status import JobList, JobStatus
 from jobrunner.rpc.transfer import BlobId
 from jobrunner.spec.settings import Settings
 from jobrunner.storage.blobs import open_blob
 from jobrunner.storage.urls import shown_url
+from jobrunner.submission.idle_runs import NothingToRun
 from jobrunner.submission.prepare import prepare
+from jobrunner.submission.repeats import locate_output, unless_repeated
 
 if TYPE_CHECKING:
     from jobrunner.planner.build import BuiltJob
     from jobrunner.resume.submitter.resumption import KeptWork
     from jobrunner.spec.plan_values import CommitPlan
+
+logger = logging.getLogger(__name__)
 
 _SMALL_BLOB_SHARE = 16  # Blobs up to 1/16 of a chunk are sent inline with the job, which saves a round trip.
 _SUBMIT_TRIES = 3
@@ -46,8 +62,7 @@ class Destination(Protocol):
 
 
 def submit(cluster: Destination, request: JobRequest) -> JobHandle:
-    """Submit a job to a running cluster. Raises the errors of `prepare` and `send`."""
-    from jobrunner.submission.leftovers import clean_up_leftovers
+    """Submit a job to a running cluster, unless that is running it already. Raises as `prepare` and `send` do."""
 
     def is_active(other: JobId) -> bool:
         try:
@@ -55,14 +70,37 @@ def submit(cluster: Destination, request: JobRequest) -> JobHandle:
         except UnknownJob:
             return False
 
-    if request.is_repeatable:
-        with contextlib.suppress(UnknownJob):
-            cluster.connection.call(GetJob(request.job_id), JobStatus)
-            return JobHandle(cluster.connection, request.job_id)  # Skip validation: its output may exist by now.
-    clean_up_leftovers(request.output, request.job_id, cluster.settings, is_active, format=request.graph.output_format)
     one_host = all(is_loopback(address.rpartition(":")[0]) for address in cluster.addresses)
-    built = prepare(request, cluster.settings, slots=cluster.slots, one_host=one_host, kept=cluster.kept_work)
-    return send(cluster, built)
+    if running := _find_running(cluster, request):
+        return running
+    try:
+        with unless_repeated(request, cluster.settings, is_active):
+            built = prepare(request, cluster.settings, slots=cluster.slots, one_host=one_host, kept=cluster.kept_work)
+    except NothingToRun as idle:
+        cluster.connection.call(idle.submission(), Submitted)
+        return JobHandle(cluster.connection, request.job)
+    try:
+        return send(cluster, built)
+    except OutputBusy:
+        if running := _find_running(cluster, request):  # It was submitted while this one was planned.
+            return running
+        raise
+
+
+def _find_running(cluster: Destination, request: JobRequest) -> JobHandle | None:
+    """Return the unfinished run of the same job: one with this key, input, parameters and output."""
+    if request.key is None:
+        return None
+    query = ListJobs(states=tuple(state for state in JobState if state not in ENDED), repeated_by=request.key)
+    while True:
+        page = cluster.connection.call(query, JobList)
+        for status in page.jobs:
+            if status.output == locate_output(request, cluster.settings):
+                logger.warning("job_id %r is already running as job %s", request.key.text, status.id)
+                return JobHandle(cluster.connection, status.id)
+        if page.next is None:
+            return None
+        query = msgspec.structs.replace(query, after=page.next)
 
 
 def send(cluster: Destination, built: "BuiltJob") -> JobHandle:
@@ -80,7 +118,10 @@ def send(cluster: Destination, built: "BuiltJob") -> JobHandle:
             response = _submit_uploaded(cluster, built, message)
     except Unknown as error:
         job = built.submit.job
-        raise Unknown(f"{error}; submitting again with job id {job} is safe", job=job) from error
+        advice = f"`jobrunner status {job}` shows whether the job was accepted"
+        if built.submit.key is not None:
+            advice = "submitting again with the same job_id is safe"
+        raise Unknown(f"{error}; {advice}", job=job) from error
     failpoint("client.submit.after")
     return JobHandle(cluster.connection, response.job)
 

@@ -84,9 +84,9 @@ class EmbeddedCluster(JobCluster):
         self._held = held
         self._limits: ResumeSection | None = None  # Set once there is a job.
 
-    def begin_job(self, job: JobId, output: str, *, is_unique: bool) -> None:
+    def begin_job(self, job: JobId, output: str) -> None:
         """Record the job in case this run is killed, and start cleaning up after earlier killed runs."""
-        super().begin_job(job, output, is_unique=is_unique)
+        super().begin_job(job, output)
         self._limits = self.settings.resume
         threading.Thread(target=_delete_killed_runs, args=(self._limits,), name="killed-runs", daemon=True).start()
 

@@ -62,9 +62,9 @@ class JobCluster(ABC):
         """The cluster's settings, including the paths of any TLS certificates."""
         return self._cluster.settings()
 
-    def begin_job(self, job: JobId, output: str, *, is_unique: bool) -> None:
+    def begin_job(self, job: JobId, output: str) -> None:
         """Record the job, so that its files can be cleaned up if this run is killed."""
-        record_job(self.directory, job, output, is_unique=is_unique)
+        record_job(self.directory, job, output)
 
     @abstractmethod
     def on_crash_loop(self, callback: Callable[[str], None]) -> None:

@@ -40,11 +40,10 @@ _KEPT_S = 30 * 86_400  # Retention of an object store job's record, awaiting ano
 
 
 class RunJob(msgspec.Struct, frozen=True):
-    """A run's job. `output` is canonical. `is_unique` means the id was randomly generated, so no other job has it."""
+    """A run's job. `output` is canonical."""
 
     job: JobId
     output: str
-    is_unique: bool
     host: HostInfo
     pid: int  # The command's pid.
 
@@ -62,9 +61,9 @@ def mark_temporary(path: Path) -> None:
     (path / TEMPORARY).touch(mode=0o600)
 
 
-def record_job(path: Path, job: JobId, output: str, *, is_unique: bool) -> None:
+def record_job(path: Path, job: JobId, output: str) -> None:
     """Record a temporary directory's job before it is submitted."""
-    data = msgspec.json.encode(RunJob(job=job, output=output, is_unique=is_unique, host=this_host(), pid=os.getpid()))
+    data = msgspec.json.encode(RunJob(job=job, output=output, host=this_host(), pid=os.getpid()))
     with contextlib.suppress(OSError):  # Without the record, the next run only reports the job's files.
         write_atomically(str(path / TEMPORARY), data, sync_file=False, sync_name=False)
 
@@ -174,9 +173,8 @@ def delete_killed_run(path: Path, *, keep_record: bool = False) -> bool:
 def _discard_staged(job: RunJob) -> None:
     from jobrunner.commit.registry import committer_at
 
-    if job.is_unique:
-        with contextlib.suppress(JobrunnerError, OSError):  # The next run to this output will report the files.
-            committer_at(job.output).open_location(job.output).discard(job.job)
+    with contextlib.suppress(JobrunnerError, OSError):  # The next run to this output will report the files.
+        committer_at(job.output).open_location(job.output).discard(job.job)
 
 
 def _delete(path: Path) -> None:

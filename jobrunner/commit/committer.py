@@ -31,15 +31,17 @@ from jobrunner.commit.directory.hdfs_disk import RenameDisk
 from jobrunner.commit.directory.paths import staging_paths, staging_paths_at
 from jobrunner.commit.directory.publish import Publisher, inspect_output, read_listing, retract
 from jobrunner.commit.listing import expand
-from jobrunner.commit.manifest import record_of
+from jobrunner.commit.manifest import Manifest, commit_of, record_of, report_of
 from jobrunner.commit.object_store.attempt import StoreAttempt, discard_attempt, open_store_attempt, read_store_listing
 from jobrunner.commit.object_store.paths import ROOT, StorePaths, check_store_url
 from jobrunner.commit.object_store.publish import StorePublisher, clean_up_store, retract_store
 from jobrunner.commit.object_store.staging import inspect_store_output, set_up_store
 from jobrunner.errors import CommitRefused, CorruptData, StageGone
 from jobrunner.ids import JobId
+from jobrunner.protocol.run_report import Commit, RunReport
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import Winner, Winners
+from jobrunner.spec.job_key import is_same_key, text_of
 from jobrunner.spec.plan_values import CommitPlan, IfExists, OutputTarget, PlannedFormat
 from jobrunner.storage.capabilities import open_store
 from jobrunner.storage.hdfs import RENAME_SCHEMES, open_tree
@@ -116,6 +118,19 @@ class OutputCommitter(ABC):
         check only serves to fail fast: `publish` must not rely on it.
         """
 
+    @classmethod
+    @abstractmethod
+    def locate(cls, request: OutputRequest) -> str:
+        """Return the URL that `validate` would, whether or not the output can be written. Raises SpecError."""
+
+    @classmethod
+    @abstractmethod
+    def find_commit(cls, request: OutputRequest, key: str) -> Commit | None:
+        """Return the job that has committed this key to the output, or None. Raises SpecError or OSError.
+
+        First finish any decided commit with the key, whose cluster may be lost or still at work.
+        """
+
     @abstractmethod
     def write_sentinel(self) -> None:
         """Create the sentinel that `prove_access` looks for. Raises OSError."""
@@ -165,12 +180,13 @@ class OutputCommitter(ABC):
         return winners.winners
 
     @abstractmethod
-    def publish(self, winners: Winners) -> None:
-        """Durably publish the winners' files. With no winners, the output is empty.
+    def publish(self, winners: Winners) -> RunReport:
+        """Durably publish the winners' files, and return the job's report. With no winners, the output is empty.
 
         Must be called only after CommitJob is applied. Raises CommitRefused for a permanent error or one that persists
         for `publish_attempts_max` tries, and CorruptData if a winner's file is missing or has the wrong size. Raises
-        StageGone instead if this host cannot see the job's storage.
+        StageGone instead if this host cannot see the job's storage. Another job's commit with the same key is a
+        permanent error, and the publishing operation itself must exclude one.
         """
 
     @abstractmethod
@@ -179,6 +195,10 @@ class OutputCommitter(ABC):
 
         Raises StorageFailed or StageGone if the outcome is not yet known.
         """
+
+    @abstractmethod
+    def stored_commit(self) -> Commit | None:
+        """Return the commit of this job, or else that of its key. Raises StorageFailed or OSError."""
 
     @abstractmethod
     def clean_up(self) -> bool:
@@ -210,6 +230,44 @@ class OutputCommitter(ABC):
         from jobrunner.commit.reader import verify_output
 
         return verify_output(url)
+
+
+def retract_job(committer: OutputCommitter, plan: CommitPlan) -> tuple[str, RunReport | None]:
+    """Retract a job, and return the outcome with the report if there is one. Raises as `retract` does.
+
+    A job that has lost the race against another run of itself counts as published, whatever the refusal was.
+    """
+    outcome = committer.retract()
+    key = plan.output.key
+    if outcome == "withdrawn" and key is None:
+        return outcome, None
+    commit = committer.stored_commit()
+    if commit is None:
+        return outcome, None
+    if commit.report.committed_by == plan.job:
+        return outcome, commit.report
+    if key is not None and key.is_repeat_of(commit.key or key):
+        return "published", commit.report.repeated()
+    return outcome, None
+
+
+def _own_commit(manifest: Manifest | None, plan: CommitPlan) -> Commit | None:
+    """Return the commit that a directory holds, if it is that of the planned job or of its key."""
+    if manifest is None or not (manifest.job == plan.job or is_same_key(plan.output.key, manifest.key)):
+        return None
+    return commit_of(manifest, plan.output.url)
+
+
+def _find_in_directory(committer: type[OutputCommitter], request: OutputRequest, key: str) -> Commit | None:
+    from jobrunner.commit.recovery import DirectoryOutput, StoreOutput
+
+    url = committer.locate(request)
+    location = committer.open_location(url)
+    assert isinstance(location, DirectoryOutput | StoreOutput)
+    manifest = location.finish_key(key)
+    if manifest is None or text_of(manifest.key) != key:
+        return None
+    return commit_of(manifest, url)
 
 
 @contextmanager
@@ -280,6 +338,16 @@ class DirectoryCommitter(OutputCommitter):
         return OutputTarget(check_output(request.url, request.if_exists, request.inputs), "directory")
 
     @classmethod
+    def locate(cls, request: OutputRequest) -> str:
+        from jobrunner.commit.directory.checks import canonical_output
+
+        return canonical_output(request.url)
+
+    @classmethod
+    def find_commit(cls, request: OutputRequest, key: str) -> Commit | None:
+        return _find_in_directory(cls, request, key)
+
+    @classmethod
     def open_location(cls, url: str) -> "OutputLocation":
         from jobrunner.commit.recovery import DirectoryOutput
 
@@ -331,10 +399,15 @@ class DirectoryCommitter(OutputCommitter):
     def list_files(self, winners: Winners) -> list[Winner]:
         return expand(winners.winners, lambda winner: read_listing(self.paths, self._disk, winner))
 
-    def publish(self, winners: Winners) -> None:
-        publisher = Publisher(self.paths, record_of(self._plan, winners), self._disk)
+    def publish(self, winners: Winners) -> RunReport:
+        record = record_of(self._plan, winners)
+        publisher = Publisher(self.paths, record, self._disk)
         with _proving_refusals(self):
             self._retry.run(publisher.publish, what="publish", url=self.paths.output)
+        return report_of(record)
+
+    def stored_commit(self) -> Commit | None:
+        return _own_commit(inspect_output(self.paths.output, self._disk).manifest, self._plan)
 
     def retract(self) -> Literal["withdrawn", "published"]:
         published = self._retry.run_unrefusable(
@@ -370,6 +443,10 @@ class RenameCommitter(DirectoryCommitter):
 
         target = check_tree_output(request.url, request.if_exists, request.inputs)
         return target or ObjectStoreCommitter.validate(request)
+
+    @classmethod
+    def locate(cls, request: OutputRequest) -> str:
+        return ObjectStoreCommitter.locate(request)
 
     @classmethod
     def open_location(cls, url: str) -> "OutputLocation":
@@ -417,6 +494,16 @@ class ObjectStoreCommitter(OutputCommitter):
         return check_store_output(request.url, request.if_exists, request.inputs)
 
     @classmethod
+    def locate(cls, request: OutputRequest) -> str:
+        from jobrunner.commit.object_store.checks import canonical_store_output
+
+        return canonical_store_output(request.url)
+
+    @classmethod
+    def find_commit(cls, request: OutputRequest, key: str) -> Commit | None:
+        return _find_in_directory(cls, request, key)
+
+    @classmethod
     def open_location(cls, url: str) -> "OutputLocation":
         from jobrunner.commit.recovery import StoreOutput
 
@@ -447,7 +534,8 @@ class ObjectStoreCommitter(OutputCommitter):
         def action() -> None:
             output = self._plan.output
             can_withdraw = self.store.can_withdraw and output.can_withdraw
-            set_up_store(self.paths, self.store, needs_create=output.can_create, can_withdraw=can_withdraw)
+            key = text_of(output.key)
+            set_up_store(self.paths, self.store, needs_create=output.can_create, can_withdraw=can_withdraw, key=key)
 
         _set_up(self, lambda: self._retry.run(action, what="set up", url=self._shown))
 
@@ -460,10 +548,15 @@ class ObjectStoreCommitter(OutputCommitter):
     def list_files(self, winners: Winners) -> list[Winner]:
         return expand(winners.winners, lambda winner: read_store_listing(self.paths, self.store, winner))
 
-    def publish(self, winners: Winners) -> None:
-        publisher = StorePublisher(self.paths, record_of(self._plan, winners), self.store)
+    def publish(self, winners: Winners) -> RunReport:
+        record = record_of(self._plan, winners)
+        publisher = StorePublisher(self.paths, record, self.store)
         with _proving_refusals(self):
             self._retry.run(publisher.publish, what="publish", url=self._shown)
+        return report_of(record)
+
+    def stored_commit(self) -> Commit | None:
+        return _own_commit(inspect_store_output(self.paths, self.store).manifest, self._plan)
 
     def retract(self) -> Literal["withdrawn", "published"]:
         def action() -> bool:

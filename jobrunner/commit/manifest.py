@@ -16,9 +16,11 @@ from jobrunner.commit.listing import expand
 from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.errors import CommitRefused, CorruptData
 from jobrunner.ids import JobId, parse_job_id
+from jobrunner.protocol.run_report import Commit, RunReport, make_report
 from jobrunner.protocol.values import BAD_RECORDS, MAIN_OUTPUT, OutputFile
 from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.spec.column_types import NO_PAIRS, WHOLE_ROW, ColumnType, encode_schema, is_row_schema, merge_text_types
+from jobrunner.spec.job_key import JobKey, is_same_key
 from jobrunner.spec.plan_values import CommitPlan, EarlierCode, FormatEntry, IfExists, InputFile
 from jobrunner.storage.urls import shown_url
 
@@ -46,6 +48,7 @@ class CommitRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     formats: list[FormatEntry] = []
     limit: int = 0
     earlier_code: list[EarlierCode] = []
+    key: JobKey | None = None
 
 
 class Part(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -88,6 +91,7 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     row_schemas: list[RowSchema] = []  # One per output that has rows instead of pairs.
     limit: int = 0  # The job was a trial, which read only this many records of each input.
     earlier_code: list[EarlierCode] = []  # The job was resumed with `ignore_code_changes`.
+    key: JobKey | None = None  # The job had a `job_id`.
 
     @property
     def outputs(self) -> list[str]:
@@ -131,6 +135,7 @@ def make_record(
     formats: Sequence[FormatEntry] = (),
     limit: int = 0,
     earlier_code: Sequence[EarlierCode] = (),
+    key: JobKey | None = None,
 ) -> CommitRecord:
     """Return the record of a decided commit. Raises CorruptData if the winners conflict."""
     record = CommitRecord(
@@ -145,6 +150,7 @@ def make_record(
         formats=list(formats),
         limit=limit,
         earlier_code=list(earlier_code),
+        key=key,
     )
     check_files(record.winners, where=f"the winners of {job}")
     return record
@@ -164,7 +170,31 @@ def record_of(plan: CommitPlan, winners: Winners) -> CommitRecord:
         formats=plan.output.formats,
         limit=plan.output.limit,
         earlier_code=plan.output.earlier_code,
+        key=plan.output.key,
     )
+
+
+def report_of(record: CommitRecord) -> RunReport:
+    """Return the report of a job, for when its record is published."""
+    files = (file for winner in record.winners for file in winner.files)
+    rows = sum(file.records for file in files if file.output != BAD_RECORDS)
+    return make_report(record.job, record.key, record.output, record.counters, rows_written=rows)
+
+
+def commit_of(manifest: Manifest, output: str, table_version: int | None = None) -> Commit:
+    """Return the key and the report of a published job. `output` is canonical."""
+    rows = sum(part.records for part in manifest.all_parts)
+    report = make_report(
+        manifest.job, manifest.key, output, manifest.counters, rows_written=rows, table_version=table_version
+    )
+    return Commit(manifest.key, report)
+
+
+def refuse_same_key(record: CommitRecord, current: Manifest | None) -> None:
+    """Raise CommitRefused if the output that a job would replace is that of another run with its key."""
+    if current is not None and is_same_key(record.key, current.key):
+        message = f"job {current.job} has committed the same job_id to {shown_url(record.output)}"
+        raise CommitRefused(message, url=record.output)
 
 
 def _without_columnless_parts(winners: Sequence[Winner], formats: Sequence[FormatEntry]) -> list[Winner]:
@@ -270,6 +300,7 @@ def make_manifest(record: CommitRecord, path_of: Callable[[Winner, OutputFile], 
         row_schemas=_row_schemas(record),
         limit=record.limit,
         earlier_code=record.earlier_code,
+        key=record.key,
     )
 
 

@@ -4,6 +4,7 @@ COMMIT.json exists only once a commit has been decided, so finishing such a job 
 the cluster. Staging files without COMMIT.json may belong to a running job; delete them only if none is running.
 """
 
+import contextlib
 import os
 from enum import StrEnum
 from typing import Protocol
@@ -14,12 +15,13 @@ from jobrunner.commit.directory.disk import Disk, PosixDisk, RetryPolicy, is_dir
 from jobrunner.commit.directory.paths import PLACEHOLDER, Instance, StagingPaths, parse_staging_path, staging_paths_at
 from jobrunner.commit.directory.publish import Publisher, inspect_output, retract
 from jobrunner.commit.directory.staging import clean_up, delete_sentinel, find_instance, find_sentinel, move_to_trash
-from jobrunner.commit.manifest import CommitRecord, decode_record
+from jobrunner.commit.manifest import CommitRecord, Manifest, decode_record
 from jobrunner.commit.object_store.paths import ROOT, StorePaths, job_of_staging_path
-from jobrunner.commit.object_store.publish import StorePublisher, clean_up_store
-from jobrunner.commit.object_store.staging import inspect_store_output, withdraw_all
+from jobrunner.commit.object_store.publish import StorePublisher, clean_up_store, find_lock_holder, retract_store
+from jobrunner.commit.object_store.staging import inspect_store_output, read_marker, withdraw_all
 from jobrunner.errors import CommitRefused, CorruptData
 from jobrunner.ids import JobId
+from jobrunner.spec.job_key import text_of
 from jobrunner.storage.object_store import ManifestStore, ObjectStore, Staged
 from jobrunner.storage.urls import local_path, shown_url
 from jobrunner.system.ownership import other_owner
@@ -125,6 +127,22 @@ class DirectoryOutput(msgspec.Struct, frozen=True):
 
     def recover(self) -> list[Recovered]:
         return recover(self.path, disk=self.disk)
+
+    def finish_key(self, key: str) -> Manifest | None:
+        """Finish the decided commits of jobs with this key, and return the manifest of whichever output is there."""
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError):  # There is no parent, or a job has ended.
+            for _, paths in sorted(_staging_of(self.path, self.disk).items()):
+                if self._decided_key(paths) == key:
+                    _recover_job(paths, self.disk, _RETRY)
+        return inspect_output(self.path, self.disk).manifest
+
+    def _decided_key(self, paths: StagingPaths) -> str | None:
+        if isinstance(self.disk, PosixDisk) and other_owner(paths.staging):  # Anyone can create such a name.
+            return None
+        try:
+            return text_of(decode_record(self.disk.read(paths.record), where=paths.record).key)
+        except (FileNotFoundError, NotADirectoryError, CorruptData):
+            return None
 
     def _is_published(self, paths: StagingPaths) -> bool:
         if inspect_output(self.path, self.disk).job == paths.job:
@@ -300,6 +318,24 @@ class StoreOutput(msgspec.Struct, frozen=True):
     def recover(self, retry: RetryPolicy = _RETRY) -> list[Recovered]:
         """Publish every decided job and return the results by job id. Idempotent. Raises CorruptData or OSError."""
         return [self._recover_job(leftover, retry) for leftover in self.leftovers() if leftover.job]
+
+    def finish_key(self, key: str) -> Manifest | None:
+        """Finish the decided commits of jobs with this key, and return the manifest of whichever output is there."""
+        for leftover in self.leftovers():
+            if not leftover.job:
+                continue
+            paths = self._paths(leftover.job)
+            marker = read_marker(paths, self.store)
+            if marker is None or marker.key != key:
+                continue
+            if leftover.is_decided:
+                with contextlib.suppress(FileNotFoundError):  # Its own cluster has finished it.
+                    self._recover_job(leftover, _RETRY)
+            elif find_lock_holder(self._paths(JobId("")), self.store) == leftover.job:
+                # It has stopped between the lock and COMMIT.json, and would block every repeat. It has released
+                # nothing. Its files stay, because its cluster needs them to end the job if it is only paused.
+                retract_store(paths, self.store, can_swap=False)
+        return inspect_store_output(self._paths(JobId("")), self.store).manifest
 
     def delete_lone_sentinel(self, job: JobId) -> None:
         paths = self._paths(job)

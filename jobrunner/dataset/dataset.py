@@ -23,6 +23,7 @@ from jobrunner.dataset.plan import (
     Sampled,
     Shuffle,
     called,
+    summary,
 )
 from jobrunner.dataset.planning.schemas import resolve
 from jobrunner.dataset.records.columns import Compute, Drop, Explode, Rename, Where
@@ -87,7 +88,7 @@ class Dataset(Generic[T]):
         self._runs = results.Runs(node)
 
     def __repr__(self) -> str:
-        return f"<Dataset: {results.summary(self._node)}>"
+        return f"<Dataset: {summary(self._node)}>"
 
     def _repr_html_(self) -> str:
         """Render the schema and the plan for a notebook, and the first rows if that calls none of your functions."""

@@ -174,3 +174,8 @@ def topological(root: Node) -> list[Node]:
         else:
             order[waiting.pop()] = None
     return list(order)
+
+
+def summary(node: Node) -> str:
+    """Return the calls that make up a dataset, on one line."""
+    return ", ".join(f"{one.call.method}({one.call.arguments})" for one in topological(node))

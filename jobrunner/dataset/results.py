@@ -128,7 +128,9 @@ class Runs:
             return [row for batch in self._table(plan, options).to_batches() for row in dict_rows(batch)]
         compiled = compile_job(plan, "pickles", "lines", is_collected=True, **select_options(TaskOptions, options))
         return self._read_back(
-            compiled, options, lambda result: _unpickle(compiled.job, result.id, list(result.results()))
+            compiled,
+            options,
+            lambda result: _unpickle(compiled.job, result.report.committed_by, list(result.results())),
         )
 
     def _table(self, plan: Resolved, options: CollectOptions) -> pa.Table:
@@ -169,7 +171,8 @@ class Runs:
         if options.get("reducers") and not job.graph.has_reduce:
             del options["reducers"]  # Whether a join needs a shuffle is not the caller's concern.
         result = job.run(**{name: value for name, value in options.items() if name not in declared(TaskOptions)})
-        self._last = compiled, result
+        if result.status.stages:  # Otherwise there was nothing to run.
+            self._last = compiled, result
         return result
 
     def explain(self) -> str:
@@ -203,7 +206,7 @@ def _scan_here(plan: Resolved) -> pa.Table:
 
 
 @exclusive()
-def _unpickle(job: Job, job_id: str, lines: list[str]) -> list[Any]:
+def _unpickle(job: Job, writer: str | None, lines: list[str]) -> list[Any]:
     """Decode the lines of ToPickles. The class order of a resumed job also holds for the parts that it has reused."""
     from jobrunner.functions.pickling import load_rows, order_classes, register_classes
     from jobrunner.shipping.bundle import MAIN_ALIAS
@@ -212,7 +215,7 @@ def _unpickle(job: Job, job_id: str, lines: list[str]) -> list[Any]:
     if not lines:
         return []
     headers = [json.loads(line.rpartition(" ")[0]) for line in lines if line.startswith("[")]
-    _, order, memo_size = max(headers, key=lambda header: (header[0] == job_id, header[0]))
+    _, order, memo_size = max(headers, key=lambda header: (header[0] == writer, header[0]))
     register_classes(snapshot_of(job.graph).classes)
     order_classes(tuple(order), memo_size)
     sys.modules.setdefault(MAIN_ALIAS, sys.modules["__main__"])  # The name of this program on a worker.
@@ -247,11 +250,6 @@ def _counted(count: int, noun: str) -> str:
     if count == 1:
         return f"1 {noun}"
     return f"{count} {noun}s"
-
-
-def summary(node: Node) -> str:
-    """Return the calls that make up a dataset, on one line."""
-    return ", ".join(f"{one.call.method}({one.call.arguments})" for one in topological(node))
 
 
 def _as_rows(records: Sequence[object]) -> tuple[list[object], list[Mapping[object, object]]]:

@@ -137,6 +137,7 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     requirements: str | PathLike[str] | Sequence[str] = ()
     depends_on: Sequence[str | PathLike[str]] = ()
     module: str = ""  # The module that defines the job. Workers import it first.
+    recipe: str = ""  # The calls that make up a dataset. Unlike its stages, they do not depend on the input.
     # Settings that a front end derives from its own options, as {"section.key": value}. They override all others.
     settings: Mapping[str, object] = {}
 

@@ -18,7 +18,8 @@ from pathlib import Path
 import msgspec
 
 from jobrunner.client.submit import sentinel
-from jobrunner.commit.committer import OutputCommitter
+from jobrunner.commit.committer import OutputCommitter, retract_job
+from jobrunner.commit.manifest import record_of, report_of
 from jobrunner.commit.registry import committer_for
 from jobrunner.errors import CommitRefused, Fatal, SpecError, StorageFailed
 from jobrunner.functions.pickling import register_classes
@@ -30,6 +31,7 @@ from jobrunner.planner.build import BuiltJob
 from jobrunner.planner.plan import JobPlan
 from jobrunner.planner.request import JobRequest
 from jobrunner.protocol.client import JobError, JobState, OutputTotals
+from jobrunner.protocol.run_report import RunOutcome, RunReport
 from jobrunner.protocol.status import JobStatus, base_job_status, base_stage_status
 from jobrunner.protocol.tally import JobTally
 from jobrunner.protocol.worker import MapDone, OutputDone, Winner, Winners
@@ -44,8 +46,8 @@ from jobrunner.shipping.packing.pickling import shipped_functions, snapshot_of
 from jobrunner.shipping.packing.snapshot import JobSnapshot
 from jobrunner.spec.settings import Settings
 from jobrunner.submission.exclusive import exclusive
-from jobrunner.submission.leftovers import clean_up_leftovers
 from jobrunner.submission.prepare import prepare
+from jobrunner.submission.repeats import unless_repeated
 from jobrunner.system.clock import rfc3339
 
 logger = logging.getLogger(__name__)
@@ -142,7 +144,7 @@ class LocalJob:
 def run_in_process(request: JobRequest, settings: Settings, *, slots: int) -> JobStatus:
     """Run a job to completion for the option `inline`, and return its final status.
 
-    `slots` is the slot count to plan for. Raises SpecError, and the errors of a commit.
+    `slots` is the slot count to plan for. Raises SpecError, NothingToRun, and the errors of a commit.
     """
     for name in _NEEDS_CLUSTER:
         if request.options.get(name):
@@ -150,8 +152,7 @@ def run_in_process(request: JobRequest, settings: Settings, *, slots: int) -> Jo
     if settings.output.external_lock:
         raise SpecError("inline: found output.external_lock, which only masters can hold, allowed: one of them")
     settings = msgspec.structs.replace(settings, resume=msgspec.structs.replace(settings.resume, bytes_max=0))
-    clean_up_leftovers(request.output, request.job_id, settings, format=request.graph.output_format)
-    with _sample_isolated(request.graph):
+    with unless_repeated(request, settings), _sample_isolated(request.graph):
         built = prepare(request, settings, slots=lambda: slots, one_host=True)  # The same tasks as a real run.
     local = LocalJob(request.graph, snapshot_of(request.graph), built.blobs[built.plan.code])
     committer = committer_for(built.plan)
@@ -162,12 +163,12 @@ def run_in_process(request: JobRequest, settings: Settings, *, slots: int) -> Jo
         except BaseException:
             committer.clean_up()
             raise
-    error = error or _publish(committer, local, built.plan)
+    end = error or _publish(committer, local, built.plan)
     try:
         committer.clean_up()
     except StorageFailed as failure:  # As on a cluster, this does not change the job's outcome.
         logger.warning("job %s: cleanup was abandoned: %s", built.plan.job, failure.message)
-    return _status(built, local, error)
+    return _status(built, local, end)
 
 
 @contextmanager
@@ -208,34 +209,34 @@ def _run_tasks(local: LocalJob, plan: JobPlan, settings: Settings) -> JobError |
     return None
 
 
-def _publish(committer: OutputCommitter, local: LocalJob, plan: JobPlan) -> JobError | None:
+def _publish(committer: OutputCommitter, local: LocalJob, plan: JobPlan) -> RunReport | JobError:
     """Publish the output. If this is interrupted, the staged files stay for `jobrunner recover`."""
     winners = [
         Winner(plan.output_partition(done.attempt), done.attempt.attempt, done.token, done.files)
         for done in local.sealed.values()
     ]
+    decided = Winners(winners, local.tally.sorted_counters())
     try:
-        committer.publish(Winners(winners, local.tally.sorted_counters()))
+        return committer.publish(decided)
     except CommitRefused as error:
-        if committer.retract() == "published":
-            return None
+        outcome, report = retract_job(committer, plan)
+        if outcome == "published":
+            return report or report_of(record_of(plan, decided))
         return JobError("commit_refused", str(error))
-    return None
 
 
-def _status(built: BuiltJob, local: LocalJob, error: JobError | None) -> JobStatus:
+def _status(built: BuiltJob, local: LocalJob, end: RunReport | JobError) -> JobStatus:
     submit = built.submit
     stages = [base_stage_status(submit, spec, local.tally, done=local.done[spec.name]) for spec in submit.stages]
-    if error:
-        state = JobState.FAILED
-        files = []
-    else:
-        state = JobState.COMMITTED
-        files = [file for done in local.sealed.values() for file in done.files]
-    return msgspec.structs.replace(
-        base_job_status(submit, local.tally, state, stages),
+    status = msgspec.structs.replace(
+        base_job_status(submit, local.tally, JobState.COMMITTED, stages),
         finished_at=rfc3339(time.time_ns() // 1_000_000),
-        error=error,
         cleaned_up=True,
-        written=OutputTotals(len(files), sum(file.records for file in files), sum(file.bytes for file in files)),
     )
+    if isinstance(end, JobError):
+        return msgspec.structs.replace(status, state=JobState.FAILED, error=end)
+    files = []
+    if end.outcome is RunOutcome.COMMITTED:
+        files = [file for done in local.sealed.values() for file in done.files]
+    written = OutputTotals(len(files), sum(file.records for file in files), sum(file.bytes for file in files))
+    return msgspec.structs.replace(status, report=end, written=written)

@@ -25,8 +25,8 @@ from jobrunner.protocol.run_options import LaunchOptions
 from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import ResourceRequest
 from jobrunner.spec.settings import ClusterSection, Settings
-from jobrunner.submission.leftovers import clean_up_leftovers
 from jobrunner.submission.prepare import prepare
+from jobrunner.submission.repeats import unless_repeated
 
 if TYPE_CHECKING:
     from jobrunner.cluster.embedded import EmbeddedCluster
@@ -45,12 +45,12 @@ _TOO_LATE = "too late"
 def prepare_embedded(
     cluster: "EmbeddedCluster", request: JobRequest, settings: Settings, *, workers: int, slots: int
 ) -> "BuiltJob":
-    """Delete the leftovers of killed runs, and plan a job for an embedded cluster. Raises SpecError."""
-    clean_up_leftovers(request.output, request.job_id, settings, format=request.graph.output_format)
+    """Delete the leftovers of killed runs, and plan a job for an embedded cluster. Raises SpecError or NothingToRun."""
     kept = partial(_cached_work, settings)
-    built = prepare(request, settings, slots=lambda: slots * workers, one_host=True, kept=kept)
+    with unless_repeated(request, settings):
+        built = prepare(request, settings, slots=lambda: slots * workers, one_host=True, kept=kept)
     _check_fits(built, settings, workers=workers, slots=slots)
-    cluster.begin_job(request.job_id, built.plan.output.url, is_unique=not request.is_repeatable)
+    cluster.begin_job(request.job, built.plan.output.url)
     cluster.wait_for_masters()
     return built
 
@@ -65,9 +65,9 @@ def prepare_on_ray(
     def cluster() -> "RayJobCluster":
         return stack.enter_context(start_job_cluster(_ray_request(settings, given)))
 
-    clean_up_leftovers(request.output, request.job_id, settings, format=request.graph.output_format)
-    built = prepare(request, settings, slots=lambda: cluster().slots)
-    cluster().begin_job(request.job_id, built.plan.output.url, is_unique=not request.is_repeatable)
+    with unless_repeated(request, settings):
+        built = prepare(request, settings, slots=lambda: cluster().slots)
+    cluster().begin_job(request.job, built.plan.output.url)
     return cluster(), built
 
 

@@ -31,6 +31,7 @@ from jobrunner.protocol.run_options import (
 )
 from jobrunner.spec.settings import Settings
 from jobrunner.submission.exclusive import exclusive
+from jobrunner.submission.idle_runs import NothingToRun
 from jobrunner.system.hash_seed import has_hash_seed
 
 if TYPE_CHECKING:
@@ -69,11 +70,14 @@ def run_job(launch: Launch, progress: Progress) -> Outcome:
     if launch.connect is not None:
         with launch.connect() as client:
             return _run_on_cluster(client, launch, progress)
-    if options["inline"]:
-        return _run_inline(launch, progress)
-    if options["ray"]:
-        return _run_on_ray(launch, progress)
-    return _run_embedded(launch, options, progress)
+    try:
+        if options["inline"]:
+            return _run_inline(launch, progress)
+        if options["ray"]:
+            return _run_on_ray(launch, progress)
+        return _run_embedded(launch, options, progress)
+    except NothingToRun as idle:
+        return Outcome(idle.status(), output_format=idle.request.graph.output_format)
 
 
 def run_from_python(job: "FrontEnd", given: RunOptions) -> "JobResult":

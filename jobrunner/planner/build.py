@@ -123,7 +123,7 @@ def build_plan(
     if code.spools:
         large_blobs = {name: spool.hash for name, spool in code.spools.by_name.items()}
     return JobPlan(
-        job=request.job_id,
+        job=request.job,
         name=request.name,
         code=blob_hash(code.bundle),
         params=dict(sorted(request.params.items())),
@@ -136,7 +136,7 @@ def build_plan(
         brings_files=bool(graph.files or graph.archives or graph.requirements or large_blobs or graph.keeps_processes),
         large_blobs=large_blobs,
         seeds=code.seeds,
-        output=replace(outputs[MAIN_OUTPUT], formats=entries),
+        output=replace(outputs[MAIN_OUTPUT], formats=entries, key=request.key),
         outputs=outputs if len(outputs) > 1 else {},
         named_outputs=tuple(graph.named_outputs),
         attempt=AttemptPlan(settings.worker.import_timeout_ms, **asdict(settings.attempt)),
@@ -506,6 +506,7 @@ def build_job(
         rules=_host_rules(plan, settings),
         large_blobs=_large_blobs(plan_blob, code.bundle, code.spools, settings.limits),
         keeps=_keeps(plan),
+        key=request.key,
         labels={StageName(stage.name): _shortened(stage.label) for stage in request.graph.stages},
         queue=options["queue"] or DEFAULT_QUEUE,
         priority=Priority(options["priority"]),

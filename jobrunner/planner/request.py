@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from jobrunner.formats.inputs import InputFormat
 from jobrunner.graph.stages import JobGraph
 from jobrunner.ids import JobId
+from jobrunner.spec.job_key import JobKey
 from jobrunner.spec.settings import Settings
 
 if TYPE_CHECKING:
@@ -21,7 +22,8 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True):
 
     graph: JobGraph  # As this run executes it: the options `input` and `items` have replaced the job's own sources.
     options: "SubmitOptions"  # Complete: an option that was not given has its default.
-    job_id: JobId
+    job: JobId  # New for each run.
+    key: JobKey | None = None  # Set if the option `job_id` is given.
     name: str
     input: tuple[tuple[str, ...], ...]  # The URLs of each source.
     output: str
@@ -43,11 +45,6 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True):
     def limit(self) -> int:
         """The number of records that a trial reads of each source, or 0 for a full run."""
         return self.options["limit"] or 0
-
-    @property
-    def is_repeatable(self) -> bool:
-        """True if the caller chose the job id, so the cluster may already have this job."""
-        return self.options["job_id"] is not None
 
 
 def job_settings(graph: JobGraph, settings: Settings) -> Settings:

@@ -9,6 +9,7 @@ import msgspec
 
 from jobrunner.errors import SpecError
 from jobrunner.ids import AttemptId, Hash, JobId, Natural, RecordPosition, StageName, TaskId, Token
+from jobrunner.protocol.run_report import RunReport
 from jobrunner.protocol.values import (
     DEFAULT_QUEUE,
     INPUT_PATHS_MAX,
@@ -24,6 +25,7 @@ from jobrunner.protocol.values import (
     TaskKind,
     Value,
 )
+from jobrunner.spec.job_key import JobKey
 
 
 class HaveBlobs(Message, frozen=True):
@@ -218,6 +220,8 @@ class SubmitJob(Message, frozen=True):
     keeps: Keeping | None = None  # None: the job keeps no finished work.
     # The user's functions in each stage, for display.
     labels: dict[StageName, str] = msgspec.field(default_factory=dict)
+    key: JobKey | None = None
+    report: RunReport | None = None  # Set for a run with nothing to do. It has no stages, and is only recorded.
 
     @property
     def blobs(self) -> tuple[Hash, ...]:
@@ -321,6 +325,7 @@ class ListJobs(Message, frozen=True):
     since_ms: int = 0  # Submitted at this time or later.
     until_ms: int | None = None  # Submitted before this time.
     limit: Natural = 0
+    repeated_by: JobKey | None = None  # Only jobs of which this key would be a repeat.
 
 
 class FindJobs(Message, frozen=True):

@@ -19,8 +19,8 @@ from typing import Annotated, Any, Literal, Required, TypedDict, TypeVar, cast, 
 import msgspec
 
 from jobrunner.errors import SpecError
-from jobrunner.ids import parse_job_id
 from jobrunner.protocol.values import DEFAULT_QUEUE, Priority
+from jobrunner.spec.job_key import KEY_CHARS_MAX
 from jobrunner.spec.params import Params
 from jobrunner.spec.settings import Settings
 from jobrunner.storage.urls import plain_url
@@ -150,13 +150,12 @@ def _parse_name(name: str, value: object) -> str:
     return value
 
 
-def _parse_job_id(name: str, value: object) -> str:
-    if not isinstance(value, str):
-        raise _invalid(name, value, "text, j-... or a uuid")
-    try:
-        return parse_job_id(value)
-    except ValueError as error:
-        raise SpecError(f"{name}: {error}") from error
+def _parse_key(name: str, value: object) -> str:
+    # An empty key is most likely an unset variable, with which every night would count as a repeat of the first.
+    if not isinstance(value, str) or not 0 < len(value) <= KEY_CHARS_MAX or "\0" in value:
+        raise _invalid(name, value, f"text of 1 to {KEY_CHARS_MAX} characters")
+    check_utf8(name, [value])
+    return str(value)
 
 
 def _parse_settings(name: str, value: object) -> object:
@@ -179,7 +178,7 @@ _URL = Kind(_parse_url, Annotated[str, msgspec.Meta(min_length=1)], "URL")
 _URLS = Kind(parse_urls, tuple[str, ...], "URL")
 _PARAMS = Kind(_parse_params, dict[str, str], "K=V")
 _NAME = Kind(_parse_name, str, "NAME")
-_JOB_ID = Kind(_parse_job_id, str, "UUID")
+_KEY = Kind(_parse_key, str, "KEY")
 _OF_JOB = Kind(lambda name, value: value)
 
 
@@ -226,7 +225,12 @@ class JobOptions(TypedDict, total=False):
         Option(integer(1, 2**63 - 1), "A trial: read only the first N records of each source.", shown_default="all"),
     ]
     job_id: Annotated[
-        str | None, Option(_JOB_ID, "Job id, as j-... or a UUID. Resubmitting with the same id is idempotent.")
+        str | None,
+        Option(
+            _KEY,
+            "Any text that makes the job safe to repeat: if a job with this text has committed to this output, the "
+            "run succeeds and changes nothing.",
+        ),
     ]
     resume: Annotated[
         bool,

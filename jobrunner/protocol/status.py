@@ -14,6 +14,7 @@ import msgspec
 
 from jobrunner.ids import JobId, StageName
 from jobrunner.protocol.client import Edge, JobError, JobState, OutputTotals, StageSpec, SubmitJob
+from jobrunner.protocol.run_report import RunReport
 from jobrunner.protocol.tally import JobNotes, JobTally, PhaseTotals
 from jobrunner.protocol.values import (
     DEFAULT_QUEUE,
@@ -25,6 +26,7 @@ from jobrunner.protocol.values import (
     Value,
     WorkerLoad,
 )
+from jobrunner.spec.job_key import text_of
 from jobrunner.system.clock import rfc3339
 
 
@@ -215,6 +217,9 @@ class JobStatus(Message, frozen=True):
     lock. `excluded` lists workers that cannot run some of its tasks. `warnings` lists guarantees that the output store
     lacks, and cleanup that could not be done. `cleaned_up` is true once all its temporary files are deleted.
     `undelivered` lists the sinks that have yet to receive a notification about it.
+
+    `job_id` is the key that makes the job safe to repeat, if it has one. `report` is null unless the state is
+    "committed", which is also the state of a run that had nothing to do.
     """
 
     id: JobId
@@ -249,6 +254,8 @@ class JobStatus(Message, frozen=True):
     lock: ExternalLockStatus | None = None
     excluded: tuple[ExcludedWorker, ...] = ()
     undelivered: tuple[str, ...] = ()
+    job_id: str | None = None
+    report: RunReport | None = None
 
     @property
     def commit_lacks_lock(self) -> bool:
@@ -289,6 +296,7 @@ def base_job_status(submit: SubmitJob, tally: JobTally, state: JobState, stages:
         slots_max=submit.slots_max or None,
         resources=resources,
         sources=submit.sources,
+        job_id=text_of(submit.key),
     )
 
 

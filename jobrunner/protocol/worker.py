@@ -6,6 +6,7 @@ from enum import StrEnum
 import msgspec
 
 from jobrunner.ids import AttemptId, Epoch, Hash, JobId, Natural, RecordPosition, SessionId, StageName, Token
+from jobrunner.protocol.run_report import RunReport
 from jobrunner.protocol.values import (
     AttemptSize,
     Capacity,
@@ -118,6 +119,7 @@ class CommitTaskDone(Value, tag=True, frozen=True):
     outcome: str
     detail: str = ""
     ran_ms: Natural = 0
+    report: RunReport | None = None  # If the job, or another with its key, is published.
 
 
 class Denial(Value, frozen=True, array_like=True):

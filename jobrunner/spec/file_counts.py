@@ -10,6 +10,11 @@ _SHOWN = 3
 UNDECODABLE = "input.undecodable_lines"
 BAD_RECORDS = "input.bad_records"
 KEPT = "input.bad_records_kept"
+# Only a merge sets these, for the report.
+INSERTED = "output.inserted"
+UPDATED = "output.updated"
+DELETED = "output.deleted"
+MERGED = "output.merged"  # The keys of the new rows. It marks a merge even if the other three are 0, and so absent.
 
 
 def count_file(by_file: dict[str, int], file: str, count: int, *, files_max: int = TASK_FILES_MAX) -> None:

@@ -9,6 +9,7 @@ from typing import Any, Literal
 import msgspec
 
 from jobrunner.ids import JobId
+from jobrunner.spec.job_key import JobKey
 from jobrunner.spec.settings import InputSection, OutputSection, ShuffleSection
 
 IfExists = Literal["error", "replace", "replace-all"]  # Only "replace-all" may drop partitions.
@@ -148,6 +149,7 @@ class OutputPlan(PlanValue, frozen=True):
     limit: int = 0  # The job is a trial, which reads only this many records of each input.
     earlier_code: tuple[EarlierCode, ...] = ()  # For the manifest of a run with `ignore_code_changes`.
     schema: str = ""  # The serialized Arrow schema of the rows, including partition columns, if the plan knows it.
+    key: JobKey | None = None  # Of the jobs with one key, at most one commits to this output.
 
 
 class ShufflePlan(ShuffleSection, frozen=True, kw_only=True):

@@ -48,7 +48,7 @@ def clean_up_leftovers(
             else:
                 output = canonical_url(url)
             location = choose_committer(output, settings.output.commit).open_location(output)
-        _discard_killed(location, output, job)
+        _discard_killed(location, output)
         leftovers = [one for one in location.leftovers() if one.job != job]
         active = {one.job for one in leftovers if one.job and is_active(one.job)}
         others = [one.job for one in leftovers if one.job and one.job not in active]
@@ -67,11 +67,9 @@ def clean_up_leftovers(
         logger.warning("output %s: `jobrunner gc` lists %d more", shown, len(leftovers) - _NAMED_MAX)
 
 
-def _discard_killed(location: OutputLocation, output: str, job: JobId) -> None:
+def _discard_killed(location: OutputLocation, output: str) -> None:
     for path, killed in killed_runs_of(output):
-        # A user-chosen id may have been reused elsewhere, unless this run is the one reusing it.
-        if killed.is_unique or killed.job == job:
-            location.discard(killed.job)
+        location.discard(killed.job)
         forget_job(path)
 
 

@@ -30,7 +30,7 @@ from jobrunner.formats.values.items import ITEMS_URL, Items
 from jobrunner.functions.random_numbers import draw_seeds
 from jobrunner.functions.total_order import cut_points
 from jobrunner.graph.stages import FrontEnd, JobGraph, Source
-from jobrunner.ids import JobId, new_job_id
+from jobrunner.ids import new_job_id
 from jobrunner.planner.request import JobRequest, job_settings
 from jobrunner.planner.splits import Division, SplitRequest, plan_splits, read_context
 from jobrunner.planner.workloads import workloads_of
@@ -50,6 +50,7 @@ from jobrunner.submission.trial import check_trial_output, trial_division
 from jobrunner.system.portable import machine_bytes
 
 if TYPE_CHECKING:
+    from jobrunner.commit.committer import OutputCommitter, OutputRequest
     from jobrunner.planner.build import BuiltJob
     from jobrunner.planner.plan import JobPlan
     from jobrunner.resume.submitter.resumption import KeptWork, Resumption
@@ -63,7 +64,7 @@ _machine_bytes = cache(machine_bytes)  # Reading the cgroup limits would be a te
 
 
 def make_request(job: FrontEnd, *, command: str | None = None, **given: Unpack[SubmitOptions]) -> JobRequest:
-    """Validate the options of a run against the job, generating a job id if none is given. Raises SpecError.
+    """Validate the options of a run against the job, and give the run its id. Raises SpecError.
 
     `command` is the submitting command that `status` displays. It defaults to this program, without its arguments.
     """
@@ -81,16 +82,21 @@ def make_request(job: FrontEnd, *, command: str | None = None, **given: Unpack[S
         raise SpecError("output: found '', allowed: a path or URL of a directory")
     if command is None:
         command = program_command(sys.argv)
-    return JobRequest(
+    request = JobRequest(
         graph=graph,
         options=options,
-        job_id=JobId(options["job_id"] or new_job_id(_now_ms(), secrets.randbits(80))),
+        job=new_job_id(_now_ms(), secrets.randbits(80)),
         name=_job_name(graph, options["name"]),
         input=tuple(_urls_of(source) for source in graph.sources),
         output=output,
         user=options["user"] or this_user(),
         command=command,
     )
+    if options["job_id"] is None:
+        return request
+    from jobrunner.submission.job_keys import make_key
+
+    return msgspec.structs.replace(request, key=make_key(options["job_id"], request))
 
 
 @exclusive()
@@ -220,17 +226,15 @@ def _job_name(graph: JobGraph, given: str) -> str:
 # --- the output -------------------------------------------------------------------------------------------------------
 
 
-def _check_output(request: JobRequest, settings: Settings) -> "OutputTarget":
-    """Check that the job may write its output. Return its canonical URL and its committer."""
+def choose_output(request: JobRequest, settings: Settings) -> "tuple[type[OutputCommitter], OutputRequest]":
+    """Return the committer of a job's output, and what the job asks of it. Raises SpecError."""
     from jobrunner.commit.committer import OutputRequest
     from jobrunner.commit.registry import TABLE, choose_committer, committer_named
+    from jobrunner.storage.filesystem import use_config_dir
 
-    if settings.output.external_lock:
-        from jobrunner.external_locks.address import parse_external_lock
-
-        parse_external_lock(settings.output.external_lock)
     graph = request.graph
-    _check_table_is_alone(graph, settings)
+    use_config_dir(settings.storage.config_dir)
+    require_extras([graph.output_format])
     if is_table(graph.output_format):
         committer = committer_named(TABLE)
     else:
@@ -240,20 +244,31 @@ def _check_output(request: JobRequest, settings: Settings) -> "OutputTarget":
     for urls, format in request.sources():
         if not isinstance(format, FileInputFormat):
             others += [(url, format.underlying) for url in urls]
-    if_exists = request.options["if_exists"]
     wanted = OutputRequest(
         url=request.output,
-        if_exists=if_exists,
+        if_exists=request.options["if_exists"],
         inputs=files,
-        job=request.job_id,
+        job=request.job,
         format=graph.output_format,
         sources=tuple(others),
         is_trial=bool(request.limit),
         schema=graph.schemas.get(MAIN_OUTPUT, ""),
     )
+    return committer, wanted
+
+
+def _check_output(request: JobRequest, settings: Settings) -> "OutputTarget":
+    """Check that the job may write its output. Return its canonical URL and its committer."""
+    if settings.output.external_lock:
+        from jobrunner.external_locks.address import parse_external_lock
+
+        parse_external_lock(settings.output.external_lock)
+    graph = request.graph
+    _check_table_is_alone(graph, settings)
+    committer, wanted = choose_output(request, settings)
     target = committer.validate(wanted)
     refuse_ray_working_directory("output", target.url)
-    if if_exists == "replace":
+    if wanted.if_exists == "replace":
         _check_partitioning(graph, target.url)
     return target
 
@@ -390,7 +405,7 @@ def _sample_cuts(request: JobRequest, division: Division, bundle: bytes, reducer
             input_plans(graph, division.section)[0],
             division.files,
             reducers=reducers,
-            job=request.job_id,
+            job=request.job,
             params=request.params,
             whole_files=division.has_whole_files,
         )

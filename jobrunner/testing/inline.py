@@ -139,9 +139,8 @@ def _plan(job: Job, sources: list[int], lists: "_Lists", params: Mapping[str, ob
         output=_URL,
         reducers=reducers if graph.has_reduce else None,
         params=params,
-        job_id=_JOB,
     )
-    request = msgspec.structs.replace(request, is_printed=job.output_format == "text")
+    request = msgspec.structs.replace(request, job=_JOB, is_printed=job.output_format == "text")
     cuts = None
     if graph.samples_input:
         reading = input_plans(graph, _SETTINGS.input)[0]

@@ -16,7 +16,7 @@ from typing import Any
 import fsspec
 import pytest
 
-from jobrunner.commit.committer import DirectoryCommitter
+from jobrunner.commit.committer import DirectoryCommitter, OutputRequest, retract_job
 from jobrunner.commit.recovery import RecoveryOutcome
 from jobrunner.commit.registry import BUILT_IN, choose_committer, committer_named
 from jobrunner.errors import CommitRefused, CorruptData, JobrunnerError, Refused, SpecError, StageGone
@@ -364,6 +364,63 @@ def test_publisher_killed_at_any_request_is_finished_by_another(output: FaultyOu
         assert output.lines() == whole(2)
         job.clean_up()
         assert output.lines() == whole(2) and output.leftovers() == []
+
+
+@pytest.mark.parametrize(
+    "output", ["local", "FakeTree", *(f"FakeStore-{kind}-{kind}" for kind in KINDS)], indirect=True
+)
+@pytest.mark.parametrize("before", [NOTHING, OLD])
+@pytest.mark.parametrize("is_lost", [True, False], ids=["lost cluster", "late cluster"])
+def test_repeat_of_job_killed_at_any_request_commits_once(output: FaultyOutput, before: str, is_lost: bool) -> None:
+    """The repeat finishes the first run or runs again. If the first run goes on later, it accepts the outcome."""
+
+    def kill() -> None:
+        raise Killed
+
+    if_exists = "replace" if before == OLD else "error"
+    winners_seen = set()
+    for fault in at_each_request(output, kill):
+        if before == OLD:
+            run_job(output.job(1), 3)
+        first = output.job(2, if_exists, "night")
+        winners = prepare(first)
+        output.before = fault
+        with contextlib.suppress(Killed):
+            first.publish(winners)
+        output.before = do_nothing
+        found = output.location().finish_key("night")
+        winner = 2
+        if found is None or found.key is None:
+            winner = 3
+            run_job(output.job(3, if_exists, "night"))
+        winners_seen.add(winner)
+        assert output.lines() == whole(winner)
+        if not is_lost:
+            try:
+                report = first.publish(winners)
+            except CommitRefused:
+                outcome, report = retract_job(first, first._plan)
+                assert (outcome, report.outcome) == ("published", "already committed")
+            first.clean_up()
+            assert report.committed_by == job_id_from_number(winner)
+            assert output.lines() == whole(winner) and output.leftovers() == []
+    assert winners_seen == {2, 3}
+
+
+@pytest.mark.parametrize("output", list(BUILT_IN), indirect=True)
+def test_directory_remembers_only_the_key_of_its_content(output: RegisteredOutput) -> None:
+    committer = committer_named(output.commit)
+    request = OutputRequest(output.url, "error")
+    assert committer.locate(request) == committer.validate(request).url
+    assert committer.find_commit(request, "monday") is None
+    first = output.job(1, "error", "monday")
+    report = first.publish(prepare(first))
+    first.clean_up()
+    assert (report.rows_inserted, committer.find_commit(request, "monday").report) == (2, report)
+    assert committer.find_commit(request, "tuesday") is None
+    if output.can_replace:
+        run_job(output.job(2, "replace", "tuesday"))
+        assert committer.find_commit(request, "monday") is None
 
 
 @pytest.mark.parametrize("output", ["local", *STORES], indirect=True)  # LostRenameResponses does this at every rename.

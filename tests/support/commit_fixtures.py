@@ -16,12 +16,19 @@ from jobrunner.formats.textual.text import Text
 from jobrunner.ids import Token, job_id_from_number
 from jobrunner.protocol.values import BAD_RECORDS, MAIN_OUTPUT
 from jobrunner.protocol.worker import Winner, Winners
+from jobrunner.spec.job_key import JobKey
 from jobrunner.spec.plan_values import CommitPlan, IfExists, InputFile, OutputPlan
 from jobrunner.spec.settings import OutputSection
 
 AnyCommit = DirectoryCommitter | ObjectStoreCommitter
 
 _TEXT = Text()
+
+
+def key_named(text: str) -> JobKey | None:
+    if not text:
+        return None
+    return JobKey(text, "inputs", "params", "code")
 
 
 def make_plan(
@@ -31,11 +38,14 @@ def make_plan(
     commit: str = "directory",
     *,
     format: OutputFormat = _TEXT,
+    key: str = "",
     **capabilities: bool,
 ) -> CommitPlan:
     """Return the plan of a job with one input file. `capabilities` are OutputPlan fields such as `can_swap`."""
     formats = (manifest_entry(MAIN_OUTPUT, format),)
-    output = OutputPlan(url, if_exists, format, format.extension, commit, formats=formats, **capabilities)
+    output = OutputPlan(
+        url, if_exists, format, format.extension, commit, formats=formats, key=key_named(key), **capabilities
+    )
     return CommitPlan(
         job_id_from_number(number), output, [InputFile("/data/a.txt", 10, 5)], OutputSection(publish_attempts_max=3)
     )

@@ -46,7 +46,7 @@ class Output(ABC):
     can_replace = True
 
     @abstractmethod
-    def job(self, number: int = 1, if_exists: IfExists = "error") -> Workers: ...
+    def job(self, number: int = 1, if_exists: IfExists = "error", key: str = "") -> Workers: ...
 
     @abstractmethod
     def manifest(self) -> Manifest | None: ...
@@ -71,11 +71,11 @@ class RegisteredOutput(Output):
         self.url = url
         self.can_replace = committer_named(commit).validate(OutputRequest(url, "error")).can_swap
 
-    def job(self, number: int = 1, if_exists: IfExists = "error") -> Workers:
+    def job(self, number: int = 1, if_exists: IfExists = "error", key: str = "") -> Workers:
         target = committer_named(self.commit).validate(OutputRequest(self.url, if_exists))
         assert target.commit == self.commit
         flags = {name: getattr(target, name) for name in ("can_create", "can_swap", "can_withdraw")}
-        plan = make_plan(number, target.url, if_exists, target.commit, **flags)
+        plan = make_plan(number, target.url, if_exists, target.commit, key=key, **flags)
         return Workers(lambda: committer_for(plan))
 
     def manifest(self) -> Manifest:
@@ -175,8 +175,8 @@ class LocalOutput(FaultyOutput):
         super().__init__()
         self.path = parent / "out"
 
-    def job(self, number: int = 1, if_exists: IfExists = "error") -> Workers:
-        plan = make_plan(number, str(self.path), if_exists)
+    def job(self, number: int = 1, if_exists: IfExists = "error", key: str = "") -> Workers:
+        plan = make_plan(number, str(self.path), if_exists, key=key)
         return Workers(lambda: DirectoryCommitter(plan, disk=_HookedDisk(self), sleep=no_sleep))
 
     def files(self) -> dict[str, bytes]:
@@ -219,8 +219,8 @@ class TreeOutput(FaultyOutput):
             return
         self.before()
 
-    def job(self, number: int = 1, if_exists: IfExists = "error") -> Workers:
-        plan = make_plan(number, f"hdfs://host{self._PATH}", if_exists, "rename")
+    def job(self, number: int = 1, if_exists: IfExists = "error", key: str = "") -> Workers:
+        plan = make_plan(number, f"hdfs://host{self._PATH}", if_exists, "rename", key=key)
         return Workers(lambda: DirectoryCommitter(plan, disk=self._disk, path=self._PATH, sleep=no_sleep))
 
     def files(self) -> dict[str, bytes]:
@@ -264,8 +264,8 @@ class BucketOutput(FaultyOutput):
         store.gate = lambda request, path: self.before()
         store.after = lambda request, path: self.after()
 
-    def job(self, number: int = 1, if_exists: IfExists = "error") -> Workers:
-        return Workers(lambda: jobs.make_commit(self._store, number, if_exists=if_exists, commit=self.commit))
+    def job(self, number: int = 1, if_exists: IfExists = "error", key: str = "") -> Workers:
+        return Workers(lambda: jobs.make_commit(self._store, number, if_exists=if_exists, commit=self.commit, key=key))
 
     def files(self) -> dict[str, bytes]:
         objects = dict(self._store.objects)  # A publisher's other threads may be running.

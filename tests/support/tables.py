@@ -23,9 +23,11 @@ from jobrunner.formats.outputs import writing_rows
 from jobrunner.formats.registry import describe_format, load_format
 from jobrunner.formats.values.row_buffer import RowBuffer
 from jobrunner.ids import Token, job_id_from_number
+from jobrunner.protocol.run_report import Commit
 from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.spec.plan_values import CommitPlan, OutputPlan
 from jobrunner.spec.settings import OutputSection
+from tests.support.commit_fixtures import key_named
 
 KINDS = ("delta", "iceberg")
 Row = dict[str, Any]
@@ -51,15 +53,22 @@ class Lake:
     def format(self, **options: Any) -> Any:
         return jr.Delta(**options) if self.kind == "delta" else jr.Iceberg(catalog=self.catalog, **options)
 
-    def submit(self, mode: str = "append", *, reads: bool = False, number: int = 0, **options: Any) -> "TableWrite":
+    def submit(
+        self, mode: str = "append", *, reads: bool = False, number: int = 0, key: str = "", **options: Any
+    ) -> "TableWrite":
         self._jobs += 1
         job, sources = job_id_from_number(number or self._jobs), ((self.name, self.format()),) if reads else ()
         request = OutputRequest(self.name, "error", (), job, self.format(mode=mode, **options), sources)
         target = committer_named("table").validate(request)
-        output = OutputPlan(target.url, "error", describe_format(target.format), ".parquet", "table")
+        output = OutputPlan(
+            target.url, "error", describe_format(target.format), ".parquet", "table", key=key_named(key)
+        )
         write = TableWrite(CommitPlan(job, output, [], OutputSection(publish_attempts_max=3, retry_ms=10)))
         write.committer.write_sentinel()
         return write
+
+    def find_commit(self, key: str) -> Commit | None:
+        return committer_named("table").find_commit(OutputRequest(self.name, "error", format=self.format()), key)
 
     def write(self, rows: Iterable[Any], mode: str = "append", **options: Any) -> None:
         self.submit(mode, **options).run(rows).finish()

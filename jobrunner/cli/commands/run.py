@@ -68,6 +68,7 @@ def run(
       jobrunner run wordcount.py books/ | head
       jobrunner run wordcount.py:job 'logs/*.txt' --output counts --reducers 4 --if-exists replace
       jobrunner run wordcount.py books/ --output counts --resume
+      jobrunner run load.py landing/ --output lake/orders --job-id nightly-2026-12-02 --json | jq .report
       jobrunner run grep.py --input logs/ --output hits --param pattern=ERROR --json
       curl -s https://example.com/events | jobrunner run events.py - --input-format jsonl --mappers 8
       jobrunner run wordcount.py books/ --limit 100 --inline
@@ -119,7 +120,7 @@ def submit(
     \b
     Examples:
       JOB=$(jobrunner submit wordcount.py books/ --output counts)
-      jobrunner submit wordcount.py books/ --output counts --job-id $(uuidgen)
+      jobrunner submit wordcount.py books/ --output counts --job-id nightly-2026-12-02
       jobrunner submit report.py logs/ --output report --queue etl --priority high --slots-max 8
     """
     from jobrunner.client import submit as submission
@@ -278,6 +279,7 @@ def _conclude(outcome: Outcome, *, as_json: bool, prints: bool = False, shows_co
     from jobrunner.cli.output.stdio import print_outcome
     from jobrunner.client.handle import job_warnings, result_of, reuse_report
     from jobrunner.functions.context import is_built_in
+    from jobrunner.protocol.run_report import describe_idle_run
     from jobrunner.protocol.status import limit_note_of
     from jobrunner.spec.file_counts import closing_lines
 
@@ -286,6 +288,8 @@ def _conclude(outcome: Outcome, *, as_json: bool, prints: bool = False, shows_co
         print(f"resume: {line}", file=sys.stderr)
     if as_json:
         print_outcome(to_json(status))
+        if reason := describe_idle_run(status.report):
+            print(f"jobrunner: {reason}", file=sys.stderr)
     try:
         result_of(status)
     except JobrunnerError as error:

@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from jobrunner.encoding.terminal import escape_controls
 from jobrunner.ids import AttemptId, RecordPosition
 from jobrunner.protocol.client import JobError, is_chain
 from jobrunner.protocol.locks import KeyChange, KeyValue, LockInfo, LockList
+from jobrunner.protocol.run_report import RunReport, describe_idle_run
 from jobrunner.protocol.status import (
     ClusterHistory,
     ClusterInfo,
@@ -160,6 +162,8 @@ def position_note(position: RecordPosition) -> str:
 
 def end_line(status: JobStatus) -> str:
     """Return a one-line summary of a committed job."""
+    if reason := describe_idle_run(status.report):
+        return reason
     seconds = ""
     if status.finished_at is not None:
         seconds = f" in {_seconds_between(status.submitted_at, status.finished_at):.1f} s"
@@ -201,13 +205,33 @@ def status_text(status: JobStatus, now_ms: int | None = None) -> str:
     if status.skew:
         lines += _skew_lines(status.skew)
     lines += _tally_lines(status)
+    if status.report:
+        lines.append(f"report     {_report_text(status.report)}")
     if status.error:
         lines.append(f"error      {error_line(status.error)}")
     return "\n".join(lines)
 
 
+def _report_text(report: RunReport) -> str:
+    counts = {
+        "read": report.rows_read,
+        "inserted": report.rows_inserted,
+        "updated": report.rows_updated,
+        "deleted": report.rows_deleted,
+        "rejected": report.rows_rejected,
+    }
+    parts = [report.outcome.value]
+    if rows := ", ".join(f"{count} {name}" for name, count in counts.items() if count):
+        parts.append(f"rows: {rows}")
+    if report.table_version is not None:
+        parts.append(f"table version {report.table_version}")
+    return "; ".join(parts)
+
+
 def _origin_lines(status: JobStatus) -> Iterator[str]:
     """Describe the command and parameters that started a job."""
+    if status.job_id is not None:
+        yield f"job_id     {escape_controls(status.job_id)}"
     if status.command:
         yield f"command    {status.command}"
     for name, value in status.params.items():

@@ -39,6 +39,7 @@ from jobrunner.commit.directory.staging import (
 from jobrunner.commit.listing import LISTING
 from jobrunner.commit.manifest import (
     CommitRecord,
+    Manifest,
     decode_manifest,
     encode_manifest,
     encode_record,
@@ -46,6 +47,7 @@ from jobrunner.commit.manifest import (
     listed_names,
     make_manifest,
     refuse_dropped_partitions,
+    refuse_same_key,
     with_all_files,
 )
 from jobrunner.errors import CommitRefused, CorruptData
@@ -60,12 +62,18 @@ _ROUNDS_MAX = 20  # A round is retried only if another process made progress, so
 class OutputState(msgspec.Struct, frozen=True):
     """The state of an output path.
 
-    `is_free` means that the path is absent or an empty directory. `job` is the job whose output is there. Neither is
-    set if anything else occupies the path.
+    `is_free` means that the path is absent or an empty directory. `manifest` is that of the job whose output is there.
+    Neither is set if anything else occupies the path.
     """
 
     is_free: bool = False
-    job: JobId | None = None
+    manifest: Manifest | None = None
+
+    @property
+    def job(self) -> JobId | None:
+        if self.manifest is None:
+            return None
+        return self.manifest.job
 
 
 def inspect_output(path: str, disk: Disk) -> OutputState:
@@ -78,7 +86,7 @@ def inspect_output(path: str, disk: Disk) -> OutputState:
     success = os.path.join(path, SUCCESS)
     for _ in range(2):  # The output may be published between the read and the listing.
         try:
-            return OutputState(job=decode_manifest(disk.read(success), where=success).job)
+            return OutputState(manifest=decode_manifest(disk.read(success), where=success))
         except CorruptData:
             return OutputState()
         except (FileNotFoundError, NotADirectoryError):
@@ -153,9 +161,8 @@ class Publisher:
             return self._refuse_if_removed()
         self._refuse_unless_free(current)
         self._read_listings(instance)
-        if current.job is not None:
-            success = os.path.join(self._paths.output, SUCCESS)
-            refuse_dropped_partitions(self._record, decode_manifest(self._disk.read(success), where=success).files)
+        if current.manifest is not None:
+            refuse_dropped_partitions(self._record, current.manifest.files)
         self._write_record()
         self._fill_final(instance)
         if self._record.if_exists != "error" and not self._move_old_output(current, instance):
@@ -182,6 +189,7 @@ class Publisher:
             return
         if current.job is None:
             raise CommitRefused(f"{output} exists and is not a jobrunner output", url=output)
+        refuse_same_key(self._record, current.manifest)
         if self._record.if_exists == "error":
             raise CommitRefused(f"{output} exists (the output of {current.job})", url=output)
 
@@ -267,9 +275,11 @@ class Publisher:
                 self._refuse_if_still_there(current.job)
                 return False
             failpoint("commit.replace.moved")
-            if inspect_output(instance.old, self._disk).job is None:
+            moved = inspect_output(instance.old, self._disk)
+            if moved.job is None:
                 message = f"{self._paths.output} was modified concurrently"
                 raise CommitRefused(message, url=self._paths.output)  # Retraction restores it.
+            refuse_same_key(self._record, moved.manifest)
             return True
         occupant = self._make_temporary()
         self._disk.mkdir(os.path.join(occupant, PLACEHOLDER))

@@ -95,13 +95,19 @@ def check_tree_output(url: str, if_exists: IfExists, inputs: Iterable[str] = ())
     return OutputTarget(output, "rename", can_swap=False, not_promised=[_NO_REPLACE])
 
 
-@contextmanager
-def _checking(url: str, inputs: Iterable[str]) -> Iterator[str]:
-    """Validate and yield the canonical URL. Convert storage errors in the body into SpecError."""
+def canonical_store_output(url: str) -> str:
+    """Return the canonical URL of an output. Raises SpecError if no job can write to such a URL."""
     if is_file_server(url):
         raise SpecError(f"output: found {shown_url(url)}, allowed: a path or a store; FTP and SFTP are only read")
     output = canonical_url(url)
     check_store_url(output)
+    return output
+
+
+@contextmanager
+def _checking(url: str, inputs: Iterable[str]) -> Iterator[str]:
+    """Validate and yield the canonical URL. Convert storage errors in the body into SpecError."""
+    output = canonical_store_output(url)
     _check_inputs(output, inputs)
     try:
         yield output

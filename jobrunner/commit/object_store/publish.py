@@ -37,6 +37,7 @@ from jobrunner.commit.manifest import (
     encode_record,
     make_manifest,
     refuse_dropped_partitions,
+    refuse_same_key,
     with_all_files,
 )
 from jobrunner.commit.object_store.attempt import JOB, TOKEN, read_sealed, read_store_listing
@@ -259,6 +260,7 @@ class StorePublisher:
         url = shown_url(self._paths.url)
         if current.job is None:
             raise CommitRefused(f"{url}/_SUCCESS was not written by jobrunner", url=self._paths.url)
+        refuse_same_key(self._record, current.manifest)
         if self._record.if_exists == "error":
             raise CommitRefused(f"{url} exists (the output of {current.job})", url=self._paths.url)
 

@@ -31,12 +31,15 @@ class Marker(msgspec.Struct, frozen=True):
     job: str
     output: str
     reserved: str
+    key: str | None = None  # The job's `job_id`.
 
 
 _decoder = msgspec.json.Decoder(Marker)
 
 
-def set_up_store(paths: StorePaths, store: ObjectStore, *, needs_create: bool, can_withdraw: bool) -> None:
+def set_up_store(
+    paths: StorePaths, store: ObjectStore, *, needs_create: bool, can_withdraw: bool, key: str | None = None
+) -> None:
     """Write STAGE.json, and verify that the store behaves as it did in the client's probe.
 
     With `can_withdraw`, reserve _SUCCESS. With `needs_create`, raise CommitRefused if the store ignores this worker's
@@ -48,7 +51,7 @@ def set_up_store(paths: StorePaths, store: ObjectStore, *, needs_create: bool, c
         reserved = ""
         if can_withdraw:
             reserved = store.reserve(paths.success, paths.staged_success, metadata)
-        data = msgspec.json.encode(Marker(paths.job, paths.url, reserved))
+        data = msgspec.json.encode(Marker(paths.job, paths.url, reserved, key))
         # A repeated request fails its own condition, so only the content shows that a concurrent setup won the race.
         has_lost = not store.create(paths.marker, data) and read_reservation(paths, store) != reserved
         if has_lost and reserved:
@@ -63,14 +66,22 @@ def set_up_store(paths: StorePaths, store: ObjectStore, *, needs_create: bool, c
     failpoint("commit.setup.after")
 
 
-def read_reservation(paths: StorePaths, store: ObjectStore) -> str | None:
-    """Return the reservation for _SUCCESS ("" if there is none), or None if the job was cleaned up or retracted."""
+def read_marker(paths: StorePaths, store: ObjectStore) -> Marker | None:
+    """Return STAGE.json, or None unless the job is set up and neither cleaned up nor retracted."""
     try:
-        reserved = _decoder.decode(store.read(paths.marker)[0]).reserved
+        return _decoder.decode(store.read(paths.marker)[0])
     except FileNotFoundError:
         return None
     except msgspec.MsgspecError as error:
         raise CorruptData(f"{paths.marker} is damaged: {error}", url=paths.marker) from error
+
+
+def read_reservation(paths: StorePaths, store: ObjectStore) -> str | None:
+    """Return the reservation for _SUCCESS ("" if there is none), or None if the job was cleaned up or retracted."""
+    marker = read_marker(paths, store)
+    if marker is None:
+        return None
+    reserved = marker.reserved
     if reserved and not is_own(paths, store, Staged(paths.success, reserved)):
         raise CorruptData(f"{paths.marker} names a file outside the output", url=paths.marker)
     return reserved
@@ -81,7 +92,12 @@ class StoreOutputState(OutputState, frozen=True):
 
     data: bytes = b""
     version: str = ""
-    parts: Sequence[Part] = ()
+
+    @property
+    def parts(self) -> Sequence[Part]:
+        if self.manifest is None:
+            return ()
+        return self.manifest.files
 
 
 def inspect_store_output(paths: StorePaths, store: ObjectStore) -> StoreOutputState:
@@ -93,7 +109,7 @@ def inspect_store_output(paths: StorePaths, store: ObjectStore) -> StoreOutputSt
         manifest = decode_manifest(data, where=paths.success)
     except CorruptData:
         return StoreOutputState(data=data, version=version)
-    return StoreOutputState(job=manifest.job, data=data, version=version, parts=manifest.files)
+    return StoreOutputState(manifest=manifest, data=data, version=version)
 
 
 def withdraw_all(paths: StorePaths, store: ObjectStore) -> None:

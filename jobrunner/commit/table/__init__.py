@@ -4,13 +4,13 @@ TABLE/[data/]JOB/day=.../part-00000-TOKEN.parquet   the files of all attempts
 TABLE/_jobrunner/table/staging/JOB/SUBMITTED        the sentinel, with the table's address
                                    GATE             exists while the job may start a transaction
                                    COMMIT.json      the winners; written before the first transaction
-                                   runs/            a file for each cluster with this job id
                                    transactions/    a file for each state that a transaction has reached
                                    attempts/        claims, and the listings of partitioned files
 TABLE/_jobrunner/table/commits/JOB.json             the manifest of a committed job
 
 committer.py    the steps of a job, and validation
 protocol.py     the transactions that publish or abort a job, and cleanup
+keys.py         how a table remembers the `job_id` of each job
 directory.py    the file operations, on a local disk or an object store
 maintenance.py  `recover`, `gc`, `verify` and `open_output`
 """

@@ -11,7 +11,7 @@ from jobrunner.commit.committer import OutputCommitter, OutputRequest
 from jobrunner.commit.directory.attempt import AttemptWriters, OutputWriter
 from jobrunner.commit.directory.disk import FileSink
 from jobrunner.commit.listing import summarize
-from jobrunner.commit.manifest import record_of
+from jobrunner.commit.manifest import record_of, report_of
 from jobrunner.commit.nesting import refuse_nested
 from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.commit.table.directory import open_directory
@@ -19,14 +19,14 @@ from jobrunner.commit.table.protocol import TableJob, check_creatable
 from jobrunner.errors import CommitRefused, CorruptData, Refused, SpecError, StageGone, StorageFailed
 from jobrunner.failpoints import failpoint
 from jobrunner.formats.lakehouse.formats import LakehouseFormat, open_table, require_library
-from jobrunner.formats.lakehouse.table import OVERWRITING, Address, Snapshot, Target, table_errors
+from jobrunner.formats.lakehouse.table import OVERWRITING, Address, Target, table_errors
 from jobrunner.formats.lazy import row_values
 from jobrunner.formats.registry import load_format
 from jobrunner.ids import JobId
+from jobrunner.protocol.run_report import Commit, RunReport
 from jobrunner.protocol.values import MAIN_OUTPUT, OutputFile
 from jobrunner.protocol.worker import Winners
 from jobrunner.spec.plan_values import CommitPlan, OutputTarget
-from jobrunner.spec.settings import OutputSection
 from jobrunner.storage.urls import is_local, shown_url
 
 if TYPE_CHECKING:
@@ -61,8 +61,6 @@ class TableCommitter(OutputCommitter):
                 location = snapshot.location
             else:
                 location = table.new_location()
-            job = TableJob(open_directory(location), address, request.job, OutputSection())
-            _check_job_is_new(job, snapshot)
             mode = format.mode
             if request.is_trial:  # It must not change a table, even one that appears while it runs.
                 mode = "error"
@@ -88,6 +86,22 @@ class TableCommitter(OutputCommitter):
         with table_errors("write to", address):
             _check_location(address, location, request, is_new=snapshot is None)
         return OutputTarget(location, "table", format=format.bound_to(target))
+
+    @classmethod
+    def locate(cls, request: OutputRequest) -> str:
+        from jobrunner.commit.table.maintenance import location_of
+
+        return location_of(request.url, request.format)
+
+    @classmethod
+    def find_commit(cls, request: OutputRequest, key: str) -> Commit | None:
+        from jobrunner.commit.table.maintenance import TableLocation
+
+        assert isinstance(request.format, LakehouseFormat)
+        address = request.format.address(request.url)
+        location = TableLocation(cls.locate(request))
+        location.finish_key(address, key)
+        return location.find_commit(address, key)
 
     @classmethod
     def recognizes(cls, url: str) -> bool:
@@ -174,13 +188,31 @@ class TableCommitter(OutputCommitter):
             if path.endswith(f"-{token}.parquet"):
                 self._directory.delete(path)
 
-    def publish(self, winners: Winners) -> None:
+    def publish(self, winners: Winners) -> RunReport:
         self.prove_access()
+        record = record_of(self._plan, winners)
         try:
-            self._job.publish(self._target, record_of(self._plan, winners))
+            self._job.publish(self._target, record)
         except (CommitRefused, CorruptData):
             self.prove_access()
             raise
+        commit = self._job.stored_commit()
+        if commit is None:  # The table has just been deleted.
+            return report_of(record)
+        return commit.report
+
+    def stored_commit(self) -> Commit | None:
+        from jobrunner.commit.table.maintenance import TableLocation
+
+        key = self._plan.output.key
+        with self._unrefusable():
+            commit = self._job.stored_commit()
+            if commit is not None or key is None:
+                return commit
+            # A catalog that rejects the job must fail it. A repeat then finds out whether the key is committed.
+            with contextlib.suppress(SpecError):
+                return TableLocation(self._directory.url).find_commit(self._target.address, key.text)
+            return None
 
     def retract(self) -> Literal["withdrawn", "published"]:
         with self._unrefusable():
@@ -249,16 +281,6 @@ def _input_locations(request: OutputRequest) -> Iterator[str]:
             snapshot = open_table(format.address(url)).load()
             if snapshot:
                 yield snapshot.location
-
-
-def _check_job_is_new(job: TableJob, snapshot: Snapshot | None) -> None:
-    """Reject a job id that has been used for this table, on any cluster."""
-    outcome = snapshot.outcome(job.job) if snapshot else None
-    if outcome or job.directory.exists(job.manifest_path):
-        raise SpecError(f"job_id: job {job.job} was already {outcome or 'committed'} in {job.address}; use a new id")
-    if job.directory.exists(job.record_path):
-        fix = f"`jobrunner recover {shown_url(job.directory.url)}` finishes it"
-        raise SpecError(f"job_id: job {job.job} has an unfinished commit to {job.address}; {fix}")
 
 
 def _check_location(address: Address, location: str, request: OutputRequest, *, is_new: bool) -> None:

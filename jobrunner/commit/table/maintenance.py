@@ -9,10 +9,11 @@ import re
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, cast
 
-from jobrunner.commit.manifest import Manifest, Part
+from jobrunner.commit.manifest import Manifest, Part, commit_of, make_manifest
 from jobrunner.commit.reader import Output, VerifyReport, part_problems
 from jobrunner.commit.recovery import Leftover, Recovered, RecoveryOutcome
 from jobrunner.commit.table.directory import TableDirectory, open_directory
+from jobrunner.commit.table.keys import check_key, key_name, key_number
 from jobrunner.commit.table.protocol import (
     COMMITS,
     STAGING,
@@ -22,7 +23,7 @@ from jobrunner.commit.table.protocol import (
     check_table,
     read_json,
 )
-from jobrunner.errors import CommitRefused, SpecError
+from jobrunner.errors import CommitRefused, CorruptData, SpecError, StageGone
 from jobrunner.formats.inputs import rows_of
 from jobrunner.formats.lakehouse.formats import (
     Iceberg,
@@ -37,6 +38,8 @@ from jobrunner.formats.lakehouse.table import OVERWRITING, Address, table_errors
 from jobrunner.formats.lazy import pa
 from jobrunner.formats.registry import input_format
 from jobrunner.ids import JOB_ID_PATTERN, JobId
+from jobrunner.protocol.run_report import Commit, RunOutcome, RunReport
+from jobrunner.spec.job_key import text_of
 from jobrunner.spec.settings import OutputSection
 from jobrunner.storage.filesystem import open_filesystem, stat_input
 from jobrunner.storage.object_store import to_os_error
@@ -160,6 +163,40 @@ class TableLocation:
     def recover(self) -> list[Recovered]:
         return [self._recover(self._job(leftover.job)) for leftover in self.leftovers()]
 
+    def finish_key(self, address: Address, key: str) -> None:
+        """Finish the decided commits of jobs with this key, unless the table no longer accepts them."""
+        for name in sorted(filter(_JOB_ID.fullmatch, self._directory.names(STAGING))):
+            job = TableJob(self._directory, address, JobId(name), OutputSection())
+            # A damaged job cannot be finished, and the table's own check of the key makes another run safe.
+            with contextlib.suppress(CorruptData, StageGone):
+                stored = job.record()
+                # Without its gate, a job is being retracted, and its cluster may still need the sentinel.
+                if stored and text_of(stored.record.key) == key and self._directory.exists(job.gate):
+                    self._recover(job)
+
+    def find_commit(self, address: Address, key: str) -> Commit | None:
+        """Return the job that has committed a key to the table. Raises SpecError, StorageFailed or OSError."""
+        with table_errors("read", address):
+            snapshot = open_table(address).load()
+            if snapshot is None:
+                return None
+            number = snapshot.version_of(key_name(key))
+        if number is None:
+            return None
+        # In this order, because a job writes its manifest before it deletes its staging files.
+        files = [*self._directory.names(STAGING), *self._directory.names(COMMITS)]
+        names = filter(_JOB_ID.fullmatch, (file.removesuffix(".json") for file in files))
+        for id in map(JobId, names):
+            if key_number(id) != number:
+                continue
+            job = TableJob(self._directory, address, id, OutputSection())
+            stored = job.record()
+            if commit := job.stored_commit():
+                return commit
+            if stored:
+                return commit_of(make_manifest(stored.record), self._directory.url, job.committed_version())
+        return Commit(None, _lost_report(self._directory.url, key))
+
     def _recover(self, job: TableJob) -> Recovered:
         url = self._directory.url
         stored = job.record()
@@ -188,6 +225,21 @@ class TableLocation:
         return TableJob(self._directory, address, job, OutputSection())
 
 
+def _lost_report(url: str, key: str) -> RunReport:
+    """Return the report of a committed job whose manifest has been deleted."""
+    return RunReport(
+        outcome=RunOutcome.COMMITTED,
+        job_id=key,
+        committed_by=None,
+        output=url,
+        rows_read=None,
+        rows_inserted=None,
+        rows_updated=None,
+        rows_deleted=None,
+        rows_rejected=None,
+    )
+
+
 def _obstacle(job: TableJob, stored: TableRecord | None) -> str:
     """Return why `recover` cannot publish a job, or "". `gc` may delete the job in that case."""
     if stored is None or not job.directory.exists(job.gate):
@@ -197,6 +249,7 @@ def _obstacle(job: TableJob, stored: TableRecord | None) -> str:
         if snapshot is not None and snapshot.outcome(job.job):
             return ""
         try:
+            check_key(stored.record.key, snapshot, job.address)
             check_table(stored.target, stored.layout, snapshot, job.directory.url)
         except SpecError as error:
             return f"{error.message}; `jobrunner gc --delete` deletes the files of this run"

@@ -38,11 +38,13 @@ from jobrunner.commit.manifest import (
     Part,
     check_files,
     check_paths,
+    commit_of,
     make_manifest,
     with_all_files,
 )
 from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.commit.table.directory import TableDirectory
+from jobrunner.commit.table.keys import check_key, key_versions
 from jobrunner.errors import CommitRefused, CorruptData, JobrunnerError, SpecError, StageGone, StorageFailed
 from jobrunner.failpoints import failpoint
 from jobrunner.formats.lakehouse.formats import ADDRESS_FILE, open_table
@@ -60,6 +62,7 @@ from jobrunner.formats.lakehouse.table import (
     table_errors,
 )
 from jobrunner.ids import JobId
+from jobrunner.protocol.run_report import Commit
 from jobrunner.spec.settings import OutputSection
 from jobrunner.storage.urls import is_local, shown_url
 from jobrunner.system.files import write_atomically
@@ -93,6 +96,7 @@ class TableManifest(msgspec.Struct, frozen=True):
 
     manifest: Manifest
     committed_ms: int
+    version: int | None = None  # Of the table. None if its history had expired before this file was written.
 
     def __post_init__(self) -> None:
         check_paths(self.manifest, where=f"the manifest of {self.manifest.job}")
@@ -124,7 +128,6 @@ class TableJob:
         self.sentinel = f"{self.staging}/SUBMITTED"
         self.gate = f"{self.staging}/GATE"
         self.record_path = f"{self.staging}/COMMIT.json"
-        self._runs = f"{self.staging}/runs"
         self._transactions = f"{self.staging}/transactions"
         if address.kind == "iceberg":
             self.data = f"data/{job}"
@@ -141,6 +144,13 @@ class TableJob:
 
     def record(self) -> TableRecord | None:
         return read_json(self.directory, self.record_path, TableRecord)
+
+    def stored_commit(self) -> Commit | None:
+        """Return what the job's manifest says, or None if there is none. Raises CorruptData."""
+        stored = read_json(self.directory, self.manifest_path, TableManifest)
+        if stored is None:
+            return None
+        return commit_of(stored.manifest, self.directory.url, stored.version)
 
     # --- sentinels ---
 
@@ -182,17 +192,16 @@ class TableJob:
             raise CorruptData(f"{shown_url(str(error.filename))} is missing", url=self.directory.url) from error
         manifest = self._manifest(record)
         inspect = cache(lambda: self._inspect(target, record, manifest))
-        # Attempts claim their tokens, so two runs of a job id cannot share one.
-        first_token = min((winner.token for winner in record.winners), default=0)
-        run = f"{self._runs}/{first_token}"
+        new_version = None
 
         def commit(snapshot: Snapshot | None, mark: Mark) -> None:
+            nonlocal new_version
             failpoint("table.publish.loaded")
             self._refuse_if_aborted()
+            check_key(record.key, snapshot, self.address)
             layout, files = inspect()
             check_table(target, layout, snapshot, self.directory.url)
-            change = Change(target.mode, files)
-            self._refuse_other_runs(run)
+            change = Change(target.mode, files, versions=key_versions(self.job, record.key))
             if not self.directory.exists(self.record_path):
                 table_record = TableRecord(target, record, layout, _version_of(snapshot))
                 self.directory.put(self.record_path, msgspec.json.encode(table_record))
@@ -201,17 +210,14 @@ class TableJob:
                 self._refuse_if_aborted()
                 failpoint("table.publish.before")
                 if snapshot is None:
-                    open_table(self.address).create(mark, layout, self.directory.url, change)
+                    new_version = open_table(self.address).create(mark, layout, self.directory.url, change)
                 else:
-                    snapshot.commit(mark, change)
+                    new_version = snapshot.commit(mark, change)
             failpoint("table.publish.after")
 
         if self._transact(commit, "committed") == "aborted":
             raise CommitRefused(f"{self.address}: job {self.job} was aborted", url=self.directory.url)
-        stored = self.record()  # Another run with this job id may have made the commit.
-        if stored:
-            manifest = self._manifest(stored.record)
-        self._write_manifest(manifest)
+        self._write_manifest(manifest, new_version)
 
     @contextlib.contextmanager
     def _open_transaction(self, transaction: uuid.UUID) -> Iterator[None]:
@@ -243,14 +249,6 @@ class TableJob:
                 states[transaction] = match["state"]
         return states
 
-    def _refuse_other_runs(self, run: str) -> None:
-        """Let at most one of several clusters that run this job id proceed. Each writes before it reads."""
-        self.directory.put(run, b"publishing")
-        if any(path != run for path in self.directory.files(self._runs) if path.rpartition("/")[2].isdecimal()):
-            self._refuse_if_aborted()
-            message = f"{self.address}: another cluster is committing a job with the id {self.job}"
-            raise CommitRefused(message, url=self.directory.url)
-
     def _refuse_if_aborted(self) -> None:
         if not self.directory.exists(self.gate):
             if not self.directory.exists(self.sentinel):  # Cleanup has finished, and will not delete a late record.
@@ -261,11 +259,26 @@ class TableJob:
         manifest = make_manifest(record, lambda winner, file: self.data_path(file.file, winner.token))
         return msgspec.structs.replace(manifest, parts=[part for part in manifest.parts if part.records])
 
-    def _write_manifest(self, manifest: Manifest) -> None:
-        if not self.directory.exists(self.manifest_path):
-            self.directory.put(ADDRESS_FILE, msgspec.json.encode(self.address))
-            stored = TableManifest(manifest, time.time_ns() // 1_000_000)
-            self.directory.put(self.manifest_path, msgspec.json.encode(stored))
+    def _write_manifest(self, manifest: Manifest, version: int | None = None) -> None:
+        """Write the manifest of a committed job. Only the process that made the commit knows its `version`."""
+        if self.directory.exists(self.manifest_path):
+            return
+        if version is None:
+            version = self.committed_version()
+        self.directory.put(ADDRESS_FILE, msgspec.json.encode(self.address))
+        stored = TableManifest(manifest, time.time_ns() // 1_000_000, version)
+        self.directory.put(self.manifest_path, msgspec.json.encode(stored))
+
+    def committed_version(self) -> int | None:
+        """Search the table for the version with the job's rows. Raises StorageFailed."""
+        try:
+            with table_errors("read", self.address):
+                snapshot = open_table(self.address).load()
+                if snapshot is None:
+                    return None
+                return snapshot.version_committed_by(self.job)
+        except SpecError as error:
+            raise StorageFailed(error.message, url=self.directory.url) from error
 
     def _inspect(self, target: Target, record: CommitRecord, manifest: Manifest) -> tuple[Layout, list[DataFile]]:
         """Read the footers of the winners' files, and check them against the manifest and the layout."""

@@ -11,7 +11,7 @@ import msgspec
 
 from jobrunner.api.job import Job
 from jobrunner.dataset.operators import BatchesToCount, BatchesToOutput, Operator, ToCount, ToLines, ToOutput, ToPickles
-from jobrunner.dataset.plan import Joined, Limit, Node, Read, Sampled, Shuffle, topological
+from jobrunner.dataset.plan import Joined, Limit, Node, Read, Sampled, Shuffle, summary, topological
 from jobrunner.dataset.planning.branches import Branch, Stages
 from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.planning.on_records import Branches, RecordPlanner
@@ -61,7 +61,8 @@ def compile_job(
     for branch in branches:
         stage = stages.close(branch.then(_last_operator(sink, branch)))
         stages.builder.write(stage, format=format, schema=schema)
-    job = Job.from_graph(stages.builder.build(), **options)
+    graph = msgspec.structs.replace(stages.builder.build(), recipe=summary(plan.root))
+    job = Job.from_graph(graph, **options)
     check_loop_variables(job.graph.user_functions())
     return Compiled(job, stages.notes)
 

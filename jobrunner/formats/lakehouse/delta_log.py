@@ -64,7 +64,8 @@ from jobrunner.system.files import RealFiles
 LOG = "_delta_log"
 
 _MARKS: dict[Outcome, int] = {"aborted": 0, "committed": 1}
-_OUTCOME = "jobrunner.outcome"  # In the commit's info, for the table's history.
+_JOB = "jobrunner.job"  # Both are in the commit's info, for the table's history.
+_OUTCOME = "jobrunner.outcome"
 _ABSOLUTE = re.compile(r"[a-z][a-z0-9+.-]*:/")
 _ESCAPED_BYTES = re.compile(rb"(\\u00[0-9A-Fa-f]{2})+")  # See findings/delta_binary_partitions_escaped.sh.
 _READER_FEATURES = {
@@ -125,7 +126,7 @@ class DeltaLog(Table):
     def check_new(self, layout: Layout) -> None:
         Schema.from_arrow(layout.schema)
 
-    def create(self, mark: Mark, layout: Layout, location: str, change: Change) -> None:
+    def create(self, mark: Mark, layout: Layout, location: str, change: Change) -> int:
         columns = [field.column for field in layout.partition]
         create_table_with_add_actions(
             location,
@@ -138,6 +139,7 @@ class DeltaLog(Table):
             post_commithook_properties=_KEEP_LOG,
         )
         _sync_log(location, 0)
+        return 0
 
     def state_after(self, error: Exception) -> TransactionState:
         if is_local(self.address.name):
@@ -289,10 +291,16 @@ class _DeltaSnapshot(Snapshot):
             _sync_log(self.location, self.version)  # Its writer may have died before it could.
         return version
 
+    def version_committed_by(self, job: JobId) -> int | None:
+        for entry in self._table.history():
+            if (entry.get(_JOB), entry.get(_OUTCOME)) == (job, "committed"):
+                return int(entry["version"])
+        return None
+
     def is_placeholder(self) -> bool:
         return self.version == 0 and any(entry.get(_OUTCOME) == "aborted" for entry in self._table.history())
 
-    def commit(self, mark: Mark, change: Change) -> None:
+    def commit(self, mark: Mark, change: Change) -> int:
         actions: list[AddAction | RemoveAction] = [*_additions(change.added, self._partition)]
         if change.mode == "overwrite_partitions":
             actions += self._removals(change.added)
@@ -305,6 +313,7 @@ class _DeltaSnapshot(Snapshot):
             post_commithook_properties=_KEEP_LOG,
         )
         _sync_log(self.location, self.version + 1)
+        return self.version + 1
 
     def delete_unapplied(self, job: JobId, transactions: Collection[UUID]) -> None:
         """Do nothing: the only file of a transaction is its entry in the log."""
@@ -342,7 +351,7 @@ def _has_variant(declared: str | dict[str, Any]) -> bool:
 
 def _marked(mark: Mark, change: Change) -> CommitProperties:
     """Return the properties of a commit without retries. Its transactions have no timestamp, so they never expire."""
-    info = {"jobrunner.job": mark.job, _OUTCOME: mark.outcome}
+    info = {_JOB: mark.job, _OUTCOME: mark.outcome}
     transactions = [Transaction(mark.job, _MARKS[mark.outcome])]
     transactions += [Transaction(VERSION_PREFIX + name, version) for name, version in change.versions.items()]
     return CommitProperties(info, max_commit_retries=0, app_transactions=transactions)

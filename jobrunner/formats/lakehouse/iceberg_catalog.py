@@ -220,7 +220,7 @@ class IcebergCatalog(Table):
             raise SpecError(f"partition_by: found {' and '.join(map(str, repeated))}, allowed: one of them")
         new_table_metadata(*_definition(layout), UNSORTED_SORT_ORDER, "unused")
 
-    def create(self, mark: Mark, layout: Layout, location: str, change: Change) -> None:
+    def create(self, mark: Mark, layout: Layout, location: str, change: Change) -> int:
         name = self.address.name
         namespace = name.rpartition(".")[0]
         if not self._has_namespace(namespace):
@@ -233,11 +233,11 @@ class IcebergCatalog(Table):
         created = _arrow_schema(transaction.table_metadata.schema())
         if reason := mismatch(list(layout.schema), list(created)):
             raise SpecError(f"the catalog would create {self.address} with another schema: {reason}")
-        self.commit(transaction, mark, change, removed=[])
+        return self.commit(transaction, mark, change, removed=[])
 
     def commit(
         self, transaction: Transaction, mark: Mark, change: Change, *, removed: Sequence[manifest.DataFile]
-    ) -> None:
+    ) -> int:
         """Commit one snapshot and the mark. The names of the snapshot's metadata files contain the transaction's id."""
         summary = {_JOB: mark.job, _OUTCOME: mark.outcome, _TRANSACTION: str(mark.transaction)}
         update = transaction.update_snapshot(summary)
@@ -253,6 +253,7 @@ class IcebergCatalog(Table):
         versions = {VERSION_PREFIX + name: str(version) for name, version in change.versions.items()}
         transaction.set_properties({_MARK + mark.job: mark.outcome, **versions})
         self._write(transaction.commit_transaction)
+        return producer.snapshot_id
 
     def state_after(self, error: Exception) -> TransactionState:
         if self.address.catalog_file:
@@ -468,11 +469,18 @@ class _IcebergSnapshot(Snapshot):
             return None
         return int(version)
 
+    def version_committed_by(self, job: JobId) -> int | None:
+        for snapshot in self._table.snapshots():
+            summary = snapshot.summary
+            if summary is not None and (summary[_JOB], summary[_OUTCOME]) == (job, "committed"):
+                return snapshot.snapshot_id
+        return None
+
     def is_placeholder(self) -> bool:
         summaries = [snapshot.summary for snapshot in self._table.snapshots()]
         return len(summaries) == 1 and summaries[0] is not None and summaries[0][_OUTCOME] == "aborted"
 
-    def commit(self, mark: Mark, change: Change) -> None:
+    def commit(self, mark: Mark, change: Change) -> int:
         check_no_plugin(self._address, self._table.properties)
         old = []
         if change.mode in OVERWRITING:
@@ -481,7 +489,7 @@ class _IcebergSnapshot(Snapshot):
             written = {_partition_record(file) for file in change.added}
             old = [file for file in old if file.partition in written]
         self._table.metadata.properties[RETRIES] = "0"  # Only in memory. Inside the transaction, it would be too late.
-        self._owner.commit(self._table.transaction(), mark, change, removed=old)
+        return self._owner.commit(self._table.transaction(), mark, change, removed=old)
 
     def delete_unapplied(self, job: JobId, transactions: Collection[UUID]) -> None:
         summaries = [snapshot.summary for snapshot in self._table.snapshots() if snapshot.summary is not None]

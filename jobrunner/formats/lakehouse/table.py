@@ -155,15 +155,19 @@ class Snapshot(ABC):
         """
 
     @abstractmethod
+    def version_committed_by(self, job: JobId) -> int | None:
+        """Search the table's history for the version with a job's rows. Return None if that entry has expired."""
+
+    @abstractmethod
     def is_placeholder(self) -> bool:
         """Return True if the table was only created to abort a job. Mode "error" treats it as absent."""
 
     @abstractmethod
-    def commit(self, mark: Mark, change: Change) -> None:
+    def commit(self, mark: Mark, change: Change) -> int:
         """Apply the change and add the job's mark in one transaction, provided that this is still the latest version.
 
-        The library must not retry on a later version, which may have the job's mark, and must delete nothing. After
-        any other exception than SpecError, the commit may have happened, or may happen later.
+        Return the new version. The library must not retry on a later version, which may have the job's mark, and must
+        delete nothing. After any other exception than SpecError, the commit may have happened, or may happen later.
         """
 
     @abstractmethod
@@ -190,7 +194,7 @@ class Table(ABC):
         """Raise the error with which `create` would reject this layout. Does no I/O."""
 
     @abstractmethod
-    def create(self, mark: Mark, layout: Layout, location: str, change: Change) -> None:
+    def create(self, mark: Mark, layout: Layout, location: str, change: Change) -> int:
         """Like `Snapshot.commit`, provided that the table still does not exist."""
 
     @abstractmethod

@@ -254,6 +254,9 @@ def _submit(state: MasterState, command: Submit) -> Result:
     submit = command.job
     if submit.job in state.jobs:
         return True
+    if submit.report is not None:
+        state.add_idle_run(submit)
+        return False
     try:
         check_stages(submit.stages)
     except SpecError as error:

@@ -409,6 +409,8 @@ def _end_commit_task(
     is_killed = job.error is not None and job.error.kind == KILL_ERROR
     if event == JobEvent.WITHDRAWN and is_killed:
         event = JobEvent.WITHDRAWN_AFTER_KILL
+    if event in (JobEvent.PUBLISHED, JobEvent.PUBLISHED_AFTER_ALL):
+        job.report = item.report
     state.move_job(job, event)
     return Verdict.ACCEPTED
 

@@ -337,6 +337,8 @@ class Requests:
         for spec in message.stages:
             if spec.tasks > limits.tasks_max:
                 raise Refused(f"stage {spec.name} has {spec.tasks} tasks: limits.tasks_max is {limits.tasks_max}")
+        if message.report is not None:  # It needs no slot, lock or follow-up.
+            return Submitted(message.job, await self._master.propose(Submit(message)))
         if message.job not in self._master.state.jobs:
             self._check_new(message)
         for spec in message.stages:

@@ -35,6 +35,7 @@ from jobrunner.protocol.client import (
     SubmitWithBlobs,
 )
 from jobrunner.protocol.cluster import AddMaster, DrainWorker
+from jobrunner.protocol.run_report import RunReport
 from jobrunner.protocol.values import INPUT_PATHS_MAX, KEYS_MAX, PARTITIONS_MAX, EndCause, Weights
 from jobrunner.protocol.worker import (
     BlockOffer,
@@ -52,6 +53,7 @@ from jobrunner.protocol.worker import (
 )
 from jobrunner.rpc.address import parse_host_port
 from jobrunner.spec.column_types import is_schema
+from jobrunner.spec.job_key import KEY_CHARS_MAX, JobKey
 
 NAME_CHARS_MAX = 1_024  # For job names, users, hosts, addresses and keys.
 URL_CHARS_MAX = 8_192
@@ -108,8 +110,14 @@ def _check_job(job: SubmitJob) -> None:
     _check_lengths(URL_CHARS_MAX, {"output": job.output, "output.external_lock": job.lock_service})
     _check_lengths(_ID_CHARS_MAX, {"plan": job.plan, "code": job.code})
     _check_amounts("resources", job.resources)
-    _check_range("number of stages", len(job.stages), 1, STAGES_MAX)
-    check_stages(job.stages)
+    if job.key is not None:
+        _check_key(job.key)
+    if job.report is None:
+        _check_range("number of stages", len(job.stages), 1, STAGES_MAX)
+        check_stages(job.stages)
+    else:
+        _check_range("number of stages", len(job.stages), 0, 0)
+        _check_run_report(job.report)
     for spec in job.stages:
         _check_lengths(_ID_CHARS_MAX, {"locations": spec.locations})
     _check_range("number of large blobs", len(job.large_blobs), 0, _LARGE_BLOBS_MAX)
@@ -119,6 +127,16 @@ def _check_job(job: SubmitJob) -> None:
         _check_lengths(NAME_CHARS_MAX, {"stage": name, "label": label})
     for path in job.rules.inputs:
         _check_lengths(URL_CHARS_MAX, {"input": path.url})
+
+
+def _check_key(key: JobKey) -> None:
+    _check_lengths(KEY_CHARS_MAX, {"job_id": key.text})
+    _check_lengths(_ID_CHARS_MAX, {"inputs": key.inputs, "params": key.params, "code": key.code})
+
+
+def _check_run_report(report: RunReport) -> None:
+    _check_lengths(KEY_CHARS_MAX, {"job_id": report.job_id or "", "job": report.committed_by or ""})
+    _check_lengths(URL_CHARS_MAX, {"output": report.output})
 
 
 def _check_job_with_blobs(message: SubmitWithBlobs) -> None:

@@ -30,6 +30,7 @@ from jobrunner.protocol.client import (
     StageSpec,
     SubmitJob,
 )
+from jobrunner.protocol.run_report import RunReport
 from jobrunner.protocol.tally import JobTally
 from jobrunner.protocol.values import OutputFile, Share, TaskKind
 from jobrunner.protocol.worker import Denial, combine_digests
@@ -285,6 +286,7 @@ class JobRecord(msgspec.Struct):
     exclusions: Exclusions = msgspec.field(default_factory=Exclusions)
     # Worker losses of each unfinished task. The list is empty if the task was only queued at the lost worker.
     losses: TaskLosses = msgspec.field(default_factory=dict)
+    report: RunReport | None = None  # From the publisher.
 
     def __post_init__(self) -> None:
         if not self.stages:

@@ -537,6 +537,16 @@ class MasterState:
             self.totals.add_attempts(job)
             self._free_resources(job)
 
+    def add_idle_run(self, submit: SubmitJob) -> None:
+        """Record a run that had nothing to do, so that clients can wait for it and see it like any other."""
+        job = JobRecord(
+            submit, JobPhase.COMMITTED_CLEAN, submitted_ms=self.at_ms, finished_ms=self.at_ms, report=submit.report
+        )
+        job.add_event(self.at_ms, job.state, cause="there was nothing to run")
+        self.jobs[submit.job] = job
+        self.ended_counts[job.state] = self.ended_counts.get(job.state, 0) + 1
+        self.totals.add_end(job, self.at_ms)
+
     def index_job(self, job: JobRecord) -> None:
         """Update `active`, `queued`, `setup_queues` and `begun` to match a job's phase."""
         id = job.submit.job

@@ -36,6 +36,7 @@ from jobrunner.master.state.tasks import RUN_FIELDS, AssignedAttempt, PartitionS
 from jobrunner.notifications.outbox import NotificationOutbox
 from jobrunner.protocol.client import AttemptInfo, JobError, OutputTotals, StageSpec, SubmitJob
 from jobrunner.protocol.locks import Forced, KeyChange, KeyValue
+from jobrunner.protocol.run_report import RunReport
 from jobrunner.protocol.tally import JobTally
 
 VERSION = 1
@@ -98,6 +99,7 @@ class _Job(_Part, frozen=True):
     lacks_lock: bool
     exclusions: Exclusions
     losses: TaskLosses
+    report: RunReport | None
 
 
 class _Lock(_Part, frozen=True):
@@ -248,6 +250,7 @@ def _job(job: JobRecord) -> _Job:
         lacks_lock=job.lacks_lock,
         exclusions=job.exclusions,
         losses=job.losses,
+        report=job.report,
     )
 
 
@@ -371,6 +374,7 @@ def _restore_job(saved: _Job) -> JobRecord:
         lacks_lock=saved.lacks_lock,
         exclusions=saved.exclusions,
         losses=saved.losses,
+        report=saved.report,
     )
 
 

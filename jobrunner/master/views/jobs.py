@@ -34,10 +34,13 @@ from jobrunner.protocol.client import (
     HistoryEvent,
     JobError,
     JobsFound,
+    JobState,
     Keeping,
     ListJobs,
+    OutputTotals,
 )
 from jobrunner.protocol.cluster import Draining
+from jobrunner.protocol.run_report import RunOutcome, make_report
 from jobrunner.protocol.status import (
     Changes,
     ClusterHistory,
@@ -163,12 +166,24 @@ def _with_outcome(status: JobStatus, job: JobRecord) -> JobStatus:
     """Add the end time and the error of a job that has ended."""
     assert job.finished_ms is not None
     status = replace(status, finished_at=rfc3339(job.finished_ms), error=job.error)
+    if job.state is JobState.COMMITTED:
+        status = _with_report(status, job)
     if not job.cleanup_error:
         return status
     abandoned = f"cleanup was abandoned: {job.cleanup_error}"
     if job.error is None:
         return replace(status, warnings=(*status.warnings, abandoned))
     return replace(status, error=replace(job.error, message=f"{job.error.message} (and {abandoned})"))
+
+
+def _with_report(status: JobStatus, job: JobRecord) -> JobStatus:
+    submit = job.submit
+    report = job.report
+    if report is None:  # Only a retraction found the job published, and another job had replaced its output by then.
+        report = make_report(submit.job, submit.key, submit.output, job.counters, rows_written=job.written.records)
+    if report.outcome is not RunOutcome.COMMITTED:  # Its own files were discarded.
+        return replace(status, report=report, written=OutputTotals())
+    return replace(status, report=report)
 
 
 def fit_status(status: JobStatus, bytes_max: int) -> JobStatus:
@@ -261,6 +276,7 @@ def _job_filter(request: ListJobs) -> Callable[[JobRecord], bool]:
             and request.user in ("", submit.user)
             and (not request.states or job.state in request.states)
             and (not request.name or has_name(submit.name) is not None)
+            and (request.repeated_by is None or request.repeated_by.is_repeat_of(submit.key))
         )
 
     return wanted

@@ -30,6 +30,7 @@ from jobrunner.protocol.host import is_loopback
 from jobrunner.protocol.run_options import SubmitOptions, declared, flag_of, is_required, resolve_options
 from jobrunner.protocol.status import ClusterInfo
 from jobrunner.rpc.address import split_address
+from jobrunner.spec.job_key import KEY_CHARS_MAX
 from jobrunner.spec.settings_file import dump_toml
 from jobrunner.storage.urls import is_local
 from jobrunner.system.hash_seed import environment_with_hash_seed
@@ -47,17 +48,18 @@ _WRONG_WORKER = 409  # The request is invalid on this host but may be valid on a
 _SUBMIT_PROGRAM = "import json, sys; sys.argv[1:] = json.load(sys.stdin); from jobrunner.cli import main; main()"
 _ERROR = re.compile(r"^jobrunner: (.*)$", re.MULTILINE)
 
-JobText = Annotated[
-    str,
-    msgspec.Meta(
-        pattern=GIVEN_JOB_ID_PATTERN,
-        description="Job id, as j-… or a UUID.",
-    ),
-]
+JobText = Annotated[str, msgspec.Meta(pattern=GIVEN_JOB_ID_PATTERN, description="The id of a run, as j-… or a UUID.")]
 
 
 class _JobFields(Parameters, frozen=True):
-    id: Annotated[JobText, msgspec.Meta(description="A new UUID. Resubmitting with the same id is idempotent.")]
+    id: Annotated[
+        str,
+        msgspec.Meta(
+            min_length=1,
+            max_length=KEY_CHARS_MAX,
+            description="The option `job_id`: any text, such as a UUID, that makes the request safe to repeat.",
+        ),
+    ]
     target: Annotated[
         str,
         msgspec.Meta(
@@ -129,7 +131,7 @@ async def submit_at_worker(source: Source, body: SubmitBody) -> JobId:
         raise Unavailable("no worker is alive: one must import the job's module")
     if all(isinstance(failure, SpecError) for failure in failures):
         raise failures[-1]
-    raise Unknown(f"{failures[-1]}; submitting again with id {body.id} is safe")
+    raise Unknown(f"{failures[-1]}; submitting again with id {body.id!r} is safe")
 
 
 async def handle_submit(config: "AgentConfig", masters: tuple[str, ...], data: bytes) -> tuple[int, str]:

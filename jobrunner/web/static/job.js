@@ -136,6 +136,8 @@ function failure(job, { attempts = [] }) {
 
 const flow = (job, now) => facts([
   ["Waiting", waiting(job, now).replace(/^waiting /, "")],
+  ["Job ID", job.job_id],
+  ["Outcome", job.report && job.report.outcome !== "committed" ? `${job.report.outcome}: this run changed nothing` : ""],
   ["Input", job.sources?.join(", ")],
   ["Output", html`${job.output} <small>${written(job) || (job.error ? "nothing was written" : "")}</small>`],
   ["Excluded", (job.excluded ?? []).map(excluded).join("; ")],

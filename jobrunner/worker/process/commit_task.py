@@ -14,6 +14,7 @@ from contextlib import contextmanager
 
 import msgspec
 
+from jobrunner.commit.committer import retract_job
 from jobrunner.commit.directory.disk import DEFINITE
 from jobrunner.commit.registry import committer_for
 from jobrunner.errors import CommitRefused, JobrunnerError, StageGone, StorageFailed
@@ -37,14 +38,16 @@ def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskDone:
     committer = committer_for(plan)
     outcome = "done"
     detail = ""
+    report = None
     try:
         if start.kind is TaskKind.SETUP:
             committer.set_up()
         elif start.kind is TaskKind.PUBLISH:
-            committer.publish(msgspec.msgpack.decode(run.outputs[0].read(), type=Winners, strict=False))
+            winners = msgspec.msgpack.decode(run.outputs[0].read(), type=Winners, strict=False)
+            report = committer.publish(winners)
             _delete_checkpoint(plan)
         elif start.kind is TaskKind.RETRACT:
-            outcome = committer.retract()
+            outcome, report = retract_job(committer, plan)
         else:
             assert start.kind is TaskKind.CLEANUP, start.kind
             if not committer.clean_up():
@@ -53,7 +56,7 @@ def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskDone:
         if start.kind is TaskKind.PUBLISH and getattr(error.__cause__, "errno", None) in _OF_THIS_HOST:
             raise StorageFailed(error.message, url=plan.output.url) from error
         outcome, detail = "refused", str(error)
-    return CommitTaskDone(start.attempt, start.token, outcome, detail)
+    return CommitTaskDone(start.attempt, start.token, outcome, detail, report=report)
 
 
 def _delete_checkpoint(plan: JobPlan) -> None:

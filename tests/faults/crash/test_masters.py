@@ -15,7 +15,6 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from jobrunner.ids import parse_job_id
 from jobrunner.master.state.commands import EndSession
 from jobrunner.protocol.status import JobStatus, MasterInfo
 from jobrunner.protocol.values import EndCause
@@ -254,21 +253,24 @@ def command(words: list[str], **env: str) -> "subprocess.CompletedProcess[str]":
 
 @pytest.mark.parametrize("point", ["client.submit.before", "client.submit.after"])
 def test_client_killed_during_submission_can_resubmit(patient: Testbed, point: str) -> None:
-    """The client cannot know whether the job was accepted. Resubmitting with the same id yields exactly one job."""
+    """The client cannot know whether the job was accepted. Resubmitting with the same key runs it exactly once."""
     output, id = patient.new_output(), str(uuid.uuid4())
     words = ["submit", f"{JOBS}:wordcount", str(patient.text.directory), "--output", str(output), "--job-id", id,
              "--reducers", "3", "--dir", str(patient.cluster.directory)]  # fmt: skip
     killed = command(words, JOBRUNNER_FAILPOINTS=f"{point}=kill")
     assert killed.returncode == -signal.SIGKILL, killed
     assert not killed.stdout
-    job = parse_job_id(id)
-    assert (job in {each.id for each in patient.cluster.client.jobs()}) == (point == "client.submit.after")
+
+    def runs() -> list[str]:
+        return [each.id for each in patient.cluster.client.jobs() if each.job_id == id and each.stages]
+
+    assert len(runs()) == (point == "client.submit.after")
     again = command(words)
-    assert (again.returncode, again.stdout.strip()) == (0, job), again
-    waited = command(["wait", job, "--timeout", "60", "--dir", str(patient.cluster.directory)])
+    assert again.returncode == 0, again
+    waited = command(["wait", again.stdout.strip(), "--timeout", "60", "--dir", str(patient.cluster.directory)])
     assert waited.returncode == 0, waited
+    (job,) = runs()
     patient.check(patient.cluster.client.job(job))
-    assert [each.id for each in patient.cluster.client.jobs()].count(job) == 1
 
 
 # --- embedded runs ----------------------------------------------------------------------------------------------------

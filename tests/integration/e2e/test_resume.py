@@ -110,7 +110,7 @@ def command_in(message: str, marker: str) -> list[str]:
 
 def test_typo_in_reducer_is_replayed_and_resumed_with_the_printed_commands(home: Home) -> None:
     home.edit("sum(number", "sun(number")
-    _, err = home.run(*home.job(), "--masters", 1, "--job-id", "0" * 31 + "1", status=1)
+    _, err = home.run(*home.job(), "--masters", 1, "--job-id", "night-1", status=1)
     assert list((home.path / "results").iterdir()) == []
     assert home.cache.stat().st_mode & 0o777 == 0o700
     home.edit("sun(number", "sum(number")
@@ -120,6 +120,7 @@ def test_typo_in_reducer_is_replayed_and_resumed_with_the_printed_commands(home:
     out, err = home.run(*command_in(err, "to resume it: "), "--json")
     status = json.loads(out)
     assert f"{FILES} of {FILES} in map" in err and "the reduce function changed" in err
+    assert (status["report"]["job_id"], status["report"]["outcome"]) == ("night-1", "committed")
     assert [stage["reused"] for stage in status["stages"]] == [FILES, 0]
     assert (home.calls, home.totals, status["counters"]["lines"]) == ([*range(FILES)], TOTALS, FILES)
     assert list(home.cache.iterdir()) == []

@@ -5,11 +5,12 @@ Every case runs on the local disk and on a real S3 server. The tables' own libra
 
 import contextlib
 import os
+import shutil
 import signal
 import sqlite3
 import uuid
 from collections.abc import Iterator
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -18,15 +19,16 @@ import pytest
 import s3fs
 
 import jobrunner as jr
+from jobrunner.commit.committer import retract_job
 from jobrunner.commit.recovery import RecoveryOutcome
 from jobrunner.commit.registry import committer_at
-from jobrunner.errors import CommitRefused, CorruptData, Refused, SpecError, StageGone, StorageFailed
+from jobrunner.errors import CommitRefused, CorruptData, Refused, StageGone, StorageFailed
 from jobrunner.failpoints import NAMES
 from jobrunner.formats.lakehouse import iceberg_catalog
 from jobrunner.formats.lakehouse.formats import open_table
 from jobrunner.formats.lakehouse.table import Change, Mark
 from jobrunner.ids import job_id_from_number
-from jobrunner.protocol.worker import Winners
+from jobrunner.protocol.run_report import RunReport
 from jobrunner.spec.settings import Settings
 from jobrunner.submission.leftovers import clean_up_leftovers
 from tests.support.tables import KINDS, Lake, Process, TableWrite, in_order
@@ -416,33 +418,6 @@ def test_missing_or_damaged_file_is_not_committed(lake: Lake) -> None:
 
 
 @pytest.mark.parametrize("lake", PLACES[::2], indirect=True)
-def test_job_id_is_committed_only_once(lake: Lake) -> None:
-    lake.submit(number=7).run(OLD).finish()
-    with pytest.raises(SpecError, match="already committed"):
-        lake.submit(number=7)
-
-
-@pytest.mark.parametrize("lake", ["delta-disk"], indirect=True)
-@pytest.mark.parametrize("step", ["table.publish.before", "table.publish.after"])
-def test_one_job_id_on_two_clusters_keeps_the_committed_files(lake: Lake, step: str) -> None:
-    lake.write(OLD)
-    first, second = lake.submit(number=7).run(NEW), lake.submit(number=7)
-    second.winners = Winners([second.attempt(NEW, attempt=1)], {})
-    with Process(first.publish, f"{step}=pause") as paused:
-        paused.wait_until_paused()
-        if step.endswith("after"):
-            second.finish()
-        else:
-            with pytest.raises(CommitRefused, match="another cluster"):
-                second.publish()
-            assert second.abort() == "withdrawn"
-        paused.resume()
-        assert paused.wait() == (0 if step.endswith("after") else 3)
-    assert lake.rows() == in_order(OLD + NEW if step.endswith("after") else OLD)
-    lake.assert_clean()
-
-
-@pytest.mark.parametrize("lake", PLACES[::2], indirect=True)
 def test_overwriting_own_input_does_not_lose_a_concurrent_append(lake: Lake) -> None:
     lake.write(OLD)
     job = lake.submit("overwrite", reads=True).run(NEW)
@@ -463,3 +438,95 @@ def test_host_without_the_sqlite_catalog_takes_no_part(lake: Lake, tmp_path: Pat
         with pytest.raises(StageGone, match="SQLite catalog"):
             step()
     assert not list(tmp_path.glob("catalog.db*"))
+
+
+# --- keys ---
+
+
+def version_of(lake: Lake) -> int:
+    return lake.table().version() if lake.kind == "delta" else lake.table().current_snapshot().snapshot_id
+
+
+def end_of(job: TableWrite) -> RunReport:
+    """Take a job through its remaining steps, as its masters would."""
+    try:
+        report = job.committer.publish(job.winners)
+    except CommitRefused:
+        outcome, report = retract_job(job.committer, job.plan)
+        assert outcome == "published"
+    job.committer.clean_up()
+    return report
+
+
+@pytest.mark.parametrize(
+    ("lake", "step", "mode"),
+    matrix(
+        PUBLISH,
+        MODES,
+        ci=[
+            "delta-disk loaded error",
+            "delta-disk after append",
+            "iceberg-disk before append",
+            "iceberg-s3 after error",
+        ],
+    ),
+    indirect=["lake"],
+)
+def test_repeat_of_killed_publisher_commits_once(lake: Lake, step: str, mode: str) -> None:
+    if mode != "error":
+        lake.write(OLD, partition_by=["day"])
+    first = lake.submit(mode, partition_by=["day"], key="night").run(NEW)
+    assert Process(first.publish, f"{step}=kill").wait() == -signal.SIGKILL
+    found = lake.find_commit("night")
+    assert (found is None) == step.endswith("loaded")
+    report = found.report if found else end_of(lake.submit(mode, partition_by=["day"], key="night").run(NEW))
+    assert (report.rows_inserted, report.table_version) == (2, version_of(lake))
+    assert end_of(first).repeated() == report.repeated()  # Its masters were only paused.
+    assert lake.rows() == in_order(AFTER[mode]) and version_of(lake) == report.table_version
+    lake.assert_clean()
+
+
+@pytest.mark.parametrize(
+    ("lake", "step", "mode"),
+    matrix(PUBLISH, MODES, ci=["delta-disk before append", "iceberg-disk after append", "iceberg-disk before error"]),
+    indirect=["lake"],
+)
+def test_two_clusters_with_one_key_commit_once(lake: Lake, step: str, mode: str) -> None:
+    if mode != "error":
+        lake.write(OLD, partition_by=["day"])
+    first, second = [lake.submit(mode, partition_by=["day"], key="night").run(NEW) for _ in range(2)]
+    winner = first if step.endswith("after") else second
+    with Process(first.publish, f"{step}=pause") as paused:
+        paused.wait_until_paused()
+        reports = {second: end_of(second)}
+        paused.resume()
+        assert paused.wait() == (0 if winner is first else 3)
+    reports[first] = end_of(first)
+    assert reports[first].repeated() == reports[second].repeated()
+    assert [job for job, report in reports.items() if report.outcome == "committed"] == [winner]
+    assert lake.rows() == in_order(AFTER[mode])
+    lake.assert_clean()
+
+
+@pytest.mark.parametrize("lake", PLACES[::2], indirect=True)
+def test_table_remembers_keys_after_its_history_is_gone(lake: Lake) -> None:
+    report = end_of(lake.submit(key="monday").run(OLD))
+    assert lake.submit(key="failed").run(LATER).abort() == "withdrawn"
+    end_of(lake.submit(key="tuesday").run(NEW))
+    table = lake.table()
+    if lake.kind == "delta":
+        table.alter.set_table_properties({"delta.logRetentionDuration": "interval 0 seconds"})
+        table.optimize.compact()
+        table.vacuum(retention_hours=0, enforce_retention_duration=False, dry_run=False, full=True)
+        table.create_checkpoint()
+        table.cleanup_metadata()
+        assert not any(path.endswith(f"{0:020}.json") for path in lake.files())
+    else:
+        table.overwrite(table.scan().to_arrow())
+        table.maintenance.expire_snapshots().older_than(datetime.now(UTC) + timedelta(days=1)).commit()
+        assert len(lake.table().snapshots()) == 1
+    assert lake.find_commit("monday").report == report
+    assert lake.find_commit("failed") is None
+    shutil.rmtree(Path(lake.location, "_jobrunner"))
+    lost = lake.find_commit("monday")
+    assert (lost.key, lost.report.rows_inserted) == (None, None)

@@ -45,8 +45,11 @@ def test_job_from_installed_module_can_be_submitted(cluster: WebCluster) -> None
             "output": str(output), "user": "hook"}  # fmt: skip
     status, job, headers = cluster.ask("jobs", body, master=1)
     assert (status, job["user"], headers["location"]) == (201, "hook", f"jobs/{job['id']}"), job
-    assert cluster.ask("jobs", body, master=2)[1]["id"] == job["id"]
-    cluster.cluster.client.job(job["id"]).wait()
+    again = cluster.ask("jobs", body, master=2)[1]
+    assert cluster.cluster.client.job(again["id"]).wait().report.committed_by == job["id"]
+    status, later, _ = cluster.ask("jobs", body)
+    assert (status, later["state"], later["job_id"]) == (201, "committed", body["id"])
+    assert (later["report"]["outcome"], later["report"]["committed_by"]) == ("already committed", job["id"])
     assert (output / "_SUCCESS").exists()
     wrong = body | {"id": str(uuid.uuid4()), "target": "known_jobs:nothing"}
     cluster.cluster.client.drain_worker(0)  # The only worker takes no tasks, but still imports modules.

@@ -19,9 +19,10 @@ def make_commit(
     commit: str | None = None,
     conditions: bool = True,
     can_withdraw: bool = True,
+    key: str = "",
 ) -> ObjectStoreCommitter:
     capabilities = {"can_create": conditions, "can_swap": conditions, "can_withdraw": can_withdraw}
-    plan = make_plan(number, f"s3://{path}", if_exists, commit or store.kind, **capabilities)
+    plan = make_plan(number, f"s3://{path}", if_exists, commit or store.kind, key=key, **capabilities)
     return ObjectStoreCommitter(plan, store=store, sleep=no_sleep)
 
 

@@ -28,13 +28,12 @@ def test_submit_prints_only_job_id(masters: FakeMasters) -> None:
 
 def test_submit_forwards_every_argument(masters: FakeMasters) -> None:
     """A dropped argument would only show up as wrong output."""
-    id = "00000000-0000-0000-0000-000000000005"
     invoke(
         *("submit", "wordcount.py", "in.txt", "--input", "wordcount.py", "--output", "out", "--reducers", "7"),
-        *("--param", "a=b=c", "--job-id", id, "--set", "input.split_bytes=1"),
+        *("--param", "a=b=c", "--job-id", "night 5", "--set", "input.split_bytes=1"),
     )
     (job,) = (message for message in masters.received if isinstance(message, SubmitJob))
-    assert (job.job, job.name, job.stages[1].tasks) == (job_id_from_number(5), "wordcount", 7)
+    assert (job.key.text, job.name, job.stages[1].tasks) == ("night 5", "wordcount", 7)
 
 
 def test_run_json_prints_only_one_object_to_stdout(masters: FakeMasters) -> None:
@@ -174,7 +173,7 @@ def test_invalid_arguments_print_one_line_and_submit_nothing(masters: FakeMaster
         ([*good, "--reducers", "0"], "reducers: found 0, allowed: at least 1"),
         ([*good, "--if-exists", "append"], "if_exists: found 'append', allowed: error, replace"),
         ([*good, "--param", "x"], "--param: found 'x', allowed: NAME=VALUE"),
-        ([*good, "--job-id", "x"], "not a job id: 'x'"),
+        ([*good, "--job-id", ""], "job_id: found '', allowed: text of 1 to 200"),
         (["submit", "wordcount.py", "--output", "out"], "input: found none"),
         (["submit", "wordcount.py", "no1", "no2", "--output", "out"], "no1"),
         (["submit", "wordcount.py", "in.txt", "--output", "in.txt"], "in.txt"),

@@ -61,6 +61,8 @@ def test_status_json_matches_contract() -> None:
             }
         ],
         "skew": None,
+        "job_id": None,
+        "report": None,
         "counters": {"lines": 5},
         "phases": {},
         "notes": {"warnings": {}, "params_read": {}, "params_unset": {}, "bad_records": {}, "undecodable_lines": {}},

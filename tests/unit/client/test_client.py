@@ -131,7 +131,7 @@ def test_invalid_job_sends_nothing(client: Client, masters: FakeMasters, text: P
         {"input": tmp_path / "none", "output": tmp_path / "out"},
         {"input": text, "output": text},
         {"input": text, "output": tmp_path / "out", "reducers": 0},
-        {"input": text, "output": tmp_path / "out", "job_id": "x"},
+        {"input": text, "output": tmp_path / "out", "job_id": "x" * 201},
     ):
         with pytest.raises(SpecError):
             client.submit(WORDCOUNT, **words_)  # type: ignore[arg-type]
@@ -142,20 +142,20 @@ def test_resubmission_with_same_id_is_idempotent(
     client: Client, masters: FakeMasters, text: Path, tmp_path: Path
 ) -> None:
     """After a lost response, the job's own output may already exist, which must not be an error."""
-    id = "00000000-0000-0000-0000-000000000009"
+    id = "night 9"
     first = client.submit(WORDCOUNT, input=text, output=tmp_path / "out", job_id=id)
     (tmp_path / "out").mkdir()
     (tmp_path / "out" / "part-00000.txt").write_text("x")
     assert client.submit(WORDCOUNT, input=text, output=tmp_path / "out", job_id=id).id == first.id
-    assert submitted(masters).job == job_id_from_number(9)
+    assert submitted(masters).job == first.id
 
 
 def test_unknown_outcome_error_includes_job_id(
     client: Client, masters: FakeMasters, text: Path, tmp_path: Path
 ) -> None:
-    """The caller needs the id to retry."""
+    """The caller needs the id to find out."""
     masters.fail_submit = Unknown("no answer")
-    with pytest.raises(Unknown, match="submitting again with job id j-") as caught:
+    with pytest.raises(Unknown, match="`jobrunner status j-") as caught:
         client.submit(WORDCOUNT, input=text, output=tmp_path / "out")
     assert caught.value.fields["job"] in masters.jobs
 

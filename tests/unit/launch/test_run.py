@@ -51,7 +51,7 @@ class FakeCluster:
     def on_crash_loop(self, callback: Callable[[str], None]) -> None:
         pass
 
-    def begin_job(self, job: str, output: str, *, is_unique: bool) -> None:
+    def begin_job(self, job: str, output: str) -> None:
         pass
 
     def wait_for_masters(self) -> None:
@@ -285,7 +285,7 @@ def test_leftovers_of_killed_run_are_deleted(
 ) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     Path("jobrunner-run").mkdir()
-    record_job(tmp_path / "jobrunner-run", job_id_from_number(2), str(tmp_path / "data/out"), is_unique=True)
+    record_job(tmp_path / "jobrunner-run", job_id_from_number(2), str(tmp_path / "data/out"))
     commit = commit_fixtures.make_commit(tmp_path / "data/out", 2)
     commit_fixtures.prepare(commit)
     assert Path(commit.paths.staging).exists()

@@ -32,7 +32,8 @@ def built(
     reduce = Sum() if foldable else max
     job = Job(steps=steps or [Step(map=len, reduce=reduce if reducers else None)], name="n")
     params = {"b": "2", "a": "1"}
-    request = make_request(job, input="in", output="out", params=params, job_id=job_id_from_number(9), user="u")
+    request = make_request(job, input="in", output="out", params=params, user="u")
+    request = msgspec.structs.replace(request, job=job_id_from_number(9))
     files = [InputFile(f"file:///in/{index}", size, 1) for index, size in enumerate(sizes)]
     settings = settings or Settings(input=InputSection(split_bytes=100))
     division = division_of(files, settings.input)

@@ -37,7 +37,7 @@ def run(tmp_path: Path, output: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     path = tmp_path / "jobrunner-run"
     path.mkdir()
-    record_job(path, KILLED, str(output), is_unique=True)
+    record_job(path, KILLED, str(output))
     return path
 
 
@@ -62,7 +62,7 @@ def test_undecided_replacement_is_deleted_silently(run: Path, output: Path, capl
     assert (beside(output), contents(output), caplog.text) == ([], old, "")
 
 
-@pytest.mark.parametrize("doubt", ["alive", "kept", "gone", "chosen id", "other machine"])
+@pytest.mark.parametrize("doubt", ["alive", "kept", "gone", "other machine"])
 def test_possibly_running_job_is_only_reported(
     run: Path, output: Path, doubt: str, caplog: pytest.LogCaptureFixture, request: pytest.FixtureRequest
 ) -> None:
@@ -74,13 +74,11 @@ def test_possibly_running_job_is_only_reported(
         mark_kept(run)
     elif doubt == "gone":
         run.rename(run.with_name("elsewhere"))
-    elif doubt == "chosen id":
-        record_job(run, KILLED, str(output), is_unique=False)
     else:
         with pytest.MonkeyPatch.context() as patch:
             other = msgspec.structs.replace(this_host(), hostname="other", boot_id="other")
             patch.setattr(run_directory, "this_host", lambda: other)
-            record_job(run, KILLED, str(output), is_unique=True)
+            record_job(run, KILLED, str(output))
     delete_killed_run(run)
     clean_up_leftovers(str(output), NEXT, Settings())
     assert os.listdir(commit.paths.attempts)
@@ -95,13 +93,6 @@ def test_run_waits_for_remaining_processes_of_killed_run(
     monkeypatch.setattr(run_directory, "process_alive", lambda _: False)
     monkeypatch.setattr(run_directory.time, "sleep", lambda _: os.close(held))
     clean_up_leftovers(str(output), NEXT, Settings())
-    assert beside(output) == []
-
-
-def test_rerun_with_same_explicit_id_starts_fresh(run: Path, output: Path) -> None:
-    prepare(make_commit(output, 2))
-    record_job(run, KILLED, str(output), is_unique=False)
-    clean_up_leftovers(str(output), KILLED, Settings())
     assert beside(output) == []
 
 
@@ -219,6 +210,6 @@ def test_other_runs_delete_local_files_and_keep_record_for_remote_store(run: Pat
     prepare(make_commit(output, 2))
     on_store = run.with_name("jobrunner-store")
     (on_store / "worker-0").mkdir(parents=True)
-    record_job(on_store, NEXT, "s3://bucket/out", is_unique=True)
+    record_job(on_store, NEXT, "s3://bucket/out")
     assert [delete_killed_run(path, keep_record=True) for path in killed_runs()] == [True, False]
     assert beside(output) == [] and os.listdir(on_store) == ["temporary"]

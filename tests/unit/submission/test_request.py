@@ -6,7 +6,6 @@ import pytest
 
 from jobrunner import Job, Sum
 from jobrunner.errors import SpecError
-from jobrunner.ids import job_id_from_number
 from jobrunner.submission.prepare import make_request
 
 JOB = Job(map=str.split, reduce=Sum())
@@ -20,9 +19,10 @@ def test_valid_request_keeps_its_values() -> None:
     assert (request.name, request.options["reducers"], request.options["if_exists"]) == ("split", 2, "error")
 
 
-def test_uuid_is_converted_to_job_id() -> None:
-    """External schedulers identify runs by uuid, and the same run must map to the same job."""
-    assert make_request(JOB, **GOOD, job_id="00000000-0000-0000-0000-000000000007").job_id == job_id_from_number(7)
+def test_each_run_of_a_key_has_its_own_id() -> None:
+    first, second = (make_request(JOB, **GOOD, job_id="scheduled__2026-12-02T00:00:00+00:00") for _ in range(2))
+    assert first.key == second.key and first.key.text == "scheduled__2026-12-02T00:00:00+00:00"
+    assert first.job != second.job
 
 
 @pytest.mark.parametrize(
@@ -36,7 +36,8 @@ def test_uuid_is_converted_to_job_id() -> None:
         ("input", ("",), "inputs.0: found ''"),
         ("output", "", "output: found ''"),
         ("if_exists", "append", "if_exists: found 'append', allowed: error, replace"),
-        ("job_id", "j-7", "not a job id: 'j-7'"),
+        ("job_id", "", "job_id: found '', allowed: text of 1 to 200 characters"),
+        ("job_id", "x" * 201, "allowed: text of 1 to 200 characters"),
         ("name", "a\nb", "name: found 'a\\nb'"),
         ("name", "a\n", "name: found 'a\\n'"),
         ("name", "a" * 201, "allowed: text of 1 to 200 characters"),

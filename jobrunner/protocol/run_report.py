@@ -1,0 +1,93 @@
+"""The report of a successful run. The publisher derives it from the job's counters, and stores it with the output."""
+
+from collections.abc import Mapping
+from enum import StrEnum
+
+import msgspec
+
+from jobrunner.ids import JobId
+from jobrunner.protocol.values import Value
+from jobrunner.spec.file_counts import BAD_RECORDS, DELETED, INSERTED, MERGED, UPDATED
+from jobrunner.spec.job_key import JobKey, text_of
+
+
+class RunOutcome(StrEnum):
+    """What a successful run has done to its output."""
+
+    COMMITTED = "committed"
+    ALREADY_COMMITTED = "already committed"  # Another run with its `job_id` has committed.
+    NOTHING_NEW = "nothing new"  # Its incremental input has no new files.
+
+
+class RunReport(Value, frozen=True, kw_only=True):
+    """What a job has done to its output. A repeat of a committed job has the numbers of the run that committed.
+
+    `job_id` is the key that the job was given, and `committed_by` the id of the run that committed. `table_version`
+    is the Delta version or the Iceberg snapshot id, and null for other outputs. Only a merge updates and deletes rows.
+    The counts are null only if the table remembers the key, but the job's manifest has been deleted.
+    """
+
+    outcome: RunOutcome
+    job_id: str | None
+    committed_by: JobId | None
+    output: str
+    table_version: int | None = None
+    rows_read: int | None = 0
+    rows_inserted: int | None = 0
+    rows_updated: int | None = 0
+    rows_deleted: int | None = 0
+    rows_rejected: int | None = 0
+
+    def to_json(self) -> str:
+        """Return the report as a JSON object on one line."""
+        return msgspec.json.encode(self).decode()
+
+    def repeated(self) -> "RunReport":
+        """Return the report for a later run of the same job."""
+        return msgspec.structs.replace(self, outcome=RunOutcome.ALREADY_COMMITTED)
+
+
+class Commit(Value, frozen=True):
+    """What an output remembers of a committed job. `key` is None if the job had none, or if its digests are lost."""
+
+    key: JobKey | None
+    report: RunReport
+
+
+def make_report(
+    job: JobId,
+    key: JobKey | None,
+    output: str,
+    counters: Mapping[str, int],
+    *,
+    rows_written: int,
+    table_version: int | None = None,
+) -> RunReport:
+    """Return the report of a job that has committed."""
+    rows_inserted = rows_written
+    if counters.keys() & {MERGED, INSERTED, UPDATED, DELETED}:  # A merge also writes the rows that it keeps.
+        rows_inserted = counters.get(INSERTED, 0)
+    return RunReport(
+        outcome=RunOutcome.COMMITTED,
+        job_id=text_of(key),
+        committed_by=job,
+        output=output,
+        table_version=table_version,
+        rows_read=counters.get("input.records", 0),
+        rows_inserted=rows_inserted,
+        rows_updated=counters.get(UPDATED, 0),
+        rows_deleted=counters.get(DELETED, 0),
+        rows_rejected=counters.get(BAD_RECORDS, 0),
+    )
+
+
+def describe_idle_run(report: RunReport | None) -> str:
+    """Return why a successful run has changed nothing, or "" if it has committed."""
+    if report is None or report.outcome is RunOutcome.COMMITTED:
+        return ""
+    if report.outcome is RunOutcome.NOTHING_NEW:
+        return f"nothing new: there are no new files to load into {report.output}, so nothing was committed"
+    by = ""
+    if report.committed_by:
+        by = f" by job {report.committed_by}"
+    return f"job_id {report.job_id!r} was already committed to {report.output}{by}, so nothing was changed"

@@ -1,0 +1,31 @@
+"""The idempotency key of a job, which users call `job_id`. Each run of the job also has its own `JobId`."""
+
+import msgspec
+
+KEY_CHARS_MAX = 200
+
+
+class JobKey(msgspec.Struct, frozen=True):
+    """The text of a key, and digests of what the job does, which tell a repeat from a mistake."""
+
+    text: str
+    inputs: str  # Of the input paths as written, not of the files.
+    params: str
+    code: str
+
+    def is_repeat_of(self, other: "JobKey | None") -> bool:
+        """Return whether both describe the same job. Its code may have changed."""
+        if other is None:
+            return False
+        return (self.text, self.inputs, self.params) == (other.text, other.inputs, other.params)
+
+
+def text_of(key: JobKey | None) -> str | None:
+    if key is None:
+        return None
+    return key.text
+
+
+def is_same_key(first: JobKey | None, second: JobKey | None) -> bool:
+    """Return whether two jobs have one key, so that only one of them may commit to an output."""
+    return first is not None and first.text == text_of(second)

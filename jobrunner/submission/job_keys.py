@@ -1,0 +1,35 @@
+"""The digests that tell a repeat of a job from another job with the same `job_id`."""
+
+import hashlib
+
+import msgspec
+
+from jobrunner.graph.stages import JobGraph
+from jobrunner.planner.request import JobRequest
+from jobrunner.shipping.packing.snapshot import JobSnapshot
+from jobrunner.spec.job_key import JobKey
+from jobrunner.submission.exclusive import exclusive
+
+
+def make_key(text: str, request: JobRequest) -> JobKey:
+    """Return the key of a request. It reads no input, since that may be gone when the job is repeated."""
+    # The order of a dataset's sources depends on their sizes.
+    inputs = sorted({url for urls in request.input for url in urls})
+    params = sorted((name, str(value)) for name, value in request.params.items())
+    return JobKey(
+        text=text, inputs=_digest(inputs), params=_digest([params, request.limit]), code=_code_digest(request.graph)
+    )
+
+
+@exclusive()
+def _code_digest(graph: JobGraph) -> str:
+    """Hash the user's functions and all that they can reach. A dataset's stages depend on its input, so omit them."""
+    functions = list(graph.user_functions())
+    snapshot = JobSnapshot(functions, graph.module)
+    parts = {snapshot.fingerprint(part).hex() for part in (*snapshot.codes, *snapshot.values())}
+    parts |= {str(getattr(function, "__qualname__", "")) for function in functions}
+    return _digest([sorted(parts - {""}), graph.recipe])
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(msgspec.json.encode(value)).hexdigest()[:32]
