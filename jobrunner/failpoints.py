@@ -49,6 +49,7 @@ NAMES: dict[str, str] = {
     "commit.retract.after": "worker: retraction decided, not yet reported",
     "table.attempt.written": "slot: a table's data files are durable, not yet reported",
     "table.publish.loaded": "worker: the table is loaded and lacks the job's mark",
+    "table.schema.prepared": "worker: a Delta table has the new columns, but not yet the rows",
     "table.publish.recorded": "worker: COMMIT.json is written, the gate is not yet checked",
     "table.publish.before": "worker: about to commit to the table",
     "table.publish.after": "worker: committed to the table, the manifest is not yet written",

@@ -41,7 +41,7 @@ from jobrunner.dataset.spellings import DATASET_FIXES, GROUP_FIXES, no_attribute
 from jobrunner.errors import SpecError
 from jobrunner.expressions.tree import Column, Expression, col, is_method_of_expression, lit
 from jobrunner.formats.lakehouse.formats import Delta, Iceberg
-from jobrunner.formats.lakehouse.table import Mode
+from jobrunner.formats.lakehouse.table import Mode, SchemaMode
 from jobrunner.formats.lazy import pa
 from jobrunner.formats.outputs import OutputFormat
 from jobrunner.formats.tabular.parquet import Compression, Parquet
@@ -525,12 +525,15 @@ class Dataset(Generic[T]):
         url: Url,
         *,
         mode: Mode = "error",
+        schema_mode: SchemaMode | None = None,
         partition_by: Sequence[str] = (),
         schema: "pa.Schema | None" = None,
         **options: Unpack[WriteOptions],
     ) -> "JobResult":
         """Run the job and commit the rows to a Delta table, in one transaction. See `Delta` for the options."""
-        return self.write(url, Delta(mode=mode, partition_by=partition_by, schema=schema), **options)
+        return self.write(
+            url, Delta(mode=mode, schema_mode=schema_mode, partition_by=partition_by, schema=schema), **options
+        )
 
     @takes_options(WriteOptions)
     def write_iceberg(
@@ -539,12 +542,13 @@ class Dataset(Generic[T]):
         *,
         catalog: str | PathLike[str] | Mapping[str, str] | None = None,
         mode: Mode = "error",
+        schema_mode: SchemaMode | None = None,
         partition_by: Sequence[str] = (),
         schema: "pa.Schema | None" = None,
         **options: Unpack[WriteOptions],
     ) -> "JobResult":
         """Run the job and commit the rows to an Iceberg table, in one transaction. See `Iceberg` for the options."""
-        format = Iceberg(catalog=catalog, mode=mode, partition_by=partition_by, schema=schema)
+        format = Iceberg(catalog=catalog, mode=mode, schema_mode=schema_mode, partition_by=partition_by, schema=schema)
         return self.write(table, format, **options)
 
     @takes_options(WriteOptions)

@@ -22,7 +22,9 @@ from jobrunner.dataset.planning.compiler import Compiled, Compiler, Sink, compil
 from jobrunner.dataset.planning.estimates import local_files
 from jobrunner.dataset.planning.schemas import Resolved, resolve
 from jobrunner.dataset.scans import read_head
+from jobrunner.dataset.table_types import with_table_types
 from jobrunner.errors import JobrunnerError, SpecError, TaskError
+from jobrunner.formats.lakehouse.formats import LakehouseFormat
 from jobrunner.formats.lazy import pa
 from jobrunner.formats.outputs import OutputFormat
 from jobrunner.formats.registry import output_format
@@ -93,9 +95,15 @@ class Runs:
 
     def write(self, url: str | os.PathLike[str], format: OutputFormat | str, options: WriteOptions) -> JobResult:
         with _expecting_run(options):
-            plan = _resolved(self._node, options, WriteOptions)
+            plan = _resolved(self._written_node(url, format), options, WriteOptions)
             compiled = writing_job(plan, format, parts=options.get("reducers"), **select_options(TaskOptions, options))
             return self._run(compiled, {**options, "output": url})
+
+    def _written_node(self, url: str | os.PathLike[str], format: OutputFormat | str) -> Node:
+        resolved = output_format(format)
+        if not isinstance(resolved, LakehouseFormat) or not isinstance(url, str | os.PathLike):
+            return self._node
+        return with_table_types(self._node, os.fspath(url), resolved)
 
     def count(self, options: CollectOptions) -> int:
         with _expecting_run(options):

@@ -14,7 +14,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from itertools import islice
-from typing import Any, BinaryIO, ClassVar, Protocol, cast
+from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, Protocol, cast
 
 import msgspec
 
@@ -26,6 +26,9 @@ from jobrunner.formats.values.spool import Workspace
 from jobrunner.spec.plan_values import InputFile, OutputPlan
 from jobrunner.storage.partition_columns import check_partition_names
 from jobrunner.storage.urls import compression_of, shown_url
+
+if TYPE_CHECKING:
+    from jobrunner.formats.values.known_columns import KnownColumns
 
 CHUNK_PAIRS = 4_096
 
@@ -185,6 +188,10 @@ class OutputFormat:
 
     def row_schema(self) -> pa.Schema | None:
         """Return the schema that all rows must fit, including partition columns, or None to infer it from the rows."""
+        return None
+
+    def known_columns(self) -> KnownColumns | None:
+        """Return the converter of rows for an existing table, or None. For built-in formats only."""
         return None
 
     def stored_schema(self, schema: pa.Schema) -> pa.Schema:

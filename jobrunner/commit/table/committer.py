@@ -49,7 +49,7 @@ class TableCommitter(OutputCommitter):
 
     @classmethod
     def validate(cls, request: OutputRequest) -> OutputTarget:
-        from jobrunner.formats.lakehouse.writer import plan_layout
+        from jobrunner.formats.lakehouse.writer import plan_layout, written_layout
 
         format = request.format
         assert isinstance(format, LakehouseFormat)
@@ -76,13 +76,19 @@ class TableCommitter(OutputCommitter):
         if snapshot and overwrites_input:
             read_version = snapshot.version
         target = Target(
-            address=address, mode=mode, partition=format.partition_fields(), layout=layout, read_version=read_version
+            address=address,
+            mode=mode,
+            partition=format.partition_fields(),
+            layout=layout,
+            read_version=read_version,
+            schema_mode=format.schema_mode,
         )
-        declared = format.row_schema()
-        if declared is None and layout is None and request.schema:
-            declared = row_values.decode_arrow_schema(request.schema)
-        target = plan_layout(target, declared)
-        check_creatable(address, target.layout)
+        derived = None
+        if request.schema:
+            derived = row_values.decode_arrow_schema(request.schema)
+        target = plan_layout(target, declared=format.row_schema(), derived=derived)
+        if target.rows is not None:
+            check_creatable(address, written_layout(target, ()))
         with table_errors("write to", address):
             _check_location(address, location, request, is_new=snapshot is None)
         return OutputTarget(location, "table", format=format.bound_to(target))

@@ -250,10 +250,14 @@ def _obstacle(job: TableJob, stored: TableRecord | None) -> str:
             return ""
         try:
             check_key(stored.record.key, snapshot, job.address)
-            check_table(stored.target, stored.layout, snapshot, job.directory.url)
+            check_table(stored.target, stored.layout, snapshot, job.directory.url, job.job)
         except SpecError as error:
             return f"{error.message}; `jobrunner gc --delete` deletes the files of this run"
-    if stored.target.mode in OVERWRITING and snapshot is not None and snapshot.version != stored.version:
+    if (
+        stored.target.mode in OVERWRITING
+        and snapshot is not None
+        and not snapshot.is_unchanged_since(stored.version, job.job)
+    ):
         return f"{job.address} has newer commits, which the job would overwrite; `jobrunner gc --delete` abandons it"
     return ""
 

@@ -200,8 +200,8 @@ class TableJob:
             self._refuse_if_aborted()
             check_key(record.key, snapshot, self.address)
             layout, files = inspect()
-            check_table(target, layout, snapshot, self.directory.url)
-            change = Change(target.mode, files, versions=key_versions(self.job, record.key))
+            new_layout = check_table(target, layout, snapshot, self.directory.url, self.job)
+            change = Change(target.mode, files, new_layout=new_layout, versions=key_versions(self.job, record.key))
             if not self.directory.exists(self.record_path):
                 table_record = TableRecord(target, record, layout, _version_of(snapshot))
                 self.directory.put(self.record_path, msgspec.json.encode(table_record))
@@ -475,30 +475,29 @@ def _version_of(snapshot: Snapshot | None) -> int | None:
     return snapshot.version
 
 
-def check_creatable(address: Address, layout: Layout | None) -> None:
+def check_creatable(address: Address, layout: Layout) -> None:
     """Raise SpecError if the library rejects the layout of a new table. At the commit, that would block the abort."""
-    if layout is not None and not layout.table_id:
+    if not layout.table_id:
         with table_errors("create", address):
             open_table(address).check_new(layout)
 
 
-def check_table(target: Target, written: Layout, snapshot: Snapshot | None, location: str) -> None:
-    """Raise SpecError unless the job's files still belong in this version of the table."""
-    from jobrunner.formats.lakehouse.schemas import mismatch
+def check_table(target: Target, written: Layout, snapshot: Snapshot | None, location: str, job: JobId) -> Layout | None:
+    """Raise SpecError unless the job's files still belong in this version of the table. Return `Change.new_layout`."""
+    from jobrunner.formats.lakehouse.evolution import next_layout
 
     address = target.address
     if snapshot is None:
         if written.table_id:
             raise SpecError(f"{address} was dropped while the job ran")
-        return
+        return None
     if target.mode == "error" and not snapshot.is_placeholder():
         raise SpecError(f"{address} was created while the job ran, and the mode is error")
     current = snapshot.layout(target.mode)
     if snapshot.location != location or written.table_id not in ("", current.table_id):
         raise SpecError(f"{address} was replaced or moved while the job ran")
-    if target.read_version not in (None, snapshot.version):
+    if target.read_version is not None and not snapshot.is_unchanged_since(target.read_version, job):
         raise SpecError(f"{address} changed after the job read it, and overwriting would lose that: run the job again")
     if current.partition != written.partition:
         raise SpecError(f"the partitioning of {address} changed while the job ran: run the job again")
-    if reason := mismatch(list(written.schema), list(current.schema)):
-        raise SpecError(f"{address} changed while the job ran, and {reason}: run the job again")
+    return next_layout(target, written, current)

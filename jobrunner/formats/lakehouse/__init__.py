@@ -8,6 +8,7 @@
     table.py            the interface to a table, and the values that plans store
     delta_log.py        the implementation on deltalake
     iceberg_catalog.py  the implementation on pyiceberg, with iceberg_io.py and catalog_requests.py
+    evolution.py        the schema that a table has after a job with `schema_mode`
     schemas.py          the Arrow types that tables can store, and field ids
 
 Only `formats.py` and `table.py` may be imported without pyarrow and the libraries.

@@ -16,7 +16,7 @@ from urllib.parse import quote, unquote
 from uuid import UUID
 
 import pyarrow as pa
-from deltalake import DeltaTable, Schema
+from deltalake import DeltaTable, Schema, TableFeatures
 from deltalake.exceptions import TableNotFoundError
 from deltalake.transaction import (
     AddAction,
@@ -29,6 +29,7 @@ from deltalake.transaction import (
 
 from jobrunner.encoding.arrow import numbers_of
 from jobrunner.errors import SpecError
+from jobrunner.failpoints import failpoint
 from jobrunner.formats.lakehouse.delta_statistics import encode_statistics
 from jobrunner.formats.lakehouse.file_ranges import delta_ranges
 from jobrunner.formats.lakehouse.scan import (
@@ -66,6 +67,7 @@ LOG = "_delta_log"
 _MARKS: dict[Outcome, int] = {"aborted": 0, "committed": 1}
 _JOB = "jobrunner.job"  # Both are in the commit's info, for the table's history.
 _OUTCOME = "jobrunner.outcome"
+_PREPARED = "jobrunner.prepared."  # With a job id, it names the version that has prepared the job's new columns.
 _ABSOLUTE = re.compile(r"[a-z][a-z0-9+.-]*:/")
 _ESCAPED_BYTES = re.compile(rb"(\\u00[0-9A-Fa-f]{2})+")  # See findings/delta_binary_partitions_escaped.sh.
 _READER_FEATURES = {
@@ -263,7 +265,9 @@ class _DeltaSnapshot(Snapshot):
         if mode == "overwrite":
             self._check_removable(self._actions())
         partition = tuple(map(PartitionField, self._partition))
-        return Layout(encode_schema(with_only_ids(self._schema)), partition, self.table_id)
+        named = self._settings.get("delta.dataSkippingStatsColumns", "").split(",")
+        kept = (*self._partition, *(name.partition(".")[0].strip("` ") for name in named if name))
+        return Layout(encode_schema(with_only_ids(self._schema)), partition, self.table_id, kept_columns=kept)
 
     def _refuse(self, reason: str) -> NoReturn:
         raise SpecError(f"{self._address} {reason}, which jobrunner cannot write: write to another table and merge it")
@@ -304,16 +308,57 @@ class _DeltaSnapshot(Snapshot):
         actions: list[AddAction | RemoveAction] = [*_additions(change.added, self._partition)]
         if change.mode == "overwrite_partitions":
             actions += self._removals(change.added)
-        self._table.create_write_transaction(
+        table = self._table
+        schema = table.schema()
+        if change.new_layout is not None:
+            schema = self._evolved_schema(change.new_layout.schema)
+            table = self._prepare(mark.job, change.mode, schema)
+        version = table.version() + 1
+        table.create_write_transaction(
             actions,
             "overwrite" if change.mode == "overwrite" else "append",
-            self._table.schema(),
+            schema,
             self._partition,
             commit_properties=_marked(mark, change),
             post_commithook_properties=_KEEP_LOG,
         )
+        _sync_log(self.location, version)
+        return version
+
+    def _evolved_schema(self, schema: pa.Schema) -> Schema:
+        """Convert a new schema. Unchanged columns keep what Arrow's types omit, such as comments."""
+        old = {field.name: field for field in with_only_ids(self._schema)}
+        unchanged = {field.name for field in schema if field.name in old and field == old[field.name]}
+        kept = {field.name: field for field in self._table.schema().fields if field.name in unchanged}
+        return Schema([kept.get(field.name, field) for field in Schema.from_arrow(schema).fields])
+
+    def _prepare(self, job: JobId, mode: Mode, schema: Schema) -> DeltaTable:
+        """Commit the part of a new schema that deltalake cannot commit with files, and return the resulting version.
+
+        Only an overwrite sets the schema, and it does not add the feature that a type needs. See
+        findings/delta_transactions_and_schemas.sh.
+        """
+        prepared = Transaction(_PREPARED + job, self.version + 1)
+        properties = CommitProperties(max_commit_retries=0, app_transactions=[prepared])
+        options: dict[str, Any] = {"commit_properties": properties, "post_commithook_properties": _KEEP_LOG}
+        has_feature = "timestampNtz" in (self._table.protocol().reader_features or ())
+        if mode != "overwrite":
+            old = {field.to_json() for field in self._table.schema().fields}
+            self._table.alter.add_columns([field for field in schema.fields if field.to_json() not in old], **options)
+        elif _has_local_times(schema) and not has_feature:
+            feature = TableFeatures.TimestampWithoutTimezone
+            self._table.alter.add_feature(feature, allow_protocol_versions_increase=True, **options)
+        else:
+            return self._table
         _sync_log(self.location, self.version + 1)
-        return self.version + 1
+        failpoint("table.schema.prepared")
+        # Not the latest version, which may have the job's mark.
+        return DeltaTable(self.location, self.version + 1, _storage_options(self.location))
+
+    def is_unchanged_since(self, version: int | None, job: JobId) -> bool:
+        if version == self.version - 1:
+            return self._table.transaction_version(_PREPARED + job) == self.version
+        return version == self.version
 
     def delete_unapplied(self, job: JobId, transactions: Collection[UUID]) -> None:
         """Do nothing: the only file of a transaction is its entry in the log."""
@@ -339,6 +384,11 @@ class _DeltaSnapshot(Snapshot):
             )
             for action in old
         ]
+
+
+def _has_local_times(schema: Schema) -> bool:
+    fields = list(pa.schema(schema.to_arrow()))
+    return any(pa.types.is_timestamp(field.type) and not field.type.tz for _, field in walk(fields))
 
 
 def _has_variant(declared: str | dict[str, Any]) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
-from typing import Any, BinaryIO, ClassVar, Self, get_args
+from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, Self, get_args
 
 import msgspec
 from msgspec.structs import force_setattr
@@ -18,6 +18,7 @@ from jobrunner.formats.lakehouse.table import (
     Kind,
     Mode,
     PartitionField,
+    SchemaMode,
     Snapshot,
     Table,
     Target,
@@ -28,6 +29,9 @@ from jobrunner.formats.outputs import RowWriter
 from jobrunner.formats.tabular.tables import TableFormat
 from jobrunner.storage.filesystem import open_input
 from jobrunner.storage.urls import canonical_url, refuse_password, shown_url
+
+if TYPE_CHECKING:
+    from jobrunner.formats.values.known_columns import KnownColumns
 
 ADDRESS_FILE = "_jobrunner/table/address.json"  # In the directory of a table that a job has committed to.
 
@@ -45,6 +49,7 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
     """Base class of `Delta` and `Iceberg`."""
 
     mode: Mode = "error"
+    schema_mode: SchemaMode | None = None
     columns: tuple[str, ...] = ()
     _target: str = ""  # Set by the submitter: the `Target` as JSON.
 
@@ -60,6 +65,7 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
             )
         if self.mode not in get_args(Mode):
             raise SpecError(f"{name}: found mode {self.mode!r}, allowed: {', '.join(get_args(Mode))}")
+        self._check_schema_mode()
         for option in ("partition_by", "columns"):
             value = getattr(self, option)
             names = (value,)
@@ -74,6 +80,16 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
             raise SpecError(error.message.replace(TableFormat.__name__, name)) from None
         if self.pinned is not None and (type(self.pinned) is not int or self.pinned < 0):
             raise SpecError(f"{name}: found version {self.pinned!r}, allowed: an integer, at least 0")
+
+    def _check_schema_mode(self) -> None:
+        name = type(self).__name__
+        if self.schema_mode not in (None, *get_args(SchemaMode)):
+            raise SpecError(f"{name}: found schema_mode {self.schema_mode!r}, allowed: merge, overwrite or None")
+        if self.schema_mode == "overwrite" and self.mode != "overwrite":
+            raise SpecError(
+                f"{name}: found schema_mode overwrite with mode {self.mode}, allowed: mode overwrite, because the old "
+                "rows would not fit; schema_mode merge adds columns in any mode"
+            )
 
     @property
     def pinned(self) -> int | None:
@@ -91,9 +107,10 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
 
     def input_addresses(self, urls: Sequence[str]) -> list[Address]:
         """Return the tables to read. Like a file, each is read only once. Raises SpecError."""
-        if self.mode != "error" or self.partition_by or self.schema is not None:
+        if self.mode != "error" or self.schema_mode or self.partition_by or self.schema is not None:
             name = type(self).__name__
-            raise SpecError(f"input_format: found {name} with mode, partition_by or schema, which are only for output")
+            options = "mode, schema_mode, partition_by or schema"
+            raise SpecError(f"input_format: found {name} with {options}, which are only for output")
         named = list(map(self.address, urls))
         return [one for at, one in enumerate(named) if one not in named[:at]]
 
@@ -140,10 +157,27 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
         return f"{type(self).__name__} writes only rows"
 
     def row_schema(self) -> pa.Schema | None:
-        layout = self.target.layout
-        if layout is None:
+        rows = self.target.rows
+        if rows is None:
             return TableFormat.row_schema(self)
-        return layout.schema
+        return rows
+
+    def known_columns(self) -> KnownColumns | None:
+        from jobrunner.formats.values.known_columns import KnownColumns
+
+        target = self.target
+        layout = target.layout
+        if target.rows is None:
+            if layout is None or target.schema_mode != "merge":
+                return None
+            return KnownColumns(layout.schema, is_open=True)
+        if layout is not None and layout.table_id and target.schema_mode is None:
+            return KnownColumns(target.rows, is_open=False)
+        return KnownColumns(
+            target.rows,
+            is_open=False,
+            fix="schema= must have all new fields, and none can be added to the values of a map",
+        )
 
     def partitioning(self) -> Sequence[str]:
         return [field.column for field in self.target.partition]
@@ -168,6 +202,9 @@ class Delta(LakehouseFormat, frozen=True, kw_only=True):
     On output, the job's rows are added in one transaction. `mode` applies if the table exists: "error", "append",
     "overwrite", or "overwrite_partitions", which replaces only the partitions that the job has rows for. A new table
     is partitioned by the columns `partition_by`, and has the pyarrow `schema` or else the types of the rows.
+
+    Rows must fit the columns of an existing table, unless `schema_mode` is set. "merge" adds their other columns and
+    struct fields as nullable, except those that have only None. "overwrite" replaces the schema, and needs that mode.
     """
 
     version: int | None = None

@@ -36,6 +36,12 @@ from pyiceberg.table import Transaction
 from pyiceberg.table.delete_file_index import DeleteFileIndex
 from pyiceberg.table.metadata import TableMetadata, new_table_metadata
 from pyiceberg.table.sorting import UNSORTED_SORT_ORDER
+from pyiceberg.table.update import (
+    AddSchemaUpdate,
+    AssertCurrentSchemaId,
+    AssertLastAssignedFieldId,
+    SetCurrentSchemaUpdate,
+)
 from pyiceberg.transforms import IdentityTransform, UnknownTransform, parse_transform
 from pyiceberg.typedef import Record
 from pyiceberg.types import DoubleType, LongType, NestedField
@@ -47,7 +53,7 @@ from jobrunner.formats.lakehouse.file_ranges import iceberg_range, within_partit
 from jobrunner.formats.lakehouse.iceberg_io import StorageFileIO, delete_file, url_of
 from jobrunner.formats.lakehouse.iceberg_trust import check_no_plugin, trusted_config, with_own_io
 from jobrunner.formats.lakehouse.scan import Scan, ScanFile, make_scan, stored_as
-from jobrunner.formats.lakehouse.schemas import encode_schema, field_id, mismatch, rebuild, with_only_ids
+from jobrunner.formats.lakehouse.schemas import encode_schema, field_id, mismatch, rebuild, walk, with_only_ids
 from jobrunner.formats.lakehouse.table import (
     OVERWRITING,
     VERSION_PREFIX,
@@ -436,7 +442,13 @@ class _IcebergSnapshot(Snapshot):
             partition.append(PartitionField(columns[field.source_id], str(field.transform)))
         if mode in OVERWRITING and len(table.specs()) > 1:
             self._check_earlier_partitionings(mode)
-        return Layout(encode_schema(_arrow_schema(table.schema())), tuple(partition), self.table_id)
+        return Layout(
+            encoded_schema=encode_schema(_arrow_schema(table.schema())),
+            partition=tuple(partition),
+            table_id=self.table_id,
+            last_field_id=table.metadata.last_column_id,
+            kept_columns=tuple(_referenced_columns(table.metadata)),
+        )
 
     def _check_earlier_partitionings(self, mode: Mode) -> None:
         """Raise SpecError if `mode` cannot remove the files that were written with another partitioning."""
@@ -489,7 +501,10 @@ class _IcebergSnapshot(Snapshot):
             written = {_partition_record(file) for file in change.added}
             old = [file for file in old if file.partition in written]
         self._table.metadata.properties[RETRIES] = "0"  # Only in memory. Inside the transaction, it would be too late.
-        return self._owner.commit(self._table.transaction(), mark, change, removed=old)
+        transaction = self._table.transaction()
+        if change.new_layout is not None:
+            _set_schema(transaction, change.new_layout.schema)
+        return self._owner.commit(transaction, mark, change, removed=old)
 
     def delete_unapplied(self, job: JobId, transactions: Collection[UUID]) -> None:
         summaries = [snapshot.summary for snapshot in self._table.snapshots() if snapshot.summary is not None]
@@ -503,6 +518,38 @@ class _IcebergSnapshot(Snapshot):
         for name in list_names(directory):
             if any(transaction in name for transaction in unapplied):
                 delete_file(f"{directory}/{name}")
+
+
+def _referenced_columns(metadata: TableMetadata) -> Iterator[str]:
+    """Yield the columns with a field that a partitioning, a sort order or the table's identifier refers to."""
+    schema = metadata.schema()
+    ids = set(schema.identifier_field_ids)
+    ids.update(field.source_id for spec in metadata.partition_specs for field in spec.fields)
+    ids.update(field.source_id for order in metadata.sort_orders for field in order.fields)
+    for column in schema.fields:
+        if ids & Schema(column).field_ids:
+            yield column.name
+
+
+def _set_schema(transaction: Transaction, fields: pa.Schema) -> None:
+    """Stage a schema with the field ids that the data files have. pyiceberg's `update_schema` would choose its own."""
+    metadata = transaction.table_metadata
+    old = metadata.schema()
+    documented = {field_id(field): field.metadata for _, field in walk(list(old.as_arrow()))}
+
+    def with_comment(field: pa.Field) -> pa.Field:
+        return field.with_metadata(documented.get(field_id(field), field.metadata))
+
+    converted = arrow_io.pyarrow_to_schema(pa.schema([rebuild(field, with_comment) for field in fields]))
+    schema_id = 1 + max(schema.schema_id for schema in metadata.schemas)
+    schema = Schema(*converted.fields, schema_id=schema_id, identifier_field_ids=old.identifier_field_ids)
+    updates = (AddSchemaUpdate(schema=schema), SetCurrentSchemaUpdate())
+    # A writer that changes only the schema adds no snapshot, so the requirement of the new snapshot would miss it.
+    requirements = (
+        AssertCurrentSchemaId(current_schema_id=old.schema_id),  # type: ignore[call-arg]
+        AssertLastAssignedFieldId(last_assigned_field_id=metadata.last_column_id),  # type: ignore[call-arg]
+    )
+    transaction._apply(updates, requirements)
 
 
 def _data_files(metadata: TableMetadata, files: Sequence[DataFile]) -> Iterator[manifest.DataFile]:

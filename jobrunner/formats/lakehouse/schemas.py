@@ -4,7 +4,6 @@ A parameter `format` is "delta" or "iceberg".
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from itertools import count
 
 import pyarrow as pa
 
@@ -76,16 +75,13 @@ def with_only_ids(schema: pa.Schema) -> pa.Schema:
     return pa.schema([rebuild(field, change) for field in schema])
 
 
-def new_table_schema(schema: pa.Schema, format: str) -> pa.Schema:
-    """Return the schema of a new table for rows of `schema`. Types that `unstorable` rejects are left unchanged."""
+def with_stored_types(schema: pa.Schema, format: str) -> pa.Schema:
+    """Return the types in which a table stores rows of `schema`. Those that `unstorable` rejects are left unchanged."""
 
     def change(field: pa.Field) -> pa.Field:
         return pa.field(field.name, _stored_type(field.type, format), field.nullable)
 
-    fields = [rebuild(field, change) for field in schema]
-    if format == "iceberg":
-        fields = _numbered(fields, count(1))
-    return pa.schema(fields)
+    return pa.schema([rebuild(field, change) for field in schema])
 
 
 def _stored_type(given: pa.DataType, format: str) -> pa.DataType:
@@ -107,14 +103,14 @@ def _stored_type(given: pa.DataType, format: str) -> pa.DataType:
     return given
 
 
-def _numbered(fields: Sequence[pa.Field], numbers: Iterator[int]) -> list[pa.Field]:
-    """Assign field ids as Iceberg does for a new table: first to all siblings, then to their children."""
-    numbered = [field.with_metadata({FIELD_ID: str(next(numbers))}) for field in fields]
-    return [one.with_type(with_children(one.type, _numbered(children(one.type), numbers))) for one in numbered]
+def numbered(fields: Sequence[pa.Field], numbers: Iterator[int]) -> list[pa.Field]:
+    """Assign the missing field ids as Iceberg does for a new table: first to all siblings, then to their children."""
+    siblings = [field.with_metadata({FIELD_ID: field_id(field) or str(next(numbers))}) for field in fields]
+    return [one.with_type(with_children(one.type, numbered(children(one.type), numbers))) for one in siblings]
 
 
 def unstorable(schema: pa.Schema, format: str, *, is_final: bool = True) -> str:
-    """Return why a result of `new_table_schema` cannot be the schema of a table, or "".
+    """Return why a result of `with_stored_types` cannot be the schema of a table, or "".
 
     Unless it `is_final`, other tasks may still find the types of columns that have no values.
     """

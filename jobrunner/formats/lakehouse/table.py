@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 Kind = Literal["delta", "iceberg"]
 Mode = Literal["error", "append", "overwrite", "overwrite_partitions"]
+SchemaMode = Literal["merge", "overwrite"]
 Outcome = Literal["committed", "aborted"]
 # The state of a transaction after an error. An open one has no definite answer, and may take effect at any time. A
 # server has refused a rejected one, but a gateway may still deliver a copy of its request. An ended one has no future.
@@ -77,6 +78,8 @@ class Layout(msgspec.Struct, frozen=True):
     encoded_schema: bytes  # In Arrow's IPC format. It includes partition columns, and Iceberg's field ids.
     partition: tuple[PartitionField, ...]
     table_id: str = ""  # Empty if the table does not exist yet.
+    last_field_id: int = 0  # The highest that an Iceberg table has ever used.
+    kept_columns: tuple[str, ...] = ()  # The table's metadata refers to them, so no other schema may lack them.
 
     @property
     def schema(self) -> pa.Schema:
@@ -91,6 +94,17 @@ class Target(msgspec.Struct, frozen=True):
     partition: tuple[PartitionField, ...]
     layout: Layout | None = None  # None if the job creates the table from the types of its rows.
     read_version: int | None = None  # Set if the job overwrites its own input, which must then not change.
+    schema_mode: SchemaMode | None = None  # If set, the job's files may have other columns than `layout`.
+    encoded_rows: bytes = b""  # With `schema_mode`, the `fitted_schema` of the rows if it is known in advance.
+
+    @property
+    def rows(self) -> pa.Schema | None:
+        """The schema to which tasks convert all rows, or None if it follows from the rows."""
+        if self.encoded_rows:
+            return pa.ipc.read_schema(pa.py_buffer(self.encoded_rows))
+        if self.layout is None or self.schema_mode is not None:
+            return None
+        return self.layout.schema
 
 
 class DataFile(msgspec.Struct, frozen=True):
@@ -153,6 +167,10 @@ class Snapshot(ABC):
 
         It outlives compaction, vacuuming, the expiry of snapshots and log entries, and restoring an earlier version.
         """
+
+    def is_unchanged_since(self, version: int | None, job: JobId) -> bool:
+        """Return True if this is `version`, apart from a commit with which the job has prepared its new columns."""
+        return self.version == version
 
     @abstractmethod
     def version_committed_by(self, job: JobId) -> int | None:

@@ -1,7 +1,7 @@
 """The data files of a table: their layout, their partitions, and the check that they fit before they are committed.
 
-Rows for an existing table are converted to its schema. For a new table, the schema is inferred as for Parquet output,
-and every task derives the same column types and field ids from it.
+Rows for an existing table are converted to its schema. The types of new columns are inferred as for Parquet output,
+and every task derives the same stored types and field ids from them.
 """
 
 import io
@@ -14,12 +14,15 @@ from typing import BinaryIO
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
+from msgspec.structs import replace
 
 from jobrunner.errors import CorruptData, SpecError
-from jobrunner.formats.lakehouse.schemas import encode_schema, mismatch, new_table_schema, rebuild, unstorable
+from jobrunner.formats.lakehouse.evolution import evolved_schema, fitted_schema, missing_column, typed_fields
+from jobrunner.formats.lakehouse.schemas import encode_schema, mismatch, rebuild, unstorable, walk, with_stored_types
 from jobrunner.formats.lakehouse.table import DataFile, Kind, Layout, PartitionField, Target
 from jobrunner.formats.outputs import BadOutput
 from jobrunner.formats.tabular.parquet import ParquetRowWriter
+from jobrunner.formats.values.known_columns import NEW_COLUMN_FIX
 from jobrunner.formats.values.row_buffer import as_bad_output
 from jobrunner.formats.values.rows import arrow_type, conform
 from jobrunner.storage.filesystem import open_input
@@ -46,47 +49,69 @@ _SHOWN = {"string": "text", "integer": "integers", "date32": "dates", "timestamp
 # --- in the submitter ------------------------------------------------------------------------------------------------
 
 
-def plan_layout(target: Target, declared: pa.Schema | None) -> Target:
-    """Complete a target that has the user's partitioning and an existing table's layout. Raises SpecError."""
-    address = target.address
-    layout = target.layout
-    stored = None
-    if declared is not None:
-        stored = new_table_schema(declared, address.kind)
-    if layout is None and stored is not None:
-        layout = _new_layout(stored, target)
-    elif layout is not None:
-        if target.partition not in ((), layout.partition):
-            found = ", ".join(map(str, target.partition))
-            own = ", ".join(map(str, layout.partition)) or "none"
-            raise SpecError(f"partition_by: found {found}, allowed: the partitioning of {address}, which is {own}")
-        if stored is not None and (reason := mismatch(_without_ids(stored), _without_ids(layout.schema))):
-            raise SpecError(f"schema: it does not fit {address}, because {reason}")
-        if reason := _unpartitionable(layout.schema, layout.partition):
-            raise SpecError(f"{address} cannot be written by jobrunner: {reason}")
-        if address.kind == "delta":
-            check_partition_names(str(address), [field.column for field in layout.partition])
-    partition = target.partition
-    if layout is not None:
-        partition = layout.partition
-    if target.mode == "overwrite_partitions" and not partition:
+def plan_layout(target: Target, *, declared: pa.Schema | None, derived: pa.Schema | None) -> Target:
+    """Complete a target that has the user's options and an existing table's layout. Raises SpecError.
+
+    `declared` is the option `schema`, and `derived` is the schema of the rows if the job knows it.
+    """
+    if target.layout is not None:
+        _check_partitioning(target, target.layout)
+        target = replace(target, partition=target.layout.partition)
+    if target.mode == "overwrite_partitions" and not target.partition:
         state = "does not exist, and partition_by is empty"
         if target.layout:
             state = "has no partitions"
-        raise SpecError(f"mode: found overwrite_partitions, but {address} {state}; allowed: overwrite")
-    return Target(
-        address=address, mode=target.mode, partition=partition, layout=layout, read_version=target.read_version
-    )
+        raise SpecError(f"mode: found overwrite_partitions, but {target.address} {state}; allowed: overwrite")
+    rows = declared or derived
+    if rows is None:
+        return target
+    layout = target.layout
+    if layout is None or target.schema_mode:
+        layout = _evolved_layout(target, rows)
+    if declared is not None and target.layout is not None and target.schema_mode != "overwrite":
+        _check_declared(target, declared, layout)
+    if target.schema_mode:
+        return replace(target, encoded_rows=encode_schema(fitted_schema(target, rows)))
+    return replace(target, layout=layout)
 
 
-def _without_ids(schema: pa.Schema) -> list[pa.Field]:
-    return [rebuild(field, lambda one: one.remove_metadata()) for field in schema]
+def _check_partitioning(target: Target, layout: Layout) -> None:
+    address = target.address
+    if target.partition not in ((), layout.partition):
+        found = ", ".join(map(str, target.partition))
+        own = ", ".join(map(str, layout.partition)) or "none"
+        raise SpecError(f"partition_by: found {found}, allowed: the partitioning of {address}, which is {own}")
+    if reason := _unpartitionable(layout.schema, layout.partition):
+        raise SpecError(f"{address} cannot be written by jobrunner: {reason}")
+    if address.kind == "delta":
+        check_partition_names(str(address), [field.column for field in layout.partition])
 
 
-def _new_layout(schema: pa.Schema, target: Target) -> Layout:
-    if reason := unstorable(schema, target.address.kind) or _unpartitionable(schema, target.partition):
-        raise SpecError(f"{target.address} cannot be created: {reason}")
-    return Layout(encode_schema(schema), target.partition)
+def _check_declared(target: Target, declared: pa.Schema, layout: Layout) -> None:
+    stored = with_stored_types(declared, target.address.kind)
+    table = [rebuild(field, lambda one: one.remove_metadata()) for field in layout.schema]
+    if reason := mismatch(list(stored), table):
+        if reason.startswith("it has no column") and target.schema_mode is None:
+            reason += f"; {NEW_COLUMN_FIX}"
+        raise SpecError(f"schema: it does not fit {target.address}, because {reason}")
+
+
+def _evolved_layout(target: Target, rows: pa.Schema) -> Layout:
+    """Return the layout of the files for a table that is new, or has a `schema_mode`. Raises SpecError."""
+    schema = evolved_schema(target, rows)
+    old = target.layout
+    if old is not None and schema.equals(old.schema, check_metadata=True):
+        return old
+    reason = unstorable(schema, target.address.kind)
+    if old is None:
+        if not schema.names:
+            reason = f"no column has a value, so the types are unknown: pass schema= to {target.address.kind.title()}()"
+        if reason := reason or _unpartitionable(schema, target.partition):
+            raise SpecError(f"{target.address} cannot be created: {reason}")
+        return Layout(encode_schema(schema), target.partition)
+    if reason := reason or missing_column(old, schema) or _unpartitionable(schema, target.partition):
+        raise SpecError(f"schema_mode: {target.address} cannot get the schema of the rows: {reason}")
+    return replace(old, encoded_schema=encode_schema(schema))
 
 
 def _unpartitionable(schema: pa.Schema, partition: Sequence[PartitionField]) -> str:
@@ -109,9 +134,11 @@ class DataFileWriter(ParquetRowWriter):
     def __init__(self, stream: BinaryIO, schema: pa.Schema, target: Target) -> None:
         self._with_nan = set[str]()
         self._stored = None
-        if target.layout is None:
-            schema = self._stored = new_table_schema(schema, target.address.kind)
-            if reason := unstorable(schema, target.address.kind, is_final=False):
+        if target.layout is None or target.schema_mode:
+            names = set(schema.names)  # Delta's files lack the partition columns.
+            schema = self._stored = pa.schema([one for one in evolved_schema(target, schema) if one.name in names])
+            is_known = target.layout is not None and not mismatch(list(schema), list(target.layout.schema))
+            if not is_known and (reason := unstorable(schema, target.address.kind, is_final=False)):
                 raise BadOutput(reason)
         super().__init__(stream, schema)
 
@@ -135,8 +162,13 @@ def _has_nan(column: pa.Array) -> bool:
 
 
 def _conformed(batch: pa.RecordBatch, field: pa.Field) -> pa.Array:
+    column = batch.column(field.name)
+    given = batch.schema.field(field.name)
+    if len(list(walk([given]))) > len(list(walk([field]))):  # The table omits struct fields that have only None.
+        (typed,) = typed_fields([rebuild(given, lambda one: one.with_nullable(True))])
+        column = column.cast(typed.type)
     with as_bad_output():
-        return conform(batch.column(field.name), field.type, field.name)
+        return conform(column, field.type, field.name)
 
 
 def partition_values(batch: pa.RecordBatch, partition: Sequence[PartitionField]) -> list[pa.Array]:
@@ -146,7 +178,7 @@ def partition_values(batch: pa.RecordBatch, partition: Sequence[PartitionField])
         if field.column not in batch.schema.names:  # So far. The publisher rejects a column that never appears.
             arrays.append(pa.nulls(len(batch)))
             continue
-        source = new_table_schema(pa.schema([batch.schema.field(field.column)]), "iceberg")
+        source = with_stored_types(pa.schema([batch.schema.field(field.column)]), "iceberg")
         if reason := _unpartitionable(source, [field]):
             raise BadOutput(reason)
         arrays.append(_transformed(_conformed(batch, source.field(0)), field.transform))
@@ -191,15 +223,18 @@ def _result_type(source: pa.DataType, transform: str) -> pa.DataType:
 
 def written_layout(target: Target, schemas: Iterable[str]) -> Layout:
     """Return the layout of a job's files, given their `OutputFile.schema`. Raises SpecError."""
-    if target.layout is not None:
+    if target.layout is not None and target.schema_mode is None:
         return target.layout
+    if target.rows is not None:
+        return _evolved_layout(target, target.rows)
     row_types = [json.loads(schema) for schema in schemas if schema.startswith("{")]
     types = max(row_types, key=len, default=None)
+    if not types and target.layout is not None:
+        return target.layout
     if not types:
         fix = f"pass schema= to {target.address.kind.title()}()"
         raise SpecError(f"{target.address} cannot be created: the job has no rows, so the columns are unknown: {fix}")
-    inferred = pa.schema(list(arrow_type(types)))
-    return _new_layout(new_table_schema(inferred, target.address.kind), target)
+    return _evolved_layout(target, pa.schema(list(arrow_type(types))))
 
 
 def inspect_file(location: str, path: str, kind: Kind, layout: Layout, *, size: int, records: int) -> DataFile:

@@ -26,6 +26,7 @@ class _CsvKeywords(PartitionedFormat, frozen=True, kw_only=True):
     null_values: Sequence[str] = ()
     infer_types: bool | None = None
     _scanned: tuple[tuple[str, str], ...] | None = None  # The names and type names that `with_columns` was given.
+    _preferred: tuple[tuple[str, str], ...] = ()  # Those that `preferring` was given.
 
 
 class CsvOptions(_CsvKeywords, LineFormat, frozen=True):
@@ -89,7 +90,12 @@ class CsvOptions(_CsvKeywords, LineFormat, frozen=True):
 
     def with_columns(self, schema: pa.Schema) -> Self:
         scanned = tuple((field.name, value_texts.type_name(field.type)) for field in schema)
-        return msgspec.structs.replace(self, _scanned=scanned)
+        return msgspec.structs.replace(self, _scanned=scanned, _preferred=())
+
+    def preferring(self, fields: Sequence[pa.Field]) -> Self:
+        """Return a format that infers these types for the columns whose samples fit them."""
+        preferred = tuple((field.name, value_texts.type_name(field.type)) for field in fields)
+        return msgspec.structs.replace(self, _preferred=preferred)
 
     def count_line_ends(self, data: bytes, before: bytes) -> int:
         """In CSV, a lone \\r also terminates a line, and \\r\\n counts once."""

@@ -96,9 +96,23 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
     if unknown and files and options.infer_types is not False:
         sampled = _sampled_files(files, required={first_files[name] for name in unknown})
         sample = _sample(options, sampled, unknown, context)
+        types |= _preferred_types(options, {name: sample.get(name, arrow.text_column([])) for name in unknown})
+        sample = {name: texts for name, texts in sample.items() if name not in types}
         types |= {name: value_texts.infer_type(texts) for name, texts in sample.items()}
         _suggest_null_values(options, files[0], {name: sample[name] for name in sample if types[name] == pa.string()})
     return pa.schema([(name, types.get(name, pa.string())) for name in names])
+
+
+def _preferred_types(options: CsvOptions, sample: Mapping[str, pa.Array]) -> dict[str, pa.DataType]:
+    """Return the preferred types that hold their columns' samples without a loss."""
+    types = {}
+    for name, type_name in options._preferred:
+        if name in sample:
+            kind = value_texts.named_type(type_name)
+            with suppress(value_texts.Misfit):
+                value_texts.parse_texts(sample[name], kind, is_inferred=True)
+                types[name] = kind
+    return types
 
 
 # --- names -----------------------------------------------------------------------------------------------------------

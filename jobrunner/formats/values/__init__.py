@@ -6,6 +6,7 @@
 
 rows            the only converter to Arrow, and the capture of rows
 row_buffer      the only writer that waits for the schema of a part, with `spool` for what does not fit in memory
+known_columns   the conversion of rows for a table, which may get new columns
 file_sizes      the division of a part into several files
 batches, pairs  the choice of Arrow types for input records, and for the pairs of table formats
 types           column types of Python values, and their restoration when output is read back

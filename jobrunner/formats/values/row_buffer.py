@@ -30,6 +30,7 @@ from jobrunner.encoding.checksum import crc32
 from jobrunner.formats.inputs import NoRows, rows_of
 from jobrunner.formats.outputs import BadOutput, OutputFormat, RowTexts
 from jobrunner.formats.values import rows as row_values
+from jobrunner.formats.values.known_columns import extended
 from jobrunner.formats.values.spool import Spool, Workspace, decode_table, encode_table
 from jobrunner.formats.values.types import NoColumn
 from jobrunner.spec.column_types import ColumnType, encode_schema, is_row_schema, shown_type
@@ -58,10 +59,13 @@ def as_bad_output() -> Iterator[None]:
 def written_schema(format: OutputFormat, given: pa.Schema) -> pa.Schema:
     """Return the schema with which a format writes batches of the schema `given`. Raises BadOutput, SpecError."""
     declared = format.row_schema()
+    known = format.known_columns()
     with as_bad_output():
         (empty,) = row_values.capture_table(pa.Table.from_batches([], given))
         row_values.check_widths(row_values.row_type(empty.type))
-        if declared is not None:
+        if known is not None:
+            known.convert(empty)
+        elif declared is not None:
             row_values.conform(empty, pa.struct(list(declared)))
     schema = given if declared is None else declared
     partition_by = () if format.derives_partitions else format.partitioning()
@@ -121,6 +125,7 @@ class RowBuffer:
             self._partition_by = self._directory_names
         self._unseen = set(self._partition_by)
         self._texts = format.row_texts()
+        self._known = format.known_columns()
         self._declared = format.row_schema()
         if planned and self._declared is None and self._texts is None:
             self._declared = row_values.decode_arrow_schema(planned)
@@ -131,6 +136,8 @@ class RowBuffer:
             self._types = row_values.row_type(self._target)
         elif is_row_schema(schema):
             self._types = json.loads(schema)
+        elif self._known is not None:
+            self._types = row_values.row_type(self._known.type)
         if planned and self._texts is not None:
             self._declare_texts(self._texts, row_values.decode_arrow_schema(planned))
         self._can_stream = (bool(planned) or self._declared is not None) and not self._directory_names
@@ -165,7 +172,7 @@ class RowBuffer:
         self._unseen = {name for name in self._unseen if not any(name in row for row in rows)}
         with as_bad_output():
             if self._texts is None:
-                column = row_values.column_of(rows, self._target)
+                column = self._column_of(rows)
                 row_values.check_text(column)
             else:
                 columns = self._texts.encode(rows, self._partition_by)
@@ -178,6 +185,11 @@ class RowBuffer:
             self.copies += rows
         fitting_rows = len(rows) * _CHUNK_BYTES // (size + 1)
         self._chunk_rows = max(1, min(_CHUNK_ROWS_MAX, 4 * len(rows), fitting_rows))
+
+    def _column_of(self, rows: list[dict[str, Any]]) -> pa.StructArray:
+        if self._known is None:
+            return row_values.column_of(rows, self._target)
+        return self._known.convert_rows(rows)
 
     def add_table(self, table: pa.Table | pa.RecordBatch) -> None:
         """Add a table or a record batch. An empty one still contributes its columns."""
@@ -215,7 +227,9 @@ class RowBuffer:
 
     def _add_column(self, column: pa.StructArray) -> None:
         row_values.check_text(column)
-        if self._target is None:
+        if self._known is not None:
+            self._hold(self._known.convert(column))
+        elif self._target is None:
             self._hold(column)
         else:
             self._hold(row_values.conform(column, self._target))
@@ -342,9 +356,12 @@ class RowBuffer:
         return last
 
     def _struct_type(self) -> pa.StructType:
-        if self._target is None:
-            return row_values.arrow_type(self._types)
-        return self._target
+        if self._target is not None:
+            return self._target
+        found = row_values.arrow_type(self._types)
+        if self._known is None:
+            return found
+        return extended(self._known.type, found)
 
     def _conform(self, column: pa.StructArray, target: pa.StructType) -> pa.StructArray:
         """Convert stored rows to `_struct_type`, which may have widened since. Raises NoColumn."""

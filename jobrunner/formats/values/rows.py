@@ -62,6 +62,10 @@ class NotRow(NoColumn):
         return f"expected a row, got {item!r:.200} of type {type(item).__name__}: {fix}"
 
 
+class UnknownField(NoColumn):
+    """A field that the declared schema lacks."""
+
+
 # --- capturing -------------------------------------------------------------------------------------------------------
 
 
@@ -248,7 +252,7 @@ def check_widths(kind: ColumnType, path: str = "") -> None:
     if isinstance(kind, dict):
         _check_width(kind, path)
         for name, item in kind.items():
-            check_widths(item, _below(path, name))
+            check_widths(item, path_below(path, name))
     elif isinstance(kind, list):
         for item in kind[1:]:
             check_widths(item, path)
@@ -268,7 +272,7 @@ def _misfit(path: str, reason: object) -> NoColumn:
     return NoColumn(f"field {path!r}: {reason}")
 
 
-def _below(path: str, name: str) -> str:
+def path_below(path: str, name: str) -> str:
     return f"{path}.{name}" if path else name
 
 
@@ -320,8 +324,8 @@ def check_text(column: pa.Array, path: str = "") -> None:
     kind = column.type
     if pa.types.is_struct(kind):
         for field, child in zip(kind, column.flatten(), strict=True):
-            check_text(child, _below(path, field.name))
-    elif _is_list(kind):
+            check_text(child, path_below(path, field.name))
+    elif is_list(kind):
         check_text(column.flatten(), path)
     elif "string" in str(kind) and not _is_ascii(column):
         try:
@@ -449,7 +453,7 @@ def _struct_of_fields(
     targets = {}
     if target is not None and pa.types.is_struct(target):
         targets = {field.name: field.type for field in target}
-    columns = {name: column_of(values, targets.get(name), _below(path, name)) for name, values in fields.items()}
+    columns = {name: column_of(values, targets.get(name), path_below(path, name)) for name, values in fields.items()}
     return struct_of(columns, length)
 
 
@@ -478,7 +482,7 @@ def _sequence_column(kind: type, values: Sequence[Any], target: pa.DataType | No
     if target == pa.month_day_nano_interval():
         return _interval_column(values, path)
     item_type = None
-    if target is not None and _is_list(target):
+    if target is not None and is_list(target):
         item_type = target.value_type
     # With a target, the dtype of vectors without items does not matter.
     if kind is np.ndarray and _are_like_vectors(values) and (target is None or any(map(len, values))):
@@ -597,7 +601,7 @@ def conform(column: pa.Array, target: pa.DataType, path: str = "") -> pa.Array:
             return pc.run_end_encode(conform(column, target.value_type, path), run_end_type=target.run_end_type)
         if pa.types.is_struct(kind) and pa.types.is_struct(target):
             return _conform_struct(column, target, path)
-        if _is_list(kind) and _is_list(target):
+        if is_list(kind) and is_list(target):
             return _conform_list(column, target, path)
         if pa.types.is_map(kind) and pa.types.is_map(target):
             return _conform_map(column, target, path)
@@ -629,7 +633,7 @@ def _allows_nulls(kind: pa.DataType) -> bool:
     return all(field.nullable and _allows_nulls(field.type) for field in fields)
 
 
-def _is_list(kind: pa.DataType) -> bool:
+def is_list(kind: pa.DataType) -> bool:
     tests = (pa.types.is_list, pa.types.is_large_list, pa.types.is_fixed_size_list, pa.types.is_list_view)
     return any(is_kind(kind) for is_kind in tests)
 
@@ -638,13 +642,13 @@ def _conform_struct(column: pa.StructArray, target: pa.StructType, path: str) ->
     children = {field.name: child for field, child in zip(column.type, column.flatten(), strict=True)}
     columns = []
     for field in target:
-        name = _below(path, field.name)
+        name = path_below(path, field.name)
         columns.append(conform(children.pop(field.name, pa.nulls(len(column))), field.type, name))
         if not field.nullable and columns[-1].null_count > column.null_count:
             raise _misfit(name, "it is missing or None, but the schema does not allow nulls")
     if children:
-        unknown = _below(path, next(iter(children)))
-        raise _misfit(unknown, f"the schema has no such field, only {[field.name for field in target]}")
+        unknown = path_below(path, next(iter(children)))
+        raise UnknownField(f"field {unknown!r}: the schema has no such field, only {[field.name for field in target]}")
     bitmap = None
     if column.null_count:
         bitmap = pa.concat_arrays([column.is_valid()]).buffers()[1]

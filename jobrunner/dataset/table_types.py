@@ -1,0 +1,54 @@
+"""The types of a table as a guide for the CSV files that are loaded into it.
+
+A sample of one night may be empty in a column of numbers, or have only digits in a column of text. So a column takes
+the table's type if its sample fits. That is only done where no operation can tell the difference.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+
+from msgspec.structs import replace
+
+from jobrunner.dataset.plan import Narrow, Node, Read, is_plain, topological
+from jobrunner.dataset.records.columns import Compute, Rename
+from jobrunner.expressions.tree import Column
+from jobrunner.formats.lakehouse.formats import LakehouseFormat, open_table
+from jobrunner.formats.lakehouse.table import table_errors
+from jobrunner.formats.textual.csv import Csv
+
+
+def with_table_types(root: Node, url: str, table: LakehouseFormat) -> Node:
+    """Return a plan whose CSV source prefers the types of the table that it is written to. Raises SpecError."""
+    read, *steps = topological(root)
+    assert isinstance(read, Read)
+    csv = read.source.format
+    if type(csv) is not Csv or not csv.infer_types or not all(map(is_plain, steps)) or table.schema_mode == "overwrite":
+        return root
+    address = table.address(url)
+    with table_errors("write to", address):
+        snapshot = open_table(address).load()
+        if snapshot is None:
+            return root
+        schema = snapshot.layout("append").schema
+    used = {name for step in steps for name in _used_columns(step)}
+    preferring = csv.preferring([field for field in schema if field.name not in used])
+    node: Node = replace(read, source=dataclasses.replace(read.source, format=preferring))
+    for step in steps:
+        node = replace(step, inputs=(node,))
+    return node
+
+
+def _used_columns(step: Node) -> list[str]:
+    """Return the columns that a plain step reads or writes, other than those that it only passes on."""
+    assert isinstance(step, Narrow)
+    operator = step.operator
+    if isinstance(operator, Rename):
+        return [name for pair in operator.names for name in pair]
+    if not isinstance(operator, Compute):
+        return [name for expression in operator.expressions for name in expression.columns]
+    used = []
+    for name, expression in operator.columns:
+        if not (isinstance(expression, Column) and expression.name == name):
+            used += [name, *expression.columns]
+    return used
