@@ -4,7 +4,7 @@ import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from os import PathLike
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, Unpack
+from typing import TYPE_CHECKING, Any, ClassVar, Unpack
 
 import msgspec
 
@@ -20,8 +20,10 @@ from jobrunner.graph.builder import GraphBuilder, is_built_in_reducer, label_of
 from jobrunner.graph.limits import check_call_limits, read_resource_request
 from jobrunner.graph.stages import ROLES, FrontEnd, JobGraph, Source, Stage, StageFunctions
 from jobrunner.protocol.run_options import RunOptions, Urls, takes_options
-from jobrunner.protocol.values import MAIN_OUTPUT, OUTPUT_NAME, OUTPUT_NAMES
+from jobrunner.protocol.values import BAD_RECORDS_NAME, MAIN_OUTPUT, OUTPUT_NAME, OUTPUT_NAMES
 from jobrunner.shuffle.kernels.words import WordCounter
+from jobrunner.spec.error_policy import error_policy, refuse_policy
+from jobrunner.spec.plan_values import BadRecordPolicy
 
 if TYPE_CHECKING:
     from jobrunner.client.handle import JobResult
@@ -167,7 +169,9 @@ class Job(FrontEnd):
                    slot's share; a task that requests more occupies several slots.
     gpus:          Number of GPUs per task. CUDA_VISIBLE_DEVICES restricts each task to its own.
     on_error:      Action when `map` raises for a record: "fail" fails the job, "skip" counts and skips the record, and
-                   "keep" also writes it to `_bad_records/` in the output. `input.bad_records_max` limits their number.
+                   "keep" also stores it, for `open_output(url, name="bad_records")`. The job still fails if every call
+                   does, or more than the run's `max_error_rate` allows, or else `input.bad_records_max`.
+    retries:       How often a call of `map` that raises is repeated, after pauses that double from 0.05 s up to 10 s.
     reuse_processes: Allow one process to run several tasks of this job even if the functions keep state, such as a
                    model in a `functools.cache`. The output must not depend on which tasks ran earlier in the process.
                    A class with a `setup_slot` method implies this.
@@ -193,7 +197,8 @@ class Job(FrontEnd):
     archives: Sequence[str | PathLike[str]] = ()
     requirements: str | PathLike[str] | Sequence[str] = ()
     depends_on: Sequence[str | PathLike[str]] = ()
-    on_error: Literal["fail", "skip", "keep"] = "fail"
+    on_error: BadRecordPolicy = "fail"
+    retries: int = 0
     cpus: float | None = None
     memory: int | str | None = None
     gpus: int | None = None
@@ -225,6 +230,7 @@ class Job(FrontEnd):
             named_outputs=self._named_outputs(taken=built.outputs),
             name=self.name,
             on_error=self.on_error,
+            retries=self.retries,
             resources=resources,
             reuse_processes=self.reuse_processes,
             files=self.files,
@@ -341,8 +347,10 @@ class Job(FrontEnd):
             raise _invalid("outputs", self.outputs, 'a dict of names and formats, such as {"rejects": "jsonl"}')
         formats = {name: output_format(format) for name, format in self.outputs.items()}
         for name, format in formats.items():
-            if not isinstance(name, str) or not OUTPUT_NAME.fullmatch(name) or name in taken:
-                raise _invalid("outputs", name, f"names other than {MAIN_OUTPUT!r}, of {OUTPUT_NAMES}")
+            if not isinstance(name, str) or not OUTPUT_NAME.fullmatch(name) or name in (*taken, BAD_RECORDS_NAME):
+                raise _invalid(
+                    "outputs", name, f"names other than {MAIN_OUTPUT!r} and {BAD_RECORDS_NAME!r}, of {OUTPUT_NAMES}"
+                )
             if not format.writes_rows():
                 found = f"{name!r} with the format {type(format).__name__}, which writes only pairs"
                 raise SpecError(f'outputs: found {found}, allowed: a format for rows, such as "jsonl" or "parquet"')
@@ -351,8 +359,6 @@ class Job(FrontEnd):
     # --- validation --------------------------------------------------------------------------------------------------
 
     def _check_arguments(self) -> None:
-        if self.on_error not in ("fail", "skip", "keep"):
-            raise _invalid("on_error", self.on_error, "'fail', 'skip' or 'keep'")
         if not all(isinstance(one, Input) for one in self.inputs):
             raise _invalid("inputs", self.inputs, "a list of Input(...)")
         is_graph = self._given_graph is not None
@@ -380,15 +386,15 @@ class Job(FrontEnd):
         for name in ("concurrency", "rate_limit"):
             if getattr(self, name) is not None:
                 raise SpecError(f"{name}: given for a whole dataset, allowed: for one call, as in map(fn, {name}=10)")
-        if self.on_error != "fail" and any(map(is_fused, maps)):
-            fix = "catch the error in a flat_map() function; for unreadable records, set input.bad_records"
-            raise SpecError(f"on_error: found {self.on_error!r}, allowed: 'fail' for a dataset; {fix}")
+        if any(map(is_fused, maps)):
+            fix = "pass it to one call of map(), flat_map() or filter()"
+            refuse_policy(error_policy(self.on_error, self.retries), f"for a whole dataset; {fix}")
 
     def _check_maps(self, maps: Sequence[object]) -> None:
         check_call_limits(self.concurrency, self.rate_limit, maps)
-        if self.on_error != "fail" and any(is_batch(function) or takes_split(function) for function in maps):
-            reason = "because a map function takes many records at once"
-            raise SpecError(f"on_error: found {self.on_error!r}, allowed: 'fail', {reason}")
+        policy = error_policy(self.on_error, self.retries)
+        if any(is_batch(function) or takes_split(function) for function in maps):
+            refuse_policy(policy, "with a map function that takes many records at once")
 
     def _check_steps(self, steps: Sequence[Step], maps: Sequence[Sequence[object]], main_format: OutputFormat) -> None:
         for number, step in enumerate(steps[1:], 2):

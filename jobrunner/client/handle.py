@@ -29,6 +29,7 @@ from jobrunner.protocol.run_report import RunReport, describe_idle_run
 from jobrunner.protocol.secret_masking import HIDDEN
 from jobrunner.protocol.status import JobHistory, JobStatus, limit_note_of
 from jobrunner.protocol.values import parse_priority
+from jobrunner.spec.file_counts import BAD_RECORDS, closing_lines
 from jobrunner.spec.params import unread_warnings
 from jobrunner.storage.filesystem import open_input
 from jobrunner.storage.urls import compression_of
@@ -288,9 +289,25 @@ def result_for_python(status: JobStatus, cluster: str, *, is_resumable: bool = T
         logger.warning("%s", reason)
     for line in reuse_report(status):
         logger.warning("resume: %s", line)
+    if status.counters.get(BAD_RECORDS):
+        from jobrunner.cluster.run_directory import is_temporary_output
+
+        for line in bad_input_lines(status, output_stays=not is_temporary_output(status.output)):
+            logger.warning("%s", line)
     for warning in job_warnings(status):
         logger.warning("%s", warning)
     return result
+
+
+def bad_input_lines(status: JobStatus, *, output_stays: bool) -> Iterator[str]:
+    """Yield the warnings about the records that a successful job has skipped or could not decode."""
+    return closing_lines(
+        status.counters,
+        bad_records=status.notes.bad_records,
+        undecodable_lines=status.notes.undecodable_lines,
+        failed_calls=status.notes.failed_calls,
+        output_stays=output_stays,
+    )
 
 
 def job_warnings(status: JobStatus) -> Iterator[str]:

@@ -218,6 +218,11 @@ def _is_killed(descriptor: int) -> bool:
         return False
 
 
+def is_temporary_output(url: str) -> bool:
+    """Return whether this is the directory of a `temporary_output` that is still in use."""
+    return os.path.exists(os.path.join(os.path.dirname(url), TEMPORARY))
+
+
 @contextlib.contextmanager
 def temporary_output() -> Iterator[str]:
     """Yield a temporary output directory for a job whose result is printed or collected."""

@@ -54,6 +54,8 @@ from jobrunner.functions.user_function import short_name
 from jobrunner.graph.limits import check_call_limits
 from jobrunner.protocol.run_options import CollectOptions, WriteOptions, takes_options
 from jobrunner.shipping.loop_variables import note_variables
+from jobrunner.spec.error_policy import error_policy, refuse_policy
+from jobrunner.spec.plan_values import BadRecordPolicy
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -126,6 +128,8 @@ class Dataset(Generic[T]):
         schema: "pa.Schema | None" = None,
         concurrency: int | None = None,
         rate_limit: float | None = None,
+        on_error: BadRecordPolicy = "fail",
+        retries: int = 0,
     ) -> "Dataset[U]": ...
     @overload
     def map(
@@ -135,14 +139,28 @@ class Dataset(Generic[T]):
         schema: "pa.Schema | None" = None,
         concurrency: int | None = None,
         rate_limit: float | None = None,
+        on_error: BadRecordPolicy = "fail",
+        retries: int = 0,
     ) -> "Dataset[U]": ...
     @overload
     def map(
-        self, fn: Callable[[T], U], *, schema: "pa.Schema | None" = None, rate_limit: float | None = None
+        self,
+        fn: Callable[[T], U],
+        *,
+        schema: "pa.Schema | None" = None,
+        rate_limit: float | None = None,
+        on_error: BadRecordPolicy = "fail",
+        retries: int = 0,
     ) -> "Dataset[U]": ...
     @overload
     def map(
-        self, fn: Callable[[], Callable[[T], U]], *, schema: "pa.Schema | None" = None, rate_limit: float | None = None
+        self,
+        fn: Callable[[], Callable[[T], U]],
+        *,
+        schema: "pa.Schema | None" = None,
+        rate_limit: float | None = None,
+        on_error: BadRecordPolicy = "fail",
+        retries: int = 0,
     ) -> "Dataset[U]": ...
     def map(
         self,
@@ -151,6 +169,8 @@ class Dataset(Generic[T]):
         schema: "pa.Schema | None" = None,
         concurrency: int | None = None,
         rate_limit: float | None = None,
+        on_error: BadRecordPolicy = "fail",
+        retries: int = 0,
     ) -> "Dataset[Any]":
         """Replace each record by `fn(record)`.
 
@@ -158,8 +178,11 @@ class Dataset(Generic[T]):
         class, with the methods `setup_slot`, `setup` and `close`. See `Step` for these, and for `concurrency` and
         `rate_limit`. With `schema`, the results are rows of that `pyarrow.Schema`, and one that does not fit fails the
         job. Later operations then run on columns, and are checked before the job starts.
+
+        `on_error` and `retries` handle the exceptions of `fn`, here and in `flat_map` and `filter`: see `Job`. Kept
+        records need an output, so `collect`, `count` and the like only skip and count them, unless given `output=`.
         """
-        return self._apply(Map, fn, concurrency, rate_limit, schema=schema)
+        return self._apply(Map, fn, concurrency, rate_limit, schema=schema, policy=error_policy(on_error, retries))
 
     @overload
     def flat_map(
@@ -169,6 +192,8 @@ class Dataset(Generic[T]):
         schema: "pa.Schema | None" = None,
         concurrency: int | None = None,
         rate_limit: float | None = None,
+        on_error: BadRecordPolicy = "fail",
+        retries: int = 0,
     ) -> "Dataset[U]": ...
     @overload
     def flat_map(
@@ -178,6 +203,8 @@ class Dataset(Generic[T]):
         schema: "pa.Schema | None" = None,
         concurrency: int | None = None,
         rate_limit: float | None = None,
+        on_error: BadRecordPolicy = "fail",
+        retries: int = 0,
     ) -> "Dataset[U]": ...
     def flat_map(
         self,
@@ -186,15 +213,23 @@ class Dataset(Generic[T]):
         schema: "pa.Schema | None" = None,
         concurrency: int | None = None,
         rate_limit: float | None = None,
+        on_error: BadRecordPolicy = "fail",
+        retries: int = 0,
     ) -> "Dataset[Any]":
         """Replace each record by the records that `fn(record)` yields or returns. None means no records."""
-        return self._apply(FlatMap, fn, concurrency, rate_limit, schema=schema)
+        return self._apply(FlatMap, fn, concurrency, rate_limit, schema=schema, policy=error_policy(on_error, retries))
 
     @overload
     def filter(self, fn: Expression) -> "Dataset[T]": ...
     @overload
     def filter(
-        self, fn: Callable[[T], object], *, concurrency: int | None = None, rate_limit: float | None = None
+        self,
+        fn: Callable[[T], object],
+        *,
+        concurrency: int | None = None,
+        rate_limit: float | None = None,
+        on_error: BadRecordPolicy = "fail",
+        retries: int = 0,
     ) -> "Dataset[T]": ...
     @overload
     def filter(
@@ -203,17 +238,27 @@ class Dataset(Generic[T]):
         *,
         concurrency: int | None = None,
         rate_limit: float | None = None,
+        on_error: BadRecordPolicy = "fail",
+        retries: int = 0,
     ) -> "Dataset[T]": ...
     def filter(
-        self, fn: Callable[..., Any] | Expression, *, concurrency: int | None = None, rate_limit: float | None = None
+        self,
+        fn: Callable[..., Any] | Expression,
+        *,
+        concurrency: int | None = None,
+        rate_limit: float | None = None,
+        on_error: BadRecordPolicy = "fail",
+        retries: int = 0,
     ) -> "Dataset[T]":
         """Keep the records for which an expression, or `fn(record)`, is true. None does not count as true.
 
         An expression, such as `col("day") >= date(2026, 12, 1)`, is much faster, and lets the job skip files. A
         function must not change its record.
         """
+        policy = error_policy(on_error, retries)
         if not isinstance(fn, Expression):
-            return self._apply(Filter, fn, concurrency, rate_limit)
+            return self._apply(Filter, fn, concurrency, rate_limit, policy=policy)
+        refuse_policy(policy, "with an expression, which calls no function for each record")
         check_call_limits(concurrency, rate_limit, [])
         return self._then(Where(fn), "filter", str(fn))
 

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
 import msgspec
 
 from jobrunner.dataset.fields import blame
-from jobrunner.dataset.origins import sliced, task_cursor
+from jobrunner.dataset.origins import file_mark, sliced, task_cursor
 from jobrunner.errors import Fatal
 from jobrunner.formats.inputs import NoRows, rows_of
 from jobrunner.formats.lazy import object_reuse, pa, value_batches
@@ -31,6 +31,7 @@ from jobrunner.functions.decorators import Gives, Takes
 from jobrunner.functions.rate_limit import CallLimits
 from jobrunner.functions.user_function import AWAIT_IT, UserFunction, items_of, prepare_callable, with_limits
 from jobrunner.runtime.user_code import ProgressMeter, RecordCursor, next_step
+from jobrunner.spec.error_policy import ErrorPolicy
 
 if TYPE_CHECKING:
     from jobrunner.expressions.tree import Expression
@@ -66,6 +67,11 @@ class Operator(msgspec.Struct, frozen=True):
     def functions(self) -> tuple[object, ...]:
         """The user's functions that it calls."""
         return tuple(function for expression in self.expressions for function in expression.functions)
+
+    @property
+    def policies(self) -> tuple[ErrorPolicy, ...]:
+        """The policies of those functions that have one."""
+        return ()
 
     def for_branch(self, branch: int) -> Self:
         """Return the operator for one of the stages whose outputs, in order, make up a dataset."""
@@ -109,6 +115,10 @@ class Fused(msgspec.Struct, frozen=True):
     @property
     def __jobrunner_functions__(self) -> tuple[object, ...]:
         return tuple(function for operator in self.operators for function in operator.functions)
+
+    @property
+    def __jobrunner_policies__(self) -> tuple[ErrorPolicy, ...]:
+        return tuple(policy for operator in self.operators for policy in operator.policies)
 
     @property
     def __name__(self) -> str:
@@ -243,18 +253,28 @@ class Apply(Operator, frozen=True):
 
     function: Any
     limits: CallLimits | None = None
+    policy: ErrorPolicy | None = None
 
     method: ClassVar[str]
     may_yield: ClassVar[bool] = True  # One call may give results for a long time.
+    dropped: ClassVar[tuple[object, ...]] = ()  # The results for a record that the policy skips.
 
     @property
     def functions(self) -> tuple[object, ...]:
         return (self.function,)
 
+    @property
+    def policies(self) -> tuple[ErrorPolicy, ...]:
+        if self.policy is None:
+            return ()
+        return (self.policy,)
+
     def start(self, items: Iterator[Any], closings: list[Iterator[object]]) -> Iterator[object]:
         function = with_limits(prepare_callable(self.function), self.limits)
         if function.is_async:
             results = self._apply_async(function, items)
+        elif self.policy is not None:
+            results = self._apply_guarded(function.call, items, self.policy)
         else:
             results = self.apply(function.call, items)
         if self.may_yield:  # The next operator may hold its results, so that the task writes none.
@@ -281,8 +301,22 @@ class Apply(Operator, frozen=True):
         if method is not None:
             yield from self.several(method())
 
+    def _apply_guarded(
+        self, call: Callable[..., Any], items: Iterator[object], policy: ErrorPolicy
+    ) -> Iterator[object]:
+        from jobrunner.runtime.guards import Guard  # Lazy: it imports pyarrow.
+
+        def results_of(record: object) -> Iterator[object]:
+            results = self.apply(call, iter((record,)))
+            if self.may_yield:
+                return map(object_reuse.own_copy, results)
+            return results
+
+        return chain.from_iterable(Guard(policy, dropped=self.dropped).each(results_of, items))
+
     def _apply_async(self, function: UserFunction, items: Iterator[object]) -> Iterator[object]:
         from jobrunner.runtime.async_calls import AsyncCalls  # Lazy: asyncio is slow to import.
+        from jobrunner.runtime.guards import guard_for
 
         takes_batches = self.takes == "batches"
         if takes_batches:
@@ -301,14 +335,15 @@ class Apply(Operator, frozen=True):
         called = function
         if not inspect.isasyncgenfunction(function.call):
             called = msgspec.structs.replace(function, call=call)
-        calls = AsyncCalls[object](
-            called, returned=lambda results: map(copy, results), yielded=yielded, batches=takes_batches
+        calls = AsyncCalls(
+            called,
+            returned=lambda results: map(copy, results),
+            yielded=yielded,
+            batches=takes_batches,
+            guard=guard_for(self.policy, dropped=self.dropped),
+            blames=not takes_batches,
         )
-        for record, results, error in calls.run((record, record) for record in map(copy, items)):
-            if error is not None:
-                if not takes_batches:
-                    blame(error, record)
-                raise error
+        for results in calls.run(map(copy, items)):
             yield from results
 
 
@@ -436,11 +471,20 @@ def own_rows(records: Iterator[object], size: int | None = None) -> Iterator[lis
         rows += run
         held_bytes += object_reuse.item_bytes(run[0]) * len(run)
         if size or len(rows) >= _BATCH_RECORDS or held_bytes >= _BATCH_BYTES:
-            yield rows
+            yield from _without_position(rows)
             rows = []
             held_bytes = 0
     if rows:
-        yield rows
+        yield from _without_position(rows)
+
+
+def _without_position(rows: list[object]) -> Iterator[list[object]]:
+    """Yield rows that were read ahead, and meanwhile keep the cursor from attributing them to the last record."""
+    cursor = task_cursor()
+    pinned_before = cursor.pinned
+    cursor.pinned = file_mark()
+    yield rows
+    cursor.pinned = pinned_before
 
 
 def _own_row(record: object) -> object:

@@ -10,10 +10,11 @@ Nothing is looked up unless a row fails. For a batch without such a note, the re
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from jobrunner.formats.inputs import RecordReader
-from jobrunner.functions.context import OutsideTask, task
+from jobrunner.functions.context import OutsideTask, SplitInfo, task
 from jobrunner.ids import RecordPosition
 from jobrunner.runtime.user_code import Mark, RecordCursor
 
@@ -35,6 +36,23 @@ class _Selection(RecordReader):
 
     def positions(self, count: int) -> RecordReader:
         return _Selection(self._source.positions(count), self._rows)
+
+
+class _WholeFile(RecordReader):
+    def __init__(self, url: str) -> None:
+        self._url = url
+
+    def position(self, record: int) -> RecordPosition:
+        return RecordPosition(self._url, -1)
+
+
+def file_mark() -> Mark:
+    """Return a mark that names only the file that the running task is reading, if any."""
+    with suppress(OutsideTask):
+        split = task().split
+        if isinstance(split, SplitInfo) and split.length:
+            return Mark(_WholeFile(split.path))
+    return Mark()
 
 
 def task_cursor() -> RecordCursor:

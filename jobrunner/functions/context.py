@@ -90,7 +90,7 @@ class StoredBatches(Protocol):
 
 
 class AsyncCall(msgspec.Struct):
-    """The context of one call of an async function, whose task has read further records in the meantime."""
+    """The context of one call that may be repeated, or that is async, so that its task reads further records."""
 
     split: SplitInfo | SharedSplit | None
     # Rows for named outputs, which are written in the order of the input. None once the call has returned.
@@ -164,6 +164,7 @@ class Task:
     _split: SplitInfo | SharedSplit | None = field(default=None, init=False)
     write_named: Callable[[str, object], None] = field(default=_refuse_named_row, init=False)  # Set by the attempt.
     cursor: Any = field(default=None, init=False)  # The RecordCursor of a map task.
+    bad_records: Any = field(default=None, init=False)  # The BadRecords of the attempt.
     warnings: set[str] = field(default_factory=set, init=False)  # These three are as in AttemptNotes.
     suspected: dict[str, str] = field(default_factory=dict, init=False)
     refuted: set[str] = field(default_factory=set, init=False)

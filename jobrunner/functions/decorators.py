@@ -19,7 +19,10 @@ User modules import this module, so it must not import anything heavy.
 import inspect
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Literal, TypeVar, cast, get_args
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, get_args
+
+if TYPE_CHECKING:
+    from jobrunner.spec.error_policy import ErrorPolicy
 
 _EACH = "__jobrunner_each__"  # What a function takes one at a time, if not records.
 _TAKES = "__jobrunner_takes__"
@@ -110,6 +113,11 @@ def is_fused(function: object) -> bool:
 def user_functions(function: object) -> tuple[Any, ...]:
     """Return the user's functions that a stage's function calls: itself, unless it is a chain of fused functions."""
     return getattr(function, "__jobrunner_functions__", (function,))
+
+
+def error_policies(function: object) -> "tuple[ErrorPolicy, ...]":
+    """Return the policies of the functions in a chain of a dataset's operators."""
+    return getattr(function, "__jobrunner_policies__", ())
 
 
 def takes_headers(reduce: object) -> bool:

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from os import PathLike
-from typing import TYPE_CHECKING, Any, ClassVar, Literal
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import msgspec
 from msgspec.structs import replace
@@ -11,10 +11,19 @@ from jobrunner.errors import SpecError
 from jobrunner.formats.inputs import InputFormat
 from jobrunner.formats.outputs import OutputFormat
 from jobrunner.formats.textual.text import Text
-from jobrunner.functions.decorators import gives_of, has_slot_setup, is_batch, takes_of, user_functions
+from jobrunner.functions.decorators import (
+    error_policies,
+    gives_of,
+    has_slot_setup,
+    is_batch,
+    takes_of,
+    takes_split,
+    user_functions,
+)
 from jobrunner.functions.rate_limit import CallLimits
 from jobrunner.functions.reducers import BuiltinReducer
 from jobrunner.protocol.values import MAIN_OUTPUT, ResourceRequest
+from jobrunner.spec.plan_values import BadRecordPolicy
 
 if TYPE_CHECKING:
     from jobrunner.protocol.run_options import Urls
@@ -129,7 +138,9 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     schemas: Mapping[str, str] = {}  # The serialized Arrow schemas of the outputs whose stages give a known one.
     expects_pairs: bool = False  # Outputs without any records are written as outputs of pairs.
     name: str = ""
-    on_error: Literal["fail", "skip", "keep"] = "fail"
+    on_error: BadRecordPolicy = "fail"
+    retries: int = 0
+    max_error_rate: float | None = None  # The option of a run.
     resources: ResourceRequest = ResourceRequest()
     reuse_processes: bool = False
     files: Sequence[str | PathLike[str]] = ()
@@ -178,6 +189,17 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def samples_input(self) -> bool:
         return any(stage.samples_input for stage in self.stages)
+
+    def keeps_failed_records(self, stage: Stage) -> bool:
+        """Return whether a function of a stage has `on_error="keep"`."""
+        if self.on_error == "keep" and not stage.is_reduce and not takes_split(stage.function):
+            return True
+        return any(policy.on_error == "keep" for policy in error_policies(stage.function))
+
+    @property
+    def keeps_bad_records(self) -> bool:
+        """True if any function has `on_error="keep"`. The setting `input.bad_records` may keep records too."""
+        return any(map(self.keeps_failed_records, self.stages))
 
     def user_functions(self) -> Iterator[Any]:
         """Yield the functions of all stages. A fused chain of a dataset yields the functions that it calls."""

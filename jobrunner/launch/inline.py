@@ -122,22 +122,35 @@ class LocalJob:
                 schemas.update({file.output: file.schema for file in done.files if file.schema})
             return done
 
-        parents = {str(stage.name): [edge.source for edge in stage.edges] for stage in plan.stages}
         for stage in plan.stages:
             for partition in range(stage.tasks):
                 done = run_and_seal(AttemptId(plan.job, stage.name, partition, 0))
                 self.tally.add(done)
                 self.done[stage.name] += 1
-                if message := self.tally.bad_records_error(plan.input.bad_records_max):
-                    raise Fatal(message)
-            if found := self.tally.confirmed_suspicion(parents, self.done):
+                self._check_bad_records(plan)
+            if found := self.tally.confirmed_suspicion(_parents(plan), self.done):
                 self.attempt = AttemptId(plan.job, StageName(found[0]), 0, 0)
                 raise Fatal(found[1])
         for attempt, done in list(self.sealed.items()):
             own = {file.output: "" for file in done.files if file.records}
             own |= {file.output: file.schema for file in done.files if file.schema}
             if any(schema != schemas.get(output, "") for output, schema in own.items()):
-                run_and_seal(msgspec.structs.replace(attempt, attempt=1))
+                self.tally.add_rerun(run_and_seal(msgspec.structs.replace(attempt, attempt=1)))
+                self._check_bad_records(plan)
+
+    def _check_bad_records(self, plan: JobPlan) -> None:
+        if message := self.tally.bad_records_error(plan.input.count_max):
+            raise Fatal(message)
+        assert self.attempt is not None
+        if self.done[self.attempt.stage] < plan.stage(self.attempt.stage).tasks:
+            return
+        if message := self.tally.failed_calls_error(_parents(plan), self.done, plan.input.max_error_rate):
+            self.attempt = None  # No single task is at fault.
+            raise Fatal(message)
+
+
+def _parents(plan: JobPlan) -> dict[str, list[StageName]]:
+    return {stage.name: [edge.source for edge in stage.edges] for stage in plan.stages}
 
 
 @exclusive()

@@ -108,14 +108,8 @@ def build_plan(
     specs = _stage_specs(graph, split_counts, shuffling.reducers, regrouped)
     is_in_memory = 0 <= division.bytes * _IN_MEMORY_FACTOR < shuffling.host_bytes
     stages = _stage_plans(graph, specs, settings, shuffling.cuts, is_in_memory=is_in_memory)
-    keeps_bad_records = sources[0].keeps_bad_records
-    if keeps_bad_records and sum(stage.kind is TaskKind.MAP for stage in stages) > 1:
-        raise SpecError(
-            "input.bad_records, on_error: found keep, allowed: fail or skip, because the job has several steps"
-        )
     stages = _with_write_stages(stages, regrouped, settings.output.regroup_bytes)
-    if graph.named_outputs or keeps_bad_records:
-        stages = _with_side_stages(graph, stages)
+    stages = _with_side_stages(graph, stages, division.section)
 
     outputs = _output_plans(request, formats, target, settings.output.compression)
     entries = tuple(_format_entry(graph, name, output) for name, output in outputs.items())
@@ -159,7 +153,14 @@ def _with_tasks_for_input(graph: JobGraph, reducers: int, settings: Settings) ->
 
 def input_plans(graph: JobGraph, section: InputSection) -> list[InputPlan]:
     """Return the plan for reading each source."""
-    return [InputPlan(source.format, graph.on_error, **asdict(section)) for source in graph.sources]
+    first = InputPlan(
+        format=None,
+        on_error=graph.on_error,
+        retries=graph.retries,
+        max_error_rate=graph.max_error_rate,
+        **asdict(section),
+    )
+    return [replace(first, format=source.format) for source in graph.sources]
 
 
 def _stage_splits(graph: JobGraph, division: Division) -> tuple[Splits, dict[str, int], dict[int, int]]:
@@ -357,8 +358,8 @@ def _with_write_stages(stages: list[StagePlan], regrouped: Container[str], regro
     return result
 
 
-def _with_side_stages(graph: JobGraph, stages: list[StagePlan]) -> list[StagePlan]:
-    """Append a final stage for each stage that writes block files, to write the rows of its named outputs.
+def _with_side_stages(graph: JobGraph, stages: list[StagePlan], section: InputSection) -> list[StagePlan]:
+    """Append a final stage for each stage that writes block files, to write its named outputs and kept records.
 
     Such rows are stored in additional partitions of the block file, so they are lost and recomputed with it.
     """
@@ -368,7 +369,10 @@ def _with_side_stages(graph: JobGraph, stages: list[StagePlan]) -> list[StagePla
         plan = stages[position]
         if plan.has_results or stage.has_builtin_reducer:
             continue
-        tasks = 1  # Enough for bad records, whose number is limited.
+        keeps_unread = bool(stage.sources) and section.bad_records == "keep"
+        if not (graph.named_outputs or keeps_unread or graph.keeps_failed_records(stage)):
+            continue
+        tasks = 1  # Enough for bad records, which are only copied.
         if graph.named_outputs and not stage.is_reduce:
             tasks = plan.shuffle.reducers
         result[position] = replace(plan, side_partitions=tasks)
@@ -482,9 +486,6 @@ def build_job(
     not_promised = tuple(plan.output.not_promised)
     if request.limit:
         not_promised += (limit_note(request.limit),)
-    bad_records_max = 0
-    if plan.input.skips_bad_records:
-        bad_records_max = plan.input.bad_records_max
     submit = SubmitJob(
         job=plan.job,
         name=plan.name,
@@ -497,7 +498,8 @@ def build_job(
         user=request.user,
         not_promised=not_promised,
         split=_split_rule(settings, plan, slots),
-        bad_records_max=bad_records_max,
+        bad_records_max=plan.input.count_max,
+        max_error_rate=plan.input.max_error_rate,
         params=mask_params({name: str(value) for name, value in request.params.items()}),
         command=request.command,
         speculative_max=_speculative_max(settings, sum(stage.tasks for stage in plan.stages)),

@@ -281,9 +281,7 @@ class JobPlan(CommitPlan, frozen=True):
     def part_number(self, attempt: AttemptId, output: str) -> int:
         """Return the number in the names of the parts that an attempt writes to an output."""
         stage = self.stage(attempt.stage)
-        if output == BAD_RECORDS:  # Only one stage writes them.
-            return attempt.partition
-        if stage.is_side or output in self.named_outputs:  # Tasks of all final stages write those.
+        if stage.is_side or output in (BAD_RECORDS, *self.named_outputs):  # Tasks of all final stages write those.
             return self.output_partition(attempt)
         return stage.first_part + attempt.partition
 

@@ -222,6 +222,7 @@ class SubmitJob(Message, frozen=True):
     labels: dict[StageName, str] = msgspec.field(default_factory=dict)
     key: JobKey | None = None
     report: RunReport | None = None  # Set for a run with nothing to do. It has no stages, and is only recorded.
+    max_error_rate: float | None = None  # The job fails if a larger share of a function's records have failed.
 
     @property
     def blobs(self) -> tuple[Hash, ...]:

@@ -224,6 +224,14 @@ class JobOptions(TypedDict, total=False):
         int | None,
         Option(integer(1, 2**63 - 1), "A trial: read only the first N records of each source.", shown_default="all"),
     ]
+    max_error_rate: Annotated[
+        float | None,
+        Option(
+            typed(Annotated[float, msgspec.Meta(ge=0, le=1)], "a share from 0 to 1, such as 0.01 for 1%", "SHARE"),
+            "Fail if a larger share of a function's records fail after their retries, such as 0.01. It replaces "
+            "input.bad_records_max.",
+        ),
+    ]
     job_id: Annotated[
         str | None,
         Option(

@@ -4,17 +4,28 @@ A *suspicion* is a mistake that no single task can prove, such as a field name t
 may raise it. A task of the same stage may refute it, and so may one of a parallel stage, such as another branch of a
 union. Once all these stages are complete, a suspicion that stands fails the job.
 
+The share of a function's calls that have failed is judged at the same time, because a function in the branches of a
+union runs in parallel stages.
+
 The tally is replicated state, so it depends only on the order of the reports.
 """
 
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 
 import msgspec
+from msgspec.structs import replace
 
 from jobrunner.protocol.values import TaskKind, Value
 from jobrunner.protocol.worker import BlockOffer, MapDone, OutputDone
-from jobrunner.spec.file_counts import JOB_FILES_MAX, count_file, too_many_bad_records
-from jobrunner.spec.notes import AttemptNotes, add_counts
+from jobrunner.spec.file_counts import (
+    BAD_RECORDS,
+    JOB_FILES_MAX,
+    KEPT,
+    count_file,
+    too_many_bad_records,
+    too_many_failures,
+)
+from jobrunner.spec.notes import AttemptNotes, CallCounts, add_counts
 
 
 class PhaseTotals(Value, frozen=True):
@@ -29,7 +40,8 @@ class JobNotes(Value, frozen=True):
 
     `warnings` counts the tasks that gave each warning. `params_read` tells whether any task has read each parameter,
     and `params_unset` counts the tasks that asked for a parameter that is not set. `bad_records` and
-    `undecodable_lines` have the counts of the first few files; their totals are counters.
+    `undecodable_lines` have the counts of the first few files; their totals are counters. `failed_calls` has the
+    functions for which `on_error` has skipped or kept records.
     """
 
     warnings: dict[str, int] = msgspec.field(default_factory=dict)
@@ -37,6 +49,7 @@ class JobNotes(Value, frozen=True):
     params_unset: dict[str, int] = msgspec.field(default_factory=dict)
     bad_records: dict[str, int] = msgspec.field(default_factory=dict)
     undecodable_lines: dict[str, int] = msgspec.field(default_factory=dict)
+    failed_calls: dict[str, CallCounts] = msgspec.field(default_factory=dict)
 
 
 class StageTally(msgspec.Struct, array_like=True):
@@ -85,6 +98,9 @@ class JobTally(msgspec.Struct, array_like=True):
     counters: dict[str, int] = {}
     notes: JobNotes = msgspec.field(default_factory=JobNotes)
     stages: dict[str, StageTally] = {}  # Only stages with a finished task.
+    calls: dict[str, CallCounts] = {}  # By function.
+    # By stage and partition, the calls of each task in which any have failed. A rerun of the task replaces them.
+    failing_tasks: dict[str, dict[int, dict[str, CallCounts]]] = {}
 
     def add(self, report: MapDone | OutputDone | BlockOffer) -> bool:
         """Add a finished task. Return whether the tally has new names, and so may have outgrown a limit."""
@@ -94,8 +110,38 @@ class JobTally(msgspec.Struct, array_like=True):
         names = self._count_names() + stage.count_names()
         add_counts(self.counters, report.counters)
         self._add_notes(report.notes)
+        self._add_calls(report)
         stage.add(report)
         return self._count_names() + stage.count_names() > names
+
+    def add_rerun(self, report: MapDone | OutputDone | BlockOffer) -> None:
+        """Replace the failed calls of a task that was added before. A call of a service may fail in only one run."""
+        earlier = self.failing_tasks.get(report.attempt.stage, {}).pop(report.attempt.partition, {})
+        for function, counts in earlier.items():
+            self.calls[function].records -= counts.records
+            self.calls[function].failed -= counts.failed
+            self._count_bad_records(counts, sign=-1)
+        for function, counts in report.notes.calls.items():
+            if not earlier and function in self.calls:  # The earlier run has counted the same records.
+                self.calls[function].records -= counts.records
+            self._count_bad_records(counts, sign=1)
+        self._add_calls(report)
+
+    def _count_bad_records(self, counts: CallCounts, *, sign: int) -> None:
+        if counts.failed:
+            add_counts(self.counters, {BAD_RECORDS: sign * counts.failed})
+        if counts.failed and counts.are_kept:
+            add_counts(self.counters, {KEPT: sign * counts.failed})
+
+    def _add_calls(self, report: MapDone | OutputDone | BlockOffer) -> None:
+        for function, counts in report.notes.calls.items():
+            total = self.calls.setdefault(function, CallCounts())
+            total.records += counts.records
+            total.failed += counts.failed
+            total.reason = max(total.reason, counts.reason)  # It must not depend on which task finishes first.
+            total.are_kept |= counts.are_kept
+            if counts.failed:
+                self.failing_tasks.setdefault(report.attempt.stage, {})[report.attempt.partition] = report.notes.calls
 
     def _add_notes(self, notes: AttemptNotes) -> None:
         totals = self.notes
@@ -113,7 +159,8 @@ class JobTally(msgspec.Struct, array_like=True):
     def _count_names(self) -> int:
         """Count the names that have no limit of their own, as those of files do."""
         notes = self.notes
-        return len(self.counters) + len(notes.warnings) + len(notes.params_read) + len(notes.params_unset)
+        in_notes = len(notes.warnings) + len(notes.params_read) + len(notes.params_unset)
+        return len(self.counters) + len(self.calls) + in_notes
 
     def of_stage(self, name: str) -> StageTally:
         return self.stages.get(name) or StageTally()
@@ -123,7 +170,8 @@ class JobTally(msgspec.Struct, array_like=True):
 
     def sorted_notes(self) -> JobNotes:
         """Return a copy of the notes, with each dict in the order of its keys."""
-        fields = msgspec.structs.astuple(self.notes)
+        failed_calls = {name: replace(counts) for name, counts in self.calls.items() if counts.failed}
+        fields = msgspec.structs.astuple(replace(self.notes, failed_calls=failed_calls))
         if not any(fields):
             return JobNotes()
         return JobNotes(*(dict(sorted(by_name.items())) for by_name in fields))
@@ -148,19 +196,44 @@ class JobTally(msgspec.Struct, array_like=True):
         `parents` has the sources of each stage's edges, in topological order.
         """
         suspecting = [name for name, stage in self.stages.items() if stage.suspected]
-        if not suspecting:
-            return None
-        ancestors: dict[str, set[str]] = {}
-        for name, sources in parents.items():
-            ancestors[name] = set(sources).union(*(ancestors[source] for source in sources))
-        for name in sorted(suspecting, reverse=True):
-            parallel = [other for other in parents if other not in ancestors[name] and name not in ancestors[other]]
-            if not all(other in complete for other in parallel):
-                continue
+        for name, parallel in _settled(suspecting, parents, complete):
             for message, detail in sorted(self.stages[name].suspected.items(), reverse=True):
                 if not any(message in self.of_stage(other).refuted for other in parallel):
                     return name, message + detail
         return None
+
+    def failed_calls_error(
+        self, parents: Mapping[str, Iterable[str]], complete: Container[str], max_error_rate: float | None
+    ) -> str:
+        """Return an error message if too many calls have failed of a function that will get no more, otherwise "".
+
+        Once the whole job is complete, the rate also applies to the records that could not be parsed.
+        """
+        for stage, _ in _settled(list(self.failing_tasks), parents, complete):
+            functions = {function for calls in self.failing_tasks[stage].values() for function in calls}
+            for function in sorted(functions):
+                if message := too_many_failures(function, self.calls[function], max_error_rate):
+                    return message
+        if max_error_rate is None or not all(stage in complete for stage in parents):
+            return ""
+        unread = self.counters.get(BAD_RECORDS, 0) - sum(counts.failed for counts in self.calls.values())
+        parsing = CallCounts(records=unread + self.counters.get("input.records", 0), failed=unread)
+        return too_many_failures("parsing the input", parsing, max_error_rate)
+
+
+def _settled(
+    stages: list[str], parents: Mapping[str, Iterable[str]], complete: Container[str]
+) -> Iterator[tuple[str, list[str]]]:
+    """Yield each of these stages with those parallel to it, including itself, if all of those are complete."""
+    if not stages:
+        return
+    ancestors: dict[str, set[str]] = {}
+    for name, sources in parents.items():
+        ancestors[name] = set(sources).union(*(ancestors[source] for source in sources))
+    for name in sorted(stages, reverse=True):
+        parallel = [other for other in parents if other not in ancestors[name] and name not in ancestors[other]]
+        if all(other in complete for other in parallel):
+            yield name, parallel
 
 
 def _phases(stages: list[StageTally]) -> dict[str, PhaseTotals]:

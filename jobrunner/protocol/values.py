@@ -53,6 +53,7 @@ def parse_priority(text: str) -> Priority:
 DEFAULT_QUEUE = "default"
 MAIN_OUTPUT = "main"  # The output that every job has.
 BAD_RECORDS = "_bad_records"  # The reserved named output for kept bad records. It always has its own subdirectory.
+BAD_RECORDS_NAME = "bad_records"  # The name under which `open_output` reads that output.
 OUTPUT_NAME = re.compile(r"(?!part-)[a-z0-9][a-z0-9_-]{0,63}")  # Lowercase: some file systems ignore case.
 OUTPUT_NAMES = "up to 64 lowercase letters, digits, _ and -, not starting with _, - or part-"
 

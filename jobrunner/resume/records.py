@@ -96,7 +96,9 @@ def run_of(plan: JobPlan) -> Run:
     assert resume is not None
     values = {parameter(name): digest(resume.lineage, text) for name, text in plan.params.items()}
     values[ALL_PARAMETERS] = digest(values)
-    values[BAD_RECORD_POLICY] = digest([(source.bad_records, source.on_error) for source in plan.sources])
+    values[BAD_RECORD_POLICY] = digest(
+        [(source.bad_records, source.on_error, source.retries) for source in plan.sources]
+    )
     values |= zip(SEEDS, map(str, plan.seeds), strict=False)
     return Run(
         run=resume.run,

@@ -14,16 +14,17 @@ from typing import Any, cast
 
 import pyarrow as pa
 
-from jobrunner.errors import JobrunnerError
 from jobrunner.formats.textual.lines import BatchReader, count_lines
-from jobrunner.formats.values.object_reuse import copy_if_mutable, copy_pair_if_mutable
+from jobrunner.formats.values.object_reuse import copy_pair_if_mutable
 from jobrunner.functions.context import Task
 from jobrunner.functions.decorators import Takes
 from jobrunner.functions.user_function import UserFunction, items_of
+from jobrunner.runtime.guards import Guard, guard_for
 from jobrunner.runtime.inputs import MapInput, StepOutput
-from jobrunner.runtime.user_code import BatchPositions, ProgressMeter, RecordCursor, next_step, original_error, summary
+from jobrunner.runtime.user_code import BatchPositions, ProgressMeter, RecordCursor, next_step
 from jobrunner.shuffle.kernels.groups import read_once
 from jobrunner.shuffle.timing import phased
+from jobrunner.spec.error_policy import ErrorPolicy
 
 _Parts = Iterator[Iterable[Any]]
 
@@ -35,6 +36,7 @@ class InputReader:
         self.input = source
         self.task = task
         self.cursor = task.cursor = RecordCursor()
+        task.bad_records = source.bad
         self._whole_split = task.split  # The input sets `task.split` to each chunk as it is read.
         self._records = 0
         self._step: Iterator[object] = iter(())
@@ -108,26 +110,26 @@ class InputReader:
             self.task.progress()
 
 
-def map_results(function: UserFunction, reader: InputReader) -> Iterator[Any]:
+def map_results(function: UserFunction, reader: InputReader, policy: ErrorPolicy | None = None) -> Iterator[Any]:
     """Lazily yield the results of setup(), of the function for the whole input, and of close().
 
     A caller that consumes results in bulk must report progress itself. For slow records, progress is reported here as
     their results are consumed.
     """
-    return chain.from_iterable(_parts(function, reader))
+    return chain.from_iterable(_parts(function, reader, policy))
 
 
-def _parts(function: UserFunction, reader: InputReader) -> _Parts:
+def _parts(function: UserFunction, reader: InputReader, policy: ErrorPolicy | None) -> _Parts:
     watch = ProgressMeter(reader.task.progress).watch
     yield watch(function.opening())
     if function.is_async:
-        yield from _concurrently(function, reader)
+        yield from _concurrently(function, reader, policy)
     elif function.whole:
         yield watch(items_of(function.call(reader.read(function.takes)), counted=function.counted))
     elif function.takes != "records":
         yield from (function.items(function.call(batch)) for batch in reader.read(function.takes))
-    elif reader.input.bad.plan.on_error != "fail":
-        yield from (_each_good_record(function, reader, step) for step in reader.steps())
+    elif policy is not None:
+        yield from _each_guarded(function, reader, Guard(policy))
     else:
         yield from _each_record(function, reader)
     reader.leave()
@@ -148,55 +150,29 @@ def _each_record(function: UserFunction, reader: InputReader) -> _Parts:
             yield pairs
 
 
-def _each_good_record(function: UserFunction, reader: InputReader, records: Iterable[object]) -> Iterator[Any]:
-    """Map records individually, discarding all pairs of a record for which the function raises."""
-    keeps = reader.input.bad.plan.on_error == "keep"
-    for record in records:
-        original = copy_if_mutable(record) if keeps else record  # The function may mutate it.
-        try:
-            pairs = list(map(copy_pair_if_mutable, function.items(function.call(record))))
-        except Exception as error:
-            _skip(reader, original, error)
-        else:
-            yield from pairs
-        reader.task.progress()
+def _each_guarded(function: UserFunction, reader: InputReader, guard: Guard) -> _Parts:
+    def pairs_of(record: object) -> Iterable[Any]:
+        return map(copy_pair_if_mutable, function.items(function.call(record)))
+
+    return guard.each(pairs_of, chain.from_iterable(reader.steps()))
 
 
-def _skip(reader: InputReader, record: object, error: BaseException) -> None:
-    """Count the current record as bad, or raise `error` if the record has not caused it."""
-    if isinstance(error, JobrunnerError | MemoryError | ImportError) or not isinstance(error, Exception):
-        raise error
-    reader.input.bad.unmapped(reader.cursor.position(), record, summary(original_error(error)))
-
-
-def _concurrently(function: UserFunction, reader: InputReader) -> _Parts:
+def _concurrently(function: UserFunction, reader: InputReader, policy: ErrorPolicy | None) -> _Parts:
     """Yield the results of async calls in input order, with the cursor at the record of each."""
     from jobrunner.runtime.async_calls import AsyncCalls  # Lazy: asyncio is slow to import.
 
-    on_error = reader.input.bad.plan.on_error
-    skips = on_error != "fail"
     arguments: Iterable[object]
     if function.takes == "records":
-        calls = AsyncCalls[object](
+        calls = AsyncCalls(
             function,
             returned=lambda result: map(copy_pair_if_mutable, function.items(result)),
             yielded=lambda pair: (copy_pair_if_mutable(pair),),
-            skips=skips,
+            guard=guard_for(policy),
         )
         arguments = chain.from_iterable(reader.steps())
     else:
-        calls = AsyncCalls[object](function, returned=function.items, yielded=function.items, batches=True, skips=skips)
+        calls = AsyncCalls(function, returned=function.items, yielded=function.items, batches=True)
         arguments = reader.read(function.takes)
     if function.whole:
         arguments = [reader.read(function.takes)]
-    if on_error == "keep":  # The function may mutate the record.
-        tagged = ((copy_if_mutable(one), one) for one in arguments)
-    else:
-        tagged = ((None, one) for one in arguments)
-    for original, items, error in calls.run(tagged):
-        if error is None:
-            yield items
-        elif skips:
-            _skip(reader, original, error)
-        else:
-            raise error
+    return calls.run(arguments)

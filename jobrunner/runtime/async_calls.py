@@ -17,27 +17,28 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import aclosing
 from functools import partial
-from typing import Any, Generic, TypeVar
+from itertools import count
+from typing import Any, TypeVar
 
 import msgspec
 
-from jobrunner.formats.values.object_reuse import is_large
+from jobrunner.formats.values.object_reuse import is_large, own_copy
 from jobrunner.functions.context import PROGRESS_S, AsyncCall, SharedSplit, SplitInfo, current_call, task
 from jobrunner.functions.rate_limit import RateLimiter
 from jobrunner.functions.slot_state import slot_state
 from jobrunner.functions.user_function import UserFunction
-from jobrunner.runtime.user_code import Mark, RecordCursor
+from jobrunner.runtime.guards import Guard
+from jobrunner.runtime.user_code import Mark, RecordCursor, blame_record
 
 CONCURRENCY = 16  # The default number of calls in flight.
 WINDOW_FACTOR = 16  # A slow call stalls the others only after this multiple of the concurrency has been started.
 ITEMS_MAX = 256  # An async generator is paused while this many of its items are waiting.
 
-Tag = TypeVar("Tag")
 Item = TypeVar("Item")
 
 
-class _Call(msgspec.Struct, Generic[Tag], eq=False):
-    tag: Tag
+class _Call(msgspec.Struct, eq=False):
+    record: object  # The argument, or the copy of it that a guard needs.
     split: SplitInfo | SharedSplit | None
     mark: Mark | None  # The input record from which the argument comes.
     items: deque[Any] = msgspec.field(default_factory=deque)
@@ -47,13 +48,14 @@ class _Call(msgspec.Struct, Generic[Tag], eq=False):
     consumed: "asyncio.Future[None] | None" = None  # A paused generator waits for this.
 
 
-class AsyncCalls(Generic[Tag]):
+class AsyncCalls:
     """The calls of one async function in one task.
 
     returned: Converts the result of a coroutine to items that user code can no longer modify.
     yielded:  Does the same for each item of an async generator.
     batches:  The arguments are large, so no more of them are held than there are calls in flight.
-    skips:    The consumer continues after a failed call, and needs all items of a call at once.
+    guard:    Repeats or skips failed calls. The items of a call are then held until it has succeeded.
+    blames:   The argument is not the input record, so the failure report must show it.
     """
 
     def __init__(
@@ -63,12 +65,15 @@ class AsyncCalls(Generic[Tag]):
         returned: Callable[[Any], Iterable[Any]],
         yielded: Callable[[Any], Iterable[Any]],
         batches: bool = False,
-        skips: bool = False,
+        guard: Guard | None = None,
+        blames: bool = False,
     ) -> None:
         self._function = function.call
         self._returned = returned
         self._yielded = yielded
-        self._skips = skips
+        self._guard = guard
+        self._skips = guard is not None and guard.policy.on_error != "fail"
+        self._blames = blames
         self._reads_input = function.whole
         self._task = task()
         self._loop = slot_state().loop
@@ -84,23 +89,23 @@ class AsyncCalls(Generic[Tag]):
             self._window_max = self._concurrency * WINDOW_FACTOR
             self._items_max = ITEMS_MAX
         self._changed = threading.Event()  # A call has finished, or has produced items.
-        self._unstarted: deque[tuple[_Call[Tag], object]] = deque()  # Calls on their way to the loop, with arguments.
+        self._unstarted: deque[tuple[_Call, object]] = deque()  # Calls on their way to the loop, with arguments.
         # Owned by the task's thread.
-        self._window: deque[_Call[Tag]] = deque()
+        self._window: deque[_Call] = deque()
         self._started = 0
         # Owned by the event loop.
-        self._running: dict[_Call[Tag], asyncio.Task[None]] = {}  # In the order of the input.
+        self._running: dict[_Call, asyncio.Task[None]] = {}  # In the order of the input.
         self._finished = 0
         self._is_stopped = False  # No further call may start.
         self._turn = asyncio.Lock()  # Calls take their permits in order.
 
     # --- in the task's thread ---
 
-    def run(self, arguments: Iterable[tuple[Tag, object]]) -> Iterator[tuple[Tag, list[Any], BaseException | None]]:
-        """Call the function for each (tag, argument), and yield (tag, items, error) in the same order.
+    def run(self, arguments: Iterable[object]) -> Iterator[Iterable[Any]]:
+        """Call the function for each argument, and yield the items in the same order. Raises the first call's error.
 
-        The items of an async generator may come in several parts. Unless `skips` is set, the consumer must stop at the
-        first error. While it handles a result, `task().split` and the task's cursor are those of the argument.
+        The items of an async generator may come in several parts. While the consumer handles a result,
+        `task().split` and the task's cursor are those of the argument.
         """
         window = self._window
         unread = iter(arguments)
@@ -123,14 +128,16 @@ class AsyncCalls(Generic[Tag]):
         in_flight = self._started - self._finished
         return in_flight < self._concurrency and len(self._window) < self._window_max and not self._is_stopped
 
-    def _is_ready(self, call: _Call[Tag]) -> bool:
-        return call.is_done or (bool(call.items) and not self._skips)
+    def _is_ready(self, call: _Call) -> bool:
+        return call.is_done or (bool(call.items) and self._guard is None)
 
-    def _start_next(self, unread: Iterator[tuple[Tag, object]]) -> bool:
+    def _start_next(self, unread: Iterator[object]) -> bool:
         """Start a call for the next argument. Return False if there is none."""
-        for tag, argument in unread:
+        for argument in unread:
             mark = None if self._reads_input else self._cursor.mark()
-            call = _Call(tag, self._task.split, mark)
+            call = _Call(argument, self._task.split, mark)
+            if self._guard is not None:
+                call.record = self._guard.original(argument)
             self._window.append(call)
             self._started += 1
             self._unstarted.append((call, argument))
@@ -139,7 +146,7 @@ class AsyncCalls(Generic[Tag]):
             return True
         return False
 
-    def _consume(self, call: _Call[Tag]) -> Iterator[tuple[Tag, list[Any], BaseException | None]]:
+    def _consume(self, call: _Call) -> Iterator[Iterable[Any]]:
         is_done = call.is_done  # Read before the items, so that none can follow.
         items = _take_all(call.items)
         error = None
@@ -149,7 +156,7 @@ class AsyncCalls(Generic[Tag]):
         else:
             self._loop.call_soon(partial(_resume, call))
         if self._reads_input:  # The function itself moves the cursor.
-            yield call.tag, items, error
+            yield self._settle(call, items, error)
         else:
             split_before = self._task.split
             pinned_before = self._cursor.pinned
@@ -157,10 +164,19 @@ class AsyncCalls(Generic[Tag]):
             self._cursor.pinned = call.mark
             for name, row in _take_all(call.named_rows):
                 self._task.write_named(name, row)
-            yield call.tag, items, error
+            yield self._settle(call, items, error)
             self._task.split = split_before
             self._cursor.pinned = pinned_before
         self._task.progress()
+
+    def _settle(self, call: _Call, items: list[Any], error: BaseException | None) -> Iterable[Any]:
+        if error is not None and self._blames:
+            blame_record(error, call.record)
+        if self._guard is not None:
+            return self._guard.settle(call.record, items, error)
+        if error is not None:
+            raise error
+        return items
 
     # --- in the event loop ---
 
@@ -175,21 +191,15 @@ class AsyncCalls(Generic[Tag]):
         self._is_stopped = True
         return list(self._running.values())
 
-    async def _call(self, call: _Call[Tag], argument: object) -> None:
+    async def _call(self, call: _Call, argument: object) -> None:
         context = AsyncCall(call.split, call.named_rows)
         if not self._reads_input:
             current_call.set(context)
         try:
-            if self._limiter is not None:
-                await self._take_permit(self._limiter)
-            result = self._function(argument)
-            if inspect.isasyncgen(result):
-                async with aclosing(result):
-                    async for item in result:
-                        await self._add(call, item)
+            if self._guard is None:
+                await self._try(call, argument)
             else:
-                call.items.extend(self._returned(await result))
-            self._task.progress()
+                await self._try_repeatedly(call, argument, self._guard)
         except BaseException as error:  # Includes SystemExit, and a CancelledError that user code lets escape.
             call.error = error
             self._cancel_after(call)
@@ -199,14 +209,40 @@ class AsyncCalls(Generic[Tag]):
         call.is_done = True
         self._notify()
 
+    async def _try(self, call: _Call, argument: object) -> None:
+        if self._limiter is not None:
+            await self._take_permit(self._limiter)
+        result = self._function(argument)
+        if inspect.isasyncgen(result):
+            async with aclosing(result):
+                async for item in result:
+                    await self._add(call, item)
+        else:
+            call.items.extend(self._returned(await result))
+        self._task.progress()
+
+    async def _try_repeatedly(self, call: _Call, argument: object, guard: Guard) -> None:
+        for tries in count(1):
+            try:
+                await self._try(call, argument)
+                return
+            except Exception as error:
+                if not guard.is_retried(error, tries):
+                    raise
+            call.items.clear()
+            call.named_rows.clear()
+            argument = own_copy(call.record)
+            for pause_s in guard.pauses(tries):
+                await asyncio.sleep(pause_s)
+
     def _notify(self) -> None:
         if not self._changed.is_set():
             self._changed.set()
 
-    async def _add(self, call: _Call[Tag], item: object) -> None:
+    async def _add(self, call: _Call, item: object) -> None:
         call.items.extend(self._yielded(item))
         self._task.progress()
-        if self._skips:
+        if self._guard is not None:
             return
         self._notify()
         if len(call.items) >= self._items_max or is_large(item):
@@ -214,7 +250,7 @@ class AsyncCalls(Generic[Tag]):
                 call.consumed = asyncio.get_running_loop().create_future()
                 await call.consumed
 
-    def _cancel_after(self, failed: _Call[Tag]) -> None:
+    def _cancel_after(self, failed: _Call) -> None:
         """Stop the calls after a failed one. Earlier ones continue, so that a retry reports the same record."""
         if self._skips or self._is_stopped:
             return
@@ -239,6 +275,6 @@ def _take_all(shared: deque[Item]) -> list[Item]:
     return [shared.popleft() for _ in range(len(shared))]
 
 
-def _resume(call: _Call[Tag]) -> None:
+def _resume(call: _Call) -> None:
     if call.consumed is not None and not call.consumed.done():
         call.consumed.set_result(None)

@@ -18,10 +18,10 @@ from jobrunner.failpoints import failpoint
 from jobrunner.formats.bad_records import BadRecords
 from jobrunner.formats.outputs import BadOutput
 from jobrunner.functions.context import Task, running
-from jobrunner.functions.decorators import PAIR_TABLES
+from jobrunner.functions.decorators import PAIR_TABLES, is_batch, takes_split
 from jobrunner.functions.keys import UnsupportedKey
 from jobrunner.functions.reducers import BadValue
-from jobrunner.functions.user_function import BadPair, BadResult, UserFunction, prepare_map
+from jobrunner.functions.user_function import BadPair, BadResult, UserFunction, forward, prepare_map, short_name
 from jobrunner.graph.stages import StageFunctions
 from jobrunner.planner.plan import JobPlan, StagePlan
 from jobrunner.protocol.worker import MapDone, OutputDone
@@ -31,7 +31,8 @@ from jobrunner.runtime.inputs import FILES, MapInput, StepOutput, TaskStorage, f
 from jobrunner.runtime.results import write_results
 from jobrunner.runtime.user_code import UserCodeError, name_function_in_errors
 from jobrunner.shuffle.timing import stopwatch
-from jobrunner.spec.notes import AttemptNotes
+from jobrunner.spec.error_policy import error_policy
+from jobrunner.spec.notes import AttemptNotes, CallCounts
 from jobrunner.system.files import empty_directory
 
 _BAD_OUTPUT = (UnsupportedKey, BadPair, BadValue, BadOutput)
@@ -59,12 +60,27 @@ def run_map(
     try:
         records, input_digest = _open_input(run, plan, stage, task, on_fetched, storage)
         with running(task):
-            mapper = MapRunner(records, prepare_map(code), task)
+            mapper = MapRunner(records, prepare_map(code), task, name=_name_of_map(code, stage))
             done = write_results(run, plan, code, mapper, input_digest, storage)
         stopwatch.moved("read", records.bytes)
         return done
     finally:
         empty_directory(run.scratch)
+
+
+def _name_of_map(code: StageFunctions, stage: StagePlan) -> str:
+    """Return the name under which the calls of a Job's map function are counted, or "" for any other function.
+
+    The name has no line number, because a resumed run adds up the counts of tasks from before and after an edit.
+    """
+    if code.map is forward or takes_split(code.map) or is_batch(code.map):
+        return ""
+    name = short_name(code.map)
+    if code.maps:
+        name += f" of input {code.maps.index(code.map) + 1}"
+    if stage.name != "map":
+        name += f" in {stage.name}"
+    return name
 
 
 def _open_input(
@@ -90,29 +106,34 @@ def _open_input(
 
 
 class MapRunner:
-    """The `Runner` of a map attempt."""
+    """The `Runner` of a map attempt. With a `name`, the calls of its function are counted."""
 
-    def __init__(self, records: MapInput, function: UserFunction, task: Task) -> None:
+    def __init__(self, records: MapInput, function: UserFunction, task: Task, *, name: str = "") -> None:
         self.function = function
         self.task = task
         self.gives = function.gives
         self.written = 0
+        self.bad = records.bad
+        self._name = name
         self._input = records
         self._reader = InputReader(records, task)
 
     def results(self) -> Iterator[Any]:
-        return map_results(self.function, self._reader)
-
-    def bad_rows(self) -> list[dict[str, Any]]:
-        return self._input.bad.rows()
+        policy = error_policy(self.bad.plan.on_error, self.bad.plan.retries)
+        if policy is None or not self._name:
+            return map_results(self.function, self._reader)
+        return map_results(self.function, self._reader, msgspec.structs.replace(policy, name=self._name))
 
     def tally(self) -> tuple[dict[str, int], AttemptNotes]:
         """Return the attempt's nonzero counters, and its notes."""
-        bad = self._input.bad
+        bad = self.bad
+        calls = bad.calls
+        if self._name and not calls:  # A resumed run with `on_error` may reuse this task.
+            calls = {self._name: CallCounts(self._reader.records)}
         ours = {**self._input.counters(self._reader.records), "map.output_records": self.written}
         nonzero = {name: count for name, count in ours.items() if count}
         notes = msgspec.structs.replace(
-            self.task.notes(), bad_records=bad.by_file, undecodable_lines=self._input.undecodable_lines()
+            self.task.notes(), bad_records=bad.by_file, calls=calls, undecodable_lines=self._input.undecodable_lines()
         )
         return {**self.task.counted(), **nonzero, **bad.counters}, notes
 

@@ -99,8 +99,9 @@ class NamedRows:
 
     def write_reserved(self, name: str, rows: list[dict[str, Any]]) -> None:
         """Add captured rows to an output that user code cannot name. Raises BadOutput, OSError."""
-        for start in range(0, len(rows), _NAMED_ROWS):
-            self._store(name, rows[start : start + _NAMED_ROWS])
+        with self._lock:
+            for start in range(0, len(rows), _NAMED_ROWS):
+                self._store(name, rows[start : start + _NAMED_ROWS])
 
     def flush(self) -> None:
         """Pass on the remaining rows. Raises any earlier error again, in case user code caught it."""

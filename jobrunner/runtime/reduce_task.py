@@ -12,9 +12,11 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pyarrow as pa
 
 from jobrunner.failpoints import failpoint
+from jobrunner.formats.bad_records import BadRecords
 from jobrunner.formats.outputs import BadOutput
 from jobrunner.functions.context import Task, running
 from jobrunner.functions.decorators import Gives, gives_of, takes_of, takes_split
@@ -124,6 +126,7 @@ class ReduceRunner:
 
     def __init__(self, fetched: FetchedInput, reducer: Any, stage: StagePlan, task: Task, scratch: Path) -> None:
         self.task = task
+        self.bad = task.bad_records = BadRecords(task.plan.input)
         self.written = 0
         self.gives: Gives = "records"
         if takes_split(reducer):
@@ -166,14 +169,11 @@ class ReduceRunner:
                     error.add_note(f"(at key {key!r:.200})")
                 raise
 
-    def bad_rows(self) -> list[dict[str, Any]]:
-        return []
-
     def tally(self) -> tuple[dict[str, int], AttemptNotes]:
         counters = self.task.counted()
         if self.written:
             counters["reduce.output_records"] = self.written
-        return counters, self.task.notes()
+        return counters | self.bad.counters, msgspec.structs.replace(self.task.notes(), calls=self.bad.calls)
 
 
 def _watched(runs: Sequence[Run], task: Task) -> list[Run]:

@@ -16,6 +16,7 @@ from typing import Any, Protocol
 
 import pyarrow as pa
 
+from jobrunner.formats.bad_records import BadRecords
 from jobrunner.functions.context import Task
 from jobrunner.functions.decorators import Gives, takes_headers
 from jobrunner.functions.user_function import combiner_of
@@ -48,6 +49,7 @@ class Runner(Protocol):
     """The function of a map or reduce attempt, applied to its input."""
 
     task: Task
+    bad: BadRecords
     gives: Gives
     written: int  # The number of records that the results amount to. Their writer sets it.
 
@@ -57,10 +59,6 @@ class Runner(Protocol):
 
     def locate_errors(self) -> AbstractContextManager[None]:
         """Add the function's name and the current record or key to the errors of the block."""
-        ...
-
-    def bad_rows(self) -> list[dict[str, Any]]:
-        """Return the bad records to keep."""
         ...
 
     def tally(self) -> tuple[dict[str, int], AttemptNotes]: ...
@@ -78,10 +76,11 @@ def write_results(
     stage = plan.stage(run.start.attempt.stage)
     if stage.has_results:
         with open_outputs(plan, run, runner.task, storage) as outputs:
+            runner.bad.store = partial(outputs.named.write_reserved, BAD_RECORDS)
             with runner.locate_errors():
                 results = ProgressMeter(runner.task.progress).watch(runner.results())
                 runner.written = _OUTPUT_METHODS[runner.gives](outputs, results)
-            outputs.named.write_reserved(BAD_RECORDS, runner.bad_rows())
+            runner.bad.flush()
             return outputs.finish(input_digest, runner.tally)
     is_reduce = stage.kind is TaskKind.REDUCE
     if is_reduce and runner.gives == "rows":
@@ -127,6 +126,7 @@ def _store(
     stage = plan.stage(run.start.attempt.stage)
     task = runner.task
     side = SidePartitions(plan, run.start, task)
+    runner.bad.store = partial(side.named.write_reserved, BAD_RECORDS)
     results = runner.results()
     if plan.named_outputs and stage.kind is TaskKind.MAP and (code.combine is not None or code.partition is not None):
         results = side.named.only_in(results)
@@ -141,7 +141,7 @@ def _store(
         with runner.locate_errors():
             runner.written = add(results)
         task.progress()
-        side.named.write_reserved(BAD_RECORDS, runner.bad_rows())
+        runner.bad.flush()
         side_partitions, has_side_rows = side.partitions()
         if writer.empty and not has_side_rows:  # Write no file: readers skip outputs of 0 bytes.
             return NO_ROWS

@@ -46,7 +46,7 @@ _NO_MODULE = (
     "(not installed on this worker: install the package there, or list it in --requirements FILE; "
     "your own modules ship with the job if an import statement names them)"
 )
-_BAD_RECORD = "(input.bad_records = skip ignores such records; keep also writes them to _bad_records/)"
+_BAD_RECORD = "(input.bad_records = skip ignores such records; keep also stores them with the output)"
 _STORAGE_ERRORS = (OSError, StorageFailed, CorruptData, Refused)
 _BLAMED = "__jobrunner_record__"
 _UNAWAITED = ("error", re.compile("coroutine .* was never awaited"), RuntimeWarning, None, 0)  # A warning filter.
@@ -205,6 +205,14 @@ class RecordCursor:
         if self._source is None:
             return None
         return self._source.position(max(0, self._end - length_hint(self._step) - 1))
+
+    def exact_position(self) -> RecordPosition | None:
+        """Like `position`, but None if the cursor is at a whole batch."""
+        if self.pinned is not None and self.pinned.record is msgspec.UNSET:
+            return None
+        if self.pinned is None and not self._records:
+            return None
+        return self.position()
 
     def shown_record(self) -> str:
         """Return a prefix of the current record, or "" for a batch."""

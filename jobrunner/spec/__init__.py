@@ -8,7 +8,7 @@
 `settings`, which all other code reads. `load` is the way in, and runs the validator only if a user has given a setting.
 `settings_file` writes cluster.toml.
 
-`params` parses the parameters of a job. `plan_values`, `column_types`, `notes` and `file_counts`
+`params` parses the parameters of a job. `plan_values`, `column_types`, `error_policy`, `notes` and `file_counts`
 define types shared by several packages. `wording` has parts of error messages.
 
 This package must not depend on job planning or execution, masters or workers.

@@ -2,6 +2,8 @@
 
 from collections.abc import Iterator, Mapping
 
+from jobrunner.spec.notes import CallCounts
+
 TASK_FILES_MAX = 3
 JOB_FILES_MAX = 20
 _SHOWN = 3
@@ -28,8 +30,29 @@ def too_many_bad_records(counters: Mapping[str, int], by_file: Mapping[str, int]
     count = counters.get(BAD_RECORDS, 0)
     if not 0 < allowed < count:
         return ""
-    text = f"{count} bad records ({_shown(by_file, count)}), more than input.bad_records_max = {allowed}"
-    return f"{text}; see the attempts' logs for details"
+    text = f"{count} bad records"
+    if by_file:
+        text += f" ({_shown(by_file, count)})"
+    text += f", more than input.bad_records_max = {allowed}"
+    return f"{text}; see the attempts' logs for details, or allow a share with max_error_rate"
+
+
+def describe_calls(function: str, counts: CallCounts) -> str:
+    """Return a text such as `parse failed for 3 of 100 records (3%), as with ValueError: no date`."""
+    percent = 100 * counts.failed / max(1, counts.records)
+    text = f"{function} failed for {counts.failed} of {counts.records} records ({percent:.4g}%)"
+    if counts.reason:
+        return f"{text}, as with {counts.reason}"
+    return text
+
+
+def too_many_failures(function: str, counts: CallCounts, max_error_rate: float | None) -> str:
+    """Return an error message if these calls fail the job, else ""."""
+    if not counts.exceed(max_error_rate):
+        return ""
+    if counts.exceed(None):
+        return f"no call succeeded: {describe_calls(function, counts)}"
+    return f"more than max_error_rate = {max_error_rate:g}: {describe_calls(function, counts)}"
 
 
 def closing_lines(
@@ -37,6 +60,7 @@ def closing_lines(
     *,
     bad_records: Mapping[str, int],
     undecodable_lines: Mapping[str, int],
+    failed_calls: Mapping[str, CallCounts],
     output_stays: bool = True,
 ) -> Iterator[str]:
     """Yield warnings about bad input for a successful job, given its counters and its counts by file.
@@ -50,12 +74,16 @@ def closing_lines(
     if records := counters.get(BAD_RECORDS, 0):
         found = f"{records} bad record{'s' * (records != 1)} skipped"
         kept = counters.get(KEPT, 0)
-        where = "to keep them, set input.bad_records = keep and Job(on_error='keep')"
+        where = "to keep them, set input.bad_records = keep and on_error='keep'"
         if kept and not output_stays:
-            where = "with --output they are kept there, in _bad_records/"
+            where = "they are kept only with an output (--output, or output= in Python)"
         elif kept:
-            where = f"{'all' if kept == records else kept} kept in _bad_records/ of the output"
-        yield f"{found} ({_shown(bad_records, records)}); {where}"
+            where = f"{'all' if kept == records else kept} kept: see open_output(url, name='bad_records')"
+        if bad_records:
+            found += f" ({_shown(bad_records, records)})"
+        yield f"{found}; {where}"
+    for function, counts in failed_calls.items():
+        yield describe_calls(function, counts)
 
 
 def _shown(by_file: Mapping[str, int], total: int) -> str:

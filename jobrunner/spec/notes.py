@@ -9,7 +9,27 @@ from collections.abc import Callable, Mapping, MutableMapping
 
 import msgspec
 
-TEXT_CHARS_MAX = 200  # Of a warning about an import, and of the reason for a rerun.
+TEXT_CHARS_MAX = 200  # Of a warning about an import, and of the reason for a rerun or a failed call.
+
+
+class CallCounts(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
+    """The `records` that one function has received, and how many of them `failed` after their retries.
+
+    `reason` is the error of one of those. With `are_kept`, the job keeps them with its output.
+    """
+
+    records: int = 0
+    failed: int = 0
+    reason: str = ""
+    are_kept: bool = False
+
+    def exceed(self, max_error_rate: float | None) -> bool:
+        """Return whether these calls fail a job: all of them have failed, or a larger share than the rate."""
+        if self.failed <= 0:
+            return False
+        if self.failed >= self.records:
+            return True
+        return max_error_rate is not None and self.failed / self.records > max_error_rate
 
 
 class AttemptNotes(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
@@ -24,6 +44,7 @@ class AttemptNotes(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkno
     refuted: tuple[str, ...] = ()
     bad_records: dict[str, int] = {}  # By file, for the first few files. The totals are counters.
     undecodable_lines: dict[str, int] = {}
+    calls: dict[str, CallCounts] = {}  # By function: a Job's map, and those of a dataset that have an ErrorPolicy.
     is_reused: bool = False  # The output is a copy of finished work.
     rerun_reason: str = ""  # Why the attempt could not use the finished work that it was meant to copy.
 

@@ -88,17 +88,16 @@ class InputPlan(InputSection, frozen=True):
     """The job's `input` settings, and the options for reading the files of one input."""
 
     format: PlannedFormat
-    on_error: BadRecordPolicy = "fail"  # Like `bad_records`, but for records whose map function raised.
+    on_error: BadRecordPolicy = "fail"  # This field and the next are the arguments of Job, for its map functions.
+    retries: int = 0
+    max_error_rate: float | None = None  # The option of the run.
 
     @property
-    def skips_bad_records(self) -> bool:
-        """True if bad records are skipped or kept instead of failing the job."""
-        return (self.bad_records, self.on_error) != ("fail", "fail")
-
-    @property
-    def keeps_bad_records(self) -> bool:
-        """True if the job writes bad records to its output."""
-        return "keep" in (self.bad_records, self.on_error)
+    def count_max(self) -> int:
+        """The number of bad records above which the job fails, or 0 if a rate replaces that limit."""
+        if self.max_error_rate is None:
+            return self.bad_records_max
+        return 0
 
 
 class FormatEntry(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -245,14 +245,13 @@ class InputSection(Section):
     )
     bad_records: Literal["fail", "skip", "keep"] = Field(
         default="fail",
-        description="policy for unreadable records: fail the job, count and skip them, or keep them in the output's "
-        "_bad_records/",
+        description="policy for unreadable records: fail the job, count and skip them, or keep them with the output",
     )
     bad_records_max: int = Field(
         default=1_000,
         ge=1,
-        description="records that may be skipped before the job fails, including those on which the map function "
-        "raised",
+        description="records that may be skipped before the job fails, including those for which a function raised; "
+        "the option max_error_rate replaces it",
     )
 
 

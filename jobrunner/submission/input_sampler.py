@@ -76,7 +76,7 @@ def cuts_of_sample(
             task.write_named = lambda name, row: None  # The tasks write these rows.
             with running(task), new_slot():
                 bad = BadRecords(plan, quiet=True)  # The tasks report bad records.
-                mapped = MapRunner(open_sample(task, bad), prepare_map(functions), task)
+                mapped = MapRunner(open_sample(task, bad), prepare_map(functions), task, name="sample")
                 keys = list(islice(_mapped_keys(mapped), _KEYS_MAX))
     except Exception as caught:
         error = original_error(caught)

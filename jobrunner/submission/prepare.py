@@ -73,6 +73,7 @@ def make_request(job: FrontEnd, *, command: str | None = None, **given: Unpack[S
         raise SpecError(f"job: found {job!r}, allowed: a Job, as Job(map=...)")
     options = resolve_options(SubmitOptions, given)
     graph = _with_given_input(job.graph, options)
+    graph = msgspec.structs.replace(graph, max_error_rate=options["max_error_rate"])
     if "if_exists" in given and is_table(graph.output_format):
         allowed = "none with a table, whose format has a mode, as in Delta(mode='overwrite')"
         raise SpecError(f"--if-exists: found {options['if_exists']}, allowed: {allowed}")
@@ -264,7 +265,7 @@ def _check_output(request: JobRequest, settings: Settings) -> "OutputTarget":
 
         parse_external_lock(settings.output.external_lock)
     graph = request.graph
-    _check_table_is_alone(graph, settings)
+    _check_table_is_alone(graph)
     committer, wanted = choose_output(request, settings)
     target = committer.validate(wanted)
     refuse_ray_working_directory("output", target.url)
@@ -273,7 +274,7 @@ def _check_output(request: JobRequest, settings: Settings) -> "OutputTarget":
     return target
 
 
-def _check_table_is_alone(graph: JobGraph, settings: Settings) -> None:
+def _check_table_is_alone(graph: JobGraph) -> None:
     """Reject other outputs beside a table, since no transaction would cover both."""
     formats = {**graph.outputs, **graph.named_outputs}
     if not any(map(is_table, formats.values())):
@@ -281,8 +282,6 @@ def _check_table_is_alone(graph: JobGraph, settings: Settings) -> None:
     if len(formats) > 1:
         found = ", ".join(formats)
         raise SpecError(f"outputs: found {found}, allowed: no named outputs together with a Delta or Iceberg table")
-    if "keep" in (graph.on_error, settings.input.bad_records):
-        raise SpecError("input.bad_records, on_error: found keep, allowed: fail or skip, because the output is a table")
 
 
 def _check_partitioning(graph: JobGraph, url: str) -> None:

@@ -459,7 +459,6 @@ def test_names_take_options() -> None:
         ({}, {"if_exists": "error"}, "--if-exists.*mode"),
         ({"outputs": {"rejects": "jsonl"}}, {}, "no named outputs"),
         ({"outputs": {"rejects": "delta"}, "output_format": "jsonl"}, {}, "no named outputs"),
-        ({"on_error": "keep"}, {}, "keep"),
         ({"reduce": jr.Sum()}, {}, "only rows"),
     ],
 )

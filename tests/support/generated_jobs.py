@@ -123,6 +123,7 @@ class Case:
     reducers: int
     params: dict[str, int]
     _counters: Counter[str] = field(default_factory=Counter)
+    _succeeded: int = 0  # Calls of the current step's map function.
 
     @classmethod
     def draw(cls, seed: int) -> "Case":
@@ -151,7 +152,10 @@ class Case:
         parts: list[Any] = self.splits
         try:
             for step in self.job.steps:
+                self._succeeded = 0
                 written = [self._map(step.map, part) for part in parts]
+                if any(parts) and not self._succeeded:
+                    return POISON
                 written = written if step.reduce is None else self._reduce(step, written)
                 parts = [sorted(part, key=lambda pair: pair[0]) for part in written]  # For the next step.
         except ValueError as error:
@@ -164,6 +168,7 @@ class Case:
             self._counters["mapped"] += 1
             with suppress(*([ValueError] if self.job.on_error == "skip" else [])):
                 pairs += mapper.pairs(record, self.params.get("salt", 0))
+                self._succeeded += 1
         return pairs + mapper.close()
 
     def _reduce(self, step: Step, mapped: list[Pairs]) -> list[Pairs]:

@@ -277,11 +277,10 @@ def _conclude(outcome: Outcome, *, as_json: bool, prints: bool = False, shows_co
     from jobrunner.cli.output.display import print_result, reading_hint
     from jobrunner.cli.output.present import end_line, to_json
     from jobrunner.cli.output.stdio import print_outcome
-    from jobrunner.client.handle import job_warnings, result_of, reuse_report
+    from jobrunner.client.handle import bad_input_lines, job_warnings, result_of, reuse_report
     from jobrunner.functions.context import is_built_in
     from jobrunner.protocol.run_report import describe_idle_run
     from jobrunner.protocol.status import limit_note_of
-    from jobrunner.spec.file_counts import closing_lines
 
     status = outcome.status
     for line in reuse_report(status):
@@ -295,12 +294,7 @@ def _conclude(outcome: Outcome, *, as_json: bool, prints: bool = False, shows_co
     except JobrunnerError as error:
         _explain(error, outcome)
         raise
-    bad_input = closing_lines(
-        status.counters,
-        bad_records=status.notes.bad_records,
-        undecodable_lines=status.notes.undecodable_lines,
-        output_stays=not prints,
-    )
+    bad_input = bad_input_lines(status, output_stays=not prints)
     for line in (*bad_input, *job_warnings(status)):
         print(f"jobrunner: {line}", file=sys.stderr)
     for name, count in sorted(status.counters.items()):

@@ -28,6 +28,7 @@ from jobrunner.protocol.status import (
     public_form,
 )
 from jobrunner.protocol.values import DEFAULT_QUEUE, EndCause, Priority
+from jobrunner.spec.file_counts import describe_calls
 from jobrunner.system.clock import parse_rfc3339
 
 if TYPE_CHECKING:
@@ -296,6 +297,8 @@ def _tally_lines(status: JobStatus) -> Iterator[str]:
         yield f"counter    {name} = {value}"
     for file, count in status.notes.bad_records.items():
         yield f"skipped    {_count(count, 'bad record')} in {file}"
+    for function, counts in status.notes.failed_calls.items():
+        yield f"rejected   {describe_calls(function, counts)}"
     for file, count in status.notes.undecodable_lines.items():
         yield f"encoding   {_count(count, 'undecodable line')} in {file}"
 

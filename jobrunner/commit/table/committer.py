@@ -24,7 +24,7 @@ from jobrunner.formats.lazy import row_values
 from jobrunner.formats.registry import load_format
 from jobrunner.ids import JobId
 from jobrunner.protocol.run_report import Commit, RunReport
-from jobrunner.protocol.values import MAIN_OUTPUT, OutputFile
+from jobrunner.protocol.values import BAD_RECORDS, MAIN_OUTPUT, OutputFile
 from jobrunner.protocol.worker import Winners
 from jobrunner.spec.plan_values import CommitPlan, OutputTarget
 from jobrunner.storage.urls import is_local, shown_url
@@ -190,8 +190,8 @@ class TableCommitter(OutputCommitter):
         return TableAttempt(job, token)
 
     def discard_attempt(self, partition: int, attempt: int, token: int) -> None:
-        for path in self._directory.files(self._job.data):
-            if path.endswith(f"-{token}.parquet"):
+        for path in self._job.written_files():
+            if os.path.splitext(path)[0].endswith(f"-{token}"):
                 self._directory.delete(path)
 
     def publish(self, winners: Winners) -> RunReport:
@@ -251,7 +251,7 @@ class TableAttempt(AttemptWriters):
         self._paths: list[str] = []
 
     def create(self, file_name: str, output: str = MAIN_OUTPUT) -> OutputWriter:
-        assert not self._is_sealed and output == MAIN_OUTPUT, output
+        assert not self._is_sealed and output in (MAIN_OUTPUT, BAD_RECORDS), output
         path = self._job.data_path(file_name, self._token)
         sink = self._job.directory.open_new(path)
         local_path = ""
@@ -277,7 +277,7 @@ class TableAttempt(AttemptWriters):
         if not self._job.directory.exists(self._job.gate):
             self._job.directory.delete(self._job.listing_path(self._token))
             self._job.directory.prune(self._job.staging)
-            self._job.directory.prune(self._job.data)
+            self._job.prune()
 
 
 def _input_locations(request: OutputRequest) -> Iterator[str]:

@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, cast
 
+from jobrunner.commit.kept_records import KeptRecords, kept_records
 from jobrunner.commit.manifest import Manifest, Part, commit_of, make_manifest
 from jobrunner.commit.reader import Output, VerifyReport, part_problems
 from jobrunner.commit.recovery import Leftover, Recovered, RecoveryOutcome
@@ -16,6 +17,7 @@ from jobrunner.commit.table.directory import TableDirectory, open_directory
 from jobrunner.commit.table.keys import check_key, key_name, key_number
 from jobrunner.commit.table.protocol import (
     COMMITS,
+    KEPT,
     STAGING,
     TableJob,
     TableManifest,
@@ -51,6 +53,7 @@ if TYPE_CHECKING:
     from jobrunner.formats.lakehouse.scan import Scan
 
 _JOB_ID = re.compile(JOB_ID_PATTERN)
+_NO_JOB = Manifest(job=JobId(""), parts=[], counters={}, inputs=[], commit="table")
 _LAST_JOB_DIRECTORY = re.compile(r"/(j-\w{26})/(?!.*/j-\w{26}/)")
 
 
@@ -157,7 +160,7 @@ class TableLocation:
         return True
 
     def delete_lone_sentinel(self, job: JobId) -> None:
-        if self._directory.files(f"{STAGING}/{job}") and not self._directory.files(self._job(job).data):
+        if self._directory.files(f"{STAGING}/{job}") and not self._job(job).written_files():
             self.discard(job)
 
     def recover(self) -> list[Recovered]:
@@ -294,11 +297,7 @@ class TableOutput(Output, frozen=True, kw_only=True):
 def open_table_output(url: str, given: object = None) -> TableOutput | None:
     """Open the table that a format or else `find_table` finds, or return None. Raises SpecError, OSError."""
     format = _table_format(given)
-    address: Address | None
-    if format:
-        address = format.address(url)
-    else:
-        address = find_table(url)
+    address = _address_of(url, format)
     if address is None:
         return None
     with table_errors("read", address):
@@ -306,8 +305,27 @@ def open_table_output(url: str, given: object = None) -> TableOutput | None:
         scan = snapshot.scan().select(format.columns if format else ())
         manifests = _manifests(open_directory(snapshot.location), scan)
     if not manifests:  # Other programs wrote all the files.
-        manifests = [Manifest(job=JobId(""), parts=[], counters={}, inputs=[], commit="table")]
+        manifests = [_NO_JOB]
     return TableOutput(snapshot.location, manifests[-1], scan=scan)
+
+
+def open_kept_records(url: str, given: object = None) -> KeptRecords | None:
+    """Like `open_table_output`, for the records that all committed jobs have kept."""
+    address = _address_of(url, _table_format(given))
+    if address is None:
+        return None
+    with table_errors("read", address):
+        directory = open_directory(load_snapshot(address, None).location)
+    names = filter(_JOB_ID.fullmatch, directory.names(KEPT))
+    stored = (TableJob(directory, address, JobId(name), OutputSection()).committed_manifest() for name in names)
+    in_order = sorted(filter(None, stored), key=lambda one: one.committed_ms)
+    return kept_records(directory.url, [one.manifest for one in in_order] or [_NO_JOB])
+
+
+def _address_of(url: str, format: LakehouseFormat | None) -> Address | None:
+    if format:
+        return format.address(url)
+    return find_table(url)
 
 
 def _manifests(directory: TableDirectory, scan: "Scan") -> list[Manifest]:

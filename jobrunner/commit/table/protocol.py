@@ -63,6 +63,7 @@ from jobrunner.formats.lakehouse.table import (
 )
 from jobrunner.ids import JobId
 from jobrunner.protocol.run_report import Commit
+from jobrunner.protocol.values import BAD_RECORDS
 from jobrunner.spec.settings import OutputSection
 from jobrunner.storage.urls import is_local, shown_url
 from jobrunner.system.files import write_atomically
@@ -71,6 +72,7 @@ T = TypeVar("T")
 
 STAGING = f"{ROOT}/table/staging"
 COMMITS = f"{ROOT}/table/commits"
+KEPT = f"{ROOT}/table/bad_records"  # Vacuuming and the removal of orphan files leave hidden directories alone.
 
 _CONFLICTS_MAX = 200  # Commits that other writers may win before a job gives up.
 _BACKOFF_S = 0.02
@@ -133,11 +135,25 @@ class TableJob:
             self.data = f"data/{job}"
         else:
             self.data = job
+        self.kept = f"{KEPT}/{job}"
         # A host that has its own file at the path of a SQLite catalog would commit to that one.
         self._catalog_sentinel = address.catalog_file and f"{address.catalog_file}.{job}"
 
     def data_path(self, name: str, token: int) -> str:
+        """Return the path of an attempt's file, given its name in an output directory."""
+        stem, extension = os.path.splitext(name)
+        if name.startswith(f"{BAD_RECORDS}/"):
+            return f"{self.kept}/{os.path.basename(stem)}-{token}{extension}"
         return f"{self.data}/{name.removesuffix('.parquet')}-{token}.parquet"
+
+    def written_files(self) -> list[str]:
+        """Return the files of all attempts."""
+        return [*self.directory.files(self.data), *self.directory.files(self.kept)]
+
+    def prune(self) -> None:
+        """Remove the empty directories and unfinished uploads of all attempts."""
+        self.directory.prune(self.data)
+        self.directory.prune(self.kept)
 
     def listing_path(self, token: int) -> str:
         return f"{self.staging}/attempts/{token}.files"
@@ -407,7 +423,7 @@ class TableJob:
         unlisted = self.unlisted_files()
         if unlisted and not self._has_lost_manifest():
             self._delete(unlisted)
-        self.directory.prune(self.data)
+        self.prune()
         failpoint("table.cleanup.deleted")
         if outcome == "committed":  # The manifest now proves access, and later only the staging files lead here.
             self._delete_catalog_sentinel()
@@ -440,14 +456,22 @@ class TableJob:
             return True
         return self.directory.exists(self.record_path) and self._mark() == "committed"
 
+    def committed_manifest(self) -> TableManifest | None:
+        """Return the job's manifest if it has committed, even if its publisher died before storing that."""
+        unfinished = self.record()  # Read first, because cleanup writes the manifest before it deletes the record.
+        stored = read_json(self.directory, self.manifest_path, TableManifest)
+        if stored is None and unfinished is not None and self._mark() == "committed":
+            return TableManifest(self._manifest(unfinished.record), time.time_ns() // 1_000_000)
+        return stored
+
     def unlisted_files(self) -> list[str]:
         """Return the job's data files that its manifest, if it has one, does not list."""
         stored = read_json(self.directory, self.manifest_path, TableManifest)
         if stored:
-            kept = {part.path for part in stored.manifest.parts}
+            kept = {part.path for part in stored.manifest.files}
         else:
             kept = set()
-        return [path for path in self.directory.files(self.data) if path not in kept]
+        return [path for path in self.written_files() if path not in kept]
 
     def _has_lost_manifest(self) -> bool:
         """Return True if the job is committed although somebody has deleted its manifest."""

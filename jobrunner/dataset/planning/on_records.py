@@ -17,6 +17,7 @@ from jobrunner.dataset.planning.branches import Branch, Shuffling, Stages
 from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.records.columns import Compute, Drop, Explode, Rename, Where
 from jobrunner.dataset.records.joins import BroadcastJoin, Join, JoinSpec, Summarize
+from jobrunner.functions.user_function import short_name
 
 Branches = Sequence[Branch]
 _Holder = TypeVar("_Holder", Operator, JoinSpec)
@@ -52,6 +53,9 @@ class RecordPlanner:
         if isinstance(operator, Apply) and operator.limits and operator.limits.rate:  # Each call has its own rate.
             self._rate_limits += 1
             operator = replace(operator, limits=replace(operator.limits, group=self._rate_limits))
+        if isinstance(operator, Apply) and operator.policy is not None:
+            name = self._next_call(short_name(operator.function))
+            operator = replace(operator, policy=replace(operator.policy, name=name))
         if isinstance(operator, Compute | Where | Drop | Rename | Explode):
             operator = replace(operator, method=self._next_call(node.call.method))
         continued = []

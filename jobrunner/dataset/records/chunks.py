@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 from jobrunner.dataset.fields import blame
 from jobrunner.dataset.origins import task_cursor
-from jobrunner.formats.values.object_reuse import IMMUTABLE, copy_if_mutable, item_bytes
+from jobrunner.formats.values.object_reuse import item_bytes, own_copy
 from jobrunner.functions.context import task
 from jobrunner.runtime.user_code import Mark, RecordCursor
 
@@ -72,12 +72,3 @@ def chunks_of(records: Iterator[object]) -> Iterator[Chunk]:
             start = end
         current.split = split_before
         cursor.pinned = pinned_before
-
-
-def own_copy(record: Any) -> Any:
-    """Return a copy of a record that shares no mutable value with it."""
-    if type(record) is not dict:
-        return copy_if_mutable(record)
-    if IMMUTABLE.issuperset(map(type, record.values())):
-        return record.copy()
-    return {name: copy_if_mutable(value) for name, value in record.items()}

@@ -133,7 +133,7 @@ class Explode(Operator, frozen=True):
     method: str = "explode"
 
     def run(self, items: Iterator[object]) -> Iterator[Fields]:
-        from jobrunner.dataset.records.chunks import own_copy
+        from jobrunner.formats.values.object_reuse import own_copy
 
         name = self.name
         for row in _rows_of(items, self.method, [name]):

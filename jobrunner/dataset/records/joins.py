@@ -30,6 +30,7 @@ from jobrunner.errors import Fatal
 from jobrunner.formats.lazy import object_reuse
 from jobrunner.formats.values.fields import Fields, as_row
 from jobrunner.functions.context import refute, suspect, task
+from jobrunner.spec.error_policy import ErrorPolicy
 
 How = Literal["inner", "left", "outer", "semi", "anti"]
 Kind = tuple[int, str]  # The index of an element in a tuple key, or -1 for the key itself, and its kind of value.
@@ -135,6 +136,10 @@ class Filtered(Operator, frozen=True):
     @property
     def functions(self) -> tuple[object, ...]:
         return tuple(function for one in self.filters for function in one.functions)
+
+    @property
+    def policies(self) -> tuple[ErrorPolicy, ...]:
+        return tuple(policy for one in self.filters for policy in one.policies)
 
     def start(self, items: Iterator[object], closings: list[Iterator[object]]) -> Iterator[object]:
         summary = Summary()

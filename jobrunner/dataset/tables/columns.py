@@ -53,6 +53,7 @@ from jobrunner.formats.values.rows import conform
 from jobrunner.formats.values.types import NoColumn
 from jobrunner.functions.context import task
 from jobrunner.functions.keys import encode_key
+from jobrunner.spec.error_policy import ErrorPolicy
 
 Projection = Compute | Drop | Rename
 T = TypeVar("T")
@@ -273,6 +274,8 @@ class _Growing:
 class _Verdicts(Filter, frozen=True):
     """Whether the function keeps each row."""
 
+    dropped = (False,)
+
     def apply(self, call: Callable[..., object], items: Iterator[object]) -> Iterator[object]:
         for record in items:
             try:
@@ -301,11 +304,15 @@ class FilterRows(OnBatches, frozen=True):
         return self.filter.functions
 
     @property
+    def policies(self) -> tuple[ErrorPolicy, ...]:
+        return self.filter.policies
+
+    @property
     def on_records(self) -> Operator:
         return self.filter
 
     def start(self, items: Iterator[pa.RecordBatch], closings: list[Iterator[object]]) -> Iterator[pa.RecordBatch]:
-        decide = _Verdicts(self.filter.function, self.filter.limits)
+        decide = _Verdicts(self.filter.function, self.filter.limits, self.filter.policy)
         with_verdicts = _with_results(items, lambda batches: decide.start(_unchanged_rows(batches), closings))
         return chain.from_iterable(kept_rows(batch, np.array(verdicts)) for batch, verdicts in with_verdicts)
 

@@ -16,6 +16,7 @@ import re
 import sys
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import cached_property
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, BinaryIO
@@ -73,22 +74,21 @@ class _CsvReaderBase(LineReader):
         csv.field_size_limit(sys.maxsize)  # input.line_bytes_max limits the size of a row.
 
     def position(self, record: int) -> RecordPosition:
-        """Return the position of a row. This reparses the block, so use it only for error reports."""
-        lines = _LINE.findall(self._data)
+        return super().position(self._progress.skipped + record)
+
+    def _record_starts(self) -> list[int]:
+        """Reparse the block. The last offset is that of a malformed row, or else the end."""
+        line_starts = [0, *accumulate(map(len, _LINE.findall(self._data)))]
         rows = self._parse_block(self._data)
         keeps_blank = len(self.names()) == 1
+        starts = []
         begins = 0
-        left = self._progress.skipped + record
-        try:
+        with suppress(csv.Error):
             for row in rows:
                 if row or keeps_blank:
-                    left -= 1
-                if left < 0:
-                    break
+                    starts.append(line_starts[begins])
                 begins = rows.line_num
-        except csv.Error:  # The malformed row is the one requested.
-            pass
-        return RecordPosition(self.url, self._offset + sum(map(len, lines[:begins])))
+        return [*starts, line_starts[min(begins, len(line_starts) - 1)]]
 
     def _parse_block(self, data: bytes) -> _csv.Reader:
         """Return a `csv` reader of a block. It neither rejects nor counts undecodable bytes."""

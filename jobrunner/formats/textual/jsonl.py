@@ -161,9 +161,10 @@ class JsonReader(LineReader):
         super().__init__(stream, byte_range, options.encoding)
         self.options = options
 
-    def position(self, record: int) -> RecordPosition:
-        numbers = [number for number, text in enumerate(self._data.split(b"\n")) if text.strip(_BLANK.encode())]
-        return super().position(numbers[record])
+    def _record_starts(self) -> list[int]:
+        blank = _BLANK.encode()
+        lines = zip(super()._record_starts(), self._data.split(b"\n"), strict=True)
+        return [start for start, text in lines if text.strip(blank)] or [0]
 
     def _open(self) -> tuple[BinaryIO, int, int, int]:
         file, size, start, end = super()._open()

@@ -138,6 +138,8 @@ class LineReader(RecordReader):
         self._text: TextFile
         self._data = b""  # The block of complete lines being decoded.
         self._offset = 0  # File offset of `_data`.
+        self._indexed: bytes | None = None  # The block that `_starts` describes.
+        self._starts: list[int] = []
         self._bounds = _text_bounds(byte_range)
         self._progress: Any = None  # A subclass's mutable parser state, as one copyable value.
         self.skip_record = context.skip_record  # If None, bad records raise BadRecord.
@@ -145,12 +147,16 @@ class LineReader(RecordReader):
     def __iter__(self) -> Iterator[list[Any]]:
         return self._decode_blocks(lambda data: [self._decode(data)])
 
-    def position(self, line: int) -> RecordPosition:
-        """Return the position of a line by its index in the last list. Slow; use it only for error reports."""
-        at = 0
-        for _ in range(line):
-            at = self._data.index(b"\n", at) + 1
-        return RecordPosition(self.url, self._offset + at)
+    def position(self, record: int) -> RecordPosition:
+        """Return the position of a record by its index in the last list. The first call for a block is slow."""
+        if self._indexed is not self._data:
+            self._starts = self._record_starts()
+            self._indexed = self._data
+        return RecordPosition(self.url, self._offset + self._starts[min(record, len(self._starts) - 1)])
+
+    def _record_starts(self) -> list[int]:
+        """Return the offset of each record in `_data`. There is at least one."""
+        return [0, *(match.end() for match in re.finditer(b"\n", self._data))]
 
     def positions(self, count: int) -> RecordReader:
         frozen = copy(self)

@@ -100,6 +100,15 @@ def copy_if_mutable(value: Any) -> Any:
     return value
 
 
+def own_copy(record: Any) -> Any:
+    """Return a copy of a record that shares no mutable value with it. For a dict, this is the fastest way."""
+    if type(record) is not dict:
+        return copy_if_mutable(record)
+    if IMMUTABLE.issuperset(map(type, record.values())):
+        return record.copy()
+    return {name: copy_if_mutable(value) for name, value in record.items()}
+
+
 def copy_pair_if_mutable(pair: Any) -> Any:
     """Return a pair (or any other yielded item), copied if user code could still modify it."""
     if is_immutable_pair(pair):

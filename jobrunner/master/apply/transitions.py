@@ -10,6 +10,8 @@ This module also unifies the schemas of output tables and limits the size of a j
 import json
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from jobrunner.encoding import big_integers
 from jobrunner.ids import AttemptId, SessionId, StageName, TaskId, Token
 from jobrunner.locks.table import SealedOutput
@@ -123,7 +125,7 @@ COUNTER_BYTES_MAX = 500_000
 
 def counters_error(tally: JobTally) -> str:
     """Return an error message if the counters and notes exceed the size limit, otherwise ""."""
-    size = len(big_integers.encode(tally))
+    size = len(big_integers.encode(replace(tally, failing_tasks={})))  # No message contains those.
     if size <= COUNTER_BYTES_MAX:
         return ""
     last = next(reversed(tally.counters), "")
@@ -259,16 +261,18 @@ def _seal(state: MasterState, job: JobRecord, stage: Stage, reporter: SessionId,
         read=item.read_bytes,
         written=job.written.bytes - before,
     )
-    if not job.is_counted:
+    if job.is_counted:
+        job.tally.add_rerun(item)
+    else:
         _count(state, job, stage, reporter, item)
-    _check_suspicions(state, job, stage)
+    _check_tally(state, job, stage, item)
     return Verdict.WON
 
 
 def _count(
     state: MasterState, job: JobRecord, stage: Stage, worker: SessionId, item: MapDone | BlockOffer | OutputDone
 ) -> None:
-    """Add a task to the job's tally. Fail the job if it has skipped too many records."""
+    """Add a task to the job's tally."""
     has_grown = job.tally.add(item)
     if has_grown and (text := counters_error(job.tally)):
         state.fail_job(job, JobError("counters", text, str(item.attempt.task)))
@@ -276,17 +280,21 @@ def _count(
         from jobrunner.master.apply.map_locality import count_locality  # Not needed on single-host clusters.
 
         count_locality(state, job, stage, item.attempt.partition, worker)
+
+
+def _check_tally(state: MasterState, job: JobRecord, stage: Stage, item: MapDone | BlockOffer | OutputDone) -> None:
+    """Fail the job for too many bad records, or for a suspected mistake that no task has refuted."""
     if text := job.tally.bad_records_error(job.submit.bad_records_max):
         state.fail_job(job, JobError("bad_records", text, str(item.attempt.task)))
-
-
-def _check_suspicions(state: MasterState, job: JobRecord, stage: Stage) -> None:
-    """Once a stage is complete, fail the job if a task has suspected a mistake that no other has refuted."""
     if not stage.complete:
         return
     parents = {str(name): [edge.source for edge in one.spec.edges] for name, one in job.stages.items()}
-    complete = {name for name, one in job.stages.items() if one.complete}
-    if found := job.tally.confirmed_suspicion(parents, complete):
+    complete = {str(name) for name, one in job.stages.items() if one.complete}
+    if all(one.complete for one in job.final_stages()):  # Lost output that no task needs is never recomputed.
+        complete = set(parents)
+    if text := job.tally.failed_calls_error(parents, complete, job.submit.max_error_rate):
+        state.fail_job(job, JobError("bad_records", text))
+    elif found := job.tally.confirmed_suspicion(parents, complete):
         name, message = found
         task = TaskId(job.submit.job, StageName(name), 0)
         state.fail_job(job, JobError(EndCause.FATAL, message, str(task)))
@@ -364,12 +372,14 @@ def _record_output(
         partition, attempt=item.attempt.attempt, token=item.token, owner=owner, digest=item.digest, bytes=item.bytes
     )
     job.workers_used[owner] = None
-    if not is_counted:
+    if is_counted:
+        job.tally.add_rerun(item)
+    else:
         _count(state, job, stage, owner, item)
         if item.weights is not None and _is_partitioned(job, stage):
             stage.sizes = stage.sizes or PartitionSizes()
             stage.sizes.add(item.weights, item.bytes)
-    _check_suspicions(state, job, stage)
+    _check_tally(state, job, stage, item)
     if stage.complete and stage.spec.kind == TaskKind.MAP and not job.ended:
         job.split_skewed(stage)
     return True

@@ -79,7 +79,9 @@ def _result(item: Ended) -> Ended:
 
 def _notes(item: _Counted) -> _Counted:
     notes = item.notes
-    if not (notes.warnings or notes.rerun_reason):
+    if not (notes.warnings or notes.rerun_reason or notes.calls):
         return item
     warnings = tuple(map(sanitize, notes.warnings))
-    return replace(item, notes=replace(notes, warnings=warnings, rerun_reason=sanitize(notes.rerun_reason)))
+    calls = {sanitize(name): replace(counts, reason=sanitize(counts.reason)) for name, counts in notes.calls.items()}
+    notes = replace(notes, warnings=warnings, rerun_reason=sanitize(notes.rerun_reason), calls=calls)
+    return replace(item, notes=notes)

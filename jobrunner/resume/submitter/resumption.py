@@ -68,7 +68,7 @@ _STAGE_IGNORED = {
 }  # fmt: skip
 _INPUT_IGNORED = {
     "format", "split_bytes", "split_files_max", "locality", "directory_checks", "bad_records", "bad_records_max",
-    "on_error",
+    "on_error", "retries", "max_error_rate",
 }  # fmt: skip
 
 

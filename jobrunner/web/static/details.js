@@ -136,6 +136,7 @@ export function earlier({ job, runs }) {
 export function counters({ job }) {
   const byFile = (what, counts) => Object.entries(counts).map(([file, count]) => [`${what} in ${file}`, count]);
   const rows = [...Object.entries(job.counters), ...byFile("bad records", job.notes.bad_records),
+    ...Object.entries(job.notes.failed_calls).map(([name, calls]) => [`records for which ${name} failed`, calls.failed]),
     ...byFile("undecodable lines", job.notes.undecodable_lines)];
   return rows.length ? section("Counters", html`<dl class="pairs">${rows.map(([name, value]) => html`
     <div><dt>${name}</dt><dd class="number">${counted(value)}</dd></div>`)}</dl>`) : nothing;

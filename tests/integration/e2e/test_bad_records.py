@@ -7,9 +7,11 @@ from typing import Any, cast
 
 import pytest
 
-from jobrunner import Csv, Job, Sum, TaskError, TotalOrder, open_output
+from jobrunner import Count, Csv, Job, Sum, TaskError, TotalOrder, from_items, open_output
+from jobrunner.cli.output.present import status_text
 from jobrunner.commit.reader import verify_output
 from jobrunner.testing import LocalCluster, run_inline
+from jobrunner.testing.local import wait_until
 from tests.support.crash_cluster import LONG_LEASES
 
 ROWS = [f"{number},{'n/a' if number % 50 == 7 else number}" for number in range(200)]
@@ -141,3 +143,51 @@ def test_reduce_error_names_key(cluster: LocalCluster, tmp_path: Path) -> None:
     job = Job(map=lambda line: [(word, 1) for word in line.split()], reduce=ratio)
     with pytest.raises(TaskError, match=r"ZeroDivisionError: .*\n\(at key 'b'\)"):
         cluster.client.submit(job, input=tmp_path / "in", output=tmp_path / "out").wait()
+
+
+def checked(row: dict[str, int]) -> dict[str, int]:
+    if row["n"] % 10 == 3:
+        raise ValueError(f"cannot take {row['n']}")
+    return row
+
+
+def test_masters_judge_calls_over_all_tasks(cluster: LocalCluster, tmp_path: Path) -> None:
+    """Each task has one record, so its own share is 0 or 1. The rate lifts the cluster's limit of 5 records."""
+    output = tmp_path / "out"
+    options: dict[str, Any] = {"output": output, "if_exists": "replace", "mappers": 8}
+    job = from_items({"n": n} for n in [3] * 6 + [1, 2]).map(checked, on_error="keep").to_job("jsonl")
+    result = cluster.client.submit(job, max_error_rate=0.75, **options).wait()
+    assert "rejected   checked failed for 6 of 8 records (75%)" in status_text(result.status)
+    with pytest.raises(TaskError, match=r"more than max_error_rate = 0\.7: checked failed for 6 of 8"):
+        cluster.client.submit(job, max_error_rate=0.7, **options).wait()
+    job = from_items([{"n": 3}] * 2).map(checked, on_error="skip").to_job("jsonl")
+    with pytest.raises(TaskError, match=r"no call succeeded: .* ValueError: cannot take 3"):
+        cluster.client.submit(job, **options).wait()
+    assert open_output(output).job == result.id and len(list(open_output(output, name="bad_records"))) == 6
+
+
+def test_records_are_kept_once_although_worker_and_tasks_die(tmp_path: Path) -> None:
+    gate = tmp_path / "gate"
+
+    def waiting(row: dict[str, int]) -> dict[str, int]:
+        gate.with_suffix(".reached").touch()
+        wait_until(gate.exists)
+        return checked({"n": row["n"] + 1})
+
+    rows = from_items({"n": n} for n in range(40)).map(checked, on_error="keep")
+    job = rows.groupby("n").aggregate(count=Count()).map(waiting, on_error="keep").to_job("jsonl")
+    (tmp_path / "map.block.after").write_text("kill")
+    env = {"JOBRUNNER_FAILPOINTS_DIR": str(tmp_path)}
+    with LocalCluster(masters=1, workers=1, slots=2, env=env, settings={"session.ttl_ms": 2000}) as cluster:
+        handle = cluster.client.submit(job, output=tmp_path / "out", mappers=4, reducers=3)
+        wait_until(gate.with_suffix(".reached").exists)
+        cluster.kill_worker()
+        for block in list(cluster.directory.glob("worker-*/blocks/*/*/*")):
+            block.unlink()
+        gate.touch()
+        cluster.start_missing()
+        result = handle.wait()
+    kept = sorted((one["function"], one["record"]["n"]) for one in open_output(tmp_path / "out", name="bad_records"))
+    assert kept == [("checked", n) for n in (3, 13, 23, 33)] + [("waiting", n) for n in (2, 12, 22, 32)]
+    assert result.counters["input.bad_records"] == 8 and len(list(open_output(tmp_path / "out"))) == 32
+    assert sum(result.status.stages[0].attempts.values()) > 5

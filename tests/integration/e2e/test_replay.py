@@ -109,7 +109,7 @@ def test_task_that_writes_bad_records_can_be_replayed(cluster: LocalCluster, tmp
     last = attempt.replace("/reduce/0/", "/map.named/0/")
     found = replay(last, "--dir", cluster.directory, "--output", tmp_path / "part")
     assert found.returncode == 0, found.stderr
-    assert '"record":"bad c"' in (tmp_path / "part" / "_bad_records" / "part-00000.jsonl").read_text()
+    assert '"record":"bad c"' in next((tmp_path / "part" / "_bad_records").iterdir()).read_text()
 
 
 def test_unreplayable_attempt_gives_one_line_error(cluster: LocalCluster, tmp_path: Path) -> None:

@@ -65,7 +65,14 @@ def test_status_json_matches_contract() -> None:
         "report": None,
         "counters": {"lines": 5},
         "phases": {},
-        "notes": {"warnings": {}, "params_read": {}, "params_unset": {}, "bad_records": {}, "undecodable_lines": {}},
+        "notes": {
+            "warnings": {},
+            "params_read": {},
+            "params_unset": {},
+            "bad_records": {},
+            "undecodable_lines": {},
+            "failed_calls": {},
+        },
         "error": {
             "kind": "exception",
             "message": "ValueError: bad line",

@@ -480,7 +480,7 @@ def each(record: Any) -> Iterator[Any]:
         (lambda rows: rows.join(rows, "a", how="right"), "swap the sides"),
         (lambda rows: rows.join(rows, "a", right_fields="b"), "a list of field names"),
         (lambda rows: rows.to_job(rate_limit=5), r"map\(fn, rate_limit="),
-        (lambda rows: rows.to_job(on_error="skip"), "flat_map"),
+        (lambda rows: rows.to_job(on_error="skip"), "whole dataset; pass it to one call"),
         (lambda rows: rows.sort("a", descending=[True]), "descending"),
         (lambda rows: rows.limit(-1), "at least 0"),
         (lambda rows: collect(rows.map(lambda row: rows.count())), "a task cannot use a Dataset"),

@@ -14,10 +14,18 @@ from jobrunner.errors import BadInput, Fatal
 from jobrunner.formats.bad_records import BadRecords
 from jobrunner.formats.inputs import InputFormat, open_file_range
 from jobrunner.ids import RecordPosition
+from jobrunner.spec.error_policy import ErrorPolicy
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
 from tests.support.format_io import record_batches
 
 CSV = b'id,name\n1,a\n2\n3,"b\nc"\n4,d,e\n\n5,f\n'
+
+
+def flushed(bad: BadRecords) -> list[dict[str, Any]]:
+    rows: list[dict[str, str]] = []
+    bad.store = rows.extend
+    bad.flush()
+    return [json.loads(row["json"]) for row in rows]
 
 
 def read(
@@ -53,12 +61,13 @@ def read(
         for row in some.to_pylist()
     ]
     assert rows == ([{"line": line} for line in records] if isinstance(shape, Text) else records)
-    assert bad.rows() == bad_of_batches.rows()
+    kept = flushed(bad)
+    assert kept == flushed(bad_of_batches)
     for record, place in zip(records, placed, strict=True) if plain else ():
         assert place is not None
         value = record if isinstance(record, str) else str(next(iter(record.values())))
         assert value.encode() in data[place.offset : place.offset + len(value) + 20], (record, place)
-    return records, [json.loads(row["json"]) for row in bad.rows()]
+    return records, kept
 
 
 def test_rows_with_wrong_field_count_are_skipped(tmp_path: Path) -> None:
@@ -159,10 +168,10 @@ def test_skipping_is_independent_of_splits(
 
 def test_non_json_record_is_kept_as_repr() -> None:
     """A map function's record can be any object."""
-    bad = BadRecords(InputPlan(Parquet(), errors="strict", line_bytes_max=0, on_error="keep"))
+    bad = BadRecords(InputPlan(Parquet(), errors="strict", line_bytes_max=0))
     for number, record in enumerate([{"a": "\udcff"}, "\udcff", {"a": 1 << 70, "b": {1, 2}}]):
-        bad.unmapped(RecordPosition("a.parquet", number), record, "ValueError: no")
-    records = [json.loads(row["json"])["record"] for row in bad.rows()]
+        bad.failed(ErrorPolicy("keep"), RecordPosition("a.parquet", number), record, "ValueError: no")
+    records = [row["record"] for row in flushed(bad)]
     assert records[0] == "{'a': '\\udcff'}" and records[1] == "\\udcff" and "1180591620717411303424" in str(records[2])
 
 
@@ -185,10 +194,10 @@ def test_line_numbers_continue_across_blocks(tmp_path: Path) -> None:
     """Lines are counted from the start of the file, a megabyte at a time."""
     path = tmp_path / "in.txt"
     path.write_bytes(b"x" * 99 + b"\n" * 30_001 + (b"y" * 99 + b"\n") * 30_000)
-    bad = BadRecords(InputPlan(Text(), errors="strict", line_bytes_max=0, on_error="keep"))
+    bad = BadRecords(InputPlan(Text(), errors="strict", line_bytes_max=0))
     for line in (30_000, 50_000):
-        bad.unmapped(RecordPosition(str(path), 100 + 30_000 + (line - 30_000) * 100), "", "no")
-    assert [json.loads(row["json"])["line"] for row in bad.rows()] == [30_002, 50_002]
+        bad.failed(ErrorPolicy("keep"), RecordPosition(str(path), 100 + 30_000 + (line - 30_000) * 100), "", "no")
+    assert [row["line"] for row in flushed(bad)] == [30_002, 50_002]
 
 
 @pytest.mark.parametrize("header", [b'id,"na"me', b"id,gr\xf6\xdfe"])

@@ -506,7 +506,7 @@ def test_bad_records_need_one_side_task_and_leave_the_layout(tmp_path: Path) -> 
     result = job.run(items=["bad", "x", "bad"], output=tmp_path / "out", inline=True, mappers=3, reducers=2)
     manifest = jr.open_output(result.output).manifest
     assert sorted(os.listdir(result.output)) == ["_SUCCESS", "_bad_records", "part-00000.jsonl", "part-00001.jsonl"]
-    assert [(part.name, part.records) for part in manifest.bad_records] == [("_bad_records/part-00000.jsonl", 2)]
+    assert [(part.name, part.records) for part in manifest.bad_records] == [("_bad_records/part-00002.jsonl", 2)]
     assert [schema.output for schema in manifest.row_schemas] == ["main"] and verify_output(result.output).ok
 
 

@@ -9,12 +9,12 @@ from jobrunner.ids import AttemptId, StageName, Token, job_id_from_number
 from jobrunner.protocol.tally import JobTally, PhaseTotals
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import MapDone
-from jobrunner.spec.file_counts import BAD_RECORDS, JOB_FILES_MAX, UNDECODABLE
-from jobrunner.spec.notes import AttemptNotes
+from jobrunner.spec.file_counts import BAD_RECORDS, JOB_FILES_MAX, KEPT, UNDECODABLE
+from jobrunner.spec.notes import AttemptNotes, CallCounts
 
 
-def report(stage: str = "map", counters: dict[str, int] | None = None, **notes: object) -> MapDone:
-    attempt = AttemptId(job_id_from_number(1), StageName(stage), 0, 0)
+def report(stage: str = "map", counters: dict[str, int] | None = None, partition: int = 0, **notes: object) -> MapDone:
+    attempt = AttemptId(job_id_from_number(1), StageName(stage), partition, 0)
     return MapDone(attempt, Token(1), digest=0, rows=2, bytes=30, counters=counters or {}, notes=AttemptNotes(**notes))
 
 
@@ -73,3 +73,31 @@ def test_undecodable_lines_are_attributed_to_their_files(tmp_path: Path) -> None
     assert result.counters[UNDECODABLE] == 3
     by_name = {Path(file).name: count for file, count in result.status.notes.undecodable_lines.items()}
     assert by_name == {"a": 1, "c": 2}
+
+
+def calls(stage: str, partition: int, *, failed: int) -> MapDone:
+    counts = CallCounts(records=10, failed=failed, are_kept=True)
+    return report(stage, {BAD_RECORDS: failed, KEPT: failed}, partition, calls={"f": counts})
+
+
+def test_share_of_failed_calls_is_judged_over_parallel_stages() -> None:
+    parents = {"left": [], "right": [], "both": ["left", "right"]}
+    tally = JobTally()
+    tally.add(calls("left", 0, failed=10))
+    assert tally.failed_calls_error(parents, {"left"}, 0.1) == ""
+    tally.add(calls("right", 0, failed=0))
+    assert tally.failed_calls_error(parents, {"left", "right"}, 0.5) == ""
+    assert "f failed for 10 of 20 records (50%)" in tally.failed_calls_error(parents, {"left", "right"}, 0.49)
+
+
+def test_rerun_replaces_failed_calls_of_its_task() -> None:
+    """A service may go down between two runs of a task, or come back."""
+    tally = JobTally()
+    tally.add(calls("map", 0, failed=0))
+    tally.add(calls("map", 1, failed=3))
+    for partition, failed, total in [(0, 10, 13), (1, 0, 10), (1, 10, 20)]:
+        assert tally.failed_calls_error({"map": []}, {"map"}, None) == ""
+        tally.add_rerun(calls("map", partition, failed=failed))
+        assert tally.calls["f"] == CallCounts(records=20, failed=total, are_kept=True)
+        assert tally.counters == {BAD_RECORDS: total, KEPT: total}
+    assert "no call succeeded" in tally.failed_calls_error({"map": []}, {"map"}, None)

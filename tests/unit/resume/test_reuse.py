@@ -641,7 +641,15 @@ def test_bad_records_of_reused_maps_reach_the_output(project: Project) -> None:
     fail_in_reduce(project, "reduce=total", "reduce=total, on_error='keep'")
     outcome = project.resume()
     assert outcome.reused == ALL_MAPS | {"map.named": 0}
-    assert b"oops" in outcome.files["out/_bad_records/part-00000.jsonl"]
+    assert b"oops" in outcome.files["out/_bad_records/part-00002.jsonl"]
+
+
+@pytest.mark.parametrize(("lines", "rate"), [("b oops\n", None), ("a 1\nb oops\n", 0.4)])
+def test_task_with_too_many_failed_calls_is_not_reused(project: Project, lines: str, rate: float | None) -> None:
+    """The cause may be a service that is up again."""
+    project.write("in/1.txt", lines)
+    fail_in_reduce(project, "reduce=total", "reduce=total, on_error='skip'")
+    assert project.resume(max_error_rate=rate).reused["map"] == 3
 
 
 def test_total_order_keeps_its_cut_points(project: Project) -> None:

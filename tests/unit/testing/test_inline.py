@@ -49,8 +49,6 @@ def test_unsubmittable_job_is_rejected() -> None:
     with pytest.raises(SpecError, match="cannot be sent to workers"):
         run_inline(Job(map=lambda line: [(line, lock.locked())]), ["a"])
     step = Step(map=lambda record: [("k", 1)], reduce=Each())
-    with pytest.raises(SpecError, match="several steps"):
-        run_inline(Job(steps=[step, step], on_error="keep"), ["a"])
     with pytest.raises(SpecError, match="reducers"):
         run_inline(Job(steps=[step]), ["a"], reducers=0)
     with pytest.raises(SpecError, match="found 1 lists, allowed: 2"):
@@ -59,7 +57,7 @@ def test_unsubmittable_job_is_rejected() -> None:
 
 def test_bad_record_limit_applies_across_tasks() -> None:
     job = Job(map=lambda line: [(int(line), 1)], on_error="skip")
-    assert run_inline(job, ["x"] * 1000) == []
+    assert run_inline(job, ["x"] * 1000 + ["1"]) == [(1, 1)]
     with pytest.raises(Fatal, match="1001 bad records"):
         run_inline(job, ["x"] * 1001)
 
