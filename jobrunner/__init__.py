@@ -36,6 +36,7 @@ if TYPE_CHECKING:
         from_items,
         read,
         read_csv,
+        read_database,
         read_delta,
         read_files,
         read_iceberg,
@@ -65,6 +66,7 @@ if TYPE_CHECKING:
     from jobrunner.formats.binary.sequence import SequenceFile
     from jobrunner.formats.binary.warc import Warc
     from jobrunner.formats.binary.whole_files import File, Files
+    from jobrunner.formats.database.format import Database
     from jobrunner.formats.inputs import ByteRange, FileInputFormat, InputFormat, InputSplit, ReadContext, RecordReader
     from jobrunner.formats.lakehouse.formats import Delta, Iceberg
     from jobrunner.formats.outputs import OutputFormat, RecordWriter, RowWriter
@@ -86,16 +88,15 @@ __version__ = "0.1.0"  # pyproject.toml reads the version from here.
 
 __all__ = [
     "Arrow", "AsyncClient", "AsyncLock", "Avro", "ByteRange", "Client", "Collect", "Compacted", "CorruptData", "Count",
-    "Csv", "Dataset", "Delta", "Distinct", "Each", "Expression", "Fatal", "File", "FileInputFormat", "Files", "First",
-    "GroupedDataset", "Iceberg", "Input", "InputFormat", "InputSplit", "Job", "JobHandle", "JobKilled", "JobResult",
-    "JobrunnerError", "JsonLines", "Lock", "LockBusy", "LockInDoubt", "LockLost", "Max", "Mean", "Min", "Orc", "Output",
-    "OutputBusy", "OutputFormat", "Parquet", "Quantile", "ReadContext", "RecordReader", "RecordWriter", "Records",
-    "Refused", "RowWriter", "RunReport", "SequenceFile", "SpecError", "Step", "Sum", "TaskError", "Text", "TopK",
-    "TotalOrder",
-    "Unavailable", "Unknown", "UnknownJob", "Warc", "apply", "batch", "coalesce", "col", "count_words", "counter",
-    "from_arrow", "from_items", "lit", "named_output", "open_output", "param", "read", "read_csv", "read_delta",
-    "read_files", "read_iceberg", "read_json", "read_parquet", "read_text", "split_words", "task", "when",
-    "whole_split",
+    "Csv", "Database", "Dataset", "Delta", "Distinct", "Each", "Expression", "Fatal", "File", "FileInputFormat",
+    "Files", "First", "GroupedDataset", "Iceberg", "Input", "InputFormat", "InputSplit", "Job", "JobHandle",
+    "JobKilled", "JobResult", "JobrunnerError", "JsonLines", "Lock", "LockBusy", "LockInDoubt", "LockLost", "Max",
+    "Mean", "Min", "Orc", "Output", "OutputBusy", "OutputFormat", "Parquet", "Quantile", "ReadContext", "RecordReader",
+    "RecordWriter", "Records", "Refused", "RowWriter", "RunReport", "SequenceFile", "SpecError", "Step", "Sum",
+    "TaskError", "Text", "TopK", "TotalOrder", "Unavailable", "Unknown", "UnknownJob", "Warc", "apply", "batch",
+    "coalesce", "col", "count_words", "counter", "from_arrow", "from_items", "lit", "named_output", "open_output",
+    "param", "read", "read_csv", "read_database", "read_delta", "read_files", "read_iceberg", "read_json",
+    "read_parquet", "read_text", "split_words", "task", "when", "whole_split",
 ]  # fmt: skip
 
 _HOMES = {
@@ -109,8 +110,8 @@ _HOMES = {
     "jobrunner.commit.reader": ("Output",),
     "jobrunner.dataset.dataset": ("Dataset", "GroupedDataset"),
     "jobrunner.dataset.sources": (
-        "from_arrow", "from_items", "read", "read_csv", "read_delta", "read_files", "read_iceberg", "read_json",
-        "read_parquet", "read_text",
+        "from_arrow", "from_items", "read", "read_csv", "read_database", "read_delta", "read_files", "read_iceberg",
+        "read_json", "read_parquet", "read_text",
     ),
     "jobrunner.errors": (
         "Compacted", "CorruptData", "Fatal", "JobKilled", "JobrunnerError", "LockBusy", "LockInDoubt", "LockLost",
@@ -126,6 +127,7 @@ _HOMES = {
     "jobrunner.formats.tabular.avro": ("Avro",),
     "jobrunner.formats.textual.csv": ("Csv",),
     "jobrunner.formats.binary.fixed": ("Records",),
+    "jobrunner.formats.database.format": ("Database",),
     "jobrunner.formats.inputs": (
         "ByteRange", "FileInputFormat", "InputFormat", "InputSplit", "ReadContext", "RecordReader",
     ),

@@ -153,7 +153,7 @@ class Job(FrontEnd):
     output_format: "text" (tab-separated key and value), "lines", "csv", "jsonl", "parquet", "arrow", "avro",
                    "sequence", "hadoop", or an instance of a subclass of OutputFormat. If the last function yields rows
                    instead of pairs, their fields become the columns of "parquet", "arrow", "avro", "csv" or "jsonl".
-                   See also Parquet(schema=..., partition_by=...). For tables as input or output, see Delta and Iceberg.
+                   See also Parquet(schema=..., partition_by=...). For tables, see Delta, Iceberg and Database.
     outputs:       Further outputs by name, such as {"rejects": "jsonl"}, which functions write with `named_output`.
                    Each is a subdirectory of the output, and the job's own result is then in `main/`.
     steps:         A list of Step, instead of the functions above. Each later step maps the (key, value) pairs of the

@@ -14,6 +14,7 @@ from jobrunner.dataset.narrowing import Scan, local_context
 from jobrunner.dataset.scans import load_scan, read_head
 from jobrunner.encoding.arrow import text_column
 from jobrunner.errors import CorruptData, SpecError, TaskError
+from jobrunner.formats.database.address import is_database_url, parse_address
 from jobrunner.formats.encoding import is_zip
 from jobrunner.formats.inputs import ByteRange, FileInputFormat, InputFormat, open_range, open_split
 from jobrunner.formats.registry import input_format, require_extras
@@ -39,6 +40,9 @@ def first_rows(url: str, count: int, *, format: str | None, settings: Settings) 
     """Return up to `count` rows. Records that are not rows get a column or two. Raises SpecError or CorruptData."""
     use_config_dir(settings.storage.config_dir)
     try:
+        if format is None and is_database_url(url):
+            address = parse_address(url)
+            raise SpecError(f"head: name a table, as in `jobrunner head TABLE --format 'database:url={address}'`")
         if format is None:
             output = _output_at(url)
             if output is not None and not _is_scanned(output):

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from jobrunner.api.job import Input
 from jobrunner.dataset.narrowing import Narrowed, Scan, Unreadable
+from jobrunner.formats.database.format import Database
 from jobrunner.formats.inputs import FileInputFormat, InputFormat, ReadContext
 from jobrunner.formats.registry import input_format, is_table
 from jobrunner.formats.textual.jsonl import JsonLines
@@ -45,7 +46,7 @@ def open_scan(source: Input, settings: Settings | Mapping[str, object] | None) -
 def load_scan(source: Input, settings: Settings | Mapping[str, object] | None) -> Scan | None:
     """Like `open_scan`, but raise Unreadable, which tells why a source has no schema after all."""
     format = input_format(source.format)
-    if not (is_table(format) or _may_know_columns(format)):
+    if not (is_table(format) or type(format) is Database or _may_know_columns(format)):
         return None
     from jobrunner.dataset import file_scans, split_scans  # They import pyarrow.
     from jobrunner.storage.filesystem import use_config_dir
@@ -59,6 +60,10 @@ def load_scan(source: Input, settings: Settings | Mapping[str, object] | None) -
         from jobrunner.dataset.table_scans import open_tables
 
         return open_tables(urls, format, resolved.input)
+    if type(format) is Database:
+        from jobrunner.dataset.database_scans import open_database
+
+        return open_database(urls or format.own_urls, format)
     return split_scans.open_splits(urls, format, resolved.input)
 
 

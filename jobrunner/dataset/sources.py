@@ -13,6 +13,7 @@ from jobrunner.dataset.dataset import Dataset, Row
 from jobrunner.dataset.plan import Read, called
 from jobrunner.errors import SpecError
 from jobrunner.formats.binary.whole_files import File, Files
+from jobrunner.formats.database.format import Database
 from jobrunner.formats.inputs import InputFormat
 from jobrunner.formats.registry import input_format
 from jobrunner.formats.tabular.parquet import Parquet
@@ -82,6 +83,26 @@ def read_iceberg(
 
     format = Iceberg(catalog=catalog, snapshot=snapshot, columns=cast(tuple[str, ...], columns))
     return _read("read_iceberg", name, format)
+
+
+def read_database(
+    url: str,
+    table: str | None = None,
+    *,
+    query: str | None = None,
+    partition_on: str | None = None,
+    columns: Sequence[str] = (),
+) -> Dataset[Row]:
+    """Return the rows of a table, or of a SELECT, in PostgreSQL or SQLite. It needs the extra of that name.
+
+    With `partition_on`, a column of numbers, dates or times, each slot reads one range of its values in a transaction
+    of its own. Otherwise one task reads all rows. For the other parameters, see `Database`. Raises SpecError.
+    """
+    names = cast(tuple[str, ...], columns)
+    format = Database(url, table=table, query=query, partition_on=partition_on, columns=names)
+    if not format.own_urls:
+        raise SpecError("read_database: found neither table nor query, allowed: one of them")
+    return _read("read_database", format.own_urls, format)
 
 
 def read_files(urls: Urls) -> Dataset[File]:

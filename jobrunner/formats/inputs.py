@@ -186,6 +186,13 @@ class InputFormat:
     preload: ClassVar[tuple[str, ...]] = ()
     one_record_per_file: ClassVar[bool] = False  # Internal. Files are neither split nor opened, and empty ones count.
     required_extra: ClassVar[Extra | None] = None
+    has_unsized_work: ClassVar[bool] = False  # Internal. No size in bytes tells its work, so it gets a task per slot.
+    pins_versions: ClassVar[bool] = True  # Internal. If False, a later run may find other records in an equal split.
+
+    @property
+    def own_urls(self) -> tuple[str, ...]:
+        """The input of a run that names none. Internal."""
+        return ()
 
     @property
     def chooses_splits(self) -> bool:

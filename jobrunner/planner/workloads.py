@@ -1,7 +1,5 @@
 """The needs of a job's functions that affect its splits. `splits.py` makes the decisions."""
 
-from jobrunner.formats.values.arrow_data import ArrowData
-from jobrunner.formats.values.items import Items
 from jobrunner.functions.decorators import (
     has_slot_setup,
     is_async,
@@ -24,7 +22,7 @@ def workloads_of(graph: JobGraph) -> list[Workload]:
     for stage in graph.stages:
         for source in stage.sources:
             format = source.format.underlying
-            has_unsized_work = isinstance(format, Items | ArrowData) or format.one_record_per_file
+            has_unsized_work = format.has_unsized_work or format.one_record_per_file
             # Such a task reads quickly, and a larger split combines more rows, so less data is written and merged.
             combines_batches = is_batch(source.map) and isinstance(stage.functions.reduce, BuiltinReducer)
             workload = Workload(

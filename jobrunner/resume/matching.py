@@ -142,7 +142,9 @@ def _fingerprints(run: Run) -> Callable[[str, int | None], Fingerprint | None]:
 
 def _has_version(file: InputFile) -> bool:
     """Return whether a change to the file would be visible. An opaque split must pin its version itself."""
-    if file.split is not None or file.etag:
+    if file.split is not None:
+        return not file.is_unpinned
+    if file.etag:
         return True
     return file.mtime_ns > 0 and file.bytes != UNSIZED
 
@@ -320,7 +322,9 @@ class _Matcher:
             return _changed(differing or now.parts.keys() ^ before.parts.keys())
         if source is None:
             return "their input changed"
-        files = (self._run.inputs[one.file] for one in _split_of(self._run, stage, partition))
+        files = [self._run.inputs[one.file] for one in _split_of(self._run, stage, partition)]
+        if any(file.is_unpinned for file in files):
+            return "they read a database, which may have changed"
         if all(map(_has_version, files)):
             return "their input is new or changed"
         return "their input has neither a modification time nor an ETag"

@@ -40,6 +40,7 @@ class InputFile(PlanValue, frozen=True, omit_defaults=True, gc=False):
     ranges: int = 0
     text_bytes: int = 0
     is_stored: bool = False  # `split` only refers to the split's data. See `storage.blobs.read_stored`.
+    is_unpinned: bool = False  # `split` does not determine its records, so no later run may reuse its task.
     by_records: bool = False  # A byte range of this small file stands for the same share of its records.
     # For a part of a jobrunner output: the names of its partition columns, and of their Arrow types.
     partition_types: tuple[tuple[str, str], ...] = ()

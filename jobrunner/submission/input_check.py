@@ -81,6 +81,7 @@ def list_splits(
     files: list[InputFile] = []
     spool = None
     offsets = dict[int, range]()
+    is_unpinned = not format.underlying.pins_versions
     with _errors_of(format):
         for split in format.splits(urls, context):
             if not (isinstance(split, InputSplit) and isinstance(split.name, str) and isinstance(split.data, bytes)):
@@ -93,7 +94,8 @@ def list_splits(
                 data = b""  # Replaced by a reference below.
             else:
                 data = split.data
-            files.append(InputFile(shown_url(split.name), UNSIZED, -1, source=source, split=data))
+            name = shown_url(split.name)
+            files.append(InputFile(name, UNSIZED, -1, source=source, split=data, is_unpinned=is_unpinned))
     if spool is not None:
         spool.finish()
         for number, stored in offsets.items():

@@ -1,9 +1,12 @@
 """The digests that tell a repeat of a job from another job with the same `job_id`."""
 
 import hashlib
+from collections.abc import Sequence
 
 import msgspec
 
+from jobrunner.formats.database.format import Database
+from jobrunner.formats.inputs import InputFormat
 from jobrunner.graph.stages import JobGraph
 from jobrunner.planner.request import JobRequest
 from jobrunner.shipping.packing.snapshot import JobSnapshot
@@ -14,11 +17,18 @@ from jobrunner.submission.exclusive import exclusive
 def make_key(text: str, request: JobRequest) -> JobKey:
     """Return the key of a request. It reads no input, since that may be gone when the job is repeated."""
     # The order of a dataset's sources depends on their sizes.
-    inputs = sorted({url for urls in request.input for url in urls})
+    inputs = sorted({name for urls, format in request.sources() for name in _input_names(urls, format.underlying)})
     params = sorted((name, str(value)) for name, value in request.params.items())
     return JobKey(
         text=text, inputs=_digest(inputs), params=_digest([params, request.limit]), code=_code_digest(request.graph)
     )
+
+
+def _input_names(urls: Sequence[str], format: InputFormat) -> Sequence[str]:
+    """The URL and the query of a database tell one input from another, as a path does."""
+    if isinstance(format, Database):
+        return [f"{format.url} {relation.sql}" for relation in format.relations(urls)]
+    return urls
 
 
 @exclusive()

@@ -192,7 +192,7 @@ def _with_given_input(graph: JobGraph, options: SubmitOptions) -> JobGraph:
 
 
 def _urls_of(source: Source) -> tuple[str, ...]:
-    urls = parse_urls("input", source.urls)
+    urls = parse_urls("input", source.urls) or source.format.own_urls
     if not urls:
         raise SpecError("input: found none, allowed: at least one file, glob, directory or URL, or items")
     if "" in urls:

@@ -7,7 +7,7 @@ import typer
 from jobrunner.cli.options import ConfigOpt, SetOpt
 
 PathArg = Annotated[
-    str, typer.Argument(metavar="PATH", help="File, directory, glob, URL or Iceberg identifier.", show_default=False)
+    str, typer.Argument(metavar="PATH", help="File, directory, glob, URL or name of a table.", show_default=False)
 ]
 RowsOpt = Annotated[int, typer.Option("-n", "--rows", metavar="N", min=0, help="Number of rows.")]
 FormatOpt = Annotated[
@@ -25,8 +25,8 @@ def head(
 ) -> None:
     """Print the columns and first rows of data.
 
-    Reads a file, a directory, the output of a job, or a Delta or Iceberg table, as a dataset would. It needs no
-    cluster. Long values are cut, and columns that do not fit the terminal continue below.
+    Reads a file, a directory, the output of a job, or a Delta, Iceberg or database table, as a dataset would. It
+    needs no cluster. Long values are cut, and columns that do not fit the terminal continue below.
 
     \b
     Examples:
@@ -35,6 +35,7 @@ def head(
       jobrunner head flights.csv.zip --format csv:null_values=NA
       jobrunner head export.dat --format 'csv:delimiter=;'
       jobrunner head shop.sales --format iceberg:catalog=./lake
+      jobrunner head orders --format database:url=postgresql://db/shop
     """
     from jobrunner.dataset.display import format_table
     from jobrunner.dataset.first_rows import first_rows

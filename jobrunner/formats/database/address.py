@@ -107,6 +107,17 @@ class TableName(msgspec.Struct, frozen=True):
         return [part for part in (self.schema, self.name) if part]
 
 
+class Relation(msgspec.Struct, frozen=True):
+    """A table or query to read: its name in messages, and its SQL in a FROM clause."""
+
+    name: str
+    sql: str
+
+    @property
+    def is_query(self) -> bool:
+        return self.sql.startswith("(")
+
+
 def parse_table(text: object, kind: Kind) -> TableName:
     """Parse `name` or `schema.name`. Case is kept, and only a part with a dot needs double quotes. Raises SpecError."""
     match = None

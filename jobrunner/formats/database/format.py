@@ -2,14 +2,27 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
+
 import msgspec
 from msgspec.structs import force_setattr
 
 from jobrunner.errors import SpecError
 from jobrunner.extras import Extra
-from jobrunner.formats.database.address import EXTRAS, Address, TableName, is_database_url, parse_address, parse_table
-from jobrunner.formats.inputs import InputFormat
+from jobrunner.formats.database.address import (
+    EXTRAS,
+    Address,
+    Relation,
+    TableName,
+    is_database_url,
+    parse_address,
+    parse_table,
+)
+from jobrunner.formats.inputs import InputFormat, InputSplit, ReadContext
+from jobrunner.formats.lazy import pa
 from jobrunner.storage.urls import shown_url
+
+_QUERY = "query"  # The input of a run that names none.
 
 
 class Database(msgspec.Struct, InputFormat, frozen=True):
@@ -31,6 +44,9 @@ class Database(msgspec.Struct, InputFormat, frozen=True):
     query: str | None = None
     partition_on: str | None = None
     columns: tuple[str, ...] = ()
+
+    has_unsized_work = True
+    pins_versions = False
 
     def __post_init__(self) -> None:
         force_setattr(self, "url", parse_address(self.url).url)
@@ -74,3 +90,44 @@ class Database(msgspec.Struct, InputFormat, frozen=True):
             found = f"table={self.table!r}, but the run names {shown_url(text)!r}"
             raise SpecError(f"Database: found {found}; name the table in only one place")
         return own
+
+    # --- input ---
+
+    @property
+    def preload(self) -> tuple[str, ...]:  # type: ignore[override]
+        return ("jobrunner.formats.database.reading", f"jobrunner.formats.database.{self.address.kind}_source")
+
+    @property
+    def own_urls(self) -> tuple[str, ...]:
+        if self.query is not None:
+            return (_QUERY,)
+        if self.table is not None:
+            return (self.table,)
+        return ()
+
+    def relations(self, urls: Sequence[str]) -> list[Relation]:
+        """Return what a run with this `input` reads. Like a file, each table is read only once. Raises SpecError."""
+        if self.query is None:
+            tables = dict.fromkeys(map(self.table_name, urls))
+            return [Relation(f"table {table}", table.sql) for table in tables]
+        for url in urls:
+            if url != _QUERY and not (is_database_url(url) and parse_address(url) == self.address):
+                raise SpecError(f"input: found {shown_url(url)}, allowed: none, because Database has a query")
+        statement = self.query.rstrip("; \t\r\n")
+        return [Relation("the query", f"({statement}\n)")]  # The line break ends a comment.
+
+    def splits(self, urls: Sequence[str], context: ReadContext) -> Iterator[InputSplit]:
+        from jobrunner.formats.database.reading import open_source, plan_splits
+
+        relations = self.relations(urls)
+        tasks = -(-context.tasks // len(relations))
+        for relation in relations:
+            with open_source(self.address, relation) as source:
+                columns = source.columns(self.columns)
+                splits = plan_splits(source, columns, partition_on=self.partition_on, tasks=tasks)
+            yield from splits
+
+    def read_split(self, split: InputSplit, context: ReadContext) -> Iterator[pa.RecordBatch]:
+        from jobrunner.formats.database.reading import read_split
+
+        return read_split(self.address, split)

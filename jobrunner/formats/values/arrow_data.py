@@ -20,6 +20,8 @@ _BATCH_ROWS = 1 << 16
 class ArrowData(InputFormat):
     """An input whose records are the rows of a table. It ignores its URL."""
 
+    has_unsized_work = True
+
     def __init__(self, table: pa.Table | None = None) -> None:
         self._table = table
 

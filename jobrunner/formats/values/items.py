@@ -44,6 +44,8 @@ def check_items(items: object) -> Sequence[object]:
 class Items(InputFormat):
     """An input whose records are the given values. It ignores its URL. Raises SpecError."""
 
+    has_unsized_work = True
+
     def __init__(self, items: Iterable[object], shared: Iterable[object] = ()) -> None:
         self.items = check_items(items)
         self._shared = list(shared)  # Append-only, so that earlier splits stay valid.

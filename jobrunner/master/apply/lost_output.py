@@ -63,8 +63,8 @@ def _restart_reduce_of(state: MasterState, job: JobRecord, merges: Stage, merge:
 
 def _fail_not_deterministic(state: MasterState, job: JobRecord, stage: Stage, attempt: AttemptId) -> None:
     message = (
-        f"your {stage.spec.kind} is not deterministic: when rerun, its output differed from what finished partitions "
-        "had read"
+        f"your {stage.spec.kind} is not deterministic, or a database that it reads has changed: when rerun, its output "
+        "differed from what finished partitions had read"
     )
     state.fail_job(job, JobError("not_deterministic", message, str(attempt.task), str(attempt)))
 
