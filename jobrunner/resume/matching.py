@@ -39,6 +39,7 @@ from jobrunner.resume.records import (
     journal_lines,
 )
 from jobrunner.resume.stores import WORKER, Store
+from jobrunner.spec.file_counts import KEPT
 from jobrunner.spec.plan_values import UNSIZED, FileRange, InputFile
 from jobrunner.storage.filesystem import is_file_server
 from jobrunner.storage.urls import is_local
@@ -227,6 +228,8 @@ class _Matcher:
             if keys := self._earlier_keys[earlier.run].get(attempt.stage):  # The masters add merge stages.
                 by_key = self._kept.setdefault(attempt.stage, {})
                 by_key.setdefault(keys[attempt.partition], []).append(task)
+        reports = (task.record.report for _, task in history.known_tasks())
+        self._keeping = {report.attempt.stage for report in reports if KEPT in report.counters}
         self._reads: dict[str, set[str]] = {}  # The values that each stage or its ancestors may have read.
         self._opened: dict[str, set[tuple[str, str]]] = {}  # Likewise for files.
         self._doubtful: set[str] = set()  # The stages that may have read files unobserved, and their descendants.
@@ -304,9 +307,21 @@ class _Matcher:
         name = record.report.attempt.stage
         if TASK_COUNT in record.reads and _tasks_of(earlier, name) != _tasks_of(self._run, name):
             return "they depend on the number of tasks, which changed"
+        if any(counts.exceed(self._run.max_error_rate) for counts in record.report.notes.calls.values()):
+            return "too many of their calls failed"  # If a service was down, they would fail the job again.
+        if self._may_have_other_bad_records(name):
+            return "they write the kept records"
         if task.is_complete:
             return ""
         return "their output was deleted to free space"
+
+    def _may_have_other_bad_records(self, name: str) -> bool:
+        """Return whether this is a side stage whose parent has kept records in any run.
+
+        No digest covers those, and a call may fail in one run of the parent but not in the next.
+        """
+        stage = next(stage for stage in self._run.stages if stage.name == name)
+        return stage.is_side and stage.edges[0].source in self._keeping
 
     def _difference(self, stage: StagePlan, partition: int) -> str:
         """Return why no earlier run had this task."""

@@ -45,6 +45,7 @@ class Run(Record, frozen=True):
     memo_classes: int
     slots: int
     earlier_code: tuple[EarlierCode, ...] = ()
+    max_error_rate: float | None = None
 
 
 class Environment(Record, frozen=True):
@@ -114,6 +115,7 @@ def run_of(plan: JobPlan) -> Run:
         memo_classes=resume.memo_classes,
         slots=resume.slots,
         earlier_code=plan.output.earlier_code,
+        max_error_rate=plan.input.max_error_rate,
     )
 
 

@@ -188,9 +188,6 @@ class _Attempt(TaskStorage):
             record = records.decode_record(store.read(f"{resume.lineage}/{name}", offset, length))
         if not isinstance(record, FinishedTask):
             raise _NotReusable("their record is damaged")
-        # If a service was down, reusing such tasks would fail the job again.
-        if any(counts.exceed(self._plan.input.max_error_rate) for counts in record.report.notes.calls.values()):
-            raise _NotReusable("too many of their calls failed")
         variables = {_VARIABLE + name for one in resume.fingerprints if one.stage == stage for name in one.variables}
         for name, value in resume.environments[record.environment].items():
             is_used = name in variables or not name.startswith(_VARIABLE)

@@ -652,6 +652,13 @@ def test_task_with_too_many_failed_calls_is_not_reused(project: Project, lines: 
     assert project.resume(max_error_rate=rate).reused["map"] == 3
 
 
+def test_kept_records_are_written_anew_because_no_digest_covers_them(project: Project) -> None:
+    project.write("in/1.txt", "a 1\nb oops\n")
+    project.write("flow.py", FLOW.replace("lsit", "list").replace("reduce=total", "reduce=total, on_error='keep'"))
+    assert project.run().error is None
+    assert project.resume().reused == {"map": 4, "reduce": 2, "map.named": 0}
+
+
 def test_total_order_keeps_its_cut_points(project: Project) -> None:
     fail_in_reduce(project, "reduce=total", "reduce=total, partition=jr.TotalOrder()")
     project.write("in/4.txt", "".join(f"z{number} 1\n" for number in range(50)))
