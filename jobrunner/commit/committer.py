@@ -64,6 +64,7 @@ class OutputRequest(msgspec.Struct, frozen=True):
     sources: tuple[tuple[str, PlannedFormat], ...] = ()  # The inputs that are not files, with their formats.
     is_trial: bool = False  # The job has a limit.
     schema: str = ""  # The serialized Arrow schema of the job's rows, if it is known.
+    needs_lock: bool = False  # Only the holder of an external lock may publish, so the submitter must not.
 
 
 class AttemptFiles(Protocol):
@@ -128,7 +129,7 @@ class OutputCommitter(ABC):
     def find_commit(cls, request: OutputRequest, key: str) -> Commit | None:
         """Return the job that has committed this key to the output, or None. Raises SpecError or OSError.
 
-        First finish any decided commit with the key, whose cluster may be lost or still at work.
+        Unless the output `needs_lock`, first finish any decided commit with the key. Its cluster may still be alive.
         """
 
     @abstractmethod
@@ -264,7 +265,9 @@ def _find_in_directory(committer: type[OutputCommitter], request: OutputRequest,
     url = committer.locate(request)
     location = committer.open_location(url)
     assert isinstance(location, DirectoryOutput | StoreOutput)
-    manifest = location.finish_key(key)
+    if not request.needs_lock:
+        location.finish_key(key)
+    manifest = location.manifest()
     if manifest is None or text_of(manifest.key) != key:
         return None
     return commit_of(manifest, url)

@@ -128,12 +128,14 @@ class DirectoryOutput(msgspec.Struct, frozen=True):
     def recover(self) -> list[Recovered]:
         return recover(self.path, disk=self.disk)
 
-    def finish_key(self, key: str) -> Manifest | None:
-        """Finish the decided commits of jobs with this key, and return the manifest of whichever output is there."""
+    def finish_key(self, key: str) -> None:
+        """Finish the decided commits of jobs with this key."""
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):  # There is no parent, or a job has ended.
             for _, paths in sorted(_staging_of(self.path, self.disk).items()):
                 if self._decided_key(paths) == key:
                     _recover_job(paths, self.disk, _RETRY)
+
+    def manifest(self) -> Manifest | None:
         return inspect_output(self.path, self.disk).manifest
 
     def _decided_key(self, paths: StagingPaths) -> str | None:
@@ -319,8 +321,8 @@ class StoreOutput(msgspec.Struct, frozen=True):
         """Publish every decided job and return the results by job id. Idempotent. Raises CorruptData or OSError."""
         return [self._recover_job(leftover, retry) for leftover in self.leftovers() if leftover.job]
 
-    def finish_key(self, key: str) -> Manifest | None:
-        """Finish the decided commits of jobs with this key, and return the manifest of whichever output is there."""
+    def finish_key(self, key: str) -> None:
+        """Finish the decided commits of jobs with this key."""
         for leftover in self.leftovers():
             if not leftover.job:
                 continue
@@ -335,6 +337,8 @@ class StoreOutput(msgspec.Struct, frozen=True):
                 # It has stopped between the lock and COMMIT.json, and would block every repeat. It has released
                 # nothing. Its files stay, because its cluster needs them to end the job if it is only paused.
                 retract_store(paths, self.store, can_swap=False)
+
+    def manifest(self) -> Manifest | None:
         return inspect_store_output(self._paths(JobId("")), self.store).manifest
 
     def delete_lone_sentinel(self, job: JobId) -> None:

@@ -33,12 +33,13 @@ def _input_names(urls: Sequence[str], format: InputFormat) -> Sequence[str]:
 
 @exclusive()
 def _code_digest(graph: JobGraph) -> str:
-    """Hash the user's functions and all that they can reach. A dataset's stages depend on its input, so omit them."""
+    """Hash the user's code and the values that it can reach."""
     functions = list(graph.user_functions())
     snapshot = JobSnapshot(functions, graph.module)
     parts = {snapshot.fingerprint(part).hex() for part in (*snapshot.codes, *snapshot.values())}
-    parts |= {str(getattr(function, "__qualname__", "")) for function in functions}
-    return _digest([sorted(parts - {""}), graph.recipe])
+    # Names stand for the functions of installed packages. A dataset has built-in ones that depend on its input.
+    names = graph.recipe or [getattr(function, "__qualname__", type(function).__name__) for function in functions]
+    return _digest([sorted(parts), names])
 
 
 def _digest(value: object) -> str:

@@ -253,6 +253,7 @@ def choose_output(request: JobRequest, settings: Settings) -> "tuple[type[Output
         format=graph.output_format,
         sources=tuple(others),
         is_trial=bool(request.limit),
+        needs_lock=bool(settings.output.external_lock),
         schema=graph.schemas.get(MAIN_OUTPUT, ""),
     )
     return committer, wanted

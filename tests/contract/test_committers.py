@@ -388,7 +388,8 @@ def test_repeat_of_job_killed_at_any_request_commits_once(output: FaultyOutput, 
         with contextlib.suppress(Killed):
             first.publish(winners)
         output.before = do_nothing
-        found = output.location().finish_key("night")
+        output.location().finish_key("night")
+        found = output.location().manifest()
         winner = 2
         if found is None or found.key is None:
             winner = 3

@@ -106,7 +106,8 @@ class TableCommitter(OutputCommitter):
         assert isinstance(request.format, LakehouseFormat)
         address = request.format.address(request.url)
         location = TableLocation(cls.locate(request))
-        location.finish_key(address, key)
+        if not request.needs_lock:
+            location.finish_key(address, key)
         return location.find_commit(address, key)
 
     @classmethod

@@ -38,7 +38,7 @@ export async function load(at, put, data) {
   await Promise.all([
     fetchInto(`${path}/history`, (found) => ({ history: found.events, historyDropped: found.dropped })),
     data.runs || fetchInto(`jobs?name=${encodeURIComponent(job.name)}&limit=20`, (found) => ({ runs: found.jobs })),
-    job.state !== "committed" || data.parts || fetchInto(`${path}/parts`, (found) => ({ parts: found.parts })),
+    job.report?.outcome !== "committed" || data.parts || fetchInto(`${path}/parts`, (found) => ({ parts: found.parts })),
   ]);
   if (data.wanted && !wanted) return; // The timeline was requested in the meantime; the next refresh loads it.
   put({ loaded: job.version, loadAt: Date.now() + Math.max(DETAILS_MS, BACKOFF * (Date.now() - began)) });

@@ -1,5 +1,6 @@
 """Repeats of a job with a `job_id`, inline and with a directory as the output."""
 
+import contextlib
 import json
 import shutil
 from pathlib import Path
@@ -9,7 +10,11 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.commit.committer import DirectoryCommitter
+from jobrunner.commit.directory.publish import Publisher
+from jobrunner.spec.settings import OutputSection, Settings
 from jobrunner.submission import repeats
+from jobrunner.submission.idle_runs import NothingToRun
+from jobrunner.submission.prepare import make_request
 
 
 def number(line: str) -> list[tuple[str, int]]:
@@ -108,6 +113,22 @@ def test_loser_of_a_race_succeeds_only_if_it_is_the_same_job(
     assert sorted(path.name for path in Path().iterdir()) == ["in.txt", "out"]
 
 
+@pytest.mark.parametrize("lock", ["", "zookeeper://host:2181"])
+def test_interrupted_commit_is_finished_unless_it_needs_a_lock(monkeypatch: pytest.MonkeyPatch, lock: str) -> None:
+    def interrupt(*arguments: object) -> None:
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Publisher, "_fill_final", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            run()
+    request = make_request(JOB, input="in.txt", output="out", job_id="night 1")
+    with contextlib.suppress(NothingToRun):
+        with repeats.unless_repeated(request, Settings(output=OutputSection(external_lock=lock))):
+            assert lock
+    assert Path("out").exists() == (not lock)
+
+
 def test_commit_just_after_the_lookup_is_not_an_existing_output(monkeypatch: pytest.MonkeyPatch) -> None:
     first = run()
     find = repeats._find_commit
@@ -123,7 +144,7 @@ def test_dataset_is_repeated_without_its_files(caplog: pytest.LogCaptureFixture)
 
     def load(least: int) -> jr.RunReport:
         rows = jr.read_csv("in").filter(jr.col("n") >= least)
-        totals = rows.groupby("k").aggregate(total=jr.Sum("n")).map(lambda row: row)
+        totals = rows.groupby("k").aggregate(total=jr.Sum("n")).sort("k").map(lambda row: row)
         return totals.write_parquet("out", job_id="night 1", inline=True).report
 
     first = load(1)

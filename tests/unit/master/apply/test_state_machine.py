@@ -8,9 +8,11 @@ import pytest
 from jobrunner.errors import NotLeader, OutputBusy, Refused, SessionEnded, UnknownJob
 from jobrunner.ids import Epoch, Hash, RecordPosition, SessionId, job_id_from_number
 from jobrunner.master.state.commands import EndSession, Kill, LoseOutput, Offer, Submit
-from jobrunner.master.views.jobs import job_list, jobs_found, map_outputs, winners
+from jobrunner.master.state.snapshot import decode_state, encode_state
+from jobrunner.master.views.jobs import job_list, job_status, jobs_found, map_outputs, winners
 from jobrunner.master.views.tasks import attempt_list
 from jobrunner.protocol.client import GetAttempts, JobState, ListJobs, StageSpec, SubmitJob
+from jobrunner.protocol.run_report import RunOutcome, RunReport
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
     BlockOffer,
@@ -38,6 +40,18 @@ def test_fault_free_job_runs_each_task_once_and_cleans_up(cluster: FakeCluster) 
     assert job.counters == {"m": 5, "r": 3}
     assert cluster.state.locks.paths == {}
     assert cluster.forgotten
+
+
+def test_idle_run_is_recorded_without_touching_the_running_job_at_its_output(cluster: FakeCluster) -> None:
+    start_job(cluster, maps=1, reduces=0)
+    running = cluster.state.jobs[JOB].submit
+    report = RunReport(outcome=RunOutcome.NOTHING_NEW, job_id=None, committed_by=None, output=running.output)
+    idle = msgspec.structs.replace(running, job=job_id_from_number(77), stages=[], report=report)
+    assert [cluster.apply(Submit(idle)), cluster.apply(Submit(idle))] == [False, True]
+    restored = decode_state(encode_state(cluster.state))
+    status = job_status(restored, restored.jobs[idle.job])
+    assert (status.state, status.cleaned_up, status.report) == (JobState.COMMITTED, True, report)
+    assert restored.locks.paths == {running.output: JOB} and list(restored.active) == [JOB]
 
 
 def test_map_only_job_seals_its_maps(cluster: FakeCluster) -> None:
