@@ -18,7 +18,7 @@ import time
 import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, ClassVar, Literal, Protocol
 
@@ -36,7 +36,7 @@ from jobrunner.commit.object_store.attempt import StoreAttempt, discard_attempt,
 from jobrunner.commit.object_store.paths import ROOT, StorePaths, check_store_url
 from jobrunner.commit.object_store.publish import StorePublisher, clean_up_store, retract_store
 from jobrunner.commit.object_store.staging import inspect_store_output, set_up_store
-from jobrunner.errors import CommitRefused, CorruptData, StageGone
+from jobrunner.errors import CommitRefused, CorruptData, StageGone, StorageFailed
 from jobrunner.ids import JobId
 from jobrunner.protocol.run_report import Commit, RunReport
 from jobrunner.protocol.values import OutputFile
@@ -266,7 +266,9 @@ def _find_in_directory(committer: type[OutputCommitter], request: OutputRequest,
     location = committer.open_location(url)
     assert isinstance(location, DirectoryOutput | StoreOutput)
     if not request.needs_lock:
-        location.finish_key(key)
+        # Running the job again is always safe, and the run then reports the files that are left.
+        with suppress(CorruptData, StorageFailed, OSError):
+            location.finish_key(key)
     manifest = location.manifest()
     if manifest is None or text_of(manifest.key) != key:
         return None

@@ -18,7 +18,7 @@ from jobrunner.formats.textual.lines import BLOCK_BYTES, SKIPPED_CHARS_MAX, Line
 from jobrunner.formats.values.fields import as_row
 from jobrunner.ids import RecordPosition
 from jobrunner.spec.error_policy import ErrorPolicy
-from jobrunner.spec.file_counts import BAD_RECORDS, KEPT, count_file
+from jobrunner.spec.file_counts import BAD_RECORDS, KEPT, UNREADABLE, count_file
 from jobrunner.spec.notes import TEXT_CHARS_MAX, CallCounts, add_counts
 from jobrunner.spec.plan_values import InputPlan
 from jobrunner.storage.filesystem import open_input, read_exactly
@@ -65,6 +65,7 @@ class BadRecords:
 
     def unread(self, position: RecordPosition, text: str, reason: str) -> None:
         """Add a record that cannot be parsed. Raises Fatal if there are too many bad records."""
+        add_counts(self.counters, {UNREADABLE: 1})
         self._count(position, reason)
         if self.plan.bad_records == "keep":
             self._keep(position, text, function="", reason=reason)

@@ -7,7 +7,7 @@ import msgspec
 
 from jobrunner.ids import JobId
 from jobrunner.protocol.values import Value
-from jobrunner.spec.file_counts import BAD_RECORDS, DELETED, INSERTED, MERGED, UPDATED
+from jobrunner.spec.file_counts import BAD_RECORDS, DELETED, INSERTED, MERGED, UNREADABLE, UPDATED
 from jobrunner.spec.job_key import JobKey, text_of
 
 
@@ -73,7 +73,7 @@ def make_report(
         committed_by=job,
         output=output,
         table_version=table_version,
-        rows_read=counters.get("input.records", 0),
+        rows_read=counters.get("input.records", 0) + counters.get(UNREADABLE, 0),
         rows_inserted=rows_inserted,
         rows_updated=counters.get(UPDATED, 0),
         rows_deleted=counters.get(DELETED, 0),

@@ -11,6 +11,7 @@ _SHOWN = 3
 # Names of counters.
 UNDECODABLE = "input.undecodable_lines"
 BAD_RECORDS = "input.bad_records"
+UNREADABLE = "input.unreadable_records"  # The bad records that cannot be parsed, and so are not in "input.records".
 KEPT = "input.bad_records_kept"
 # Only a merge sets these, for the report.
 INSERTED = "output.inserted"

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, cast
 
 from jobrunner.commit.kept_records import KeptRecords, kept_records
-from jobrunner.commit.manifest import Manifest, Part, commit_of, make_manifest
+from jobrunner.commit.manifest import Manifest, Part, commit_of
 from jobrunner.commit.reader import Output, VerifyReport, part_problems
 from jobrunner.commit.recovery import Leftover, Recovered, RecoveryOutcome
 from jobrunner.commit.table.directory import TableDirectory, open_directory
@@ -193,11 +193,13 @@ class TableLocation:
             if key_number(id) != number:
                 continue
             job = TableJob(self._directory, address, id, OutputSection())
-            stored = job.record()
-            if commit := job.stored_commit():
-                return commit
-            if stored:
-                return commit_of(make_manifest(stored.record), self._directory.url, job.committed_version())
+            stored = job.committed_manifest()
+            if stored is None:
+                continue
+            version = stored.version
+            if version is None:
+                version = job.committed_version()
+            return commit_of(stored.manifest, self._directory.url, version)
         return Commit(None, _lost_report(self._directory.url, key))
 
     def _recover(self, job: TableJob) -> Recovered:

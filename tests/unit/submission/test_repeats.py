@@ -71,6 +71,15 @@ def test_other_work_with_a_committed_key_is_refused(options: dict[str, Any], rea
     assert jr.open_output("out").job == first.id
 
 
+@pytest.mark.parametrize(
+    ("read", "text"), [(jr.read_json, '{"a": 1}\n{\n{"a": 2}\n'), (jr.read_csv, "a,b\n1,2\n1,2,3\n3,4\n")]
+)
+def test_unreadable_records_count_as_read_and_rejected(read: Any, text: str) -> None:
+    Path("in.txt").write_text(text)
+    report = read("in.txt").write_parquet("out", inline=True, settings={"input.bad_records": "keep"}).report
+    assert (report.job_id, report.rows_read, report.rows_inserted, report.rows_rejected) == (None, 3, 2, 1)
+
+
 def test_other_code_only_warns(caplog: pytest.LogCaptureFixture) -> None:
     run()
     assert list(run(jr.Job(map=doubled), if_exists="replace").results()) == ["1\t1", "3\t3"]
@@ -113,8 +122,10 @@ def test_loser_of_a_race_succeeds_only_if_it_is_the_same_job(
     assert sorted(path.name for path in Path().iterdir()) == ["in.txt", "out"]
 
 
-@pytest.mark.parametrize("lock", ["", "zookeeper://host:2181"])
-def test_interrupted_commit_is_finished_unless_it_needs_a_lock(monkeypatch: pytest.MonkeyPatch, lock: str) -> None:
+@pytest.fixture
+def interrupted(home: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A run that has stopped after writing COMMIT.json."""
+
     def interrupt(*arguments: object) -> None:
         raise KeyboardInterrupt
 
@@ -122,6 +133,15 @@ def test_interrupted_commit_is_finished_unless_it_needs_a_lock(monkeypatch: pyte
         patch.setattr(Publisher, "_fill_final", interrupt)
         with pytest.raises(KeyboardInterrupt):
             run()
+
+
+def test_interrupted_commit_that_has_lost_a_file_runs_again(interrupted: None) -> None:
+    next(Path().rglob("_part-*")).unlink()
+    assert run().report.outcome == "committed"
+
+
+@pytest.mark.parametrize("lock", ["", "zookeeper://host:2181"])
+def test_interrupted_commit_is_finished_unless_it_needs_a_lock(interrupted: None, lock: str) -> None:
     request = make_request(JOB, input="in.txt", output="out", job_id="night 1")
     with contextlib.suppress(NothingToRun):
         with repeats.unless_repeated(request, Settings(output=OutputSection(external_lock=lock))):

@@ -47,7 +47,7 @@ def test_idle_run_is_recorded_without_touching_the_running_job_at_its_output(clu
     running = cluster.state.jobs[JOB].submit
     report = RunReport(outcome=RunOutcome.NOTHING_NEW, job_id=None, committed_by=None, output=running.output)
     idle = msgspec.structs.replace(running, job=job_id_from_number(77), stages=[], report=report)
-    assert [cluster.apply(Submit(idle)), cluster.apply(Submit(idle))] == [False, True]
+    assert [cluster.propose(Submit(idle)), cluster.propose(Submit(idle))] == [False, True]
     restored = decode_state(encode_state(cluster.state))
     status = job_status(restored, restored.jobs[idle.job])
     assert (status.state, status.cleaned_up, status.report) == (JobState.COMMITTED, True, report)
