@@ -223,6 +223,7 @@ class Job(FrontEnd):
             built = self._chain(self.steps or [self._only_step()], main_format)
         else:
             self._check_graph(built)
+        _check_merge(built, main_format)
         # The options are added here for all front ends, so that `dataclasses.replace` can change them on any job.
         graph = msgspec.structs.replace(
             built,
@@ -410,6 +411,17 @@ class Job(FrontEnd):
         if reason and isinstance(last, BuiltinReducer | Each):
             fix = "a reduce function that yields rows, or a further step whose map turns each pair into a row"
             raise SpecError(f"reduce: found {last}, which gives (key, value) pairs, but {reason}; allowed: {fix}")
+
+
+def _check_merge(graph: JobGraph, format: OutputFormat) -> None:
+    """Raise SpecError unless the stages merge in the way that the format says, or neither merges."""
+    if graph.merge_rule == format.merge_rule():
+        return
+    if graph.merge_rule is not None:
+        fix = "name the table with --output, or pass the other format to to_job()"
+        raise SpecError(f"output_format: found another format for a job that was made to merge into a table; {fix}")
+    fix = 'write jr.read_json(...).flat_map(function).to_job(jr.Delta(mode="merge", on=...)), or use write_delta()'
+    raise SpecError(f"output_format: found mode merge, which only a dataset can plan; {fix}")
 
 
 def _source(urls: Urls, format: InputFormat | str, function: Callable[..., Any]) -> Source:

@@ -17,7 +17,7 @@ from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.errors import CommitRefused, CorruptData
 from jobrunner.ids import JobId, parse_job_id
 from jobrunner.protocol.run_report import Commit, RunReport, make_report
-from jobrunner.protocol.values import BAD_RECORDS, MAIN_OUTPUT, OutputFile
+from jobrunner.protocol.values import BAD_RECORDS, MAIN_OUTPUT, RESERVED_OUTPUTS, OutputFile
 from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.spec.column_types import NO_PAIRS, WHOLE_ROW, ColumnType, encode_schema, is_row_schema, merge_text_types
 from jobrunner.spec.job_key import JobKey, is_same_key
@@ -177,7 +177,7 @@ def record_of(plan: CommitPlan, winners: Winners) -> CommitRecord:
 def report_of(record: CommitRecord) -> RunReport:
     """Return the report of a job, for when its record is published."""
     files = (file for winner in record.winners for file in winner.files)
-    rows = sum(file.records for file in files if file.output != BAD_RECORDS)
+    rows = sum(file.records for file in files if file.output not in RESERVED_OUTPUTS)
     return make_report(record.job, record.key, record.output, record.counters, rows_written=rows)
 
 
@@ -286,7 +286,7 @@ def make_manifest(record: CommitRecord, path_of: Callable[[Winner, OutputFile], 
             files.append(_part(winner, file, path))
     parts = [file for file in files if file.output == MAIN_OUTPUT]
     bad = [file for file in files if file.output == BAD_RECORDS]
-    named = [file for file in files if file.output not in (MAIN_OUTPUT, BAD_RECORDS)]
+    named = [file for file in files if file.output not in (MAIN_OUTPUT, *RESERVED_OUTPUTS)]
     return Manifest(
         job=record.job,
         parts=parts,

@@ -570,15 +570,25 @@ class Dataset(Generic[T]):
         url: Url,
         *,
         mode: Mode = "error",
+        on: str | Sequence[str] = (),
+        sequence_by: str | None = None,
+        delete_if: str | None = None,
         schema_mode: SchemaMode | None = None,
         partition_by: Sequence[str] = (),
         schema: "pa.Schema | None" = None,
         **options: Unpack[WriteOptions],
     ) -> "JobResult":
         """Run the job and commit the rows to a Delta table, in one transaction. See `Delta` for the options."""
-        return self.write(
-            url, Delta(mode=mode, schema_mode=schema_mode, partition_by=partition_by, schema=schema), **options
+        format = Delta(
+            mode=mode,
+            on=on,
+            sequence_by=sequence_by,
+            delete_if=delete_if,
+            schema_mode=schema_mode,
+            partition_by=partition_by,
+            schema=schema,
         )
+        return self.write(url, format, **options)
 
     @takes_options(WriteOptions)
     def write_iceberg(
@@ -587,13 +597,25 @@ class Dataset(Generic[T]):
         *,
         catalog: str | PathLike[str] | Mapping[str, str] | None = None,
         mode: Mode = "error",
+        on: str | Sequence[str] = (),
+        sequence_by: str | None = None,
+        delete_if: str | None = None,
         schema_mode: SchemaMode | None = None,
         partition_by: Sequence[str] = (),
         schema: "pa.Schema | None" = None,
         **options: Unpack[WriteOptions],
     ) -> "JobResult":
         """Run the job and commit the rows to an Iceberg table, in one transaction. See `Iceberg` for the options."""
-        format = Iceberg(catalog=catalog, mode=mode, schema_mode=schema_mode, partition_by=partition_by, schema=schema)
+        format = Iceberg(
+            catalog=catalog,
+            mode=mode,
+            on=on,
+            sequence_by=sequence_by,
+            delete_if=delete_if,
+            schema_mode=schema_mode,
+            partition_by=partition_by,
+            schema=schema,
+        )
         return self.write(table, format, **options)
 
     @takes_options(WriteOptions)

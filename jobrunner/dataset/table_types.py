@@ -15,6 +15,7 @@ from jobrunner.dataset.records.columns import Compute, Rename
 from jobrunner.expressions.tree import Column
 from jobrunner.formats.lakehouse.formats import LakehouseFormat, open_table
 from jobrunner.formats.lakehouse.table import table_errors
+from jobrunner.formats.lazy import pa
 from jobrunner.formats.textual.csv import Csv
 
 
@@ -28,11 +29,16 @@ def with_table_types(root: Node, url: str, table: LakehouseFormat) -> Node:
     address = table.address(url)
     with table_errors("write to", address):
         snapshot = open_table(address).load()
-        if snapshot is None:
-            return root
-        schema = snapshot.layout("append").schema
+        fields = []
+        if snapshot is not None:
+            fields = list(snapshot.layout("append").schema)
+    if table.delete_if is not None:  # It is empty on a night without deletions.
+        fields = [field for field in fields if field.name != table.delete_if]
+        fields.append(pa.field(table.delete_if, pa.bool_()))
+    if not fields:
+        return root
     used = {name for step in steps for name in _used_columns(step)}
-    preferring = csv.preferring([field for field in schema if field.name not in used])
+    preferring = csv.preferring([field for field in fields if field.name not in used])
     node: Node = replace(read, source=dataclasses.replace(read.source, format=preferring))
     for step in steps:
         node = replace(step, inputs=(node,))

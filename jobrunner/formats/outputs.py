@@ -28,6 +28,7 @@ from jobrunner.storage.partition_columns import check_partition_names
 from jobrunner.storage.urls import compression_of, shown_url
 
 if TYPE_CHECKING:
+    from jobrunner.formats.lakehouse.table import MergeRule
     from jobrunner.formats.values.known_columns import KnownColumns
 
 CHUNK_PAIRS = 4_096
@@ -204,6 +205,10 @@ class OutputFormat:
     def partitioning(self) -> Sequence[str]:
         """Return the fields whose values name the directories of the parts, outermost first."""
         return ()
+
+    def merge_rule(self) -> MergeRule | None:
+        """Return how rows are merged into a table, which needs stages of its own. For built-in formats only."""
+        return None
 
     def file_bytes_max(self) -> int | None:
         """Return the size at which a task starts another part of rows, or None. For built-in formats only."""

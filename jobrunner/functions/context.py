@@ -277,6 +277,10 @@ class Task:
             known = self.counters.setdefault(name, Counter(name))  # Another thread may have been first.
         return known
 
+    def count(self, name: str, amount: int) -> None:
+        """Add to a built-in counter, which `counter` refuses. For jobrunner's own functions."""
+        self.counters.setdefault(name, Counter(name)).add(amount)
+
     def counted(self) -> dict[str, int]:
         """Return the nonzero counters by name. Raises Fatal if a counter does not fit in 64 bits."""
         for name, one in self.counters.items():

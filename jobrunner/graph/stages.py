@@ -26,6 +26,7 @@ from jobrunner.protocol.values import MAIN_OUTPUT, ResourceRequest
 from jobrunner.spec.plan_values import BadRecordPolicy
 
 if TYPE_CHECKING:
+    from jobrunner.formats.lakehouse.table import MergeRule
     from jobrunner.protocol.run_options import Urls
 
 ROLES = ("map", "reduce", "combine", "partition")
@@ -136,6 +137,7 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     outputs: Mapping[str, OutputFormat]  # Those that stages write, including MAIN_OUTPUT.
     named_outputs: Mapping[str, OutputFormat] = {}  # Those that functions write with `named_output`.
     schemas: Mapping[str, str] = {}  # The serialized Arrow schemas of the outputs whose stages give a known one.
+    merge_rule: "MergeRule | None" = None  # Set if the last stages merge the rows into a table.
     expects_pairs: bool = False  # Outputs without any records are written as outputs of pairs.
     name: str = ""
     on_error: BadRecordPolicy = "fail"

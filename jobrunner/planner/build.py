@@ -136,6 +136,7 @@ def build_plan(
         attempt=AttemptPlan(settings.worker.import_timeout_ms, **asdict(settings.attempt)),
         output_settings=settings.output,
         storage=settings.storage,
+        merge_files=target.merge_files,
     )
 
 

@@ -230,6 +230,7 @@ class JobPlan(CommitPlan, frozen=True):
     outputs: dict[str, OutputPlan] = msgspec.field(default_factory=dict)
     named_outputs: tuple[str, ...] = ()  # Those of `outputs` that functions write with `named_output`.
     resume: ResumePlan | None = None  # None: the job keeps no finished work.
+    merge_files: bytes = b""  # As in OutputTarget.
 
     @property
     def input(self) -> InputPlan:

@@ -52,8 +52,10 @@ def parse_priority(text: str) -> Priority:
 
 DEFAULT_QUEUE = "default"
 MAIN_OUTPUT = "main"  # The output that every job has.
+FOOTPRINT = "_footprint"  # The reserved output in which the tasks of a merge name the files that they replace.
 BAD_RECORDS = "_bad_records"  # The reserved named output for kept bad records. It always has its own subdirectory.
 BAD_RECORDS_NAME = "bad_records"  # The name under which `open_output` reads that output.
+RESERVED_OUTPUTS = (BAD_RECORDS, FOOTPRINT)  # Their rows are lines of JSON, and no part of the job's result.
 OUTPUT_NAME = re.compile(r"(?!part-)[a-z0-9][a-z0-9_-]{0,63}")  # Lowercase: some file systems ignore case.
 OUTPUT_NAMES = "up to 64 lowercase letters, digits, _ and -, not starting with _, - or part-"
 
@@ -158,7 +160,7 @@ class OutputFile(Value, frozen=True, omit_defaults=True):
     Of an attempt's files with rows, only the first of each output has `types` and `schema`.
     """
 
-    output: str  # The name of one of the job's outputs, or BAD_RECORDS.
+    output: str  # The name of one of the job's outputs, or of RESERVED_OUTPUTS.
     file: str
     records: int
     bytes: int

@@ -36,7 +36,7 @@ from jobrunner.formats.values.spool import Spool, Workspace
 from jobrunner.functions.context import Task
 from jobrunner.functions.keys import encode_keys
 from jobrunner.planner.plan import JobPlan
-from jobrunner.protocol.values import BAD_RECORDS, MAIN_OUTPUT
+from jobrunner.protocol.values import FOOTPRINT, MAIN_OUTPUT, RESERVED_OUTPUTS
 from jobrunner.protocol.worker import MapDone, OutputDone, Start
 from jobrunner.runtime import ipc
 from jobrunner.runtime.inputs import TaskStorage
@@ -188,7 +188,10 @@ class FinalOutputs:
         self._stage = plan.stage(run.start.attempt.stage)
         self._output = plan.output_of(run.start.attempt)
         self._buffers: dict[str, RowBuffer] = {}
-        self.named = NamedRows(task, plan.named_outputs, self._add_named)
+        names = plan.named_outputs
+        if plan.merge_files:
+            names += (FOOTPRINT,)
+        self.named = NamedRows(task, names, self._add_named)
 
     # --- the result ---
 
@@ -344,7 +347,7 @@ class FinalOutputs:
 
     def _row_output(self, name: str) -> OutputPlan:
         """Return the plan with which the rows of an output are written. Raises BadOutput."""
-        if name == BAD_RECORDS:
+        if name in RESERVED_OUTPUTS:
             format = KeptRecordFormat()
             return msgspec.structs.replace(self._plan.output, format=format, extension=format.extension, schema="")
         return row_output(self._plan.outputs.get(name, self._plan.output))
@@ -361,7 +364,7 @@ class FinalOutputs:
         """Create a part. In a job with several outputs, it is in its output's subdirectory."""
         plan = self._plan
         number = plan.part_number(self._start.attempt, name)
-        if plan.outputs or name == BAD_RECORDS:
+        if plan.outputs or name in RESERVED_OUTPUTS:
             directory = f"{name}/{directory}"
         return self._files.create(directory + part_name(number, extension), name)
 
@@ -377,8 +380,8 @@ class FinalOutputs:
                     for batch in division.batches(file.tell):
                         writer.write_batch(batch)
                 file.records = writer.records
-                # The first part has the types of all the attempt's parts. Bad records have none to agree on.
-                if number == 0 and name != BAD_RECORDS:
+                # The first part has the types of all the attempt's parts. Reserved outputs have none to agree on.
+                if number == 0 and name not in RESERVED_OUTPUTS:
                     file.schema = buffer.schema
                     file.types = buffer.types
                 if len(syncs) >= _SYNCS_MAX:

@@ -129,6 +129,7 @@ class OutputTarget(PlanValue, frozen=True):
     can_withdraw: bool = True
     not_promised: list[str] = []  # User-facing descriptions of the guarantees that the store lacks.
     format: PlannedFormat = None  # If set, it replaces the job's output format, and knows what the committer found.
+    merge_files: bytes = b""  # For a merge, the encoded `TableFiles` of the table, even if that does not exist.
 
 
 class OutputPlan(PlanValue, frozen=True):

@@ -30,7 +30,7 @@ import msgspec
 
 from jobrunner.errors import SpecError
 from jobrunner.ids import JOB_ID_PATTERN, JobId, parse_job_id
-from jobrunner.protocol.values import BAD_RECORDS
+from jobrunner.protocol.values import RESERVED_OUTPUTS
 from jobrunner.storage.urls import local_path
 
 SUCCESS = "_SUCCESS"
@@ -154,7 +154,7 @@ def part_name(partition: int, extension: str) -> str:
 def is_part_name(name: str) -> bool:
     """Return True for a visible file name, below any partition directories, and those below at most one output's."""
     *directories, file = components = name.split("/")
-    if directories[:1] == [BAD_RECORDS]:
+    if directories and directories[0] in RESERVED_OUTPUTS:
         visible = components[1:]
     else:
         visible = components

@@ -15,6 +15,7 @@ from jobrunner.commit.manifest import record_of, report_of
 from jobrunner.commit.nesting import refuse_nested
 from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.commit.table.directory import open_directory
+from jobrunner.commit.table.merges import plan_merge
 from jobrunner.commit.table.protocol import TableJob, check_creatable
 from jobrunner.errors import CommitRefused, CorruptData, Refused, SpecError, StageGone, StorageFailed
 from jobrunner.failpoints import failpoint
@@ -24,7 +25,7 @@ from jobrunner.formats.lazy import row_values
 from jobrunner.formats.registry import load_format
 from jobrunner.ids import JobId
 from jobrunner.protocol.run_report import Commit, RunReport
-from jobrunner.protocol.values import BAD_RECORDS, MAIN_OUTPUT, OutputFile
+from jobrunner.protocol.values import MAIN_OUTPUT, RESERVED_OUTPUTS, OutputFile
 from jobrunner.protocol.worker import Winners
 from jobrunner.spec.plan_values import CommitPlan, OutputTarget
 from jobrunner.storage.urls import is_local, shown_url
@@ -67,7 +68,9 @@ class TableCommitter(OutputCommitter):
             if snapshot and mode == "error" and not snapshot.is_placeholder():
                 if request.is_trial:
                     raise SpecError(f"limit: {address} exists, and a trial must not change it; choose another output")
-                raise SpecError(f"output: {address} exists; set mode to append, overwrite or overwrite_partitions")
+                raise SpecError(
+                    f"output: {address} exists; set mode to append, merge, overwrite or overwrite_partitions"
+                )
             layout = None
             if snapshot:
                 layout = snapshot.layout(format.mode)
@@ -86,12 +89,19 @@ class TableCommitter(OutputCommitter):
         derived = None
         if request.schema:
             derived = row_values.decode_arrow_schema(request.schema)
-        target = plan_layout(target, declared=format.row_schema(), derived=derived)
+        declared = format.row_schema()
+        rule = format.merge_rule()
+        if rule is not None and declared is not None:
+            declared = rule.stored_schema(declared)
+        target = plan_layout(target, declared=declared, derived=derived)
         if target.rows is not None:
             check_creatable(address, written_layout(target, ()))
+        merge_files = b""
         with table_errors("write to", address):
             _check_location(address, location, request, is_new=snapshot is None)
-        return OutputTarget(location, "table", format=format.bound_to(target))
+            if rule is not None and not request.is_trial:
+                target, merge_files = plan_merge(target, rule, snapshot)
+        return OutputTarget(location, "table", format=format.bound_to(target), merge_files=merge_files)
 
     @classmethod
     def locate(cls, request: OutputRequest) -> str:
@@ -252,7 +262,7 @@ class TableAttempt(AttemptWriters):
         self._paths: list[str] = []
 
     def create(self, file_name: str, output: str = MAIN_OUTPUT) -> OutputWriter:
-        assert not self._is_sealed and output in (MAIN_OUTPUT, BAD_RECORDS), output
+        assert not self._is_sealed and output in (MAIN_OUTPUT, *RESERVED_OUTPUTS), output
         path = self._job.data_path(file_name, self._token)
         sink = self._job.directory.open_new(path)
         local_path = ""

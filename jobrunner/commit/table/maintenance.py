@@ -255,7 +255,7 @@ def _obstacle(job: TableJob, stored: TableRecord | None) -> str:
             return ""
         try:
             check_key(stored.record.key, snapshot, job.address)
-            check_table(stored.target, stored.layout, snapshot, job.directory.url, job.job)
+            check_table(stored.target, stored.layout, snapshot, job.directory.url, job.job, stored.footprint)
         except SpecError as error:
             return f"{error.message}; `jobrunner gc --delete` deletes the files of this run"
     if (

@@ -45,6 +45,7 @@ from jobrunner.commit.manifest import (
 from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.commit.table.directory import TableDirectory
 from jobrunner.commit.table.keys import check_key, key_versions
+from jobrunner.commit.table.merges import check_merge, united_footprint
 from jobrunner.errors import CommitRefused, CorruptData, JobrunnerError, SpecError, StageGone, StorageFailed
 from jobrunner.failpoints import failpoint
 from jobrunner.formats.lakehouse.formats import ADDRESS_FILE, open_table
@@ -52,6 +53,7 @@ from jobrunner.formats.lakehouse.table import (
     Address,
     Change,
     DataFile,
+    Footprint,
     Layout,
     Mark,
     Outcome,
@@ -63,7 +65,7 @@ from jobrunner.formats.lakehouse.table import (
 )
 from jobrunner.ids import JobId
 from jobrunner.protocol.run_report import Commit
-from jobrunner.protocol.values import BAD_RECORDS
+from jobrunner.protocol.values import BAD_RECORDS, FOOTPRINT
 from jobrunner.spec.settings import OutputSection
 from jobrunner.storage.urls import is_local, shown_url
 from jobrunner.system.files import write_atomically
@@ -88,6 +90,7 @@ class TableRecord(msgspec.Struct, frozen=True):
     record: CommitRecord
     layout: Layout  # Of the job's files.
     version: int | None  # The table's version when the publication started.
+    footprint: Footprint = Footprint()
 
     def __post_init__(self) -> None:
         check_files(self.record.winners, where=f"the record of {self.record.job}")
@@ -144,6 +147,8 @@ class TableJob:
         stem, extension = os.path.splitext(name)
         if name.startswith(f"{BAD_RECORDS}/"):
             return f"{self.kept}/{os.path.basename(stem)}-{token}{extension}"
+        if name.startswith(f"{FOOTPRINT}/"):
+            return f"{self.staging}/attempts/{token}.footprint"
         return f"{self.data}/{name.removesuffix('.parquet')}-{token}.parquet"
 
     def written_files(self) -> list[str]:
@@ -208,6 +213,7 @@ class TableJob:
             raise CorruptData(f"{shown_url(str(error.filename))} is missing", url=self.directory.url) from error
         manifest = self._manifest(record)
         inspect = cache(lambda: self._inspect(target, record, manifest))
+        read_footprint = cache(lambda: self._footprint(record))
         new_version = None
 
         def commit(snapshot: Snapshot | None, mark: Mark) -> None:
@@ -216,10 +222,17 @@ class TableJob:
             self._refuse_if_aborted()
             check_key(record.key, snapshot, self.address)
             layout, files = inspect()
-            new_layout = check_table(target, layout, snapshot, self.directory.url, self.job)
-            change = Change(target.mode, files, new_layout=new_layout, versions=key_versions(self.job, record.key))
+            footprint = read_footprint()
+            new_layout = check_table(target, layout, snapshot, self.directory.url, self.job, footprint)
+            change = Change(
+                target.mode,
+                files,
+                footprint.replaced,
+                new_layout=new_layout,
+                versions=key_versions(self.job, record.key),
+            )
             if not self.directory.exists(self.record_path):
-                table_record = TableRecord(target, record, layout, _version_of(snapshot))
+                table_record = TableRecord(target, record, layout, _version_of(snapshot), footprint)
                 self.directory.put(self.record_path, msgspec.json.encode(table_record))
             failpoint("table.publish.recorded")
             with self._open_transaction(mark.transaction):
@@ -310,6 +323,23 @@ class TableJob:
 
         with self._thread_pool() as pool:
             return layout, list(pool.map(inspect, manifest.parts))
+
+    def _footprint(self, record: CommitRecord) -> Footprint:
+        """Read what the winners of a merge have reported. Raises CorruptData, OSError."""
+        sizes = {}
+        for winner in record.winners:
+            for file in winner.files:
+                if file.output == FOOTPRINT:
+                    sizes[self.data_path(file.file, winner.token)] = file.bytes
+
+        def read(path: str) -> bytes:
+            data = self.directory.read(path)
+            if len(data) != sizes[path]:
+                raise CorruptData(f"{shown_url(self.directory.url)}/{path} is damaged", url=self.directory.url)
+            return data
+
+        with self._thread_pool() as pool:
+            return united_footprint(pool.map(read, sizes))
 
     def _transact(self, commit: Callable[[Snapshot | None, Mark], None], outcome: Outcome) -> Outcome:
         """Call `commit` on the latest version until the table has a mark of the job, and return that mark."""
@@ -506,7 +536,9 @@ def check_creatable(address: Address, layout: Layout) -> None:
             open_table(address).check_new(layout)
 
 
-def check_table(target: Target, written: Layout, snapshot: Snapshot | None, location: str, job: JobId) -> Layout | None:
+def check_table(
+    target: Target, written: Layout, snapshot: Snapshot | None, location: str, job: JobId, footprint: Footprint
+) -> Layout | None:
     """Raise SpecError unless the job's files still belong in this version of the table. Return `Change.new_layout`."""
     from jobrunner.formats.lakehouse.evolution import next_layout
 
@@ -524,4 +556,6 @@ def check_table(target: Target, written: Layout, snapshot: Snapshot | None, loca
         raise SpecError(f"{address} changed after the job read it, and overwriting would lose that: run the job again")
     if current.partition != written.partition:
         raise SpecError(f"the partitioning of {address} changed while the job ran: run the job again")
-    return next_layout(target, written, current)
+    new_layout = next_layout(target, written, current)
+    check_merge(target, footprint, snapshot)
+    return new_layout

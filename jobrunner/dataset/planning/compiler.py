@@ -18,6 +18,7 @@ from jobrunner.dataset.planning.on_records import Branches, RecordPlanner
 from jobrunner.dataset.planning.schemas import Resolved
 from jobrunner.dataset.scans import Narrowed
 from jobrunner.formats.outputs import OutputFormat
+from jobrunner.formats.registry import output_format
 from jobrunner.shipping.loop_variables import check_loop_variables
 
 if TYPE_CHECKING:
@@ -49,22 +50,36 @@ def compile_job(
     """
     compiler = Compiler(plan, needs_result=sink != "count", is_ordered=is_collected)
     stages = compiler.stages
-    is_small = parts is None and compiler.root in plan.schemas and compiler.estimates.is_small(compiler.root)
-    branches = compiler.final_branches(in_one_task=is_collected or is_small or parts == 1)
-    if parts and not all(branch.has_task_per_reducer for branch in branches):
-        is_one_part = len(branches) == 1 and branches[0].has_one_task and parts == 1
-        if not is_one_part:
-            branches = [stages.gather(stages.few(branches), tasks=int(parts == 1))]
     schema = None
     if sink == "rows":
         schema = plan.schemas.get(plan.root)
+    rule = output_format(format).merge_rule()
+    if rule is None:
+        branches = _in_parts(compiler, plan, parts, is_collected=is_collected)
+    else:
+        from jobrunner.dataset.planning.merging import merged, stored_columns  # Lazy: it imports pyarrow.
+
+        if schema is not None:
+            schema = stored_columns(schema, rule)
+        branches = [merged(stages, compiler.final_branches(needs_order=False), rule)]
     for branch in branches:
         stage = stages.close(branch.then(_last_operator(sink, branch)))
         stages.builder.write(stage, format=format, schema=schema)
-    graph = msgspec.structs.replace(stages.builder.build(), recipe=summary(plan.root))
+    graph = msgspec.structs.replace(stages.builder.build(), recipe=summary(plan.root), merge_rule=rule)
     job = Job.from_graph(graph, **options)
     check_loop_variables(job.graph.user_functions())
     return Compiled(job, stages.notes)
+
+
+def _in_parts(compiler: Compiler, plan: Resolved, parts: int | None, *, is_collected: bool) -> Branches:
+    """Return the final branches, whose tasks each write one part of the output."""
+    is_small = parts is None and compiler.root in plan.schemas and compiler.estimates.is_small(compiler.root)
+    branches = compiler.final_branches(in_one_task=is_collected or is_small or parts == 1)
+    if not parts or all(branch.has_task_per_reducer for branch in branches):
+        return branches
+    if len(branches) == 1 and branches[0].has_one_task and parts == 1:
+        return branches
+    return [compiler.stages.gather(compiler.stages.few(branches), tasks=int(parts == 1))]
 
 
 def _last_operator(sink: Sink, branch: Branch) -> Operator:
@@ -138,7 +153,7 @@ class Compiler:
             )
         return self._table_planner
 
-    def final_branches(self, *, in_one_task: bool = False) -> Branches:
+    def final_branches(self, *, in_one_task: bool = False, needs_order: bool = True) -> Branches:
         """Compile all nodes, and return the open branches of the last. `in_one_task` applies to a sort of a table."""
         uses = Counter(source for node in self._nodes for source in node.inputs)
         for node in self._nodes:
@@ -148,7 +163,7 @@ class Compiler:
         if self.root not in self._tables:
             return self._branches[self.root]
         table = self._tables[self.root]
-        if not self._needs_result:
+        if not (self._needs_result and needs_order):
             return self._on_tables.unordered(table).branches
         return self._on_tables.in_order(table, in_one_task=in_one_task).branches
 

@@ -9,6 +9,7 @@
     delta_log.py        the implementation on deltalake
     iceberg_catalog.py  the implementation on pyiceberg, with iceberg_io.py and catalog_requests.py
     evolution.py        the schema that a table has after a job with `schema_mode`
+    merging.py          the ranges of keys with which a merge rules out files
     schemas.py          the Arrow types that tables can store, and field ids
 
 Only `formats.py` and `table.py` may be imported without pyarrow and the libraries.

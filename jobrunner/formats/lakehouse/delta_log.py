@@ -10,6 +10,7 @@ import re
 import time
 from collections.abc import Collection, Sequence
 from contextlib import suppress
+from datetime import date, timedelta
 from functools import cached_property
 from typing import Any, NoReturn
 from urllib.parse import quote, unquote
@@ -43,6 +44,7 @@ from jobrunner.formats.lakehouse.scan import (
 )
 from jobrunner.formats.lakehouse.schemas import encode_schema, rebuild, walk, with_only_ids
 from jobrunner.formats.lakehouse.table import (
+    REMOVING,
     VERSION_PREFIX,
     Address,
     Change,
@@ -64,6 +66,7 @@ from jobrunner.system.files import RealFiles
 
 LOG = "_delta_log"
 
+_EPOCH = date(1970, 1, 1)
 _MARKS: dict[Outcome, int] = {"aborted": 0, "committed": 1}
 _JOB = "jobrunner.job"  # Both are in the commit's info, for the table's history.
 _OUTCOME = "jobrunner.outcome"
@@ -260,14 +263,22 @@ class _DeltaSnapshot(Snapshot):
         for path, field in walk(list(self._schema)):
             for key in _COLUMN_RULES.keys() & (field.metadata or {}).keys():
                 self._refuse(f"has {_COLUMN_RULES[key]} in column {path}")
-        if mode.startswith("overwrite") and self._settings.get("delta.appendOnly", "").lower() == "true":
+        if mode in REMOVING and self._is_enabled("delta.appendOnly"):
             raise SpecError(f"mode: found {mode}, allowed: append, because {self._address} has delta.appendOnly")
+        if mode == "merge" and self._is_enabled("delta.enableChangeDataFeed"):
+            raise SpecError(
+                f"mode: found merge, but {self._address} has delta.enableChangeDataFeed, and its feed would show all "
+                "rows of a rewritten file as changed: disable the feed, or merge with another engine"
+            )
         if mode == "overwrite":
             self._check_removable(self._actions())
         partition = tuple(map(PartitionField, self._partition))
         named = self._settings.get("delta.dataSkippingStatsColumns", "").split(",")
         kept = (*self._partition, *(name.partition(".")[0].strip("` ") for name in named if name))
         return Layout(encode_schema(with_only_ids(self._schema)), partition, self.table_id, kept_columns=kept)
+
+    def _is_enabled(self, setting: str) -> bool:
+        return self._settings.get(setting, "").lower() == "true"
 
     def _refuse(self, reason: str) -> NoReturn:
         raise SpecError(f"{self._address} {reason}, which jobrunner cannot write: write to another table and merge it")
@@ -305,9 +316,7 @@ class _DeltaSnapshot(Snapshot):
         return self.version == 0 and any(entry.get(_OUTCOME) == "aborted" for entry in self._table.history())
 
     def commit(self, mark: Mark, change: Change) -> int:
-        actions: list[AddAction | RemoveAction] = [*_additions(change.added, self._partition)]
-        if change.mode == "overwrite_partitions":
-            actions += self._removals(change.added)
+        actions: list[AddAction | RemoveAction] = [*_additions(change.added, self._partition), *self._removals(change)]
         table = self._table
         schema = table.schema()
         if change.new_layout is not None:
@@ -363,10 +372,14 @@ class _DeltaSnapshot(Snapshot):
     def delete_unapplied(self, job: JobId, transactions: Collection[UUID]) -> None:
         """Do nothing: the only file of a transaction is its entry in the log."""
 
-    def _removals(self, files: Sequence[DataFile]) -> list[RemoveAction]:
-        """Return the actions that remove the old files of the partitions that `files` belong to."""
-        written = {tuple(stored_value(pa.scalar(value)) for value in file.partition): file for file in files}
-        old = [action for action in self._actions() if action["partition"] in written]
+    def _removals(self, change: Change) -> list[RemoveAction]:
+        """Return the actions that remove files. Those of the mode "overwrite" are left to deltalake."""
+        old = []
+        if change.mode == "overwrite_partitions":
+            written = {tuple(stored_value(pa.scalar(value)) for value in file.partition) for file in change.added}
+            old = [action for action in self._actions() if action["partition"] in written]
+        elif urls := set(change.removed):
+            old = [action for action in self._actions() if self._url_of(action["path"]) in urls]
         self._check_removable(old)
         if marked := [action["path"] for action in old if action["has_deletions"]]:
             raise SpecError(
@@ -380,10 +393,20 @@ class _DeltaSnapshot(Snapshot):
                 data_change=True,
                 deletion_timestamp=now_ms,
                 size=action["size_bytes"],
-                partition_values=_partition_values(written[action["partition"]], self._partition),
+                partition_values=self._logged_partition(action["partition"]),
             )
             for action in old
         ]
+
+    def _logged_partition(self, stored: Sequence[Any]) -> dict[str, str | None]:
+        """Convert the `stored_value`s of a table that jobrunner can write, which are text, integers and dates."""
+        values = []
+        for name, value in zip(self._partition, stored, strict=True):
+            if value is not None and pa.types.is_date32(self._schema.field(name).type):
+                values.append(_EPOCH + timedelta(days=value))
+            else:
+                values.append(value)
+        return _partition_values(values, self._partition)
 
 
 def _has_local_times(schema: Schema) -> bool:
@@ -413,7 +436,7 @@ def _additions(files: Sequence[DataFile], columns: Sequence[str]) -> list[AddAct
         AddAction(
             path=file.path,
             size=file.bytes,
-            partition_values=_partition_values(file, columns),
+            partition_values=_partition_values(file.partition, columns),
             modification_time=now_ms,
             data_change=True,
             stats=encode_statistics(file.footer),
@@ -422,8 +445,8 @@ def _additions(files: Sequence[DataFile], columns: Sequence[str]) -> list[AddAct
     ]
 
 
-def _partition_values(file: DataFile, columns: Sequence[str]) -> dict[str, str | None]:
-    return {name: None if value is None else str(value) for name, value in zip(columns, file.partition, strict=True)}
+def _partition_values(values: Sequence[object], columns: Sequence[str]) -> dict[str, str | None]:
+    return {name: None if value is None else str(value) for name, value in zip(columns, values, strict=True)}
 
 
 def _has_unreadable_log(path: str) -> bool:

@@ -16,6 +16,7 @@ from jobrunner.formats.inputs import InputFormat, InputSplit, ReadContext
 from jobrunner.formats.lakehouse.table import (
     Address,
     Kind,
+    MergeRule,
     Mode,
     PartitionField,
     SchemaMode,
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
 
 ADDRESS_FILE = "_jobrunner/table/address.json"  # In the directory of a table that a job has committed to.
 
+_MERGED_FILE_BYTES = 64 << 20  # A task writes all its files together, and later merges would rewrite them as one.
 _EXTRAS: dict[Kind, Extra] = {"delta": Extra("delta", ("deltalake",)), "iceberg": Extra("iceberg", ("pyiceberg",))}
 _IDENTIFIER = re.compile(r"[\w-]+(\.[\w-]+)+")
 _TRANSFORM = re.compile(
@@ -49,6 +51,9 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
     """Base class of `Delta` and `Iceberg`."""
 
     mode: Mode = "error"
+    on: Sequence[str] = ()
+    sequence_by: str | None = None
+    delete_if: str | None = None
     schema_mode: SchemaMode | None = None
     columns: tuple[str, ...] = ()
     _target: str = ""  # Set by the submitter: the `Target` as JSON.
@@ -66,7 +71,7 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
         if self.mode not in get_args(Mode):
             raise SpecError(f"{name}: found mode {self.mode!r}, allowed: {', '.join(get_args(Mode))}")
         self._check_schema_mode()
-        for option in ("partition_by", "columns"):
+        for option in ("partition_by", "columns", "on"):
             value = getattr(self, option)
             names = (value,)
             if isinstance(value, Iterable) and not isinstance(value, str):
@@ -74,6 +79,7 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
             if not all(isinstance(one, str) and one for one in names) or len(set(names)) < len(names):
                 raise SpecError(f"{name}: found {option} {value!r}, allowed: a list of distinct column names")
             force_setattr(self, option, names)
+        self._check_merge_options()
         try:
             TableFormat(schema=self.schema, partition_by=() if self.derives_partitions else self.partition_by)
         except SpecError as error:
@@ -90,6 +96,26 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
                 f"{name}: found schema_mode overwrite with mode {self.mode}, allowed: mode overwrite, because the old "
                 "rows would not fit; schema_mode merge adds columns in any mode"
             )
+
+    def _check_merge_options(self) -> None:
+        name = type(self).__name__
+        others = [column for column in (self.sequence_by, self.delete_if) if column is not None]
+        if self.mode != "merge":
+            if self.on or others:
+                raise SpecError(f"{name}: found on, sequence_by or delete_if, allowed: only with mode merge")
+            return
+        if not self.on:
+            raise SpecError(f'{name}: found mode merge without on, allowed: the columns of the key, as in on="id"')
+        found = f"sequence_by {self.sequence_by!r} and delete_if {self.delete_if!r}"
+        if not all(isinstance(column, str) and column for column in others):
+            raise SpecError(f"{name}: found {found}, allowed: the name of one column, or None")
+        if len({*self.on, *others}) < len(self.on) + len(others):
+            raise SpecError(f"{name}: found on {list(self.on)}, {found}, allowed: different columns")
+
+    def merge_rule(self) -> MergeRule | None:
+        if self.mode != "merge":
+            return None
+        return MergeRule(tuple(self.on), self.sequence_by, self.delete_if)
 
     @property
     def pinned(self) -> int | None:
@@ -141,7 +167,7 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
 
     def bound_to(self, target: Target) -> Self:
         """Return the format with which tasks write to a table."""
-        return type(self)(mode=self.mode, _target=msgspec.json.encode(target).decode())
+        return type(self)(mode=self.mode, on=self.on, _target=msgspec.json.encode(target).decode())
 
     def check_output_options(self) -> None:
         if self.pinned is not None or self.columns:
@@ -182,6 +208,11 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
     def partitioning(self) -> Sequence[str]:
         return [field.column for field in self.target.partition]
 
+    def file_bytes_max(self) -> int | None:
+        if self.target.merge is None:
+            return None
+        return _MERGED_FILE_BYTES
+
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
         from jobrunner.formats.lakehouse.writer import DataFileWriter
 
@@ -200,8 +231,13 @@ class Delta(LakehouseFormat, frozen=True, kw_only=True):
     read, if given.
 
     On output, the job's rows are added in one transaction. `mode` applies if the table exists: "error", "append",
-    "overwrite", or "overwrite_partitions", which replaces only the partitions that the job has rows for. A new table
-    is partitioned by the columns `partition_by`, and has the pyarrow `schema` or else the types of the rows.
+    "overwrite", "overwrite_partitions", which replaces only the partitions that the job has rows for, or "merge". A new
+    table is partitioned by the columns `partition_by`, and has the pyarrow `schema` or else the types of the rows.
+
+    "merge" is for datasets. A row replaces all rows of the table that have its values in the columns `on`, or else is
+    inserted. The job fails if a key has a None or occurs twice, unless `sequence_by` names a column whose greatest
+    value wins. A new row wins a tie against the table, and a tie between different new rows fails the job. A winning
+    row deletes instead if its boolean column `delete_if` is true, which is not stored.
 
     Rows must fit the columns of an existing table, unless `schema_mode` is set. "merge" adds their other columns and
     struct fields as nullable, except those that have only None. "overwrite" replaces the schema, and needs that mode.

@@ -56,6 +56,7 @@ from jobrunner.formats.lakehouse.scan import Scan, ScanFile, make_scan, stored_a
 from jobrunner.formats.lakehouse.schemas import encode_schema, field_id, mismatch, rebuild, walk, with_only_ids
 from jobrunner.formats.lakehouse.table import (
     OVERWRITING,
+    REMOVING,
     VERSION_PREFIX,
     Address,
     Change,
@@ -440,7 +441,7 @@ class _IcebergSnapshot(Snapshot):
                     what = "a nested or dropped column"
                 raise SpecError(f"{self._address} is partitioned by {what} ({field.name}); jobrunner cannot write it")
             partition.append(PartitionField(columns[field.source_id], str(field.transform)))
-        if mode in OVERWRITING and len(table.specs()) > 1:
+        if mode in REMOVING and len(table.specs()) > 1:
             self._check_earlier_partitionings(mode)
         return Layout(
             encoded_schema=encode_schema(_arrow_schema(table.schema())),
@@ -460,6 +461,13 @@ class _IcebergSnapshot(Snapshot):
                 raise SpecError(
                     f"{self._address} has files that are partitioned by a dropped column ({field.name}), which "
                     "pyiceberg cannot remove: rewrite those files, or use mode append"
+                )
+            # See findings/iceberg_doubles_read_as_floats.sh. A merge writes the entries of the other files again.
+            is_double = isinstance(table.schema().find_type(field.source_id), DoubleType)
+            if mode == "merge" and is_double and isinstance(field.transform, IdentityTransform):
+                raise SpecError(
+                    f"{self._address} has files that are partitioned by a double ({field.name}), whose values "
+                    "pyiceberg would round to 32 bits: rewrite those files, or use mode append"
                 )
         if mode == "overwrite_partitions" and earlier:
             raise SpecError(
@@ -500,6 +508,8 @@ class _IcebergSnapshot(Snapshot):
         if change.mode == "overwrite_partitions":
             written = {_partition_record(file) for file in change.added}
             old = [file for file in old if file.partition in written]
+        if urls := set(change.removed):
+            old = [file for file in self._live_files() if url_of(file.file_path) in urls]
         self._table.metadata.properties[RETRIES] = "0"  # Only in memory. Inside the transaction, it would be too late.
         transaction = self._table.transaction()
         if change.new_layout is not None:

@@ -224,7 +224,7 @@ def _read_file(file: ScanFile, fields: list[pa.Field], split: _Split) -> Iterato
                     columns.append(_conform(batch[names[field.name]], field))
                 else:
                     columns.append(_constant(constants.get(field.name), kind, len(batch)))
-            yield _without(batch_of(columns, schema, rows=len(batch)), deleted, row)
+            yield without_rows(batch_of(columns, schema, rows=len(batch)), deleted, row)
 
 
 def stored_names(file: ScanFile, fields: Sequence[pa.Field], stored: pa.Schema) -> dict[str, str]:
@@ -291,7 +291,8 @@ def _deleted_rows(file: ScanFile) -> npt.NDArray[np.int64]:
     return np.sort(np.concatenate(positions))
 
 
-def _without(batch: pa.RecordBatch, deleted: npt.NDArray[np.int64], first_row: int) -> pa.RecordBatch:
+def without_rows(batch: pa.RecordBatch, deleted: npt.NDArray[np.int64], first_row: int) -> pa.RecordBatch:
+    """Remove rows from a batch of a file, given their positions in the file in ascending order."""
     start, end = np.searchsorted(deleted, [first_row, first_row + len(batch)])
     if start == end:
         return batch

@@ -21,14 +21,18 @@ if TYPE_CHECKING:
     from jobrunner.formats.tabular.value_ranges import ValueRange
 
 Kind = Literal["delta", "iceberg"]
-Mode = Literal["error", "append", "overwrite", "overwrite_partitions"]
+Mode = Literal["error", "append", "overwrite", "overwrite_partitions", "merge"]
 SchemaMode = Literal["merge", "overwrite"]
 Outcome = Literal["committed", "aborted"]
 # The state of a transaction after an error. An open one has no definite answer, and may take effect at any time. A
 # server has refused a rejected one, but a gateway may still deliver a copy of its request. An ended one has no future.
 TransactionState = Literal["open", "rejected", "ended"]
 VERSION_PREFIX = "jobrunner."  # Separates the names in `Change.versions` from those of other applications.
+Interval = tuple[bytes, bytes]  # Of the values of a key column, including both ends. See `merging.ordered_bytes`.
+# By key column, disjoint intervals in ascending order. A column that is left out may have any value.
+KeyRanges = dict[str, list[Interval]]
 OVERWRITING = ("overwrite", "overwrite_partitions")
+REMOVING = (*OVERWRITING, "merge")
 
 
 class Address(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -86,6 +90,32 @@ class Layout(msgspec.Struct, frozen=True):
         return pa.ipc.read_schema(pa.py_buffer(self.encoded_schema))
 
 
+class MergeRule(msgspec.Struct, frozen=True):
+    """The options of the mode "merge"."""
+
+    on: tuple[str, ...]
+    sequence_by: str | None = None
+    delete_if: str | None = None
+
+    def compared_columns(self) -> Iterator[tuple[str, str]]:
+        """Yield the columns whose values are compared, each after the option that names it."""
+        for name in self.on:
+            yield "on", name
+        if self.sequence_by is not None:
+            yield "sequence_by", self.sequence_by
+
+    def stored_schema(self, rows: pa.Schema) -> pa.Schema:
+        return pa.schema([field for field in rows if field.name != self.delete_if])
+
+
+class Footprint(msgspec.Struct, frozen=True):
+    """The part of a table on which the result of a merge, or of one of its tasks, depends."""
+
+    keys: KeyRanges | None = None  # None if there are no new rows.
+    replaced: list[str] = []  # The URLs of the files whose remaining rows were written again.
+    kept: list[str] = []  # Those of the other files that hold one of the keys.
+
+
 class Target(msgspec.Struct, frozen=True):
     """The table that a job writes, as the submitter found it."""
 
@@ -96,6 +126,8 @@ class Target(msgspec.Struct, frozen=True):
     read_version: int | None = None  # Set if the job overwrites its own input, which must then not change.
     schema_mode: SchemaMode | None = None  # If set, the job's files may have other columns than `layout`.
     encoded_rows: bytes = b""  # With `schema_mode`, the `fitted_schema` of the rows if it is known in advance.
+    merge: MergeRule | None = None
+    merged_version: int | None = None  # The version in which a merge searches for its keys, if the table exists.
 
     @property
     def rows(self) -> pa.Schema | None:

@@ -38,6 +38,11 @@ class KnownColumns:
         self._is_open = is_open
         self._not_text = {field.name for field in schema if not _is_text(field.type)}
 
+    def all_optional(self) -> "KnownColumns":
+        """Return the same columns, of which a row may lack any."""
+        schema = pa.schema([field.with_nullable(True) for field in self.type])
+        return KnownColumns(schema, self._is_open, fix=self._fix)
+
     def convert_rows(self, rows: Sequence[dict[str, Any]]) -> pa.StructArray:
         """Convert at least one row from `capture_rows`."""
         try:

@@ -19,7 +19,7 @@ from msgspec.structs import asdict, replace
 from jobrunner.commit.directory.paths import SUCCESS
 from jobrunner.commit.registry import TABLE
 from jobrunner.errors import CorruptData, SpecError
-from jobrunner.formats.registry import describe_format
+from jobrunner.formats.registry import describe_format, load_format
 from jobrunner.functions.decorators import takes_headers
 from jobrunner.functions.pickling import memo_classes
 from jobrunner.functions.user_function import combiner_of
@@ -60,7 +60,7 @@ _FUNCTIONS = {"map function", "reduce function", *_REDUCING}
 # These fields do not affect a task's output, or are covered elsewhere. Any other field is part of the fingerprint.
 _PLAN_IGNORED = {
     "job", "name", "code", "params", "splits", "stages", "sources", "inputs", "input_paths", "seeds", "output",
-    "outputs", "output_settings", "attempt", "storage", "brings_files", "large_blobs", "resume",
+    "outputs", "output_settings", "attempt", "storage", "brings_files", "large_blobs", "resume", "merge_files",
 }  # fmt: skip
 _STAGE_IGNORED = {
     "name", "tasks", "locations", "first_split", "is_foldable", "shuffle", "first_partition",
@@ -411,6 +411,11 @@ def _settings_parts(plan: JobPlan, stage: StagePlan, source: int) -> dict[str, s
         given = plan.sources[source]
         parts["an option of the input format"] = digest(describe_format(given.format))
         parts |= {f"input.{name}": digest(value) for name, value in asdict(given).items() if name not in _INPUT_IGNORED}
+    if plan.merge_files:  # Any stage may convert the new rows, and only reduce stages read the table.
+        target = load_format(plan.output.format).target
+        parts["the schema of the table"] = digest(replace(target, merged_version=None))
+        if stage.kind is TaskKind.REDUCE:
+            parts["the table"] = digest(plan.merge_files)
     outputs = plan.outputs or {MAIN_OUTPUT: plan.output}
     for name, output in outputs.items():
         if stage.has_results and name in (stage.output, *plan.named_outputs):

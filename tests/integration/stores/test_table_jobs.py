@@ -178,3 +178,69 @@ def test_next_run_finishes_the_cleanup_of_a_killed_run(kind: str, step: str, tmp
     assert "jobrunner gc" not in finish(start(tmp_path, *arguments, TMPDIR=str(tmp_path / "other")))
     assert lake.rows() == in_order(ROWS * 2)
     lake.assert_clean()
+
+
+MERGE = """
+import jobrunner as jr
+
+def parse(line):
+    with open("calls", "a") as calls:
+        calls.write(line + "\\n")
+    day, n = line.split()
+    return {"day": day, "n": int(n), "note": "merged"}
+
+job = jr.read_text("in.txt").map(parse).to_job(FORMAT)
+"""
+MERGED = [{"day": "b", "n": 2, "note": "late"}, *({"day": "c", "n": n, "note": "merged"} for n in (1, 3))]
+
+
+def merge_job(lake: Lake, home: Path) -> list[str]:
+    """Create the table, and return the arguments of `jobrunner` that turn ROWS into MERGED."""
+    lake.write(ROWS, partition_by=["day"])
+    catalog = f", catalog={lake.catalog}" if lake.kind == "iceberg" else ""
+    (home / "job.py").write_text(MERGE.replace("FORMAT", f"jr.{lake.kind.title()}(mode='merge', on='n'{catalog})"))
+    (home / "in.txt").write_text("c 1\nc 3\n")
+    return ["run", "job.py", "--output", lake.name, "--reducers", "2", *SMALL]
+
+
+@pytest.mark.parametrize("kind", ["delta", pytest.param("iceberg", marks=pytest.mark.extended)])
+def test_merge_commits_once_although_tasks_and_publishers_die(kind: str, tmp_path: Path) -> None:
+    lake = Lake(kind, tmp_path)
+    arguments, before = merge_job(lake, tmp_path), lake.version()
+    steps = ("reduce.fetched", "table.attempt.written", "table.publish.before", "table.publish.after")
+    (points := tmp_path / "points").mkdir()
+    for step in steps:
+        (points / step).write_text("kill")
+    finish(start(tmp_path, *arguments, JOBRUNNER_FAILPOINTS_DIR=str(points)))
+    assert len(list(points.glob("*.[0-9]*"))) == len(steps)
+    assert lake.rows() == MERGED and lake.version() == before + 1
+    lake.assert_clean()
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_resumed_merge_searches_the_table_again_if_it_has_changed(is_changed: bool, tmp_path: Path) -> None:
+    lake = Lake("delta", tmp_path)
+    kill_run_at("table.publish.loaded", tmp_path, arguments := merge_job(lake, tmp_path))
+    if is_changed:
+        lake.write([{"day": "a", "n": 3}])
+    text = finish(start(tmp_path, *arguments, "--resume"))
+    assert ("the table changed" in text) == is_changed, text
+    assert ("write: 2 of 2 tasks can be reused" in text) != is_changed, text
+    assert lake.rows() == MERGED and (tmp_path / "calls").read_text() == "c 1\nc 3\n"
+    lake.assert_clean()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_recover_finishes_a_merge_unless_it_conflicts(is_changed: bool, tmp_path: Path) -> None:
+    lake = Lake("delta", tmp_path)
+    kill_run_at("table.publish.before", tmp_path, merge_job(lake, tmp_path))
+    if is_changed:
+        lake.write([late := {"day": "a", "n": 3, "note": None}])
+        assert "another writer added" in start(tmp_path, "recover", lake.location).communicate()[0]
+        finish(start(tmp_path, "gc", lake.location, "--delete", "--yes"))
+        assert lake.rows() == in_order([*ROWS, late])
+    else:
+        finish(start(tmp_path, "recover", lake.location))
+        assert lake.rows() == MERGED
+    lake.assert_clean()

@@ -1,0 +1,54 @@
+"""The stages that merge the rows of a dataset into a table. `tables/merging.py` describes them."""
+
+from collections.abc import Sequence
+
+import pyarrow as pa
+
+from jobrunner.dataset.plan import Call, called
+from jobrunner.dataset.planning.branches import Branch, Shuffling, Stages
+from jobrunner.dataset.tables.columns import is_condition
+from jobrunner.dataset.tables.keys import is_comparable
+from jobrunner.dataset.tables.merging import ByMergeKey, Decide, NewBatches, NewRecords, Rewrite, Search
+from jobrunner.errors import SpecError
+from jobrunner.formats.lakehouse.table import MergeRule
+
+
+def merged(stages: Stages, branches: Sequence[Branch], rule: MergeRule) -> Branch:
+    """Return the branch that gives the rows which the table gains: the winners, and the rest of the replaced files."""
+    call = called("merge", f"on={', '.join(rule.on)}")
+    converted = []
+    for branch in stages.few(branches):
+        if branch.gives_batches:
+            converted.append(branch.then(NewBatches(rule)))
+        else:
+            converted.append(branch.then(NewRecords(rule)))
+    new = stages.close_all(converted, ByMergeKey(rule), call)
+    search = stages.close(_reducing(new).then(Search(rule), _step(call, "search")))
+    decide = stages.close(_reducing((search, *new)).then(Decide(rule), _step(call, "decide")))
+    return _reducing((decide,)).then(Rewrite(), _step(call, "rewrite"))
+
+
+def _reducing(parents: tuple[str, ...]) -> Branch:
+    return Branch(parents=parents, shuffle=Shuffling())
+
+
+def _step(call: Call, step: str) -> Call:
+    return Call(method=f"{call.method}-{step}", arguments=call.arguments, place=call.place)
+
+
+def stored_columns(schema: pa.Schema, rule: MergeRule) -> pa.Schema:
+    """Check the columns of the new rows, and return those that the table stores. Raises SpecError."""
+    named = list(rule.compared_columns())
+    if rule.delete_if is not None:
+        named.append(("delete_if", rule.delete_if))
+    for option, name in named:
+        if name not in schema.names:
+            raise SpecError(f"{option}: found {name!r}, allowed: a column of the new rows: {', '.join(schema.names)}")
+        kind = schema.field(name).type
+        if option == "delete_if" and not is_condition(kind):
+            fix = "compute it with with_columns() and a comparison"
+            raise SpecError(f"delete_if: found {name!r} of type {kind}, allowed: a column of booleans; {fix}")
+        if kind.num_fields and not is_comparable(kind):
+            allowed = "a column that is not a list, a map or a struct"
+            raise SpecError(f"{option}: found {name!r} of type {kind}, allowed: {allowed}")
+    return rule.stored_schema(schema)

@@ -1,0 +1,544 @@
+"""The operators that merge new rows into a Delta or Iceberg table, by rewriting the files that hold their keys.
+
+    new rows ─► ByMergeKey ─┬─────────────────────────► Decide ──► Rewrite ─► the table's writer
+                            └─► Search ─ (by key) ──────┘      (by file)
+
+    ByMergeKey  shuffles the new rows by key, and sends every task the ranges of their keys
+    Search      reads the key and sequence columns of its share of the files that overlap those ranges
+    Decide      joins these old rows with the new keys, sorts both together, and takes the first row of each key
+    Rewrite     reads the files that lose rows, and gives their other rows and the new rows that have won
+
+An edge carries several kinds of batches, which their hidden columns tell apart. The operators find the table in the
+job's plan, so a job can be made before its output is known.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from itertools import chain, groupby, pairwise, takewhile
+from operator import itemgetter
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from jobrunner.dataset.fields import FieldReader, blame
+from jobrunner.dataset.operators import Operator, own_rows
+from jobrunner.dataset.plan import HIDDEN
+from jobrunner.dataset.tables.batches import (
+    Mask,
+    Spilled,
+    batch_of,
+    columns_of,
+    concatenated,
+    open_spool,
+    selected,
+    take,
+    where,
+    with_columns,
+)
+from jobrunner.dataset.tables.columns import is_condition, shown_row
+from jobrunner.dataset.tables.exchange import ByHash, Edges, Part, Partitioner, divided
+from jobrunner.dataset.tables.joins import Matching, ShuffleJoin
+from jobrunner.dataset.tables.keys import Codes, SortKey, comparable, group_starts, is_comparable, sort_order
+from jobrunner.dataset.tables.sorting import sorted_batches
+from jobrunner.encoding.arrow import Integers, binary_column, number_column, numbers_of, python_values
+from jobrunner.errors import Fatal
+from jobrunner.formats.lakehouse.formats import LakehouseFormat
+from jobrunner.formats.lakehouse.merging import (
+    INTERVALS_MAX,
+    TableFiles,
+    has_intervals,
+    ordered_bytes,
+    united,
+)
+from jobrunner.formats.lakehouse.scan import Scan, read_scan, without_rows
+from jobrunner.formats.lakehouse.table import Footprint, Interval, KeyRanges, MergeRule
+from jobrunner.formats.registry import load_format
+from jobrunner.formats.tabular.value_ranges import bounds_of
+from jobrunner.formats.values import rows as row_values
+from jobrunner.formats.values.known_columns import KnownColumns
+from jobrunner.formats.values.types import NoColumn
+from jobrunner.functions.context import StoredBatches, task
+from jobrunner.protocol.values import FOOTPRINT
+from jobrunner.spec.column_types import ColumnType
+from jobrunner.spec.file_counts import DELETED, INSERTED, MERGED, UPDATED
+
+_DELETES = f"{HIDDEN}deletes"  # Of a new row: its `delete_if`, without nulls.
+_SEQUENCE = f"{HIDDEN}sequence"  # Of a new or an old row: its `sequence_by`, with null for NaN.
+_FILE = (
+    f"{HIDDEN}file"  # Of an old row: the position of its file times the number of tasks, plus the task that read it.
+)
+_ROW = f"{HIDDEN}row"  # Of an old row: its position among the live rows of its file, or _STAYS.
+_RANGES = f"{HIDDEN}ranges"  # The only column of a batch with encoded KeyRanges.
+_HASHED = f"{HIDDEN}hashed_"
+_STAYS = -1
+
+_SENT_INTERVALS = 2 * INTERVALS_MAX  # By one task, to all others together.
+_INTERVALS_MIN = 16
+_WRITER_BYTES = 64 << 20  # Fewer new rows than this go to one task, so that a small merge adds few files.
+
+
+def _format() -> LakehouseFormat:
+    format: LakehouseFormat = load_format(task().plan.output.format)
+    return format
+
+
+def _table_files() -> TableFiles:
+    return msgspec.msgpack.decode(task().plan.merge_files, type=TableFiles)
+
+
+@contextmanager
+def _fitting() -> Iterator[None]:
+    try:
+        yield
+    except NoColumn as error:
+        raise Fatal(f"merge: {error}") from None
+
+
+def _having(name: str, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    return (batch for batch in batches if name in batch.schema.names)
+
+
+def _conformed(batch: pa.RecordBatch, row_type: pa.StructType) -> pa.RecordBatch:
+    with _fitting():
+        return pa.RecordBatch.from_struct_array(row_values.conform(batch.to_struct_array(), row_type))
+
+
+def _comparable_rows(batch: pa.RecordBatch, rule: MergeRule) -> pa.RecordBatch:
+    """Give new or old rows the types that an output would infer, which all kernels support, and add _SEQUENCE."""
+    types = row_values.row_type(pa.struct(list(batch.schema)))
+    batch = _conformed(batch, row_values.arrow_type(types))
+    if rule.sequence_by not in batch.schema.names:
+        return with_columns(batch, {_SEQUENCE: pa.nulls(len(batch))})
+    sequence = batch.column(rule.sequence_by)
+    if pa.types.is_floating(sequence.type):
+        sequence = pc.if_else(pc.is_nan(sequence), pa.nulls(len(batch), sequence.type), sequence)
+    return with_columns(batch, {_SEQUENCE: sequence})
+
+
+def _flags(column: pa.Array) -> Mask:
+    """Return booleans with False for null."""
+    return numbers_of(pc.and_kleene(column, column.is_valid())).view(np.bool_)
+
+
+# --- the new rows ----------------------------------------------------------------------------------------------------
+
+
+class NewRecords(Operator, frozen=True):
+    """Batches with the table's types, as far as it has their columns, and with _DELETES and _SEQUENCE."""
+
+    rule: MergeRule
+
+    gives = "batches"
+
+    def run(self, items: Iterator[object]) -> Iterator[pa.RecordBatch]:
+        known = _known_columns()
+        reader = _sequence_reader(self.rule)
+        for records in own_rows(items):
+            with _fitting():
+                rows = row_values.capture_rows(records)
+                for name in list(reader.unseen):
+                    reader.column(rows, name)
+                deletes = pa.nulls(len(rows))
+                if self.rule.delete_if is not None:
+                    values = [row.pop(self.rule.delete_if, None) for row in rows]
+                    deletes = row_values.column_of(values, None, self.rule.delete_if)
+                if known is None:
+                    converted = row_values.column_of(rows)
+                else:
+                    converted = known.convert_rows(rows)
+            yield _new_rows(converted, deletes, self.rule)
+
+
+class NewBatches(NewRecords, frozen=True):
+    takes = "batches"
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        known = _known_columns()
+        reader = _sequence_reader(self.rule)
+        for batch in filter(len, items):
+            with _fitting():
+                (rows,) = row_values.capture_table(batch)
+                columns = columns_of(pa.RecordBatch.from_struct_array(rows))
+                for name in list(reader.unseen):
+                    reader.field(columns, name)
+                deletes = pa.nulls(len(batch))
+                if self.rule.delete_if is not None:
+                    deletes = columns.pop(self.rule.delete_if, deletes)
+                converted = row_values.struct_of(columns, len(batch))
+                if known is not None:
+                    converted = known.convert(converted)
+            yield _new_rows(converted, deletes, self.rule)
+
+
+def _known_columns() -> KnownColumns | None:
+    """A row that deletes or loses needs no values for required columns. The table's writer checks the others."""
+    known = _format().known_columns()
+    if known is None:
+        return None
+    return known.all_optional()
+
+
+def _sequence_reader(rule: MergeRule) -> FieldReader:
+    """Return a reader that fails the job if no row has the sequence column, since they would all silently lose."""
+    return FieldReader("sequence_by", [name for name in [rule.sequence_by] if name is not None])
+
+
+def _new_rows(rows: pa.StructArray, deletes: pa.Array, rule: MergeRule) -> pa.RecordBatch:
+    if not is_condition(deletes.type):
+        fix = "compute it with a comparison"
+        raise Fatal(f"delete_if: found {rule.delete_if!r} of type {deletes.type}, allowed: a column of booleans; {fix}")
+    for field in rows.type:
+        if field.name.startswith(HIDDEN):
+            raise Fatal(f"merge: found the column {field.name!r}, allowed: names that do not start with {HIDDEN!r}")
+    with _fitting():
+        row_values.check_text(rows)
+    batch = _comparable_rows(pa.RecordBatch.from_struct_array(rows), rule)
+    columns = columns_of(batch)
+    for option, name in rule.compared_columns():
+        column = columns.get(name, pa.nulls(len(batch)))
+        if not is_comparable(column.type):
+            allowed = "a column that is not a list, a map or a struct"
+            raise Fatal(f"{option}: found {name!r} of type {column.type}, allowed: {allowed}")
+        if option == "on" and column.null_count:
+            error = Fatal(f"merge: a new row has None for the key {name!r}, or lacks it; filter() such rows out")
+            raise blame(error, shown_row(batch, int(numbers_of(column.is_null()).argmax())))
+    deletes = deletes.cast(pa.bool_())
+    return with_columns(batch, {_DELETES: pc.and_kleene(deletes, deletes.is_valid())})
+
+
+class ByMergeKey(Partitioner, frozen=True):
+    rule: MergeRule
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
+        layout = _format().target.layout
+        has_table = layout is not None and bool(layout.table_id)
+        partitions = task().output_partitions
+        intervals_max = min(max(_SENT_INTERVALS // partitions, _INTERVALS_MIN), INTERVALS_MAX)
+        keys = None
+        for batch in items:
+            if has_table:
+                ranged = [name for name in self.rule.on if has_intervals(batch.column(name).type)]
+                own = {name: _intervals(batch.column(name), intervals_max) for name in ranged}
+                keys = united(keys, own, intervals_max=intervals_max)
+                yield from ByHash(self.rule.on).run(iter([batch]))
+            else:
+                keys = {}
+                yield from _by_value(batch, self.rule.on)
+        if keys is not None:
+            message = _ranges_batch(keys)
+            yield from ((partition, message) for partition in range(partitions))
+
+
+def _by_value(batch: pa.RecordBatch, on: Sequence[str]) -> Iterator[Part]:
+    """Partition rows whose keys have no agreed type yet, so that 1, 1.0 and Decimal("1.00") meet."""
+    hashed = {}
+    for name in on:
+        column = batch.column(name)
+        if pa.types.is_timestamp(column.type):
+            column = column.cast(pa.timestamp("us", column.type.tz), safe=False)
+        elif pa.types.is_decimal(column.type) or pa.types.is_integer(column.type):
+            whole = column.cast(pa.decimal256(76, 0), safe=False)  # The float for a fraction would depend on its scale.
+            column = whole.cast(pa.float64(), safe=False)
+        hashed[_HASHED + name] = column
+    for partition, part in ByHash(tuple(hashed)).run(iter([with_columns(batch, hashed)])):
+        yield partition, selected(part, batch.schema.names)
+
+
+def _intervals(column: pa.Array, count: int) -> list[Interval]:
+    """Return at most `count` intervals that cover the values of a column, and leave out the widest gaps."""
+    values = column.take(number_column(sort_order(batch_of({"key": column}, len(column)), [SortKey("key")])))
+    last_rows = np.arange(len(values) - 1)
+    if len(values) > count:
+        gaps = np.diff(_places(comparable(values)))
+        last_rows = np.sort(np.argpartition(-gaps, count - 1)[: count - 1])
+    lows = bounds_of(values.take(number_column(np.append(0, last_rows + 1))))
+    highs = bounds_of(values.take(number_column(np.append(last_rows, len(values) - 1))))
+    return list(zip(map(ordered_bytes, lows), map(ordered_bytes, highs), strict=True))
+
+
+def _places(values: pa.Array) -> np.ndarray:
+    """Return floats whose distances resemble those of sorted values. For text, they are the first bytes that differ."""
+    if pa.types.is_integer(values.type) or pa.types.is_decimal(values.type):
+        return numbers_of(values.cast(pa.float64(), safe=False))
+    texts = values.cast(pa.large_binary())
+    pairs = zip(texts[0].as_py(), texts[-1].as_py(), strict=False)
+    shared = len(list(takewhile(lambda pair: pair[0] == pair[1], pairs)))
+    offsets = np.frombuffer(texts.buffers()[1], np.int64, len(texts) + 1, 8 * texts.offset)
+    data = np.append(np.frombuffer(texts.buffers()[2] or b"", np.uint8), np.uint8(0))
+    positions = offsets[:-1, np.newaxis] + shared + np.arange(8)
+    positions[positions >= offsets[1:, np.newaxis]] = -1  # The zero at the end pads short values.
+    words: np.ndarray = data[positions].view(">u8").ravel()
+    return words.astype(np.float64)
+
+
+def _ranges_batch(keys: KeyRanges) -> pa.RecordBatch:
+    return batch_of({_RANGES: binary_column([msgspec.msgpack.encode(keys)])}, 1)
+
+
+def _key_ranges(batches: Iterable[pa.RecordBatch]) -> KeyRanges | None:
+    """Return the ranges of all new keys, or None if there are none."""
+    keys = None
+    for batch in _having(_RANGES, batches):
+        for encoded in batch.column(_RANGES).to_pylist():
+            keys = united(keys, msgspec.msgpack.decode(encoded, type=KeyRanges))
+    return keys
+
+
+# --- the old rows ----------------------------------------------------------------------------------------------------
+
+
+class Search(Operator, frozen=True):
+    """The keys of old rows that may match, with _SEQUENCE, _FILE and _ROW. All tasks find the same candidates."""
+
+    rule: MergeRule
+
+    takes = "stored"
+    gives = "partitioned"
+
+    def run(self, items: Iterator[StoredBatches]) -> Iterator[Part]:
+        return ByHash(self.rule.on).run(self._old_rows(items))
+
+    def _old_rows(self, items: Iterator[StoredBatches]) -> Iterator[pa.RecordBatch]:
+        if not task().plan.merge_files:
+            return
+        files = _table_files()
+        keys = _key_ranges(chain.from_iterable(items))
+        if keys is None or not files.scan.files:
+            return
+        names = files.scan.stored_schema.names
+        narrow = files.scan.select([name for _, name in self.rule.compared_columns() if name in names])
+        tasks = task().stage_tasks
+        for number in files.candidates(keys)[task().partition :: tasks]:
+            for first_row, batch in _read_file(narrow, number):
+                places = {
+                    _FILE: number_column(np.full(len(batch), number * tasks + task().partition)),
+                    _ROW: number_column(np.arange(first_row, first_row + len(batch))),
+                }
+                rows = selected(_comparable_rows(batch, self.rule), [*self.rule.on, _SEQUENCE])
+                yield with_columns(rows, places)
+
+
+def _read_file(scan: Scan, number: int) -> Iterator[tuple[int, pa.RecordBatch]]:
+    """Yield the live rows of one file, each batch with the number of those before it."""
+    first_row = 0
+    for batch in read_scan(Scan(scan.encoded_schema, [scan.files[number]])):
+        task().progress()
+        yield first_row, batch
+        first_row += len(batch)
+
+
+# --- the winners -----------------------------------------------------------------------------------------------------
+
+
+class Decide(Operator, frozen=True):
+    """The new rows that have won, and the places of all old rows that match. The first edge carries the old rows."""
+
+    rule: MergeRule
+
+    takes = "stored"
+    gives = "partitioned"
+
+    def run(self, items: Iterator[StoredBatches]) -> Iterator[Part]:
+        old, *others = items
+        new = Edges(others)
+        if task().partition == 0 and (keys := _key_ranges(new)) is not None:
+            yield 0, _ranges_batch(keys)
+        row_type = _common_type(_having(_DELETES, new))
+        if row_type is None:
+            return
+        partitions = task().output_partitions
+        writers = min(partitions, 1 + new.bytes * partitions // _WRITER_BYTES)
+        writer = partitions - 1 - task().partition % writers  # The first tasks have the most files to rewrite.
+        rows = chain(self._matching(old, new), _having(_DELETES, new))
+        order = [*map(SortKey, self.rule.on), SortKey(_SEQUENCE, descending=True, nulls_last=True), SortKey(_FILE)]
+        contest = _Contest(self.rule)
+        for batch in sorted_batches((_conformed(batch, row_type) for batch in rows), order):
+            winners, places = contest.decide(batch)
+            yield writer, winners
+            yield from divided(places, Codes(numbers_of(places.column(_FILE)) % partitions, partitions))
+
+    def _matching(self, old: StoredBatches, new: Edges) -> Iterator[pa.RecordBatch]:
+        if not old.rows:
+            return iter(())
+        on = self.rule.on
+        keys = Spilled(open_spool(), (selected(batch, on) for batch in _having(_DELETES, new)))
+        matching = Matching("semi", on, on, left=next(iter(old)).schema, right=pa.schema([]))
+        return ShuffleJoin(matching, left_edges=1).run(iter([old, keys]))
+
+
+def _common_type(new: Iterable[pa.RecordBatch]) -> pa.StructType | None:
+    """Return a type for all new rows and the old ones, or None if there are no new rows."""
+    types: ColumnType = {}
+    schema = None
+    for batch in new:
+        if batch.schema != schema:
+            schema = batch.schema
+            with _fitting():
+                types = row_values.widened(types, row_values.row_type(pa.struct(list(schema))))
+    if schema is None:
+        return None
+    return pa.struct([*row_values.arrow_type(types), (_FILE, pa.int64()), (_ROW, pa.int64())])
+
+
+class _Groups:
+    """The groups of equal values in some columns of consecutive sorted batches."""
+
+    def __init__(self, names: Sequence[str]) -> None:
+        self._names = names
+        self._previous: pa.RecordBatch | None = None
+
+    def are_first(self, batch: pa.RecordBatch) -> Mask:
+        is_first = np.zeros(len(batch), np.bool_)
+        if len(batch):
+            is_first[group_starts(batch, self._names, self._previous)] = True
+            self._previous = selected(batch, self._names)
+        return is_first
+
+
+class _Spread:
+    """Gives each row the flag of the first row of its group, which may have been in an earlier batch."""
+
+    def __init__(self) -> None:
+        self._last = False
+
+    def of(self, flags: Mask, *, is_first: Mask) -> Mask:
+        by_group = np.append(self._last, flags[is_first])
+        self._last = by_group[-1]
+        spread: Mask = by_group[np.cumsum(is_first)]
+        return spread
+
+
+class _Contest:
+    """Decides on batches that are sorted by key, by descending sequence, and with new rows before old ones."""
+
+    def __init__(self, rule: MergeRule) -> None:
+        self._ties = _Ties(rule)
+        self._keys = _Groups(rule.on)
+        self._updated_keys = _Groups(rule.on)
+        self._new_wins = _Spread()
+        self._is_stored = _Spread()
+
+    def decide(self, batch: pa.RecordBatch) -> tuple[pa.RecordBatch, pa.RecordBatch]:
+        """Return the new rows to write, and the _FILE and _ROW of the old rows."""
+        is_old = _flags(batch.column(_FILE).is_valid())
+        self._ties.check(where(batch, ~is_old))
+        is_first = self._keys.are_first(batch)
+        is_replaced = is_old & self._new_wins.of(~is_old, is_first=is_first)
+        is_stored = self._is_stored.of(~is_old & ~_flags(batch.column(_DELETES)), is_first=is_first)
+        stored_names = [name for name in batch.schema.names if not name.startswith(HIDDEN)]
+        winners = where(selected(batch, stored_names), is_first & is_stored)
+
+        # Of several old rows with one key, one is updated and the others are deleted.
+        updated = int(self._updated_keys.are_first(where(batch, is_old & is_stored)).sum())
+        task().count(MERGED, int(is_first.sum()))
+        task().count(UPDATED, updated)
+        task().count(INSERTED, len(winners) - updated)
+        task().count(DELETED, int(is_replaced.sum()) - updated)
+
+        places = where(selected(batch, [_FILE, _ROW]), is_old)
+        rows = np.where(is_replaced[is_old], numbers_of(places.column(_ROW)), _STAYS)
+        return winners, with_columns(places, {_ROW: number_column(rows)})
+
+
+class _Ties:
+    """Fails the job unless the best new row of each key is unique. Without a sequence, all rows of a key tie."""
+
+    def __init__(self, rule: MergeRule) -> None:
+        self._rule = rule
+        self._keys = _Groups(rule.on)
+        self._ranks = _Groups([*rule.on, _SEQUENCE])
+        self._is_best = _Spread()
+        self._last_row: list[pa.RecordBatch] = []
+
+    def check(self, new: pa.RecordBatch) -> None:
+        if not len(new):
+            return
+        is_first = self._keys.are_first(new)
+        is_best = self._is_best.of(is_first, is_first=self._ranks.are_first(new))
+        tied = np.flatnonzero(is_best & ~is_first) + len(self._last_row)
+        if len(tied):
+            rows = concatenated([*self._last_row, new])
+            self._check_equal(take(rows, tied - 1), take(rows, tied))
+        self._last_row = [new.slice(len(new) - 1)]
+
+    def _check_equal(self, earlier: pa.RecordBatch, later: pa.RecordBatch) -> None:
+        rule = self._rule
+        if rule.sequence_by is None:
+            fix = 'name the column that decides with sequence_by="column", or remove the duplicates with distinct()'
+            raise Fatal(f"merge: the key {self._key(later, 0)} occurs twice in the new rows; {fix}")
+        for name in later.schema.names:
+            row = _first_difference(earlier.column(name), later.column(name))
+            if row is not None:
+                sequence = f"{rule.sequence_by}={shown_row(later, row).get(rule.sequence_by)!r:.100}"
+                column = {_DELETES: rule.delete_if}.get(name, name)
+                raise Fatal(
+                    f"merge: two new rows with the key {self._key(later, row)} tie at {sequence}, but differ in "
+                    f"{column!r}; remove one, or choose a sequence_by that tells them apart"
+                )
+
+    def _key(self, batch: pa.RecordBatch, row: int) -> str:
+        values = shown_row(selected(batch, self._rule.on), row)
+        return ", ".join(f"{name}={value!r:.100}" for name, value in values.items())
+
+
+def _first_difference(one: pa.Array, other: pa.Array) -> int | None:
+    """Return the first row in which two columns differ. Unlike in Arrow, NaN equals NaN."""
+    if is_comparable(one.type):
+        one = comparable(one)
+        other = comparable(other)
+    if one.equals(other):
+        return None
+    for row in range(len(one)):
+        task().progress()
+        left = one.slice(row, 1)
+        right = other.slice(row, 1)
+        if not left.equals(right) and repr(python_values(left)) != repr(python_values(right)):
+            return row
+    return None
+
+
+# --- the files -------------------------------------------------------------------------------------------------------
+
+
+class Rewrite(Operator, frozen=True):
+    """The rows that the table gains. The task's `Footprint` goes to the publisher."""
+
+    takes = "stored"
+    gives = "batches"
+
+    def run(self, items: Iterator[StoredBatches]) -> Iterator[pa.RecordBatch]:
+        (decided,) = items
+        if task().plan.merge_files:
+            yield from self._remaining_rows(decided)
+        yield from (batch for batch in decided if not batch.schema.names[0].startswith(HIDDEN))
+
+    def _remaining_rows(self, decided: StoredBatches) -> Iterator[pa.RecordBatch]:
+        scan = _table_files().scan
+        footprint = Footprint(keys=_key_ranges(decided), replaced=[], kept=[])
+        for file, rows in _rows_by_file(_having(_FILE, decided)):
+            number = file // task().stage_tasks
+            if not len(rows):
+                footprint.kept.append(scan.files[number].url)
+                continue
+            footprint.replaced.append(scan.files[number].url)
+            for first_row, batch in _read_file(scan, number):
+                yield without_rows(batch, rows, first_row)
+        if footprint != Footprint():
+            task().write_named(FOOTPRINT, {"json": msgspec.json.encode(footprint).decode()})
+
+
+def _rows_by_file(places: Iterable[pa.RecordBatch]) -> Iterator[tuple[int, Integers]]:
+    """Yield each _FILE, with the rows that it loses in ascending order."""
+
+    def pieces() -> Iterator[tuple[int, Integers]]:
+        for batch in sorted_batches(places, [SortKey(_FILE), SortKey(_ROW)]):
+            files = numbers_of(batch.column(_FILE))
+            rows = numbers_of(batch.column(_ROW))
+            for start, end in pairwise([*group_starts(batch, [_FILE], None), len(batch)]):
+                yield int(files[start]), rows[start:end]
+
+    for file, own in groupby(pieces(), itemgetter(0)):
+        rows = np.concatenate([some for _, some in own])
+        yield file, rows[rows != _STAYS]
