@@ -21,6 +21,7 @@ from jobrunner.spec.file_counts import (
     BAD_RECORDS,
     JOB_FILES_MAX,
     KEPT,
+    UNREADABLE,
     count_file,
     too_many_bad_records,
     too_many_failures,
@@ -216,7 +217,7 @@ class JobTally(msgspec.Struct, array_like=True):
                     return message
         if max_error_rate is None or not all(stage in complete for stage in parents):
             return ""
-        unread = self.counters.get(BAD_RECORDS, 0) - sum(counts.failed for counts in self.calls.values())
+        unread = self.counters.get(UNREADABLE, 0)
         parsing = CallCounts(records=unread + self.counters.get("input.records", 0), failed=unread)
         return too_many_failures("parsing the input", parsing, max_error_rate)
 
