@@ -129,8 +129,18 @@ class RecordPosition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     url: str
     offset: int  # Bytes from the start of the file, or -1 if the input format does not report positions.
+    row: int | None = None  # From 1, in a columnar file. `offset` is then that of its row group, stripe or batch.
+
+    @property
+    def place(self) -> str:
+        """The place within the file, such as "row 7" or "byte 120", or "" if it is unknown."""
+        if self.row is not None:
+            return f"row {self.row}"
+        if self.offset >= 0:
+            return f"byte {self.offset}"
+        return ""
 
     def __str__(self) -> str:
-        if self.offset < 0:
+        if not self.place:
             return self.url
-        return f"{self.url} at byte {self.offset}"
+        return f"{self.url} at {self.place}"

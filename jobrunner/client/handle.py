@@ -175,7 +175,7 @@ class JobHandle:
         try:
             while True:
                 status = wait_for(end) if end.done() else self.status()
-                if (version := (status.version, status.waiting_for)) != seen:
+                if (version := (status.version, status.waiting_for, [one.kind for one in status.advice])) != seen:
                     seen = version
                     _delete_unseen_sentinel(status)
                     yield status
@@ -397,7 +397,7 @@ def ran_user_code(status: JobStatus, attempt: str) -> bool:
 
 def _record_at(position: RecordPosition) -> str:
     """Format the record at `position` for an error message, as "'a,b' of ". Return "" unless it is printable text."""
-    if position.offset < 0 or compression_of(position.url) or position.url.startswith("<"):
+    if position.offset < 0 or position.row or compression_of(position.url) or position.url.startswith("<"):
         return ""
     try:
         with open_input(position.url) as file:

@@ -487,7 +487,8 @@ class Dataset(Generic[T]):
         """Return a description of the job's stages, with the functions in each, for `print`.
 
         For a table, it has the columns that are read, the filters, and the number of files that these rule out. After a
-        run it describes that run, with the rows and bytes that each stage read and wrote.
+        run it describes that run, with the rows and bytes that each stage read and wrote, the seconds in each of your
+        functions, and advice if it was slow.
         """
         return self._runs.explain()
 

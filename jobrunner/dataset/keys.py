@@ -19,7 +19,7 @@ from jobrunner.errors import Fatal, SpecError
 from jobrunner.expressions.tree import Column, Expression
 from jobrunner.formats.values.fields import as_row
 from jobrunner.functions.decorators import is_async
-from jobrunner.functions.user_function import prepare_callable, short_name
+from jobrunner.functions.user_function import TimedCalls, UserFunction, prepare_callable, short_name
 from jobrunner.shipping.loop_variables import note_variables
 
 Field = str | Expression | None  # None stands for the whole record.
@@ -92,16 +92,17 @@ class Key(msgspec.Struct, frozen=True):
     def pairs(self, records: Iterator[object]) -> Iterator[tuple[Any, object]]:
         """Yield (key, record) for each record. The key is `canonical`."""
         reader = KeyReader(self)
-        read = reader.read
-        for record in reader.prepare(records):
-            try:
-                key = read(record)
-            except Exception as error:
-                key = reader.recover(record, error)
-                read = reader.read
-            if type(key) not in CANONICAL_TYPES:
-                key = canonical(key)
-            yield key, record
+        for run in reader.runs(reader.prepare(records)):
+            read = reader.read
+            for record in run:
+                try:
+                    key = read(record)
+                except Exception as error:
+                    key = reader.recover(record, error)
+                    read = reader.read
+                if type(key) not in CANONICAL_TYPES:
+                    key = canonical(key)
+                yield key, record
 
 
 def parse_field(field: object) -> Field:
@@ -129,7 +130,7 @@ def parse_key(method: str, key: object) -> Key:
 
 
 class KeyReader:
-    """A Key in one task. Pass the records through `prepare`, and then call `read` once for each, in order.
+    """A Key in one task. Pass the records through `prepare` and `runs`, and then call `read` once for each, in order.
 
     If `read` raises, call `recover`, which may replace `read` with a faster function. This keeps the common case, a
     dict with all the fields, free of calls to Python code.
@@ -141,8 +142,20 @@ class KeyReader:
         self._fields = FieldReader(key.method, self._names)
         self._computed: deque[object] = deque()  # The values of the expressions, record by record.
         self.read: Callable[[Any], Any] = _ask_to_recover
+        self._calls: TimedCalls | None = None
         if key.function is not None:
-            self.read = _prepared(key)
+            function = _prepared(key)
+            self._calls = TimedCalls(function.call, function.label, gives_many=False)
+            self.read = function.call
+
+    def runs(self, records: Iterator[object]) -> Iterator[Iterator[object]]:
+        """Divide the records into runs. `read` may change before each, so that a key function is timed."""
+        if self._calls is None:
+            yield records
+            return
+        for call, run in self._calls.runs(records):
+            self.read = call
+            yield run
 
     def prepare(self, records: Iterator[object]) -> Iterator[object]:
         """Return the records. If the key has expressions, these are evaluated for a chunk of copies at a time."""
@@ -197,11 +210,11 @@ class KeyReader:
         return values[0]
 
 
-def _prepared(key: Key) -> Callable[[object], object]:
-    function = prepare_callable(key.function)
+def _prepared(key: Key) -> UserFunction:
+    function = prepare_callable(key.function, "key")
     if function.setup is not None or function.close is not None:
         raise Fatal(f"{key.method}: a key function cannot have setup() or close(); compute the key with map() first")
-    return function.call
+    return function
 
 
 def _ask_to_recover(record: object) -> object:

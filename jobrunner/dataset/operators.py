@@ -12,7 +12,8 @@ import inspect
 import struct
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from itertools import chain, count, islice, repeat
+from functools import partial
+from itertools import chain, count, islice, repeat, starmap
 from operator import itemgetter
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
@@ -29,7 +30,14 @@ from jobrunner.formats.values.fields import as_row
 from jobrunner.functions.context import task
 from jobrunner.functions.decorators import Gives, Takes
 from jobrunner.functions.rate_limit import CallLimits
-from jobrunner.functions.user_function import AWAIT_IT, UserFunction, items_of, prepare_callable, with_limits
+from jobrunner.functions.user_function import (
+    AWAIT_IT,
+    TimedCalls,
+    UserFunction,
+    items_of,
+    prepare_callable,
+    with_limits,
+)
 from jobrunner.runtime.user_code import ProgressMeter, RecordCursor, next_step
 from jobrunner.spec.error_policy import ErrorPolicy
 
@@ -54,6 +62,7 @@ class Operator(msgspec.Struct, frozen=True):
     takes: ClassVar[Takes] = "records"
     gives: ClassVar[Gives] = "records"
     only_filters: ClassVar[bool] = False  # It gives some of its records, unchanged.
+    stops_early: ClassVar[bool] = False  # It reads only the first items of each task.
     has_headers: ClassVar[bool] = False  # See `functions.decorators.takes_headers`.
 
     def run(self, items: Iterator[Any]) -> Iterator[object]:
@@ -111,6 +120,10 @@ class Fused(msgspec.Struct, frozen=True):
     @property
     def __jobrunner_headers__(self) -> bool:
         return self.operators[0].has_headers
+
+    @property
+    def __jobrunner_stops_early__(self) -> bool:
+        return any(operator.stops_early for operator in self.operators)
 
     @property
     def __jobrunner_functions__(self) -> tuple[object, ...]:
@@ -270,13 +283,17 @@ class Apply(Operator, frozen=True):
         return (self.policy,)
 
     def start(self, items: Iterator[Any], closings: list[Iterator[object]]) -> Iterator[object]:
-        function = with_limits(prepare_callable(self.function), self.limits)
+        function = with_limits(prepare_callable(self.function, self.method), self.limits)
+        calls = TimedCalls(function.call, function.label, gives_many=self.may_yield)
         if function.is_async:
             results = self._apply_async(function, items)
         elif self.policy is not None:
-            results = self._apply_guarded(function.call, items, self.policy)
+            guarded = partial(self._apply_guarded, policy=self.policy)
+            results = chain.from_iterable(starmap(guarded, calls.runs(items)))
+        elif self.takes == "batches":
+            results = self.apply(calls.call, items)
         else:
-            results = self.apply(function.call, items)
+            results = chain.from_iterable(starmap(self.apply, calls.runs(items)))
         if self.may_yield:  # The next operator may hold its results, so that the task writes none.
             results = ProgressMeter(task().progress).watch(results)
         if function.setup is None and function.close is None:
@@ -454,7 +471,7 @@ class MapBatches(Apply, frozen=True):
     def several(self, result: object) -> Iterable["pa.RecordBatch"]:
         from jobrunner.dataset.tables.frames import batches_in
 
-        if type(result) is GeneratorType:
+        if isinstance(result, GeneratorType | chain):  # A timed generator is a chain.
             return chain.from_iterable(map(self.several, result))
         if result is None:
             return ()
@@ -503,6 +520,8 @@ class Head(Operator, frozen=True):
     """The first `count` records."""
 
     count: int
+
+    stops_early = True
 
     def run(self, items: Iterator[object]) -> Iterator[object]:
         return islice(items, self.count)

@@ -187,7 +187,8 @@ class Runs:
         if self._last is None:
             return Explanation("\n".join(_stage_lines(writing_job(resolve(self._node), "arrow"), None)))
         compiled, result = self._last
-        return Explanation("\n".join([f"job {result.id}", *_stage_lines(compiled, result)]))
+        advice = [f"advice: {one}" for one in result.status.advice]
+        return Explanation("\n".join([f"job {result.id}", *_stage_lines(compiled, result), *advice]))
 
 
 def _is_scan(node: Limit) -> bool:
@@ -249,6 +250,7 @@ def _stage_lines(compiled: Compiled, result: JobResult | None) -> Iterator[str]:
         if result is not None:
             status = statuses[stage.name]
             yield f"    {_counted(status.tasks, 'task')}; {status.describe_totals()}"
+            yield from (f"    {function}" for function in status.functions)
         elif stage.sources and not notes and (files := local_files(stage.sources[0])):
             size = sum(max(0, file.bytes) for file in files)
             yield f"    reads {size} bytes in {_counted(len(files), 'file')}"

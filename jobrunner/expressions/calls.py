@@ -2,7 +2,7 @@
 
 import inspect
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import islice, repeat, starmap
@@ -15,29 +15,28 @@ from jobrunner.expressions.errors import NoResult
 from jobrunner.formats.values.object_reuse import copy_if_mutable
 from jobrunner.formats.values.rows import column_of
 from jobrunner.functions.context import OutsideTask, task
-from jobrunner.functions.user_function import AWAIT_IT
+from jobrunner.functions.timing import FunctionTimer
+from jobrunner.functions.user_function import AWAIT_IT, UserFunction
 
 _RUN_CALLS_MAX = 64  # Between two reports of progress.
 _RUN_S = 0.001  # A longer run of calls is followed by single calls.
 
 
-def call_for_rows(
-    function: Callable[..., object], columns: Sequence[pa.Array], length: int, kind: pa.DataType
-) -> pa.Array:
+def call_for_rows(function: UserFunction, columns: Sequence[pa.Array], length: int, kind: pa.DataType) -> pa.Array:
     """Call a function with the values of each row, and return the results as `kind`.
 
     Raises NoResult, whose `__cause__` is the function's exception if it has raised one.
     """
     arguments = [locating(python_values, repeated(column, length)) for column in columns]
     if arguments:
-        calls: Iterator[object] = map(function, *arguments)
+        calls: Iterator[object] = map(function.call, *arguments)
     else:
-        calls = starmap(function, repeat((), length))
+        calls = starmap(function.call, repeat((), length))
     if kind.num_fields or isinstance(kind, pa.BaseExtensionType):  # The function may return one list again and again.
         calls = map(copy_if_mutable, calls)
     results: list[object] = []
     try:
-        _collect(calls, results, length)
+        FunctionTimer(function.label).call(_collect, calls, results, length)
     except Exception as error:
         raise NoResult(len(results), f"the function raised {type(error).__name__}: {error}") from error
     try:

@@ -24,7 +24,7 @@ from jobrunner.expressions.errors import ExpressionError, Mismatch, NoResult, Ro
 from jobrunner.expressions.exact import Computed, Operand, as_array
 from jobrunner.expressions.tree import ARITHMETIC, COMPARISONS, Apply, Call, Column, Expression, Literal
 from jobrunner.functions.context import OutsideTask, refute, suspect
-from jobrunner.functions.user_function import prepare_callable
+from jobrunner.functions.user_function import UserFunction, prepare_callable
 
 __all__ = ["Evaluator", "ExpressionError", "RowError", "result_type", "to_float64"]
 
@@ -135,7 +135,7 @@ class Evaluator:
         self._uses: Counter[int] = Counter()
         self._constants: dict[str, pa.Array] = {}
         self._members: dict[tuple[int, pa.DataType], comparisons.Members] = {}
-        self._functions: dict[int, Callable[..., object]] = {}
+        self._functions: dict[int, UserFunction] = {}
         self._uses.update([self._number(expression) for expression in self._expressions])
 
     def _number(self, node: Expression) -> int:
@@ -245,7 +245,7 @@ class Evaluator:
         if not rows.length:
             return pa.nulls(0, call.options["type"])
         if id(call) not in self._functions:
-            self._functions[id(call)] = prepare_callable(call.function).call
+            self._functions[id(call)] = prepare_callable(call.function, "apply")
         return call_for_rows(self._functions[id(call)], arrays, rows.length, call.options["type"])
 
     def _is_in(self, call: Call, array: pa.Array) -> pa.Array:

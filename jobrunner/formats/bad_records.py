@@ -138,9 +138,9 @@ class _KeptRecordWriter(RowWriter):
 def _describe_position(position: RecordPosition | None) -> str:
     if not position:
         return "a record without a source file"
-    if position.offset < 0:
+    if not position.place:
         return f"a record of {shown_url(position.url)}"
-    return f"the record at {shown_url(position.url)}, byte {position.offset}"
+    return f"the record at {shown_url(position.url)}, {position.place}"
 
 
 def _encode_record(record: object) -> tuple[bytes, bool]:
@@ -164,6 +164,9 @@ def _serializable(value: object) -> object:
 
 def _as_json(kept: _KeptRecord, line: int | None) -> str:
     offset = kept.position.offset
+    if kept.position.row is not None:  # Its offset is only that of its row group.
+        offset = -1
+        line = kept.position.row
     entry = {
         "function": kept.function or None,
         "file": escape_surrogates(shown_url(kept.position.url)) or None,

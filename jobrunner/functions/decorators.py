@@ -120,6 +120,11 @@ def error_policies(function: object) -> "tuple[ErrorPolicy, ...]":
     return getattr(function, "__jobrunner_policies__", ())
 
 
+def stops_early(function: object) -> bool:
+    """Return whether a stage's function ends each task after its first results, as for a dataset's `limit`."""
+    return getattr(function, "__jobrunner_stops_early__", False) is True
+
+
 def takes_headers(reduce: object) -> bool:
     """Return whether the values of the key None go to every task of this reduce function, where they arrive first."""
     return getattr(reduce, "__jobrunner_headers__", False) is True

@@ -21,7 +21,7 @@ from functools import lru_cache, partial
 from itertools import accumulate, chain, dropwhile, filterfalse, groupby, pairwise, starmap, takewhile
 from operator import index
 from types import CodeType, GeneratorType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
@@ -39,9 +39,13 @@ from jobrunner.functions.decorators import (
 from jobrunner.functions.rate_limit import CallLimits
 from jobrunner.functions.reducers import BuiltinReducer, Count
 from jobrunner.functions.slot_state import slot_state
+from jobrunner.functions.timing import FunctionTimer
+from jobrunner.spec.notes import FUNCTION_CHARS_MAX, FunctionLabel
 
 if TYPE_CHECKING:
     from jobrunner.graph.stages import StageFunctions
+
+Item = TypeVar("Item")
 
 _PLAIN = frozenset({list, set, frozenset, zip, chain, type({}.items())})  # These need no validation.
 _TEXTS = (str, bytes, bytearray, memoryview)
@@ -76,6 +80,7 @@ class UserFunction(msgspec.Struct, frozen=True):
     counted: bool = False
     is_async: bool = False  # `call` returns a coroutine or an async generator. See runtime/async_calls.py.
     limits: CallLimits = CallLimits()  # Of an async function. Any other `call` waits for the rate limit itself.
+    label: FunctionLabel | None = None  # The name under which its time is reported. None for jobrunner's own functions.
 
     def opening(self) -> Iterable[Any]:
         """Run setup() and return its pairs or tables. Raises BadResult."""
@@ -97,9 +102,8 @@ class UserFunction(msgspec.Struct, frozen=True):
         yield body
         yield self.closing()
 
-    def results(self, records: Iterable[object]) -> Iterator[Iterable[Any]]:
-        """Call the function on each record and yield its results, skipping None. Raises BadResult."""
-        call = self.call
+    def results(self, call: Callable[[object], Any], records: Iterable[object]) -> Iterator[Iterable[Any]]:
+        """Apply `call` or its timed form to each record, and yield the results, skipping None. Raises BadResult."""
         checked = None  # The code of a generator that is known to have no return value.
         for record in records:  # map() would mistake a StopIteration from user code for the end.
             result = call(record)
@@ -122,6 +126,56 @@ class UserFunction(msgspec.Struct, frozen=True):
         if self.gives == "tables":
             return _tables(result, part)
         return items_of(result, part, counted=self.counted)
+
+
+class TimedCalls:
+    """One stream of calls of a function, whose time is reported under `label`.
+
+    If the function `gives_many`, the caller iterates over each result, which may run the function's code too.
+    """
+
+    def __init__(
+        self, call: Callable[..., Any], label: FunctionLabel | None, *, gives_many: bool, is_setup: bool = False
+    ) -> None:
+        self._call = call
+        self._is_reported = label is not None
+        self._gives_many = gives_many
+        self._timer = FunctionTimer(label, is_setup=is_setup)
+
+    def call(self, *arguments: object) -> Any:
+        """Make one call, and measure it."""
+        if not self._is_reported:
+            return self._call(*arguments)
+        result = self._timer.call(self._call, *arguments)
+        if not self._gives_many:
+            return result
+        if type(result) is GeneratorType and _only_yields(result.gi_code):
+            return self._timer.items(result)
+        if type(result) is GeneratorType:
+            return self._with_returned(result)
+        if isinstance(result, _CALLING):
+            return self._timer.items(_until_exhausted(result))
+        return result
+
+    def _with_returned(self, generator: Generator[object, None, object]) -> Generator[object, None, object]:
+        returned = []
+
+        def items() -> Iterator[object]:
+            returned.append((yield from generator))
+
+        yield from self._timer.items(items())
+        return returned.pop()
+
+    def runs(self, items: Iterable[Item]) -> Iterator[tuple[Callable[..., Any], Iterator[Item]]]:
+        """Divide the arguments of many calls into runs, and yield each with the plain or the timed function."""
+        if not self._is_reported:
+            yield self._call, iter(items)
+            return
+        for is_sample, run in self._timer.runs(items):
+            if is_sample:
+                yield self.call, run
+            else:
+                yield self._call, run
 
 
 def items_of(result: Any, part: str = "", *, counted: bool = False) -> Iterable[Any]:
@@ -257,28 +311,31 @@ def reducer_number(result: Any, key: object, reducers: int) -> int:
     )
 
 
-def prepare_function(function: Any, *, counted: bool = False) -> UserFunction:
+def prepare_function(function: Any, role: str, *, counted: bool = False) -> UserFunction:
     """Prepare a function for an attempt: instantiate a class, copy a callable object, or use a function as is.
 
-    This runs user code.
+    This runs user code. `role` is the argument or method that took the function, such as "reduce" or "filter".
     """
     if inspect.isroutine(function):
-        return _prepare_routine(function, counted)
+        return _prepare_routine(function, role, counted)
     call: Callable[[Callable[[], Any]], Any] = _call_and_await
     if is_async(function):  # An async class may open connections anywhere, which needs a running event loop.
         call = slot_state().call_in_loop
+    label = _label(function, role)
+    set_up = partial(FunctionTimer(label, is_setup=True).call, call)
     if isinstance(function, type):
-        instance = call(function)
+        instance = set_up(function)
     else:
-        instance = call(partial(copy.deepcopy, function))
+        instance = set_up(partial(copy.deepcopy, function))
     if has_slot_setup(instance):
-        slot_state().set_up(function, instance, lambda method: _check_slot_setup(call(method), function))
+        slot_state().set_up(function, instance, lambda method: _check_slot_setup(set_up(method), function))
 
     def hook(name: str) -> Callable[[], Any] | None:
         found = getattr(instance, name, None)
         if found is None:
             return None
-        return partial(call, found)
+        gives_many = gives_of(instance) != "tables"
+        return TimedCalls(partial(call, found), label, gives_many=gives_many, is_setup=name == "setup").call
 
     method = getattr(type(instance), "__call__", None)  # noqa: B004 - inspected, not called
     per_record = instance
@@ -295,7 +352,21 @@ def prepare_function(function: Any, *, counted: bool = False) -> UserFunction:
         is_async=is_async(instance),
         takes=takes_of(instance),
         gives=gives_of(instance),
+        label=label,
     )
+
+
+def _label(function: object, role: str) -> FunctionLabel | None:
+    """Return a label with a name such as "parse (job.py:4)", or None for one of jobrunner's own functions."""
+    while isinstance(function, partial):
+        function = function.func
+    if str(getattr(function, "__module__", "")).startswith("jobrunner."):
+        return None
+    _, bracket, place = function_name(function).partition(" (")
+    name = f"{short_name(function)}{bracket}{place}"[:FUNCTION_CHARS_MAX]
+    if not name.isprintable():  # A file name may be in any encoding.
+        name = ascii(name)[1:-1]
+    return FunctionLabel(role, name, is_async=is_async(function), has_slot_setup=has_slot_setup(function))
 
 
 def short_name(function: object) -> str:
@@ -306,11 +377,11 @@ def short_name(function: object) -> str:
     return qualified_name.rpartition(".")[2].strip("<>")
 
 
-def prepare_callable(function: object) -> UserFunction:
+def prepare_callable(function: object, role: str) -> UserFunction:
     """Prepare a function for a task. A class without a `__call__` method, such as `int`, is itself the function."""
     if isinstance(function, type) and not any("__call__" in vars(base) for base in function.__mro__):
-        return UserFunction(function_name(function), function)
-    return prepare_function(function)
+        return UserFunction(function_name(function), function, label=_label(function, role))
+    return prepare_function(function, role)
 
 
 def _call_and_await(method: Callable[[], Any]) -> Any:
@@ -329,6 +400,9 @@ def with_limits(function: UserFunction, limits: CallLimits | None) -> UserFuncti
     """Return a prepared function that is subject to `limits`."""
     if limits is None:
         return function
+    if function.label and limits.rate and (function.is_async or not limits.is_async_only):
+        label = msgspec.structs.replace(function.label, is_rate_limited=True)
+        function = msgspec.structs.replace(function, label=label)
     if function.is_async:
         return msgspec.structs.replace(function, limits=limits)
     if not limits.rate or limits.is_async_only:
@@ -350,7 +424,7 @@ def with_limits(function: UserFunction, limits: CallLimits | None) -> UserFuncti
 
 
 @lru_cache(maxsize=16)
-def _prepare_routine(function: Any, counted: bool) -> UserFunction:
+def _prepare_routine(function: Any, role: str, counted: bool) -> UserFunction:
     """Prepare a plain function. Cached, because inspection is slow relative to a short attempt."""
     return UserFunction(
         name=function_name(function),
@@ -361,6 +435,7 @@ def _prepare_routine(function: Any, counted: bool) -> UserFunction:
         is_async=is_async(function),
         takes=takes_of(function),
         gives=gives_of(function),
+        label=_label(function, role),
     )
 
 
@@ -378,7 +453,7 @@ def combiner_of(stage: "StageFunctions") -> Any:
 
 def prepare_map(stage: "StageFunctions") -> UserFunction:
     """Prepare a stage's map function. It may emit bare keys if they are only counted."""
-    function = prepare_function(stage.map, counted=isinstance(combiner_of(stage), Count))
+    function = prepare_function(stage.map, "map", counted=isinstance(combiner_of(stage), Count))
     return with_limits(function, stage.limits)
 
 

@@ -30,6 +30,7 @@ from jobrunner.ids import AttemptId, StageName
 from jobrunner.planner.build import BuiltJob
 from jobrunner.planner.plan import JobPlan
 from jobrunner.planner.request import JobRequest
+from jobrunner.protocol.advice import advise
 from jobrunner.protocol.client import JobError, JobState, OutputTotals
 from jobrunner.protocol.run_report import RunOutcome, RunReport
 from jobrunner.protocol.status import JobStatus, base_job_status, base_stage_status
@@ -241,8 +242,10 @@ def _publish(committer: OutputCommitter, local: LocalJob, plan: JobPlan) -> RunR
 def _status(built: BuiltJob, local: LocalJob, end: RunReport | JobError) -> JobStatus:
     submit = built.submit
     stages = [base_stage_status(submit, spec, local.tally, done=local.done[spec.name]) for spec in submit.stages]
+    status = base_job_status(submit, local.tally, JobState.COMMITTED, stages)
     status = msgspec.structs.replace(
-        base_job_status(submit, local.tally, JobState.COMMITTED, stages),
+        status,
+        advice=advise(status),
         finished_at=rfc3339(time.time_ns() // 1_000_000),
         cleaned_up=True,
     )

@@ -19,7 +19,6 @@ class Started(msgspec.Struct, frozen=True):
     """A job whose tasks are about to run."""
 
     request: "JobRequest"
-    slots: Callable[[], int]  # Of the cluster. It may send a request to the masters.
     cluster: "JobCluster | None" = None  # Set if the cluster was started for this job.
 
 

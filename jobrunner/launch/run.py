@@ -153,7 +153,7 @@ def _run_on_cluster(client: "Client", launch: Launch, progress: Progress) -> Out
 
     request = launch.load_job()
     handle = submit(client, request)
-    with progress(Started(request, client.slots)) as on_status:
+    with progress(Started(request)) as on_status:
         outcome = follow_on_cluster(handle, on_status, cluster_options=client.connection.options)
     return msgspec.structs.replace(outcome, output_format=request.graph.output_format)
 
@@ -165,7 +165,7 @@ def _run_inline(launch: Launch, progress: Progress) -> Outcome:
     settings = launch.load_settings()
     request = launch.load_job()
     slots = default_slots(settings, slots=launch.options.get("slots"))
-    with _signals_as_interrupts(launch), progress(Started(request, lambda: slots)):
+    with _signals_as_interrupts(launch), progress(Started(request)):
         status = run_in_process(request, settings, slots=slots)
     return Outcome(status, output_format=request.graph.output_format)
 
@@ -177,7 +177,7 @@ def _run_on_ray(launch: Launch, progress: Progress) -> Outcome:
     request = launch.load_job()
     with _signals_as_interrupts(launch), ExitStack() as stack:
         cluster, built = prepare_on_ray(stack, request, settings, launch.options)
-        with progress(Started(request, lambda: cluster.slots, cluster)) as on_status:
+        with progress(Started(request, cluster)) as on_status:
             return run_built(cluster, built, on_status)
 
 
@@ -203,7 +203,7 @@ def _run_embedded(launch: Launch, options: LaunchOptions, progress: Progress) ->
         from jobrunner.launch.own_cluster import prepare_embedded, run_built
 
         built = prepare_embedded(cluster, request, settings, workers=workers, slots=slots)
-        with progress(Started(request, lambda: slots * workers, cluster)) as on_status:
+        with progress(Started(request, cluster)) as on_status:
             return run_built(cluster, built, on_status)
 
 

@@ -41,7 +41,7 @@ def webhook_body(notification: Notification, status: JobStatus, ui_url: str) -> 
     if ui_url:
         url = f"{ui_url.rstrip('/')}/?job={notification.job}"
     brief = msgspec.structs.replace(
-        status, counters={}, phases={}, notes=JobNotes(), skew=None, error=_short(status.error)
+        status, counters={}, phases={}, notes=JobNotes(), skew=None, advice=(), error=_short(status.error)
     )
     webhook = Webhook(
         type=f"job.{notification.event}",

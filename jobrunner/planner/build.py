@@ -21,6 +21,7 @@ from jobrunner.ids import Hash, StageName
 from jobrunner.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan, blob_hash, encode_plan, group_inputs
 from jobrunner.planner.request import JobRequest
 from jobrunner.planner.splits import Division, Split
+from jobrunner.planner.workloads import workloads_of
 from jobrunner.protocol.client import Edge, EdgeKind, HostRules, Keeping, LargeBlob, StageSpec, SubmitJob, check_graph
 from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.secret_masking import mask_params
@@ -487,6 +488,7 @@ def build_job(
     not_promised = tuple(plan.output.not_promised)
     if request.limit:
         not_promised += (limit_note(request.limit),)
+    fills_slots = options["mappers"] or all(workload.fills_slots for workload in workloads_of(request.graph))
     submit = SubmitJob(
         job=plan.job,
         name=plan.name,
@@ -511,6 +513,7 @@ def build_job(
         keeps=_keeps(plan),
         key=request.key,
         labels={StageName(stage.name): _shortened(stage.label) for stage in request.graph.stages},
+        is_split_by_size=not fills_slots,
         queue=options["queue"] or DEFAULT_QUEUE,
         priority=Priority(options["priority"]),
         slots_max=options["slots_max"] or 0,

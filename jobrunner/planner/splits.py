@@ -3,7 +3,8 @@
 How many tasks an input gets:
 
     `mappers` is given                          that many tasks, shared by the inputs
-    items, Files(), or an expensive function    a multiple of the slots, however small the input
+    a class with `setup_slot()`                 ten for each slot, so that a kill loses a tenth of the work
+    items, Files(), or an async function        a multiple of the slots, however small the input
     a dataset's Parquet files                   a multiple of the slots, if each task still gets enough to read
     otherwise                                   one task for each `input.split_bytes`
 
@@ -41,6 +42,9 @@ _CUT_SHARE = 4  # If the number of tasks is given, a file of less than 1/4 of a 
 _TINY_FILE_BYTES = 1 << 20  # Reading all of such a file takes less time than starting a task.
 _SPLIT_FACTOR_MAX = 4  # Splits grow to at most this multiple of input.split_bytes.
 _SPLITS_PER_SLOT = 4  # Minimum, so that the last split is a small fraction of the job's run time.
+_SMALL_SPLITS_PER_SLOT = 10  # A kill loses the running task of each slot, which is this fraction of its work.
+_SMALL_SPLITS_MAX = 1_000  # Each may write a file, so a large cluster gets fewer for each slot.
+_SMALL_SPLIT_BYTES_MIN = 32  # Smaller ones would often have no record.
 _SCAN_BYTES_MIN = 4 << 20  # A scan is not spread over the slots in smaller splits than this.
 _FILES_UNLIMITED = 1 << 30
 _RANGES_MAX = {"gzip": 64, "xz": 16, "bz2": 16}  # With n ranges, a file is decompressed about n / 2 times.
@@ -55,9 +59,10 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
 
     format: InputFormat
     fills_slots: bool = False  # The size of the input says little about the work.
+    prefers_small_splits: bool = False  # Repeating a task costs much more than starting one.
     prefers_large_splits: bool = False
     takes_split: bool = False  # The function may rely on seeing a compressed or small file whole.
-    takes_blocks: bool = False
+    may_share_records: bool = True  # Several tasks may divide the records of a small file.
     scan: ScanWork | None = None
 
 
@@ -70,13 +75,20 @@ class SplitRequest(msgspec.Struct, frozen=True, kw_only=True):
     mappers: int | None = None
     slots_max: int | None = None
 
-    def wanted_tasks(self, source: int) -> int:
-        """Return the number of tasks for an input before its size is known, or 0 if `split_bytes` decides."""
+    def wanted_tasks(self, source: int, size: int | None = None) -> int:
+        """Return the least number of tasks for an input of `size` bytes, or 0 if `split_bytes` decides."""
         if self.mappers:
             return _divide_up(self.mappers, len(self.workloads))
-        if not self.workloads[source].fills_slots:
+        workload = self.workloads[source]
+        if not workload.fills_slots:
             return 0
-        return self._usable_slots()
+        slots = self.usable_slots()
+        if not workload.prefers_small_splits:
+            return slots
+        tasks_max = _SMALL_SPLITS_MAX
+        if size is not None:
+            tasks_max = min(tasks_max, size // _SMALL_SPLIT_BYTES_MIN)
+        return slots * max(1, min(_SMALL_SPLITS_PER_SLOT, tasks_max // slots))
 
     def scan_tasks(self, size: int, work: ScanWork) -> int:
         """Return the number of tasks for a dataset's scan of `size` bytes, or 0 if the user has set `split_bytes`."""
@@ -87,10 +99,10 @@ class SplitRequest(msgspec.Struct, frozen=True, kw_only=True):
         tasks_max = max(1, min(work.groups, size // _SCAN_BYTES_MIN))
         if tasks >= tasks_max:
             return tasks_max
-        slots = self._usable_slots()
+        slots = self.usable_slots()
         return min(tasks_max, _divide_up(tasks, slots) * slots)
 
-    def _usable_slots(self) -> int:
+    def usable_slots(self) -> int:
         slots = self.slots()
         return max(1, min(slots, self.slots_max or slots))
 
@@ -204,7 +216,7 @@ def _task_counts(by_source: Sequence[Sequence[InputFile]], request: SplitRequest
 
     counts = [0] * len(by_source)
     for source, size in sizes.items():
-        wanted = request.wanted_tasks(source)
+        wanted = request.wanted_tasks(source, size)
         if request.mappers and total_bytes:
             counts[source] = max(1, round((request.mappers - other_tasks) * size / total_bytes))
         elif request.mappers:
@@ -212,7 +224,8 @@ def _task_counts(by_source: Sequence[Sequence[InputFile]], request: SplitRequest
         elif wanted:
             for_bytes = _divide_up(size, request.section.split_bytes)
             for_files = _divide_up(len(by_source[source]), request.section.split_files_max)
-            counts[source] = _divide_up(max(for_bytes, for_files, 1), wanted) * wanted
+            slots = request.usable_slots()
+            counts[source] = _divide_up(max(for_bytes, for_files, wanted), slots) * slots
     return counts
 
 
@@ -252,12 +265,11 @@ class _Cutter:
         # Only files above `split_bytes` are certain to be examined, so only those may be cut.
         whole_bytes_max = task_bytes // _CUT_SHARE
         whole = self._probe.whole_files(files, format, replace(context, split_bytes=whole_bytes_max))
-        may_share_records = not (workload.takes_split or workload.takes_blocks)
         marked = list(files)
         for position, file in enumerate(files):
             if file.bytes <= whole_bytes_max:
                 whole.add(position)
-            elif may_share_records and _is_small(file, format, is_whole=position in whole):
+            elif workload.may_share_records and _is_small(file, format, is_whole=position in whole):
                 # Dividing by records is more even than by bytes, and works for every format.
                 marked[position] = replace(file, by_records=True, ranges=0, text_bytes=0)
                 whole.discard(position)

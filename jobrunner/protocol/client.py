@@ -223,6 +223,7 @@ class SubmitJob(Message, frozen=True):
     key: JobKey | None = None
     report: RunReport | None = None  # Set for a run with nothing to do. It has no stages, and is only recorded.
     max_error_rate: float | None = None  # The job fails if a larger share of a function's records have failed.
+    is_split_by_size: bool = False  # The size of an input has decided its number of tasks. For advice only.
 
     @property
     def blobs(self) -> tuple[Hash, ...]:

@@ -204,7 +204,7 @@ class JobOptions(TypedDict, total=False):
         Option(
             integer(1, 1_000_000),
             "Approximate number of map tasks.",
-            shown_default="by input size; all slots for items, Files(), async maps and setup_slot()",
+            shown_default="by input size; all slots for items, Files() and async maps; 10 per slot for setup_slot()",
         ),
     ]
     reducers: Annotated[int | None, Option(integer(0), "Number of output files.", shown_default="one per slot")]

@@ -9,6 +9,7 @@ structs, so their docstrings are user documentation. The status of locks is in l
 """
 
 from collections.abc import Sequence
+from typing import Literal
 
 import msgspec
 
@@ -27,6 +28,7 @@ from jobrunner.protocol.values import (
     WorkerLoad,
 )
 from jobrunner.spec.job_key import text_of
+from jobrunner.spec.notes import FunctionTime
 from jobrunner.system.clock import rfc3339
 
 
@@ -56,6 +58,36 @@ class Quartiles(Value, frozen=True):
     p75: float
 
 
+class FunctionSeconds(Value, frozen=True):
+    """The time that the finished tasks of a stage have spent in one of the user's functions.
+
+    `role` is the argument or method that takes it, such as "map", "combine", "filter", "apply" or "key". `seconds` is
+    elapsed time, without the functions before and after it. For fast calls it is estimated from a sample, and for an
+    async function it is the time that tasks waited for results. It includes waiting for a rate limit.
+    `setup_seconds` is the time in `__init__`, `setup_slot` and `setup`. Reused tasks add no time.
+    """
+
+    role: str
+    name: str
+    seconds: float
+    setup_seconds: float = 0.0
+    is_async: bool = False
+    is_rate_limited: bool = False
+    has_slot_setup: bool = False
+
+    @classmethod
+    def of(cls, time: FunctionTime) -> "FunctionSeconds":
+        return cls(**msgspec.structs.asdict(time.label), seconds=time.us / 1e6, setup_seconds=time.setup_us / 1e6)
+
+    def __str__(self) -> str:
+        text = f"{self.seconds:.2f} s in {self.role} {self.name}"
+        if self.is_async:
+            text += ", waiting for its calls"
+        if round(self.setup_seconds, 2):
+            text += f"; {self.setup_seconds:.2f} s in its setup"
+        return text
+
+
 class StageStatus(Value, frozen=True):
     """All map tasks, or all reduce tasks, of one step of a job.
 
@@ -67,7 +99,7 @@ class StageStatus(Value, frozen=True):
 
     `label` names the user's functions in the stage. `rows` and `bytes` total what its finished tasks have written,
     after combining, and `input_rows` and `input_bytes` what they have read of the job's input. All five are null in job
-    lists.
+    lists. `functions` has the time in each of those functions, the slowest first, and is empty in lists.
     """
 
     name: StageName
@@ -86,6 +118,7 @@ class StageStatus(Value, frozen=True):
     bytes: int | None = None
     input_rows: int | None = None
     input_bytes: int | None = None
+    functions: tuple[FunctionSeconds, ...] = ()
 
     def describe_totals(self) -> str:
         """Describe what the finished tasks have read of the job's input, and what they have written."""
@@ -104,6 +137,7 @@ def _describe_size(rows: int | None, size: int | None) -> str:
 def base_stage_status(submit: SubmitJob, spec: StageSpec, tally: JobTally, *, done: int) -> StageStatus:
     """Return the status of a stage without what only the masters know, which is everything about attempts."""
     totals = tally.of_stage(spec.name)
+    slowest_first = sorted(totals.functions.values(), key=lambda time: -(time.us + time.setup_us))
     return StageStatus(
         name=spec.name,
         kind=spec.kind,
@@ -120,6 +154,7 @@ def base_stage_status(submit: SubmitJob, spec: StageSpec, tally: JobTally, *, do
         bytes=totals.bytes,
         input_rows=totals.input_rows,
         input_bytes=totals.input_bytes,
+        functions=tuple(map(FunctionSeconds.of, slowest_first)),
     )
 
 
@@ -136,14 +171,14 @@ class ShownPartition(Value, frozen=True):
 
 
 class HeavyKey(Value, frozen=True):
-    """A very frequent key. `rows` is approximate."""
+    """A key with at least 100 rows and 1% of the shuffled rows. `rows` is approximate."""
 
     key: str
     rows: int
 
 
 class JobSkew(Value, frozen=True):
-    """The largest partitions and keys, in descending order.
+    """The largest partitions and keys of the reduce stage `stage`, in descending order.
 
     Sizes are lower bounds, because attempts do not report their small partitions.
     """
@@ -151,6 +186,27 @@ class JobSkew(Value, frozen=True):
     median_bytes: int
     partitions: list[ShownPartition]
     keys: list[HeavyKey]
+    stage: str = ""
+
+
+class Advice(Value, frozen=True):
+    """One reason why a job is slow, and what to do about it. `finding` and `remedy` are sentences for people.
+
+    `command` completes the remedy, or is null. `worker` is the id of the worker that the finding is about, and `span_s`
+    its period, in seconds since the submission.
+    """
+
+    kind: Literal[
+        "slow_function", "skew", "slow_fetch", "idle_slots", "tiny_tasks", "slow_worker", "repeated_work", "pause"
+    ]
+    finding: str
+    remedy: str
+    command: str | None = None
+    worker: int | None = None
+    span_s: tuple[float, float] | None = None
+
+    def __str__(self) -> str:
+        return f"{self.finding} {self.remedy} {self.command or ''}".rstrip()
 
 
 class TaskResources(Value, frozen=True):
@@ -207,7 +263,7 @@ class ExcludedWorker(Value, frozen=True):
 
 
 class JobStatus(Message, frozen=True):
-    """A job. `version` increases with every change. In lists, `skew` is null and `excluded` is empty.
+    """A job. `version` increases with every change. In lists, `skew` is null; `excluded` and `advice` are empty.
 
     `waiting_for` is null once the job has ended, and `waiting_since` while it makes progress. `waiting_behind` names
     the holder of what it waits for, and `ahead` lists up to three jobs that occupy the slots that it waits for.
@@ -216,7 +272,8 @@ class JobStatus(Message, frozen=True):
     `phases` is keyed by task kind, then by phase. `sources` lists the first inputs. `lock` is null without an external
     lock. `excluded` lists workers that cannot run some of its tasks. `warnings` lists guarantees that the output store
     lacks, and cleanup that could not be done. `cleaned_up` is true once all its temporary files are deleted.
-    `undelivered` lists the sinks that have yet to receive a notification about it.
+    `undelivered` lists the sinks that have yet to receive a notification about it. `advice` has up to three reasons
+    why it is slow.
 
     `job_id` is the key that makes the job safe to repeat, if it has one. `report` is null unless the state is
     "committed", which is also the state of a run that had nothing to do.
@@ -256,6 +313,7 @@ class JobStatus(Message, frozen=True):
     undelivered: tuple[str, ...] = ()
     job_id: str | None = None
     report: RunReport | None = None
+    advice: tuple[Advice, ...] = ()
 
     @property
     def commit_lacks_lock(self) -> bool:

@@ -26,7 +26,7 @@ from jobrunner.spec.file_counts import (
     too_many_bad_records,
     too_many_failures,
 )
-from jobrunner.spec.notes import AttemptNotes, CallCounts, add_counts
+from jobrunner.spec.notes import AttemptNotes, CallCounts, FunctionTime, add_counts
 
 
 class PhaseTotals(Value, frozen=True):
@@ -66,6 +66,7 @@ class StageTally(msgspec.Struct, array_like=True):
     phase_bytes: dict[str, int] = {}
     suspected: dict[str, str] = {}  # As in AttemptNotes.
     refuted: dict[str, None] = {}  # An ordered set.
+    functions: dict[str, FunctionTime] = {}  # By role and name.
 
     def add(self, report: MapDone | OutputDone | BlockOffer) -> None:
         if isinstance(report, OutputDone):
@@ -79,6 +80,8 @@ class StageTally(msgspec.Struct, array_like=True):
         notes = report.notes
         add_counts(self.phase_us, notes.phase_us)
         add_counts(self.phase_bytes, notes.phase_bytes)
+        for function in notes.functions:
+            self._add_time(function)
         if notes.is_reused:
             self.reused += 1
         if notes.rerun_reason:
@@ -89,8 +92,15 @@ class StageTally(msgspec.Struct, array_like=True):
         for message in notes.refuted:
             self.refuted[message] = None
 
+    def _add_time(self, added: FunctionTime) -> None:
+        key = str(added.label)
+        if before := self.functions.get(key):
+            added = FunctionTime(added.label, us=before.us + added.us, setup_us=before.setup_us + added.setup_us)
+        self.functions[key] = added
+
     def count_names(self) -> int:
-        return len(self.reruns) + len(self.phase_us) + len(self.phase_bytes) + len(self.suspected) + len(self.refuted)
+        timings = len(self.phase_us) + len(self.phase_bytes) + len(self.functions)
+        return timings + len(self.reruns) + len(self.suspected) + len(self.refuted)
 
 
 class JobTally(msgspec.Struct, array_like=True):

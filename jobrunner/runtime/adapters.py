@@ -7,7 +7,8 @@ record or batch, in turn or concurrently. Adapters yield iterables of results, s
 iterators that run in C.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from itertools import chain
 from operator import length_hint
 from typing import Any, cast
@@ -18,7 +19,8 @@ from jobrunner.formats.textual.lines import BatchReader, count_lines
 from jobrunner.formats.values.object_reuse import copy_pair_if_mutable
 from jobrunner.functions.context import Task
 from jobrunner.functions.decorators import Takes
-from jobrunner.functions.user_function import UserFunction, items_of
+from jobrunner.functions.timing import as_input
+from jobrunner.functions.user_function import TimedCalls, UserFunction, items_of
 from jobrunner.runtime.guards import Guard, guard_for
 from jobrunner.runtime.inputs import MapInput, StepOutput
 from jobrunner.runtime.user_code import BatchPositions, ProgressMeter, RecordCursor, next_step
@@ -49,12 +51,12 @@ class InputReader:
     def read(self, takes: Takes) -> Iterable[object]:
         """Return the argument of a stage function."""
         if takes == "records":
-            return read_once(self.steps())
+            return read_once(as_input(self.steps()))
         if takes == "rows":
             return self._rows()
         if takes == "stored":
             return cast(StepOutput, self.input).stored
-        return self._batches(takes)
+        return as_input(self._batches(takes))
 
     def leave(self) -> None:
         """Clear the current record and restore `task.split`, which still describes the last chunk."""
@@ -125,9 +127,11 @@ def _parts(function: UserFunction, reader: InputReader, policy: ErrorPolicy | No
     if function.is_async:
         yield from _concurrently(function, reader, policy)
     elif function.whole:
-        yield watch(items_of(function.call(reader.read(function.takes)), counted=function.counted))
+        call = TimedCalls(function.call, function.label, gives_many=True).call
+        yield watch(items_of(call(reader.read(function.takes)), counted=function.counted))
     elif function.takes != "records":
-        yield from (function.items(function.call(batch)) for batch in reader.read(function.takes))
+        call = TimedCalls(function.call, function.label, gives_many=function.gives != "tables").call
+        yield from (function.items(call(batch)) for batch in reader.read(function.takes))
     elif policy is not None:
         yield from _each_guarded(function, reader, Guard(policy))
     else:
@@ -138,23 +142,27 @@ def _parts(function: UserFunction, reader: InputReader, policy: ErrorPolicy | No
 
 def _each_record(function: UserFunction, reader: InputReader) -> _Parts:
     watch = ProgressMeter(reader.task.progress).watch
-    for records in reader.steps():
-        is_slow = length_hint(records) == 1
-        if function.always_iterable:
-            pairs = chain.from_iterable(map(function.call, records))
-        else:
-            pairs = chain.from_iterable(function.results(records))
-        if is_slow:
-            yield watch(pairs)
-        else:
-            yield pairs
+    calls = TimedCalls(function.call, function.label, gives_many=True)
+    for step in reader.steps():
+        is_slow = length_hint(step) == 1
+        for call, records in calls.runs(step):
+            if function.always_iterable:
+                pairs = chain.from_iterable(map(call, records))
+            else:
+                pairs = chain.from_iterable(function.results(call, records))
+            if is_slow:
+                yield watch(pairs)
+            else:
+                yield pairs
 
 
 def _each_guarded(function: UserFunction, reader: InputReader, guard: Guard) -> _Parts:
-    def pairs_of(record: object) -> Iterable[Any]:
-        return map(copy_pair_if_mutable, function.items(function.call(record)))
+    def pairs_of(call: Callable[[object], object], record: object) -> Iterable[Any]:
+        return map(copy_pair_if_mutable, function.items(call(record)))
 
-    return guard.each(pairs_of, chain.from_iterable(reader.steps()))
+    calls = TimedCalls(function.call, function.label, gives_many=True)
+    for call, records in calls.runs(chain.from_iterable(reader.steps())):
+        yield from guard.each(partial(pairs_of, call), records)
 
 
 def _concurrently(function: UserFunction, reader: InputReader, policy: ErrorPolicy | None) -> _Parts:

@@ -26,6 +26,7 @@ from jobrunner.formats.values.object_reuse import is_large, own_copy
 from jobrunner.functions.context import PROGRESS_S, AsyncCall, SharedSplit, SplitInfo, current_call, task
 from jobrunner.functions.rate_limit import RateLimiter
 from jobrunner.functions.slot_state import slot_state
+from jobrunner.functions.timing import FunctionTimer
 from jobrunner.functions.user_function import UserFunction
 from jobrunner.runtime.guards import Guard
 from jobrunner.runtime.user_code import Mark, RecordCursor, blame_record
@@ -69,6 +70,7 @@ class AsyncCalls:
         blames: bool = False,
     ) -> None:
         self._function = function.call
+        self._timer = FunctionTimer(function.label)  # Calls overlap, so it measures how long they hold up the task.
         self._returned = returned
         self._yielded = yielded
         self._guard = guard
@@ -117,7 +119,7 @@ class AsyncCalls:
                 elif window and self._is_ready(window[0]):
                     yield from self._consume(window[0])
                 else:
-                    self._changed.wait()
+                    self._timer.call(self._changed.wait)
                     self._changed.clear()  # Before the conditions are checked again, so that no change is missed.
         finally:
             if window:

@@ -15,6 +15,7 @@ import msgspec
 from jobrunner.formats.registry import load_format, require_extras
 from jobrunner.functions.decorators import PAIR_TABLES, gives_of
 from jobrunner.functions.random_numbers import seed_task
+from jobrunner.functions.timing import function_times
 from jobrunner.graph.stages import StageFunctions
 from jobrunner.planner.plan import JobPlan, StagePlan, decode_plan
 from jobrunner.protocol.values import TaskKind
@@ -74,6 +75,7 @@ class StageCode(msgspec.Struct, frozen=True):
         storage: TaskStorage,
     ) -> MapDone | OutputDone:
         done: MapDone | OutputDone
+        function_times.begin()
         if run.start.kind is TaskKind.MERGE:
             done = run_merge(run, self.plan, self.functions, progress, on_fetched)
         else:
@@ -84,6 +86,7 @@ class StageCode(msgspec.Struct, frozen=True):
             done.notes,
             phase_us=stopwatch.spent_us(),
             phase_bytes=stopwatch.moved_bytes(),
+            functions=function_times.notes(),
             warnings=(*done.notes.warnings, *sorted(import_warnings)),
         )
         return msgspec.structs.replace(done, notes=notes)

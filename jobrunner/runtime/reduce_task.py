@@ -145,7 +145,7 @@ class ReduceRunner:
     def _call(self) -> Iterator[Iterable[Any]]:
         runs = _watched(self._fetched.runs, self.task)
         if takes_of(self._reducer) == "stored":
-            function = prepare_function(self._reducer)
+            function = prepare_function(self._reducer, "reduce")
             yield function.around(function.call(self._fetched.stored))
         elif self.gives == "rows":
             yield reduce_rows(runs, self._reducer, self._stage.shuffle, self._scratch)

@@ -10,6 +10,29 @@ from collections.abc import Callable, Mapping, MutableMapping
 import msgspec
 
 TEXT_CHARS_MAX = 200  # Of a warning about an import, and of the reason for a rerun or a failed call.
+FUNCTIONS_MAX = 32  # The user's functions whose time an attempt reports.
+FUNCTION_CHARS_MAX = 100
+
+
+class FunctionLabel(msgspec.Struct, frozen=True, array_like=True):
+    """One of the user's functions. `protocol.status.FunctionSeconds` describes the fields."""
+
+    role: str
+    name: str
+    is_async: bool = False
+    is_rate_limited: bool = False
+    has_slot_setup: bool = False
+
+    def __str__(self) -> str:
+        return f"{self.role} {self.name}"
+
+
+class FunctionTime(msgspec.Struct, frozen=True, array_like=True):
+    """The time in one of the user's functions. See functions/timing.py."""
+
+    label: FunctionLabel
+    us: int
+    setup_us: int
 
 
 class CallCounts(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
@@ -37,6 +60,7 @@ class AttemptNotes(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkno
 
     phase_us: dict[str, int] = {}  # See shuffle/timing.py.
     phase_bytes: dict[str, int] = {}
+    functions: tuple[FunctionTime, ...] = ()
     warnings: tuple[str, ...] = ()  # For the submitter.
     params_read: dict[str, bool] = {}  # For each parameter of the job, whether the attempt has read it.
     params_unset: tuple[str, ...] = ()  # Parameters that the attempt asked for, but that the job does not have.

@@ -24,4 +24,4 @@ def mapped(path: Path, function: Any, task: Any = None) -> MapRunner:
         clock=time.monotonic, progress=lambda: None, split=None, counted=dict, notes=AttemptNotes
     )
     ranges = [FileRange(0, 0, size // 2), FileRange(0, size // 2, size - size // 2)]
-    return MapRunner(Split(plan, ranges, task, BadRecords(words)), prepare_function(function), task)
+    return MapRunner(Split(plan, ranges, task, BadRecords(words)), prepare_function(function, "map"), task)

@@ -219,16 +219,20 @@ def _with_overrides(job: "Job", overrides: dict[str, Any]) -> "Job":
 @contextmanager
 def _shown_progress(started: Started) -> Iterator[OnStatus]:
     """Show the job's progress. If it has its own cluster, also show a link to it and what the functions print."""
-    from jobrunner.cli.output.display import IdleSlotsHint, UserOutput, make_display
+    from jobrunner.cli.output.display import UserOutput, make_display
 
-    with make_display() as display, IdleSlotsHint(partial(_usable_slots, started), display.write) as hint:
+    with make_display() as display:
+        advised = set[str]()
         printed = None
         if started.cluster is not None:
             printed = UserOutput(started.cluster.directory, display.write)
             _show_link(started.cluster, display.write)
 
         def show(status: "JobStatus") -> None:
-            hint.update(status)
+            for advice in status.advice:
+                if advice.kind == "idle_slots" and advice.kind not in advised:  # It may be worth a restart.
+                    advised.add(advice.kind)
+                    display.write(f"jobrunner: {advice}")
             if started.request.is_printed:
                 status = msgspec.structs.replace(status, output="stdout")
             display.show(status)
@@ -248,17 +252,6 @@ def _show_link(cluster: "JobCluster", write: Callable[[str], None]) -> None:
 
     if certificates_of(cluster.settings.cluster) is None:  # Browsers have no client certificate.
         write(f"web UI: {run_link(cluster.addresses[0], cluster.token, 0)}")
-
-
-def _usable_slots(started: Started) -> int:
-    """Return the number of slots that --mappers could fill. That is 0 if the job already tries to."""
-    from jobrunner.planner.workloads import workloads_of
-
-    if started.request.options["mappers"] or all(
-        workload.fills_slots for workload in workloads_of(started.request.graph)
-    ):
-        return 0
-    return started.slots()
 
 
 @contextmanager

@@ -7,10 +7,8 @@ import contextlib
 import io
 import os
 import sys
-import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import CancelledError
 from itertools import groupby
 from pathlib import Path
 from types import TracebackType
@@ -23,14 +21,13 @@ from jobrunner.cli.output.stdio import redirect_to_devnull
 from jobrunner.encoding.terminal import escape_controls
 from jobrunner.errors import JobrunnerError, SpecError
 from jobrunner.formats.outputs import OutputFormat
-from jobrunner.protocol.status import JobStatus, TaskResources
+from jobrunner.protocol.status import JobStatus
 
 if TYPE_CHECKING:
     from rich.progress import TaskID
 
 _LINE_S = 1.0  # Minimum interval between lines when only the counts change.
 _POLL_S = 0.5  # Log polling interval.
-_IDLE_S = 5.0  # Map tasks that run this long are worth dividing.
 _BYTES_MAX = 1 << 20  # Output from the job's functions is truncated after this.
 _READ_BYTES = 1 << 16
 
@@ -190,50 +187,6 @@ def _note(status: JobStatus, index: int) -> str:
     if index == len(status.stages) - 1 and (waiting := waiting_text(status)):
         notes.append(f"waiting for {waiting}")
     return ", ".join(notes)
-
-
-class IdleSlotsHint:
-    """A suggestion to use --mappers, shown once if the job's input has few tasks and they run for long.
-
-    `slots` is only called then. Use it as a context manager, which cancels the suggestion on exit.
-    """
-
-    def __init__(self, slots: Callable[[], int], show: Callable[[str], None], after_s: float = _IDLE_S) -> None:
-        self._slots = slots
-        self._show = show
-        self._status: JobStatus | None = None
-        self._timer = threading.Timer(after_s, self.suggest)  # The status does not change while a task runs.
-        self._timer.daemon = True
-
-    def update(self, status: JobStatus) -> None:
-        is_first = self._status is None
-        if not is_first or any(stage.running for stage in status.stages):
-            self._status = status
-            if is_first:
-                self._timer.start()
-
-    def suggest(self) -> None:
-        """Show the suggestion if it applies to the latest status."""
-        assert self._status is not None
-        status = self._status
-        readers = [stage for stage in status.stages if not stage.edges]
-        if status.resources != TaskResources() or not any(stage.running for stage in readers):
-            return
-        with contextlib.suppress(JobrunnerError, CancelledError):
-            tasks = sum(stage.tasks for stage in readers)
-            slots = min(self._slots(), status.slots_max or sys.maxsize)
-            if 2 * tasks <= slots:
-                noun = "map task" if tasks == 1 else "map tasks"
-                found = f"{tasks} {noun} for {slots} slots"
-                self._show(f"jobrunner: this job has {found}; to use all slots, run it with --mappers {slots}")
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._timer.cancel()
 
 
 class UserOutput:

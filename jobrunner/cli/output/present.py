@@ -10,6 +10,7 @@ import msgspec
 
 from jobrunner.encoding.terminal import escape_controls
 from jobrunner.ids import AttemptId, RecordPosition
+from jobrunner.protocol.advice import SKEW_FACTOR
 from jobrunner.protocol.client import JobError, is_chain
 from jobrunner.protocol.locks import KeyChange, KeyValue, LockInfo, LockList
 from jobrunner.protocol.run_report import RunReport, describe_idle_run
@@ -93,9 +94,6 @@ def ray_lines(ray: "RayStatus") -> list[str]:
     if ray.quorum_survives_node_loss is False:
         lines.append(f"warning: {ONE_NODE}")
     return lines
-
-
-_SKEW_FACTOR = 3  # Report partitions of at least this multiple of the median size.
 
 
 def to_json(value: object) -> str:
@@ -208,6 +206,7 @@ def status_text(status: JobStatus, now_ms: int | None = None) -> str:
     lines += _tally_lines(status)
     if status.report:
         lines.append(f"report     {_report_text(status.report)}")
+    lines += [f"advice     {advice}" for advice in status.advice]
     if status.error:
         lines.append(f"error      {error_line(status.error)}")
     return "\n".join(lines)
@@ -280,6 +279,7 @@ def _stage_lines(stage: StageStatus, *, shows_links: bool) -> Iterator[str]:
         yield f"{indent}runs {stage.label}"
         if stage.done:
             yield indent + stage.describe_totals()
+    yield from (f"{indent}{function}" for function in stage.functions)
     links = [f"reads {edge.source} ({edge.kind.replace('_', '-')})" for edge in stage.edges]
     if stage.output:
         links.append(f"writes output {stage.output}")
@@ -308,7 +308,7 @@ def _skew_lines(skew: JobSkew) -> list[str]:
     median = skew.median_bytes
     lines = []
     for one in skew.partitions:
-        if one.bytes >= _SKEW_FACTOR * max(1, median):
+        if one.bytes >= SKEW_FACTOR * max(1, median):
             text = f"partition {one.partition} has {one.bytes} bytes, {one.rows} rows; the median has {median} bytes"
             if one.parts:
                 text += f"; reduced in {one.parts} parts"
@@ -322,8 +322,8 @@ def error_line(error: JobError) -> str:
     if error.attempt or error.task:
         where = f" in {error.attempt or error.task}"
     position = ""
-    if error.input and error.input.offset >= 0:
-        position = f", at byte {error.input.offset} of {error.input.url}"
+    if error.input and error.input.place:
+        position = f", at {error.input.place} of {error.input.url}"
     elif error.input:
         position = f", in {error.input.url}"
     record = ""

@@ -7,7 +7,7 @@ sort         ByOrder ─► shuffle by range ─► Ungroup
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import groupby, islice
+from itertools import chain, groupby, islice
 from operator import itemgetter
 from types import NoneType
 from typing import Any
@@ -32,6 +32,7 @@ from jobrunner.errors import Fatal, SpecError
 from jobrunner.formats.lazy import object_reuse
 from jobrunner.formats.values.fields import as_row
 from jobrunner.functions.reducers import BuiltinReducer, Collect, Count, First, Reducer
+from jobrunner.functions.timing import as_input
 
 _CHUNK_VALUES = 2_048  # Values that are folded at once. They stay in the CPU cache for all reducers.
 _CHUNK_RECORDS = 32  # Records that are unpickled at once.
@@ -120,6 +121,8 @@ class ByKeyThenOrder(Keyed, frozen=True):
         encode = sort_encoder(self.descending)
         dump = RowPickler().dump
         records = orders.prepare(keys.prepare(items))
+        for reader in (keys, orders):
+            records = chain.from_iterable(reader.runs(records))
         for record, position in zip(records, positions(self.branch), strict=False):
             key = keys.key_of(record)
             order = orders.key_of(record)
@@ -138,7 +141,7 @@ class MapGroups(Apply, frozen=True):
         for key, records in items:
             key = unpinned(key)
             if self.is_sorted:
-                records = read_once(steps.of(_unpickled(iter(records))))
+                records = read_once(steps.of(as_input(_unpickled(iter(records)))))
                 records.key = key
             yield from self.several(call(key, records))
 
@@ -227,7 +230,6 @@ class Project(Keyed, frozen=True):
     def run(self, items: Iterator[object]) -> Iterator[Pair]:
         keys = KeyReader(self.key)
         items = keys.prepare(items)
-        read_key = keys.read
         values = None
         read_value = None
         if self.inputs is not None:
@@ -235,27 +237,29 @@ class Project(Keyed, frozen=True):
             items = values.prepare(items)
             read_value = values.read
         value = None
-        for record in items:
-            try:
-                key = read_key(record)
-            except Exception as error:
-                key = keys.recover(record, error)
-                read_key = keys.read
-            if type(key) is tuple:
-                for item in key:
-                    if type(item) not in CANONICAL_TYPES:
-                        key = canonical(key)
-                        break
-            elif type(key) not in CANONICAL_TYPES:
-                key = canonical(key)
-            if read_value is not None:
+        for run in keys.runs(items):
+            read_key = keys.read
+            for record in run:
                 try:
-                    value = read_value(record)
+                    key = read_key(record)
                 except Exception as error:
-                    assert values is not None
-                    value = values.recover(record, error)
-                    read_value = values.read
-            yield key, value
+                    key = keys.recover(record, error)
+                    read_key = keys.read
+                if type(key) is tuple:
+                    for item in key:
+                        if type(item) not in CANONICAL_TYPES:
+                            key = canonical(key)
+                            break
+                elif type(key) not in CANONICAL_TYPES:
+                    key = canonical(key)
+                if read_value is not None:
+                    try:
+                        value = read_value(record)
+                    except Exception as error:
+                        assert values is not None
+                        value = values.recover(record, error)
+                        read_value = values.read
+                yield key, value
 
 
 class Partials(list[tuple[object, ...]]):

@@ -597,33 +597,31 @@ class BroadcastJoin(Operator, frozen=True):
         if first:
             example = as_row(first[0])
         table.index(example)
-        read = reader.read
         find = table.rows.get
         is_confirmed = False
         keeps_unmatched = self.spec.how == "left"
         has_no_clash = table.merger.added_names.isdisjoint
-        for record in chain(first, items):
-            try:
-                key = read(record)
-            except Exception as error:
-                key = reader.recover(record, error)
-                read = reader.read
-            try:
-                matches = find(key)
-            except (
-                TypeError,
-                ValueError,
-            ):  # `join` converts or refuses a key that a dict cannot take.
-                yield from table.join(key, record)
-                continue
-            if matches is not None and is_confirmed and type(record) is dict and has_no_clash(record):
-                for added in matches:
-                    yield record | added
-            elif matches is not None or type(key) not in table.settled_types:
-                is_confirmed = is_confirmed or matches is not None
-                yield from table.join(key, record)
-            elif keeps_unmatched:
-                yield table.merger.only_left(record)
+        for run in reader.runs(chain(first, items)):
+            read = reader.read
+            for record in run:
+                try:
+                    key = read(record)
+                except Exception as error:
+                    key = reader.recover(record, error)
+                    read = reader.read
+                try:
+                    matches = find(key)
+                except (TypeError, ValueError):  # `join` converts or refuses a key that a dict cannot take.
+                    yield from table.join(key, record)
+                    continue
+                if matches is not None and is_confirmed and type(record) is dict and has_no_clash(record):
+                    for added in matches:
+                        yield record | added
+                elif matches is not None or type(key) not in table.settled_types:
+                    is_confirmed = is_confirmed or matches is not None
+                    yield from table.join(key, record)
+                elif keeps_unmatched:
+                    yield table.merger.only_left(record)
 
 
 class _JoinTable:

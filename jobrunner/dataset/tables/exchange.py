@@ -226,6 +226,8 @@ class HeadRows(OnBatches, frozen=True):
 
     count: int
 
+    stops_early = True
+
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         missing = self.count
         while missing and (batch := next(items, None)) is not None:

@@ -37,6 +37,7 @@ from jobrunner.dataset.tables.exchange import Part, Partitioner, broadcast, divi
 from jobrunner.dataset.tables.keys import Codes, SortKey, group_starts, row_codes, sort_order
 from jobrunner.encoding.arrow import number_column, numbers_of
 from jobrunner.functions.context import task
+from jobrunner.functions.timing import as_input
 from jobrunner.functions.total_order import CUT_BYTES_MAX
 from jobrunner.shuffle.kernels.groups import read_once
 
@@ -251,8 +252,9 @@ class RowGroups(Operator, frozen=True):
     def _row_lists(self, batches: Iterator[pa.RecordBatch]) -> Iterator[tuple[tuple[int, object], list[Any]]]:
         """Yield lists of rows, each with the number and the key of its group."""
         group: tuple[int, object] = (0, None)
-        for batch, starts in group_pieces(small_batches(batches), self.keys):
-            rows = dict_rows(selected(batch, self.columns))
+        pieces = group_pieces(small_batches(batches), self.keys)
+        converted = ((batch, starts, dict_rows(selected(batch, self.columns))) for batch, starts in pieces)
+        for batch, starts, rows in as_input(converted):
             first_keys = take(selected(batch, self.keys), np.array(starts, np.int64))
             keys = map(self._key_of, dict_rows(first_keys))
             bounds = [*starts, len(rows)]

@@ -149,6 +149,8 @@ class ArrowReader(ColumnarReader):
         if columns == []:  # Only the number of rows is needed.
             included = names[:1]
         source = self._open(is_file, [at for at, name in enumerate(names) if name in (included or ())])
+        if not self._range.start:  # The footer does not tell the sizes of the batches that other tasks read.
+            self._rows_before = 0
         batches = self._file_batches(source) if is_file else source
         for batch in batches:
             batch.validate(full=True)  # The format has no checksums, and Arrow trusts the offsets in an array.

@@ -203,7 +203,8 @@ class _SomeColumns(msgspec.Struct, SeekingFormat, frozen=True):
 class ColumnarReader(RecordReader):
     """Base class for readers of record batches, which become dicts for functions that are not marked `@batch`.
 
-    A subclass implements `_read`, and keeps `_offset` at the part of the file that it is reading.
+    A subclass implements `_read`, and keeps `_offset` at the part of the file that it is reading. At the start of each
+    part, it sets `_rows_before` to the number of rows that precede the part, if that is known.
     """
 
     def __init__(
@@ -217,6 +218,7 @@ class ColumnarReader(RecordReader):
         self._options = options
         self._drops = options.nanoseconds == "drop"
         self._offset = byte_range.start
+        self._rows_before: int | None = None  # The file's rows before the current batch.
 
     def __iter__(self) -> Iterator[list[Any]]:
         return map(self._rows, self._batches(_LIST_ROWS))
@@ -226,7 +228,9 @@ class ColumnarReader(RecordReader):
         return self._batches(BATCH_ROWS)
 
     def position(self, record: int) -> RecordPosition:
-        return RecordPosition(self.url, self._offset)
+        if self._rows_before is None:
+            return RecordPosition(self.url, self._offset)
+        return RecordPosition(self.url, self._offset, row=self._rows_before + record + 1)
 
     def _read(self, rows: int) -> Iterator[pa.RecordBatch]:
         """Yield the record batches of the byte range, with at most `rows` rows each."""
@@ -253,7 +257,10 @@ class ColumnarReader(RecordReader):
 
     def _batches(self, rows: int) -> Iterator[pa.RecordBatch]:
         with self._data_errors():
-            yield from map(self._dropped, filter(len, self._read(rows)))
+            for batch in map(self._dropped, filter(len, self._read(rows))):
+                yield batch
+                if self._rows_before is not None:
+                    self._rows_before += len(batch)
 
     @contextmanager
     def _data_errors(self) -> Iterator[None]:

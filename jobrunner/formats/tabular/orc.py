@@ -107,7 +107,10 @@ class OrcReader(ColumnarReader):
         columns = dict(enumerate(footer.columns))
         if selected is not None:
             columns = {at: columns[at] for at in map(names.index, selected)}
+        rows_before = 0
         for number, stripe in enumerate(footer.stripes):
+            self._rows_before = rows_before
+            rows_before += stripe.rows
             if self._range.start <= stripe.offset < self._range.end:
                 self._offset = stripe.offset
                 values = _Values(footer, footer.time_zone(stripe), self._options)

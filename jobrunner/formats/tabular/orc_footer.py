@@ -62,6 +62,7 @@ class Stripe(msgspec.Struct, frozen=True):
     offset: int
     footer_offset: int
     footer_bytes: int
+    rows: int
 
 
 class OrcFooter:
@@ -88,7 +89,10 @@ class OrcFooter:
         footer = self._message(size - 1 - postscript_bytes - footer_bytes, footer_bytes)
         if footer.get(10):
             raise NotImplementedError("encrypted columns are not supported")  # Readers would return masked values.
-        self.stripes = [Stripe(one.get(1), one.get(1) + one.get(2) + one.get(3), one.get(4)) for one in footer.each(3)]
+        self.stripes = [
+            Stripe(one.get(1), one.get(1) + one.get(2) + one.get(3), one.get(4), rows=one.get(5))
+            for one in footer.each(3)
+        ]
         data_end = max((stripe.footer_offset + stripe.footer_bytes for stripe in self.stripes), default=len(b"ORC"))
         self.described_bytes = data_end + postscript.get(5) + footer_bytes + postscript_bytes + 1
         self.columns = _type(0, footer.each(4), footer.each(7)).children

@@ -216,7 +216,7 @@ def _filled(column: pa.Array) -> pa.Array:
 
 
 class ParquetReader(ColumnarReader):
-    """A reader of lists of dicts or record batches. `position` refers to the current row group."""
+    """A reader of lists of dicts or record batches."""
 
     def _read(self, rows: int) -> Iterator[pa.RecordBatch]:
         source = open_parquet(self._stream)
@@ -226,8 +226,12 @@ class ParquetReader(ColumnarReader):
         columns = self._options.select(self.file, source.schema_arrow.names, types.undecoded, self._wanted)
         calendar = ParquetCalendar(source)
         groups = RowGroups(self._stream, source, columns)
+        rows_before = 0
         for number in range(source.metadata.num_row_groups):
-            self._offset = first_byte(source.metadata.row_group(number))
+            group = source.metadata.row_group(number)
+            self._offset = first_byte(group)
+            self._rows_before = rows_before
+            rows_before += group.num_rows
             if self._is_own(self._offset):
                 self._check_int96(self._stream, source, number, groups.leaves)
                 try:

@@ -9,7 +9,6 @@ from typing import Any
 from jobrunner.errors import SpecError
 from jobrunner.formats.inputs import InputFormat, InputSplit, ReadContext, TableSize, repeated_name
 from jobrunner.formats.lazy import pa
-from jobrunner.formats.values.types import NoColumn
 from jobrunner.spec.plan_values import InputFile
 
 ARROW_URL = "<arrow>"  # Stands for the table wherever an input's URL is required.
@@ -29,6 +28,7 @@ class ArrowData(InputFormat):
     def read_from(cls, data: object) -> ArrowData:
         """Read all of an object with `__arrow_c_stream__`, which may work only once. Raises SpecError."""
         from jobrunner.formats.tabular.widening import conform_batch, plain_schema
+        from jobrunner.formats.values.types import NoColumn
 
         if not hasattr(data, "__arrow_c_stream__"):
             allowed = "a table of pyarrow, pandas, Polars or DuckDB; for a list of dicts, use from_items"

@@ -47,7 +47,7 @@ from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import AssignmentIndex, MasterState
 from jobrunner.master.state.tasks import COMMIT_KINDS, Stage
 from jobrunner.protocol.values import CHARGED, EndCause, TaskKind, WorkerLoad
-from jobrunner.protocol.worker import CommitTaskDone, Ended, Failed, Instruct, WorkerHeartbeat
+from jobrunner.protocol.worker import CommitTaskDone, Ended, Failed, Instruct, MapDone, OutputDone, WorkerHeartbeat
 from jobrunner.spec.settings import NotificationEvent, Settings
 from jobrunner.system.clock import update_median
 
@@ -259,7 +259,8 @@ class Controller:
             if not any(isinstance(item, Failed) for item in tasks):
                 usual = self._run_ms.get(key, ms)
                 self._run_ms[key] = update_median(usual, ms)
-                self._stragglers.record(*key, ms)
+                if not any(isinstance(item, MapDone | OutputDone) and item.notes.is_reused for item in tasks):
+                    self._stragglers.record(*key, ms)  # Beside copies, every task that runs would be a straggler.
                 if max(ms, usual) > LONG_MS:  # Shorter run times may be dominated by CPU contention.
                     self.health.finished(session, ms / max(usual, 1.0), now)
         for item in items:

@@ -5,6 +5,7 @@ quorum confirms its leadership. Reads with `stale` skip the barrier, and any mas
 """
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Protocol
 
@@ -394,9 +395,9 @@ class Requests:
             workers: Mapping[SessionId, WorkerReconciler] | None = self._master.leading().workers
         except NotLeader:
             workers = None
-        return self._status_for_client(
-            views.job_status(self._master.state, self._master.state.job(job), workers=workers)
-        )
+        state = self._master.state
+        now_ms = time.time_ns() // 1_000_000
+        return self._status_for_client(views.job_status(state, state.job(job), workers=workers, now_ms=now_ms))
 
     def _status_for_client(self, status: JobStatus) -> JobStatus:
         """Trim a status to fit in a frame, and add the wait reasons that are not in the replicated state."""

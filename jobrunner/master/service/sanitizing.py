@@ -79,8 +79,10 @@ def _result(item: Ended) -> Ended:
 
 def _notes(item: _Counted) -> _Counted:
     notes = item.notes
-    if not (notes.warnings or notes.rerun_reason or notes.calls):
+    has_plain_names = all(str(one.label).isprintable() for one in notes.functions)
+    if has_plain_names and not (notes.warnings or notes.rerun_reason or notes.calls):
         return item
+    notes = replace(notes, functions=tuple(one for one in notes.functions if str(one.label).isprintable()))
     warnings = tuple(map(sanitize, notes.warnings))
     calls = {sanitize(name): replace(counts, reason=sanitize(counts.reason)) for name, counts in notes.calls.items()}
     notes = replace(notes, warnings=warnings, rerun_reason=sanitize(notes.rerun_reason), calls=calls)

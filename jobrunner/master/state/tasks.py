@@ -44,6 +44,8 @@ SPLIT_MAX = 16  # Maximum number of split partitions per stage.
 # Per stage. `add` prunes the smallest at twice these counts.
 _PARTITIONS_KEPT = 256
 _KEYS_KEPT = 64
+_HEAVY_ROWS_MIN = 100
+_HEAVY_SHARE = 100  # A heavy key also has at least one of this many rows.
 _MERGES = "-parts"
 
 
@@ -123,16 +125,17 @@ class PartitionSizes(msgspec.Struct):
             return rest
         return max(known[middle], rest)
 
-    def shown(self, partitions: int, splits: dict[int, tuple[int, int]]) -> JobSkew:
-        """Return the skew summary for `status`. `splits` is the result of the `splits` method."""
+    def shown(self, stage: Stage, total_rows: int) -> JobSkew:
+        """Return the skew summary for `status`, given the reduce stage and the number of rows that it reads."""
         largest = []
         for partition in self.largest()[:SHOWN_MAX]:
-            _, merges = splits.get(partition, (0, 0))
+            _, merges = stage.splits.get(partition, (0, 0))
             largest.append(
                 ShownPartition(partition, bytes=self.bytes[partition], rows=self.rows[partition], parts=merges)
             )
-        keys = [HeavyKey(key, rows) for key, rows in self._largest_keys()[:SHOWN_MAX]]
-        return JobSkew(self.usual_bytes(partitions), largest, keys)
+        rows_min = max(_HEAVY_ROWS_MIN, total_rows // _HEAVY_SHARE)
+        keys = [HeavyKey(key, rows) for key, rows in self._largest_keys()[:SHOWN_MAX] if rows >= rows_min]
+        return JobSkew(self.usual_bytes(stage.spec.tasks), largest, keys, stage.spec.name)
 
     def splits(self, rule: SplitRule, *, partitions: int, maps: int) -> dict[int, tuple[int, int]]:
         """Return the first merge task and the number of merge tasks for each partition to split."""

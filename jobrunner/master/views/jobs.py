@@ -25,7 +25,9 @@ from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import DEFAULT_REQUEST, describe_workers, fits_any
 from jobrunner.master.state.tasks import AssignedAttempt, Stage, TaskState
+from jobrunner.master.views.timeline import timeline_of
 from jobrunner.master.views.wait_reasons import external_lock_status, wait_reason, waiting_for, with_wait_reason
+from jobrunner.protocol.advice import advise
 from jobrunner.protocol.client import (
     NO_TASK,
     EdgeKind,
@@ -138,8 +140,12 @@ def job_status(
     *,
     in_list: bool = False,
     workers: Mapping[SessionId, WorkerReconciler] | None = None,
+    now_ms: int = 0,
 ) -> JobStatus:
-    """Return a job's status. `workers` (leader only) distinguishes running attempts from those still importing."""
+    """Return a job's status. `workers` (leader only) distinguishes running attempts from those still importing.
+
+    `now_ms` is the Unix time, from which the advice knows how long the running attempts have taken.
+    """
     stages = [_stage_status(state, job, stage) for stage in job.stages.values()]
     status = replace(
         base_job_status(job.submit, job.tally, job.state, stages),
@@ -157,9 +163,13 @@ def job_status(
         low_ms, high_ms = left
         status = replace(status, left_s=(low_ms / 1000, high_ms / 1000))
     if in_list:
-        brief = [replace(one, label=None, rows=None, bytes=None, input_rows=None, input_bytes=None) for one in stages]
+        brief = [
+            replace(one, label=None, rows=None, bytes=None, input_rows=None, input_bytes=None, functions=())
+            for one in stages
+        ]
         return replace(status, stages=brief)
-    return replace(status, skew=_skew(job), excluded=excluded_workers(job))
+    status = replace(status, skew=_skew(job), excluded=excluded_workers(job))
+    return replace(status, advice=advise(status, timeline_of(state, job, now_ms)))
 
 
 def _with_outcome(status: JobStatus, job: JobRecord) -> JobStatus:
@@ -198,10 +208,10 @@ def fit_status(status: JobStatus, bytes_max: int) -> JobStatus:
     if status.params:
         status = replace(status, params={OMITTED: str(len(status.params))})
     warnings = tuple(text[:_TEXT_MAX] for text in status.warnings[:_FOUND_MAX])
-    status = replace(status, command=status.command[:_TEXT_MAX], sources=(), skew=None, warnings=warnings)
+    status = replace(status, command=status.command[:_TEXT_MAX], sources=(), skew=None, advice=(), warnings=warnings)
     if len(big_integers.encode(status)) <= bytes_max:
         return status
-    stages = [replace(stage, reruns={}) for stage in status.stages]
+    stages = [replace(stage, reruns={}, functions=()) for stage in status.stages]
     counters = {OMITTED: len(status.counters)}
     return replace(status, stages=stages, counters=counters, phases={}, notes=JobNotes())
 
@@ -235,7 +245,8 @@ def _skew(job: JobRecord) -> JobSkew | None:
     """Return the skew of the first reduce stage with known sizes."""
     for stage in job.stages.values():
         if (sizes := job.partition_sizes(stage)) is not None:
-            return sizes.shown(stage.spec.tasks, stage.splits)
+            rows = sum(job.tally.of_stage(parent.spec.name).rows for parent in job.shuffle_parents(stage))
+            return sizes.shown(stage, rows)
     return None
 
 

@@ -336,7 +336,7 @@ class _Attempt(TaskStorage):
             paths.insert(0, self._block)
         names = [f"{resume.run}.{done.token}.{number}" for number in range(len(paths))]
         # These notes describe the attempt, not its result.
-        notes = replace(done.notes, phase_us={}, phase_bytes={}, warnings=(), is_reused=False)
+        notes = replace(done.notes, phase_us={}, phase_bytes={}, functions=(), warnings=(), is_reused=False)
         in_source = replace(record, run=resume.run, environment=self._environment.id, report=replace(done, notes=notes))
         if has_block:
             own = replace(in_source, block=names[0], parts=tuple(names[1:]))

@@ -19,7 +19,8 @@ import pyarrow as pa
 from jobrunner.encoding.arrow import Integers, number_column
 from jobrunner.errors import TaskError
 from jobrunner.functions.keys import Zones, by_instant, has_native_order
-from jobrunner.functions.user_function import UserFunction, items_of
+from jobrunner.functions.timing import as_input
+from jobrunner.functions.user_function import TimedCalls, UserFunction, items_of
 from jobrunner.shuffle.kernels.columns import concat_keys, encode_values, keys_of, make_rows, values_list
 from jobrunner.shuffle.kernels.fold import group_starts
 from jobrunner.shuffle.kernels.sorting import sort_order
@@ -148,10 +149,10 @@ class Groups:
         return chain.from_iterable(self._results(function, iter([groups])))
 
     def _results(self, function: UserFunction, all_groups: Iterator[Any]) -> Iterator[Iterable[object]]:
-        call = function.call
+        calls = TimedCalls(function.call, function.label, gives_many=True)
         is_checked = function.always_iterable
         left = self._step  # Values until the next step.
-        for groups in all_groups:
+        for call, groups in calls.runs(chain.from_iterable(all_groups)):
             for key, source, size in groups:
                 left -= size
                 if left < 0:
@@ -195,7 +196,7 @@ class Groups:
                 lists = sorter(last_key, streamed)
             else:
                 lists = (values_list(some.column(1)) for some in streamed)
-            yield [(last_key, lists, _STREAMED)]
+            yield [(last_key, as_input(lists), _STREAMED)]
             deque(streamed, 0)  # Skips the rows that the function has not read.
             rows = self._rest
 

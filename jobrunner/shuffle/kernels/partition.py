@@ -22,6 +22,7 @@ import pyarrow as pa
 from jobrunner.encoding.arrow import Bytes, Integers, Words, number_column, numbers_of
 from jobrunner.errors import TaskError
 from jobrunner.functions.keys import encode_key, normalize_key, without_tags
+from jobrunner.functions.timing import FunctionTimer
 from jobrunner.functions.user_function import BadResult, prepare_function, reducer_number
 from jobrunner.protocol.values import KEYS_MAX, KeyWeight
 from jobrunner.shuffle.kernels.columns import KeyColumns, column_offsets, concat_keys, is_mean
@@ -102,7 +103,8 @@ class PartitionFunction:
     """The user's partition function, for one attempt."""
 
     def __init__(self, function: object, reducers: int) -> None:
-        self._function = prepare_function(function)
+        self._function = prepare_function(function, "partition")
+        self._timer = FunctionTimer(self._function.label)
         self._reducers = reducers
         self._take_nothing("setup()", self._function.opening())
 
@@ -114,15 +116,18 @@ class PartitionFunction:
             call = self._function.call
         else:
             call = self._call_normalized
+        return np.array(self._timer.call(self._numbers_of, call, keys.to_list()), np.uint32)
+
+    def _numbers_of(self, call: Callable[[object, int], object], keys: list[object]) -> list[int]:
         numbers = []
         reducers = self._reducers
-        for key in keys.to_list():
+        for key in keys:
             number = call(key, reducers)
             if type(number) is int and 0 <= number < reducers:
                 numbers.append(number)
             else:
                 numbers.append(self._number(number, key))
-        return np.array(numbers, np.uint32)
+        return numbers
 
     def _call_normalized(self, key: object, reducers: int) -> object:
         """Call the function so that equal keys, such as 1 and 1.0, get one reducer even if it uses `str(key)`."""

@@ -232,7 +232,7 @@ class FunctionCombiner(NoCombiner):
         super().__init__(buffer)  # For the function's output, and for all pairs once the function is bypassed.
         self._groups = GroupBuffer(bytes_max * 3 // 2)  # Combined rows need less memory.
         self._caller = caller
-        self._function = prepare_function(function)
+        self._function = prepare_function(function, "combine")
         self._sorts_values = sorts_values
         self._rows_in = 0
         self._rows_out = 0

@@ -36,7 +36,7 @@ def reduce_partition(
     """
     if isinstance(reducer, BuiltinReducer):
         return chain.from_iterable(_finish(_folded_runs(runs, reducer, limits, scratch), reducer))
-    function = prepare_function(reducer)
+    function = prepare_function(reducer, "reduce")
     sorter = None
     if limits.sort_values:
         sorter = partial(sort_group, limits, scratch)

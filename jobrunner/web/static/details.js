@@ -1,9 +1,8 @@
-// The lower half of the job view: charts that support the findings, and detailed tables.
+// The lower half of the job view: charts that support the advice, and detailed tables.
 
 import { html, nothing } from "./lit-html/lit-html.js";
 import { go, href, recorded } from "./address.js";
 import { bytes, clock, count, duration, many } from "./format.js";
-import { findings } from "./findings.js";
 import { section, time } from "./parts.js";
 import { FATES } from "./tasks.js";
 import { byOutcome, attemptsOn, cause, seconds, task } from "./words.js";
@@ -31,23 +30,13 @@ function once(tasks, name, make) {
   return (made.get(tasks)[name] ??= make());
 }
 
-function find(data) {
-  if (!data.loaded) return []; // Findings need the complete data.
-  const start = Date.parse(data.job.submitted_at);
-  const history = (data.history ?? []).map((event) => ({ ...event, since: Date.parse(event.at) - start }));
-  return once(data.tasks, "findings", () => findings({ ...data, history }));
-}
-
 // The worker to highlight in charts, or undefined.
-const markedOf = (data) => find(data).find((one) => one.worker !== undefined)?.worker;
+const markedOf = ({ job }) => job.advice.find((one) => one.worker !== null)?.worker;
 
-export function findingsOf(data, at) {
-  const found = data.tasks?.count ? find(data) : [];
-  return found.length ? html`
-    <ul class="findings" aria-label="Findings">${found.map((one) => html`
-      <li><strong>${one.text}</strong> ${one.advice} ${one.command ? html`<code>${one.command}</code>` : nothing}
-        ${one.to ? html`<a href=${href({ ...at, from: one.from.toFixed(1), to: one.to.toFixed(1) })}>Show on timeline</a>` : nothing}</li>`)}</ul>` : nothing;
-}
+export const advice = ({ job }, at) => job.advice.length ? html`
+  <ul class="advice" aria-label="Advice">${job.advice.map((one) => html`
+    <li><strong>${one.finding}</strong> ${one.remedy} ${one.command ? html`<code>${one.command}</code>` : nothing}
+      ${one.span_s ? html`<a href=${href({ ...at, from: one.span_s[0].toFixed(1), to: one.span_s[1].toFixed(1) })}>Show on timeline</a>` : nothing}</li>`)}</ul>` : nothing;
 
 export function timeline(data, at, put) {
   const { job, tasks } = data;
@@ -107,12 +96,21 @@ export function sizes(data, at, put) {
 export function partitions({ job }) {
   const { skew } = job;
   if (!(skew?.partitions.length > 1)) return nothing;
-  const rows = skew.partitions.slice(0, BARS_MAX).map((one) => [`reduce/${one.partition}`, one.bytes, bytes(one.bytes), one.bytes >= 3 * skew.median_bytes]);
+  const rows = skew.partitions.slice(0, BARS_MAX).map((one) => [`${skew.stage}/${one.partition}`, one.bytes, bytes(one.bytes), one.bytes >= 3 * skew.median_bytes]);
   return section("Largest partitions", html`
     ${bars(rows, { line: skew.median_bytes, name: "the median" })}
     ${skew.keys.length ? html`<h3>Keys with the most rows</h3>
       ${bars(skew.keys.slice(0, BARS_MAX).map((one) => [html`<code>${one.key}</code>`, one.rows, count(one.rows)]))}` : nothing}`,
     `line: the median, ${bytes(skew.median_bytes)}`);
+}
+
+export function functions({ job }) {
+  const rows = job.stages.flatMap((stage) => stage.functions.flatMap((one) => {
+    const name = html`<code>${one.name}</code> <small>${one.role}${one.is_async ? ", waiting" : ""}</small>`;
+    const setup = one.setup_seconds >= 0.005 ? [[html`<code>${one.name}</code> <small>setup</small>`, one.setup_seconds]] : [];
+    return [[name, one.seconds], ...setup];
+  })).sort(([, one], [, other]) => other - one).slice(0, SHOWN_MAX).map(([name, seconds]) => [name, seconds, duration(seconds)]);
+  return rows.length ? section("Time by function", html`<div class="named">${bars(rows)}</div>`, "winning attempts") : nothing;
 }
 
 const PHASES = ["read", "map", "combine", "sort", "write", "merge", "fetch", "reduce", "sync"]; // In execution order.

@@ -4,7 +4,7 @@ import { html, nothing } from "./lit-html/lit-html.js";
 import { get, post, Problem } from "./api.js";
 import { href, recorded } from "./address.js";
 import { bytes, count, duration, many, range } from "./format.js";
-import { counters, earlier, findingsOf, output, partitions, phases, sizes, history, timeline, unsuccessful } from "./details.js";
+import { advice, counters, earlier, functions, output, partitions, phases, sizes, history, timeline, unsuccessful } from "./details.js";
 import { bar, command, confirm, copyable, facts, stateMark, time } from "./parts.js";
 import { collect, decode } from "./tasks.js";
 import { whenReady } from "./timeline.js";
@@ -72,8 +72,7 @@ async function loadTasks(at, put, data, job, failed) {
   put({ show });
 }
 
-export function view(known, at, { now, put, reload, role, user, cluster }) {
-  const data = { ...known, cluster };
+export function view(data, at, { now, put, reload, role, user }) {
   const { job } = data;
   if (!job) return nothing;
   const total = job.stages.reduce((sum, stage) => sum + stage.tasks, 0);
@@ -83,10 +82,10 @@ export function view(known, at, { now, put, reload, role, user, cluster }) {
     ${job.error ? failure(job, data) : nothing}
     ${flow(job, now)}
     ${stages(job)}
-    ${findingsOf(data, at)}
+    ${advice(data, at)}
     ${total > TASKS_MAX && !data.wanted ? html`<p><button type="button" @click=${load}>
       Load the timeline of ${many(total, "task")}, ${bytes(total * TASK_BYTES)}</button></p>` : timeline(data, at, put)}
-    <div class="columns">${sizes(data, at, put)}${partitions(data)}${phases(data)}${earlier(data)}${counters(data)}</div>
+    <div class="columns">${functions(data)}${sizes(data, at, put)}${partitions(data)}${phases(data)}${earlier(data)}${counters(data)}</div>
     ${unsuccessful(data)}${output(data, put)}${history(data, put)}`;
 }
 

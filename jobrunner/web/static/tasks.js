@@ -125,10 +125,4 @@ export function density(all, rows, from, to, bins) {
   return sums;
 }
 
-export function quantile(numbers, part) {
-  if (!numbers.length) return 0;
-  const sorted = Float64Array.from(numbers).sort();
-  return sorted[Math.min(sorted.length - 1, Math.floor(part * sorted.length))];
-}
-
 export { DONE, RUNNING, FAILED, LOST };

@@ -13,11 +13,13 @@ export function origin(traceback) {
 
 export const fileName = (path) => path.replace(/\/+$/, "").split("/").at(-1) || path;
 
+const inFile = ({ offset, row }) => (row ? `row ${row}` : offset < 0 ? "" : `byte ${offset}`);
+
 // "words.py line 7, a.txt byte 4000"
 export function place(error) {
   const code = origin(error.traceback);
   const parts = code ? [`${fileName(code.file)} line ${code.line}`] : [];
-  if (error.input) parts.push(fileName(error.input.url) + (error.input.offset < 0 ? "" : ` byte ${error.input.offset}`));
+  if (error.input) parts.push(`${fileName(error.input.url)} ${inFile(error.input)}`.trim());
   return parts.join(", ");
 }
 
@@ -81,4 +83,4 @@ export const task = (attempt) => attempt.split("/").slice(1).join("/");
 export { count };
 
 /** Where a record starts. The offset is negative if its input format does not report one. */
-export const recordPlace = ({ url, offset }) => (offset < 0 ? url : `byte ${offset} of ${url}`);
+export const recordPlace = (position) => (inFile(position) ? `${inFile(position)} of ${position.url}` : position.url);

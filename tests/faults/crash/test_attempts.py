@@ -78,7 +78,7 @@ def test_each_failure_mode_reports_its_cause(
     if cause in ("exception", "fatal"):
         assert "in misbehave" in error["traceback"] and "jobrunner/worker" not in error["traceback"]
         size = (text.directory / "001.txt").stat().st_size
-        assert error["input"] == {"url": str(text.directory / "001.txt"), "offset": size - len("bad\n")}
+        assert error["input"] == {"url": str(text.directory / "001.txt"), "offset": size - len("bad\n"), "row": None}
 
 
 def test_reduce_failure_fails_job_without_partial_output(cluster: LocalCluster, client: Client, tmp_path: Path) -> None:

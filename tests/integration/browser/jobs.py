@@ -35,6 +35,15 @@ def words(line: str) -> Iterator[tuple[str, int]]:
         yield word, 1
 
 
+def lookup(line: str) -> Iterator[tuple[str, int]]:
+    time.sleep(0.3)
+    yield line, 1
+
+
+def total(key: str, values: Iterator[int]) -> Iterator[tuple[str, int]]:
+    yield key, sum(values)
+
+
 def nothing(line: str) -> Iterator[tuple[str, int]]:
     return iter(())
 
@@ -43,6 +52,7 @@ FAILS = Job(map=numbers, reduce=Sum())
 WAITS = Job(map=slowly, reduce=Sum())
 WORDS = Job(map=words, reduce=Sum())
 LOOKS_LIKE_MARKUP = Job(map=evil, reduce=Count(), name=EVIL)
+SLOW = Job(map=lookup, reduce=total)
 EMPTY = Job(map=nothing, reduce=Sum())
 
 

@@ -1,6 +1,8 @@
 """The web UI with real jobs: failure causes, live progress and logs."""
 
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -8,7 +10,7 @@ from playwright.sync_api import expect
 
 from jobrunner.testing import LocalCluster
 from tests.integration.browser.conftest import Visit
-from tests.integration.browser.jobs import EVIL, FAILS, LOOKS_LIKE_MARKUP, WAITS, WORDS, write_input
+from tests.integration.browser.jobs import EVIL, FAILS, LOOKS_LIKE_MARKUP, SLOW, WAITS, WORDS, write_input
 
 RECORD = "BAD row 501"
 
@@ -63,6 +65,26 @@ def test_job_page_updates_without_reload(cluster: LocalCluster, tmp_path: Path, 
     page.get_by_role("link", name="Jobs").click()
     expect(page.locator("tr", has_text="watched")).to_contain_text("committed")
     assert page.evaluate("window.first")
+
+
+def test_page_report_and_terminal_give_the_same_advice(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:
+    def command(*words: object) -> str:
+        argv = [sys.executable, "-m", "jobrunner", *map(str, words), "--dir", cluster.directory]
+        return subprocess.run(argv, check=True, capture_output=True, text=True).stdout
+
+    handle = cluster.client.submit(SLOW, input=write_input(tmp_path, "a", "b", "c"), output=tmp_path / "out", mappers=3)
+    handle.ended(60, cleanup=True)
+    status = command("status", handle.id)
+    advice = [line.removeprefix("advice").strip() for line in status.splitlines() if line.startswith("advice ")]
+    assert advice[0].startswith("The slowest function is lookup (jobs.py:")
+    assert " s in map lookup (jobs.py:" in status and " s in reduce total (jobs.py:" in status
+    assert "heavy key" not in status
+    command("report", handle.id, "--html", tmp_path / "report.html")
+    page = visit().open()
+    for url in (f"{page.url}?job={handle.id}", (tmp_path / "report.html").as_uri()):
+        page.goto(url)
+        expect(page.get_by_role("list", name="Advice").get_by_role("listitem")).to_have_text(advice)
+        expect(page.locator(".named dt")).to_contain_text(["lookup (jobs.py:", "total (jobs.py:"])
 
 
 def test_user_content_is_never_rendered_as_markup(cluster: LocalCluster, tmp_path: Path, visit: Visit) -> None:

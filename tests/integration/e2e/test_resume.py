@@ -11,6 +11,8 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 from jobrunner import open_output
@@ -320,6 +322,61 @@ def test_stopped_run_resumes_where_it_was(
     assert home.calls == [*range(FILES)]
     assert len(list(open_output(home.path / "results/out"))) == (2 if target == "job.py" else FILES)
     assert [path.name for path in (home.path / "results").iterdir()] == ["out"]
+
+
+SLOW_MODEL = """
+import os, time
+import jobrunner as jr
+
+def log(name, text):
+    with open(f"{jr.param('home')}/{name}", "a") as file:
+        file.write(f"{text}\\n")
+
+class Model:
+    def setup_slot(self):
+        log("loads", os.getpid())
+
+    def __call__(self, line):
+        log("calls", line)
+        # The worst moment for a kill: both slots have almost finished a task.
+        while int(line) > 450 and int(line) % 50 == 48 and os.path.exists(f"{jr.param('home')}/hold-half"):
+            open(f"{jr.param('home')}/waiting.{os.getpid()}", "w").close()
+            time.sleep(0.02)
+            jr.task().progress()
+        yield int(line), 1
+
+class Batches(Model):
+    def __call__(self, batch):
+        for number in batch["n"].to_pylist():
+            list(super().__call__(str(number)))
+        return batch
+
+job = jr.Job(map=Model)
+dataset = jr.read_parquet("numbers.parquet").map_batches(Batches, batch_size=32).to_job("parquet")
+"""
+
+
+@pytest.mark.parametrize("target", [["job.py:job", "numbers.txt"], ["job.py:dataset"]], ids=["job", "dataset"])
+def test_killed_model_job_repeats_about_a_tenth_of_its_calls(home: Home, target: list[str]) -> None:
+    (home.path / "job.py").write_text(SLOW_MODEL)
+    (home.path / "numbers.txt").write_text("".join(f"{number}\n" for number in range(1_000)))
+    pq.write_table(pa.table({"n": range(1_000)}), home.path / "numbers.parquet")
+    words = ["run", *target, "--output", "results/out", "--slots", 2, "--param", f"home={home.path}"]
+    gate = home.hold("half")
+    process = home.start(*words)
+    try:
+        wait_until(lambda: len(list(home.path.glob("waiting.*"))) == 2, what="both slots at the gate")
+    finally:
+        os.killpg(process.pid, signal.SIGKILL)
+    process.communicate(timeout=60)
+    pids = [int(path.suffix[1:]) for path in home.path.glob("waiting.*")]
+    wait_until(lambda: not any(map(process_alive, pids)), what="the end of the tasks at the gate")
+    gate.unlink()
+    assert sorted(map(int, (home.path / "loads").read_text().split())) == sorted(pids)
+    home.run(*words, "--resume")
+    assert set(home.calls) == set(range(1_000)) and len(home.calls) <= 1_000 + 2 * 52
+    assert len((home.path / "loads").read_text().split()) <= 4
+    assert len(list(open_output(home.path / "results/out"))) == 1_000
 
 
 @pytest.fixture

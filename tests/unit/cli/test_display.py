@@ -1,13 +1,16 @@
 """The output of `run`: results on stdout, user prints on stderr, and suggested commands that work as printed."""
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
+from jobrunner.cli.commands.run import _shown_progress
 from jobrunner.cli.connect import ClusterOptions
-from jobrunner.cli.output.display import IdleSlotsHint, UserOutput
-from jobrunner.protocol.status import JobStatus
+from jobrunner.cli.output.display import UserOutput
+from jobrunner.launch.progress import Started
+from jobrunner.protocol.status import Advice
 from tests.support.cli_fakes import invoke
 from tests.support.job_status import STATUS
 
@@ -60,14 +63,10 @@ def test_suggested_commands_include_cluster_options() -> None:
     )
 
 
-@pytest.mark.parametrize(("tasks", "running", "is_shown"), [(1, 1, True), (5, 5, False), (1, 0, False)])
-def test_mappers_are_suggested_while_few_tasks_read_input(tasks: int, running: int, is_shown: bool) -> None:
-    def status(running: int) -> JobStatus:
-        return replace(STATUS, stages=[replace(STATUS.stages[0], tasks=tasks, running=running)])
-
-    shown: list[str] = []
-    with IdleSlotsHint(lambda: 8, shown.append, after_s=3600) as hint:
-        hint.update(status(tasks))
-        hint.update(status(running))
-        hint.suggest()
-    assert ["--mappers 8" in line for line in shown] == [True] * is_shown
+def test_run_shows_the_advice_about_idle_slots_once(capsys: pytest.CaptureFixture[str]) -> None:
+    advice = (Advice("slow_function", "It is f.", "Wait."), Advice("idle_slots", "Slots are idle.", "Use them."))
+    with _shown_progress(Started(SimpleNamespace(is_printed=False))) as show:
+        for version in range(2):
+            show(replace(STATUS, version=version, advice=advice))
+    errors = capsys.readouterr().err
+    assert errors.count("jobrunner: Slots are idle. Use them.") == 1 and "It is f." not in errors

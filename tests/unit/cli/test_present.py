@@ -58,11 +58,13 @@ def test_status_json_matches_contract() -> None:
                 "bytes": None,
                 "input_rows": None,
                 "input_bytes": None,
+                "functions": [],
             }
         ],
         "skew": None,
         "job_id": None,
         "report": None,
+        "advice": [],
         "counters": {"lines": 5},
         "phases": {},
         "notes": {
@@ -80,7 +82,7 @@ def test_status_json_matches_contract() -> None:
             "attempt": f"{JOB}/map/1/3",
             "traceback": 'Traceback (most recent call last):\n  File "job.py", line 3, in words\n'
             "ValueError: bad line\n",
-            "input": {"url": "/data/in.txt", "offset": 42},
+            "input": {"url": "/data/in.txt", "offset": 42, "row": None},
             "record": "",
         },
         "user": "ann",

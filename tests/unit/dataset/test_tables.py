@@ -433,6 +433,9 @@ def test_failure_names_the_position_of_its_row(failing: Source, tmp_path: Path) 
     text = "id,divisor,text\n" + "".join(f"{number},{int(number != 1_300)},a b\n" for number in range(1_500))
     (tmp_path / "rows.csv").write_text(text)
     assert f"rows.csv at byte {text.index('1300,')}\n" in failure(failing(jr.read_csv(tmp_path / "rows.csv")))
+    table = jr.read_csv(tmp_path / "rows.csv").to_arrow(inline=True)
+    pq.write_table(table, tmp_path / "rows.parquet", row_group_size=200)
+    assert "rows.parquet at row 1301\n" in failure(failing(jr.read_parquet(tmp_path / "rows.parquet")))
 
 
 def test_limit_computes_no_columns_of_later_rows(source: Source) -> None:

@@ -17,7 +17,19 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from jobrunner import File, Input, Job, SpecError, Step, batch, whole_split
+from jobrunner import (
+    File,
+    Input,
+    Job,
+    SpecError,
+    Step,
+    batch,
+    from_items,
+    read_csv,
+    read_json,
+    read_parquet,
+    whole_split,
+)
 from jobrunner.errors import StorageFailed
 from jobrunner.formats.inputs import InputChanged, open_file_range
 from jobrunner.planner.splits import _even_splits
@@ -99,6 +111,57 @@ def test_small_file_is_divided_evenly_in_order(name: str, batches: bool) -> None
 def test_expensive_function_gets_all_slots(job: Any, count: int) -> None:
     Path("in").write_text("".join(f"{number}\n" for number in range(8)))
     assert list(map(len, tasks_of(job(), input="in"))) == [8 // count] * count
+
+
+@pytest.mark.parametrize("name", ["in.jsonl", "in.jsonl.gz", "in.csv", "in.parquet", "items"])
+def test_class_with_setup_slot_gets_ten_tasks_for_each_slot(name: str) -> None:
+    if name == "items":
+        tasks = tasks_of(Job(map=Model), items=ROWS, slots_max=2)
+    else:
+        tasks = tasks_of(Job(map=Model, input_format=write_rows(name)), input=name, slots_max=2)
+    assert list(chain.from_iterable(tasks)) == ROWS
+    assert len(tasks) == 20 and all(48 <= len(records) <= 52 for records in tasks)
+
+
+class Sizes:
+    def setup_slot(self) -> None: ...
+    def __call__(self, rows: Any) -> Any:
+        return pa.table({"rows": [len(rows)]})
+
+
+@pytest.mark.parametrize("name", ["in.jsonl", "in.jsonl.gz", "in.csv", "in.parquet"])
+def test_dataset_divides_a_small_file_evenly_for_its_functions(name: str) -> None:
+    read = {"jsonl": read_json, "csv": read_csv, "parquet": read_parquet}[write_rows(name)]
+    sizes = read(name).map_batches(Sizes).to_arrow(inline=True, slots=2)["rows"].to_pylist()
+    assert (len(sizes), sum(sizes)) == (20, 1_000) and max(sizes) <= 52
+
+
+def test_only_a_class_with_setup_slot_gets_small_tasks() -> None:
+    assert len(tasks_of(Job(map=fetch), items=ROWS)) == len(tasks_of(Job(map=plain), items=ROWS)) == 8
+    assert len(tasks_of(Job(map=Model), items=ROWS, mappers=3)) == 3
+    assert len(tasks_of(from_items(ROWS).map(Model).to_job("jsonl"))) == 80
+    assert len(tasks_of(from_items(ROWS).map(Model).limit(5).to_job("jsonl"))) == 8
+    request = make_request(Job(map=Model), items=range(5_000), output="out")
+    assert len(prepare(request, resolve_settings(None), slots=lambda: 300).plan.splits) == 900
+
+
+@pytest.mark.parametrize("format", ["parquet", "orc", "arrow"])
+def test_position_in_a_columnar_file_is_a_row(format: str) -> None:
+    table = pa.table({"n": range(1, 3_001)})
+    if format == "parquet":
+        pq.write_table(table, "in", row_group_size=700)
+    elif format == "orc":
+        pytest.importorskip("pyarrow.orc").write_table(table, "in", stripe_size=1_024, batch_size=700)
+    else:
+        with pa.ipc.new_file("in", table.schema) as writer:
+            writer.write_table(table, max_chunksize=700)
+    request = make_request(Job(map=plain, input_format=format), input="in", output="out", mappers=3)
+    plan = prepare(request, resolve_settings(None), slots=lambda: 1).plan
+    found = []
+    for (file_range,) in plan.splits:
+        reader = open_file_range(plan.input, plan.inputs, file_range, {}, None)
+        found += [(row["n"], reader.position(at).row) for rows in reader for at, row in enumerate(rows)]
+    assert found == [(number, number) for number in range(1, 3_001)]
 
 
 def test_larger_file_and_whole_split_function_are_cut_by_bytes() -> None:

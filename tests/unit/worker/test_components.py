@@ -262,10 +262,10 @@ def test_callable_object_is_copied_for_each_attempt() -> None:
     """A retry in a reused process must behave like the first run."""
     given = Stateful()
     for _ in range(2):
-        made = prepare_function(given)
+        made = prepare_function(given, "map")
         assert made.always_iterable and list(made.call("a")) == [("a", 1)]
     assert given.seen == 0
-    assert list(prepare_function(Stateful).call("b")) == [("b", 1)]
+    assert list(prepare_function(Stateful, "map").call("b")) == [("b", 1)]
 
 
 def raised(error: BaseException) -> BaseException:

@@ -71,7 +71,7 @@ class Splitting(FakeCluster):
         digest = self.digest(start) if digest is None else digest
         if start.kind is TaskKind.MAP:
             sizes = tuple(PartitionWeight(p, 10_000 if p == HEAVY else 100, 5) for p in range(REDUCES))
-            weights = Weights(sizes, (KeyWeight("'the'", 7),))
+            weights = Weights(sizes, (KeyWeight("'the'", 70), KeyWeight("'rare'", 2)))
             return MapDone(attempt, token, digest, 15, 10_200, {"m": 1}, weights=weights)
         input_digest = self.input_digest(start) if input_digest is None else input_digest
         if start.kind is TaskKind.MERGE:
@@ -136,7 +136,7 @@ def test_skew_is_reported_but_not_split_without_rule() -> None:
     assert skew is not None
     assert (skew.median_bytes, skew.partitions[0].partition, skew.partitions[0].bytes) == (400, HEAVY, 40_000)
     assert skew.partitions[0].parts == 0
-    assert skew.keys == [HeavyKey("'the'", 28)]
+    assert skew.keys == [HeavyKey("'the'", 280)]
     assert job_list(cluster.state, ListJobs()).jobs[0].skew is None
 
 

@@ -3,6 +3,7 @@
 from itertools import pairwise
 
 import msgspec
+from msgspec.structs import replace
 
 from jobrunner.ids import SessionId, job_id_from_number
 from jobrunner.master.group.membership import group_changes
@@ -43,6 +44,16 @@ def test_columns_record_task_timing_worker_and_bytes_read(cluster: FakeCluster) 
     assert job_status(cluster.state, cluster.state.jobs[JOB]).stages[0].run_s == Quartiles(4.096, 4.096, 4.096)
     assert encode_state(decode_state(encode_state(cluster.state))) == encode_state(cluster.state)
     cluster.finish(session, second)
+
+
+def test_advice_knows_how_long_tasks_have_been_running(cluster: FakeCluster) -> None:  # noqa: F811
+    """No event marks the moment at which the only task of a job has run for long."""
+    start_job(cluster, workers=2, maps=1, reduces=1)
+    job = cluster.state.jobs[JOB]
+    job.submit = replace(job.submit, is_split_by_size=True)
+    assert job_status(cluster.state, job, now_ms=2_000).advice == ()
+    (advice,) = job_status(cluster.state, job, now_ms=7_000).advice
+    assert str(advice) == "This job has 1 map task for 4 slots. To use all slots, run it with --mappers 4."
 
 
 def test_attempt_start_time_is_not_before_assignment(cluster: FakeCluster) -> None:  # noqa: F811

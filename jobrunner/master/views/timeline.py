@@ -1,0 +1,48 @@
+"""The timeline of a job, for the rules in protocol/advice.py. A large job is sampled, to spare the event loop."""
+
+from collections.abc import Iterator
+
+from jobrunner.master.state.jobs import JobRecord
+from jobrunner.master.state.model import MasterState
+from jobrunner.master.state.tasks import RUN_FIELDS, Stage, TaskState
+from jobrunner.protocol.advice import LONG_MS, Loss, Run, Timeline
+
+_TASKS_MAX = 2_000
+
+
+def timeline_of(state: MasterState, job: JobRecord, now_ms: int) -> Timeline | None:
+    """Return the timeline, or None if the job is too short for advice. `now_ms` is a Unix time."""
+    end_ms = job.finished_ms or max(now_ms, state.at_ms)
+    elapsed_ms = end_ms - job.submitted_ms
+    if elapsed_ms < LONG_MS:
+        return None
+    stride = 1 + sum(len(stage.state) for stage in job.stages.values()) // _TASKS_MAX
+    runs = [run for stage in job.stages.values() for run in _runs(stage, stride, elapsed_ms)]
+    busy_ms = {str(name): stage.run_ms for name, stage in job.stages.items()}
+    for name, stage in job.stages.items():
+        busy_ms[name] += sum(max(0, end_ms - attempt.at_ms) for attempt in stage.running.values())
+    for info in job.unsuccessful:
+        if info.began_ms is not None and info.ended_ms is not None:
+            began_ms = info.began_ms - job.submitted_ms
+            ran_ms = info.ended_ms - info.began_ms
+            runs.append(Run(info.attempt.stage, worker=info.worker_id or 0, began_ms=began_ms, ran_ms=ran_ms))
+    losses = [event for event in job.history.events() if event.what == "worker lost"]
+    return Timeline(
+        runs=runs,
+        is_sample=stride > 1 or job.unsuccessful_count > len(job.unsuccessful),
+        busy_ms=busy_ms,
+        losses=[Loss(event.at_ms - job.submitted_ms, worker=event.worker, cause=event.cause) for event in losses],
+        slots=sum(session.slots for session in state.sessions.live.values()),
+        is_split_by_size=job.submit.is_split_by_size,
+    )
+
+
+def _runs(stage: Stage, stride: int, elapsed_ms: int) -> Iterator[Run]:
+    for partition in range(0, len(stage.state), stride):
+        state = stage.state_of(partition)
+        worker, began_ms, ran_ms, read_kib, _ = stage.runs[RUN_FIELDS * partition : RUN_FIELDS * (partition + 1)]
+        if state == TaskState.RUNNING:
+            ran_ms = max(0, elapsed_ms - began_ms)
+        if state != TaskState.OPEN:
+            is_done = state == TaskState.DONE
+            yield Run(stage.spec.name, worker, began_ms=began_ms, ran_ms=ran_ms, read_kib=read_kib, is_done=is_done)

@@ -1,0 +1,285 @@
+"""The rules that explain why a job is slow. They are the one source of advice for the terminal, Python and the web UI.
+
+    JobStatus, Timeline ──► each rule ──► the heaviest findings ──► JobStatus.advice
+
+A rule is a pure function. It gives its advice a weight: the estimated share of the job's time that the problem costs.
+"""
+
+from collections.abc import Mapping, Sequence
+from statistics import median
+
+import msgspec
+
+from jobrunner.protocol.status import Advice, FunctionSeconds, JobStatus, StageStatus, TaskResources
+from jobrunner.protocol.values import EndCause, TaskKind
+
+LONG_MS = 5_000  # A shorter job, task or pause is not worth advice.
+_SHOWN_MAX = 3
+_WEIGHT_MIN = 0.05  # Fixing a smaller problem would not be noticeable.
+_FUNCTION_S_MIN = 0.5
+SKEW_FACTOR = 3  # A partition is large if it has this multiple of the median size.
+_PACED_TASKS_MIN = 5  # A worker is compared with others once it has finished this many tasks of a stage.
+_MANY_TASKS = 1_000
+_TINY_TASK_MS = 100
+
+
+class Run(msgspec.Struct, frozen=True, gc=False):
+    """An attempt on the timeline. Times count from the job's submission, and a running attempt ends now."""
+
+    stage: str
+    worker: int
+    began_ms: int
+    ran_ms: int
+    read_kib: int = 0
+    is_done: bool = False
+
+
+class Loss(msgspec.Struct, frozen=True):
+    """The loss of a worker that had work of the job."""
+
+    at_ms: int
+    worker: str
+    cause: str
+
+
+class Timeline(msgspec.Struct, frozen=True, kw_only=True):
+    """What the masters know about a job besides its status."""
+
+    runs: Sequence[Run] = ()
+    is_sample: bool = False  # Some attempts are not in `runs`.
+    busy_ms: Mapping[str, int] = {}  # For each stage, the time of its finished and running attempts.
+    losses: Sequence[Loss] = ()
+    slots: int = 0  # Of the cluster.
+    is_split_by_size: bool = False  # `--mappers` would give the job more map tasks.
+
+
+_Finding = tuple[float, Advice]
+
+
+def advise(status: JobStatus, timeline: Timeline | None = None) -> tuple[Advice, ...]:
+    """Return the most important advice. Without a `timeline`, as for a short job, it covers only functions."""
+    findings = []
+    if timeline is not None:
+        rules = (_skewed_partition, _slow_worker, _idle_slots, _tiny_tasks, _repeated_work, _pause, _slow_fetch)
+        findings = [found for rule in rules if (found := rule(status, timeline)) and found[0] >= _WEIGHT_MIN]
+        findings.sort(key=lambda found: -found[0])
+    advice = [one for _, one in findings]
+    if slowest := _slowest_function(status):
+        advice.insert(0, slowest)
+    return tuple(advice[:_SHOWN_MAX])
+
+
+# --- functions -------------------------------------------------------------------------------------------------------
+
+
+def _slowest_function(status: JobStatus) -> Advice | None:
+    functions = [function for stage in status.stages for function in stage.functions]
+    if not functions:
+        return None
+    slowest = max(functions, key=lambda function: function.seconds + function.setup_seconds)
+    seconds = slowest.seconds + slowest.setup_seconds
+    share = min(1.0, seconds / (_task_seconds(status) or 1))
+    if seconds < _FUNCTION_S_MIN or share < _WEIGHT_MIN:
+        return None
+    finding = (
+        f"The slowest function is {slowest.name}, in {slowest.role}: {seconds:.1f} s, {share:.0%} of all task time."
+    )
+    return Advice(kind="slow_function", finding=finding, remedy=_function_remedy(slowest))
+
+
+def _function_remedy(function: FunctionSeconds) -> str:
+    if function.setup_seconds > function.seconds:
+        if function.has_slot_setup:
+            return "Most of that is its setup, of which setup_slot() runs once in each slot."
+        return "Most of that is its setup, which runs for each task. Move it to setup_slot()."
+    if function.is_rate_limited:
+        return "That includes waiting for its rate_limit."
+    if function.is_async:
+        return "Tasks wait for its calls. If the service allows it, raise concurrency."
+    if function.role in ("map", "flat_map", "filter", "map_batches"):
+        return "If it waits for a service, make it async. Otherwise make it faster, or use more slots."
+    return "Make it faster, or use more slots."
+
+
+def _task_seconds(status: JobStatus) -> float:
+    return sum(phase.seconds for phases in status.phases.values() for phase in phases.values())
+
+
+def _less_shuffling(stages: Sequence[StageStatus], reducing: Sequence[StageStatus]) -> str:
+    """Return how the `reducing` stages could receive fewer rows, or "" if their functions offer no way."""
+    roles = set[str]()
+    for stage in reducing:
+        parents = {edge.source for edge in stage.edges}
+        own = {function.role for function in stage.functions}
+        before = {function.role for one in stages if one.name in parents for function in one.functions}
+        if "combine" not in before:
+            roles |= own
+    if "reduce" in roles:
+        return "A combiner would make the map output smaller. "
+    if "map_groups" in roles:
+        return "If aggregate() can replace map_groups(), it shuffles fewer rows. "
+    return ""
+
+
+# --- the shuffle -----------------------------------------------------------------------------------------------------
+
+
+def _skewed_partition(status: JobStatus, timeline: Timeline) -> _Finding | None:
+    skew = status.skew
+    if skew is None or not skew.partitions:
+        return None
+    largest = skew.partitions[0]
+    time_share = timeline.busy_ms.get(skew.stage, 0) / max(1, sum(timeline.busy_ms.values()))
+    if largest.bytes < SKEW_FACTOR * max(1, skew.median_bytes) or time_share < 0.2:
+        return None
+    (stage,) = (one for one in status.stages if one.name == skew.stage)
+    others_bytes = skew.median_bytes * max(0, stage.tasks - len(skew.partitions))
+    share = largest.bytes / (others_bytes + sum(one.bytes for one in skew.partitions))
+    finding = (
+        f"Partition {largest.partition} of {stage.name} has {share:.0%} of the bytes: {_size(largest.bytes)}, "
+        f"while the median has {_size(skew.median_bytes)}."
+    )
+    if skew.keys:
+        finding += f" The key {skew.keys[0].key} alone has about {skew.keys[0].rows:,} rows."
+    remedy = _less_shuffling(status.stages, [stage]) + "A finer key would spread the rows."
+    return time_share * share, Advice(kind="skew", finding=finding, remedy=remedy)
+
+
+def _slow_fetch(status: JobStatus, timeline: Timeline) -> _Finding | None:
+    fetch = status.phases.get(TaskKind.REDUCE, {}).get("fetch")
+    if fetch is None:
+        return None
+    share = fetch.seconds / (_task_seconds(status) or 1)
+    if share <= 0.15:
+        return None
+    finding = f"Reduce tasks waited for map output during {share:.0%} of all task time."
+    remedy = _less_shuffling(status.stages, status.stages) + "One of the workers may serve its map output slowly."
+    return share, Advice(kind="slow_fetch", finding=finding, remedy=remedy)
+
+
+def _size(count: float) -> str:
+    if count < 1000:
+        return f"{count} B"
+    for unit in ("kB", "MB", "GB", "TB"):  # noqa: B007 - the last unit is used below
+        count /= 1000
+        if count < 1000:
+            break
+    return f"{count:.1f} {unit}"
+
+
+# --- the number of tasks ---------------------------------------------------------------------------------------------
+
+
+def _idle_slots(status: JobStatus, timeline: Timeline) -> _Finding | None:
+    if not timeline.is_split_by_size or status.resources != TaskResources():
+        return None
+    readers = {
+        str(stage.name): stage.tasks for stage in status.stages if stage.kind is TaskKind.MAP and not stage.edges
+    }
+    tasks = sum(readers.values())
+    slots = min(timeline.slots, status.slots_max or timeline.slots)
+    has_long_task = any(run.ran_ms >= LONG_MS for run in timeline.runs if run.stage in readers)
+    if 2 * tasks > slots or not has_long_task:
+        return None
+    noun = "map task" if tasks == 1 else "map tasks"
+    finding = f"This job has {tasks} {noun} for {slots} slots."
+    remedy = f"To use all slots, run it with --mappers {slots}."
+    return 0.5 * (1 - tasks / slots), Advice(kind="idle_slots", finding=finding, remedy=remedy)
+
+
+def _tiny_tasks(status: JobStatus, timeline: Timeline) -> _Finding | None:
+    times_ms = [run.ran_ms for run in timeline.runs if run.is_done]
+    if _is_resumed(status) or sum(stage.done for stage in status.stages) <= _MANY_TASKS or not times_ms:
+        return None
+    usual_ms = median(times_ms)
+    if usual_ms >= _TINY_TASK_MS:
+        return None
+    largest = max(status.stages, key=lambda stage: stage.done)
+    option = "--mappers" if largest.kind is TaskKind.MAP else "--reducers"
+    finding = f"Half of all tasks take at most {max(1, usual_ms):.0f} ms, so scheduling them dominates."
+    remedy = f"For fewer and larger tasks, run it with {option} {max(1, timeline.slots, largest.tasks // 10)}."
+    return 0.4, Advice(kind="tiny_tasks", finding=finding, remedy=remedy)
+
+
+# --- the cluster -----------------------------------------------------------------------------------------------------
+
+
+def _is_resumed(status: JobStatus) -> bool:
+    """Return whether some tasks were only copied, so that their run times say nothing."""
+    return any(stage.reused for stage in status.stages)
+
+
+def _slow_worker(status: JobStatus, timeline: Timeline) -> _Finding | None:
+    if _is_resumed(status):
+        return None
+    paces: dict[str, dict[int, list[float]]] = {}  # The milliseconds per KiB of each task, by stage and worker.
+    for run in timeline.runs:
+        if run.is_done:
+            paces.setdefault(run.stage, {}).setdefault(run.worker, []).append(run.ran_ms / max(1, run.read_kib))
+    candidates = []
+    for by_worker in paces.values():
+        usual = sorted((median(own), worker) for worker, own in by_worker.items() if len(own) >= _PACED_TASKS_MIN)
+        if len(usual) < 2:
+            continue
+        slowest_pace, worker = usual.pop()
+        others_pace = median(pace for pace, _ in usual)
+        if others_pace and slowest_pace >= 2 * others_pace:
+            share = len(by_worker[worker]) / sum(map(len, by_worker.values()))
+            candidates.append((slowest_pace / others_pace, worker, share))
+    if not candidates:
+        return None
+    factor, worker, share = max(candidates)
+    advice = Advice(
+        kind="slow_worker",
+        finding=f"Worker {worker} takes {factor:.1f} times as long per MB as the others.",
+        remedy="Check its host. To drain it:",
+        command=f"jobrunner workers drain {worker}",
+        worker=worker,
+    )
+    return share * (1 - 1 / factor), advice
+
+
+def _repeated_work(status: JobStatus, timeline: Timeline) -> _Finding | None:
+    started = 0
+    repeated = 0
+    for stage in status.stages:
+        started += stage.attempts["started"]
+        lost_outputs = max(0, stage.attempts.get(EndCause.DONE, 0) - stage.done)
+        repeated += lost_outputs + sum(
+            stage.attempts.get(end, 0) for end in (EndCause.LOST_WORKER, EndCause.LOST_INPUT)
+        )
+    if not repeated:
+        return None
+    finding = f"{repeated:,} of {started:,} attempts had to be rerun{_lost(timeline.losses)}."
+    remedy = "The cluster's event log has the details."
+    return repeated / max(1, started), Advice(kind="repeated_work", finding=finding, remedy=remedy)
+
+
+def _pause(status: JobStatus, timeline: Timeline) -> _Finding | None:
+    if timeline.is_sample or not timeline.runs:
+        return None
+    spans = sorted((run.began_ms, run.began_ms + run.ran_ms) for run in timeline.runs)
+    pauses = []
+    busy_until_ms = spans[0][0]
+    for began_ms, ended_ms in spans:
+        pauses.append((began_ms - busy_until_ms, busy_until_ms))
+        busy_until_ms = max(busy_until_ms, ended_ms)
+    length_ms, from_ms = max(pauses)
+    if length_ms <= LONG_MS:
+        return None
+    losses = [loss for loss in timeline.losses if from_ms - 1000 <= loss.at_ms <= from_ms + length_ms]
+    advice = Advice(
+        kind="pause",
+        finding=f"Nothing ran for {length_ms / 1000:.0f} s{_lost(losses)}.",
+        remedy="The job's history shows what it waited for.",
+        span_s=(from_ms / 1000, (from_ms + length_ms) / 1000),
+    )
+    return length_ms / busy_until_ms, advice
+
+
+def _lost(losses: Sequence[Loss]) -> str:
+    if not losses:
+        return ""
+    if losses[0].cause:
+        return f": {losses[0].worker} was lost ({losses[0].cause})"
+    return f": {losses[0].worker} was lost"
