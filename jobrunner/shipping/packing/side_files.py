@@ -12,6 +12,7 @@ import msgspec
 
 from jobrunner.errors import SpecError
 from jobrunner.extras import NOT_ON_PYPI, is_jobrunner
+from jobrunner.functions.decorators import user_functions
 from jobrunner.graph.stages import JobGraph
 from jobrunner.shipping.bundle import Requirements, SideFile
 from jobrunner.storage.blobs import CHUNK_BYTES, Spools
@@ -120,7 +121,10 @@ def _tree(path: str, name: str) -> Iterator[tuple[str, str]]:
 
 def directory_of(job: JobGraph) -> str | None:
     """Return the directory of the file that defines the job's map function, or None."""
-    function = inspect.unwrap(job.first_map)
+    functions = user_functions(job.first_map)  # A dataset's chain of operators is defined in jobrunner itself.
+    if not functions:
+        return None
+    function = inspect.unwrap(functions[0])
     if not (inspect.isroutine(function) or isinstance(function, type)):
         function = type(function)
     try:
