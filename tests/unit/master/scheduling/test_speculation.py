@@ -9,24 +9,33 @@ from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.views.jobs import job_status, worker_infos
 from jobrunner.protocol.values import EndCause, PartitionWeight, Weights
 from jobrunner.protocol.worker import Failed, MapDone, OutputDone, ReserveCalls, Start, Verdict
+from jobrunner.spec.notes import AttemptNotes
 from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster, cluster, heartbeat, run_slowly, start_job  # noqa: F401 - a fixture
 
 
-def report(cluster: FakeCluster, session: SessionId, start: Start, run_ms: int) -> Verdict:  # noqa: F811
+def report(cluster: FakeCluster, session: SessionId, start: Start, run_ms: int, is_reused: bool = False) -> Verdict:  # noqa: F811
     """Finish a map and deliver its report to the leader."""
-    item = MapDone(start.attempt, start.token, start.attempt.partition + 10, 1, 1, {"m": 1})
+    item = MapDone(
+        start.attempt,
+        start.token,
+        start.attempt.partition + 10,
+        1,
+        1,
+        {"m": 1},
+        notes=AttemptNotes(is_reused=is_reused),
+    )
     cluster.held[session].pop(start.token, None)
     verdict = cluster.report(session, item)
     cluster.leader.reported(session, [item], run_ms * 1000, cluster.now)
     return verdict
 
 
-def finish_all_but(cluster: FakeCluster, slow: SessionId, run_ms: int = 2_000) -> None:  # noqa: F811
+def finish_all_but(cluster: FakeCluster, slow: SessionId, run_ms: int = 2_000, is_reused: bool = False) -> None:  # noqa: F811
     """Finish every map that is not on the slow worker."""
     for _ in range(50):
         for session, start in cluster.running("map"):
             if session != slow:
-                report(cluster, session, start, run_ms)
+                report(cluster, session, start, run_ms, is_reused)
         for session in cluster.held:
             heartbeat(cluster, session, 0)
         cluster.tick(beats=False)
@@ -60,6 +69,16 @@ def test_task_that_waits_for_a_rate_limit_is_not_a_straggler(cluster: FakeCluste
     cluster.now += 5
     run_slowly(cluster, slow, 13_000)
     assert len(attempts(cluster)) == 2
+
+
+def test_task_that_runs_beside_reused_ones_is_not_a_straggler(cluster: FakeCluster) -> None:  # noqa: F811
+    """A resumed job copies its finished tasks in milliseconds. A second attempt would repeat slow calls."""
+    slow, _ = (cluster.register(number, slots=1) for number in range(2))
+    cluster.submit(maps=12, reduces=2)
+    cluster.run_stage("setup")
+    finish_all_but(cluster, slow, run_ms=5, is_reused=True)
+    run_slowly(cluster, slow, 8_000)
+    assert len(attempts(cluster)) == 1
 
 
 def test_straggler_gets_one_speculative_attempt_on_idle_worker(race: tuple[FakeCluster, SessionId]) -> None:
