@@ -4,7 +4,7 @@ import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from os import PathLike
-from typing import TYPE_CHECKING, Any, ClassVar, Unpack
+from typing import TYPE_CHECKING, Any, ClassVar, Unpack, get_args
 
 import msgspec
 
@@ -18,12 +18,12 @@ from jobrunner.functions.reducers import BuiltinReducer, Count, Each, First, Max
 from jobrunner.functions.total_order import TotalOrder
 from jobrunner.graph.builder import GraphBuilder, is_built_in_reducer, label_of
 from jobrunner.graph.limits import check_call_limits, read_resource_request
-from jobrunner.graph.stages import ROLES, FrontEnd, JobGraph, Source, Stage, StageFunctions
+from jobrunner.graph.stages import ROLES, FrontEnd, Incremental, JobGraph, Source, Stage, StageFunctions
 from jobrunner.protocol.run_options import RunOptions, Urls, takes_options
 from jobrunner.protocol.values import BAD_RECORDS_NAME, MAIN_OUTPUT, OUTPUT_NAME, OUTPUT_NAMES
 from jobrunner.shuffle.kernels.words import WordCounter
 from jobrunner.spec.error_policy import error_policy, refuse_policy
-from jobrunner.spec.plan_values import BadRecordPolicy
+from jobrunner.spec.plan_values import BadRecordPolicy, OnChanged
 
 if TYPE_CHECKING:
     from jobrunner.client.handle import JobResult
@@ -105,14 +105,28 @@ class Step:
 class Input:
     """A fixed job input with its own format and map function, such as `Input("users.csv", Csv(), map=users)`.
 
-    urls:   Files, globs, directories or URLs, as for the `input` of `Job.run`.
-    format: Input format, as for the `input_format` of Job.
-    map:    Map function for these files. Defaults to the job's.
+    urls:        Files, globs, directories or URLs, as for the `input` of `Job.run`.
+    format:      Input format, as for the `input_format` of Job.
+    map:         Map function for these files. Defaults to the job's.
+    incremental: Read only the files that no earlier job has loaded into the output, a Delta or Iceberg table.
+    on_changed:  With `incremental`, whether a loaded file that has changed fails the job ("fail") or not ("skip").
+
+    Raises SpecError if `incremental` or `on_changed` is invalid.
     """
 
     urls: Urls
     format: InputFormat | str = "text"
     map: Callable[..., Any] | None = None
+    incremental: bool = field(default=False, kw_only=True)
+    on_changed: OnChanged = field(default="fail", kw_only=True)
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.incremental, bool):
+            raise _invalid("incremental", self.incremental, "True or False")
+        if self.on_changed not in get_args(OnChanged):
+            raise _invalid("on_changed", self.on_changed, "'fail' or 'skip'")
+        if self.on_changed != "fail" and not self.incremental:
+            raise SpecError("on_changed: given without incremental, allowed: only with it")
 
     @classmethod
     def from_items(cls, items: Iterable[object], map: Callable[..., Any] | None = None) -> "Input":
@@ -293,7 +307,10 @@ class Job(FrontEnd):
             step = first
             if one.map is not None:
                 step = replace(first, map=one.map)  # Validates this function against the step's other ones.
-            sources.append(_source(one.urls, one.format, step.map))
+            source = _source(one.urls, one.format, step.map)
+            if one.incremental:
+                source = msgspec.structs.replace(source, incremental=Incremental(one.on_changed))
+            sources.append(source)
         return tuple(sources)
 
     def _chain(self, steps: Sequence[Step], main_format: OutputFormat) -> JobGraph:

@@ -21,7 +21,7 @@ from jobrunner.protocol.values import BAD_RECORDS, MAIN_OUTPUT, RESERVED_OUTPUTS
 from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.spec.column_types import NO_PAIRS, WHOLE_ROW, ColumnType, encode_schema, is_row_schema, merge_text_types
 from jobrunner.spec.job_key import JobKey, is_same_key
-from jobrunner.spec.plan_values import CommitPlan, EarlierCode, FormatEntry, IfExists, InputFile
+from jobrunner.spec.plan_values import CommitPlan, EarlierCode, FormatEntry, IfExists, InputFile, NewFiles
 from jobrunner.storage.urls import shown_url
 
 
@@ -49,6 +49,7 @@ class CommitRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     limit: int = 0
     earlier_code: list[EarlierCode] = []
     key: JobKey | None = None
+    new_files: NewFiles | None = None
 
 
 class Part(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -136,6 +137,7 @@ def make_record(
     limit: int = 0,
     earlier_code: Sequence[EarlierCode] = (),
     key: JobKey | None = None,
+    new_files: NewFiles | None = None,
 ) -> CommitRecord:
     """Return the record of a decided commit. Raises CorruptData if the winners conflict."""
     record = CommitRecord(
@@ -151,6 +153,7 @@ def make_record(
         limit=limit,
         earlier_code=list(earlier_code),
         key=key,
+        new_files=new_files,
     )
     check_files(record.winners, where=f"the winners of {job}")
     return record
@@ -171,6 +174,7 @@ def record_of(plan: CommitPlan, winners: Winners) -> CommitRecord:
         limit=plan.output.limit,
         earlier_code=plan.output.earlier_code,
         key=plan.output.key,
+        new_files=plan.output.new_files,
     )
 
 

@@ -14,7 +14,7 @@ from jobrunner.api.job import Input
 from jobrunner.dataset.narrowing import CONSTANT_BYTES, Narrowed, Scan, Unreadable, local_context, refuse_other_columns
 from jobrunner.dataset.pruning import may_match, value_type
 from jobrunner.encoding.arrow import text_column
-from jobrunner.errors import BadInput, CorruptData, SpecError
+from jobrunner.errors import BadInput, CorruptData, JobrunnerError, SpecError
 from jobrunner.expressions.tree import Expression
 from jobrunner.formats.inputs import ByteRange, FileInputFormat, ReadContext, ScanWork, TableSize, open_range
 from jobrunner.formats.lazy import row_values, value_texts
@@ -28,7 +28,7 @@ from jobrunner.formats.tabular.value_ranges import UNKNOWN, ValueRange, bounds_o
 from jobrunner.formats.tabular.widening import plain_schema, united_schema
 from jobrunner.formats.textual.csv import Csv
 from jobrunner.spec.plan_values import InputFile
-from jobrunner.spec.settings import Settings
+from jobrunner.spec.settings import InputSection, Settings
 from jobrunner.storage.compression import BadCompression
 from jobrunner.storage.listing import list_sources
 from jobrunner.storage.partition_columns import file_columns
@@ -54,6 +54,27 @@ def open_files(urls: Sequence[str], format: FileInputFormat, settings: Settings)
     if not listing.files and (declared := _declared_schema(urls)) is not None:
         return _FileScan(urls, format, (), context, declared)
     return _open_listed(urls, format, listing.files, context)
+
+
+def open_new_files(
+    urls: Sequence[str], format: FileInputFormat, files: Sequence[InputFile], section: InputSection
+) -> Scan | None:
+    """Like `open_files`, for files that are already listed."""
+    if not any(file.bytes for file in files):
+        return None
+    require_extras([format])
+    return _open_listed(urls, format, files, local_context(section))
+
+
+def has_rows(format: Csv, files: Sequence[InputFile], section: InputSection) -> bool:
+    """Return False if the files have at most a header. A row that cannot be read counts too."""
+    untyped = replace(format, infer_types=False, types={})
+    strict = replace(local_context(section), skip_record=None)
+    readers = (open_range(untyped, ByteRange(file, 0, abs(file.bytes), strict)) for file in files if file.bytes)
+    try:
+        return any(any(reader) for reader in readers)
+    except (JobrunnerError, OSError):  # The job reports it.
+        return True
 
 
 def _declared_schema(urls: Sequence[str]) -> pa.Schema | None:

@@ -15,6 +15,7 @@ from jobrunner.dataset.records.grouping import ByOrder, Keyed
 from jobrunner.dataset.records.joins import JoinSpec
 from jobrunner.expressions.tree import Expression
 from jobrunner.functions.reducers import Reducer
+from jobrunner.graph.stages import Incremental
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -66,6 +67,8 @@ class Node(_Declared, frozen=True, eq=False):
 
 class Read(Node, frozen=True, eq=False):
     source: Input
+    # Set if the job writes a table, and reads only these new files. Other jobs read all files of an incremental source.
+    incremental: Incremental | None = None
     hints: tuple[Expression, ...] = ()  # Conditions that later filters check, so rows that fail one need not be read.
 
 

@@ -12,10 +12,12 @@ import os
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from html import escape
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from jobrunner.api.job import Job
+from jobrunner.dataset.incremental import Writing, is_incremental
 from jobrunner.dataset.operators import Fused, dict_rows
 from jobrunner.dataset.plan import Limit, Node, is_plain, topological
 from jobrunner.dataset.planning.compiler import Compiled, Compiler, Sink, compile_job
@@ -95,13 +97,19 @@ class Runs:
 
     def write(self, url: str | os.PathLike[str], format: OutputFormat | str, options: WriteOptions) -> JobResult:
         with _expecting_run(options):
-            plan = _resolved(self._written_node(url, format), options, WriteOptions)
-            compiled = writing_job(plan, format, parts=options.get("reducers"), **select_options(TaskOptions, options))
-            return self._run(compiled, {**options, "output": url})
+            check_names(WriteOptions, options)
+            of_job = select_options(TaskOptions, options)
+            compile = partial(writing_job, format=format, parts=options.get("reducers"), **of_job)
+            writing = Writing(self._written_node(url, format), options.get("settings"), compile)
+            result = _run(writing.job, {**options, "output": url})
+            self._remember(writing.compiled, result)
+            return result
 
     def _written_node(self, url: str | os.PathLike[str], format: OutputFormat | str) -> Node:
         resolved = output_format(format)
         if not isinstance(resolved, LakehouseFormat) or not isinstance(url, str | os.PathLike):
+            return self._node
+        if is_incremental(self._node):  # The submission does this, if there are new files.
             return self._node
         return with_table_types(self._node, os.fspath(url), resolved)
 
@@ -166,22 +174,18 @@ class Runs:
             output = temporary_output()
         with output as url:
             try:
-                result = self._run(compiled, {**options, "output": url})
+                result = _run(compiled.job, {**options, "output": url})
             except TaskError as error:
                 is_unshared = error.fields.get("kind") == NO_ACCESS_ERROR and str(url) in error.message
                 if is_unshared and not options.get("output"):
                     raise SpecError(_UNSHARED) from None
                 raise
+            self._remember(compiled, result)
             return read(result)
 
-    def _run(self, compiled: Compiled, options: dict[str, Any]) -> JobResult:
-        job = compiled.job
-        if options.get("reducers") and not job.graph.has_reduce:
-            del options["reducers"]  # Whether a join needs a shuffle is not the caller's concern.
-        result = job.run(**{name: value for name, value in options.items() if name not in declared(TaskOptions)})
+    def _remember(self, compiled: Compiled, result: JobResult) -> None:
         if result.status.stages:  # Otherwise there was nothing to run.
             self._last = compiled, result
-        return result
 
     def explain(self) -> str:
         if self._last is None:
@@ -189,6 +193,12 @@ class Runs:
         compiled, result = self._last
         advice = [f"advice: {one}" for one in result.status.advice]
         return Explanation("\n".join([f"job {result.id}", *_stage_lines(compiled, result), *advice]))
+
+
+def _run(job: Job, options: dict[str, Any]) -> JobResult:
+    if options.get("reducers") and not job.graph.has_reduce:
+        del options["reducers"]  # Whether a join needs a shuffle is not the caller's concern.
+    return job.run(**{name: value for name, value in options.items() if name not in declared(TaskOptions)})
 
 
 def _is_scan(node: Limit) -> bool:
@@ -251,7 +261,7 @@ def _stage_lines(compiled: Compiled, result: JobResult | None) -> Iterator[str]:
             status = statuses[stage.name]
             yield f"    {_counted(status.tasks, 'task')}; {status.describe_totals()}"
             yield from (f"    {function}" for function in status.functions)
-        elif stage.sources and not notes and (files := local_files(stage.sources[0])):
+        elif stage.sources and not notes and (files := local_files(stage.sources[0], stage.sources[0].incremental)):
             size = sum(max(0, file.bytes) for file in files)
             yield f"    reads {size} bytes in {_counted(len(files), 'file')}"
 

@@ -18,6 +18,7 @@ from jobrunner.formats.database.format import Database
 from jobrunner.formats.inputs import FileInputFormat, InputFormat, ReadContext
 from jobrunner.formats.registry import input_format, is_table
 from jobrunner.formats.textual.jsonl import JsonLines
+from jobrunner.graph.stages import Incremental
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.shipping.loading.importing import is_importing
 from jobrunner.spec.load import resolve_settings
@@ -30,20 +31,25 @@ if TYPE_CHECKING:
 __all__ = ["Narrowed", "Scan", "load_scan", "open_scan", "read_head"]
 
 
-def open_scan(source: Input, settings: Settings | Mapping[str, object] | None) -> Scan | None:
+def open_scan(
+    source: Input, settings: Settings | Mapping[str, object] | None, *, incremental: Incremental | None = None
+) -> Scan | None:
     """Return the scan of a source, or None if its columns are unknown. `settings` is the run option of that name.
 
+    With `incremental`, only its files are opened.
     Raises SpecError if the files of the source disagree about the type of a column.
     """
     if is_importing():  # A worker takes the job's stages from the submitter.
         return None
     try:
-        return load_scan(source, settings)
+        return load_scan(source, settings, incremental=incremental)
     except Unreadable:
         return None
 
 
-def load_scan(source: Input, settings: Settings | Mapping[str, object] | None) -> Scan | None:
+def load_scan(
+    source: Input, settings: Settings | Mapping[str, object] | None, *, incremental: Incremental | None = None
+) -> Scan | None:
     """Like `open_scan`, but raise Unreadable, which tells why a source has no schema after all."""
     format = input_format(source.format)
     if not (is_table(format) or type(format) is Database or _may_know_columns(format)):
@@ -54,6 +60,8 @@ def load_scan(source: Input, settings: Settings | Mapping[str, object] | None) -
     urls = parse_urls("input", source.urls)
     resolved = resolve_settings(settings)
     use_config_dir(resolved.storage.config_dir)
+    if isinstance(format, FileInputFormat) and incremental is not None:
+        return file_scans.open_new_files(urls, format, incremental.files, resolved.input)
     if isinstance(format, FileInputFormat):
         return file_scans.open_files(urls, format, resolved)
     if is_table(format):

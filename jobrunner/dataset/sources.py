@@ -1,6 +1,8 @@
 """The functions that create a Dataset. None of them opens a file.
 
-`urls` is a file, a directory, a glob or a URL, or a list of them, as for the `input` of `Job.run`.
+`urls` is a file, a directory, a glob or a URL, or a list of them, as for the `input` of `Job.run`. With
+`incremental=True`, a job that writes a Delta or Iceberg table reads only the files that no earlier job has loaded into
+it. A loaded file that has changed then fails the job, unless `on_changed` is "skip".
 """
 
 from collections.abc import Iterable, Sequence
@@ -22,6 +24,7 @@ from jobrunner.formats.textual.jsonl import JsonLines
 from jobrunner.formats.textual.text import Text
 from jobrunner.formats.values.arrow_data import ARROW_URL, ArrowData
 from jobrunner.protocol.run_options import Urls, parse_urls
+from jobrunner.spec.plan_values import OnChanged
 from jobrunner.spec.wording import nearest
 from jobrunner.storage.urls import shown_url
 
@@ -30,35 +33,49 @@ T = TypeVar("T")
 _SHOWN_CHARS = 60
 
 
-def read(urls: Urls, format: InputFormat | str) -> Dataset[Any]:
+def read(
+    urls: Urls, format: InputFormat | str, *, incremental: bool = False, on_changed: OnChanged = "fail"
+) -> Dataset[Any]:
     """Return the records of any `input_format` of `Job`, such as "avro" or an instance of your own format."""
-    return _read("read", urls, input_format(format))
+    return _read("read", urls, input_format(format), incremental=incremental, on_changed=on_changed)
 
 
-def read_text(urls: Urls, **options: object) -> Dataset[str]:
+def read_text(
+    urls: Urls, *, incremental: bool = False, on_changed: OnChanged = "fail", **options: object
+) -> Dataset[str]:
     """Return the lines of text files, without their terminators. `options` are those of `Text`."""
-    return _read("read_text", urls, _format("read_text", Text, options))
+    return _read("read_text", urls, _format("read_text", Text, options), incremental=incremental, on_changed=on_changed)
 
 
-def read_csv(urls: Urls, **options: object) -> Dataset[Row]:
+def read_csv(
+    urls: Urls, *, incremental: bool = False, on_changed: OnChanged = "fail", **options: object
+) -> Dataset[Row]:
     """Return the rows of CSV files as dicts. Numbers, booleans, dates and times are inferred from a sample.
 
     `options` are those of `Csv`, such as `null_values=["NA"]`, `types={"zip": "string"}` or `infer_types=False`.
     """
-    return _read("read_csv", urls, _format("read_csv", Csv, options))
+    return _read("read_csv", urls, _format("read_csv", Csv, options), incremental=incremental, on_changed=on_changed)
 
 
-def read_json(urls: Urls, **options: object) -> Dataset[Any]:
+def read_json(
+    urls: Urls, *, incremental: bool = False, on_changed: OnChanged = "fail", **options: object
+) -> Dataset[Any]:
     """Return the value on each line of JSON Lines files, or the items of files that hold one JSON array.
 
     `options` are those of `JsonLines`, such as `schema`.
     """
-    return _read("read_json", urls, _format("read_json", JsonLines, options))
+    return _read(
+        "read_json", urls, _format("read_json", JsonLines, options), incremental=incremental, on_changed=on_changed
+    )
 
 
-def read_parquet(urls: Urls, **options: object) -> Dataset[Row]:
+def read_parquet(
+    urls: Urls, *, incremental: bool = False, on_changed: OnChanged = "fail", **options: object
+) -> Dataset[Row]:
     """Return the rows of Parquet files as dicts. `options` are those of `Parquet`, such as `columns`."""
-    return _read("read_parquet", urls, _format("read_parquet", Parquet, options))
+    return _read(
+        "read_parquet", urls, _format("read_parquet", Parquet, options), incremental=incremental, on_changed=on_changed
+    )
 
 
 def read_delta(url: Urls, *, version: int | None = None, columns: Sequence[str] = ()) -> Dataset[Row]:
@@ -105,9 +122,9 @@ def read_database(
     return _read("read_database", format.own_urls, format)
 
 
-def read_files(urls: Urls) -> Dataset[File]:
+def read_files(urls: Urls, *, incremental: bool = False, on_changed: OnChanged = "fail") -> Dataset[File]:
     """Return one `File` for each file. Its content is read only on request."""
-    return _read("read_files", urls, Files())
+    return _read("read_files", urls, Files(), incremental=incremental, on_changed=on_changed)
 
 
 def from_items(items: Iterable[T]) -> Dataset[T]:
@@ -133,7 +150,9 @@ def _format(method: str, kind: Any, options: dict[str, object]) -> InputFormat:
     return input_format(kind(**options))
 
 
-def _read(method: str, urls: Urls, format: InputFormat) -> Dataset[Any]:
+def _read(
+    method: str, urls: Urls, format: InputFormat, *, incremental: bool = False, on_changed: OnChanged = "fail"
+) -> Dataset[Any]:
     parsed = parse_urls(method, urls)
     if not parsed:
         raise SpecError(f"{method}: found no input, allowed: at least one file, glob, directory or URL")
@@ -145,4 +164,6 @@ def _read(method: str, urls: Urls, format: InputFormat) -> Dataset[Any]:
     shown = repr(first)
     if len(parsed) > 1:
         shown += ", ..."
-    return Dataset(Read(called(method, shown), (), Input(parsed, format)))
+    return Dataset(
+        Read(called(method, shown), (), Input(parsed, format, incremental=incremental, on_changed=on_changed))
+    )

@@ -200,6 +200,11 @@ class InputFormat:
         return False
 
     @property
+    def shows_file_names(self) -> bool:
+        """True if functions see the names under which files are listed, so that each link is an input. Internal."""
+        return self.one_record_per_file or self.chooses_splits
+
+    @property
     def underlying(self) -> InputFormat:
         """The format that plans and checks the input, if this one only narrows it to some columns. Internal."""
         return self

@@ -27,7 +27,7 @@ from jobrunner.functions.decorators import gives_of, takes_of
 from jobrunner.functions.reducers import BuiltinReducer, Distinct
 from jobrunner.functions.total_order import TotalOrder
 from jobrunner.functions.user_function import combiner_of, forward, function_name
-from jobrunner.graph.stages import JobGraph, Source, Stage, StageFunctions
+from jobrunner.graph.stages import Incremental, JobGraph, Source, Stage, StageFunctions
 from jobrunner.protocol.values import MAIN_OUTPUT
 
 if TYPE_CHECKING:
@@ -74,11 +74,13 @@ class GraphBuilder:
         map: Callable[..., Any],
         *,
         format: InputFormat | str = "text",
+        incremental: Incremental | None = None,
+        origin: object = None,
         broadcasts: Sequence[str] = (),
         label: str = "",
     ) -> str:
         """Add a stage that applies `map` to the records of files, with one task for each split."""
-        source = Source(urls, input_format(format), map)
+        source = Source(urls, input_format(format), map, incremental=incremental, origin=origin)
         label = label or label_of(map)
         return self.add(Stage(name, StageFunctions(map), sources=(source,), broadcasts=tuple(broadcasts), label=label))
 

@@ -23,13 +23,21 @@ from jobrunner.functions.decorators import (
 from jobrunner.functions.rate_limit import CallLimits
 from jobrunner.functions.reducers import BuiltinReducer
 from jobrunner.protocol.values import MAIN_OUTPUT, ResourceRequest
-from jobrunner.spec.plan_values import BadRecordPolicy
+from jobrunner.spec.plan_values import BadRecordPolicy, InputFile, OnChanged
+from jobrunner.spec.settings import Settings
 
 if TYPE_CHECKING:
     from jobrunner.formats.lakehouse.table import MergeRule
     from jobrunner.protocol.run_options import Urls
 
 ROLES = ("map", "reduce", "combine", "partition")
+
+
+class Incremental(msgspec.Struct, frozen=True):
+    """The options of a source that reads only the files which its table has not loaded."""
+
+    on_changed: OnChanged = "fail"
+    files: Sequence[InputFile] = ()  # Those files, once the submission has found them.
 
 
 class Source(msgspec.Struct, frozen=True):
@@ -39,6 +47,8 @@ class Source(msgspec.Struct, frozen=True):
     format: InputFormat
     map: Callable[..., Any]
     format_name: str = ""  # Set if the format was given by name. Each such source has its own format object.
+    incremental: Incremental | None = None
+    origin: object = None  # Identifies the source to `JobGraph.replan`.
 
     def __post_init__(self) -> None:
         if takes_of(self.map) == "blocks" and type(self.format) is not Text:
@@ -48,8 +58,8 @@ class Source(msgspec.Struct, frozen=True):
             raise SpecError("map: found @batch with Files(), allowed: a function of one file, or @whole_split")
 
     def is_like(self, other: "Source") -> bool:
-        """Return whether two sources have the same format and the same map function."""
-        if self.map is not other.map:
+        """Return whether two sources have the same format, map function and options."""
+        if self.map is not other.map or self.incremental != other.incremental:
             return False
         if self.format_name and self.format_name == other.format_name:
             return True
@@ -153,6 +163,9 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     recipe: str = ""  # The calls that make up a dataset. Unlike its stages, they do not depend on the input.
     # Settings that a front end derives from its own options, as {"section.key": value}. They override all others.
     settings: Mapping[str, object] = {}
+    # Of a dataset, whose stages depend on its files: compiles it again for the new files of incremental sources. It
+    # takes the graph with those files, the run's output and its settings.
+    replan: "Callable[[JobGraph, str, Settings], JobGraph] | None" = None
 
     @property
     def sources(self) -> tuple[Source, ...]:
@@ -213,6 +226,15 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     def keeps_processes(self) -> bool:
         """True if a process may run several tasks although the job's functions keep state."""
         return self.reuse_processes or any(map(has_slot_setup, self.user_functions()))
+
+    @property
+    def is_incremental(self) -> bool:
+        return any(source.incremental for source in self.sources)
+
+    def with_sources(self, change: Callable[[Source], Source]) -> "JobGraph":
+        """Return the graph with each source changed."""
+        stages = tuple(replace(stage, sources=tuple(map(change, stage.sources))) for stage in self.stages)
+        return replace(self, stages=stages)
 
     def with_source(self, source: Source) -> "JobGraph":
         """Return the graph with one source in place of its uniform ones."""

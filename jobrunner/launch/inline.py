@@ -168,7 +168,7 @@ def run_in_process(request: JobRequest, settings: Settings, *, slots: int) -> Jo
     settings = msgspec.structs.replace(settings, resume=msgspec.structs.replace(settings.resume, bytes_max=0))
     with unless_repeated(request, settings), _sample_isolated(request.graph):
         built = prepare(request, settings, slots=lambda: slots, one_host=True)  # The same tasks as a real run.
-    local = LocalJob(request.graph, snapshot_of(request.graph), built.blobs[built.plan.code])
+    local = LocalJob(built.graph, snapshot_of(built.graph), built.blobs[built.plan.code])
     committer = committer_for(built.plan)
     with sentinel(built.plan):
         try:

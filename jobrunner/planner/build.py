@@ -83,6 +83,7 @@ class BuiltJob(msgspec.Struct, frozen=True):
     plan: JobPlan
     blobs: dict[Hash, bytes]
     submit: SubmitJob
+    graph: JobGraph  # That of the request, unless a dataset was compiled again for its new files.
     spools: "Spools | None" = None
 
 
@@ -131,7 +132,7 @@ def build_plan(
         brings_files=bool(graph.files or graph.archives or graph.requirements or large_blobs or graph.keeps_processes),
         large_blobs=large_blobs,
         seeds=code.seeds,
-        output=replace(outputs[MAIN_OUTPUT], formats=entries, key=request.key),
+        output=replace(outputs[MAIN_OUTPUT], formats=entries, new_files=request.new_files, key=request.key),
         outputs=outputs if len(outputs) > 1 else {},
         named_outputs=tuple(graph.named_outputs),
         attempt=AttemptPlan(settings.worker.import_timeout_ms, **asdict(settings.attempt)),
@@ -520,7 +521,11 @@ def build_job(
         resources=replace(request.graph.resources, memory_bytes=settings.attempt.memory_bytes),
     )
     return BuiltJob(
-        plan=plan, blobs={plan.code: code.bundle, submit.plan: plan_blob}, submit=submit, spools=code.spools
+        plan=plan,
+        blobs={plan.code: code.bundle, submit.plan: plan_blob},
+        submit=submit,
+        graph=request.graph,
+        spools=code.spools,
     )
 
 

@@ -10,6 +10,7 @@ from jobrunner.formats.inputs import InputFormat
 from jobrunner.graph.stages import JobGraph
 from jobrunner.ids import JobId
 from jobrunner.spec.job_key import JobKey
+from jobrunner.spec.plan_values import NewFiles
 from jobrunner.spec.settings import Settings
 
 if TYPE_CHECKING:
@@ -29,6 +30,7 @@ class JobRequest(msgspec.Struct, frozen=True, kw_only=True):
     output: str
     user: str
     command: str  # Displayed by `status`, so it has no secrets.
+    new_files: NewFiles | None = None  # Those of incremental sources, once `prepare` has found them.
     is_printed: bool = False  # The output is temporary: the caller prints or returns its records.
 
     def sources(self) -> Iterator[tuple[tuple[str, ...], InputFormat]]:

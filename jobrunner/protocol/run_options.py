@@ -189,6 +189,22 @@ class DataOptions(TypedDict, total=False):
     """What a job reads and writes."""
 
     input: Annotated[Urls, Option(_URLS, "Files, directories, globs or URLs, unless the job has its own.", ())]
+    incremental: Annotated[
+        bool,
+        Option(
+            typed(bool, "True or False"),
+            "Read only the input files that no earlier job has loaded into the output, a Delta or Iceberg table.",
+            False,
+        ),
+    ]
+    on_changed: Annotated[
+        Literal["fail", "skip"] | None,
+        Option(
+            choice("fail", "skip"),
+            "Whether a file that has changed since an incremental job loaded it fails the job, or is skipped.",
+            shown_default="fail",
+        ),
+    ]
     items: Annotated[
         Iterable[Any] | None,
         Option(Kind(_parse_items), "Picklable values for the map function, instead of `input`. Each is one record."),

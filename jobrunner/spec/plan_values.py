@@ -14,6 +14,7 @@ from jobrunner.spec.settings import InputSection, OutputSection, ShuffleSection
 
 IfExists = Literal["error", "replace", "replace-all"]  # Only "replace-all" may drop partitions.
 BadRecordPolicy = Literal["fail", "skip", "keep"]
+OnChanged = Literal["fail", "skip"]  # For a file that has changed since an incremental source loaded it.
 # An input or output format (see `jobrunner.formats.registry`). A plan is encoded with each format's description,
 # {"type": name, **options}. A decoded plan holds that dict until the job's code is loaded.
 PlannedFormat = Any
@@ -132,6 +133,14 @@ class OutputTarget(PlanValue, frozen=True):
     merge_files: bytes = b""  # For a merge, the encoded `TableFiles` of the table, even if that does not exist.
 
 
+class NewFiles(PlanValue, frozen=True):
+    """The files of a job's incremental sources, including those that no task reads. See `commit.table.loaded_files`."""
+
+    blocks: tuple[bytes, ...]  # Compressed.
+    count: int
+    base: int | None  # The state of the table's record in which they were new.
+
+
 class OutputPlan(PlanValue, frozen=True):
     """The output's location and format. Its parts are named `part-00000` + extension."""
 
@@ -151,6 +160,7 @@ class OutputPlan(PlanValue, frozen=True):
     earlier_code: tuple[EarlierCode, ...] = ()  # For the manifest of a run with `ignore_code_changes`.
     schema: str = ""  # The serialized Arrow schema of the rows, including partition columns, if the plan knows it.
     key: JobKey | None = None  # Of the jobs with one key, at most one commits to this output.
+    new_files: NewFiles | None = None  # Set if the job has an incremental source.
 
 
 class ShufflePlan(ShuffleSection, frozen=True, kw_only=True):

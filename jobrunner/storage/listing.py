@@ -49,6 +49,7 @@ _SUCCESS = "_SUCCESS"
 _ALL_HIDDEN = "all its files have names that begin with _ or ."
 _PROBLEMS_SHOWN = 20
 _REQUESTS_MAX = 16  # Concurrent requests per listing.
+_OBJECT_STORES = ("s3", "gs", "abfs", "oss")
 _ON_SERVERS = ("hdfs", "webhdfs", *FILE_SERVERS)  # fsspec omits the server from paths on these stores.
 
 _Info = dict[str, Any]  # An entry of a listing by fsspec. Its keys vary by store.
@@ -68,6 +69,7 @@ class InputDirectory(msgspec.Struct, frozen=True):
 class Listing(msgspec.Struct, frozen=True):
     files: tuple[InputFile, ...]
     directories: tuple[InputDirectory, ...] = ()
+    missing: Mapping[str, str] = {}  # With `may_be_empty`: the canonical URLs that do not exist, each with its problem.
 
 
 class _Notes(msgspec.Struct):
@@ -77,6 +79,16 @@ class _Notes(msgspec.Struct):
     directories: list[InputDirectory] = []
     named: dict[str, set[str]] = {}  # Explicitly named files, by directory.
     as_records: bool = False
+    may_be_empty: bool = False
+    missing: dict[str, str] = {}
+
+    def note_empty(self, problem: str) -> None:
+        if not self.may_be_empty:
+            self.problems.append(problem)
+
+    def note_missing(self, url: str, problem: str) -> None:
+        self.note_empty(problem)
+        self.missing[url] = problem
 
 
 def list_sources(
@@ -102,17 +114,22 @@ def list_sources(
     return Listing(tuple(files), tuple(directories))
 
 
-def list_inputs(inputs: Sequence[str], *, as_records: bool = False, stored: Mapping[str, str] = {}) -> Listing:
+def list_inputs(
+    inputs: Sequence[str], *, as_records: bool = False, stored: Mapping[str, str] = {}, may_be_empty: bool = False
+) -> Listing:
     """List the files of one source, in the client. Raises a single SpecError for all invalid URLs.
 
     If the files are listed `as_records`, a symbolic link is a file of its own, and a folder marker is none. `stored`
-    has the blob names of inputs that ship with the job.
+    has the blob names of inputs that ship with the job. With `may_be_empty`, an input without files is valid, and
+    the caller must judge those that do not exist.
     """
-    notes = _Notes(as_records=as_records)
+    notes = _Notes(as_records=as_records, may_be_empty=may_be_empty)
     files: list[InputFile] = []
     remotes = [text for text in inputs if not is_local(text)]
     with ThreadPoolExecutor(min(_REQUESTS_MAX, len(remotes) or 1)) as pool:
-        requests = {text: pool.submit(_remote, text, as_records=as_records) for text in remotes}
+        requests = {
+            text: pool.submit(_remote, text, as_records=as_records, may_be_empty=may_be_empty) for text in remotes
+        }
     for text in inputs:
         if text in stored:
             files.append(stat_input(stored[text]))
@@ -123,13 +140,14 @@ def list_inputs(inputs: Sequence[str], *, as_records: bool = False, stored: Mapp
             files += listed
             notes.problems += more.problems
             notes.directories += more.directories
+            notes.missing |= more.missing
     refuse_inputs(notes.problems)
     named = (InputDirectory(os.path.realpath(path), named=frozenset(names)) for path, names in notes.named.items())
     if as_records:
         distinct = tuple({file.link or file.url: file for file in files}.values())
     else:
         distinct = _distinct(files)
-    return Listing(distinct, (*notes.directories, *named))
+    return Listing(distinct, (*notes.directories, *named), notes.missing)
 
 
 def list_names(url: str) -> list[str]:
@@ -203,7 +221,7 @@ def _local(text: str, notes: _Notes) -> Iterator[InputFile]:
         return
     matches = sorted(match for match in glob.iglob(path, recursive=True) if _wanted(match, path))
     if not matches:
-        notes.problems.append(f"{text}: nothing matches")
+        notes.note_empty(f"{text}: nothing matches")
     notes.directories += _searched(
         path, matches, lambda pattern: glob.iglob(f"{pattern}/", recursive=True), os.path.realpath
     )
@@ -259,6 +277,9 @@ def _named(path: str, notes: _Notes) -> Iterator[InputFile]:
         link = os.path.abspath(path)
     try:
         status = os.stat(real)
+    except FileNotFoundError as error:
+        notes.note_missing(real, f"{path}: {error.strerror}")
+        return
     except OSError as error:
         problems.append(f"{path}: {error.strerror}")
         return
@@ -270,19 +291,19 @@ def _named(path: str, notes: _Notes) -> Iterator[InputFile]:
             yield file
         if is_empty and len(problems) == before:
             names = [os.path.relpath(os.path.join(top, name), real) for top, _, some in os.walk(real) for name in some]
-            _refuse_hidden(names, path, problems)
+            _refuse_hidden(names, path, notes)
     else:
         yield from _file(real, link, status, notes)
 
 
-def _refuse_hidden(names: Sequence[str], text: str, problems: list[str]) -> None:
+def _refuse_hidden(names: Sequence[str], text: str, notes: _Notes) -> None:
     """Report a directory that contains only hidden files, which would otherwise silently produce empty output.
 
     A directory with a manifest is allowed: it is the empty output of another job.
     """
     if names and _SUCCESS not in names:
         hint = "which are skipped; list the files explicitly"
-        problems.append(f"{text}: {_ALL_HIDDEN} (such as {min(names)}), {hint}")
+        notes.note_empty(f"{text}: {_ALL_HIDDEN} (such as {min(names)}), {hint}")
 
 
 def _file(real: str, link: str, status: os.stat_result, notes: _Notes) -> Iterator[InputFile]:
@@ -354,11 +375,13 @@ def _path_order(entry: os.DirEntry[str]) -> str:
     return entry.name
 
 
-def _remote(text: str, enough: int = sys.maxsize, *, as_records: bool = False) -> tuple[list[InputFile], _Notes]:
+def _remote(
+    text: str, enough: int = sys.maxsize, *, as_records: bool = False, may_be_empty: bool = False
+) -> tuple[list[InputFile], _Notes]:
     """Return the files of a remote input, sorted by path, and the listing notes. For `enough`, see `_list_below`."""
     url = canonical_url(text)
     shown = shown_url(text)
-    notes = _Notes()
+    notes = _Notes(may_be_empty=may_be_empty)
 
     def url_of(path: str) -> str:
         if scheme_of(url) in _ON_SERVERS:
@@ -380,22 +403,36 @@ def _remote(text: str, enough: int = sys.maxsize, *, as_records: bool = False) -
         if glob.has_magic(path) and not filesystem.exists(path):
             roots = sorted(match for match in expand(path) if _wanted(match, path))
             if not roots:
-                return [], _Notes([f"{shown}: nothing matches"])
+                notes.note_empty(f"{shown}: nothing matches")
+                return [], notes
             notes.directories += _searched(path, roots, expand_directories, url_of)
         files, directories = _list_below(filesystem, roots, enough, url)
     except SpecError as error:
         return [], _Notes([error.message.removeprefix("input: ")])
     except FileNotFoundError:
-        return [], _Notes([f"{shown}: No such file or directory"])
+        if not (may_be_empty and _is_in_bucket(url)):
+            notes.note_missing(url, f"{shown}: No such file or directory")
+        return [], notes
     except Exception as error:  # Each library has its own exception types, which all mean that it cannot be read.
         return [], _Notes([shown_url(f"{shown}: {type(error).__name__}: {error}")])
     notes.directories += (InputDirectory(url_of(path), names, "*") for path, names in directories.items())
     if not files:
         names = [name.rpartition("/")[2] for root in roots for name in filesystem.find(root)]
-        _refuse_hidden(names, shown, notes.problems)
+        _refuse_hidden(names, shown, notes)
     if as_records:
         files = {name: info for name, info in files.items() if not _is_folder_marker(info)}
     return [stat_info(info, url_of(name)) for name, info in sorted(files.items())], notes
+
+
+def _is_in_bucket(url: str) -> bool:
+    """Return True for a URL in an existing bucket, where an empty directory cannot be told from a missing one."""
+    if scheme_of(url) not in _OBJECT_STORES:
+        return False
+    filesystem, bucket = open_filesystem(server_of(url))
+    try:
+        return bool(filesystem.exists(bucket))
+    except PermissionError:  # The user's permissions may cover only the input.
+        return True
 
 
 def _is_folder_marker(info: _Info) -> bool:

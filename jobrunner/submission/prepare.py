@@ -29,7 +29,7 @@ from jobrunner.formats.registry import is_table, require_extras
 from jobrunner.formats.values.items import ITEMS_URL, Items
 from jobrunner.functions.random_numbers import draw_seeds
 from jobrunner.functions.total_order import cut_points
-from jobrunner.graph.stages import FrontEnd, JobGraph, Source
+from jobrunner.graph.stages import FrontEnd, Incremental, JobGraph, Source
 from jobrunner.ids import new_job_id
 from jobrunner.planner.request import JobRequest, job_settings
 from jobrunner.planner.splits import Division, SplitRequest, plan_splits, read_context
@@ -72,7 +72,7 @@ def make_request(job: FrontEnd, *, command: str | None = None, **given: Unpack[S
     if not isinstance(job, FrontEnd):
         raise SpecError(f"job: found {job!r}, allowed: a Job, as Job(map=...)")
     options = resolve_options(SubmitOptions, given)
-    graph = _with_given_input(job.graph, options)
+    graph = _with_incremental(_with_given_input(job.graph, options), options)
     graph = msgspec.structs.replace(graph, max_error_rate=options["max_error_rate"])
     if "if_exists" in given and is_table(graph.output_format):
         allowed = "none with a table, whose format has a mode, as in Delta(mode='overwrite')"
@@ -119,11 +119,12 @@ def prepare(
     from jobrunner.planner.build import Code, Shuffling, build_job, build_plan, may_split_partitions
     from jobrunner.storage.filesystem import use_config_dir
 
-    graph = request.graph
-    settings = job_settings(graph, settings)
+    settings = job_settings(request.graph, settings)
     use_config_dir(settings.storage.config_dir)
-    require_extras([*(source.format.underlying for source in graph.sources), *graph.outputs.values()])
+    require_extras([*(format.underlying for _, format in request.sources()), *request.graph.outputs.values()])
 
+    request = _with_new_files(request, settings)
+    graph = request.graph
     target = _check_output(request, settings)
     resumption = _resumption(request, target.url, settings, kept)
     planned_slots = resumption.planned_slots(slots)
@@ -188,7 +189,29 @@ def _with_given_input(graph: JobGraph, options: SubmitOptions) -> JobGraph:
         raise SpecError(f"input: found {urls[0]}, allowed: none, {reason}")
     if isinstance(own.format, Items):
         raise SpecError(f"input: found {urls[0]}, allowed: none, because the job reads its own items")
-    return graph.with_source(Source(urls, own.format, own.map))
+    return graph.with_source(msgspec.structs.replace(own, urls=urls))
+
+
+def _with_incremental(graph: JobGraph, options: SubmitOptions) -> JobGraph:
+    """Return the graph with the options `incremental` and `on_changed` applied to its sources. Raises SpecError."""
+    if options["incremental"]:
+        if len(graph.sources) > 1:
+            allowed = "incremental=True on those that it applies to"
+            raise SpecError(f"incremental: given for a job with several inputs of its own, allowed: {allowed}")
+        (source,) = graph.sources
+        graph = graph.with_source(msgspec.structs.replace(source, incremental=source.incremental or Incremental()))
+    on_changed = options["on_changed"]
+    if on_changed is None:
+        return graph
+    if not graph.is_incremental:
+        raise SpecError("on_changed: given without incremental, allowed: only with it")
+
+    def change(source: Source) -> Source:
+        if source.incremental is None:
+            return source
+        return msgspec.structs.replace(source, incremental=Incremental(on_changed))
+
+    return graph.with_sources(change)
 
 
 def _urls_of(source: Source) -> tuple[str, ...]:
@@ -332,6 +355,15 @@ def _resumption(
 # --- the input --------------------------------------------------------------------------------------------------------
 
 
+def _with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
+    """Choose the files of incremental sources."""
+    if not request.graph.is_incremental:
+        return request
+    from jobrunner.submission.incremental import with_new_files
+
+    return with_new_files(request, settings)
+
+
 def _divide_input(request: JobRequest, settings: Settings, slots: Callable[[], int], spools: Spools) -> Division:
     """List the input, check that its files match their formats, and divide it into splits."""
     from jobrunner.submission.input_check import StoredFiles
@@ -356,8 +388,12 @@ def _list_input(request: JobRequest, settings: Settings, splitting: SplitRequest
     from jobrunner.storage.listing import list_sources
     from jobrunner.submission.input_check import check_directories, list_splits
 
-    by_name = {index for index, source in enumerate(request.graph.sources) if _shows_file_names(source.format)}
+    sources = request.graph.sources
+    by_name = {index for index, source in enumerate(sources) if source.format.shows_file_names}
     file_urls = _file_urls(request)
+    chosen = {index: source.incremental.files for index, source in enumerate(sources) if source.incremental}
+    for index in chosen:
+        file_urls[index] = ()
     pipes = [url for url in chain.from_iterable(file_urls) if pipe_name(url)]
     if pipes:  # Fail for a missing file before consuming a pipe.
         list_sources([[url for url in urls if url not in pipes] for urls in file_urls])
@@ -369,6 +405,7 @@ def _list_input(request: JobRequest, settings: Settings, splitting: SplitRequest
     for index, (urls, format) in enumerate(request.sources()):
         if isinstance(format, FileInputFormat):
             own = [file for file in listed if file.source == index]
+            own += [msgspec.structs.replace(file, source=index) for file in chosen.get(index, ())]
             files += format.choose_files(own, read_context(settings.input, 0))
         else:
             context = read_context(settings.input, splitting.wanted_tasks(index))
@@ -376,10 +413,6 @@ def _list_input(request: JobRequest, settings: Settings, splitting: SplitRequest
             files += list_splits(format, urls, index, context, spools, bytes_max=bytes_max)
     check_utf8("input", [file.url for file in files])
     return files
-
-
-def _shows_file_names(format: InputFormat) -> bool:
-    return format.one_record_per_file or format.chooses_splits
 
 
 def _file_urls(request: JobRequest) -> list[tuple[str, ...]]:

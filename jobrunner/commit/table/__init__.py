@@ -7,10 +7,12 @@ TABLE/_jobrunner/table/staging/JOB/SUBMITTED        the sentinel, with the table
                                    transactions/    a file for each state that a transaction has reached
                                    attempts/        claims, the listings of partitioned files, and a merge's footprints
 TABLE/_jobrunner/table/commits/JOB.json             the manifest of a committed job
+TABLE/_jobrunner/table/loaded/                      the record of the files that incremental sources have loaded
 
 committer.py    the steps of a job, and validation
 protocol.py     the transactions that publish or abort a job, and cleanup
 keys.py         how a table remembers the `job_id` of each job
+loaded_files.py the record of loaded files
 directory.py    the file operations, on a local disk or an object store
 merges.py       the files that a merge searches, and its conflicts with other writers
 maintenance.py  `recover`, `gc`, `verify` and `open_output`

@@ -15,6 +15,7 @@ from jobrunner.commit.reader import Output, VerifyReport, part_problems
 from jobrunner.commit.recovery import Leftover, Recovered, RecoveryOutcome
 from jobrunner.commit.table.directory import TableDirectory, open_directory
 from jobrunner.commit.table.keys import check_key, key_name, key_number
+from jobrunner.commit.table.loaded_files import check_not_loaded, read_loaded_files
 from jobrunner.commit.table.protocol import (
     COMMITS,
     KEPT,
@@ -256,6 +257,7 @@ def _obstacle(job: TableJob, stored: TableRecord | None) -> str:
         try:
             check_key(stored.record.key, snapshot, job.address)
             check_table(stored.target, stored.layout, snapshot, job.directory.url, job.job, stored.footprint)
+            check_not_loaded(stored.target, stored.record.new_files, snapshot)
         except SpecError as error:
             return f"{error.message}; `jobrunner gc --delete` deletes the files of this run"
     if (
@@ -348,6 +350,17 @@ def _find_part(url: str, parts: dict[str, Part]) -> Part | None:
     return parts.get(path) or parts.get(f"data/{path}")
 
 
+def _record_problems(url: str) -> list[str]:
+    address = find_table(url)
+    assert address is not None
+    try:
+        with table_errors("read", address):
+            read_loaded_files(address, open_table(address).load())
+    except SpecError as error:
+        return [error.message]
+    return []
+
+
 def verify_table(url: str) -> VerifyReport:
     """Check that the files of the current snapshot have their sizes, and those that jobs wrote their checksums."""
     try:
@@ -370,6 +383,7 @@ def verify_table(url: str) -> VerifyReport:
                 problems.append(f"{shown_url(file.url)} has {size} bytes, not {file.bytes}")
         except FileNotFoundError:
             problems.append(f"{shown_url(file.url)} is missing")
+    problems += _record_problems(url)
     records = sum(file.records for file in scan.files)
     size = sum(file.bytes for file in scan.files)
     return VerifyReport(

@@ -45,6 +45,7 @@ from jobrunner.commit.manifest import (
 from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.commit.table.directory import TableDirectory
 from jobrunner.commit.table.keys import check_key, key_versions
+from jobrunner.commit.table.loaded_files import check_not_loaded, tidy_record, write_segment
 from jobrunner.commit.table.merges import check_merge, united_footprint
 from jobrunner.errors import CommitRefused, CorruptData, JobrunnerError, SpecError, StageGone, StorageFailed
 from jobrunner.failpoints import failpoint
@@ -224,16 +225,12 @@ class TableJob:
             layout, files = inspect()
             footprint = read_footprint()
             new_layout = check_table(target, layout, snapshot, self.directory.url, self.job, footprint)
-            change = Change(
-                target.mode,
-                files,
-                footprint.replaced,
-                new_layout=new_layout,
-                versions=key_versions(self.job, record.key),
-            )
+            check_not_loaded(target, record.new_files, snapshot)
             if not self.directory.exists(self.record_path):
                 table_record = TableRecord(target, record, layout, _version_of(snapshot), footprint)
                 self.directory.put(self.record_path, msgspec.json.encode(table_record))
+            versions = {**key_versions(self.job, record.key), **self._write_loaded_files(target, record, snapshot)}
+            change = Change(target.mode, files, footprint.replaced, new_layout=new_layout, versions=versions)
             failpoint("table.publish.recorded")
             with self._open_transaction(mark.transaction):
                 self._refuse_if_aborted()
@@ -246,7 +243,16 @@ class TableJob:
 
         if self._transact(commit, "committed") == "aborted":
             raise CommitRefused(f"{self.address}: job {self.job} was aborted", url=self.directory.url)
+        if record.new_files is not None:
+            tidy_record(self.address, self.job)
         self._write_manifest(manifest, new_version)
+
+    def _write_loaded_files(self, target: Target, record: CommitRecord, snapshot: Snapshot | None) -> dict[str, int]:
+        """Return the versions that add the job's incremental input to the table's record of loaded files."""
+        if record.new_files is None:
+            return {}
+        replaces = target.mode == "overwrite"
+        return write_segment(self.directory.url, snapshot, self.job, record.new_files, replaces=replaces)
 
     @contextlib.contextmanager
     def _open_transaction(self, transaction: uuid.UUID) -> Iterator[None]:
@@ -438,6 +444,8 @@ class TableJob:
                 raise
             self.prove_access()
             outcome = self._mark() or "aborted"
+        if stored.record.new_files is not None:
+            tidy_record(self.address, self.job)
         if outcome == "committed":
             self._write_manifest(self._manifest(stored.record))
         return outcome

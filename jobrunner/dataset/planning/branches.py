@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from jobrunner.api.job import Input
 from jobrunner.dataset.operators import Apply, ByPosition, Fused, Head, Load, Operator, Store, Ungroup
-from jobrunner.dataset.plan import Call
+from jobrunner.dataset.plan import Call, Read
 from jobrunner.dataset.records.grouping import Project
 from jobrunner.dataset.records.joins import BroadcastJoin, Filtered, Join
 from jobrunner.dataset.scans import Narrowed
@@ -43,6 +43,7 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
     """An open stage. It reads `source`, or the one stage in `parents`, or, if it has `shuffle`, reduces all of them."""
 
     source: Input | None = None
+    read: Read | None = None  # The node of `source`.
     scan: Callable[[Sequence[str]], Narrowed] | None = None  # Of a source with a schema: its rows with other columns.
     parents: tuple[str, ...] = ()
     shuffle: Shuffling | None = None
@@ -136,9 +137,17 @@ class Stages:
         broadcasts = branch.broadcasts
         function = Fused(branch.operators, _input_kind(branch), branch.operators[-1].gives)
         if branch.source is not None:
+            assert branch.read is not None
             format = input_format(branch.source.format)
             return self.builder.read(
-                name, branch.source.urls, function, format=format, broadcasts=broadcasts, label=label
+                name,
+                branch.source.urls,
+                function,
+                format=format,
+                incremental=branch.read.incremental,
+                origin=branch.read.source,
+                broadcasts=broadcasts,
+                label=label,
             )
         shuffle = branch.shuffle
         if shuffle is None:

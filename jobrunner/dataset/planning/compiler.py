@@ -209,12 +209,12 @@ class Compiler:
 
     def _read(self, node: Read) -> None:
         if node not in self.inputs:
-            self._branches[node] = [Branch(source=node.source, calls=(node.call,))]
+            self._branches[node] = [Branch(source=node.source, read=node, calls=(node.call,))]
             return
         narrowed = self.inputs[node]
         notes = _scan_notes(node, narrowed, self._needed[node], all_columns=len(self._plan.schemas[node]))
         scan = partial(self._plan.scans[node].narrow, filters=node.hints)
-        branch = Branch(source=narrowed.input, scan=scan, calls=(node.call,), notes=notes)
+        branch = Branch(source=narrowed.input, read=node, scan=scan, calls=(node.call,), notes=notes)
         self._tables[node] = self._on_tables.scanned(node, branch)
 
 

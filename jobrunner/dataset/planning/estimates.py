@@ -26,7 +26,7 @@ from jobrunner.formats.textual.jsonl import JsonLines
 from jobrunner.formats.textual.lines import LineFormat
 from jobrunner.formats.values.fields import as_row
 from jobrunner.formats.values.items import Items
-from jobrunner.graph.stages import Source
+from jobrunner.graph.stages import Incremental, Source
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.shipping.loading.importing import is_importing
 from jobrunner.spec.plan_values import InputFile
@@ -163,13 +163,15 @@ def _is_selection(node: Node) -> bool:
 # --- without a schema ------------------------------------------------------------------------------------------------
 
 
-def local_files(source: Input | Source) -> Sequence[InputFile]:
+def local_files(source: Input | Source, incremental: Incremental | None) -> Sequence[InputFile]:
     """List the files of a source. Return none unless all are local, or while a worker imports the job's file."""
     from jobrunner.storage.listing import list_sources
 
     with suppress(JobrunnerError, OSError):
         urls = parse_urls("input", source.urls)
         are_files = all(is_local(url) and not pipe_name(url) for url in urls)
+        if are_files and incremental is not None:
+            return incremental.files
         if isinstance(source.format, FileInputFormat) and are_files and not is_importing():
             return list_sources([urls]).files
     return ()
@@ -181,7 +183,7 @@ def _has_few_lines(node: Node) -> bool:
         node = node.inputs[0]
     if not isinstance(node, Read) or not isinstance(node.source.format, LineFormat):
         return False
-    files = local_files(node.source)
+    files = local_files(node.source, node.incremental)
     if not files or any(file.bytes < 0 or compression_of(file.url) for file in files):
         return False
     size = sum(file.bytes for file in files)
@@ -200,7 +202,7 @@ def _fields_of(node: Node, inputs: list[Fields]) -> Sequence[object]:
     """Return the field names of a node, given those of its inputs. They are empty if unknown."""
     match node:
         case Read():
-            return _first_fields(node.source)
+            return _first_fields(node)
         case Aggregated():
             return *node.key.names, *node.reducers
         case Joined():
@@ -243,14 +245,14 @@ def _joined_fields(spec: JoinSpec, *, left: Fields, right: Fields) -> Sequence[o
     return names
 
 
-def _first_fields(source: Input) -> Sequence[object]:
+def _first_fields(node: Read) -> Sequence[object]:
     """Return the fields of the first item, or of the first line of JSON."""
-    format = source.format
+    format = node.source.format
     if isinstance(format, Items) and format.items:
         return tuple(as_row(format.items[0]) or ())
     if not isinstance(format, JsonLines):
         return ()
-    for file in local_files(source):
+    for file in local_files(node.source, node.incremental):
         if file.bytes <= 0 or compression_of(file.url):
             continue
         with suppress(OSError, ValueError, LookupError):

@@ -30,13 +30,15 @@ class Resolved(msgspec.Struct, frozen=True):
         return None
 
 
-def resolve(root: Node, settings: Settings | Mapping[str, object] | None = None) -> Resolved:
+def resolve(
+    root: Node, settings: Settings | Mapping[str, object] | None = None, *, opens_sources: bool = True
+) -> Resolved:
     """Read the schemas of the sources and derive the others. Raises SpecError for a wrong name or type."""
     plan = Resolved(root, schemas={}, scans={})
     for node in topological(root):
         schema = None
-        if isinstance(node, Read):
-            scan = open_scan(node.source, settings)
+        if isinstance(node, Read) and opens_sources:
+            scan = open_scan(node.source, settings, incremental=node.incremental)
             if scan is not None:
                 plan.scans[node] = scan
                 schema = scan.schema

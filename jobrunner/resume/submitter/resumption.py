@@ -475,9 +475,12 @@ def with_reusable(
 
 
 def _refuse_second_append(plan: JobPlan, matches: "dict[str, StageMatch]", history: "History") -> None:
-    """Raise SpecError if the reused work is in the output table already: a run may be killed after its commit."""
+    """Raise SpecError if the reused work is in the output table already: a run may be killed after its commit.
+
+    An incremental job needs no such check, since it reads no file that is in the table.
+    """
     runs = {task.record.run for one in matches.values() for task in one.reusable.values()}
-    if runs and plan.output.commit == TABLE:
+    if runs and plan.output.commit == TABLE and plan.output.new_files is None:
         from jobrunner.commit.table.committer import TableCommitter
 
         TableCommitter(plan).check_resumable(JobId(run.job) for id, run in history.runs.items() if id >= min(runs))

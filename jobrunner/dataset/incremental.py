@@ -1,0 +1,88 @@
+"""The compilation of a dataset that may read only new files.
+
+Which files are new depends on the output, and so do the columns, the joins and all other stages. The job is therefore
+compiled at first without opening a source, and again by the submission (`submission/incremental.py`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace as replace_input
+
+from msgspec.structs import replace
+
+from jobrunner.api.job import Job
+from jobrunner.dataset.plan import Node, Read, topological
+from jobrunner.dataset.planning.compiler import Compiled
+from jobrunner.dataset.planning.schemas import Resolved, resolve
+from jobrunner.dataset.table_types import with_table_types
+from jobrunner.formats.lakehouse.formats import LakehouseFormat
+from jobrunner.formats.textual.csv import Csv
+from jobrunner.graph.stages import Incremental, JobGraph
+from jobrunner.spec.settings import Settings
+
+
+def is_incremental(root: Node) -> bool:
+    return any(isinstance(node, Read) and node.source.incremental for node in topological(root))
+
+
+class Writing:
+    """The job that writes a dataset. `compiled` is the result of the last compilation. Raises SpecError."""
+
+    def __init__(
+        self, root: Node, settings: Settings | Mapping[str, object] | None, compile: Callable[[Resolved], Compiled]
+    ) -> None:
+        self._root = root
+        self._compile = compile
+        if is_incremental(root):
+            plan = resolve(_with_reads(root, _without_files), settings, opens_sources=False)
+        else:
+            plan = resolve(root, settings)
+        self.compiled = compile(plan)
+        job = self.compiled.job
+        self.job: Job = replace_input(job, _given_graph=replace(job.graph, replan=self._replan))
+
+    def _replan(self, graph: JobGraph, output: str, settings: Settings) -> JobGraph:
+        by_origin = {id(source.origin): source for source in graph.sources}
+
+        def with_files(node: Read) -> Read:
+            source = by_origin.get(id(node.source))
+            if source is None or source.incremental is None:
+                return node
+            incremental = _without_bare_headers(node, source.incremental, settings)
+            return replace(node, source=replace_input(node.source, urls=source.urls), incremental=incremental)
+
+        format = graph.output_format
+        assert isinstance(format, LakehouseFormat)
+        root = with_table_types(_with_reads(self._root, with_files), output, format)
+        self.compiled = self._compile(resolve(root, settings))
+        return self.compiled.job.graph
+
+
+def _with_reads(root: Node, change: Callable[[Read], Read]) -> Node:
+    """Return a copy of a plan with each source changed."""
+    copies: dict[Node, Node] = {}
+    for node in topological(root):
+        if isinstance(node, Read):
+            copies[node] = change(node)
+        else:
+            copies[node] = replace(node, inputs=tuple(copies[source] for source in node.inputs))
+    return copies[root]
+
+
+def _without_files(node: Read) -> Read:
+    if not node.source.incremental:
+        return node
+    return replace(node, incremental=Incremental(node.source.on_changed))
+
+
+def _without_bare_headers(node: Read, incremental: Incremental, settings: Settings) -> Incremental:
+    """Read no CSV files if none has a row, since all their columns would be text."""
+    format = node.source.format
+    if type(format) is not Csv:
+        return incremental
+    from jobrunner.dataset.file_scans import has_rows
+
+    if has_rows(format, incremental.files, settings.input):
+        return incremental
+    return replace(incremental, files=())
