@@ -361,6 +361,24 @@ def test_failing_records_are_kept_and_a_repeat_changes_nothing(lake: Lake) -> No
     assert first.report.rows_rejected == len(list(jr.open_output(lake.location, name="bad_records"))) == 1
 
 
+@pytest.mark.parametrize("suffix", ["jsonl", "csv"])
+def test_only_new_files_are_merged(delta: Lake, tmp_path: Path, suffix: str) -> None:
+    """The last night has no new file, and must not undo the correction."""
+    nights = {
+        "jsonl": ['{"id": 1, "n": 1}\n{"id": 2, "n": 1}\n', '{"id": 2, "n": 2, "note": "x"}\n'],
+        "csv": ["id,n\n1,1\n2,1\n", "id,n,note\n2,2,x\n"],
+    }
+    read = {"jsonl": jr.read_json, "csv": jr.read_csv}[suffix]
+    (landing := tmp_path / "landing").mkdir()
+    found = []
+    for number, text in enumerate([*nights[suffix], ""]):
+        if text:
+            (landing / f"{number}.{suffix}").write_text(text)
+        found.append(counts(merge(delta, read(landing, incremental=True), schema_mode="merge")))
+    assert found == [(2, 0, 0), (0, 1, 0), (0, 0, 0)]
+    assert delta.rows() == [{"id": 1, "n": 1, "note": None}, {"id": 2, "n": 2, "note": "x"}]
+
+
 def test_table_merges_into_itself(delta: Lake) -> None:
     append(delta, numbers([1, 2]))
     merge(delta, jr.read_delta(delta.name).filter(jr.col("id") == 2).with_columns(value=jr.lit("new")))
