@@ -14,6 +14,7 @@ stores, files appear one at a time and `_SUCCESS` comes last, so read with `open
     committer.py    the committer interface and the built-in committers, which use directory/ and object_store/
     registry.py     committers by name, and the choice of one for an output
     table/          the committer for Delta and Iceberg tables
+    database/       the committer for PostgreSQL and SQLite
     nesting.py      the check that a new output is not inside another one, or inside a table
     manifest.py     COMMIT.json and _SUCCESS
     listing.py      file listings of attempts that write partitions

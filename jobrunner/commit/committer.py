@@ -17,7 +17,7 @@ import os
 import time
 import uuid
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, ClassVar, Literal, Protocol
@@ -131,6 +131,9 @@ class OutputCommitter(ABC):
 
         Unless the output `needs_lock`, first finish any decided commit with the key. Its cluster may still be alive.
         """
+
+    def check_resumable(self, earlier: Iterable[JobId]) -> None:  # noqa: B027 - only appends need it
+        """Raise SpecError if reusing the work of these interrupted jobs could append their rows a second time."""
 
     @abstractmethod
     def write_sentinel(self) -> None:

@@ -32,7 +32,11 @@ def open_output(
     Raises SpecError if there is no committed output or it cannot be read, and CorruptData if its _SUCCESS is corrupt or
     belongs to a failed job.
     """
+    from jobrunner.formats.database.address import is_database_url
+
     url = os.fspath(url)
+    if is_database_url(url):
+        raise SpecError("the output is a table in a database; read it with read_database(url, table=...)")
     if not is_local(url):
         sys.audit(_UNOBSERVED, url)
     if is_table(format):

@@ -20,6 +20,7 @@ BUILT_IN: dict[str, type[OutputCommitter]] = {
     "manifest": ManifestCommitter,
 }
 TABLE = "table"  # For Delta and Iceberg. The output format selects it, and it is imported on demand.
+DATABASE = "database"  # The same for PostgreSQL and SQLite.
 
 
 def committer_named(name: str) -> type[OutputCommitter]:
@@ -30,6 +31,10 @@ def committer_named(name: str) -> type[OutputCommitter]:
         from jobrunner.commit.table.committer import TableCommitter
 
         return TableCommitter
+    if name == DATABASE:
+        from jobrunner.commit.database.committer import DatabaseCommitter
+
+        return DatabaseCommitter
     raise SpecError(f"output.commit: found {name!r}, allowed: auto, {', '.join(BUILT_IN)}")
 
 
@@ -51,7 +56,11 @@ def committer_for(plan: CommitPlan) -> OutputCommitter:
 
 def committer_at(url: str) -> type[OutputCommitter]:
     """Return the committer that maintains the existing files at `url`. Raises SpecError or OSError."""
+    from jobrunner.formats.database.address import is_database_url
+
     refuse_password(url, "OUTPUT")
+    if is_database_url(url):
+        return committer_named(DATABASE)
     if committer_named(TABLE).recognizes(url):
         return committer_named(TABLE)
     return choose_committer(url)

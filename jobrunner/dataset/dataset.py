@@ -63,6 +63,7 @@ if TYPE_CHECKING:
     import pandas as pd
 
     from jobrunner.client.handle import JobResult
+    from jobrunner.formats.database.writing.parts import Mode as DatabaseMode
 
 T = TypeVar("T", covariant=True)
 U = TypeVar("U")
@@ -620,6 +621,18 @@ class Dataset(Generic[T]):
             schema=schema,
         )
         return self.write(table, format, **options)
+
+    @takes_options(WriteOptions)
+    def write_database(
+        self, url: str, table: str, *, mode: "DatabaseMode" = "error", **options: Unpack[WriteOptions]
+    ) -> "JobResult":
+        """Run the job and write the rows to a table in PostgreSQL or SQLite, in one transaction and exactly once.
+
+        See `Database` for the options.
+        """
+        from jobrunner.formats.database.format import Database
+
+        return self.write(table, Database(url, table=table, mode=mode), **options)
 
     @takes_options(WriteOptions)
     def write_csv(

@@ -202,6 +202,9 @@ class OutputFormat:
         """
         return schema
 
+    def adapt_rows(self, rows: list[dict[str, Any]]) -> None:
+        """Change copies of the job's rows before their types are inferred. For built-in formats only."""
+
     def partitioning(self) -> Sequence[str]:
         """Return the fields whose values name the directories of the parts, outermost first."""
         return ()

@@ -192,6 +192,11 @@ def is_table(format: object) -> bool:
     return _NAMES.get(_path_of(format)) in TABLES
 
 
+def is_database(format: object) -> bool:
+    """Return True for a Database format, without importing anything."""
+    return _NAMES.get(_path_of(format)) == "database"
+
+
 def _require(key: str, format: object, base: type, *methods: str) -> None:
     for method in methods:
         if getattr(type(format), method) is getattr(base, method):

@@ -3,18 +3,22 @@
 import logging
 import shlex
 from collections.abc import Callable
+from typing import TYPE_CHECKING, cast
 
 from jobrunner.cluster.run_directory import forget_job, killed_runs_of
 from jobrunner.commit.directory.checks import canonical_output
 from jobrunner.commit.recovery import Leftover, OutputLocation
-from jobrunner.commit.registry import choose_committer
+from jobrunner.commit.registry import DATABASE, choose_committer, committer_named
 from jobrunner.errors import JobrunnerError
-from jobrunner.formats.registry import is_table
+from jobrunner.formats.registry import is_database, is_table
 from jobrunner.ids import JobId
 from jobrunner.spec.settings import Settings
 from jobrunner.storage.filesystem import use_config_dir
 from jobrunner.storage.urls import canonical_url, is_local, refuse_password, shown_url
 from jobrunner.submission.exclusive import exclusive
+
+if TYPE_CHECKING:
+    from jobrunner.formats.database.format import Database
 
 logger = logging.getLogger(__name__)
 
@@ -42,6 +46,9 @@ def clean_up_leftovers(
 
             output = location_of(url, format)
             location: OutputLocation = TableLocation(output)
+        elif is_database(format):
+            output = cast("Database", format).output_url(url)
+            location = committer_named(DATABASE).open_location(output)
         else:
             if is_local(url):
                 output = canonical_output(url)

@@ -25,7 +25,7 @@ import msgspec
 
 from jobrunner.errors import JobrunnerError, SpecError
 from jobrunner.formats.inputs import FileInputFormat, InputFormat
-from jobrunner.formats.registry import is_table, require_extras
+from jobrunner.formats.registry import is_database, is_table, require_extras
 from jobrunner.formats.values.items import ITEMS_URL, Items
 from jobrunner.functions.random_numbers import draw_seeds
 from jobrunner.functions.total_order import cut_points
@@ -76,6 +76,9 @@ def make_request(job: FrontEnd, *, command: str | None = None, **given: Unpack[S
     graph = msgspec.structs.replace(graph, max_error_rate=options["max_error_rate"])
     if "if_exists" in given and is_table(graph.output_format):
         allowed = "none with a table, whose format has a mode, as in Delta(mode='overwrite')"
+        raise SpecError(f"--if-exists: found {options['if_exists']}, allowed: {allowed}")
+    if "if_exists" in given and is_database(graph.output_format):
+        allowed = "none with a database, whose format has a mode, as in mode='overwrite'"
         raise SpecError(f"--if-exists: found {options['if_exists']}, allowed: {allowed}")
     _check_reducers(graph, options["reducers"])
     output = os.fspath(options["output"])
@@ -253,7 +256,8 @@ def _job_name(graph: JobGraph, given: str) -> str:
 def choose_output(request: JobRequest, settings: Settings) -> "tuple[type[OutputCommitter], OutputRequest]":
     """Return the committer of a job's output, and what the job asks of it. Raises SpecError."""
     from jobrunner.commit.committer import OutputRequest
-    from jobrunner.commit.registry import TABLE, choose_committer, committer_named
+    from jobrunner.commit.registry import DATABASE, TABLE, choose_committer, committer_named
+    from jobrunner.formats.database.address import is_database_url
     from jobrunner.storage.filesystem import use_config_dir
 
     graph = request.graph
@@ -261,6 +265,10 @@ def choose_output(request: JobRequest, settings: Settings) -> "tuple[type[Output
     require_extras([graph.output_format])
     if is_table(graph.output_format):
         committer = committer_named(TABLE)
+    elif is_database(graph.output_format):
+        committer = committer_named(DATABASE)
+    elif is_database_url(request.output):
+        raise SpecError("output: found the URL of a database, allowed only with write_database or the format Database")
     else:
         committer = choose_committer(request.output, settings.output.commit)
     files = tuple(chain.from_iterable(_file_urls(request)))
@@ -290,6 +298,7 @@ def _check_output(request: JobRequest, settings: Settings) -> "OutputTarget":
         parse_external_lock(settings.output.external_lock)
     graph = request.graph
     _check_table_is_alone(graph)
+    _check_database_is_alone(graph, settings)
     committer, wanted = choose_output(request, settings)
     target = committer.validate(wanted)
     refuse_ray_working_directory("output", target.url)
@@ -306,6 +315,17 @@ def _check_table_is_alone(graph: JobGraph) -> None:
     if len(formats) > 1:
         found = ", ".join(formats)
         raise SpecError(f"outputs: found {found}, allowed: no named outputs together with a Delta or Iceberg table")
+
+
+def _check_database_is_alone(graph: JobGraph, settings: Settings) -> None:
+    formats = {**graph.outputs, **graph.named_outputs}
+    if not any(map(is_database, formats.values())):
+        return
+    if len(formats) > 1:
+        raise SpecError(f"outputs: found {', '.join(formats)}, allowed: no named outputs together with a database")
+    if graph.keeps_bad_records or settings.input.bad_records == "keep":
+        allowed = "fail or skip, because a database has no place for kept records"
+        raise SpecError(f"input.bad_records, on_error: found keep, allowed: {allowed}")
 
 
 def _check_partitioning(graph: JobGraph, url: str) -> None:

@@ -1,7 +1,8 @@
-"""The properties of the commit protocol, for every committer of files and every kind of storage.
+"""The properties of the commit protocol, for the committers of files and databases, on every kind of storage.
 
 What is particular to one committer is tested in tests/unit/commit. Tables have their own properties, because jobs add
-to them: see tests/integration/stores/test_table_commits.py.
+to them: see tests/integration/stores/test_table_commits.py. Faults inside the steps of a database's committer are
+in test_database_commits.py beside it.
 """
 
 import contextlib
@@ -36,7 +37,9 @@ from tests.support.commit_outputs import (
     Workers,
     do_nothing,
 )
+from tests.support.stores.databases import DatabaseOutput, new_database
 from tests.support.stores.fakes import FakeStore, LostResponses, RepeatedRequests, WeakAborts
+from tests.support.stores.postgres import Postgres, postgres
 from tests.support.stores.trees import FakeTree, FalseSuccess, LostRenameResponses, MovesInside
 
 KINDS = ("multipart", "move", "manifest")
@@ -51,6 +54,7 @@ STORES = {
     ]
 }
 FAULTY = ["local", *TREES, *STORES]
+DATABASES = ["postgresql", "sqlite"]
 POINTS = [name for name in NAMES if name.startswith("commit.") and "retract" not in name and name != "commit.sealed"]
 
 NOTHING = "nothing"
@@ -99,10 +103,18 @@ def memory() -> Iterator[Path]:
         yield Path(directory)
 
 
-@pytest.fixture(params=[*BUILT_IN, *FAULTY])
+@pytest.fixture(scope="module")
+def server() -> Iterator[Postgres]:
+    with postgres() as server:
+        yield server
+
+
+@pytest.fixture(params=[*BUILT_IN, *FAULTY, *DATABASES])
 def output(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Output:
     """A committer that does not support local paths needs a URL here."""
     name = request.param
+    if name in DATABASES:
+        return DatabaseOutput(new_database(name, tmp_path, lambda: request.getfixturevalue("server")))
     if name == "local":
         return LocalOutput(request.getfixturevalue("memory"))
     if name in TREES:
@@ -146,6 +158,8 @@ def collect_garbage(output: Output) -> None:
 
 @pytest.mark.parametrize("parts", [0, 3])
 def test_output_appears_whole_when_it_is_published(output: Output, parts: int) -> None:
+    if isinstance(output, DatabaseOutput) and not parts:
+        pytest.skip("a new table needs columns")
     job = output.job()
     winners = prepare(job, parts)
     assert output.lines() is None
@@ -155,6 +169,9 @@ def test_output_appears_whole_when_it_is_published(output: Output, parts: int) -
     assert output.lines() == whole(1, parts)
     job.clean_up()
     assert output.lines() == whole(1, parts) and output.leftovers() == []
+    if isinstance(output, DatabaseOutput):
+        assert job.stored_commit().report.rows_inserted == parts
+        return
     manifest = output.manifest()
     assert [part.name for part in manifest.parts] == [f"part-{number:05d}.txt" for number in range(parts)]
     assert (manifest.commit, manifest.counters, manifest.inputs[0].url) == (output.commit, {"lines": 7}, "/data/a.txt")
@@ -219,7 +236,10 @@ def test_only_one_of_two_jobs_is_published(output: Output) -> None:
     late = prepare(second)
     first.publish(winners)
     first.clean_up()
-    with pytest.raises(CommitRefused, match=r"exists \(the output of j-0+1\)"):
+    reason = r"exists \(the output of j-0+1\)"
+    if isinstance(output, DatabaseOutput):
+        reason = "the table exists"
+    with pytest.raises(CommitRefused, match=reason):
         second.publish(late)
     assert second.retract() == "withdrawn"
     second.clean_up()

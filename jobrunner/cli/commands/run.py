@@ -26,7 +26,7 @@ from jobrunner.cli.options import (
 )
 from jobrunner.cli.output.stdio import users_own_output
 from jobrunner.errors import JobrunnerError, SpecError
-from jobrunner.formats.registry import is_table
+from jobrunner.formats.registry import is_database, is_table
 from jobrunner.launch.progress import OnStatus, Outcome, Progress, Started
 from jobrunner.launch.run import Launch, follow_on_cluster, run_job
 from jobrunner.protocol.run_options import LaunchOptions, RunOptions, SubmitOptions, select_options
@@ -194,6 +194,8 @@ def _load(arguments: JobArguments, *, output: object, prints: bool = False) -> "
     else:
         target = arguments.target()
     job = _with_overrides(target.job, arguments.overrides)
+    if prints and is_database(job.output_format):
+        raise SpecError("--output: found none, allowed: the table's name; to print rows, use --output-format jsonl")
     if prints and is_table(job.output_format):
         job = _with_overrides(job, {"output_format": "jsonl"})
     options = select_options(SubmitOptions, {"name": target.name, **arguments.options, "output": output})

@@ -139,7 +139,6 @@ class TableCommitter(OutputCommitter):
         return verify_table(url)
 
     def check_resumable(self, earlier: Iterable[JobId]) -> None:
-        """Raise SpecError if reusing the work of these interrupted jobs could append their rows a second time."""
         address = self._target.address
         if self._target.mode != "append":
             return

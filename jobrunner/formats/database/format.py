@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import lru_cache
+from typing import Any, BinaryIO, get_args
+from urllib.parse import quote, unquote
 
 import msgspec
 from msgspec.structs import force_setattr
@@ -18,14 +21,16 @@ from jobrunner.formats.database.address import (
     parse_address,
     parse_table,
 )
+from jobrunner.formats.database.writing.parts import Mode, Target
 from jobrunner.formats.inputs import InputFormat, InputSplit, ReadContext
 from jobrunner.formats.lazy import pa
+from jobrunner.formats.outputs import OutputFormat, RowWriter
 from jobrunner.storage.urls import shown_url
 
 _QUERY = "query"  # The input of a run that names none.
 
 
-class Database(msgspec.Struct, InputFormat, frozen=True):
+class Database(msgspec.Struct, InputFormat, OutputFormat, frozen=True):
     """A table in PostgreSQL or SQLite. It needs the extra `postgresql` or `sqlite`.
 
     url:          "postgresql://USER@HOST:PORT/DATABASE", "sqlite:///relative/path" or "sqlite:////absolute/path". A
@@ -35,8 +40,11 @@ class Database(msgspec.Struct, InputFormat, frozen=True):
     partition_on: For input, a column of numbers, dates or times. Each task reads one range of its values, in its own
                   transaction. By default, a single task reads all rows.
     columns:      For input, the columns to read. The default is all of them.
+    mode:         For output to a table that exists: "error", "append", or "overwrite", which replaces its rows and
+                  keeps its definition. A table that does not exist is created with the types of the rows.
 
-    On input, a record is a row as a dict. Raises SpecError.
+    On input, a record is a row as a dict. On output, the job's rows become visible in one transaction, exactly once.
+    Their fields go to the columns of the same names, and a value that would be rounded fails the job. Raises SpecError.
     """
 
     url: str
@@ -44,7 +52,10 @@ class Database(msgspec.Struct, InputFormat, frozen=True):
     query: str | None = None
     partition_on: str | None = None
     columns: tuple[str, ...] = ()
+    mode: Mode = "error"
+    _target: str = ""  # Set by the submitter: the `Target` as JSON.
 
+    extension = ".blocks"
     has_unsized_work = True
     pins_versions = False
 
@@ -58,6 +69,8 @@ class Database(msgspec.Struct, InputFormat, frozen=True):
             parse_table(self.table, self.address.kind)
             if self.query is not None:
                 raise SpecError("Database: found both table and query, allowed: one of them")
+        if self.mode not in get_args(Mode):
+            raise SpecError(f"Database: found mode {self.mode!r}, allowed: {', '.join(get_args(Mode))}")
         names = self.columns
         if not isinstance(names, list | tuple):
             names = (names,)
@@ -95,6 +108,8 @@ class Database(msgspec.Struct, InputFormat, frozen=True):
 
     @property
     def preload(self) -> tuple[str, ...]:  # type: ignore[override]
+        if self._target:
+            return ("jobrunner.formats.database.writing.writer", f"jobrunner.commit.database.{self.address.kind}")
         return ("jobrunner.formats.database.reading", f"jobrunner.formats.database.{self.address.kind}_source")
 
     @property
@@ -107,6 +122,8 @@ class Database(msgspec.Struct, InputFormat, frozen=True):
 
     def relations(self, urls: Sequence[str]) -> list[Relation]:
         """Return what a run with this `input` reads. Like a file, each table is read only once. Raises SpecError."""
+        if self.mode != "error":
+            raise SpecError("input_format: found Database(mode=...), which is only for output")
         if self.query is None:
             tables = dict.fromkeys(map(self.table_name, urls))
             return [Relation(f"table {table}", table.sql) for table in tables]
@@ -131,3 +148,55 @@ class Database(msgspec.Struct, InputFormat, frozen=True):
         from jobrunner.formats.database.reading import read_split
 
         return read_split(self.address, split)
+
+    # --- output ---
+
+    def check_output_options(self) -> None:
+        for option in ("query", "partition_on", "columns"):
+            if getattr(self, option):
+                raise SpecError(f"output_format: found Database({option}=...), which is only for input")
+
+    def output_url(self, text: str) -> str:
+        """Return the name under which locks, reports and `gc` know the table that a run's `output` names."""
+        return f"{self.url}#{quote(str(self.table_name(text)), safe='')}"
+
+    @property
+    def target(self) -> Target:
+        """The table to write. Until the submitter has looked at it, as in `run_inline`, it is assumed to be new."""
+        if not self._target:
+            return Target(address=self.address, table=TableName("", self.table or "table"), mode=self.mode)
+        return _decode_target(self._target)
+
+    def bound_to(self, target: Target) -> Database:
+        """Return the format with which tasks write to a table."""
+        return Database(self.url, mode=self.mode, _target=msgspec.json.encode(target).decode())
+
+    def stored_schema(self, schema: pa.Schema) -> pa.Schema:
+        from jobrunner.formats.database.writing.writer import check_schema
+
+        check_schema(schema, self.target)
+        return schema
+
+    def adapt_rows(self, rows: list[dict[str, Any]]) -> None:
+        from jobrunner.formats.database.writing.writer import adapt_rows
+
+        adapt_rows(rows, self.target)
+
+    def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
+        from jobrunner.formats.database.writing.writer import BlockWriter
+
+        return BlockWriter(stream, schema, self.target)
+
+
+@lru_cache(maxsize=4)
+def _decode_target(text: str) -> Target:
+    return msgspec.json.decode(text, type=Target)
+
+
+def parse_output_url(url: str) -> tuple[Address, TableName | None]:
+    """Parse a result of `Database.output_url`, or the URL of a database alone. Raises SpecError."""
+    database, separator, table = url.rpartition("#")
+    if not separator:
+        return parse_address(url), None
+    address = parse_address(database)
+    return address, parse_table(unquote(table), address.kind)

@@ -169,6 +169,7 @@ class RowBuffer:
 
     def add_rows(self, rows: list[dict[str, Any]]) -> None:
         """Add at least one captured row."""
+        self._format.adapt_rows(rows)
         self._unseen = {name for name in self._unseen if not any(name in row for row in rows)}
         with as_bad_output():
             if self._texts is None:

@@ -17,7 +17,7 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from jobrunner.commit.directory.paths import SUCCESS
-from jobrunner.commit.registry import TABLE
+from jobrunner.commit.registry import committer_for
 from jobrunner.errors import CorruptData, SpecError
 from jobrunner.formats.registry import describe_format, load_format
 from jobrunner.functions.decorators import takes_headers
@@ -480,10 +480,8 @@ def _refuse_second_append(plan: JobPlan, matches: "dict[str, StageMatch]", histo
     An incremental job needs no such check, since it reads no file that is in the table.
     """
     runs = {task.record.run for one in matches.values() for task in one.reusable.values()}
-    if runs and plan.output.commit == TABLE and plan.output.new_files is None:
-        from jobrunner.commit.table.committer import TableCommitter
-
-        TableCommitter(plan).check_resumable(JobId(run.job) for id, run in history.runs.items() if id >= min(runs))
+    if runs and plan.output.new_files is None:
+        committer_for(plan).check_resumable(JobId(run.job) for id, run in history.runs.items() if id >= min(runs))
 
 
 def _describe(plan: JobPlan, matches: "dict[str, StageMatch]", history: "History") -> Iterator[str]:

@@ -1,0 +1,15 @@
+"""Exactly-once writes to a table in PostgreSQL or SQLite.
+
+    attempts ──► staging: the bytes of each part ──► one transaction: the job's row, and the winners' rows ──► the table
+
+_jobrunner_jobs           a row for each job that runs or has committed; in PostgreSQL, in the table's schema
+_jobrunner_staging_JOB    PostgreSQL's staging, an unlogged table
+FILE-jobrunner-JOB/       SQLite's staging, a directory, so that tasks never lock the database
+
+Only the submitter creates the staging, which is also the job's sentinel. Once it is gone, no zombie can leave anything.
+
+committer.py    the steps of a job, and validation
+protocol.py     the transactions that publish or abort a job, and cleanup
+session.py      what the protocol needs from a database; postgresql.py and sqlite.py implement it
+maintenance.py  `recover` and `gc`
+"""

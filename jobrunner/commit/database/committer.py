@@ -1,0 +1,238 @@
+"""The steps of a job that writes to a table in a database, and the checks before its submission."""
+
+import contextlib
+import errno
+import os
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from typing import TYPE_CHECKING, Literal, TypeVar
+
+from jobrunner.commit.committer import OutputCommitter, OutputRequest
+from jobrunner.commit.database.protocol import DatabaseJob, commit_of_key, is_created, opened, resolve_table
+from jobrunner.commit.database.session import OWN_PREFIX
+from jobrunner.commit.directory.attempt import AttemptWriters, OutputWriter
+from jobrunner.commit.directory.disk import FileSink, SinkLike
+from jobrunner.commit.manifest import record_of, report_of
+from jobrunner.errors import Refused, SpecError, StageGone, StorageFailed
+from jobrunner.failpoints import failpoint
+from jobrunner.formats.database.address import DatabaseError, database_errors
+from jobrunner.formats.database.format import Database
+from jobrunner.formats.database.writing.parts import Target
+from jobrunner.formats.registry import load_format
+from jobrunner.ids import JobId
+from jobrunner.protocol.run_report import Commit, RunReport
+from jobrunner.protocol.values import MAIN_OUTPUT, OutputFile
+from jobrunner.protocol.worker import Winners
+from jobrunner.spec.job_key import text_of
+from jobrunner.spec.plan_values import CommitPlan, OutputTarget
+
+if TYPE_CHECKING:
+    from jobrunner.commit.reader import VerifyReport
+    from jobrunner.commit.recovery import OutputLocation
+
+T = TypeVar("T")
+
+
+class DatabaseCommitter(OutputCommitter):
+    """A committer that adds the winners' rows to a table in one transaction. The output format selects it."""
+
+    def __init__(self, plan: CommitPlan) -> None:
+        self._plan = plan
+        self._target: Target = load_format(plan.output.format).target
+        self._job = DatabaseJob(self._target.address, self._target.table, plan.job, plan.output_settings)
+
+    @classmethod
+    def supports(cls, url: str) -> bool:
+        return False  # Never by URL alone.
+
+    @classmethod
+    def locate(cls, request: OutputRequest) -> str:
+        return _format_of(request).output_url(request.url)
+
+    @classmethod
+    def validate(cls, request: OutputRequest) -> OutputTarget:
+        format = _format_of(request)
+        address = format.address
+        table = format.table_name(request.url)
+        if table.name.lower().startswith(OWN_PREFIX):
+            raise SpecError(f"table: found {table}, allowed: a name that does not start with {OWN_PREFIX}")
+        mode = format.mode
+        if request.is_trial:  # It must not change a table, even one that appears while it runs.
+            mode = "error"
+        table = resolve_table(address, table)
+        columns = None
+        if is_created(address):
+            with opened(address, table, f"write to {table}") as session:
+                columns = session.columns()
+                if columns is not None:
+                    session.check_writable(deletes=mode == "overwrite")
+        if columns is not None and request.is_trial:
+            raise SpecError(f"limit: {table} exists in {address}, and a trial must not change it; choose another table")
+        if columns is not None and mode == "error":
+            raise SpecError(f"output: {table} exists in {address}; set mode to append or overwrite")
+        target = Target(address=address, table=table, mode=mode, columns=columns)
+        return OutputTarget(cls.locate(request), "database", format=format.bound_to(target))
+
+    @classmethod
+    def find_commit(cls, request: OutputRequest, key: str) -> Commit | None:
+        format = _format_of(request)
+        if not is_created(format.address):
+            return None
+        table = resolve_table(format.address, format.table_name(request.url))
+        with opened(format.address, table, f"read the jobs of {table}") as session:
+            return commit_of_key(session, key)
+
+    @classmethod
+    def open_location(cls, url: str) -> "OutputLocation":
+        from jobrunner.commit.database.maintenance import DatabaseLocation
+
+        return DatabaseLocation(url)
+
+    @classmethod
+    def verify(cls, url: str) -> "VerifyReport":
+        raise SpecError("OUTPUT: found a database, whose tables have no manifest; allowed: a directory, Delta, Iceberg")
+
+    def check_resumable(self, earlier: Iterable[JobId]) -> None:
+        target = self._target
+        if target.mode != "append" or not is_created(target.address):
+            return
+        for id in earlier:
+            # The abort keeps a publisher that has outlived its run from committing after this check.
+            if DatabaseJob(target.address, target.table, id, self._plan.output_settings).settle():
+                raise SpecError(
+                    f"resume: job {id} was interrupted after it had appended its rows to {self._job}, so there is "
+                    "nothing to resume; a run without --resume would append them again"
+                )
+
+    def write_sentinel(self) -> None:
+        try:
+            self._job.begin()
+        except (SpecError, OSError) as error:
+            if not (isinstance(error, DatabaseError) and error.fields["is_transient"]):
+                with contextlib.suppress(OSError):
+                    self.delete_sentinel()
+            raise
+
+    def delete_sentinel(self) -> None:
+        with _as_os_error():
+            self._job.clean_up()
+
+    def prove_access(self) -> None:
+        if self._target.address.path and not is_created(self._target.address):
+            raise StageGone(f"{self._target.address.path} does not exist", url=self._plan.output.url)
+        with _as_os_error():
+            self._job.prove_access()
+
+    def check_writable(self, *, thorough: bool) -> None:
+        file = self._target.address.path
+        for path in (file, os.path.dirname(file), self._job.staging().place):
+            if file and os.path.exists(path) and not os.access(path, os.W_OK):
+                raise OSError(errno.EACCES, os.strerror(errno.EACCES), path)
+
+    def set_up(self) -> None:
+        with self._unrefusable():
+            self._job.retrying("open", lambda wait_s: self._job.prove_access())
+
+    def open_attempt(self, partition: int, attempt: int, token: int) -> "DatabaseAttempt":
+        job = self._job
+        try:
+            sink = job.staging().open_new(token, partial(_staged, job))
+        except FileExistsError:
+            raise Refused(f"{job.staging().place} has the part {token}: this attempt has run before") from None
+        return DatabaseAttempt(job, token, sink)
+
+    def discard_attempt(self, partition: int, attempt: int, token: int) -> None:
+        _delete_part(self._job, token)
+
+    def publish(self, winners: Winners) -> RunReport:
+        record = record_of(self._plan, winners)
+        commit = Commit(record.key, report_of(record))
+        parts = sorted(winners.winners, key=lambda winner: winner.partition)
+        return self._job.publish(self._target, parts, commit).report
+
+    def retract(self) -> Literal["withdrawn", "published"]:
+        self.set_up()  # It proves access.
+        with self._unrefusable():
+            if self._job.settle():
+                return "published"
+        return "withdrawn"
+
+    def stored_commit(self) -> Commit | None:
+        with self._unrefusable():
+            return self._job.stored_commit(text_of(self._plan.output.key))
+
+    def clean_up(self) -> bool:
+        with self._unrefusable():
+            return self._job.clean_up()
+
+    @contextlib.contextmanager
+    def _unrefusable(self) -> Iterator[None]:
+        """Report the failure of a mandatory step so that the masters repeat it."""
+        try:
+            yield
+        except (SpecError, OSError) as error:
+            raise StorageFailed(str(error), url=self._plan.output.url) from error
+
+
+class DatabaseAttempt(AttemptWriters):
+    """The one part of an attempt."""
+
+    def __init__(self, job: DatabaseJob, token: int, sink: SinkLike) -> None:
+        super().__init__()
+        self._job = job
+        self._token = token
+        self._sink = sink
+
+    def create(self, file_name: str, output: str = MAIN_OUTPUT) -> OutputWriter:
+        assert not self._writers and output == MAIN_OUTPUT, output
+        local_path = ""
+        if isinstance(self._sink, FileSink) and self._sink.path:
+            local_path = self._sink.path
+        writer = OutputWriter(self._sink, file_name, local_path)
+        self._writers[file_name] = (output, writer)
+        return writer
+
+    def seal(self) -> list[OutputFile]:
+        files = self._finish_files()
+        if not files:
+            self._sink.close()
+        job = self._job
+        size = _staged(job, lambda: job.staging().size(self._token))
+        if size != sum(file.bytes for file in files):  # Unlike a loss after the seal, this costs only the attempt.
+            raise StorageFailed(f"{job.staging().place} has lost rows, as after a crash", url=job.address.url)
+        self._is_sealed = True
+        failpoint("database.attempt.written")
+        return files
+
+    def _delete_files(self) -> None:
+        if not self._writers:
+            self._sink.close()
+        _delete_part(self._job, self._token)
+
+
+def _delete_part(job: DatabaseJob, token: int) -> None:
+    with _as_os_error(), contextlib.suppress(FileNotFoundError), database_errors(job.address, "delete staged rows"):
+        job.staging().delete(token)
+
+
+def _staged(job: DatabaseJob, request: Callable[[], T]) -> T:
+    """Send a request of an attempt, with retries. Raises StageGone, StorageFailed or OSError."""
+    try:
+        return job.retrying("stage rows for", lambda wait_s: request())
+    except FileNotFoundError:
+        raise StageGone(f"{job}: job {job.job} is over", url=job.address.url) from None
+    except DatabaseError as error:
+        raise StorageFailed(error.message, url=job.address.url) from error
+
+
+@contextlib.contextmanager
+def _as_os_error() -> Iterator[None]:
+    try:
+        yield
+    except DatabaseError as error:
+        raise OSError(error.message) from error
+
+
+def _format_of(request: OutputRequest) -> Database:
+    assert isinstance(request.format, Database)
+    return request.format

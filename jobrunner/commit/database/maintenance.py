@@ -1,0 +1,85 @@
+"""`recover` and `gc` for a database. A job has committed or not, so there is never a commit to finish."""
+
+from jobrunner.commit.database.protocol import DatabaseJob, State, is_created, opened, resolve_table
+from jobrunner.commit.database.session import JOBS
+from jobrunner.commit.recovery import Leftover, Recovered, RecoveryOutcome
+from jobrunner.formats.database.address import TableName, database_errors
+from jobrunner.formats.database.format import parse_output_url
+from jobrunner.ids import JobId
+from jobrunner.spec.settings import OutputSection
+
+
+class DatabaseLocation:
+    """The leftovers of the jobs of one table, or of all tables if the URL names none. Methods raise SpecError."""
+
+    def __init__(self, url: str) -> None:
+        self._url = url
+        self._address, self._table = parse_output_url(url)
+
+    def _jobs(self) -> dict[JobId, tuple[DatabaseJob, State]]:
+        """Return the jobs that are not cleaned up."""
+        address = self._address
+        if not is_created(address):
+            return {}
+        wanted = self._table and resolve_table(address, self._table)
+        with opened(address, TableName("", JOBS), "list the jobs") as session:
+            schemas = [schema for schema in session.schemas_with_jobs() if wanted is None or schema == wanted.schema]
+        jobs = {}
+        for schema in schemas:
+            with opened(address, TableName(schema, JOBS), "list the jobs") as session:
+                staged = session.staged_jobs()
+                if wanted is None:
+                    rows = session.execute("SELECT job, table_name, state FROM {jobs}")
+                else:
+                    rows = session.execute(
+                        "SELECT job, table_name, state FROM {jobs} WHERE table_name = $1", wanted.name
+                    )
+            for id, name, state in rows:
+                if state != "committed" or id in staged:
+                    jobs[id] = (DatabaseJob(address, TableName(schema, name), id, OutputSection()), state)
+        return dict(sorted(jobs.items()))
+
+    def leftovers(self) -> list[Leftover]:
+        leftovers = []
+        for id, (job, _) in self._jobs().items():
+            staging = job.staging()
+            try:
+                with database_errors(self._address, "list the staged rows"):
+                    parts = len(staging.sizes())
+            except FileNotFoundError:
+                parts = 0
+            leftovers.append(Leftover(id, parts, path=staging.place))
+        return leftovers
+
+    def delete(self, leftover: Leftover) -> None:
+        self.discard(leftover.job)
+
+    def discard(self, job: JobId) -> None:
+        if found := self._jobs().get(job):
+            found[0].clean_up()
+
+    def delete_if_over(self, job: JobId) -> bool:
+        found = self._jobs().get(job)
+        if found is None:
+            return True
+        left, state = found
+        if state != "running":
+            left.clean_up()
+        return state != "running"
+
+    def recover(self) -> list[Recovered]:
+        recovered = []
+        for id, (job, state) in self._jobs().items():
+            if state == "running":
+                detail = f"it has not committed to {job.table}; `jobrunner gc` deletes {job.staging().place}"
+                recovered.append(Recovered(id, self._url, RecoveryOutcome.UNDECIDED, detail))
+            else:
+                job.clean_up()
+                recovered.append(Recovered(id, self._url, _OUTCOMES[state]))
+        return recovered
+
+    def delete_lone_sentinel(self, job: JobId) -> None:
+        self.discard(job)
+
+
+_OUTCOMES = {"committed": RecoveryOutcome.PUBLISHED, "aborted": RecoveryOutcome.WITHDRAWN}

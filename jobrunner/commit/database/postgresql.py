@@ -1,0 +1,249 @@
+"""PostgreSQL's sessions and staging."""
+
+import contextlib
+import errno
+import hashlib
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
+
+import psycopg
+
+from jobrunner.commit.database.session import CREATE_JOBS, JOBS, OWN_PREFIX, Send, Session, definition, names
+from jobrunner.commit.directory.disk import SinkLike
+from jobrunner.errors import SpecError
+from jobrunner.failpoints import failpoint
+from jobrunner.formats.database import postgresql
+from jobrunner.formats.database.address import Address, DatabaseError, TableName
+from jobrunner.formats.database.writing.parts import Block, Column
+from jobrunner.ids import JobId
+
+_CHUNK_BYTES = 1 << 22
+_STAGING = f"{OWN_PREFIX}staging_"
+# Two sessions that create the same table may get any of these, even with IF NOT EXISTS.
+_LOST_RACE = (psycopg.errors.UniqueViolation, psycopg.errors.DuplicateTable, psycopg.errors.DuplicateObject)
+
+_SCHEMA = """
+SELECT coalesce(
+    (SELECT nspname FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace WHERE pg_class.oid = to_regclass($1)),
+    current_schema())"""
+_SCHEMAS = "SELECT nspname FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace WHERE relname = $1 ORDER BY 1"
+# The recursion goes from a domain to its base type, and from an array to its items.
+_COLUMNS = """
+WITH RECURSIVE step AS (
+    SELECT attnum, atttypid AS type, atttypmod AS modifier, false AS is_array, 0 AS depth
+    FROM pg_attribute WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped
+    UNION ALL
+    SELECT attnum, CASE typtype WHEN 'd' THEN typbasetype ELSE typelem END, greatest(modifier, typtypmod),
+        is_array OR typtype <> 'd', depth + 1
+    FROM step JOIN pg_type ON pg_type.oid = type WHERE typtype = 'd' OR (typcategory = 'A' AND typelem <> 0)
+)
+SELECT DISTINCT ON (attnum) attname,
+    CASE base.typtype WHEN 'e' THEN 'enum' ELSE format_type(type, modifier) END
+        || CASE WHEN is_array THEN '[]' ELSE '' END,
+    attgenerated <> '' OR attidentity = 'a',
+    attnotnull AND NOT atthasdef AND attidentity = '' AND own.typdefault IS NULL
+        AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = attrelid AND NOT tgisinternal)
+FROM step JOIN pg_attribute USING (attnum) JOIN pg_type base ON base.oid = type JOIN pg_type own ON own.oid = atttypid
+WHERE attrelid = to_regclass($1) ORDER BY attnum, depth DESC"""
+_ABILITIES = """
+SELECT relkind IN ('r', 'p'), row_security_active(oid), has_any_column_privilege(oid, 'INSERT'),
+    has_table_privilege(oid, 'DELETE')
+FROM pg_class WHERE oid = to_regclass($1)"""
+_CASCADING = """
+SELECT conrelid::regclass::text FROM pg_constraint
+WHERE (confrelid = to_regclass($1) OR confrelid IN (SELECT relid FROM pg_partition_tree(to_regclass($1))))
+    AND conrelid <> to_regclass($1) AND confdeltype NOT IN ('a', 'r')"""
+_END_STALLED = """
+SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+WHERE datname = current_database() AND usename = session_user AND application_name = $1 AND wait_event_type = 'Client'
+    AND xact_start < clock_timestamp() - make_interval(secs => $2)"""
+
+
+class PostgresSession(Session):
+    def __init__(self, address: Address, table: TableName, *, wait_s: float) -> None:
+        super().__init__(table)
+        self._wait_s = wait_s
+        self._name = f"jobrunner {hashlib.sha256(table.sql.encode()).hexdigest()[:16]}"
+        self.connection = postgresql.connect(address)
+
+    def close(self) -> None:
+        self.connection.close()
+
+    def execute(self, template: str, *values: object) -> list[tuple[Any, ...]]:
+        return self.run(self.statement(template), *values)
+
+    def run(self, statement: str, *values: object) -> list[tuple[Any, ...]]:
+        """Run a statement in the open transaction, or else in one of its own, and return its rows."""
+        is_idle = self.connection.info.transaction_status == psycopg.pq.TransactionStatus.IDLE
+        with self.transaction() if is_idle else contextlib.nullcontext():
+            cursor = psycopg.RawCursor(self.connection)
+            cursor.execute(statement.encode(), values, binary=True)
+            if cursor.description is None:
+                return []
+            return cursor.fetchall()
+
+    @contextlib.contextmanager
+    def transaction(self) -> Iterator[None]:
+        # All settings are local, because a pool such as PgBouncer gives the session to others afterwards.
+        settings = f"""
+            SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+            SET LOCAL application_name = '{self._name}';
+            SET LOCAL lock_timeout = {max(1, round(self._wait_s * 1000))};
+            SET LOCAL array_nulls = on;
+            SET CONSTRAINTS ALL DEFERRED;
+            SELECT set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off'"""
+        with self.connection.transaction():
+            self.connection.execute(settings.encode())
+            yield
+
+    def default_schema(self) -> str:
+        [(schema,)] = self.execute(_SCHEMA, self.table.sql)
+        if schema is None:
+            raise SpecError(f"table: found {self.table}, but the search_path has no schema; name one, as SCHEMA.NAME")
+        return str(schema)
+
+    def staged_jobs(self) -> set[str]:
+        query = "SELECT tablename FROM pg_tables WHERE schemaname = $1 AND starts_with(tablename, $2)"
+        return {name.removeprefix(_STAGING) for (name,) in self.execute(query, self.table.schema, _STAGING)}
+
+    def schemas_with_jobs(self) -> list[str]:
+        return [schema for (schema,) in self.execute(_SCHEMAS, JOBS)]
+
+    def create_jobs(self) -> None:
+        if self.table.schema not in self.schemas_with_jobs():
+            # In one message, so that a paused client cannot hold up the jobs of other tables.
+            with contextlib.suppress(*_LOST_RACE):
+                self.connection.execute(self.statement(CREATE_JOBS).encode())
+
+    def exists(self, table: TableName) -> bool:
+        return self.execute("SELECT to_regclass($1) IS NOT NULL", table.sql) == [(True,)]
+
+    def columns(self) -> tuple[Column, ...] | None:
+        if not self.exists(self.table):
+            return None
+        return tuple(Column(*row) for row in self.execute(_COLUMNS, self.table.sql))
+
+    def check_writable(self, *, deletes: bool) -> None:
+        [(is_table, has_policies, may_insert, may_delete)] = self.execute(_ABILITIES, self.table.sql)
+        if not is_table:
+            raise SpecError(f"{self.table} is a view or another kind of relation; name a table")
+        if has_policies:
+            raise SpecError(f"{self.table} has row-level security, which COPY lacks; use a role that bypasses it")
+        if not may_insert:
+            raise SpecError(f"the role lacks the privilege INSERT on {self.table}")
+        if deletes and not may_delete:
+            raise SpecError(f"the role lacks the privilege DELETE on {self.table}")
+        if deletes and (others := self.execute(_CASCADING, self.table.sql)):
+            raise self.cascade_error(others[0][0])
+
+    def lock(self, *, excludes_writers: bool) -> None:
+        if self.exists(self.table):
+            mode = "SHARE ROW EXCLUSIVE" if excludes_writers else "ROW EXCLUSIVE"
+            self.run(f"LOCK TABLE {self.table.sql} IN {mode} MODE")
+
+    def create(self, columns: Sequence[Column]) -> None:
+        try:
+            self.run(f"CREATE TABLE {self.table.sql} ({definition(columns)})")
+        except _LOST_RACE as error:
+            raise DatabaseError(f"cannot create {self.table}: its name is in use", is_transient=True) from error
+
+    def insert(self, columns: Sequence[Column], blocks: Iterable[Block]) -> None:
+        # One statement, because foreign keys and triggers act at the end of each.
+        statement = f"COPY {self.table.sql} ({names(columns)}) FROM STDIN (FORMAT csv)"
+        with self.connection.cursor().copy(statement.encode()) as copy:
+            for block in blocks:
+                copy.write(block.data)
+                failpoint("database.publish.inserting")
+
+    def end_stalled(self) -> None:
+        self.execute(_END_STALLED, self._name, self._wait_s)
+
+
+class TableStaging:
+    """An unlogged table with the chunks of each part. Each call connects, so that tasks hold no idle connections."""
+
+    def __init__(self, address: Address, table: TableName, job: JobId, *, wait_s: float) -> None:
+        self._address = address
+        self._table = table
+        self._wait_s = wait_s
+        self._name = TableName(table.schema, _STAGING + job)
+        self._sql = self._name.sql
+        self.place = str(self._name)
+
+    @contextlib.contextmanager
+    def _session(self) -> Iterator[PostgresSession]:
+        with contextlib.closing(PostgresSession(self._address, self._table, wait_s=self._wait_s)) as session:
+            try:
+                yield session
+            except psycopg.errors.UndefinedTable as error:
+                raise FileNotFoundError(errno.ENOENT, "the table does not exist", self.place) from error
+
+    def create(self) -> None:
+        columns = "token bigint, position integer, data bytea NOT NULL, PRIMARY KEY (token, position)"
+        with self._session() as session, session.transaction():
+            session.run(f"CREATE UNLOGGED TABLE IF NOT EXISTS {self._sql} ({columns})")
+            session.run(f"ALTER TABLE {self._sql} ALTER data SET STORAGE EXTERNAL")  # It is compressed already.
+
+    def exists(self) -> bool:
+        with self._session() as session:
+            return session.exists(self._name)
+
+    def open_new(self, token: int, send: Send) -> SinkLike:
+        if not send(lambda: self.put(token, 0, b"")):
+            raise FileExistsError(errno.EEXIST, "the part exists", self.place)
+        return _ChunkSink(lambda position, data: send(lambda: self.put(token, position, data)))
+
+    def put(self, token: int, position: int, data: bytes) -> bool:
+        """Add a chunk. Return False if it exists, as it may after a request whose response was lost."""
+        statement = f"INSERT INTO {self._sql} VALUES ($1, $2, $3) ON CONFLICT DO NOTHING RETURNING true"
+        with self._session() as session, session.transaction():
+            is_new = bool(session.run(statement, token, position, data))
+            failpoint("database.attempt.inserted")
+        return is_new
+
+    def size(self, token: int) -> int:
+        with self._session() as session:
+            [(size,)] = session.run(f"SELECT sum(octet_length(data)) FROM {self._sql} WHERE token = $1", token)
+        return int(size or 0)
+
+    def sizes(self) -> dict[int, int]:
+        with self._session() as session:
+            return dict(session.run(f"SELECT token, sum(octet_length(data)) FROM {self._sql} GROUP BY token"))
+
+    def chunks(self, token: int) -> Iterator[bytes]:
+        query = f"SELECT position, data FROM {self._sql} WHERE token = $1 AND position > $2 ORDER BY position LIMIT 1"
+        position = 0
+        with self._session() as session:
+            while rows := session.run(query, token, position):
+                [(position, data)] = rows
+                yield data
+
+    def delete(self, token: int) -> None:
+        with self._session() as session:
+            session.run(f"DELETE FROM {self._sql} WHERE token = $1", token)
+
+    def drop(self) -> None:
+        with self._session() as session:
+            session.run(f"DROP TABLE IF EXISTS {self._sql}")
+
+
+class _ChunkSink:
+    def __init__(self, put: Callable[[int, bytes], object]) -> None:
+        self._put = put
+        self._position = 0
+        self._held = bytearray()
+
+    def write(self, data: memoryview) -> None:
+        for start in range(0, len(data), _CHUNK_BYTES):
+            self._held += data[start : start + _CHUNK_BYTES]
+            if len(self._held) >= _CHUNK_BYTES:
+                self.sync()
+
+    def sync(self) -> None:
+        if self._held:
+            self._put(self._position + 1, bytes(self._held))
+            self._position += 1
+            self._held = bytearray()
+
+    def close(self) -> None:
+        pass

@@ -1,0 +1,348 @@
+"""The transactions that publish or abort a job in a database, and the cleanup afterwards.
+
+    the job's row:  running ──publish──► committed   stays, with the job's key and report
+                       └─────abort─────► aborted     deleted after the staging
+
+Publishing and aborting both start by changing the state "running", so the row's lock puts them in order, and only the
+first has an effect. The rows of the table are added in the same transaction. After any error, even one of COMMIT
+itself, the next try reads the outcome from the row.
+
+A paused process may hold a lock for ever. So each wait for a lock is limited, and then ends the transactions on this
+table that are waiting for their client. That is always safe. The limit doubles with each try, so that two live
+publishers cannot keep ending each other's transactions.
+"""
+
+import contextlib
+import os
+import re
+import time
+from collections.abc import Callable, Iterator, Sequence
+from typing import Literal, TypeVar
+
+import msgspec
+
+from jobrunner.commit.database.session import Session, Staging
+from jobrunner.encoding.checksum import crc32
+from jobrunner.errors import CommitRefused, SpecError, StageGone
+from jobrunner.failpoints import failpoint
+from jobrunner.formats.database.address import EXTRAS, Address, DatabaseError, TableName, database_errors
+from jobrunner.formats.database.writing.parts import Block, Column, Target, read_blocks
+from jobrunner.ids import JobId
+from jobrunner.protocol.run_report import Commit
+from jobrunner.protocol.worker import Winner
+from jobrunner.spec.settings import OutputSection
+
+T = TypeVar("T")
+State = Literal["running", "committed", "aborted"]
+
+WAIT_S = 600.0  # The longest wait for a lock.
+
+_LOCK_TIMEOUT = "55P03"
+_COPIED_COLUMN = re.compile(r'COPY .*, line \d+, column (.+?): "')
+_LEAVE_RUNNING = "UPDATE {jobs} SET state = $2 WHERE job = $1 AND state = 'running'"
+
+
+def open_session(address: Address, table: TableName, *, wait_s: float, may_create: bool = False) -> Session:
+    """Connect. `wait_s` limits the wait for each lock. With `may_create`, a missing SQLite file is created."""
+    EXTRAS[address.kind].require("the format Database")
+    if address.kind == "sqlite":
+        from jobrunner.commit.database.sqlite import SqliteSession
+
+        return SqliteSession(address, table, wait_s=wait_s, may_create=may_create)
+    from jobrunner.commit.database.postgresql import PostgresSession
+
+    return PostgresSession(address, table, wait_s=wait_s)
+
+
+def open_staging(address: Address, table: TableName, job: JobId, *, wait_s: float) -> Staging:
+    """Return a job's staging, without any I/O."""
+    EXTRAS[address.kind].require("the format Database")
+    if address.kind == "sqlite":
+        from jobrunner.commit.database.sqlite import DirectoryStaging
+
+        return DirectoryStaging(address, job)
+    from jobrunner.commit.database.postgresql import TableStaging
+
+    return TableStaging(address, table, job, wait_s=wait_s)
+
+
+@contextlib.contextmanager
+def opened(address: Address, table: TableName, action: str) -> Iterator[Session]:
+    """Connect for one try of an action. Raises SpecError."""
+    with database_errors(address, action), contextlib.closing(open_session(address, table, wait_s=WAIT_S)) as session:
+        yield session
+
+
+def is_created(address: Address) -> bool:
+    """Return False for a SQLite file that does not exist yet."""
+    return address.kind != "sqlite" or os.path.exists(address.path)
+
+
+def resolve_table(address: Address, table: TableName) -> TableName:
+    """Return the table with the schema in which it is, or would be created. Raises SpecError."""
+    if address.kind == "postgresql":
+        with opened(address, table, f"find {table}") as session:
+            return TableName(table.schema or session.default_schema(), table.name)
+    if table.schema not in ("", "main"):
+        raise SpecError(f"table: found {table}, allowed for SQLite: a name without a schema, or in double quotes")
+    if not os.path.isdir(directory := os.path.dirname(address.path)):
+        hint = "an absolute path takes four slashes, as in sqlite:////data/shop.db"
+        raise SpecError(f"database: the directory {directory} does not exist; {hint}")
+    return TableName("", table.name)
+
+
+def has_jobs(session: Session) -> bool:
+    return session.table.schema in session.schemas_with_jobs()
+
+
+def commit_of_key(session: Session, key: str) -> Commit | None:
+    """Return the job that has committed a key to the table. Keys do not count while the table is missing."""
+    if not has_jobs(session) or session.columns() is None:
+        return None
+    query = "SELECT record FROM {jobs} WHERE table_name = $1 AND job_key = $2"
+    for (record,) in session.execute(query, session.table.name, key):
+        return msgspec.json.decode(record, type=Commit)
+    return None
+
+
+class DatabaseJob:
+    """One job's row and staging. Any process may repeat any method at any time. Methods raise SpecError and OSError."""
+
+    def __init__(self, address: Address, table: TableName, job: JobId, settings: OutputSection) -> None:
+        self.address = address
+        self.table = table
+        self.job = job
+        self._settings = settings
+
+    def __str__(self) -> str:
+        return f"{self.table} in {self.address}"
+
+    def staging(self, wait_s: float = WAIT_S) -> Staging:
+        return open_staging(self.address, self.table, self.job, wait_s=wait_s)
+
+    def _session(self, wait_s: float, *, may_create: bool = False) -> contextlib.closing[Session]:
+        return contextlib.closing(open_session(self.address, self.table, wait_s=wait_s, may_create=may_create))
+
+    def retrying(self, action: str, run: Callable[[float], T]) -> T:
+        """Call `run` with the seconds that it may wait for a lock, and repeat it after transient errors."""
+        pause_s = self._settings.retry_ms / 1000
+        wait_s = pause_s
+        for _ in range(self._settings.publish_attempts_max - 1):
+            wait_s = min(2 * wait_s, WAIT_S)
+            try:
+                return self._try(action, run, wait_s)
+            except DatabaseError as error:
+                if not error.fields["is_transient"]:
+                    raise
+            time.sleep(pause_s)
+        return self._try(action, run, min(2 * wait_s, WAIT_S))
+
+    def _try(self, action: str, run: Callable[[float], T], wait_s: float) -> T:
+        with database_errors(self.address, f"{action} {self.table}"):
+            try:
+                return run(wait_s)
+            except Exception as error:
+                if getattr(error, "sqlstate", None) == _LOCK_TIMEOUT:
+                    with self._session(wait_s) as session:
+                        session.end_stalled()
+                raise
+
+    # --- the state ---
+
+    def begin(self) -> None:
+        """Add the job's row and then its staging, so that `gc` finds whatever a crash leaves."""
+
+        def run(wait_s: float) -> None:
+            with self._session(wait_s, may_create=True) as session:
+                session.create_jobs()
+                insert = "INSERT INTO {jobs} (job, table_name, state) VALUES ($1, $2, 'running') ON CONFLICT DO NOTHING"
+                session.execute(insert, self.job, self.table.name)
+            self.staging(wait_s).create()
+
+        self.retrying("start a job for", run)
+
+    def _state(self, session: Session) -> State | None:
+        if has_jobs(session):
+            for row in session.execute("SELECT state FROM {jobs} WHERE job = $1", self.job):
+                state: State = row[0]
+                return state
+        return None
+
+    def is_committed(self) -> bool:
+        with opened(self.address, self.table, f"read the jobs of {self.table}") as session:
+            return self._state(session) == "committed"
+
+    def stored_commit(self, key: str | None) -> Commit | None:
+        """Return the commit of this job, or else that of the key."""
+        with opened(self.address, self.table, f"read the jobs of {self.table}") as session:
+            if self._state(session) == "committed":
+                return self._own_commit(session)
+            if key is None:
+                return None
+            return commit_of_key(session, key)
+
+    def _own_commit(self, session: Session) -> Commit:
+        [(record,)] = session.execute("SELECT record FROM {jobs} WHERE job = $1", self.job)
+        return msgspec.json.decode(record, type=Commit)
+
+    def prove_access(self) -> None:
+        """Raise StageGone unless this host sees the job's staging or its commit."""
+        with database_errors(self.address, f"open {self.table}"):
+            is_staged = self.staging().exists()
+        if not is_staged and not self.is_committed():
+            message = f"{self.address} is not the database that the submitter saw, or job {self.job} is over"
+            raise StageGone(message, url=self.address.url)
+
+    # --- publishing ---
+
+    def publish(self, target: Target, winners: Sequence[Winner], commit: Commit) -> Commit:
+        """Add the winners' rows once, and return the stored commit. Raises only CommitRefused and StageGone."""
+
+        def run(wait_s: float) -> Commit:
+            self.prove_access()
+            with self._session(wait_s) as session, session.transaction():
+                if not session.execute(f"{_LEAVE_RUNNING} RETURNING job", self.job, "committed"):
+                    if self._state(session) != "committed":
+                        raise self._refusal(f"job {self.job} was aborted, and nothing was published")
+                    return self._own_commit(session)
+                failpoint("database.publish.locked")
+                self._write(session, target, winners, commit)
+                failpoint("database.publish.before")
+            failpoint("database.publish.after")
+            return commit
+
+        try:
+            return self.retrying("write to", run)
+        except (CommitRefused, SpecError, OSError) as error:
+            with contextlib.suppress(SpecError):  # Another publisher may have finished, and so may the cleanup.
+                if stored := self.stored_commit(None):
+                    return stored
+            if isinstance(error, CommitRefused):
+                raise
+            if isinstance(error, DatabaseError):
+                raise CommitRefused(error.message + _failing_column(error), url=self.address.url) from error
+            raise self._refusal(str(error)) from error
+
+    def _write(self, session: Session, target: Target, winners: Sequence[Winner], commit: Commit) -> None:
+        parts = [winner for winner in winners if winner.files]
+        sizes = self.staging().sizes()
+        for winner in parts:
+            if sizes.get(winner.token) != winner.files[0].bytes:
+                raise self._loss(winner)
+        with_rows = [winner for winner in parts if winner.files[0].records]
+        columns = self._columns_of(with_rows or parts)
+        session.lock(excludes_writers=target.mode == "overwrite")
+        found = session.columns()
+        self._record(session, commit, is_new_table=found is None)
+        if found is None:
+            self._create(session, target, columns)
+        else:
+            self._check_table(target, columns, found)
+            session.check_writable(deletes=target.mode == "overwrite")
+            if target.mode == "overwrite":
+                session.execute("DELETE FROM {table}")  # After TRUNCATE, older snapshots would see an empty table.
+        if with_rows:
+            session.insert(columns, (block for winner in with_rows for block in self._blocks(winner, columns)))
+
+    def _record(self, session: Session, commit: Commit, *, is_new_table: bool) -> None:
+        """Store the commit in the job's row. The unique index excludes a concurrent job with the same key."""
+        if is_new_table:  # The rows of earlier jobs were dropped with the table.
+            session.execute("UPDATE {jobs} SET job_key = NULL WHERE table_name = $1 AND job_key <> ''", self.table.name)
+        key = None
+        if commit.key is not None:
+            key = commit.key.text
+            if other := commit_of_key(session, key):
+                raise self._refusal(f"job {other.report.committed_by} has committed the same job_id")
+        record = msgspec.json.encode(commit).decode()
+        session.execute("UPDATE {jobs} SET job_key = $2, record = $3 WHERE job = $1", self.job, key, record)
+
+    def _create(self, session: Session, target: Target, columns: Sequence[Column]) -> None:
+        if target.columns is not None:
+            raise self._refusal("the table was dropped while the job ran")
+        if not columns:
+            fix = "create the table first, or give the dataset a schema"
+            raise self._refusal(f"the job has no rows, so the columns of the new table are unknown; {fix}")
+        session.create(columns)
+
+    def _check_table(self, target: Target, written: Sequence[Column], found: Sequence[Column]) -> None:
+        """Values are exact only for the types for which the tasks have converted them."""
+        if target.mode == "error":
+            raise self._refusal("the table exists, because it was created while the job ran, and the mode is error")
+        types = {column.name: column.type for column in found if not column.is_generated}
+        for column in written:
+            if types.get(column.name) != column.type:
+                raise self._refusal(f"the column {column.name!r} changed while the job ran; run the job again")
+
+    def _columns_of(self, parts: Sequence[Winner]) -> tuple[Column, ...]:
+        """Return the columns of the widest part. The masters have made those with rows agree."""
+        if not parts:
+            return ()
+        widest = max(parts, key=lambda winner: len(winner.files[0].schema))
+        return next(self._blocks(widest, None)).columns
+
+    def _blocks(self, winner: Winner, columns: tuple[Column, ...] | None) -> Iterator[Block]:
+        """Yield the blocks of a part, and then check their rows and checksum against the attempt's report."""
+        [file] = winner.files
+        checksum = 0
+        rows = 0
+
+        def chunks() -> Iterator[bytes]:
+            nonlocal checksum
+            for chunk in self.staging().chunks(winner.token):
+                checksum = crc32(chunk, checksum)
+                yield chunk
+
+        try:
+            for block in read_blocks(chunks()):
+                if columns not in (None, block.columns):
+                    raise self._refusal(f"partition {winner.partition} has other columns than the rest")
+                rows += block.rows
+                yield block
+        except msgspec.DecodeError:
+            raise self._loss(winner) from None
+        if (rows, f"crc32:{checksum:08x}") != (file.records, file.checksum):
+            raise self._loss(winner)
+
+    def _loss(self, winner: Winner) -> CommitRefused:
+        rows = f"the {winner.files[0].records} staged rows of partition {winner.partition}"
+        return self._refusal(f"{rows} are lost or damaged, as after a crash of the server; run the job again")
+
+    def _refusal(self, reason: str) -> CommitRefused:
+        return CommitRefused(f"cannot write to {self}: {reason}", url=self.address.url)
+
+    # --- aborting and cleaning up ---
+
+    def settle(self) -> bool:
+        """Make the job's outcome final: abort it, unless it is committed. Return True if it is."""
+
+        def run(wait_s: float) -> bool:
+            with self._session(wait_s) as session:
+                if self._state(session) == "running":
+                    session.execute(_LEAVE_RUNNING, self.job, "aborted")
+                return self._state(session) == "committed"
+
+        return self.retrying("abort the job for", run)
+
+    def clean_up(self) -> bool:
+        """Settle the job, and delete its staging, and its row unless it is committed. Return True if it had staging."""
+        is_staged = self.retrying("clean up after", lambda wait_s: self.staging(wait_s).exists())
+        is_committed = self.settle()
+        failpoint("database.cleanup.settled")
+
+        def run(wait_s: float) -> None:
+            self.staging(wait_s).drop()
+            if not is_committed:
+                with self._session(wait_s) as session:
+                    if self._state(session) == "aborted":
+                        session.execute("DELETE FROM {jobs} WHERE job = $1", self.job)
+
+        self.retrying("clean up after", run)
+        return is_staged
+
+
+def _failing_column(error: SpecError) -> str:
+    """Return the column of a value that PostgreSQL has refused, which its message does not name."""
+    diagnostic = getattr(error.__cause__, "diag", None)
+    if found := _COPIED_COLUMN.search(getattr(diagnostic, "context", None) or ""):
+        return f" (column {found[1]})"
+    return ""

@@ -1,0 +1,122 @@
+"""The operations on a database that the protocol needs. They raise the driver's errors, OSError and SpecError."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager
+from typing import Any, Protocol
+
+from jobrunner.commit.directory.disk import SinkLike
+from jobrunner.errors import SpecError
+from jobrunner.formats.database.address import TableName, quoted
+from jobrunner.formats.database.writing.parts import Block, Column
+
+JOBS = "_jobrunner_jobs"
+OWN_PREFIX = "_jobrunner_"
+
+Send = Callable[[Callable[[], object]], object]  # Runs a request of a part, with the caller's retries and errors.
+
+CREATE_JOBS = """
+CREATE TABLE IF NOT EXISTS {jobs} (
+    job text PRIMARY KEY,
+    table_name text NOT NULL,
+    state text NOT NULL,
+    started_at text NOT NULL DEFAULT CURRENT_TIMESTAMP,
+    job_key text,
+    record text,
+    UNIQUE (table_name, job_key)
+)"""
+
+
+class Staging(Protocol):
+    """The parts of one job, by the token of their attempt. After `drop`, methods raise FileNotFoundError."""
+
+    place: str  # For messages.
+
+    def create(self) -> None: ...
+    def exists(self) -> bool: ...
+    def open_new(self, token: int, send: Send) -> SinkLike:
+        """Start a part. Raises FileExistsError if the token has one."""
+        ...
+
+    def size(self, token: int) -> int: ...
+
+    def sizes(self) -> dict[int, int]:
+        """Return the bytes of each part."""
+        ...
+
+    def chunks(self, token: int) -> Iterator[bytes]: ...
+    def delete(self, token: int) -> None: ...
+    def drop(self) -> None:
+        """Delete the staging, if it exists."""
+        ...
+
+
+class Session(ABC):
+    """A connection for the work on one table. It waits for a lock for a limited time."""
+
+    def __init__(self, table: TableName) -> None:
+        self.table = table
+
+    @abstractmethod
+    def close(self) -> None: ...
+
+    @abstractmethod
+    def execute(self, template: str, *values: object) -> list[tuple[Any, ...]]:
+        """Run a statement and return its rows. It may have `{table}`, `{jobs}`, and parameters such as `$1`."""
+
+    def statement(self, template: str) -> str:
+        return template.format(table=self.table.sql, jobs=TableName(self.table.schema, JOBS).sql)
+
+    @abstractmethod
+    def transaction(self) -> AbstractContextManager[None]:
+        """Return a durable transaction that sees the latest commits, and checks deferrable constraints at its end."""
+
+    @abstractmethod
+    def default_schema(self) -> str:
+        """Return the schema in which a table without one is found, or else would be created."""
+
+    @abstractmethod
+    def staged_jobs(self) -> set[str]:
+        """Return the ids of the jobs that have staging for any table of the schema."""
+
+    @abstractmethod
+    def schemas_with_jobs(self) -> list[str]:
+        """Return the schemas that have a bookkeeping table."""
+
+    @abstractmethod
+    def create_jobs(self) -> None:
+        """Create the bookkeeping table, unless it exists."""
+
+    @abstractmethod
+    def columns(self) -> tuple[Column, ...] | None:
+        """Return the table's columns, or None if it does not exist."""
+
+    @abstractmethod
+    def check_writable(self, *, deletes: bool) -> None:
+        """Raise SpecError unless rows can be added to the existing table, and deleted without changing other tables."""
+
+    @abstractmethod
+    def lock(self, *, excludes_writers: bool) -> None:
+        """Keep the definition of the table, if it exists, until the transaction ends. Readers are not excluded."""
+
+    @abstractmethod
+    def create(self, columns: Sequence[Column]) -> None: ...
+
+    @abstractmethod
+    def insert(self, columns: Sequence[Column], blocks: Iterable[Block]) -> None: ...
+
+    @abstractmethod
+    def end_stalled(self) -> None:
+        """Roll back the transactions of paused processes that work on this table, if the database can do so."""
+
+    def cascade_error(self, other: str) -> SpecError:
+        reason = f"a foreign key would delete or change the rows of {other}"
+        return SpecError(f"{self.table} cannot be overwritten, because {reason}; append, or change its ON DELETE")
+
+
+def definition(columns: Sequence[Column]) -> str:
+    return ", ".join(f"{quoted(column.name)} {column.type}" for column in columns)
+
+
+def names(columns: Sequence[Column]) -> str:
+    return ", ".join(quoted(column.name) for column in columns)
