@@ -190,7 +190,7 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def first_map(self) -> Any:
-        """The map function of the first stage. The job is named after it, and its files are looked up beside it."""
+        """The map function of the first stage. The job is named after it."""
         return self.stages[0].functions.map
 
     @property

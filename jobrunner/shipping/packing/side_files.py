@@ -12,11 +12,11 @@ import msgspec
 
 from jobrunner.errors import SpecError
 from jobrunner.extras import NOT_ON_PYPI, is_jobrunner
-from jobrunner.functions.decorators import user_functions
 from jobrunner.graph.stages import JobGraph
 from jobrunner.shipping.bundle import Requirements, SideFile
 from jobrunner.storage.blobs import CHUNK_BYTES, Spools
 
+_PACKAGE = Path(os.path.abspath(__file__)).parents[2]
 _ARCHIVES = (".zip", ".jar", ".tar", ".tgz", ".tar.gz", ".tar.bz2", ".tar.xz")
 _NESTED = re.compile(r"(?:-r|--requirement)[ =]*(.+)")
 _LOCAL = re.compile(r"(?:file://)?([^:]+\.(?:whl|tar\.gz|zip))(\[.*\])?")  # A built package with optional extras.
@@ -120,20 +120,18 @@ def _tree(path: str, name: str) -> Iterator[tuple[str, str]]:
 
 
 def directory_of(job: JobGraph) -> str | None:
-    """Return the directory of the file that defines the job's map function, or None."""
-    functions = user_functions(job.first_map)  # A dataset's chain of operators is defined in jobrunner itself.
-    if not functions:
-        return None
-    function = inspect.unwrap(functions[0])
-    if not (inspect.isroutine(function) or isinstance(function, type)):
-        function = type(function)
-    try:
-        file = inspect.getfile(function)
-    except (TypeError, OSError):  # The function is a built-in or was defined interactively.
-        return None
-    if not os.path.isfile(file):
-        return None
-    return os.path.dirname(os.path.abspath(file))
+    """Return the directory of the file that defines the first of the user's functions that has a file, or None."""
+    for function in job.user_functions():
+        definition = inspect.unwrap(function)
+        if not (inspect.isroutine(definition) or isinstance(definition, type)):
+            definition = type(definition)
+        try:
+            file = os.path.abspath(inspect.getfile(definition))
+        except (TypeError, OSError):  # The function is a built-in or was defined interactively.
+            continue
+        if os.path.isfile(file) and not Path(file).is_relative_to(_PACKAGE):
+            return os.path.dirname(file)
+    return None
 
 
 def read_requirements(job: JobGraph) -> Requirements:

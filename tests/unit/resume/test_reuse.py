@@ -21,6 +21,7 @@ from jobrunner.errors import CorruptData, SpecError
 from jobrunner.resume.stores import checkpoint_store, scope_of
 from jobrunner.resume.submitter.stage_fingerprint import JobFingerprinter
 from jobrunner.resume.task import opened_files
+from jobrunner.shipping.packing.side_files import directory_of
 from jobrunner.storage.urls import canonical_url
 from tests.support.resumable import Outcome, Project, project  # noqa: F401 - a fixture
 
@@ -368,6 +369,12 @@ def test_dependency_of_a_dataset_is_compared_and_must_exist(project: Project) ->
     assert sum(project.resume().reused.values()) == 4
     project.write("tables/_hidden/b", "")
     assert sum(project.resume().reused.values()) == 0
+
+
+def test_files_of_a_dataset_are_found_beside_its_functions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert directory_of(read_text("in").to_job().graph) is None
+    assert directory_of(read_text("in").map(len).map(write_lookup_tables).to_job().graph) == os.path.dirname(__file__)
 
 
 def write_lookup_tables(number: int) -> None:
