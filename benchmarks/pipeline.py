@@ -3,9 +3,10 @@
     python -m benchmarks.pipeline DATA_DIR [--orders 10000000] [--spark PYTHON] [--dask PYTHON] [--ray PYTHON]
 
 The pipeline reads JSON orders, keeps the paid ones, joins them with a CSV file of customers, totals them by day and
-country, and writes Parquet that is partitioned by day. All sides filter with the same Python function. The others
-look up each customer in a dict that every task gets, which is their fastest join and is what a Dataset does unasked.
-PySpark and Dask leave the few result rows for pyarrow to write in the driver.
+country, and writes Parquet that is partitioned by day. All sides filter with the same Python function, except for
+`typed`, a Dataset with a schema and an expression. The peers look up each customer in a dict that every task gets,
+which is their fastest join and is what a Dataset does unasked. PySpark and Dask leave the few result rows for pyarrow
+to write in the driver.
 
 Runs alternate, are timed from process start to exit, and must write the same rows. Each includes the cold start of its
 system: for jobrunner, three masters. The input is generated in DATA_DIR on first use.
@@ -81,7 +82,21 @@ def write_rows(pairs: Iterable[tuple[tuple[str, str], Totals]], output: Path) ->
 def run_dataset(data: Path, output: Path) -> None:
     import jobrunner as jr
 
-    orders = jr.read_json(data / "orders").filter(is_paid)
+    write_totals(jr.read_json(data / "orders").filter(is_paid), data, output)
+
+
+def run_typed(data: Path, output: Path) -> None:
+    import pyarrow as pa
+
+    import jobrunner as jr
+
+    schema = pa.schema({"id": pa.int64(), "customer": pa.string(), "day": pa.string(), "cents": pa.int64()})
+    write_totals(jr.read_json(data / "orders", schema=schema).filter(jr.col("cents") > 0), data, output)
+
+
+def write_totals(orders: Any, data: Path, output: Path) -> None:
+    import jobrunner as jr
+
     totals = (
         orders.join(jr.read_csv(data / "customers.csv"), on="customer")
         .groupby(["day", "country"])
@@ -151,7 +166,14 @@ def run_ray(data: Path, output: Path) -> None:
     totals.write_parquet(str(output), partition_cols=["day"])
 
 
-SIDES = {"dataset": run_dataset, "job": run_job, "spark": run_spark, "dask": run_dask, "ray": run_ray}
+SIDES = {
+    "dataset": run_dataset,
+    "typed": run_typed,
+    "job": run_job,
+    "spark": run_spark,
+    "dask": run_dask,
+    "ray": run_ray,
+}
 
 
 def read_result(output: Path) -> tuple[tuple[Any, ...], ...]:
@@ -182,7 +204,7 @@ def compare(pythons: dict[str, str], data: Path, rounds: int, peer_rounds: int) 
     seconds, cpu_seconds, results = defaultdict(list), defaultdict(list), set()
     for number in range(rounds):
         for side, python in pythons.items():
-            if side in ("dataset", "job") or number < peer_rounds:
+            if side in ("dataset", "typed", "job") or number < peer_rounds:
                 elapsed, cpu_s, rows = measure(python, side, data)
                 print(f"round {number + 1}: {side} {elapsed:.1f} s", file=sys.stderr, flush=True)
                 seconds[side].append(elapsed)
@@ -193,7 +215,7 @@ def compare(pythons: dict[str, str], data: Path, rounds: int, peer_rounds: int) 
     print("| Side | Seconds | Dataset's time as a ratio | CPU seconds |\n|---|---|---|---|")
     for side, times in seconds.items():
         ratio = statistics.median(ours / theirs for ours, theirs in zip(seconds["dataset"], times, strict=False))
-        cpu = f"{statistics.median(cpu_seconds[side]):.1f}" if side in ("dataset", "job", "dask") else ""
+        cpu = f"{statistics.median(cpu_seconds[side]):.1f}" if side in ("dataset", "typed", "job", "dask") else ""
         print(f"| {side} | {statistics.median(times):.1f} | {ratio:.2f} | {cpu} |")
 
 
