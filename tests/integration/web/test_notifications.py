@@ -80,6 +80,7 @@ def check_webhooks(receiver: Receiver, good: str, bad: str) -> None:
 def check_lineage(receiver: Receiver, good: str, bad: str, tmp_path: Path) -> None:
     """Check that each event matches what the official client would send for the same job."""
     events = [one.json for one in receiver.at("/openlineage")]
+    events.sort(key=lambda event: event["job"]["name"] == "bad")  # Only the events of one job have an order.
     assert [(event["eventType"], event["job"]["name"]) for event in events] == [
         ("START", "good"), ("COMPLETE", "good"), ("START", "bad"), ("FAIL", "bad")
     ]  # fmt: skip

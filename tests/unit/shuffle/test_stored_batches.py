@@ -76,7 +76,7 @@ def columns() -> Iterator[pa.Array]:
     texts = ["a", "a long text of more than twelve bytes", None, ""] * 3
     lists = [[1, None], [2], None, []] * 3
     numbers = pa.array([1, 2, None, 4] * 3)
-    yield from (numbers.cast(kind) for kind in (pa.int8(), pa.float64(), pa.timestamp("ns", "UTC")))
+    yield from (numbers.cast(kind) for kind in (pa.int8(), pa.float64(), pa.timestamp("us", "UTC")))
     yield pa.array([True, False, None] * 4)
     yield from (pa.array([Decimal(1), Decimal(2), None] * 4, kind(20, 2)) for kind in (pa.decimal128, pa.decimal256))
     yield from (pa.array(texts, kind) for kind in (pa.string(), pa.large_binary(), pa.string_view(), pa.binary_view()))
