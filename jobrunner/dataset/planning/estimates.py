@@ -1,6 +1,6 @@
 """What the submitter can tell about a node without running it: whether it is small, and its field names.
 
-Sizes are upper bounds, so filters do not reduce them. Those of tables come from footers and statistics. Of sources
+Sizes are generous, so filters do not reduce them. Those of tables come from footers and statistics. Of sources
 without a schema, only local files are examined, and errors are left for the submission to report.
 """
 
@@ -39,6 +39,8 @@ from jobrunner.submission.pipes import pipe_name
 TABLE_BYTES_MAX = 32 << 20  # In Arrow, with its index.
 RECORD_BYTES_MAX = 10 << 20  # Python values take several times this much.
 RECORDS_MAX = 200_000
+# No footer bounds the length of repeated or computed text, so a side that was judged to be small may exceed this.
+HELD_BYTES_MAX = 2 * TABLE_BYTES_MAX
 
 _INDEX_BYTES = 8  # For each row of a broadcast table.
 _COMPUTED_BYTES = 32  # The size of the widest number.

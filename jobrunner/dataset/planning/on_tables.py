@@ -29,7 +29,7 @@ from jobrunner.dataset.plan import (
     Shuffle,
 )
 from jobrunner.dataset.planning.branches import Branch, Shuffling, Stages
-from jobrunner.dataset.planning.estimates import Estimates
+from jobrunner.dataset.planning.estimates import HELD_BYTES_MAX, Estimates
 from jobrunner.dataset.planning.on_records import RecordPlanner, first_records
 from jobrunner.dataset.planning.schemas import Resolved
 from jobrunner.dataset.planning.type_rules import expression_of, key_types, right_names, type_of
@@ -449,10 +449,13 @@ class TablePlanner:
         left_types = streamed.types([key.name for key in streamed.table.order])
         right_types = held.types()
         matching = Matching(node.spec.how, streamed.keys, held.keys, pa.schema(left_types), pa.schema(right_types))
+        bytes_max = None
+        if not node.broadcast:
+            bytes_max = HELD_BYTES_MAX
         branches = []
         for branch in streamed.table.branches:
             receiving, edges = stages.with_broadcasts(branch, sources)
-            branches.append(receiving.then(BroadcastJoin(matching, edges), node.call))
+            branches.append(receiving.then(BroadcastJoin(matching, edges, bytes_max), node.call))
         return replace(streamed.table, branches=branches, types=left_types | right_types)
 
     def _shuffle_join(self, node: Joined, left: "_Side", right: "_Side", *, is_ordered: bool) -> Table:

@@ -5,6 +5,7 @@
 
 If the right side of a shuffle join exceeds the task's buffer, both sides are divided into buckets on disk. A bucket
 that is still too large has a hot key. Its right rows are indexed in chunks, and its left rows are read once for each.
+A broadcast side that turns out to be large stays on disk, and is read once for each chunk of left rows.
 
 Source: Kitsuregawa, Tanaka and Moto-oka, Application of Hash to Data Base Machine and Its Architecture, 1983.
 """
@@ -287,14 +288,41 @@ def _whole(batches: Iterable[pa.RecordBatch]) -> pa.RecordBatch | None:
     return concatenated(held)
 
 
+def _joined_in_passes(matching: Matching, left: pa.RecordBatch, right: StoredBatches) -> Iterator[pa.RecordBatch]:
+    """Join in the order of the left rows, and hold only the right rows that match them. Not for an outer join."""
+    index = _KeyIndex(left, matching.left_keys)
+    matches = (where(batch, index.find(batch, matching.right_keys) != _MISSING) for batch in right)
+    held = chunks(matches, task().buffer_bytes // 4)
+    chunk, is_all = next(held, (None, True))
+    if len(left) > 1 and not is_all:
+        del index, matches, held, chunk
+        middle = len(left) // 2
+        yield from _joined_in_passes(matching, left[:middle], right)
+        yield from _joined_in_passes(matching, left[middle:], right)
+        return
+    yield from _joined(matching, [left], chunk)
+    if matching.how not in ("semi", "anti"):
+        for chunk, _ in held:  # Further matches of a single left row.
+            yield from _joined(matching, [left], chunk)
+
+
 class BroadcastJoin(OnBatches, frozen=True):
-    """A join with rows that every task holds in memory. `edges` are the broadcast edges that carry them."""
+    """A join with rows that every task receives. `edges` are the broadcast edges that carry them.
+
+    They are held in memory unless they exceed `bytes_max`.
+    """
 
     matching: Matching
     edges: tuple[int, ...]
+    bytes_max: int | None
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        yield from _joined(self.matching, items, _whole(broadcast(self.edges)))
+        right = broadcast(self.edges)
+        if self.bytes_max is None or right.bytes <= self.bytes_max:
+            yield from _joined(self.matching, items, _whole(right))
+            return
+        for left, _ in chunks(items, task().buffer_bytes // 4):
+            yield from _joined_in_passes(self.matching, left, right)
 
 
 class ShuffleJoin(Operator, frozen=True):

@@ -15,6 +15,8 @@ _DECIMAL_BYTES = 16
 _OFFSET_BYTES = 4
 _TRUNCATED_BYTES = 64  # The length to which most writers truncate statistics.
 _LONG_VALUE_BYTES = 1_024
+_PROBED_ROWS = 16
+_PROBE_BUFFER_BYTES = 1 << 20
 
 
 def open_parquet(stream: BinaryIO, metadata: pq.FileMetaData | None = None, *, buffer_bytes: int = 0) -> pq.ParquetFile:
@@ -48,10 +50,20 @@ class RowGroups:
         group = source.metadata.row_group(number)
         if sum(group.column(leaf).total_compressed_size for leaf in self.leaves) > _LOADED_BYTES_MAX:
             source = open_parquet(self._stream, source.metadata, buffer_bytes=_LOADED_BYTES_MAX // len(self.leaves))
-        batches = 1 + memory_bytes(group, self.leaves) // _BATCH_BYTES_MAX
+        size = memory_bytes(group, self.leaves)
+        if any(_may_repeat_long_values(group.column(leaf)) for leaf in self.leaves):
+            size = max(size, self._first_row_bytes(number) * group.num_rows)
+        batches = 1 + size // _BATCH_BYTES_MAX
         fitting_rows = -(-group.num_rows // batches)
         batch_rows = max(1, min(rows, fitting_rows))
         yield from source.iter_batches(batch_rows, [number], self._columns, use_threads=False)
+
+    def _first_row_bytes(self, number: int) -> int:
+        """Return the mean size of the first rows of a row group."""
+        source = open_parquet(self._stream, self._source.metadata, buffer_bytes=_PROBE_BUFFER_BYTES)
+        for batch in source.iter_batches(_PROBED_ROWS, [number], self._columns, use_threads=False):
+            return int(batch.nbytes // len(batch))
+        return 0
 
 
 def memory_bytes(group: pq.RowGroupMetaData, leaves: Sequence[int]) -> int:
@@ -72,6 +84,12 @@ def _value_bytes(chunk: pq.ColumnChunkMetaData) -> int:
     if statistics is not None and statistics.logical_type.type == "DECIMAL":
         return _DECIMAL_BYTES
     return _VALUE_BYTES[chunk.physical_type]
+
+
+def _may_repeat_long_values(chunk: pq.ColumnChunkMetaData) -> bool:
+    if chunk.physical_type != "BYTE_ARRAY" or not chunk.has_dictionary_page:
+        return False
+    return _repeated_bytes(chunk) == _LONG_VALUE_BYTES
 
 
 def _repeated_bytes(chunk: pq.ColumnChunkMetaData) -> int:

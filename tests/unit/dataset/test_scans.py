@@ -307,6 +307,14 @@ def test_wide_rows_come_in_small_batches(tmp_path, monkeypatch):
     assert max(batch.nbytes for batch in table.to_batches()) <= 50_000
 
 
+def test_repeated_long_values_come_in_small_batches(tmp_path, monkeypatch):
+    monkeypatch.setattr("jobrunner.formats.tabular.parquet_groups._BATCH_BYTES_MAX", 200_000)
+    write(tmp_path, "a.parquet", text=["a" * 20_000] * 100)
+    table = table_of(scan_of(tmp_path))
+    assert len(table) == 100
+    assert max(batch.nbytes for batch in table.to_batches()) <= 220_000
+
+
 def test_read_csv_infers_types_or_refuses(tmp_path):
     path = tmp_path / "a.csv"
     early = jr.read_csv(path).to_job("jsonl")

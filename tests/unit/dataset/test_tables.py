@@ -195,6 +195,16 @@ def test_join_of_a_key_whose_rows_exceed_the_buffer(how: str, source: Source) ->
     assert collect(joined, settings=SPILLING, slots=1) == collect(expected, slots=1)
 
 
+@pytest.mark.parametrize("how", ["inner", "left", "semi", "anti"])
+def test_side_that_only_seemed_small_is_not_held(how: str, source: Source, monkeypatch: pytest.MonkeyPatch) -> None:
+    left = source(k=[1, None, 2, 1, 4, 3], l=range(6))
+    right = source(k=[1] * 500 + [None, 3, 2, 3], r=[f"{n:0200}" for n in range(504)])
+    expected = collect(left.join(right, "k", how=how, broadcast=True))
+    monkeypatch.setattr("jobrunner.dataset.planning.on_tables.HELD_BYTES_MAX", 0)
+    monkeypatch.setattr("jobrunner.dataset.tables.joins._whole", Mock(side_effect=AssertionError))
+    assert collect(left.join(right, "k", how=how), settings=SPILLING) == expected
+
+
 @pytest.mark.parametrize(
     ("left", "right", "matches"),
     [
