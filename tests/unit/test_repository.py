@@ -110,14 +110,18 @@ def test_importing_jobrunner_is_cheap() -> None:
     assert result.stdout.strip() == "[]"
 
 
-def test_submitter_imports_neither_arrow_nor_pydantic() -> None:
+def test_submitter_imports_neither_arrow_nor_pydantic(tmp_path: Path) -> None:
     """Each import takes a tenth of a tiny job's run time, and the worker's fork server imports Arrow anyway."""
+    (tmp_path / "in.txt").write_text("a b a\n")
     code = (
-        "import jobrunner.cli.commands.run, jobrunner.launch.run, jobrunner.planner.build, sys; "
-        "print([m for m in ('pyarrow', 'numpy', 'pydantic') if m in sys.modules])"
+        "import atexit, sys, jobrunner.cli; "
+        "atexit.register(lambda: print([m for m in ('pyarrow', 'numpy', 'pydantic') if m in sys.modules])); "
+        "jobrunner.cli.main()"
     )
-    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert result.stdout.strip() == "[]"
+    arguments = ["run", ROOT / "examples/wordcount.py", tmp_path / "in.txt", "--output", tmp_path / "out"]
+    result = subprocess.run([sys.executable, "-c", code, *arguments], capture_output=True, text=True, check=True)
+    assert result.stdout.splitlines()[-1] == "[]"
+    assert (tmp_path / "out/_SUCCESS").exists()
 
 
 def test_single_job_fork_server_imports_only_common_modules() -> None:
