@@ -63,7 +63,7 @@ def _without_unrelated_work() -> Iterator[None]:
         mock.patch("os.fsync", _nothing),
         mock.patch("jobrunner.shipping.packing.pickling.refuse_table_writes", _nothing),
         mock.patch("jobrunner.launch.inline.Isolation", return_value=no_isolation),
-        mock.patch("jobrunner.launch.inline.clean_up_leftovers", _nothing),
+        mock.patch("jobrunner.submission.leftovers.clean_up_leftovers", _nothing),
     ):
         yield
 
