@@ -289,3 +289,17 @@ def test_empty_csv_column_passes_through_functions(lake: Lake, tmp_path: Path) -
     load(lake, jr.read_csv(path).map(dict))
     load(lake, jr.read_csv(path).map_batches(lambda batch: batch))
     assert_rows(lake, [{"n": 1, "delay": 5, "note": "x"}, *2 * [{"n": 2, "note": ""}]])
+
+
+def test_incremental_merges_of_csv_whose_columns_and_types_vary(lake: Lake, tmp_path: Path) -> None:
+    nights = [
+        "id,zip,price,delay\n1,007,1.5,3\n2,008,2.5,4\n",
+        "id,zip,price,delay,tip\n2,123,2,,7\n",
+        "zip,id,tip\n1.50,3,\n",
+    ]
+    (tmp_path / "in").mkdir()
+    for night, text in enumerate(nights):
+        (tmp_path / f"in/{night}.csv").write_text(text)
+        load(lake, jr.read_csv(tmp_path / "in", incremental=True), "merge", on="id", schema_mode="merge")
+    first = {"id": 1, "zip": "007", "price": 1.5, "delay": 3}
+    assert_rows(lake, [first, {"id": 2, "zip": "123", "price": 2.0, "tip": 7}, {"id": 3, "zip": "1.50"}])

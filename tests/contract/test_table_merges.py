@@ -268,6 +268,8 @@ def test_equal_rows_and_losers_may_tie(delta: Lake) -> None:
         (pa.table({"id": [1], "other": [1]}), {}, "'other'.*schema_mode"),
         ([{"id": 1}], {"on": []}, "mode merge without on"),
         ([{"id": 1}], {"delete_if": "id"}, "different columns"),
+        ([{"id": 1}], {"delete_if": "gone", "partition_by": ["gone"]}, "'gone' in partition_by"),
+        ([{"id": 1}], {"sequence_by": "seq", "schema_mode": "merge", "schema": pa.schema({"id": "int64"})}, "'seq'"),
     ],
 )
 def test_wrong_columns_are_refused_before_any_work(delta: Lake, new: Any, options: Any, message: str) -> None:

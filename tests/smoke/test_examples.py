@@ -78,6 +78,10 @@ PRINTED = {
     "join.py": (4, ["Ada\t32", "Grace\t35", "Edsger\t0", "unknown customer 4\t7"]),
     "line_length.py": (4, [".log\t69.0", ".txt\t24.5"]),
     "near_duplicates.py": (3, ['{"id": 4, "text": "Jack and Jill went up the hill to fetch a pail of water"}']),
+    "nightly_load.py": (
+        2,
+        ["clean failed for 1 of 4 records (25%), as with ValueError: Invalid isoformat string: 'yesterday'"],
+    ),
     "pagerank.py": (4, ["home\t1.527", "books\t1.07", "about\t0.811", "orders\t0.593"]),
     "sales_report.py": (5, ["region,category,revenue,sales,mean", "north,books,4500,2,2250.0"]),
     "sessions.py": (3, ["ann,2026-12-14T09:00:00,3", "ann,2026-12-14T09:50:00,1", "bob,2026-12-14T10:00:00,2"]),

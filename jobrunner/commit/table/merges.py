@@ -28,12 +28,21 @@ def plan_merge(target: Target, rule: MergeRule, snapshot: Snapshot | None) -> tu
     """Return the target of a merge, and its encoded `TableFiles`. Raises SpecError, and the library's errors."""
     from jobrunner.formats.lakehouse.merging import NO_FILES, table_files
 
+    if snapshot is None or target.schema_mode is not None:
+        _check_declared(target, rule)
     if snapshot is None:
         return replace(target, merge=rule), msgspec.msgpack.encode(NO_FILES)
     files = table_files(snapshot, rule.on)
     files.scan.check_decodable()
     _check_columns(target, rule, files.scan.schema)
     return replace(target, merge=rule, merged_version=snapshot.version), msgspec.msgpack.encode(files)
+
+
+def _check_declared(target: Target, rule: MergeRule) -> None:
+    rows = target.rows
+    for option, name in rule.compared_columns():
+        if rows is not None and name not in rows.names:
+            raise SpecError(f"{option}: found {name!r}, allowed: a column of the schema: {', '.join(rows.names)}")
 
 
 def _check_columns(target: Target, rule: MergeRule, schema: pa.Schema) -> None:

@@ -111,6 +111,10 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
             raise SpecError(f"{name}: found {found}, allowed: the name of one column, or None")
         if len({*self.on, *others}) < len(self.on) + len(others):
             raise SpecError(f"{name}: found on {list(self.on)}, {found}, allowed: different columns")
+        if self.delete_if in [field.column for field in self.partition_fields()]:
+            raise SpecError(
+                f"{name}: found delete_if {self.delete_if!r} in partition_by, but that column is not stored"
+            )
 
     def merge_rule(self) -> MergeRule | None:
         if self.mode != "merge":
