@@ -170,10 +170,9 @@ def _with_options(key: str, format: Any, text: str) -> Any:
         if not equals or name not in types or is_repeated:
             allowed = f"NAME=VALUE for {', '.join(types) or 'none'}"
             raise SpecError(f"{key}: found the option {shown_url(item)!r}, allowed: {allowed}")
-        if get_origin(types[name]) is Literal:
-            choices = list(map(str, get_args(types[name])))
-            if value not in choices:
-                raise SpecError(f"{key}: found the option {item!r}, allowed: {', '.join(choices)}")
+        choices = _choices(types[name])
+        if choices and value not in choices:
+            raise SpecError(f"{key}: found the option {item!r}, allowed: {', '.join(choices)}")
         if is_list:
             items = re.split(r",(?![^(]*\))", value)  # A comma in parentheses does not separate items.
             options.setdefault(name, []).extend(items)
@@ -183,6 +182,16 @@ def _with_options(key: str, format: Any, text: str) -> Any:
         return msgspec.convert(options, format, strict=False)
     except msgspec.ValidationError as error:
         raise SpecError(f"{key}: found the options {shown_url(text)!r}: {error}") from None
+
+
+def _choices(kind: object) -> list[str]:
+    """Return the values of a Literal, which may be optional. Any other type has none."""
+    alternatives = get_args(kind)
+    if alternatives[1:] == (type(None),):
+        kind = alternatives[0]
+    if get_origin(kind) is not Literal:
+        return []
+    return list(map(str, get_args(kind)))
 
 
 def is_table(format: object) -> bool:
