@@ -12,10 +12,11 @@ from dataclasses import replace as replace_input
 from msgspec.structs import replace
 
 from jobrunner.api.job import Job
-from jobrunner.dataset.plan import Node, Read, topological
+from jobrunner.dataset.plan import Limit, Node, Read, Shuffle, topological
 from jobrunner.dataset.planning.compiler import Compiled
 from jobrunner.dataset.planning.schemas import Resolved, resolve
 from jobrunner.dataset.table_types import with_table_types
+from jobrunner.errors import SpecError
 from jobrunner.formats.lakehouse.formats import LakehouseFormat
 from jobrunner.formats.textual.csv import Csv
 from jobrunner.graph.stages import Incremental, JobGraph
@@ -54,7 +55,9 @@ class Writing:
 
         format = graph.output_format
         assert isinstance(format, LakehouseFormat)
-        root = with_table_types(_with_reads(self._root, with_files), output, format)
+        root = _with_reads(self._root, with_files)
+        _refuse_limits(root)
+        root = with_table_types(root, output, format)
         self.compiled = self._compile(resolve(root, settings))
         return self.compiled.job.graph
 
@@ -68,6 +71,22 @@ def _with_reads(root: Node, change: Callable[[Read], Read]) -> Node:
         else:
             copies[node] = replace(node, inputs=tuple(copies[source] for source in node.inputs))
     return copies[root]
+
+
+def _refuse_limits(root: Node) -> None:
+    """Raise SpecError if a limit may end the reading of new files, whose other rows no later job would load."""
+    streamed = set[Node]()  # The nodes that get the records of new files while those are being read.
+    for node in topological(root):
+        is_new = isinstance(node, Read) and node.incremental is not None
+        if isinstance(node, Shuffle) or (not is_new and streamed.isdisjoint(node.inputs)):
+            continue
+        if not isinstance(node, Limit):
+            streamed.add(node)
+        elif node.before is None:
+            raise SpecError(
+                f"incremental: given together with limit({node.count}), which would record files that are not read in "
+                "full; to try the job, use show() or take()"
+            )
 
 
 def _without_files(node: Read) -> Read:

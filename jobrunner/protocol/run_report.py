@@ -16,7 +16,7 @@ class RunOutcome(StrEnum):
 
     COMMITTED = "committed"
     ALREADY_COMMITTED = "already committed"  # Another run with its `job_id` has committed.
-    NOTHING_NEW = "nothing new"  # Its incremental input has no new files.
+    NOTHING_NEW = "nothing new"  # Its incremental input has no new files, or no rows to create the table from.
 
 
 class RunReport(Value, frozen=True, kw_only=True):
@@ -85,6 +85,8 @@ def describe_idle_run(report: RunReport | None) -> str:
     """Return why a successful run has changed nothing, or "" if it has committed."""
     if report is None or report.outcome is RunOutcome.COMMITTED:
         return ""
+    if report.outcome is RunOutcome.NOTHING_NEW and report.rows_read:
+        return f"nothing new: the new files gave no rows to create {report.output} from, so nothing was committed"
     if report.outcome is RunOutcome.NOTHING_NEW:
         return f"nothing new: there are no new files to load into {report.output}, so nothing was committed"
     by = ""

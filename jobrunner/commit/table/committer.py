@@ -7,6 +7,8 @@ import uuid
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Literal
 
+from msgspec.structs import replace
+
 from jobrunner.commit.committer import OutputCommitter, OutputRequest
 from jobrunner.commit.directory.attempt import AttemptWriters, OutputWriter
 from jobrunner.commit.directory.disk import FileSink
@@ -24,7 +26,7 @@ from jobrunner.formats.lakehouse.table import OVERWRITING, Address, Target, tabl
 from jobrunner.formats.lazy import row_values
 from jobrunner.formats.registry import load_format
 from jobrunner.ids import JobId
-from jobrunner.protocol.run_report import Commit, RunReport
+from jobrunner.protocol.run_report import Commit, RunOutcome, RunReport
 from jobrunner.protocol.values import MAIN_OUTPUT, RESERVED_OUTPUTS, OutputFile
 from jobrunner.protocol.worker import Winners
 from jobrunner.spec.plan_values import CommitPlan, OutputTarget
@@ -207,6 +209,9 @@ class TableCommitter(OutputCommitter):
     def publish(self, winners: Winners) -> RunReport:
         self.prove_access()
         record = record_of(self._plan, winners)
+        report = report_of(record)
+        if self._waits_for_rows(report):
+            return replace(report, outcome=RunOutcome.NOTHING_NEW, committed_by=None)
         try:
             self._job.publish(self._target, record)
         except (CommitRefused, CorruptData):
@@ -214,8 +219,14 @@ class TableCommitter(OutputCommitter):
             raise
         commit = self._job.stored_commit()
         if commit is None:  # The table has just been deleted.
-            return report_of(record)
+            return report
         return commit.report
+
+    def _waits_for_rows(self, report: RunReport) -> bool:
+        """Return True for a first incremental load without columns for the table. A later one reads its files again."""
+        has_columns = self._target.layout is not None or self._target.rows is not None
+        has_records = bool(report.rows_inserted or report.rows_rejected)
+        return self._plan.output.new_files is not None and not has_columns and not has_records
 
     def stored_commit(self) -> Commit | None:
         from jobrunner.commit.table.maintenance import TableLocation

@@ -355,6 +355,33 @@ def test_files_without_rows_are_recorded_and_old_ones_stay_closed(site: Site) ->
     assert site.numbers() == [1, 2]
 
 
+@pytest.mark.parametrize("options", [{"mode": "append"}, {"mode": "merge", "on": "n", "schema_mode": "merge"}])
+@pytest.mark.parametrize("site", ON_DISK, indirect=True)
+def test_first_files_without_rows_wait_for_table(
+    site: Site, options: dict[str, str], caplog: pytest.LogCaptureFixture
+) -> None:
+    def load() -> tuple[str, int]:
+        positive = site.source().filter(lambda row: row["n"] > 0)
+        report = positive.write(site.lake.name, site.lake.format(**options), inline=True, job_id="first").report
+        return report.outcome, report.rows_read
+
+    site.deliver(0)
+    assert load() == ("nothing new", 1)
+    assert "gave no rows" in caplog.text and site.lake.files() == []
+    site.deliver(1)
+    assert load() == ("committed", 2)
+    assert site.load() == "nothing new" and site.numbers() == [1]
+
+
+def test_limit_that_would_leave_rows_unread_is_refused(site: Site) -> None:
+    site.deliver(1, 2, 3)
+    with pytest.raises(SpecError, match=r"together with limit\(1\)"):
+        site.write(site.source().map(dict).limit(1))
+    assert site.lake.files() == []
+    site.write(site.source().sort("n", descending=True).limit(1).union(jr.from_items([{"n": 7}, {"n": 8}]).limit(1)))
+    assert site.numbers() == [3, 7]
+
+
 def test_csv_of_quiet_night_fits_table(site: Site) -> None:
     nights = {
         "n,code,price,unused\n": "nothing new",
