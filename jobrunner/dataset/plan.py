@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 HIDDEN = "__jobrunner_"  # The prefix of the columns that the planner adds.
 TOP_RECORDS_MAX = 10_000  # Up to this limit after sort(), each task keeps only its own first records.
+_NOT_USER_CODE = ("jobrunner.", "contextlib")  # Some of our functions are decorated with context managers.
 
 
 class Call(msgspec.Struct, frozen=True):
@@ -39,7 +40,7 @@ class Call(msgspec.Struct, frozen=True):
 def called(method: str, arguments: str = "", function: str = "") -> Call:
     """Describe the call that the user's code is making now."""
     frame = sys._getframe(1)
-    while frame.f_back is not None and str(frame.f_globals.get("__name__")).startswith("jobrunner."):
+    while frame.f_back is not None and str(frame.f_globals.get("__name__")).startswith(_NOT_USER_CODE):
         frame = frame.f_back
     place = f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
     if function == "lambda":

@@ -5,6 +5,7 @@ import json
 import math
 import os
 import random
+import re
 import struct
 import zlib
 from collections.abc import Callable
@@ -183,6 +184,13 @@ def test_only_files_with_a_key_are_rewritten_and_others_are_not_opened(lake: Lak
     result = merge(lake, pa.table({"id": list(map(key_of, ids)), "value": [1] * len(ids)}))
     assert counts(result) == (1, 4_000, 0)
     assert set(files) & set(live_files(lake)) == set(files[1:4])
+
+
+def test_stages_of_merge_are_explained_by_line_of_user(lake: Lake) -> None:
+    append(lake, numbers(range(3)))
+    rows = jr.from_arrow(numbers(range(2), "new"))
+    merge(lake, rows)
+    assert set(re.findall(r" at (\S+\.py):", rows.explain())) == {Path(__file__).name}
 
 
 def test_partition_values_rule_out_files(lake: Lake) -> None:

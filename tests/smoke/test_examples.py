@@ -104,6 +104,8 @@ def test_commands_in_example_header_work(
     """Uses a running cluster, which is faster but needs an explicit output path."""
     if example.name == "avro_format.py":
         pytest.importorskip("fastavro")
+    if example.name == "nightly_load.py":
+        pytest.importorskip("deltalake")
     if example.name == "embeddings.py":
         pytest.skip("it downloads a model: see tests/integration/e2e/test_expensive_functions.py")
     monkeypatch.setenv("JOBRUNNER_CLUSTER", ",".join(cluster.client.addresses))

@@ -151,6 +151,7 @@ def test_position_in_a_columnar_file_is_a_row(format: str) -> None:
     if format == "parquet":
         pq.write_table(table, "in", row_group_size=700)
     elif format == "orc":
+        pytest.importorskip("pyorc")
         pytest.importorskip("pyarrow.orc").write_table(table, "in", stripe_size=1_024, batch_size=700)
     else:
         with pa.ipc.new_file("in", table.schema) as writer:
