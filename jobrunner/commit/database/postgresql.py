@@ -49,10 +49,13 @@ _ABILITIES = """
 SELECT relkind IN ('r', 'p'), row_security_active(oid), has_any_column_privilege(oid, 'INSERT'),
     has_table_privilege(oid, 'DELETE')
 FROM pg_class WHERE oid = to_regclass($1)"""
+# A DELETE also reaches partitions and the tables that inherit.
 _CASCADING = """
-SELECT conrelid::regclass::text FROM pg_constraint
-WHERE (confrelid = to_regclass($1) OR confrelid IN (SELECT relid FROM pg_partition_tree(to_regclass($1))))
-    AND conrelid <> to_regclass($1) AND confdeltype NOT IN ('a', 'r')"""
+WITH RECURSIVE family AS (
+    SELECT to_regclass($1)::oid AS member UNION SELECT inhrelid FROM pg_inherits JOIN family ON inhparent = member
+)
+SELECT conrelid::regclass::text FROM pg_constraint JOIN family ON confrelid = member
+WHERE conrelid <> to_regclass($1) AND confdeltype NOT IN ('a', 'r')"""
 _END_STALLED = """
 SELECT pg_terminate_backend(pid) FROM pg_stat_activity
 WHERE datname = current_database() AND usename = session_user AND application_name = $1 AND wait_event_type = 'Client'
@@ -146,6 +149,10 @@ class PostgresSession(Session):
             self.run(f"CREATE TABLE {self.table.sql} ({definition(columns)})")
         except _LOST_RACE as error:
             raise DatabaseError(f"cannot create {self.table}: its name is in use", is_transient=True) from error
+
+    def has_rows(self) -> bool:
+        [(may_select,)] = self.execute("SELECT has_any_column_privilege($1, 'SELECT')", self.table.sql)
+        return bool(may_select) and super().has_rows()
 
     def insert(self, columns: Sequence[Column], blocks: Iterable[Block]) -> None:
         # One statement, because foreign keys and triggers act at the end of each.

@@ -241,6 +241,8 @@ class DatabaseJob:
             session.check_writable(deletes=target.mode == "overwrite")
             if target.mode == "overwrite":
                 session.execute("DELETE FROM {table}")  # After TRUNCATE, older snapshots would see an empty table.
+                if session.has_rows():
+                    raise self._refusal("a trigger or a rule has kept rows from DELETE; append, or disable it")
         if with_rows:
             session.insert(columns, (block for winner in with_rows for block in self._blocks(winner, columns)))
 

@@ -109,6 +109,10 @@ class Session(ABC):
     def end_stalled(self) -> None:
         """Roll back the transactions of paused processes that work on this table, if the database can do so."""
 
+    def has_rows(self) -> bool:
+        """Return True if the table has a row that this role can see."""
+        return bool(self.execute("SELECT 1 FROM {table} LIMIT 1"))
+
     def cascade_error(self, other: str) -> SpecError:
         reason = f"a foreign key would delete or change the rows of {other}"
         return SpecError(f"{self.table} cannot be overwritten, because {reason}; append, or change its ON DELETE")

@@ -693,7 +693,10 @@ def _conform_scalars(column: pa.Array, target: pa.DataType, path: str) -> pa.Arr
     if found in ("str", "bytes"):
         return cast_bytes(column, target)
     if wanted == "float":
-        exact = column.cast(pa.float64())
+        source = column
+        if found == "decimal":  # Arrow's direct cast misses the nearest float: 19.99 becomes 19.990000000000002.
+            source = column.cast(pa.string())
+        exact = source.cast(pa.float64())
         result = exact.cast(target)
         if not pc.is_inf(result.cast(pa.float64())).equals(pc.is_inf(exact)):
             raise _misfit(path, f"a value is too large for a {target}")

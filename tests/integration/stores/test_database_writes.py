@@ -136,6 +136,7 @@ def test_python_values_fit_the_existing_columns(db: Db) -> None:
     db.run("CREATE TYPE mood AS ENUM ('ok')", "CREATE DOMAIN cents AS numeric(6,2)")
     values = {
         "jsonb": [{"a": 1}, {"b": [1, "x", {}]}],
+        "jsonb[]": [[{"a": 1}, None, {"b": 2}], []],
         "smallint": [1, 2.0],
         "real": [0.1, 3],
         "cents": [Decimal("1.5"), 7],
@@ -169,7 +170,8 @@ INEXACT = {
         ("time(0)", NOON.time()), ("timestamptz", NOON), ("timestamp", NOON.replace(tzinfo=UTC)),
         ("interval(0)", timedelta(microseconds=1)), ("interval day", timedelta(hours=1)), ("jsonb", {"a": math.nan}),
         ("integer[]", [[]]), ("uuid", "no"), ("date", "2026-12-02T12:00"), ("timestamptz", "2026-12-02T12:00"),
-        ("timestamp", "2026-12-02T12:00Z"), ("timestamp", "2026-12-02T12:00:00.1234567"),
+        ("timestamp", "2026-12-02T12:00Z"), ("timestamp", "2026-12-02T12:00:00.1234567"), ("timetz", "12:00"),
+        ("timetz", "now"), ("timetz", "2026-12-02 12:00+01"),
     ],
     "sqlite": [
         ("INTEGER", "007"), ("INTEGER", 1.5), ("INTEGER", 2**63), ("REAL", 2**53 + 1), ("REAL", math.nan),
@@ -189,6 +191,49 @@ def test_no_value_is_changed_silently(db: Db) -> None:
             write(db, [{"amount": value}])
         assert db.run("SELECT * FROM t") == []
     assert db.leftovers() == []
+
+
+def test_decimal_becomes_the_nearest_float(db: Db) -> None:
+    db.run("CREATE TABLE t (price double precision)")
+    prices = [Decimal(cents) / 100 for cents in range(1_900, 2_000)]
+    write_table(db, pa.table({"price": pa.array(prices, pa.decimal128(4, 2))}))
+    assert db.run("SELECT * FROM t") == [(float(price),) for price in prices]
+
+
+@only_postgresql
+def test_rows_that_are_read_are_written_unchanged(db: Db) -> None:
+    values = {
+        "real": ["NaN", "-0", "1e-45", "3.4028235e38"],
+        "numeric(76,10)": ["9" * 66 + "." + "9" * 10, "-1e-10"],
+        "text": ["", "a\n\\.\nb", "NULL"],
+        "jsonb": ["null", '"x"', "12345678901234567890123.5"],
+        "uuid": [str(ID)],
+        "timestamptz": ["0001-01-01 00:00+00", "9999-12-31 23:59:59.999999+00"],
+        "timetz": ["24:00+00", "00:00-03:30:15"],
+        "interval": ["-1 year +2 days -03:00:00.5", "178000000 years"],
+    }
+    columns = []
+    for at, (kind, texts) in enumerate(values.items()):
+        items = ", ".join(f"'{text}'" for text in texts)
+        array = f"ARRAY[{items}, NULL]::{kind}[]"
+        columns.append(f"({array})[n] AS c{at}, {array} AS a{at}")
+    db.run(f"CREATE TABLE source AS SELECT {', '.join(columns)} FROM generate_series(1, 5) AS n")
+    db.run("CREATE TABLE existing (LIKE source)")
+    expected = db.run("SELECT source::text FROM source")
+    for table in ("existing", "created"):
+        jr.read_database(db.url, "source").write_database(db.url, table, mode="append", inline=True)
+        assert db.run(f"SELECT {table}::text FROM {table}") == expected
+    rows = jr.read_database(db.url, "source")
+    rows.map(dict, schema=rows.schema).write_database(db.url, "mapped", inline=True)
+    assert db.run("SELECT mapped::text FROM mapped") == expected
+
+
+def test_impossible_column_name_is_refused_before_any_work(db: Db) -> None:
+    names = ["id", "xmin"]
+    if db.is_sqlite:
+        names = ["id", "ID"]
+    with pytest.raises(SpecError, match=f"'{names[1]}'.*rename the field"):
+        write_table(db, pa.table([[1], [2]], names=names))
 
 
 def test_large_part_keeps_its_order(db: Db) -> None:
@@ -238,6 +283,24 @@ def test_overwrite_never_changes_another_table(db: Db) -> None:
     with pytest.raises(SpecError, match="would delete or change the rows of dependent"):
         write(db, [{"n": 1}], "overwrite")
     assert db.run("SELECT * FROM t") == [(1,), (2,)]
+
+
+@only_postgresql
+def test_overwrite_never_cascades_through_a_table_that_inherits(db: Db) -> None:
+    db.run("CREATE TABLE t (n integer)", "CREATE TABLE heir (PRIMARY KEY (n)) INHERITS (t)")
+    db.run("CREATE TABLE dependent (n integer REFERENCES heir ON DELETE CASCADE)")
+    with pytest.raises(SpecError, match="would delete or change the rows of dependent"):
+        write(db, [{"n": 1}], "overwrite")
+
+
+def test_overwrite_fails_if_old_rows_stay(db: Db) -> None:
+    keep = "CREATE RULE keep AS ON DELETE TO t DO INSTEAD NOTHING"
+    if db.is_sqlite:
+        keep = "CREATE TRIGGER keep BEFORE DELETE ON t BEGIN SELECT RAISE(IGNORE); END"
+    db.run("CREATE TABLE t (n integer)", "INSERT INTO t VALUES (1)", keep)
+    with pytest.raises(TaskError, match="has kept rows"):
+        write(db, [{"n": 2}], "overwrite")
+    assert db.run("SELECT * FROM t") == [(1,)] and db.leftovers() == []
 
 
 def test_job_without_rows(db: Db) -> None:

@@ -36,11 +36,15 @@ _PARSED = frozenset(
     {"text", "citext", "bpchar", "uuid", "enum", "xml", "inet", "cidr", "macaddr", "macaddr8", "bit", "bit varying"}
 )
 _MODIFIERS = re.compile(r"\((-?\d+(?:,-?\d+)?)\)")
+_ZONED_TIME = re.compile(r"\d\d?:\d\d(:\d\d(\.\d+)?)? ?(Z|[+-]\d\d(:?\d\d){0,2})")
+_SYSTEM_COLUMNS = ("tableoid", "xmin", "cmin", "xmax", "cmax", "ctid")
 _FRACTION = re.compile(r"\.(\d*[1-9])")
 
 
 def new_type(kind: pa.DataType, name: str) -> str:
     """Return the type of a new table's column."""
+    if name in _SYSTEM_COLUMNS:
+        raise misfit(name, "PostgreSQL has a system column of this name; rename the field")
     if pa.types.is_dictionary(kind):
         return new_type(kind.value_type, name)
     if texts.is_list(kind) and not texts.is_nested(kind.value_type):
@@ -152,6 +156,8 @@ def _zoned_times(values: pa.Array, name: str, digits: int = 6) -> pa.Array:
     """Arrow has no type for a time of day with an offset, so it is a string."""
     strings = conform(values, pa.string(), name)
     for text in python_values(strings.drop_null().unique()):
+        if not _ZONED_TIME.fullmatch(text):  # The server would add its own zone, or drop a date.
+            raise misfit(name, f"found {text!r:.100}, allowed: a time with an offset, such as 12:00:00+01:00")
         if (fraction := _FRACTION.search(text)) and len(fraction[1]) > digits:
             raise misfit(name, f"{text} would be rounded to {digits} decimal places of a second")
     return strings

@@ -74,8 +74,18 @@ def _new_columns(schema: pa.Schema, target: Target) -> tuple[Column, ...]:
         if not 0 < len(name.encode()) <= values.NAME_BYTES_MAX or "\0" in name:
             allowed = f"1 to {values.NAME_BYTES_MAX} bytes without NUL"
             raise BadOutput(f"field {name!r}: the name of a column must have {allowed}; rename the field")
+    if target.address.kind == "sqlite":
+        _check_cases(schema.names)
     with as_bad_output():
         return tuple(Column(field.name, values.new_type(field.type, field.name)) for field in schema)
+
+
+def _check_cases(names: Sequence[str]) -> None:
+    seen: dict[bytes, str] = {}
+    for name in names:
+        other = seen.setdefault(name.encode().lower(), name)  # SQLite ignores the case of ASCII letters only.
+        if other != name:
+            raise BadOutput(f"field {name!r}: SQLite cannot tell this name from {other!r}; rename the field")
 
 
 def _converted(arrays: Sequence[pa.Array], columns: Sequence[Column], target: Target) -> list[pa.Array]:
@@ -103,14 +113,26 @@ def adapt_rows(rows: list[dict[str, object]], target: Target) -> None:
 
 
 @lru_cache(maxsize=256)
-def _text_function(kind: Kind, type: str) -> Callable[[object, str], str] | None:
+def _text_function(kind: Kind, type: str) -> Callable[[object, str], object] | None:
     if type.lower() in ("json", "jsonb", "json text"):
         return json_text
+    if type in ("json[]", "jsonb[]"):
+        return _json_items
     if _ZONED_TIME.fullmatch(type):
         return _zoned_time_text
     if kind == "postgresql" and _NUMERIC.fullmatch(type):
         return _number_text
     return None
+
+
+def _json_items(value: object, name: str) -> object:
+    if not isinstance(value, list | tuple):
+        return value
+    items = list(value)
+    for position, item in enumerate(items):
+        if item is not None and not isinstance(item, str):
+            items[position] = json_text(item, name)
+    return items
 
 
 def _zoned_time_text(value: object, name: str) -> str:
