@@ -28,7 +28,7 @@ REQUIREMENTS = {
     "warc": ("warcio>=1.8.2",),
     "delta": ("deltalake>=1.7", *_ARROW_27),
     "iceberg": ("pyiceberg[sql-sqlite]>=0.12,<0.13", *_ARROW_27),
-    "postgresql": ("psycopg[binary]>=3.2", *_ARROW_27),
+    "postgresql": ("psycopg[binary]>=3.3.11", *_ARROW_27),
     "sqlite": _ARROW_27,
     "zookeeper": ("kazoo>=2.11",),
     "etcd": ("etcd3gw>=2.8",),
