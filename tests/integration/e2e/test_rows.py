@@ -21,6 +21,7 @@ from jobrunner.commit.reader import verify_output
 from jobrunner.testing import LocalCluster
 from tests.support.crash_cluster import LONG_LEASES
 from tests.support.local_jobs import run_locally
+from tests.support.stored_files import files_containing
 
 TEXTS = ["plain", "a b", "a/b", "a=b", "100%", "%41", "a+b", "größe", "日本", "a.b", "a_b", "~", "'\"", "a\tb\n"]
 TEXTS += ["null", "*?[#:\\"]
@@ -90,8 +91,9 @@ def test_many_partitions_need_few_descriptors_and_no_log_space(
     handle.wait()
     report = verify_output(str(tmp_path / "out"))
     assert (report.problems, report.parts, report.records) == ([], values, 10 * values)
-    logs = [path.read_bytes() for path in cluster.directory.glob("master-*/**/*") if path.is_file()]
-    assert any(handle.id.encode() in log for log in logs) and not any(b"k=value-" in log for log in logs)
+    masters = list(cluster.directory.glob("master-*"))
+    assert any(files_containing(master, handle.id.encode()) for master in masters)
+    assert not any(files_containing(master, b"k=value-") for master in masters)
 
 
 def test_rows_print_as_json_lines_without_output(tmp_path: Path) -> None:

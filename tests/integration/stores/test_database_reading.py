@@ -19,6 +19,7 @@ from jobrunner.formats.inputs import ReadContext
 from jobrunner.testing import LocalCluster
 from jobrunner.testing.local import wait_until
 from tests.support.databases import check_filters, read_here, rows_by_range
+from tests.support.stored_files import files_containing
 from tests.support.stores.postgres import GUARDED_USER, postgres
 
 psycopg = pytest.importorskip("psycopg")
@@ -333,8 +334,7 @@ def test_submitter_and_workers_find_the_password_themselves(url, server, tmp_pat
         passwords.write_text(f"127.0.0.1:{server.port}:*:{GUARDED_USER}:hunter2\n")
         status = cluster.client.submit(job, output=tmp_path / "out").wait()
         assert len(list(jr.open_output(tmp_path / "out"))) == 3, status
-        stored = [path for path in cluster.directory.rglob("*") if path.is_file()]
-        assert not any(b"hunter2" in path.read_bytes() for path in stored)
+        assert files_containing(cluster.directory, b"hunter2") == []
     assert rows.count() == 3  # An embedded cluster inherits the variable.
 
 

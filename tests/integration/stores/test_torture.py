@@ -13,6 +13,7 @@ from jobrunner.storage.object_store import ObjectStore
 from jobrunner.testing.local import wait_until
 from tests.support.crash_faults import end_stopped, kill_worker_of, process_state, worker_of
 from tests.support.store_torture import KILLED, Poller, StoreTestbed, testbed_on
+from tests.support.stored_files import files_containing
 from tests.support.stores.servers import StoreServer
 
 RETRACTING = [name for name in NAMES if name.startswith("commit.retract.")]
@@ -124,6 +125,5 @@ def test_credentials_appear_in_no_cluster_files(torn: StoreTestbed, seaweed_serv
     path = torn.new_output()
     torn.check_output(torn.submit(path).ended(120, cleanup=True))
     secret = seaweed_server.env["AWS_SECRET_ACCESS_KEY"].encode()
-    for file in torn.cluster.directory.rglob("*"):
-        assert not file.is_file() or secret not in file.read_bytes(), file
+    assert files_containing(torn.cluster.directory, secret) == []
     assert secret not in torn.store.read(f"{path}/_SUCCESS")[0]
