@@ -7,8 +7,9 @@ import sys
 import traceback
 from collections.abc import Iterator
 from contextlib import redirect_stdout
+from importlib.machinery import SourceFileLoader
 from pathlib import Path
-from types import ModuleType
+from types import CodeType, ModuleType
 
 import msgspec
 
@@ -56,6 +57,16 @@ def _split(text: str) -> tuple[str, str]:
     return source, name
 
 
+class _ScriptLoader(SourceFileLoader):
+    """Compiles the source each time, like `python file.py`.
+
+    Cached bytecode counts as current after an edit that keeps the file's size and falls within the same second.
+    """
+
+    def get_code(self, fullname: str) -> CodeType:
+        return compile(self.get_data(self.path), self.path, "exec", dont_inherit=True)
+
+
 def _from_file(path: Path) -> ModuleType:
     if not path.exists():
         raise SpecError(f"TARGET: no file {str(path)!r}")
@@ -69,13 +80,14 @@ def _from_file(path: Path) -> ModuleType:
     is_taken = name in sys.modules or name in sys.stdlib_module_names
     if is_taken or not name.isidentifier():
         name = f"jobrunner_target_{name}"
-    spec = importlib.util.spec_from_file_location(name, path)
-    assert spec is not None and spec.loader is not None
+    loader = _ScriptLoader(name, str(path))
+    spec = importlib.util.spec_from_file_location(name, path, loader=loader)
+    assert spec is not None
     module = importlib.util.module_from_spec(spec)
     sys.modules[name] = module  # Dataclasses and pickle look the module up by name.
     try:
         with redirect_stdout(sys.stderr), users_own_output():
-            spec.loader.exec_module(module)
+            loader.exec_module(module)
     except SyntaxError as error:
         raise _syntax_error(path, error) from error
     except KeyboardInterrupt:

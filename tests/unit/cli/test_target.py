@@ -1,5 +1,6 @@
 """Loading TARGET: each kind of mistake produces a one-line error that explains the fix."""
 
+import os
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -40,6 +41,17 @@ def test_job_is_named_after_its_file(tmp_path: Path) -> None:
     found = load_target("my_words.py")
     assert isinstance(found.job, Job) and found.name == "my_words"
     assert load_target("my_words.py:other").name == "other"
+
+
+def test_edit_that_keeps_size_and_time_takes_effect(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Python validates cached bytecode by the source's size and its time in whole seconds."""
+    monkeypatch.setattr(sys, "dont_write_bytecode", False)
+    path = tmp_path / "edited.py"
+    for value in (3, 4):
+        path.write_text(GOOD.replace("HERE = 3", f"HERE = {value}"))
+        os.utime(path, (1_000_000_000, 1_000_000_000))
+        assert load_target("edited.py").job.graph.first_map("a") == [("a", value)]
+        del sys.modules["edited"]
 
 
 def test_job_loads_from_module(tmp_path: Path) -> None:
