@@ -4,6 +4,7 @@ Every run is a real `jobrunner run`. JOBRUNNER_SEED and JOBRUNNER_SEEDS choose t
 """
 
 import bz2
+import importlib.util
 import os
 import random
 import re
@@ -105,6 +106,8 @@ class Project:
 
     def write(self, name: str, content: object) -> None:
         (self.path / name).write_text(str(content))
+        if name.endswith(".py"):  # Python would miss an edit of the same size within the same second.
+            Path(importlib.util.cache_from_source(self.path / name)).unlink(missing_ok=True)
 
     def set_constant(self, value: int) -> None:
         self.fields["constant"] = value
