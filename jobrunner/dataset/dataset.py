@@ -777,6 +777,8 @@ def _directions(method: str, descending: object, key: Key) -> bool | tuple[bool,
         if len(directions) == len(key.fields) and all(isinstance(one, bool) for one in directions):
             return directions
     allowed = "True, False, or a list of them with one for each field in a list"
+    if isinstance(descending, str | Expression):
+        allowed += '; to sort by several fields, put them in one list, as in ["a", "b"]'
     raise SpecError(f"{method}: found descending={descending!r}, allowed: {allowed}")
 
 

@@ -23,6 +23,7 @@ DIGITS_MAX = 38  # Of a computed decimal.
 _PLAIN = frozenset({type(None), bool, int, float, str, bytes, Decimal, date, datetime, time, timedelta})
 _OPTION_KINDS = {str: "a string", int: "an integer", bool: "True or False"}
 _DECIMAL_ALIAS = re.compile(r"decimal(?:128)?\((\d+), ?(\d+)\)")
+_ZONED_ALIAS = re.compile(r"timestamp\[(s|ms|us|ns), ?tz=([^\]]+)\]")  # As a schema prints it.
 _SHOWN_ITEMS = 10
 
 
@@ -45,6 +46,8 @@ def parse_type(method: str, kind: object) -> "pyarrow.DataType":
         try:
             if decimal := _DECIMAL_ALIAS.fullmatch(kind):
                 return pa.decimal128(int(decimal[1]), int(decimal[2]))
+            if zoned := _ZONED_ALIAS.fullmatch(kind):
+                return pa.timestamp(zoned[1], zoned[2])
             return pa.type_for_alias(kind)
         except ValueError:
             pass

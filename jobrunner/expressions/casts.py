@@ -48,6 +48,7 @@ from jobrunner.expressions.exact import (
 from jobrunner.expressions.parsing import parse_timestamps, to_date
 from jobrunner.expressions.text import all_match
 from jobrunner.expressions.times import DAY_NS, SECOND_NS, common_unit, in_ticks, tick_ns
+from jobrunner.expressions.zones import zone_named
 from jobrunner.formats.values.rows import arrow_type, conform, row_type, widened
 from jobrunner.formats.values.types import NoColumn
 
@@ -62,6 +63,8 @@ def cast(array: pa.Array, *, type: pa.DataType) -> pa.Array:
     wanted = family(type)
     if array.type == type:
         return array
+    if pa.types.is_timestamp(type) and type.tz:
+        zone_named(type.tz)  # Arrow accepts any name, and would write a misspelled one to the output.
     if found is Family.NULL:
         return pa.nulls(len(array), type)
     if pa.types.is_dictionary(type):

@@ -64,6 +64,9 @@ def _check_comparable(families: set[Family]) -> None:
         raise Mismatch("a date has no time zone; compare it with .dt.date() of the timestamp")
     if families <= MOMENTS:
         raise Mismatch("only one side has a time zone; give a datetime a tzinfo or none, or cast() a column")
+    if families == {Family.TEXT, Family.INSTANT}:
+        constant = "datetime(2026, 1, 31, tzinfo=UTC)"
+        raise Mismatch(f"write a constant as {constant}, or parse text with .str.to_datetime(time_zone=...)")
     if Family.TEXT in families and families & MOMENTS:
         raise Mismatch("write a constant as date(2026, 1, 31) or datetime(...), or parse text with .str.to_date()")
     raise Mismatch("both sides must be of one kind; change the constant, or cast() a column")

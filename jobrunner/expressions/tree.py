@@ -40,6 +40,7 @@ _NEVER_FAILING = frozenset({
 })  # fmt: skip
 _BOUNDS = {"both": (">=", "<="), "left": (">=", "<"), "right": (">", "<="), "none": (">", "<")}
 _USE_APPLY = "for anything else, use jr.apply(function, *columns, type=)"
+_ZONE_METHODS = ("convert_time_zone", "tz_convert")  # Of Polars and pandas.
 _PANDAS_METHODS = {
     "astype": "cast(type)",
     "between": "is_between(lower_bound, upper_bound)",
@@ -257,6 +258,8 @@ class Expression(msgspec.Struct, frozen=True, eq=False):
                 fix = f"use {_PANDAS_METHODS[name]}"
             if name == "alias":
                 fix = "name a result with a keyword, as in with_columns(name=expression)"
+            if name in ("asc", "desc"):
+                fix = "give the direction to sort(), as in sort(key, descending=True)"
             if name in ("sum", "mean", "min", "max", "count"):
                 fix = f"write aggregate(name=jr.{name.title()}(expression))"
             raise AttributeError(f"an expression has no method {name!r}; {fix}", name=name, obj=self)
@@ -377,7 +380,10 @@ class _Methods(msgspec.Struct, frozen=True, eq=False):
 
         def __getattr__(self, name):
             known = ", ".join(method for method in vars(type(self)) if not method.startswith("_"))
-            raise AttributeError(f"found the method {name!r}, allowed: {known}; {_USE_APPLY}", name=name, obj=self)
+            fix = _USE_APPLY
+            if name in _ZONE_METHODS:
+                fix = 'to change the zone, write col("name").cast("timestamp[us, tz=Europe/Oslo]")'
+            raise AttributeError(f"found the method {name!r}, allowed: {known}; {fix}", name=name, obj=self)
 
 
 class TextMethods(_Methods, frozen=True, eq=False):

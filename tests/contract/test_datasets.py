@@ -5,7 +5,8 @@ import pytest
 from tests.support.pipelines.comparison import compare
 from tests.support.pipelines.tables import Tables
 
-SEEDS = [*range(200), *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(200, 1_000))]
+UNION_SEEDS = [15_192, 18_751]  # A join on Python values carries a union column.
+SEEDS = [*range(200), *UNION_SEEDS, *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(200, 1_000))]
 
 
 @pytest.fixture(scope="module")

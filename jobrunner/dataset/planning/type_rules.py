@@ -165,7 +165,7 @@ def _computed_type(name: str, reducer: Sum | Mean | Quantile, kind: pa.DataType)
     if _family(kind) not in ("a number", None) or is_unordered:
         fix = "cast() it"
         if _family(kind) == "text" and isinstance(reducer.field, str):
-            fix += f', or read a CSV column as numbers with types={{"{reducer.field}": "int64"}} and null_values='
+            fix += ', or if a CSV column is text because of values such as NA, pass null_values=["NA"] to read_csv'
         raise SpecError(f"{name}={reducer} cannot take values of the type {kind}, allowed: numbers; {fix}")
     if not isinstance(reducer, Sum) or pa.types.is_floating(kind):
         return pa.float64()
@@ -247,6 +247,8 @@ def right_names(spec: JoinSpec, left: pa.Schema, right: pa.Schema) -> dict[str, 
 
 
 def _joined(spec: JoinSpec, left: pa.Schema | None, right: pa.Schema | None) -> pa.Schema | None:
+    if left is not None and right is not None:
+        _check_shared_keys(spec, left, right)
     for side, key, schema in (("left", spec.left, left), ("right", spec.right, right)):
         if schema is not None:
             try:
@@ -269,6 +271,13 @@ def _joined(spec: JoinSpec, left: pa.Schema | None, right: pa.Schema | None) -> 
                 raise SpecError(f"{found}, and an outer join needs one type for both; cast() one side") from None
     added = {new: right.field(old).type for new, old in right_names(spec, left, right).items()}
     return pa.schema(types | added)
+
+
+def _check_shared_keys(spec: JoinSpec, left: pa.Schema, right: pa.Schema) -> None:
+    for name in spec.shared:
+        if name in left.names and name not in right.names:
+            found = ", ".join(map(repr, right.names))
+            raise SpecError(f"right side: there is no column {name!r}, only {found:.500}; name its key with right_on=")
 
 
 def _check_matching(spec: JoinSpec, left: pa.Schema, right: pa.Schema) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import io
 import logging
+import shlex
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
@@ -239,9 +240,12 @@ def _suggest_null_values(options: CsvOptions, file: InputFile, text_columns: Map
             spellings.update(texts.filter(is_missing).unique().to_pylist())
     if names:
         found = sorted(spellings)
+        null_values = [*options.null_values, *found]
+        format_argument = shlex.quote(f"csv:null_values={','.join(null_values)}")
         _warn_once(
             f"{shown_url(file.url)}: {', '.join(map(repr, found))} keeps these columns text: {', '.join(names):.500}; "
-            f"if it means a missing value, pass null_values={[*options.null_values, *found]}"
+            f"if it means a missing value, pass null_values={null_values}, or to `jobrunner head` "
+            f"--format {format_argument}"
         )
 
 

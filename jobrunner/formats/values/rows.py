@@ -303,11 +303,19 @@ def column_of(values: Sequence[object], target: pa.DataType | None = None, path:
     except (pa.ArrowException, OverflowError) as error:
         raise _misfit(path, error) from error
     if valid is not None:
+        if _is_struct_with_union(column.type):  # pyarrow aborts the process when it flattens such a struct with nulls.
+            raise _misfit(path, "a struct that contains a union cannot be None; drop() it, or select() its fields")
         positions = np.maximum(np.cumsum(valid) - 1, 0)  # Of each value among those that are not None.
         column = column.take(_numbers(positions, valid=valid))
     if target is None:
         return column
     return conform(column, target, path)
+
+
+def _is_struct_with_union(kind: pa.DataType) -> bool:
+    if not pa.types.is_struct(kind):
+        return False
+    return any(pa.types.is_union(field.type) or _is_struct_with_union(field.type) for field in kind)
 
 
 def _value_type(target: pa.DataType | None) -> pa.DataType | None:
@@ -599,6 +607,8 @@ def conform(column: pa.Array, target: pa.DataType, path: str = "") -> pa.Array:
             return conform(column, target.value_type, path).dictionary_encode().cast(target)
         if pa.types.is_run_end_encoded(target):
             return pc.run_end_encode(conform(column, target.value_type, path), run_end_type=target.run_end_type)
+        if pa.types.is_union(target) and not pa.types.is_union(kind):
+            return _as_union(column, target, path)
         if pa.types.is_struct(kind) and pa.types.is_struct(target):
             return _conform_struct(column, target, path)
         if is_list(kind) and is_list(target):
@@ -683,6 +693,30 @@ def _conform_map(column: pa.MapArray, target: pa.MapType, path: str) -> pa.Array
         raise _misfit(path, "a value of the map is None, but the schema does not allow nulls")
     entries = pa.StructArray.from_arrays([keys, items], fields=[target.key_field, target.item_field])
     return pa.Array.from_buffers(target, len(column), column.buffers()[:2], children=[entries])
+
+
+def _as_union(column: pa.Array, target: pa.UnionType, path: str) -> pa.Array:
+    """Put all values into the member of a union that has their family of types. Raises NoColumn.
+
+    A Python value does not record the member that it came from, so exactly one member must match.
+    """
+    family = _family(column.type)
+    matches = [number for number, member in enumerate(target) if _family(member.type) == family]
+    if len(matches) != 1:
+        problem = f"found {column.type}{_example(column)}, which matches {len(matches)} members of the union {target}"
+        raise _misfit(path, f"{problem}; drop() the column, or convert it to one type with jr.apply()")
+    (chosen,) = matches
+    rows = len(column)
+    codes = np.full(rows, target.type_codes[chosen], np.int8)
+    buffers = [None, pa.py_buffer(codes)]
+    unused_rows = rows  # Each member of a sparse union has a value for every row.
+    if target.mode == "dense":
+        offsets = np.arange(rows, dtype=np.int32)
+        buffers.append(pa.py_buffer(offsets))
+        unused_rows = 0
+    members = [pa.nulls(unused_rows, member.type) for member in target]
+    members[chosen] = conform(column, target.field(chosen).type, path)
+    return pa.Array.from_buffers(target, rows, buffers, children=members)
 
 
 def _conform_scalars(column: pa.Array, target: pa.DataType, path: str) -> pa.Array:

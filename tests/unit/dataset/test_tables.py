@@ -542,3 +542,62 @@ def test_slow_function_reports_progress_for_each_record(
         "map_batches": one.map_batches(lambda _: (pa.RecordBatch.from_pylist([row]) for row in yields())),
     }
     assert collect(slow[kind].aggregate(different=jr.Distinct("reports"))) == [{"different": 5}]
+
+
+def _union_of(mode: str, first: pa.Array, second: pa.Array) -> pa.Array:
+    """Return a union of four rows, which alternate between two members of four values."""
+    codes = pa.array([5, 7, 5, 7], pa.int8())
+    if mode == "sparse":
+        return pa.UnionArray.from_sparse(codes, [first, second], type_codes=[5, 7])
+    offsets = pa.array(range(4), pa.int32())
+    return pa.UnionArray.from_dense(codes, offsets, [first, second], type_codes=[5, 7])
+
+
+def _joined_on_python_values(column: pa.Array, keys: list[int]) -> pa.Table:
+    left = jr.from_arrow(pa.table({"left_key": keys}))
+    right = jr.from_arrow(pa.table({"key": range(len(column)), "value": column}))
+    joined = left.join(right, lambda row: row["left_key"], lambda row: row["key"], how="left")
+    return joined.to_arrow(inline=True)
+
+
+@pytest.mark.parametrize("mode", ["dense", "sparse"])
+@pytest.mark.parametrize("keys", [[0, 1, 2, 3, 9], [1], [1, 9], [9]])
+def test_join_on_python_values_keeps_a_union_column(mode: str, keys: list[int]) -> None:
+    union = _union_of(mode, pa.array([1, 2, None, 4], pa.int32()), pa.array(["a", "b", "c", "d"]))
+    expected = {0: 1, 1: "b", 2: None, 3: "d", 9: None}
+    table = _joined_on_python_values(union, keys)
+    table.validate(full=True)
+    assert table["value"].type == union.type
+    assert table["value"].to_pylist() == [expected[key] for key in keys]
+
+
+def test_join_on_python_values_refuses_to_guess_the_member_of_a_union() -> None:
+    union = _union_of("dense", pa.array([1, 2, 3, 4], pa.int32()), pa.array([5, 6, 7, 8], pa.int64()))
+    with pytest.raises(jr.TaskError, match=r"field 'value'.*matches 2 members of the union.*drop\(\) the column"):
+        _joined_on_python_values(union, [0, 1])
+
+
+def test_join_on_python_values_refuses_a_missing_struct_with_a_union() -> None:
+    union = _union_of("dense", pa.array([1, 2, 3, 4]), pa.array(["a", "b", "c", "d"]))
+    structs = pa.StructArray.from_arrays([union], ["inner"])
+    with pytest.raises(jr.TaskError, match="a struct that contains a union cannot be None"):
+        _joined_on_python_values(structs, [0, 9])
+
+
+def test_cast_to_an_unknown_zone_is_refused_before_the_job() -> None:
+    times = jr.from_arrow(pa.table({"time": [datetime(2013, 1, 1, tzinfo=UTC)]}))
+    with pytest.raises(jr.SpecError, match="the time zone 'New_York' is unknown"):
+        times.select(local=jr.col("time").cast("timestamp[us, tz=New_York]")).explain()
+
+
+def test_cast_to_a_zone_as_a_schema_prints_it_gives_local_hours() -> None:
+    times = jr.from_arrow(pa.table({"time": [datetime(2013, 1, 1, 10, tzinfo=UTC)]}))
+    local = jr.col("time").cast("timestamp[us, tz=America/New_York]")
+    assert times.select(hour=local.dt.hour()).collect(inline=True) == [{"hour": 5}]
+
+
+def test_text_beside_a_time_with_a_zone_suggests_a_constant_that_works() -> None:
+    times = jr.from_arrow(pa.table({"time": [datetime(2026, 2, 1, tzinfo=UTC)]}))
+    with pytest.raises(jr.SpecError, match=r"datetime\(2026, 1, 31, tzinfo=UTC\)"):
+        times.filter(jr.col("time") > "2026-01-31").count(inline=True)
+    assert times.filter(jr.col("time") > datetime(2026, 1, 31, tzinfo=UTC)).count(inline=True) == 1

@@ -131,6 +131,7 @@ def test_column_that_is_text_because_of_na_is_reported_once(tmp_path: Path, capl
     (message,) = caplog.messages
     assert "columns text: n;" in message
     assert "null_values=['NA']" in message
+    assert message.endswith("--format csv:null_values=NA")
 
 
 def test_only_scanned_columns_are_converted(tmp_path: Path) -> None:
