@@ -16,6 +16,7 @@ from jobrunner.errors import SpecError
 from jobrunner.expressions.evaluate import result_type
 from jobrunner.expressions.tree import Column, Expression
 from jobrunner.formats.tabular.widening import NoCommonType, plain_schema, wider_type
+from jobrunner.formats.values.rows import is_struct_with_union
 from jobrunner.functions.reducers import Collect, Count, Distinct, First, Mean, Quantile, Reducer, Sum, TopK
 
 _DECIMAL128_DIGITS = 38
@@ -259,6 +260,10 @@ def _joined(spec: JoinSpec, left: pa.Schema | None, right: pa.Schema | None) -> 
         _check_matching(spec, left, right)
     if spec.filters:
         return left
+    if left is not None and spec.how == "outer":
+        _check_nullable("left", left)
+    if right is not None and spec.how in ("left", "outer"):
+        _check_nullable("right", right)
     if left is None or right is None:
         return None
     types = dict(zip(left.names, left.types, strict=True))
@@ -271,6 +276,14 @@ def _joined(spec: JoinSpec, left: pa.Schema | None, right: pa.Schema | None) -> 
                 raise SpecError(f"{found}, and an outer join needs one type for both; cast() one side") from None
     added = {new: right.field(old).type for new, old in right_names(spec, left, right).items()}
     return pa.schema(types | added)
+
+
+def _check_nullable(side: str, schema: pa.Schema) -> None:
+    """Refuse a column that cannot be null in the rows that have no match."""
+    for field in schema:
+        if is_struct_with_union(field.type):
+            problem = f"the column {field.name!r} is a struct that contains a union, which cannot be null"
+            raise SpecError(f"{side} side: {problem}; drop() it, or use an inner join")
 
 
 def _check_shared_keys(spec: JoinSpec, left: pa.Schema, right: pa.Schema) -> None:

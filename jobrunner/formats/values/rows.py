@@ -303,7 +303,7 @@ def column_of(values: Sequence[object], target: pa.DataType | None = None, path:
     except (pa.ArrowException, OverflowError) as error:
         raise _misfit(path, error) from error
     if valid is not None:
-        if _is_struct_with_union(column.type):  # pyarrow aborts the process when it flattens such a struct with nulls.
+        if is_struct_with_union(column.type):
             raise _misfit(path, "a struct that contains a union cannot be None; drop() it, or select() its fields")
         positions = np.maximum(np.cumsum(valid) - 1, 0)  # Of each value among those that are not None.
         column = column.take(_numbers(positions, valid=valid))
@@ -312,10 +312,11 @@ def column_of(values: Sequence[object], target: pa.DataType | None = None, path:
     return conform(column, target, path)
 
 
-def _is_struct_with_union(kind: pa.DataType) -> bool:
+def is_struct_with_union(kind: pa.DataType) -> bool:
+    """Return True for a type whose values we do not allow to be null, since a union has no validity bitmap."""
     if not pa.types.is_struct(kind):
         return False
-    return any(pa.types.is_union(field.type) or _is_struct_with_union(field.type) for field in kind)
+    return any(pa.types.is_union(field.type) or is_struct_with_union(field.type) for field in kind)
 
 
 def _value_type(target: pa.DataType | None) -> pa.DataType | None:

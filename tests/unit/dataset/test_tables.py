@@ -577,11 +577,14 @@ def test_join_on_python_values_refuses_to_guess_the_member_of_a_union() -> None:
         _joined_on_python_values(union, [0, 1])
 
 
-def test_join_on_python_values_refuses_a_missing_struct_with_a_union() -> None:
+@pytest.mark.parametrize(("how", "side"), [("left", "right"), ("outer", "left")])
+def test_outer_joins_refuse_a_column_that_cannot_be_null(how: str, side: str) -> None:
     union = _union_of("dense", pa.array([1, 2, 3, 4]), pa.array(["a", "b", "c", "d"]))
     structs = pa.StructArray.from_arrays([union], ["inner"])
-    with pytest.raises(jr.TaskError, match="a struct that contains a union cannot be None"):
-        _joined_on_python_values(structs, [0, 9])
+    rows = jr.from_arrow(pa.table({"key": range(4), "value": structs}))
+    assert rows.join(rows, "key", suffix="_other").count(inline=True) == 4
+    with pytest.raises(jr.SpecError, match=f"{side} side: the column 'value' .* cannot be null; drop"):
+        rows.join(rows, "key", how=how, suffix="_other").explain()
 
 
 def test_cast_to_an_unknown_zone_is_refused_before_the_job() -> None:
