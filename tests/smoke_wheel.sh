@@ -26,4 +26,4 @@ rm -rf jobrunner jobrunner.egg-info build # The tests must import the wheel.
 
 "$python" --version
 "$uv" pip freeze --quiet | xargs
-"$work/venv/bin/pytest" -n 2 --basetemp "$work/temp" tests/smoke --ignore tests/smoke/test_simulation.py
+"$work/venv/bin/pytest" -n 2 --basetemp "$work/temp" tests/smoke

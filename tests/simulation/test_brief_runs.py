@@ -1,6 +1,6 @@
 """A few hundred randomized simulations of masters, workers and jobs, and one day of a small team's workload.
 
-tests/simulation runs other seeds and the mutation tests.
+`cluster/` runs other seeds and the mutation tests.
 """
 
 from collections.abc import Callable
