@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from jobrunner.cli.app import make_app
+from jobrunner.cli.app import _COMMANDS, make_app
 from tests.support.documentation import FIRST_PAGES, NOT_RUN, PAGES, ROOT, blocks, commands, is_run
 
 ALL_PAGES = [*PAGES, ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "tests").glob("**/README.md"))]
@@ -92,7 +92,10 @@ def own_commands() -> list[Any]:
 @pytest.mark.parametrize("words", own_commands())
 def test_documented_options_exist(words: list[str]) -> None:
     """Otherwise a renamed option could stay in the documentation for years."""
-    result = CliRunner().invoke(make_app(), [*words, "--help"])  # Only unknown options are checked before --help.
+    command = next((word for word in words[:1] if word in _COMMANDS), "")  # Building all commands is slow.
+    result = CliRunner().invoke(
+        make_app(command), [*words, "--help"]
+    )  # Only unknown options are checked before --help.
     assert result.exit_code == 0, result.output
 
 

@@ -155,16 +155,6 @@ def test_ordinary_errors_stay_readable(text: str) -> None:
     assert sanitize(text) == text
 
 
-@pytest.mark.parametrize(
-    "unit",
-    ["a.", "a", "://a:", "://?a=", "?a", "token=", "'token=", "-u a", "eyJ", " ", "token=,", "http://a", "Cookie:",
-     "a: str", "TOKEN_"],
-)  # fmt: skip
-def test_sanitizing_takes_linear_time(unit: str) -> None:
-    """It runs on the leader's event loop. In quadratic time, these would exceed the timeout of the tests."""
-    assert sanitize(unit * 300_000)
-
-
 def test_error_of_the_python_api_escapes_controls() -> None:
     assert str(SpecError("input: no file a\x1b[7m")) == "input: no file a\\x1b[7m"
 

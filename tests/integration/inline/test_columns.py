@@ -13,7 +13,7 @@ import pytest
 import jobrunner as jr
 from jobrunner.dataset.operators import Operator
 from jobrunner.dataset.records.columns import Compute, Drop, Explode, Rename, Where
-from tests.unit.dataset.test_dataset import Sale, both_joins, collect, failure
+from tests.integration.inline.test_dataset import Sale, both_joins, collect, failure
 
 c = jr.col
 

@@ -16,7 +16,7 @@ import jobrunner as jr
 from jobrunner.dataset.keys import Key, parse_key
 from jobrunner.dataset.records import folds
 from jobrunner.dataset.records.grouping import ByKeyThenOrder, aggregating
-from tests.unit.dataset.test_dataset import both_joins, collect, failure
+from tests.integration.inline.test_dataset import both_joins, collect, failure
 
 VIENNA = ZoneInfo("Europe/Vienna")
 # 02:00 and 02:30 twice, and then 03:00.
