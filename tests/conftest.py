@@ -13,7 +13,8 @@ import pytest
 _SHARING = [("integration", name) for name in ("browser", "ray", "web")]
 _ON_HDFS = ("test_committers.py", "test_hdfs.py")  # These share one JVM.
 _SIMULATION = Path(__file__).parent / "simulation"
-_FORKING = "test_committer_failpoints.py"  # It forks pytest, so it runs before other tests have started threads.
+# These run before other tests have started threads: one forks pytest, and one observes the reads of all threads.
+_BEFORE_THREADS = ("test_committer_failpoints.py", "test_reuse.py")
 _WORKER = Path(__file__).parent / "integration" / "worker"  # These fork it too, in another process.
 _DOWNLOADS = ("jobrunner-tests", "huggingface", "pip", "uv")  # In the user's cache directory.
 _KEPT_MS = 3 * 3_600_000  # Longer than a session, because several may run at once.
@@ -74,7 +75,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """
 
     def is_first(item: pytest.Item) -> bool:
-        return _SIMULATION in item.path.parents or item.path.name == _FORKING
+        return _SIMULATION in item.path.parents or item.path.name in _BEFORE_THREADS
 
     def order(item: pytest.Item) -> tuple[bool, bool, bool]:
         return not is_first(item), item.path.parent != _WORKER, item.path.parent.parts[-2:] not in _SHARING

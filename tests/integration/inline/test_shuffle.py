@@ -515,7 +515,7 @@ def test_invalid_combiner_output_is_attributed_to_combiner(tmp_path: Path, pairs
     def half(key: Any, values: Any) -> Any:
         return pairs
 
-    with pytest.raises(TaskError, match=r"combine function .*half \(test_pipeline.py:\d+\): "):
+    with pytest.raises(TaskError, match=r"combine function .*half \(test_shuffle.py:\d+\): "):
         write(tmp_path, [("a", 1)], combine=half)
 
 
@@ -523,7 +523,7 @@ def test_error_in_combiner_names_it_and_its_key() -> None:
     job = Job(map=lambda n: [("k", n)], combine=lambda key, values: [(key, 1 / sum(values))], reduce=collect)
     with pytest.raises(ZeroDivisionError) as caught:
         run_inline(job, [0])
-    assert re.fullmatch(r"\(in combine function .*test_pipeline.py:\d+\), at key 'k'\)", *caught.value.__notes__)
+    assert re.fullmatch(r"\(in combine function .*test_shuffle.py:\d+\), at key 'k'\)", *caught.value.__notes__)
 
 
 def test_combiner_reports_progress_between_keys() -> None:
