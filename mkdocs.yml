@@ -46,7 +46,7 @@ nav:
   - Home: index.md
   - tutorial.md
   - Jobs: [jobs.md, datasets.md, expressions.md, pandas.md, expensive-functions.md, imports.md, context.md, testing.md, inputs.md, formats.md, binary-formats.md, outputs.md, rows.md, lakehouse.md, databases.md, loads.md, custom-formats.md, object-stores.md, web.md, migrating.md]
-  - Clusters: [deploy.md, ray.md, configuration.md, sharing.md, operations.md, monitoring.md, security.md]
+  - Clusters: [deploy.md, ray.md, configuration.md, sharing.md, operations.md, scale.md, monitoring.md, security.md]
   - Fault tolerance: [guarantees.md, resume.md, partial-partitions.md, consensus.md, locks.md, external-locks.md]
   - Reference: [api.md, cli.md, rest.md, changelog.md]
   - Development: [contributing.md, architecture.md, tests.md, benchmarks.md]
