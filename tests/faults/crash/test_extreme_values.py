@@ -10,15 +10,18 @@ import msgspec
 import pytest
 
 from jobrunner.cluster.local import cluster_down, masters_of
-from jobrunner.errors import JobrunnerError
+from jobrunner.errors import JobrunnerError, Refused
 from jobrunner.master.group.backup import decode_backup, state_of
 from jobrunner.protocol.client import JobState, TransferLeadership
+from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.status import JobStatus
+from jobrunner.protocol.worker import LeaveCluster
 from jobrunner.testing.local import LocalCluster
 from tests.faults.crash import counting_jobs
 from tests.faults.fuzz.campaign import REQUESTS, HonestPeers, live_values
 from tests.faults.fuzz.master import FuzzedMaster
 from tests.faults.fuzz.values import ExtremeValues
+from tests.support.api_lock_fakes import wait_for
 from tests.support.crash_cluster import SETTINGS, cluster_for
 
 
@@ -95,13 +98,30 @@ async def send_extreme_requests(cluster: LocalCluster, *, rounds: int) -> int:
     return answered
 
 
+def dismiss_fake_workers(cluster: LocalCluster) -> None:
+    """End the sessions that the fuzzer opened. A task assigned to one of them would wait until its lease expires."""
+    state = state_of(decode_backup(cluster.client.backup(), "backup"), "backup")
+    (real,) = cluster.workers
+    for session in state.sessions.live.values():
+        if session.pid != real.pid:
+            cluster.client.connection.call(LeaveCluster(session.id), Ack)
+
+
+def resume_real_worker(cluster: LocalCluster) -> bool:
+    """Undo a fuzzed drain. Return False while the worker registers again, after the fuzzer has ended its session."""
+    try:
+        cluster.client.drain_worker(cluster.workers[0].id, on=False)
+    except Refused:
+        return False
+    return True
+
+
 def test_masters_survive_extreme_requests(cluster: LocalCluster, tmp_path: Path) -> None:
     assert asyncio.run(send_extreme_requests(cluster, rounds=30)) > 30
     for job in cluster.client.jobs():
         cluster.client.job(job.id).kill()
-    for one in cluster.status().workers:  # A fuzzed request may have drained the real worker.
-        if one.state == "draining":
-            cluster.client.drain_worker(one.id, on=False)
+    dismiss_fake_workers(cluster)
+    wait_for(lambda: resume_real_worker(cluster))
     assert count(cluster, tmp_path, [1], [2]).counters["nanoseconds"] == 3
     assert_no_master_failed(cluster)
 
