@@ -219,9 +219,9 @@ def _splits(table: _Table, files: list[ScanFile], columns: Sequence[str], contex
     scan = snapshots.make_scan(fields, files)
     name = f"version {table.snapshot.version}"
     if context.tasks or not files or context.scan_tasks is None:
-        return snapshots.plan_splits(scan, name, context.split_bytes, context.tasks)
+        return snapshots.plan_splits(scan, name, context, context.tasks)
     tasks = context.scan_tasks(sum(file.bytes for file in files), table.work(files, columns))
-    return snapshots.plan_splits(scan, name, context.split_bytes, tasks, cuts_groups=False)
+    return snapshots.plan_splits(scan, name, context, tasks, cuts_groups=False)
 
 
 def _measure(columns: Sequence[str], chosen: dict[_Table, list[ScanFile]]) -> TableSize | None:

@@ -92,6 +92,7 @@ class ReadContext(msgspec.Struct, frozen=True, kw_only=True):
     skip_record: Receives bad records, or is None if they fail the job. See `bad_record`.
     progress:    Resets the task's timeout.
     scan_tasks:  In the submitter, returns the number of tasks for a dataset's scan of so many bytes. Internal.
+    grown:       In the submitter, returns the split size for so many bytes. Internal. See `split_bytes_for`.
     """
 
     split_bytes: int = ENDLESS
@@ -105,6 +106,13 @@ class ReadContext(msgspec.Struct, frozen=True, kw_only=True):
     skip_record: SkipRecord | None = None
     progress: Callable[[], None] | None = None
     scan_tasks: Callable[[int, ScanWork], int] | None = None
+    grown: Callable[[int], int] | None = None
+
+    def split_bytes_for(self, input_bytes: int) -> int:
+        """Return the split size for an input of this size. It exceeds `split_bytes` for a very large one."""
+        if self.grown is None:
+            return self.split_bytes
+        return self.grown(input_bytes)
 
     def bad_record(self, url: str, offset: int, *, text: str, reason: str) -> None:
         """Report a record that cannot be parsed. Return if `input.bad_records` allows skipping it, otherwise raise."""
@@ -119,10 +127,12 @@ class InputSplit(msgspec.Struct, frozen=True):
 
     name: Identifies the split in errors, in `task().split.path` and in the manifest. It must not contain secrets.
     data: Everything that `read_split` needs, in any encoding. It is stored with the job.
+    size: About how many bytes the task will read, or 0 if unknown. A job gets enough reducers for their sum.
     """
 
     name: str
     data: bytes = b""
+    size: int = 0
 
 
 class ByteRange(msgspec.Struct, frozen=True):

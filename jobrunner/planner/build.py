@@ -18,6 +18,7 @@ from jobrunner.formats.registry import manifest_entry, with_schema
 from jobrunner.formats.textual.text import HadoopText, Lines, Text
 from jobrunner.graph.stages import JobGraph
 from jobrunner.ids import Hash, StageName
+from jobrunner.planner.counts import STAGE_TASKS, divide_up
 from jobrunner.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan, blob_hash, encode_plan, group_inputs
 from jobrunner.planner.request import JobRequest
 from jobrunner.planner.splits import Division, Split
@@ -143,12 +144,13 @@ def build_plan(
 
 
 def _with_tasks_for_input(graph: JobGraph, reducers: int, settings: Settings) -> JobGraph:
-    """Give each stage with `input_bytes` so many waves of tasks that they need not spill."""
+    """Give each stage with `input_bytes` so many waves of tasks that they need not spill, within a limit."""
+    waves_max = min(_WAVES_MAX, max(1, STAGE_TASKS // max(1, reducers)))
     buffer_bytes = _fitting(settings.shuffle.buffer_bytes_max, settings.attempt.memory_bytes)
     stages = []
     for stage in graph.stages:
         if stage.input_bytes:
-            waves = min(-(-stage.input_bytes // (reducers * buffer_bytes)), _WAVES_MAX)
+            waves = min(divide_up(stage.input_bytes, reducers * buffer_bytes), waves_max)
             stage = replace(stage, tasks=min(waves * reducers, settings.limits.tasks_max))
         stages.append(stage)
     return replace(graph, stages=tuple(stages))

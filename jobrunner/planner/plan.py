@@ -185,6 +185,7 @@ class ResumePlan(PlanValue, frozen=True, omit_defaults=True):
     bytes_max: int  # Of the local store. 0: keep nothing there.
     checkpoint: str = ""  # A canonical URL.
     slots: int = 0  # The slot count that the plan is sized for, or 0 if it does not depend on that.
+    reducers: int = 0  # The default number of reducers, or 0 if the run uses none.
     fingerprints: tuple[Fingerprint, ...] = ()
     classes: tuple[str, ...] = ()  # The names of the classes that rows refer to by number.
     class_order: tuple[int, ...] = ()  # This field and the next are the arguments of `order_classes`.

@@ -6,7 +6,7 @@ How many tasks an input gets:
     a class with `setup_slot()`                 ten for each slot, so that a kill loses a tenth of the work
     items, Files(), or an async function        a multiple of the slots, however small the input
     a dataset's Parquet files                   a multiple of the slots, if each task still gets enough to read
-    otherwise                                   one task for each `input.split_bytes`
+    otherwise                                   one task for each `input.split_bytes`, which grows as in `counts.py`
 
 Where a file may be cut:
 
@@ -30,8 +30,9 @@ from msgspec.structs import replace
 from jobrunner.formats.inputs import SHARED_BYTES_MAX, FileInputFormat, InputFormat, ReadContext, ScanWork
 from jobrunner.formats.registry import is_built_in
 from jobrunner.formats.textual.lines import LineFormat
+from jobrunner.planner.counts import SPLITS_PER_SLOT, divide_up, split_bytes_for
 from jobrunner.spec.plan_values import FileRange, InputFile
-from jobrunner.spec.settings import InputSection
+from jobrunner.spec.settings import InputSection, LimitsSection
 from jobrunner.storage.urls import compression_of
 
 Split = list[FileRange]
@@ -40,8 +41,7 @@ _SLOP_TENTHS = 11  # The last byte range of a file may be up to 1.1 times split_
 _SLACK_SHARE = 8  # If the number of tasks is given, a split may miss its size by 1/8 to keep a file whole.
 _CUT_SHARE = 4  # If the number of tasks is given, a file of less than 1/4 of a task's bytes stays whole.
 _TINY_FILE_BYTES = 1 << 20  # Reading all of such a file takes less time than starting a task.
-_SPLIT_FACTOR_MAX = 4  # Splits grow to at most this multiple of input.split_bytes.
-_SPLITS_PER_SLOT = 4  # Minimum, so that the last split is a small fraction of the job's run time.
+_SPLIT_FACTOR_MAX = 4  # For work that is cheap for each byte, splits are up to this many times as large.
 _SMALL_SPLITS_PER_SLOT = 10  # A kill loses the running task of each slot, which is this fraction of its work.
 _SMALL_SPLITS_MAX = 1_000  # Each may write a file, so a large cluster gets fewer for each slot.
 _SMALL_SPLIT_BYTES_MIN = 32  # Smaller ones would often have no record.
@@ -74,11 +74,18 @@ class SplitRequest(msgspec.Struct, frozen=True, kw_only=True):
     slots: Callable[[], int]  # Asks the masters, so it is called only if the splits depend on it.
     mappers: int | None = None
     slots_max: int | None = None
+    tasks_max: int = LimitsSection().tasks_max
+
+    def split_bytes(self, size: int) -> int:
+        """Return the split size for an input of `size` bytes. One that the user has set stays as it is."""
+        if self.section.split_bytes != InputSection().split_bytes:
+            return self.section.split_bytes
+        return split_bytes_for(size, slots=self.usable_slots, tasks_max=self.tasks_max)
 
     def wanted_tasks(self, source: int, size: int | None = None) -> int:
         """Return the least number of tasks for an input of `size` bytes, or 0 if `split_bytes` decides."""
         if self.mappers:
-            return _divide_up(self.mappers, len(self.workloads))
+            return divide_up(self.mappers, len(self.workloads))
         workload = self.workloads[source]
         if not workload.fills_slots:
             return 0
@@ -95,12 +102,12 @@ class SplitRequest(msgspec.Struct, frozen=True, kw_only=True):
         if self.section.split_bytes != InputSection().split_bytes:
             return 0
         read_bytes = int(size * max(work.share, 1 / _SPLIT_FACTOR_MAX))
-        tasks = max(1, _divide_up(read_bytes, self.section.split_bytes))
+        tasks = max(1, divide_up(read_bytes, self.split_bytes(read_bytes)))
         tasks_max = max(1, min(work.groups, size // _SCAN_BYTES_MIN))
         if tasks >= tasks_max:
             return tasks_max
         slots = self.usable_slots()
-        return min(tasks_max, _divide_up(tasks, slots) * slots)
+        return min(tasks_max, divide_up(tasks, slots) * slots)
 
     def usable_slots(self) -> int:
         slots = self.slots()
@@ -122,6 +129,11 @@ class Division(msgspec.Struct, frozen=True, kw_only=True):
         """The size of the input. A file of unknown size counts as -1."""
         return sum(file.bytes for file in self.files)
 
+    @property
+    def data_bytes(self) -> int:
+        """The size of what the tasks read, as far as it is known. It includes the data behind opaque splits."""
+        return sum(max(0, file.text_bytes or file.wanted_bytes) for file in self.files)
+
 
 class FileProbe(Protocol):
     """The questions that only a file's content can answer."""
@@ -142,7 +154,7 @@ def plan_splits(listed: Sequence[InputFile], request: SplitRequest, probe: FileP
     by_source = [list[InputFile]() for _ in request.workloads]
     for file in listed:
         by_source[file.source].append(file)
-    task_counts = _task_counts(by_source, request)
+    task_counts = _task_counts(by_source, request, section.split_bytes)
     cutter = _Cutter(probe, section, slots=request.slots, input_bytes=_known_bytes(listed))
 
     files = list[InputFile]()
@@ -177,9 +189,11 @@ def _effective_section(listed: Sequence[InputFile], request: SplitRequest) -> In
     """Adapt the limits of a split to the job. A limit that the user has set stays as it is."""
     section = request.section
     default = InputSection()
-    split_bytes = section.split_bytes
-    if split_bytes == default.split_bytes and all(workload.prefers_large_splits for workload in request.workloads):
-        split_bytes = _large_split_bytes(split_bytes, sum(file.bytes for file in listed), request.slots)
+    split_bytes = request.split_bytes(_stored_bytes(listed))
+    prefers_large_splits = all(workload.prefers_large_splits for workload in request.workloads)
+    if section.split_bytes == default.split_bytes and prefers_large_splits:
+        large_bytes = _large_split_bytes(section.split_bytes, sum(file.bytes for file in listed), request.slots)
+        split_bytes = max(split_bytes, large_bytes)
     return replace(section, split_bytes=split_bytes, split_files_max=_files_max(request))
 
 
@@ -195,15 +209,15 @@ def _large_split_bytes(split_bytes: int, input_bytes: int, slots: Callable[[], i
     """Double the split size for as long as each slot still gets several splits."""
     size = split_bytes
     while size < split_bytes * _SPLIT_FACTOR_MAX:
-        splits = _divide_up(input_bytes, 2 * size)
+        splits = divide_up(input_bytes, 2 * size)
         # The first test spares small inputs the request to the masters.
-        if splits < _SPLITS_PER_SLOT or splits < _SPLITS_PER_SLOT * slots():
+        if splits < SPLITS_PER_SLOT or splits < SPLITS_PER_SLOT * slots():
             break
         size *= 2
     return size
 
 
-def _task_counts(by_source: Sequence[Sequence[InputFile]], request: SplitRequest) -> list[int]:
+def _task_counts(by_source: Sequence[Sequence[InputFile]], request: SplitRequest, split_bytes: int) -> list[int]:
     """Return the number of tasks for each input. It is 0 if `split_bytes` decides, or the format already has."""
     sizes = dict[int, int]()
     other_tasks = 0
@@ -222,10 +236,10 @@ def _task_counts(by_source: Sequence[Sequence[InputFile]], request: SplitRequest
         elif request.mappers:
             counts[source] = wanted
         elif wanted:
-            for_bytes = _divide_up(size, request.section.split_bytes)
-            for_files = _divide_up(len(by_source[source]), request.section.split_files_max)
+            for_bytes = divide_up(size, split_bytes)
+            for_files = divide_up(len(by_source[source]), request.section.split_files_max)
             slots = request.usable_slots()
-            counts[source] = _divide_up(max(for_bytes, for_files, wanted), slots) * slots
+            counts[source] = divide_up(max(for_bytes, for_files, wanted), slots) * slots
     return counts
 
 
@@ -407,7 +421,7 @@ def _even_splits(
     for done, uncut_piece in enumerate(pieces):
         piece = uncut_piece
         while True:
-            target = _divide_up(left, tasks)
+            target = divide_up(left, tasks)
             room = target - filled
             slack = target // _SLACK_SHARE
             if piece.file in cuttable:
@@ -474,7 +488,3 @@ def _known_bytes(files: Iterable[InputFile]) -> int:
 
 def _task_bytes(files: Iterable[InputFile], tasks: int) -> int:
     return max(1, _stored_bytes(files) // tasks)
-
-
-def _divide_up(dividend: int, divisor: int) -> int:
-    return -(-dividend // divisor)

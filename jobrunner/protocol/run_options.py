@@ -223,7 +223,9 @@ class JobOptions(TypedDict, total=False):
             shown_default="by input size; all slots for items, Files() and async maps; 10 per slot for setup_slot()",
         ),
     ]
-    reducers: Annotated[int | None, Option(integer(0), "Number of output files.", shown_default="one per slot")]
+    reducers: Annotated[
+        int | None, Option(integer(0), "Number of output files.", shown_default="one per slot, or more for large input")
+    ]
     params: Annotated[
         Mapping[str, object] | None,
         Option(_PARAMS, "Job parameters, which functions read as strings with param(NAME).", flag="--param"),

@@ -41,9 +41,10 @@ class Run(Record, frozen=True):
     fingerprints: tuple[Fingerprint, ...]
     values: dict[str, str]  # Hashes of the values that only some tasks depend on.
     seeds: tuple[int, ...]
-    classes: tuple[str, ...]  # This field and the next two are as in ResumePlan.
+    classes: tuple[str, ...]  # This field and the next three are as in ResumePlan.
     memo_classes: int
     slots: int
+    reducers: int
     earlier_code: tuple[EarlierCode, ...] = ()
     max_error_rate: float | None = None
 
@@ -114,6 +115,7 @@ def run_of(plan: JobPlan) -> Run:
         classes=resume.classes,
         memo_classes=resume.memo_classes,
         slots=resume.slots,
+        reducers=resume.reducers,
         earlier_code=plan.output.earlier_code,
         max_error_rate=plan.input.max_error_rate,
     )

@@ -39,7 +39,7 @@ class InputFile(PlanValue, frozen=True, omit_defaults=True, gc=False):
     # A compressed file that several tasks read: their number, and the estimated size of the decompressed text. Each
     # reads the part of the text that is proportional to its byte range, and the last one reads to the end.
     ranges: int = 0
-    text_bytes: int = 0
+    text_bytes: int = 0  # For an opaque split, this is its `InputSplit.size`.
     is_stored: bool = False  # `split` only refers to the split's data. See `storage.blobs.read_stored`.
     is_unpinned: bool = False  # `split` does not determine its records, so no later run may reuse its task.
     by_records: bool = False  # A byte range of this small file stands for the same share of its records.

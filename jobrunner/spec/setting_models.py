@@ -36,7 +36,7 @@ class Section(BaseModel):
 
 class ClusterSection(Section):
     masters: int = Field(default=3, ge=1, le=7, description="number of masters; 3 tolerate one failure, 5 tolerate two")
-    workers: int = Field(default=2, ge=0, le=1000, description="worker agents that `cluster up` starts")
+    workers: int = Field(default=2, ge=0, description="worker agents that `cluster up` starts")
     consensus: Literal["raft", "paxos"] = Field(
         default="raft",
         description="the masters' consensus protocol, fixed when the cluster is created; [raft] applies to both",
@@ -218,8 +218,8 @@ class InputSection(Section):
     split_bytes: int = Field(
         default=33_554_432,
         ge=1,
-        description="input split size; small files are combined; if unset, batch functions with a built-in reducer "
-        "get splits up to 4 times larger, provided that 4 remain per slot",
+        description="input split size; small files are combined; if unset, splits grow for input above 128 GiB, and up "
+        "to 4 times for batch functions with a built-in reducer, provided that 4 remain per slot",
     )
     split_files_max: int = Field(default=10_000, ge=1, description="small files combined into one split")
     locality: bool = Field(default=True, description="prefer to run maps on the hosts that store their input")
@@ -422,9 +422,9 @@ class RaySection(Section):
         description="where daemons listen; auto: on loopback if Ray runs on one machine, else on the node's address "
         "with TLS; certificates are generated unless cluster.tls_* is set",
     )
-    workers_min: int = Field(default=0, ge=0, le=1000, description="minimum number of workers when idle")
+    workers_min: int = Field(default=0, ge=0, description="minimum number of workers when idle")
     workers_max: int = Field(
-        default=0, ge=0, le=1000, description="maximum number of workers under load; 0: fixed at cluster.workers"
+        default=0, ge=0, description="maximum number of workers under load; 0: fixed at cluster.workers"
     )
     scale_ms: int = Field(
         default=2_000,

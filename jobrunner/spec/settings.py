@@ -246,7 +246,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 DESCRIPTIONS = {  # The comments in cluster.toml.
     "cluster.masters": "number of masters; 3 tolerate one failure, 5 tolerate two: an integer from 1 to 7",
-    "cluster.workers": "worker agents that `cluster up` starts: an integer from 0 to 1000",
+    "cluster.workers": "worker agents that `cluster up` starts: an integer, at least 0",
     "cluster.consensus": "the masters' consensus protocol, fixed when the cluster is created; [raft] applies to both: one of raft, paxos",
     "cluster.commit_quorum": "with paxos, the masters that must store a write, from 2 to a majority; the election quorum grows as it shrinks; fixed when the cluster is created; 0: a majority: an integer, at least 0",
     "cluster.preferred_leaders": "with paxos, the ids of the masters that lead whenever they can, such as \"0,1\"; empty: any master: text",
@@ -299,7 +299,7 @@ DESCRIPTIONS = {  # The comments in cluster.toml.
     "shuffle.split_factor": "with a built-in reducer, split partitions that are this many times the median size; 0: disabled: an integer, at least 0",
     "shuffle.split_bytes_min": "a partition with fewer bytes in block files is never split: an integer, at least 1 (bytes)",
     "shuffle.split_parts_max": "maximum number of parts per split partition: an integer, at least 2",
-    "input.split_bytes": "input split size; small files are combined; if unset, batch functions with a built-in reducer get splits up to 4 times larger, provided that 4 remain per slot: an integer, at least 1 (bytes)",
+    "input.split_bytes": "input split size; small files are combined; if unset, splits grow for input above 128 GiB, and up to 4 times for batch functions with a built-in reducer, provided that 4 remain per slot: an integer, at least 1 (bytes)",
     "input.split_files_max": "small files combined into one split: an integer, at least 1",
     "input.locality": "prefer to run maps on the hosts that store their input: true or false",
     "input.directory_checks": "policy for directories that are incomplete, belong to a Delta, Iceberg or Hudi table, or do not match their manifest: reject the job, or warn and read the files as they are: one of fail, warn",
@@ -356,8 +356,8 @@ DESCRIPTIONS = {  # The comments in cluster.toml.
     "ray.worker_resources": "other resources reserved for a worker, as JSON: {\"ssd\": 1}: text",
     "ray.worker_labels": "labels of nodes that workers may run on, as JSON: {\"zone\": \"a\"}: text",
     "ray.bind": "where daemons listen; auto: on loopback if Ray runs on one machine, else on the node's address with TLS; certificates are generated unless cluster.tls_* is set: one of auto, loopback, node",
-    "ray.workers_min": "minimum number of workers when idle: an integer from 0 to 1000",
-    "ray.workers_max": "maximum number of workers under load; 0: fixed at cluster.workers: an integer from 0 to 1000",
+    "ray.workers_min": "minimum number of workers when idle: an integer, at least 0",
+    "ray.workers_max": "maximum number of workers under load; 0: fixed at cluster.workers: an integer, at least 0",
     "ray.scale_ms": "interval at which the autoscaler polls the masters' queue and Ray's draining nodes: an integer, at least 100 (ms)",
     "ray.idle_ms": "idle time after which a worker is removed: an integer, at least 0 (ms)",
     "ray.drain_margin_ms": "how long before a draining node's deadline its worker stops, even if busy: an integer, at least 0 (ms)",

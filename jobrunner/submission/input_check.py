@@ -95,7 +95,10 @@ def list_splits(
             else:
                 data = split.data
             name = shown_url(split.name)
-            files.append(InputFile(name, UNSIZED, -1, source=source, split=data, is_unpinned=is_unpinned))
+            size = int(split.size)
+            files.append(
+                InputFile(name, UNSIZED, -1, source=source, split=data, text_bytes=size, is_unpinned=is_unpinned)
+            )
     if spool is not None:
         spool.finish()
         for number, stored in offsets.items():

@@ -141,9 +141,12 @@ def prepare(
     bundle = pack_job(graph, spools, snapshot=snapshot, bytes_max=settings.limits.job_bytes_max)
     resumption.read_code(graph, snapshot, bundle)
 
-    reducers = 0
-    if graph.has_reduce:
-        reducers = request.options["reducers"] or max(1, planned_slots())
+    reducers = request.options["reducers"] or 0
+    if graph.has_reduce and not reducers:
+        input_bytes = 0  # A trial reads next to nothing.
+        if not request.limit:
+            input_bytes = division.data_bytes
+        reducers = resumption.planned_reducers(input_bytes, slots=planned_slots(), tasks_max=settings.limits.tasks_max)
     cuts = resumption.earlier_cuts(graph, reducers) or _sample_cuts(request, division, bundle, reducers)
     shuffling = Shuffling(reducers=reducers, cuts=cuts, host_bytes=_machine_bytes() if one_host else 0)
     # The plan records whether the slot count was needed, so ask for it first.
@@ -394,6 +397,7 @@ def _divide_input(request: JobRequest, settings: Settings, slots: Callable[[], i
         slots=slots,
         mappers=request.options["mappers"],
         slots_max=request.options["slots_max"],
+        tasks_max=settings.limits.tasks_max,
     )
     files = _list_input(request, settings, splitting, spools)
     division = plan_splits(files, splitting, StoredFiles())
@@ -429,7 +433,7 @@ def _list_input(request: JobRequest, settings: Settings, splitting: SplitRequest
             files += format.choose_files(own, read_context(settings.input, 0))
         else:
             context = read_context(settings.input, splitting.wanted_tasks(index))
-            context = msgspec.structs.replace(context, scan_tasks=splitting.scan_tasks)
+            context = msgspec.structs.replace(context, scan_tasks=splitting.scan_tasks, grown=splitting.split_bytes)
             files += list_splits(format, urls, index, context, spools, bytes_max=bytes_max)
     check_utf8("input", [file.url for file in files])
     return files

@@ -153,7 +153,7 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
                 snapshot = load_snapshot(address, self.pinned)
                 scan = snapshot.scan().select(self.columns)
             tasks = -(-context.tasks // len(addresses))
-            yield from plan_splits(scan, f"version {snapshot.version}", context.split_bytes, tasks)
+            yield from plan_splits(scan, f"version {snapshot.version}", context, tasks)
 
     def read_split(self, split: InputSplit, context: ReadContext) -> Iterable[pa.RecordBatch]:
         from jobrunner.formats.lakehouse.scan import read_split

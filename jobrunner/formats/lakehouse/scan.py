@@ -21,7 +21,7 @@ import pyarrow.parquet as pq
 
 from jobrunner.encoding.arrow import number_column, numbers_of, text_scalar
 from jobrunner.errors import BadInput, SpecError
-from jobrunner.formats.inputs import InputSplit
+from jobrunner.formats.inputs import InputSplit, ReadContext
 from jobrunner.formats.lakehouse.schemas import FIELD_ID, children, encode_schema, field_id, rebuild
 from jobrunner.formats.tabular.columnar import VARIANT, describe_undecoded
 from jobrunner.formats.tabular.parquet_calendar import ParquetCalendar
@@ -132,19 +132,21 @@ def pack_deletions(is_kept: npt.NDArray[np.bool_]) -> bytes:
 
 
 def plan_splits(
-    scan: Scan, name: str, split_bytes: int, tasks: int = 0, *, cuts_groups: bool = True
+    scan: Scan, name: str, context: ReadContext, tasks: int = 0, *, cuts_groups: bool = True
 ) -> Iterator[InputSplit]:
-    """Divide large files and combine small ones, into splits of `split_bytes` or else into about `tasks` splits.
+    """Divide large files and combine small ones, into splits of the context's size or else into about `tasks` splits.
 
     With `tasks` and `cuts_groups`, several splits may share a row group, which each of them must decode.
     A split is named after its first file and `name`, the snapshot. Raises SpecError.
     """
     scan.check_decodable()
     open_bytes = _OPEN_BYTES
+    total_bytes = sum(file.bytes for file in scan.files)
     if tasks:
-        total_bytes = sum(file.bytes for file in scan.files)
         split_bytes = max(1, -(-total_bytes // tasks))
         open_bytes = 0
+    else:
+        split_bytes = context.split_bytes_for(total_bytes)
 
     def split(files: list[ScanFile], shard: int = 0, shards: int = 1) -> InputSplit:
         own = _Split(
@@ -157,7 +159,7 @@ def plan_splits(
             more = f", {shard + 1} of {shards}"
         else:
             more = ""
-        return InputSplit(f"{files[0].url}{more} ({name})", data)
+        return InputSplit(f"{files[0].url}{more} ({name})", data, size=sum(file.bytes for file in files) // shards)
 
     group: list[ScanFile] = []
     filled = 0

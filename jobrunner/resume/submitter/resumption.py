@@ -1,6 +1,6 @@
 """The submitter's side of finished work: fingerprints for every run, and the search for reusable tasks with `resume`.
 
-    stores ─► the last lineage of this user and output ─► its slot count, cut points and splits ─► plan ─► match
+    stores ─► the last lineage of this user and output ─► its task counts, cut points and splits ─► plan ─► match
 
 A run always records its fingerprints, so that nobody has to plan for a resume.
 """
@@ -25,6 +25,7 @@ from jobrunner.functions.pickling import memo_classes
 from jobrunner.functions.user_function import combiner_of
 from jobrunner.graph.stages import JobGraph, Stage
 from jobrunner.ids import JobId, StageName
+from jobrunner.planner.counts import default_reducers
 from jobrunner.planner.plan import Fingerprint, JobPlan, ResumePlan, StagePlan
 from jobrunner.protocol.values import MAIN_OUTPUT, TaskKind
 from jobrunner.resume.records import JOURNAL, Run, digest, encode_records, run_of
@@ -198,9 +199,11 @@ class Resumption:
         if self._history is None:
             self._lineage = scope + self._run
             self._slots = 0
+            self._reducers = 0
         else:
             self._lineage = self._history.lineage
             self._slots = self._history.latest.slots
+            self._reducers = self._history.latest.reducers
         self._code: JobCodeFingerprints | None = None
 
     def planned_slots(self, slots: Callable[[], int]) -> Callable[[], int]:
@@ -216,6 +219,11 @@ class Resumption:
         """Fingerprint the job's functions, before the submitter runs any of them. Raises SpecError."""
         if self._settings.bytes_max or self._checkpoint or self._history:
             self._code = JobCodeFingerprints(job, snapshot, code)
+
+    def planned_reducers(self, input_bytes: int, *, slots: int, tasks_max: int) -> int:
+        """Return the default number of reducers. It stays that of the first run, which may have had no workers."""
+        self._reducers = default_reducers(input_bytes, slots=slots, tasks_max=tasks_max, earlier=self._reducers)
+        return self._reducers
 
     def earlier_cuts(self, job: JobGraph, reducers: int) -> list[bytes] | None:
         """Return the cut points of the last run, if its first stage had the same code and number of reducers."""
@@ -239,6 +247,7 @@ class Resumption:
                 checkpoint=self._checkpoint,
                 checkpoint_key=self._key,
                 slots=self._slots,
+                reducers=self._reducers,
             )
             plan = self._code.added_to(plan, resume, self._history)
         if self._history is not None and self._code is not None:

@@ -134,6 +134,11 @@ def test_another_slot_count_keeps_the_tasks(project: Project, options: dict[str,
     assert outcome.files == project.run(**options).files
 
 
+def test_run_that_was_planned_without_workers_is_reused_on_a_larger_cluster(project: Project) -> None:
+    fail_in_reduce(project, slots=0)
+    assert project.resume(slots=5).reused == ALL_MAPS
+
+
 @pytest.mark.parametrize(
     ("params", "reused"),
     [({"add": 1, "top": 2}, 4), ({"add": 2, "top": 1}, 0), ({"top": 1}, 0), ({"add": 1, "unset": 5}, 0)],
