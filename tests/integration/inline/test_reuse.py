@@ -136,7 +136,9 @@ def test_another_slot_count_keeps_the_tasks(project: Project, options: dict[str,
 
 def test_run_that_was_planned_without_workers_is_reused_on_a_larger_cluster(project: Project) -> None:
     fail_in_reduce(project, slots=0)
-    assert project.resume(slots=5).reused == ALL_MAPS
+    outcome = project.run(resume=True, slots=5)
+    assert outcome.reused == ALL_MAPS
+    assert outcome.files == project.run(slots=0).files
 
 
 @pytest.mark.parametrize(
