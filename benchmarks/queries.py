@@ -55,7 +55,7 @@ def questions(tasks: int) -> dict[str, msgspec.Struct]:
         "columns of 32,768 tasks": GetColumns(LARGE_JOB, MAPS, tasks // 2),
         "job history": GetHistory(LARGE_JOB),
         "cluster event log": GetClusterEvents(),
-        "where map outputs are, one page": GetMapOutputs(LARGE_JOB, MAPS, 0),
+        "where map outputs are, one part": GetMapOutputs(LARGE_JOB, MAPS, 0),
     }
 
 

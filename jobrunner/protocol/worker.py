@@ -209,24 +209,47 @@ class ReportLostOutput(Message, frozen=True):
 
 
 class GetMapOutputs(Message, frozen=True):
-    """Request the locations of a stage's outputs. Raises Unavailable while any are missing or predate `version`."""
+    """Request the locations of a stage's outputs (see map_outputs.py). Raises Unavailable if they predate `version`."""
 
     job: JobId
     stage: StageName
     version: int
-    offset: int = 0  # First partition of the page. All pages must have the same version.
+    known: int | None = None  # The version that the worker has, if any. It then needs only the changes.
+    offset: int = 0  # The bytes that it has received in earlier parts.
+
+
+class MapOutputsPart(Message, frozen=True):
+    """The bytes at `offset` of some encoded locations, which have `total` bytes and this checksum."""
+
+    data: bytes
+    offset: int
+    total: int
+    checksum: int
+    is_newest: bool  # No changes follow these locations.
+
+
+class Place(StrEnum):
+    """Where a map output can be read."""
+
+    WORKER = "worker"
+    CHECKPOINT = "checkpoint"  # Its worker is lost, but the job's checkpoint has a copy.
+    MISSING = "missing"  # Nowhere at present. If a task needs it, it is being recomputed.
 
 
 class BlockOwner(Value, frozen=True):
-    """A worker that stores outputs. `address` is "" if it is lost and its outputs are no longer needed."""
+    """A place that stores outputs. Only a worker has a session, a directory and an address."""
 
     session: SessionId
     directory: str
     address: str
+    place: Place = Place.WORKER
 
 
-class MapOutputs(Message, frozen=True):
-    """A stage's outputs by partition, as columns. `owner` holds indexes into `owners`."""
+class MapOutputs(Value, frozen=True):
+    """A stage's outputs by partition, as columns. `owner` holds indexes into `owners`, some of which may be unused.
+
+    The row of a missing output describes the attempt that was accepted last. Its token is 0 if there is none.
+    """
 
     version: int
     owners: list[BlockOwner]
@@ -235,7 +258,6 @@ class MapOutputs(Message, frozen=True):
     token: list[int]
     digest: list[int]
     bytes: list[int]
-    more: bool = False  # More rows follow in another page.
 
 
 class GetWinners(Message, frozen=True):
@@ -374,11 +396,11 @@ class Instruct(Message, frozen=True):
     )
     blobs: tuple[bytes, ...] = ()  # Small blobs that these attempts need, piggybacked to save a round trip.
     # Piggybacked responses to the first requests that these attempts would send.
-    responses: dict[Token, MapOutputs | Winners] = msgspec.field(default_factory=dict)
+    responses: dict[Token, MapOutputsPart | Winners] = msgspec.field(default_factory=dict)
 
 
 AgentMessage = (
     RegisterWorker | Registered | WorkerHeartbeat | WorkerHeartbeatAck | Report | Reported | OfferBlocks | Offered
-    | ReportLostOutput | GetMapOutputs | MapOutputs | GetWinners | Winners | Instruct | LeaveCluster
+    | ReportLostOutput | GetMapOutputs | MapOutputsPart | GetWinners | Winners | Instruct | LeaveCluster
     | ReserveCalls | CallsReserved
 )  # fmt: skip

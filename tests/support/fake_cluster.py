@@ -20,8 +20,10 @@ from jobrunner.master.state.commands import (
 )
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
+from jobrunner.master.views.map_outputs import MapOutputsCache
 from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import JobState, StageSpec, SubmitJob
+from jobrunner.protocol.map_outputs import MapOutputsReader
 from jobrunner.protocol.values import (
     Capacity,
     EndCause,
@@ -36,6 +38,7 @@ from jobrunner.protocol.worker import (
     Forget,
     HeldAttempt,
     MapDone,
+    MapOutputs,
     OutputDone,
     Reclaim,
     Start,
@@ -238,3 +241,12 @@ def state_with_tasks(tasks: int) -> MasterState:
     for partition in range(tasks):
         transitions.assign(state, job, job.stages[stage], Placement(submit.job, stage, partition, session.id))
     return state
+
+
+def map_outputs(state: MasterState, job: JobId, stage: StageName) -> MapOutputs:
+    """Return the locations of a stage's outputs, as a new worker would read them."""
+    cache = MapOutputsCache(bytes_max=65_536)
+    reader = MapOutputsReader(job, stage)
+    while reader.outputs is None:
+        reader.add(cache.part(state, reader.request(0)))
+    return reader.outputs

@@ -90,3 +90,4 @@ def _finish(state: MasterState, stage: Stage, done: int, owners: list[SessionId]
         stage.owner = (array("Q", owners) * (done // len(owners) + 1))[:done]
         stage.bytes = array("Q", [1_000]) * done
         stage.outputs = {id: len(range(place, done, len(owners))) for place, id in enumerate(owners)}
+        stage.index_outputs()

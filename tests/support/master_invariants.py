@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 
 from jobrunner.external_locks.table import ExternalLockState
-from jobrunner.ids import StageName
+from jobrunner.ids import SessionId, StageName
 from jobrunner.locks.table import SealedOutput
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
@@ -140,6 +140,8 @@ def _stage(job: JobRecord, stage: Stage) -> Iterator[str]:
     )
     if stage.outputs != owners:
         yield f"outputs by worker are {dict(owners)}, but counted as {stage.outputs}"
+    if {owner: len(stage.outputs_at(SessionId(owner))) for owner in owners} != owners:
+        yield f"outputs by worker are {dict(owners)}, but indexed as {stage.index.stored}"
     charged = sum(stage.ends.get(cause, 0) for cause in CHARGED)
     if sum(stage.faults.values()) > charged:
         yield f"{sum(stage.faults.values())} faults charged, actual {charged}"

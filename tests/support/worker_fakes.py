@@ -6,6 +6,8 @@ import os
 import socket
 import sys
 import time
+import zlib
+from array import array
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -21,6 +23,7 @@ from jobrunner.graph.stages import StageFunctions
 from jobrunner.ids import AttemptId, Epoch, Hash, JobId, SessionId, StageName, Token, job_id_from_number
 from jobrunner.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan, blob_hash, encode_plan
 from jobrunner.protocol.client import GetJob, JobState, StageSpec
+from jobrunner.protocol.map_outputs import EncodedRows, cut_part, little_endian, pack_column
 from jobrunner.protocol.messages import Ack, message_decoder
 from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import OutputFile, TaskKind
@@ -34,10 +37,11 @@ from jobrunner.protocol.worker import (
     Instruct,
     Instruction,
     MapDone,
-    MapOutputs,
+    MapOutputsPart,
     OfferBlocks,
     Offered,
     OutputDone,
+    Place,
     Registered,
     RegisterWorker,
     Report,
@@ -212,7 +216,7 @@ class FakeMaster:
 
     def _piggyback(self, message: Instruct) -> Instruct:
         """Piggyback everything that the worker would otherwise request."""
-        responses: dict[Token, MapOutputs | Winners] = {}
+        responses: dict[Token, MapOutputsPart | Winners] = {}
         for item in message.items:
             if isinstance(item, Start) and item.inputs:
                 responses[item.token] = self._map_outputs(
@@ -278,25 +282,29 @@ class FakeMaster:
         assert isinstance(message, GetWinners), message
         return self._winners(message)
 
-    def _map_outputs(self, asked: GetMapOutputs) -> MapOutputs:
+    def _map_outputs(self, asked: GetMapOutputs) -> MapOutputsPart:
         done = sorted(
             (item for item in self.ended if isinstance(item, MapDone) and item.attempt.job == asked.job),
             key=lambda item: item.attempt.partition,
         )
-        more = len(done) > asked.offset + self.page_rows
-        done = done[asked.offset : asked.offset + self.page_rows]
         hello = self.registered[-1]
         owner = self.lost_owner or BlockOwner(SessionId(self.session), hello.directory, hello.address)
-        return MapOutputs(
-            asked.version,
-            [owner],
-            [0] * len(done),
-            [item.attempt.attempt for item in done],
-            [item.token for item in done],
-            [item.digest for item in done],
-            [item.bytes for item in done],
-            more,
+        rows = EncodedRows(
+            version=asked.version,
+            count=len(done),
+            partition=None,
+            owners=[(owner.session, owner.directory, owner.address)],
+            fallback=Place.MISSING,
+            is_done=pack_column(array("B", [1] * len(done))),
+            owner=pack_column(array("Q", [owner.session] * len(done))),
+            attempt=pack_column(array("Q", [item.attempt.attempt for item in done])),
+            token=pack_column(array("Q", [item.token for item in done])),
+            size=pack_column(array("Q", [item.bytes for item in done])),
+            digest=little_endian(array("Q", [item.digest for item in done])),
         )
+        data = msgspec.msgpack.encode(rows)
+        bytes_max = len(data) * self.page_rows // max(1, len(done)) + 1
+        return cut_part(data, zlib.crc32(data), asked.offset, bytes_max=bytes_max, is_newest=True)
 
     def _winners(self, asked: GetWinners) -> Winners:
         sealed = [item for item in self.ended if isinstance(item, OutputDone) and item.attempt.job == asked.job]

@@ -16,7 +16,7 @@ A task may itself crash its worker, so each unannounced worker loss counts again
 After two losses a task runs in isolation, and at `losses_max` it fails the job.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 
 from jobrunner.ids import AttemptId, SessionId, Token
 from jobrunner.locks.sessions import WorkerSession
@@ -286,10 +286,10 @@ def _rerun(state: MasterState, job: JobRecord, stage: Stage, partitions: list[in
     """Reopen finished tasks whose output was lost."""
     for partition in partitions:
         stage.move(partition, TaskEvent.OUTPUT_LOST)
+        stage.note_change(partition)
         kept_max = job.submit.attempts_kept_max
         job.history.add_of_task(stage.spec.name, partition, state.at_ms, what, kept_max=kept_max)
     if partitions:
-        stage.version += len(partitions)
         job.version += len(partitions)
         for reader in job.readers(stage.spec.name):  # The leader decides which of these attempts to stop.
             state.assigned.mark_changed(running.session for running in reader.attempts())
@@ -306,12 +306,14 @@ def rerun_inputs(state: MasterState, job: JobRecord, stage: Stage, partitions: S
             _rerun_lost(state, job, job.stages[merges_name(stage.spec.name)], range(first, first + merges))
     for edge in stage.spec.edges:
         source = job.stages[edge.source]
-        _rerun_lost(state, job, source, partitions if edge.kind == EdgeKind.ONE_TO_ONE else range(len(source.state)))
+        if edge.kind == EdgeKind.ONE_TO_ONE:
+            _rerun_lost(state, job, source, set(partitions))
+        else:
+            _rerun_lost(state, job, source, range(source.spec.tasks))
 
 
-def _rerun_lost(state: MasterState, job: JobRecord, source: Stage, partitions: Sequence[int]) -> None:
+def _rerun_lost(state: MasterState, job: JobRecord, source: Stage, partitions: Container[int]) -> None:
     """Reopen the given tasks if their output was on a lost worker."""
-    gone = {owner for owner in source.outputs if owner not in state.sessions.live}
-    if gone:
-        lost = [p for p in partitions if source.owner[p] in gone and source.state_of(p) == TaskState.DONE]
-        _rerun(state, job, source, lost)
+    gone = source.outputs.keys() - state.sessions.live.keys()
+    lost = [partition for owner in gone for partition in source.outputs_at(owner) if partition in partitions]
+    _rerun(state, job, source, sorted(lost))

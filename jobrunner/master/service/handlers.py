@@ -39,6 +39,7 @@ from jobrunner.master.state.model import MasterState
 from jobrunner.master.views import jobs as views
 from jobrunner.master.views import tasks
 from jobrunner.master.views.jobs import ChangeLog
+from jobrunner.master.views.map_outputs import MapOutputsCache, small_table
 from jobrunner.master.views.wait_reasons import with_throttling, without_quorum
 from jobrunner.protocol.client import (
     AttemptList,
@@ -95,7 +96,7 @@ from jobrunner.protocol.worker import (
     GetWinners,
     Instruct,
     LeaveCluster,
-    MapOutputs,
+    MapOutputsPart,
     OfferBlocks,
     Offered,
     Registered,
@@ -153,6 +154,7 @@ class Requests:
         self._locks = LockRequests(master)
         self._changes = ChangeLog()
         self._page_bytes = master.settings.limits.frame_bytes_max // 2
+        self._map_outputs_cache = MapOutputsCache(self._page_bytes)
         self._handlers: dict[type, Callable[[Any], Awaitable[msgspec.Struct]]] = {
             RegisterWorker: self._register,
             WorkerHeartbeat: self._heartbeat,
@@ -264,11 +266,9 @@ class Requests:
         await self._master.propose(LoseOutput(message.reader, message.lost, message.kind))
         return Ack()
 
-    async def _map_outputs(self, message: GetMapOutputs) -> MapOutputs:
+    async def _map_outputs(self, message: GetMapOutputs) -> MapOutputsPart:
         await self._master.barrier()
-        return views.map_outputs(
-            self._master.state, message.job, message.stage, message.version, message.offset, bytes_max=self._page_bytes
-        )
+        return self._map_outputs_cache.part(self._master.state, message)
 
     async def _winners(self, message: GetWinners) -> Winners:
         if not message.stale:
@@ -442,6 +442,7 @@ class Requests:
 
     def changed(self) -> None:
         """Wake requests whose awaited job has changed."""
+        self._map_outputs_cache.keep_active(self._master.state)
         for waiter in list(self._waiters):
             if not waiter.future.done() and self._is_due(waiter):
                 waiter.future.set_result(None)
@@ -519,7 +520,7 @@ def piggyback_data(state: MasterState, instruct: Instruct, *, bytes_max: int) ->
     if len(instruct.items) > _ITEMS_MAX:
         return instruct
     blobs: list[bytes] = []
-    responses: dict[Token, MapOutputs | Winners] = {}
+    responses: dict[Token, MapOutputsPart | Winners] = {}
     seen = set()
     budget = bytes_max - sum(item.schema_bytes for item in instruct.items if isinstance(item, Start))
     for start in instruct.items:
@@ -546,16 +547,13 @@ def piggyback_data(state: MasterState, instruct: Instruct, *, bytes_max: int) ->
     return instruct
 
 
-def _first_response(state: MasterState, start: Start) -> MapOutputs | Winners | None:
+def _first_response(state: MasterState, start: Start) -> MapOutputsPart | Winners | None:
     """Return the response to the attempt's first request, if it is small."""
     job = start.attempt.job
     try:
         if len(start.inputs) == 1:  # An instruction carries at most one response for each attempt.
             (edge,) = start.inputs
-            outputs = views.map_outputs(state, job, edge.stage, edge.version, bytes_max=_RESPONSE_BYTES)
-            if outputs.more:
-                return None
-            return outputs
+            return small_table(state, GetMapOutputs(job, edge.stage, edge.version), bytes_max=_RESPONSE_BYTES)
         if start.kind is TaskKind.PUBLISH:
             winners = views.winners(state, job, bytes_max=_RESPONSE_BYTES)
             if winners.more or len(big_integers.encode(winners)) > 2 * _RESPONSE_BYTES:

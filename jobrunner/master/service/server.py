@@ -42,6 +42,7 @@ from jobrunner.master.service.integrations import LockHolders, send_notification
 from jobrunner.master.service.large_blobs import LargeBlobs
 from jobrunner.master.service.lock_handlers import begin
 from jobrunner.master.service.sanitizing import sanitized
+from jobrunner.master.service.turns import TurnQuota
 from jobrunner.master.state.commands import (
     LEVEL,
     AnyCommand,
@@ -121,6 +122,7 @@ _PROBES_S = (0.0, 0.02, 0.1, 0.5)
 _LEVEL_S = 1.0  # Time between checks of the other masters' log levels.
 _OVERDUE_MS = 1_000  # However frequent heartbeats are, a shorter delay is normal on a busy host.
 _FAILING_S = 10.0  # Interval between reports of failing ticks. A second consecutive report transfers leadership.
+_READS_PER_TURN = 32  # One read barrier can release a request from every worker.
 _INSTRUCTION_BYTES = 512  # Twice the size of a Start.
 
 
@@ -190,6 +192,7 @@ class MasterServer:
         self._tasks: set[asyncio.Task[None]] = set()
         self._workers: dict[str, Connection] = {}  # Connections for instructions, by the worker's directory.
         self._clones = CloneWatch()
+        self._readers = TurnQuota(_READS_PER_TURN)
         self._links = self._make_links()
         self._server = self._make_server()
         self._http = Session(config.cluster_token, certificates_of(config.settings.cluster))
@@ -542,6 +545,7 @@ class MasterServer:
     async def barrier(self) -> None:
         self.leading()
         await self._driver.read_barrier()
+        await self._readers.wait()
         self.leading()
 
     async def transfer(self, master_id: int) -> int:

@@ -391,6 +391,7 @@ def _restore_stage(saved: _Stage) -> Stage:
         fields = RUN_FIELDS if name == "runs" else 1
         if len(column) != len(saved.state) * fields:
             raise ValueError(f"column {name} of {saved.spec.name} has {len(column)} rows, not {len(saved.state)}")
+    stage.index_outputs()
     return stage
 
 

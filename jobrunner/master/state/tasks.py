@@ -218,6 +218,22 @@ _NO_RUN = array("I", [0]) * RUN_FIELDS
 _U32_MAX = (1 << 32) - 1
 
 
+class OutputIndex:
+    """Lookups on the outputs of a stage. Snapshots do not contain them, so they must never affect the state."""
+
+    __slots__ = ("changes", "stored")
+
+    def __init__(self) -> None:
+        # For each worker that stores outputs, the tasks whose output it has stored at some time.
+        self.stored: dict[SessionId, array[int]] = {}
+        self.changes = array("I")  # The task that each of the latest versions changed, oldest first.
+
+    def add(self, owner: SessionId, partition: int) -> None:
+        if owner not in self.stored:
+            self.stored[owner] = array("I")
+        self.stored[owner].append(partition)
+
+
 class Stage(msgspec.Struct):
     """The tasks of one stage.
 
@@ -250,7 +266,7 @@ class Stage(msgspec.Struct):
     done: int = 0
     digest_sum: int = 0  # Sum of the recorded digests, modulo 2^64.
     recorded: int = 0  # Tasks with a recorded digest. Their output may be lost.
-    version: int = 0  # Incremented whenever the set of outputs changes.
+    version: int = 0  # Incremented whenever a task's output or its place changes. See `note_change`.
     sizes: PartitionSizes | None = None  # Only in a map stage with reducers, once a map has reported sizes.
     # Only in a reduce stage: the merge tasks of each split partition, as PartitionSizes.splits returns them.
     splits: dict[int, tuple[int, int]] = msgspec.field(default_factory=dict)
@@ -260,6 +276,7 @@ class Stage(msgspec.Struct):
     # Histogram of finished attempts' run times: bucket N covers [2^(N-1), 2^N) ms.
     run_times: list[int] = msgspec.field(default_factory=list)
     run_ms: int = 0  # Sum of their run times.
+    index: OutputIndex = msgspec.field(default_factory=OutputIndex)
 
     @property
     def open_count(self) -> int:
@@ -420,7 +437,33 @@ class Stage(msgspec.Struct):
         self.owner[partition] = owner
         self.digest[partition] = digest
         self.bytes[partition] = bytes
+        self.index.add(owner, partition)
+        self.note_change(partition)
+
+    def index_outputs(self) -> None:
+        """Build the index of a stage that was restored from a snapshot."""
+        for partition, owner in enumerate(self.owner):
+            if owner in self.outputs:
+                self.index.add(SessionId(owner), partition)
+
+    def note_change(self, partition: int) -> None:
+        """Start a new version, in which this task's output or its place differs."""
         self.version += 1
+        self.index.changes.append(partition)
+        if len(self.index.changes) > 2 * self.changes_kept:
+            del self.index.changes[: -self.changes_kept]
+
+    @property
+    def changes_kept(self) -> int:
+        """The number of changes that are remembered. With more, the whole table is not much larger than they are."""
+        return self.spec.tasks // 2 + 1
+
+    def changed_between(self, known: int, version: int) -> list[int] | None:
+        """Return the tasks that changed after version `known` and up to `version`, or None if that is not known."""
+        first = self.version - len(self.index.changes)
+        if not first <= known <= version:
+            return None
+        return sorted(set(self.index.changes[known - first : version - first]))
 
     def _count_output(self, owner: SessionId, change: int) -> None:
         count = self.outputs.get(owner, 0) + change
@@ -428,6 +471,7 @@ class Stage(msgspec.Struct):
             self.outputs[owner] = count
         else:
             del self.outputs[owner]
+            del self.index.stored[owner]
 
     # --- attempt statistics, for display only -------------------------------------------------------------------------
 
@@ -464,17 +508,12 @@ class Stage(msgspec.Struct):
         self.recorded -= 1
         self.done_token[partition] = 0
         self.digest[partition] = 0
-        self.version += 1
+        self.note_change(partition)
 
-    def outputs_at(self, session: SessionId) -> Iterator[int]:
-        """Yield the tasks whose output is stored on this worker. The outputs must not change during iteration."""
-        left = self.outputs.get(session, 0)
-        partition = -1
-        while left:
-            partition = self.owner.index(session, partition + 1)
-            if self.state[partition] == TaskState.DONE:
-                left -= 1
-                yield partition
+    def outputs_at(self, session: SessionId) -> list[int]:
+        """Return the tasks whose output is stored on this worker, in order."""
+        stored = sorted(set(self.index.stored.get(session, ())))
+        return [at for at in stored if self.owner[at] == session and self.state[at] == TaskState.DONE]
 
     def digest_of(self, first: int, last: int) -> int | None:
         """Return the digest of the outputs of tasks `first` to `last - 1`, or None if one of them has no output."""

@@ -1,4 +1,4 @@
-"""Queries on the state: job status, listings, event history, map outputs, winners, workers and the change feed.
+"""Queries on the state: job status, listings, event history, winners, workers and the change feed.
 
 Large responses are paginated. `bytes_max` limits a page so that it fits in a frame, and `more` indicates that another
 page follows.
@@ -15,8 +15,8 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from jobrunner.encoding import big_integers
-from jobrunner.errors import Refused, Unavailable, UnknownTask
-from jobrunner.ids import JobId, SessionId, StageName, TaskId, Token
+from jobrunner.errors import Unavailable, UnknownTask
+from jobrunner.ids import JobId, SessionId, TaskId, Token
 from jobrunner.locks.sessions import WorkerSession
 from jobrunner.master.apply.access import excluded_workers
 from jobrunner.master.leader.reconciler import WorkerReconciler
@@ -30,7 +30,6 @@ from jobrunner.master.views.wait_reasons import external_lock_status, wait_reaso
 from jobrunner.protocol.advice import advise
 from jobrunner.protocol.client import (
     NO_TASK,
-    EdgeKind,
     GetClusterEvents,
     GetHistory,
     HistoryEvent,
@@ -62,7 +61,7 @@ from jobrunner.protocol.status import (
 )
 from jobrunner.protocol.tally import JobNotes
 from jobrunner.protocol.values import EndCause, ResourceRequest, WorkerLoad
-from jobrunner.protocol.worker import CHAINED_MAX, BlockOwner, MapOutputs, Winner, Winners
+from jobrunner.protocol.worker import CHAINED_MAX, Winner, Winners
 from jobrunner.system.clock import rfc3339
 
 # --- remaining time --------------------------------------------------------------------------------------------------
@@ -104,9 +103,6 @@ def _long_ms(stage: Stage) -> int:
 # --- pagination ------------------------------------------------------------------------------------------------------
 
 PAGE_BYTES = 524_288
-_ROW_BYTES = 33  # Maximum size of a MapOutputs row: 3 bytes each for attempt and owner, 9 for each other column.
-_OWNER_BYTES = 160
-_ROWS_MAX = 6_144  # Rows per response, so that the event loop is not blocked for long.
 _SCANNED_MAX = 5_000  # Jobs scanned per list request.
 _JOBS_MAX = 50  # Statuses per response. The leader builds them on its event loop.
 _EVENTS_MAX = 500  # Events of a job per response, unless the request sets a limit.
@@ -386,49 +382,7 @@ def _task_activity(state: MasterState, job: JobRecord, task: TaskId) -> str:
     return "waiting for a worker: none is live"
 
 
-# --- map outputs and winners, for workers ----------------------------------------------------------------------------
-
-
-def map_outputs(
-    state: MasterState, job_id: JobId, name: StageName, version: int, offset: int = 0, *, bytes_max: int = PAGE_BYTES
-) -> MapOutputs:
-    """Return a stage's outputs and their locations, starting at partition `offset`.
-
-    Raises Unavailable while an output is missing or this master has not reached `version`. Raises Refused if the
-    outputs are gone because no partition needs them any more.
-    """
-    job = state.job(job_id)
-    stage = job.stages.get(name)
-    if stage is None:
-        raise Refused(f"job {job_id} has no stage {name}", job=job_id)
-    if not stage.complete or stage.version < version:
-        raise Unavailable(f"map output of {job_id}/{name} is incomplete: {stage.done} of {stage.spec.tasks}")
-    # With few workers, rows share owners. In the worst case each row has its own.
-    most = (bytes_max - _OWNER_BYTES * len(state.sessions.live)) // _ROW_BYTES
-    size = min(_ROWS_MAX, max(1, most, bytes_max // (_ROW_BYTES + _OWNER_BYTES)))
-    rows = slice(offset, offset + size)
-    owners = {id: position for position, id in enumerate(dict.fromkeys(stage.owner[rows]))}
-    owner_column = list(map(owners.__getitem__, stage.owner[rows]))
-    sessions = [state.sessions.live.get(SessionId(id)) for id in owners]
-    if None in sessions and not any(kind == EdgeKind.ONE_TO_ONE for _, kind in job.edges_from(name)):
-        raise Refused(f"map output of {job_id}/{name} is gone: no partition needs it any more", job=job_id)
-    return MapOutputs(
-        version=stage.version,
-        owners=[_block_owner(session) for session in sessions],
-        owner=owner_column,
-        attempt=list(stage.done_attempt[rows]),
-        token=list(stage.done_token[rows]),
-        digest=list(stage.digest[rows]),
-        bytes=list(stage.bytes[rows]),
-        more=rows.stop < len(stage.owner),
-    )
-
-
-def _block_owner(session: WorkerSession | None) -> BlockOwner:
-    """Describe the owner of an output. None represents a lost worker whose outputs are no longer needed."""
-    if session:
-        return BlockOwner(session.id, session.directory, session.address)
-    return BlockOwner(SessionId(0), "", "")
+# --- winners, for workers ---------------------------------------------------------------------------------------------
 
 
 def winners(state: MasterState, job_id: JobId, offset: int = 0, *, bytes_max: int = PAGE_BYTES) -> Winners:

@@ -16,8 +16,9 @@ from typing import Any, TypeVar
 import msgspec
 
 from jobrunner.errors import Refused, Unavailable
-from jobrunner.ids import Hash, JobId, SessionId
+from jobrunner.ids import Hash, JobId, SessionId, StageName
 from jobrunner.planner.plan import JobPlan, blob_hash, decode_plan
+from jobrunner.protocol.map_outputs import MapOutputsReader
 from jobrunner.protocol.worker import (
     BlockOwner,
     GetMapOutputs,
@@ -25,6 +26,7 @@ from jobrunner.protocol.worker import (
     Instruct,
     MapDone,
     MapOutputs,
+    MapOutputsPart,
     Start,
     Winners,
 )
@@ -42,6 +44,13 @@ _FETCHES_MAX = 8  # Maximum concurrent fetches. Each uses its own connection.
 _DOWNLOADS_MAX = 4  # The same for large blobs, which must not delay the plans of other jobs.
 
 
+class _Table(msgspec.Struct, frozen=True):
+    """The locations of one stage's outputs."""
+
+    reader: MapOutputsReader
+    lock: asyncio.Lock  # Held during an update.
+
+
 class ArtifactCache:
     """A cache that holds plans and small outputs in memory, and everything else in files.
 
@@ -57,6 +66,7 @@ class ArtifactCache:
         self._files: dict[Key, str] = {}  # Blob paths.
         self._large: dict[JobId, set[Hash]] = {}  # The large blobs that each job has requested.
         self._outputs: dict[Key, Outputs] = {}
+        self._tables: dict[tuple[JobId, StageName], _Table] = {}
         self._may_fetch = asyncio.Semaphore(_FETCHES_MAX)
         self._may_download = asyncio.Semaphore(_DOWNLOADS_MAX)
         self._fetching: dict[Key, asyncio.Task[Any]] = {}
@@ -106,6 +116,12 @@ class ArtifactCache:
             found.append(await self._once(self._outputs, key, partial(self._fetch_outputs, key, request)))
         return tuple(found)
 
+    async def map_outputs(self, job: JobId, stage: StageName, version: int = 0) -> MapOutputs:
+        """Return the leader's current locations of a stage's outputs. Only what has changed is transferred."""
+        table = self._table_of(job, stage)
+        async with table.lock:
+            return await self._update(table.reader, version)
+
     def keep_piggyback(self, message: Instruct) -> None:
         """Cache the artifacts piggybacked on an instruction. After a disk error, they are fetched later."""
         with contextlib.suppress(OSError):
@@ -116,7 +132,8 @@ class ArtifactCache:
             for start in message.items:
                 if isinstance(start, Start) and start.token in message.responses:
                     for key in map(_key_of, requests_of(start)[:1]):
-                        self._outputs[key] = self._keep_outputs(key, message.responses[start.token])
+                        response = _piggybacked(start, message.responses[start.token])
+                        self._outputs[key] = self._keep_outputs(key, response)
 
     def keep_source(self, start: Start, done: MapDone, session: SessionId, address: str) -> None:
         """Cache the location of an attempt's locally produced input. After a disk error, it is fetched later."""
@@ -148,6 +165,7 @@ class ArtifactCache:
                 fetching.cancel()
         for key in [key for key in self._outputs if key[1] == job]:
             del self._outputs[key]
+        self._tables = {key: table for key, table in self._tables.items() if key[0] != job}
         return sorted(dropped - used)
 
     async def _fetch_blob(self, blob: Hash) -> str:
@@ -165,11 +183,36 @@ class ArtifactCache:
         return path
 
     async def _fetch_outputs(self, key: Key, request: GetMapOutputs | GetWinners) -> Outputs:
-        page = whole = await self._masters.call(request)
-        while isinstance(page, MapOutputs | Winners) and page.more:
-            page = await self._masters.call(msgspec.structs.replace(request, offset=_rows(whole)))
-            whole = _join(whole, page)
-        return self._keep_outputs(key, whole)
+        if isinstance(request, GetWinners):
+            return self._keep_outputs(key, await self._fetch_winners(request))
+        table = self._table_of(request.job, request.stage)
+        async with table.lock:
+            outputs = table.reader.outputs
+            if outputs is None or outputs.version < request.version:
+                outputs = await self._update(table.reader, request.version)
+        return self._keep_outputs(key, outputs)
+
+    def _table_of(self, job: JobId, stage: StageName) -> _Table:
+        if (job, stage) not in self._tables:
+            self._tables[job, stage] = _Table(MapOutputsReader(job, stage), asyncio.Lock())
+        return self._tables[job, stage]
+
+    async def _update(self, reader: MapOutputsReader, version: int) -> MapOutputs:
+        while True:
+            part = await self._masters.call(reader.request(version))
+            assert isinstance(part, MapOutputsPart), part
+            if reader.add(part):
+                assert reader.outputs is not None
+                return reader.outputs
+
+    async def _fetch_winners(self, request: GetWinners) -> Winners:
+        whole = await self._masters.call(request)
+        assert isinstance(whole, Winners), whole
+        while whole.more:
+            page = await self._masters.call(msgspec.structs.replace(request, offset=len(whole.winners)))
+            assert isinstance(page, Winners), page
+            whole = Winners(whole.winners + page.winners, whole.counters, page.more)
+        return whole
 
     def _keep_outputs(self, key: Key, outputs: msgspec.Struct) -> Outputs:
         kind, job, *rest = key
@@ -200,30 +243,10 @@ def _key_of(request: GetMapOutputs | GetWinners) -> Key:
     return ("outputs", request.job, request.stage, str(request.version))
 
 
-def _rows(response: msgspec.Struct) -> int:
-    if isinstance(response, MapOutputs):
-        return len(response.owner)
-    if not isinstance(response, Winners):
-        return 0
-    return len(response.winners)
-
-
-def _join(whole: msgspec.Struct, page: msgspec.Struct) -> msgspec.Struct:
-    """Append the next page to a response. Raises Unavailable, so that the agent retries, if the version changed."""
-    if isinstance(whole, Winners) and isinstance(page, Winners):
-        return Winners(whole.winners + page.winners, whole.counters, page.more)
-    assert isinstance(whole, MapOutputs) and isinstance(page, MapOutputs), page
-    if page.version != whole.version:
-        raise Unavailable("map outputs changed while they were being fetched")
-    numbers = {owner: number for number, owner in enumerate(whole.owners)}
-    of_page = [numbers.setdefault(owner, len(numbers)) for owner in page.owners]
-    return MapOutputs(
-        version=whole.version,
-        owners=list(numbers),
-        owner=whole.owner + [of_page[owner] for owner in page.owner],
-        attempt=whole.attempt + page.attempt,
-        token=whole.token + page.token,
-        digest=whole.digest + page.digest,
-        bytes=whole.bytes + page.bytes,
-        more=page.more,
-    )
+def _piggybacked(start: Start, response: MapOutputsPart | Winners) -> MapOutputs | Winners:
+    if isinstance(response, Winners):
+        return response
+    reader = MapOutputsReader(start.attempt.job, start.inputs[0].stage)
+    reader.add(response)
+    assert reader.outputs is not None, "only a whole table is piggybacked"
+    return reader.outputs

@@ -28,7 +28,7 @@ from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import AssignmentIndex, MasterState
 from jobrunner.master.state.resources import size_at
 from jobrunner.master.state.snapshot import decode_state
-from jobrunner.master.state.tasks import Stage
+from jobrunner.master.state.tasks import OutputIndex, Stage
 from jobrunner.protocol.client import EdgeKind, JobState
 from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import CHARGED, EndCause, TaskKind
@@ -78,6 +78,8 @@ def _plain(value: Any) -> Any:
     of = value.of if isinstance(value, _Parts) else value
     if isinstance(of, AssignmentIndex):
         return _pairs(of.by_session)  # The rest is derived, apart from changes that a leader has not processed.
+    if isinstance(of, OutputIndex):
+        return None  # `check_state` compares it with the columns.
     if isinstance(of, PackedWinners):
         return bytes(of.pack()), list(of.items())  # Allocated capacity is not part of the state.
     fields = vars(of) if hasattr(of, "__dict__") else {name: getattr(of, name) for name in type(of).__slots__}

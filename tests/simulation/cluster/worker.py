@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from jobrunner.errors import JobEnded, JobrunnerError, SessionEnded, UnknownJob
-from jobrunner.ids import AttemptId, Hash, JobId, SlotOwner, Token
+from jobrunner.ids import AttemptId, Hash, JobId, SlotOwner, StageName, Token
+from jobrunner.protocol.map_outputs import MapOutputsReader
 from jobrunner.protocol.messages import LeaderChanged
 from jobrunner.protocol.values import Capacity, EndCause, HostInfo, TaskKind
 from jobrunner.protocol.worker import (
@@ -26,7 +27,7 @@ from jobrunner.protocol.worker import (
     GetWinners,
     Instruct,
     LossKind,
-    MapOutputs,
+    MapOutputsPart,
     OfferBlocks,
     Offered,
     Registered,
@@ -35,7 +36,6 @@ from jobrunner.protocol.worker import (
     Reported,
     ReportLostOutput,
     Start,
-    Winners,
     WorkerHeartbeat,
     WorkerHeartbeatAck,
 )
@@ -121,6 +121,7 @@ class SimWorker(Actor):
         self.caller = Caller(self)
         self.slots: dict[int, Slot] = {}
         self._answers: dict[GetMapOutputs | GetWinners, msgspec.Struct] = {}
+        self._readers: dict[tuple[JobId, StageName], MapOutputsReader] = {}
         self._early: deque[Instruct] = deque(maxlen=64)
         self._lost: deque[tuple[AttemptId, list[AttemptId], LossKind]] = deque()
         self._todo: deque[todo.Action] = deque()
@@ -405,8 +406,14 @@ class SimWorker(Actor):
             return
 
         def answered(answer: msgspec.Struct) -> None:
-            assert isinstance(answer, MapOutputs | Winners)
-            self._answers[question] = answer
+            if isinstance(question, GetWinners):
+                self._answers[question] = answer
+            elif self._next_request(question) == request:  # Otherwise another attempt's update came first.
+                assert isinstance(answer, MapOutputsPart)
+                reader = self._readers[question.job, question.stage]
+                if reader.add(answer):
+                    assert reader.outputs is not None
+                    self._answers[question] = reader.outputs
             self._prepare(start)
 
         def refused(error: JobrunnerError) -> None:
@@ -415,7 +422,14 @@ class SimWorker(Actor):
             else:
                 self.later(RETRY_US, lambda: self._prepare(start))
 
-        self.caller.ask(question, answered, refused, for_us=500 * MS)
+        request = self._next_request(question)
+        self.caller.ask(request, answered, refused, for_us=500 * MS)
+
+    def _next_request(self, question: GetMapOutputs | GetWinners) -> GetMapOutputs | GetWinners:
+        if isinstance(question, GetWinners):
+            return question
+        key = (question.job, question.stage)
+        return self._readers.setdefault(key, MapOutputsReader(*key)).request(question.version)
 
     def _delete(self, start: Start) -> None:
         if start.kind in (TaskKind.MAP, TaskKind.MERGE):
@@ -432,6 +446,7 @@ class SimWorker(Actor):
             del self.blocks[token]
         for key in [key for key in self._answers if key.job == job]:
             del self._answers[key]
+        self._readers = {key: reader for key, reader in self._readers.items() if key[0] != job}
 
     # --- from its slots ----------------------------------------------------------------------------------------------
 

@@ -9,7 +9,7 @@ from jobrunner.errors import NotLeader, OutputBusy, Refused, SessionEnded, Unkno
 from jobrunner.ids import Epoch, Hash, RecordPosition, SessionId, job_id_from_number
 from jobrunner.master.state.commands import EndSession, Kill, LoseOutput, Offer, Submit
 from jobrunner.master.state.snapshot import decode_state, encode_state
-from jobrunner.master.views.jobs import job_list, job_status, jobs_found, map_outputs, winners
+from jobrunner.master.views.jobs import job_list, job_status, jobs_found, winners
 from jobrunner.master.views.tasks import attempt_list
 from jobrunner.protocol.client import GetAttempts, JobState, ListJobs, StageSpec, SubmitJob
 from jobrunner.protocol.run_report import RunOutcome, RunReport
@@ -26,7 +26,7 @@ from jobrunner.protocol.worker import (
     WorkerHeartbeat,
 )
 from jobrunner.worker.core.attempts import Attempts
-from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster, cluster, finish_maps, start_job
+from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster, cluster, finish_maps, map_outputs, start_job
 
 __all__ = ["cluster"]  # Fixtures.
 
@@ -162,14 +162,9 @@ def test_lost_map_output_is_not_recomputed_after_last_seal(cluster: FakeCluster)
 
 
 def test_responses_larger_than_frame_are_paginated(cluster: FakeCluster) -> None:
-    """The locations of 30,000 maps, or a list of a thousand jobs, do not fit in one frame."""
+    """The winners of 30,000 partitions, or a list of a thousand jobs, do not fit in one frame."""
     start_job(cluster, maps=3, reduces=3)
     finish_maps(cluster)
-    whole = map_outputs(cluster.state, JOB, MAP, 0)
-    pages = [map_outputs(cluster.state, JOB, MAP, 0, offset, bytes_max=386) for offset in (0, 2)]
-    assert [page.more for page in pages] == [True, False] and not whole.more
-    assert [token for page in pages for token in page.token] == whole.token
-    assert [digest for page in pages for digest in page.digest] == whole.digest
     cluster.finish_all("reduce")
     won = [winners(cluster.state, JOB, offset, bytes_max=1) for offset in range(3)]
     assert [page.more for page in won] == [True, True, False]
@@ -222,10 +217,10 @@ def test_late_request_for_lost_map_output_is_rejected(cluster: FakeCluster) -> N
     sessions = start_job(cluster, maps=4, reduces=2)
     finish_maps(cluster)
     cluster.finish_all("reduce")
-    assert map_outputs(cluster.state, JOB, MAP, 0).owner
+    assert map_outputs(cluster.state, JOB, MAP).owner
     cluster.propose(EndSession(sessions[0], "gone"))
     with pytest.raises(Refused):
-        map_outputs(cluster.state, JOB, MAP, 0)
+        map_outputs(cluster.state, JOB, MAP)
 
 
 def test_lost_instruction_is_resent_after_later_one_arrives(cluster: FakeCluster) -> None:
@@ -383,7 +378,7 @@ def test_restarted_worker_offers_its_blocks_and_avoids_reruns(cluster: FakeClust
     sessions = start_job(cluster, maps=2, reduces=1)
     finish_maps(cluster)
     table = cluster.state.jobs[JOB].stages[MAP]
-    mine = list(table.outputs_at(sessions[0]))
+    mine = table.outputs_at(sessions[0])
     again = cluster.register(0, process="p2")
     assert not table.complete
     blocks = [

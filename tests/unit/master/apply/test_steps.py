@@ -7,11 +7,10 @@ from jobrunner.errors import Refused
 from jobrunner.ids import AttemptId, SessionId, StageName
 from jobrunner.master.state.commands import LoseOutput
 from jobrunner.master.state.snapshot import decode_state, encode_state
-from jobrunner.master.views.jobs import map_outputs
 from jobrunner.protocol.client import StageSpec
 from jobrunner.protocol.values import Share, TaskKind
 from jobrunner.protocol.worker import LossKind, Verdict
-from tests.support.fake_cluster import JOB, FakeCluster
+from tests.support.fake_cluster import JOB, FakeCluster, map_outputs
 from tests.support.stage_graphs import one_to_one_from
 from tests.support.step_cluster import STAGES, Chain
 
@@ -147,11 +146,11 @@ def test_readers_see_lost_owners_only_for_unneeded_output() -> None:
     assert chain.report(session, chain.result(start)) == Verdict.WON
     done = start.attempt.partition
     chain.lose(chain.sessions.index(SessionId(table.owner[done])))
-    outputs = map_outputs(chain.state, JOB, StageName("1-reduce"), 0)
+    outputs = map_outputs(chain.state, JOB, StageName("1-reduce"))
     addresses = [outputs.owners[number].address for number in outputs.owner]
     assert not addresses[done] and addresses[1 - done]
     with pytest.raises(Refused, match="no partition needs it"):
-        map_outputs(chain.state, JOB, StageName("1-map"), 0)
+        map_outputs(chain.state, JOB, StageName("1-map"))
 
 
 def test_multi_step_job_continues_after_snapshot_restore(chain: Chain) -> None:

@@ -2,8 +2,9 @@
 
 from jobrunner.ids import Epoch, SessionId, Token
 from jobrunner.master.service.handlers import piggyback_data
-from jobrunner.master.views.jobs import map_outputs, winners
-from jobrunner.protocol.worker import Instruct
+from jobrunner.master.views.jobs import winners
+from jobrunner.master.views.map_outputs import MapOutputsCache
+from jobrunner.protocol.worker import GetMapOutputs, Instruct
 from tests.support.fake_cluster import JOB, MAP, FakeCluster, cluster, finish_maps  # noqa: F401 - a fixture
 
 ROOM = 65_536
@@ -35,9 +36,8 @@ def test_small_job_gets_all_data_piggybacked(cluster: FakeCluster) -> None:  # n
     finish_maps(cluster)
     reduces, first = instruction_for(cluster, "reduce")
     assert len(reduces.items) == 2
-    assert reduces.responses == {first: map_outputs(cluster.state, JOB, MAP, 1)}, (
-        "both reduces should share one response"
-    )
+    table = MapOutputsCache(ROOM).part(cluster.state, GetMapOutputs(JOB, MAP, 1))
+    assert reduces.responses == {first: table}, "both reduces should share one response"
     cluster.finish_all("reduce")
     for _ in range(3):  # Commit, assign the publication, and send it.
         cluster.tick()

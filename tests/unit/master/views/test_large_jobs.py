@@ -14,6 +14,7 @@ from jobrunner.errors import Refused, Unavailable
 from jobrunner.ids import Epoch, StageName, TaskId
 from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.service.handlers import Master, Requests
+from jobrunner.master.state.commands import EndSession
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import PartitionSizes
 from jobrunner.master.views import jobs
@@ -32,7 +33,7 @@ from jobrunner.protocol.client import (
 from jobrunner.protocol.cluster import DrainWorker, GetSlots
 from jobrunner.protocol.worker import GetMapOutputs, GetWinners
 from jobrunner.spec.settings import Settings
-from tests.support.large_jobs import LARGE_JOB, MAPS, REDUCES, columns_of, large_state
+from tests.support.large_jobs import LARGE_JOB, MAPS, REDUCES, apply, columns_of, large_state
 from tests.support.master_invariants import check_state
 
 TASKS = 40_000
@@ -94,7 +95,10 @@ class LeadingMaster:
 
 @pytest.fixture(scope="module")
 def state() -> MasterState:
-    state = large_state(TASKS, jobs=3)
+    return counted(large_state(TASKS, jobs=3))
+
+
+def counted(state: MasterState) -> MasterState:
     for stage in state.jobs[LARGE_JOB].all_stages():
         names = [name for name in stage.__struct_fields__ if isinstance(getattr(stage, name), array)]
         assert len(names) == len(columns_of(stage))
@@ -148,6 +152,16 @@ def test_cluster_status_does_not_scan_all_tasks(state: MasterState) -> None:
     assert sum(info.needed for info in infos) == TASKS
     for session in state.sessions.live.values():
         state.sessions.drain(session, on=False, reason="")
+
+
+def test_loss_of_a_worker_reads_only_its_own_outputs() -> None:
+    """Regression test: each loss scanned the owners of all tasks, which blocked every master for seconds."""
+    state = counted(large_state(TASKS, workers=400))
+    maps = state.jobs[LARGE_JOB].stages[MAPS]
+    Touches.count = 0
+    apply(state, EndSession(next(iter(state.sessions.live)), "gone"))
+    assert maps.open_count == TASKS // 400
+    assert Touches.count <= 20 * maps.open_count
 
 
 def all_attempts(state: MasterState, request: GetAttempts) -> list[AttemptInfo]:

@@ -1,0 +1,193 @@
+"""The locations of map outputs, as the leader serves them (see protocol/map_outputs.py).
+
+A request costs at most the bytes of its response. The whole table of a stage is encoded once, and stays in use until
+many of its rows have changed, because a worker that has read it then asks for the changes anyway.
+"""
+
+import zlib
+from array import array
+from collections.abc import Iterable
+
+import msgspec
+
+from jobrunner.errors import Refused, Unavailable
+from jobrunner.ids import JobId, SessionId, StageName
+from jobrunner.master.state.jobs import JobRecord
+from jobrunner.master.state.model import MasterState
+from jobrunner.master.state.tasks import Stage, TaskState
+from jobrunner.protocol.client import Keeping
+from jobrunner.protocol.map_outputs import EncodedRows, cut_part, little_endian, pack_column
+from jobrunner.protocol.worker import GetMapOutputs, MapOutputsPart, Place
+
+_ROW_BYTES = 200  # The size of a changed row that has an owner of its own.
+_CHANGES_KEPT = 16  # Encoded sets of changes per stage. After a loss, most workers ask for the same few.
+_STAGES_KEPT = 64
+_IS_DONE = bytes(value == TaskState.DONE for value in range(256))  # For bytes.translate.
+
+
+class _Encoded(msgspec.Struct, frozen=True):
+    version: int
+    data: bytes
+    checksum: int
+
+
+class _StageCache(msgspec.Struct):
+    stage: Stage  # A restored snapshot, or a job that is submitted again, has other Stage objects.
+    whole: _Encoded | None = None
+    changes: dict[int, _Encoded] = {}  # By the version that they start from.
+
+
+class MapOutputsCache:
+    """Responses to GetMapOutputs, from encodings that all workers share."""
+
+    def __init__(self, bytes_max: int) -> None:
+        """`bytes_max` limits the data of one response."""
+        self._bytes_max = bytes_max
+        self._changes_max = max(1, bytes_max // _ROW_BYTES)
+        self._stages: dict[tuple[JobId, StageName], _StageCache] = {}  # Least recently used first.
+
+    def part(self, state: MasterState, request: GetMapOutputs) -> MapOutputsPart:
+        """Return the changes since `request.known` if they are known, or else a part of the whole table.
+
+        Raises UnknownJob. Raises Unavailable if this master has not reached `request.version`, and Refused if outputs
+        are gone that no task needs any more.
+        """
+        job = state.job(request.job)
+        stage = _stage_of(state, job, request)
+        cache = self._cache_of(request, stage)
+        encoded = None
+        if request.known is not None:
+            encoded = self._changes(state, job, cache, request.known)
+        if encoded is None:
+            encoded = self._whole(state, job, cache)
+        is_newest = encoded.version == stage.version
+        return cut_part(encoded.data, encoded.checksum, request.offset, bytes_max=self._bytes_max, is_newest=is_newest)
+
+    def keep_active(self, state: MasterState) -> None:
+        """Drop the encodings of jobs that were cleaned up."""
+        for key in [key for key in self._stages if key[0] not in state.active]:
+            del self._stages[key]
+
+    def _cache_of(self, request: GetMapOutputs, stage: Stage) -> _StageCache:
+        key = (request.job, request.stage)
+        cache = self._stages.pop(key, None)
+        if cache is None or cache.stage is not stage:
+            cache = _StageCache(stage)
+        if len(self._stages) >= _STAGES_KEPT:
+            del self._stages[next(iter(self._stages))]
+        self._stages[key] = cache
+        return cache
+
+    def _whole(self, state: MasterState, job: JobRecord, cache: _StageCache) -> _Encoded:
+        stage = cache.stage
+        if cache.whole is None or self._is_outdated(cache.whole, stage):
+            cache.whole = _encode_whole(state, job, stage)
+        return cache.whole
+
+    def _is_outdated(self, whole: _Encoded, stage: Stage) -> bool:
+        changes = stage.version - whole.version
+        if len(whole.data) <= self._bytes_max:  # Encoding it again costs less than a second request from each worker.
+            return changes > 0
+        return changes > stage.changes_kept // 2
+
+    def _changes(self, state: MasterState, job: JobRecord, cache: _StageCache, known: int) -> _Encoded | None:
+        """Encode the next changes after version `known`. Return None if the stage does not remember them."""
+        stage = cache.stage
+        version = min(stage.version, known + self._changes_max)
+        encoded = cache.changes.get(known)
+        if encoded is not None and encoded.version == version:
+            return encoded
+        partitions = stage.changed_between(known, version)
+        if partitions is None:
+            return None
+        encoded = _encode_changes(state, job, stage, partitions, version)
+        if len(cache.changes) >= _CHANGES_KEPT:
+            del cache.changes[next(iter(cache.changes))]
+        cache.changes[known] = encoded
+        return encoded
+
+
+def small_table(state: MasterState, request: GetMapOutputs, *, bytes_max: int) -> MapOutputsPart | None:
+    """Return a stage's whole table if it is sure to fit in about `bytes_max`. Raises like MapOutputsCache.part."""
+    job = state.job(request.job)
+    stage = _stage_of(state, job, request)
+    if stage.spec.tasks * _ROW_BYTES > bytes_max:
+        return None
+    whole = _encode_whole(state, job, stage)
+    return cut_part(whole.data, whole.checksum, 0, bytes_max=len(whole.data), is_newest=True)
+
+
+def _stage_of(state: MasterState, job: JobRecord, request: GetMapOutputs) -> Stage:
+    name = f"{request.job}/{request.stage}"
+    stage = job.stages.get(request.stage)
+    if stage is None:
+        raise Refused(f"job {request.job} has no stage {request.stage}", job=request.job)
+    if not stage.complete:
+        raise Unavailable(f"map output of {name} is incomplete: {stage.done} of {stage.spec.tasks}")
+    if stage.version < request.version:
+        raise Unavailable(f"map output of {name} has version {stage.version}, not yet {request.version}")
+    if not job.output_needed(request.stage) and not stage.outputs.keys() <= state.sessions.live.keys():
+        raise Refused(f"map output of {name} is gone: no partition needs it any more", job=request.job)
+    return stage
+
+
+def _encode_whole(state: MasterState, job: JobRecord, stage: Stage) -> _Encoded:
+    count = stage.spec.tasks
+
+    def padded(column: "array[int]") -> "array[int]":
+        """Add rows for the tasks that were never assigned."""
+        return column + array(column.typecode, [0]) * (count - len(column))
+
+    rows = EncodedRows(
+        version=stage.version,
+        count=count,
+        partition=None,
+        owners=_live_owners(state, stage.outputs),
+        fallback=_fallback(job),
+        is_done=pack_column(padded(array("B", stage.state.translate(_IS_DONE)))),
+        owner=pack_column(padded(stage.owner)),
+        attempt=pack_column(padded(stage.done_attempt)),
+        token=pack_column(padded(stage.done_token)),
+        size=pack_column(padded(stage.bytes)),
+        digest=little_endian(padded(stage.digest)),
+    )
+    return _encode(rows)
+
+
+def _encode_changes(state: MasterState, job: JobRecord, stage: Stage, partitions: list[int], version: int) -> _Encoded:
+    def picked(column: "array[int]") -> "array[int]":
+        return array(column.typecode, [column[partition] for partition in partitions])
+
+    owner = picked(stage.owner)
+    is_done = array("B", [stage.state[partition] == TaskState.DONE for partition in partitions])
+    rows = EncodedRows(
+        version=version,
+        count=len(partitions),
+        partition=pack_column(array("I", partitions)),
+        owners=_live_owners(state, map(SessionId, dict.fromkeys(owner))),
+        fallback=_fallback(job),
+        is_done=pack_column(is_done),
+        owner=pack_column(owner),
+        attempt=pack_column(picked(stage.done_attempt)),
+        token=pack_column(picked(stage.done_token)),
+        size=pack_column(picked(stage.bytes)),
+        digest=little_endian(picked(stage.digest)),
+    )
+    return _encode(rows)
+
+
+def _encode(rows: EncodedRows) -> _Encoded:
+    data = msgspec.msgpack.encode(rows)
+    return _Encoded(rows.version, data, zlib.crc32(data))
+
+
+def _live_owners(state: MasterState, owners: Iterable[SessionId]) -> list[tuple[SessionId, str, str]]:
+    live = state.sessions.live
+    return [(id, live[id].directory, live[id].address) for id in owners if id in live]
+
+
+def _fallback(job: JobRecord) -> Place:
+    """Return the place of a finished task's output whose worker is lost."""
+    if job.submit.keeps is Keeping.CHECKPOINT:
+        return Place.CHECKPOINT
+    return Place.MISSING

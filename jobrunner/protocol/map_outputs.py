@@ -1,0 +1,177 @@
+"""The locations of a stage's map outputs: their encoding, and a worker's copy of them.
+
+Every worker needs every location, so the leader encodes the whole table once and sends the same bytes to all workers,
+in parts that fit in a frame. After that, a worker asks only for the rows that have changed since its version.
+
+A column is stored as byte planes: the lowest byte of each value, then the next byte of each, and so on. The high planes
+are nearly constant, so a row takes about 13 bytes, 8 of them for its digest.
+"""
+
+import sys
+import zlib
+from array import array
+from collections.abc import Iterable
+
+import msgspec
+
+from jobrunner.ids import JobId, SessionId, StageName
+from jobrunner.protocol.worker import BlockOwner, GetMapOutputs, MapOutputs, MapOutputsPart, Place
+
+MISSING = BlockOwner(SessionId(0), "", "", Place.MISSING)
+IN_CHECKPOINT = BlockOwner(SessionId(0), "", "", Place.CHECKPOINT)
+_VALUE_BYTES = 8
+
+
+class EncodedRows(msgspec.Struct, frozen=True, array_like=True):
+    """Rows of a stage's table of outputs. All `bytes` fields are columns from `pack_column`, except `digest`."""
+
+    version: int  # The version that a copy of the table has once it includes these rows.
+    count: int
+    partition: bytes | None  # None: the rows are the whole table.
+    owners: list[tuple[SessionId, str, str]]  # The live sessions in `owner`, with their directories and addresses.
+    fallback: Place  # The place of an output whose owner is not in `owners`.
+    is_done: bytes  # 0 if the task must run again. Its output is then missing, whoever its owner is.
+    owner: bytes
+    attempt: bytes
+    token: bytes
+    size: bytes
+    digest: bytes  # From `little_endian`, since hashes do not compress.
+
+
+def little_endian(column: "array[int]") -> bytes:
+    if sys.byteorder == "big":
+        column = column[:]
+        column.byteswap()
+    return column.tobytes()
+
+
+def pack_column(column: "array[int]") -> bytes:
+    """Encode unsigned integers as compressed byte planes, without the high planes that are all zero."""
+    data = little_endian(column)
+    planes = [data[position :: column.itemsize] for position in range(column.itemsize)]
+    zeros = bytes(len(column))
+    while planes and planes[-1] == zeros:
+        planes.pop()
+    if not planes:
+        return b""
+    compressor = zlib.compressobj(level=1, strategy=zlib.Z_RLE)  # A search for longer matches would find none.
+    return compressor.compress(b"".join(planes)) + compressor.flush()
+
+
+def _unpack_column(packed: bytes, count: int) -> list[int]:
+    data = bytearray(_VALUE_BYTES * count)
+    if packed:
+        planes = zlib.decompress(packed)
+        for position, start in enumerate(range(0, len(planes), count)):
+            data[position::_VALUE_BYTES] = planes[start : start + count]
+    return _values_of(data)
+
+
+def _values_of(data: bytes | bytearray) -> list[int]:
+    column = array("Q", data)
+    if sys.byteorder == "big":
+        column.byteswap()
+    return column.tolist()
+
+
+def cut_part(data: bytes, checksum: int, offset: int, *, bytes_max: int, is_newest: bool) -> MapOutputsPart:
+    """Return the part at `offset` of msgpack-encoded EncodedRows, whose CRC-32 is `checksum`."""
+    part = data[offset : offset + bytes_max]
+    return MapOutputsPart(data=part, offset=offset, total=len(data), checksum=checksum, is_newest=is_newest)
+
+
+class MapOutputsReader:
+    """A worker's copy of the locations of one stage's outputs. It performs no I/O.
+
+    To update it, send `request(version)` to the leader and pass the response to `add`, until that returns True. Only
+    one request may be outstanding.
+    """
+
+    def __init__(self, job: JobId, stage: StageName) -> None:
+        self.outputs: MapOutputs | None = None  # An update replaces this value, and never changes it.
+        self._job = job
+        self._stage = stage
+        self._table: MapOutputs | None = None  # Ahead of `outputs` during an update.
+        self._received = bytearray()
+        self._checksum = 0
+
+    def has(self, version: int) -> bool:
+        """Return whether `outputs` has this version or a later one."""
+        return self.outputs is not None and self.outputs.version >= version
+
+    def request(self, version: int) -> GetMapOutputs:
+        """Return the next request of an update to at least `version`."""
+        known = None
+        if self._table is not None:
+            known = self._table.version
+        return GetMapOutputs(self._job, self._stage, version, known=known, offset=len(self._received))
+
+    def add(self, part: MapOutputsPart) -> bool:
+        """Process a response. Return True if `outputs` is now as new as the leader's table."""
+        if part.offset == 0:
+            self._received.clear()
+            self._checksum = part.checksum
+        elif part.checksum != self._checksum or part.offset != len(self._received):
+            self._received.clear()  # The table was encoded again, possibly by a new leader.
+            return False
+        self._received += part.data
+        if len(self._received) < part.total:
+            return False
+        rows = msgspec.msgpack.decode(self._received, type=EncodedRows)
+        self._received = bytearray()
+        self._table = _updated(self._table, rows)
+        if part.is_newest:
+            self.outputs = self._table
+        return part.is_newest
+
+
+def _updated(table: MapOutputs | None, rows: EncodedRows) -> MapOutputs:
+    """Return a table that includes `rows`."""
+    owners: dict[BlockOwner, int] = {}
+    if table is not None and rows.partition is not None:
+        if not rows.count:
+            return table
+        owners = {owner: number for number, owner in enumerate(table.owners)}
+    owner = _owner_column(rows, owners)
+    attempt = _unpack_column(rows.attempt, rows.count)
+    token = _unpack_column(rows.token, rows.count)
+    size = _unpack_column(rows.size, rows.count)
+    digest = _values_of(rows.digest)
+    if rows.partition is not None:
+        assert table is not None, "the leader sends changes only to a worker that has the table"
+        partitions = _unpack_column(rows.partition, rows.count)
+        owner = _patched(table.owner, partitions, owner)
+        attempt = _patched(table.attempt, partitions, attempt)
+        token = _patched(table.token, partitions, token)
+        size = _patched(table.bytes, partitions, size)
+        digest = _patched(table.digest, partitions, digest)
+    return MapOutputs(
+        version=rows.version, owners=list(owners), owner=owner, attempt=attempt, token=token, digest=digest, bytes=size
+    )
+
+
+def _owner_column(rows: EncodedRows, owners: dict[BlockOwner, int]) -> list[int]:
+    """Return the position in `owners` of each row's owner, adding the owners that are new."""
+    number_of: dict[int, int] = {}
+    for id, directory, address in rows.owners:
+        number_of[id] = owners.setdefault(BlockOwner(id, directory, address), len(owners))
+    fallback = MISSING
+    if rows.fallback is Place.CHECKPOINT:
+        fallback = IN_CHECKPOINT
+    sessions = _unpack_column(rows.owner, rows.count)
+    column = []
+    for session, is_done in zip(sessions, _unpack_column(rows.is_done, rows.count), strict=True):
+        if not is_done:
+            column.append(owners.setdefault(MISSING, len(owners)))
+        elif session in number_of:
+            column.append(number_of[session])
+        else:
+            column.append(owners.setdefault(fallback, len(owners)))
+    return column
+
+
+def _patched(column: list[int], partitions: Iterable[int], values: Iterable[int]) -> list[int]:
+    patched = column.copy()
+    for partition, value in zip(partitions, values, strict=True):
+        patched[partition] = value
+    return patched

@@ -1,0 +1,154 @@
+"""The locations of map outputs: a worker's copy equals the masters' table, and the leader's work is shared."""
+
+import random
+from array import array
+
+import pytest
+from msgspec.structs import replace
+
+from jobrunner.ids import SessionId, Token
+from jobrunner.master.state.commands import EndSession
+from jobrunner.master.state.model import MasterState
+from jobrunner.master.state.snapshot import decode_state, encode_state
+from jobrunner.master.state.tasks import Stage, TaskEvent, TaskState
+from jobrunner.master.views import map_outputs
+from jobrunner.master.views.map_outputs import MapOutputsCache
+from jobrunner.protocol.client import Keeping
+from jobrunner.protocol.map_outputs import MapOutputsReader, pack_column
+from jobrunner.protocol.worker import Place
+from tests.support.large_jobs import LARGE_JOB, MAPS, apply, large_state
+
+TASKS = 4_000
+WORKERS = 40
+PART_BYTES = 8_192
+
+
+@pytest.fixture
+def state() -> MasterState:
+    state = large_state(TASKS, workers=WORKERS)
+    rng = random.Random(1)
+    maps_of(state).digest = array("Q", [rng.getrandbits(64) for _ in range(TASKS)])
+    maps_of(state).bytes = array("Q", [rng.randrange(30_000_000, 34_000_000) for _ in range(TASKS)])
+    return state
+
+
+@pytest.fixture
+def serves_incomplete(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(map_outputs, "_stage_of", lambda state, job, request: job.stages[request.stage])
+
+
+def maps_of(state: MasterState) -> Stage:
+    return state.jobs[LARGE_JOB].stages[MAPS]
+
+
+def update(reader: MapOutputsReader, cache: MapOutputsCache, state: MasterState) -> int:
+    """Bring a worker's copy up to date, and return the bytes that it received."""
+    received = 0
+    while True:
+        part = cache.part(state, reader.request(0))
+        assert len(part.data) <= PART_BYTES
+        received += len(part.data)
+        if reader.add(part):
+            return received
+
+
+def lose_worker(state: MasterState) -> list[int]:
+    """End a session, and return the tasks whose output it stored."""
+    session = next(iter(state.sessions.live))
+    lost = maps_of(state).outputs_at(session)
+    apply(state, EndSession(session, "gone"))
+    return lost
+
+
+def rerun(state: MasterState, partitions: list[int]) -> None:
+    maps = maps_of(state)
+    owners = list(state.sessions.live)
+    for partition in partitions:
+        maps.move(partition, TaskEvent.FINISHED)
+        owner = owners[partition % len(owners)]
+        maps.record_output(partition, attempt=1, token=Token(2**40 + partition), owner=owner, digest=7, bytes=0)
+
+
+def check_copy(reader: MapOutputsReader, state: MasterState) -> None:
+    maps = maps_of(state)
+    outputs = reader.outputs
+    assert outputs is not None and outputs.version == maps.version
+    assert (outputs.attempt, outputs.token) == (list(maps.done_attempt), list(maps.done_token))
+    assert (outputs.digest, outputs.bytes) == (list(maps.digest), list(maps.bytes))
+    for partition, number in enumerate(outputs.owner):
+        owner = outputs.owners[number]
+        if maps.state_of(partition) == TaskState.DONE:
+            session = state.sessions.live[SessionId(maps.owner[partition])]
+            assert (owner.place, owner.directory, owner.address) == (Place.WORKER, session.directory, session.address)
+        else:
+            assert (owner.place, owner.address) == (Place.MISSING, "")
+
+
+def test_table_is_compact_and_encoded_once(state: MasterState, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression test: each worker's pages were built for it alone, so the start of a reduce stage deposed leaders."""
+    packed = []
+
+    def counting(column: "array[int]") -> bytes:
+        packed.append(len(column))
+        return pack_column(column)
+
+    monkeypatch.setattr(map_outputs, "pack_column", counting)
+    cache = MapOutputsCache(PART_BYTES)
+    for _ in range(10):
+        reader = MapOutputsReader(LARGE_JOB, MAPS)
+        assert update(reader, cache, state) <= 14 * TASKS
+    check_copy(reader, state)
+    assert packed == [TASKS] * 5
+
+
+def test_only_changes_are_sent_after_a_loss(state: MasterState, serves_incomplete: None) -> None:
+    cache = MapOutputsCache(PART_BYTES)
+    reader = MapOutputsReader(LARGE_JOB, MAPS)
+    update(reader, cache, state)
+    before = reader.outputs
+    assert before is not None
+    tokens = list(before.token)
+    lost = lose_worker(state)
+    assert update(reader, cache, state) <= 30 * len(lost)
+    check_copy(reader, state)
+    rerun(state, lost)
+    assert update(reader, cache, state) <= 50 * len(lost)
+    check_copy(reader, state)
+    assert update(reader, cache, state) <= 50
+    assert before.token == tokens, "a running attempt may still use the old value"
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_copies_converge_despite_losses_and_failovers(state: MasterState, serves_incomplete: None, seed: int) -> None:
+    """The table changes between any two responses, and a new leader may not remember the changes."""
+    rng = random.Random(seed)
+    cache = MapOutputsCache(PART_BYTES)
+    readers = [MapOutputsReader(LARGE_JOB, MAPS) for _ in range(3)]
+    lost: list[int] = []
+    for _ in range(150):
+        choice = rng.random()
+        if choice < 0.1:
+            lost += lose_worker(state)
+        elif choice < 0.2:
+            rerun(state, lost[:150])
+            del lost[:150]
+        elif choice < 0.22:
+            state = decode_state(encode_state(state))
+        else:
+            reader = rng.choice(readers)
+            if reader.add(cache.part(state, reader.request(0))):
+                check_copy(reader, state)
+    for reader in readers:
+        update(reader, cache, state)
+        check_copy(reader, state)
+
+
+def test_finished_output_of_a_lost_worker_is_in_the_checkpoint(state: MasterState) -> None:
+    job = state.jobs[LARGE_JOB]
+    job.submit = replace(job.submit, keeps=Keeping.CHECKPOINT)
+    del state.sessions.live[SessionId(maps_of(state).owner[0])]
+    reader = MapOutputsReader(LARGE_JOB, MAPS)
+    update(reader, MapOutputsCache(PART_BYTES), state)
+    assert reader.outputs is not None
+    places = [reader.outputs.owners[number].place for number in reader.outputs.owner[:2]]
+    assert places == [Place.CHECKPOINT, Place.WORKER]
