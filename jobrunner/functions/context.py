@@ -1,12 +1,14 @@
 """The task context available to user code: `task()`, `counter()`, `param()` and `named_output()`.
 
 A process has at most one current task. Map and reduce attempts set it while user code runs, including under
-`jobrunner.testing.run_inline`. Without a current task, they raise OutsideTask.
+`jobrunner.testing.run_inline`. Without a current task, `task()` raises OutsideTask, while `counter()` and
+`param(default=...)` work, so that a test can call a function directly.
 """
 
 import copy
 import os
 import re
+import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -14,7 +16,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import InitVar, dataclass, field
 from numbers import Number
-from typing import TYPE_CHECKING, Any, NoReturn, Protocol
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar, overload
 
 import msgspec
 
@@ -22,12 +24,15 @@ from jobrunner.encoding.big_integers import MSGPACK_INTEGERS
 from jobrunner.errors import Fatal, JobrunnerError, SpecError
 from jobrunner.ids import AttemptId, JobId
 from jobrunner.spec.notes import AttemptNotes
-from jobrunner.spec.params import MISSING, TASK_COUNT, TASK_NUMBER, Params, TaskParams, asked
+from jobrunner.spec.params import MISSING, TASK_COUNT, TASK_NUMBER, Params, TaskParams, asked, read_outside
 from jobrunner.system.files import make_directories
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
+T = TypeVar("T")
+
+_IN_TASK = "JOBRUNNER_IN_TASK"  # An environment variable.
 PROGRESS_S = 0.2  # Minimum interval between progress messages to the agent.
 COUNTERS_MAX = 500  # All counters must fit in one message.
 NAME_CHARS_MAX = 200
@@ -45,7 +50,7 @@ def is_built_in(counter_name: str) -> bool:
 
 
 class OutsideTask(JobrunnerError):
-    """`task()`, `counter()` or `param()` was called outside a map or reduce function."""
+    """Something that needs a running task was called outside a map or reduce function."""
 
 
 class SplitInfo(msgspec.Struct, frozen=True):
@@ -122,6 +127,17 @@ class Counter(msgspec.Struct):
             f"counter {self.name!r}: found {amount!r:.100}, allowed: whole numbers; count in a smaller unit, such as "
             "round(seconds * 1000), or yield the amounts to Sum()"
         )
+
+
+class _UnboundCounter(Counter):
+    """A counter that was created outside a task, for example at the top level of a module."""
+
+    def add(self, amount: int = 1) -> None:
+        amount = self.whole(amount)
+        if _current is not None:
+            _current.counter(self.name).add(amount)
+        elif _is_child_of_task():
+            raise OutsideTask(f"counter {self.name!r}: a child process of a task cannot count; return the amount")
 
 
 class NamedOutput(msgspec.Struct, frozen=True):
@@ -315,9 +331,7 @@ def set_files(files: dict[str, str]) -> None:
 def task() -> Task:
     """Return the attempt running in this process. Raises OutsideTask if there is none."""
     if _current is None:
-        raise OutsideTask(
-            "no task is running in this process: call task(), counter() and param() inside a map or reduce"
-        )
+        raise OutsideTask("no task is running in this process: call task() inside a map or reduce function")
     return _current
 
 
@@ -346,8 +360,13 @@ def refute(message: str) -> None:
 
 
 def counter(name: str) -> Counter:
-    """Return the running attempt's counter `name`, which starts at 0."""
-    return task().counter(name)
+    """Return the running attempt's counter `name`, which starts at 0.
+
+    Outside a task, the counter adds to whichever task is running when `add` is called, and otherwise has no effect.
+    """
+    if _current is None:
+        return _UnboundCounter(name)
+    return _current.counter(name)
 
 
 def named_output(name: str) -> NamedOutput:
@@ -355,15 +374,36 @@ def named_output(name: str) -> NamedOutput:
     return NamedOutput(name)
 
 
-def param(name: str, default: Any = MISSING) -> Any:
+@overload
+def param(name: str) -> str: ...
+@overload
+def param(name: str, default: None) -> str | None: ...
+@overload
+def param(name: str, default: T) -> T: ...
+def param(name: str, default: object = MISSING) -> object:
     """Return the job parameter `name` as a string, or converted to the type of `default` if that is given.
 
     A list, tuple or set is parsed from comma-separated values (`us,uk`) or JSON, and a dict from JSON. True and False
     from Python stay bools, and None means that the parameter is not set.
 
+    Outside a task, it returns `default`, and a later run of this program that sets the parameter is refused.
+
     Raises SpecError if the parameter cannot be converted, or is not set and has no default.
     """
-    return task().parameters.read(name, default)
+    if _current is not None:
+        return _current.parameters.read(name, default)
+    if _is_child_of_task():
+        raise OutsideTask(f"param {name!r}: a child process of a task cannot read parameters; pass it the value")
+    if default is MISSING:
+        raise OutsideTask(f"param {name!r} has no value outside a map or reduce function; give it a default")
+    if name not in read_outside:
+        caller = sys._getframe(1)
+        read_outside[name] = f"{caller.f_code.co_filename}:{caller.f_lineno}"
+    return default
+
+
+def _is_child_of_task() -> bool:
+    return _IN_TASK in os.environ
 
 
 @contextmanager
@@ -371,8 +411,11 @@ def running(current: Task) -> Iterator[Task]:
     """Make `current` this process's task for the duration of the block."""
     global _current
     assert _current is None, "only one attempt may run in a process"
+    current.parameters.refuse_read_outside()  # A worker loads the job's functions outside a task.
     _current = current
+    os.putenv(_IN_TASK, "1")  # This bypasses os.environ, so only programs that the task starts see it.
     try:
         yield current
     finally:
+        os.unsetenv(_IN_TASK)
         _current = None

@@ -34,6 +34,20 @@ TASK_NUMBER = "#"
 TASK_COUNT = "##"
 _ASKED_MAX = 2_000
 
+# The parameters whose default this process has been given outside a task, each with the file and line of the call.
+read_outside: dict[str, str] = {}
+
+
+def refuse_read_outside(given: Iterable[str]) -> None:
+    """Raise SpecError if a run sets a parameter whose default the program may have kept."""
+    for name in given:
+        if name in read_outside:
+            raise SpecError(
+                f"param {name!r} is set, but {read_outside[name]} has already read its default outside a task; "
+                "call param() inside the map or reduce function, and call that function only through a run",
+                key=f"params.{name}",
+            )
+
 
 def _on_fork() -> None:
     asked.add(ALL)  # The child's reads are invisible.
@@ -77,6 +91,10 @@ class TaskParams:
             value = _collection(name, text, default)
             self._values[name] = default, value
         return value
+
+    def refuse_read_outside(self) -> None:
+        """Raise SpecError if this process has read the default of a parameter that is set."""
+        refuse_read_outside(self._given)
 
     def read_all(self) -> Params:
         """Return all parameters without conversion, and mark them as read."""

@@ -40,6 +40,7 @@ from jobrunner.protocol.secret_masking import program_command
 from jobrunner.protocol.values import MAIN_OUTPUT
 from jobrunner.shipping.loading.importing import refuse_during_import
 from jobrunner.shipping.packing.pickling import pack_job, snapshot_of
+from jobrunner.spec.params import refuse_read_outside
 from jobrunner.spec.settings import Settings
 from jobrunner.spec.wording import shown_value
 from jobrunner.storage.blobs import Spools
@@ -72,6 +73,7 @@ def make_request(job: FrontEnd, *, command: str | None = None, **given: Unpack[S
     if not isinstance(job, FrontEnd):
         raise SpecError(f"job: found {job!r}, allowed: a Job, as Job(map=...)")
     options = resolve_options(SubmitOptions, given)
+    refuse_read_outside(options["params"] or ())
     graph = _with_incremental(_with_given_input(job.graph, options), options)
     graph = msgspec.structs.replace(graph, max_error_rate=options["max_error_rate"])
     if "if_exists" in given and is_table(graph.output_format):

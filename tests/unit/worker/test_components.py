@@ -189,9 +189,8 @@ def test_descriptors_stay_with_their_frame() -> None:
 
 
 def test_context_raises_outside_task() -> None:
-    """A module that calls param() at import needs a clear error."""
-    for call in (task, lambda: counter("a"), lambda: param("a", 1)):
-        with pytest.raises(OutsideTask, match="inside a map or reduce"):
+    for call in (task, lambda: param("a")):
+        with pytest.raises(OutsideTask, match="a map or reduce function"):
             call()
 
 

@@ -1,0 +1,61 @@
+"""`counter()` and `param()` outside a task: direct calls work, and a run never uses a default in place of its value."""
+
+import subprocess
+import sys
+from collections.abc import Iterator
+
+import pytest
+
+from jobrunner import Job, SpecError, Sum, counter, param
+from jobrunner.spec.params import read_outside
+from jobrunner.testing import run_inline
+
+LINES = counter("lines")
+
+
+@pytest.fixture(autouse=True)
+def _forget_reads() -> Iterator[None]:
+    yield
+    read_outside.clear()
+
+
+def long_words(line):
+    LINES.add()
+    for word in line.split():
+        if len(word) >= param("length", default=5):
+            yield word, 1
+        else:
+            counter("short words").add()
+
+
+job = Job(map=long_words, reduce=Sum())
+
+
+def test_function_can_be_called_directly():
+    assert list(long_words("a river runs")) == [("river", 1)]
+
+
+def test_counter_created_at_import_counts_in_tasks():
+    list(long_words("not counted"))
+    counted = {}
+    run_inline(job, ["a river", "runs"], counters=counted)
+    assert counted == {"lines": 2, "short words": 2}
+
+
+def test_run_that_sets_a_parameter_read_outside_is_refused(tmp_path):
+    list(long_words("river"))
+    with pytest.raises(SpecError, match=r"'length'.*test_outside_tasks\.py:\d+"):
+        job.run(items=["a"], output=tmp_path / "out", params={"length": 1})
+    assert not list(tmp_path.iterdir())
+    assert run_inline(job, ["river"], params={"other": 1}) == [("river", 1)]
+
+
+@pytest.mark.parametrize("call", ["param('length', default=5)", "counter('lines').add()"])
+def test_child_process_of_a_task_is_refused(call):
+    def in_child(line):
+        command = [sys.executable, "-c", f"import jobrunner; jobrunner.{call}"]
+        child = subprocess.run(command, capture_output=True, check=False)
+        yield child.returncode, child.stderr.decode()
+
+    ((status, errors),) = run_inline(Job(map=in_child), ["a"], params={"length": 1})
+    assert status == 1 and "child process of a task" in errors
