@@ -21,8 +21,6 @@ import importlib
 TYPE_CHECKING = False  # The command imports this module twice (see system/hash_seed.py), and `typing` is slow.
 
 if TYPE_CHECKING:
-    from typing import Any
-
     from jobrunner.api.job import Input, Job, Step
     from jobrunner.client.async_client import AsyncClient
     from jobrunner.client.client import Client
@@ -146,13 +144,15 @@ _HOMES = {
 _HOME = {name: module for module, names in _HOMES.items() for name in names}
 
 
-def __getattr__(name: str) -> "Any":
-    if name not in _HOME:
-        raise AttributeError(f"module 'jobrunner' has no attribute {name!r}")
-    value = getattr(importlib.import_module(_HOME[name]), name)
-    globals()[name] = value  # Cache it, so that later lookups bypass __getattr__.
-    return value
+if not TYPE_CHECKING:  # A type checker would otherwise accept any attribute.
+
+    def __getattr__(name: str) -> object:
+        if name not in _HOME:
+            raise AttributeError(f"module 'jobrunner' has no attribute {name!r}")
+        value = getattr(importlib.import_module(_HOME[name]), name)
+        globals()[name] = value  # Cache it, so that later lookups bypass __getattr__.
+        return value
 
 
 def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})
+    return [*__all__, "__version__"]

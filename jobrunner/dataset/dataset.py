@@ -39,7 +39,7 @@ from jobrunner.dataset.records.grouping import (
     aggregating,
 )
 from jobrunner.dataset.records.joins import How, JoinSpec
-from jobrunner.dataset.spellings import DATASET_FIXES, GROUP_FIXES, no_attribute
+from jobrunner.dataset.spellings import DATASET_FIXES, GROUP_FIXES, explains_keywords, no_attribute
 from jobrunner.errors import SpecError
 from jobrunner.expressions.tree import Column, Expression, col, is_method_of_expression, lit
 from jobrunner.formats.lakehouse.formats import Delta, Iceberg
@@ -54,7 +54,7 @@ from jobrunner.functions.rate_limit import CallLimits
 from jobrunner.functions.reducers import BuiltinReducer, Collect, Count, Distinct, First, Mean, Quantile, Reducer, Sum
 from jobrunner.functions.user_function import short_name
 from jobrunner.graph.limits import check_call_limits
-from jobrunner.protocol.run_options import CollectOptions, WriteOptions, takes_options
+from jobrunner.protocol.run_options import CollectOptions, TaskOptions, WriteOptions, takes_options
 from jobrunner.shipping.loop_variables import note_variables
 from jobrunner.spec.error_policy import error_policy, refuse_policy
 from jobrunner.spec.plan_values import BadRecordPolicy
@@ -70,6 +70,13 @@ U = TypeVar("U")
 Row = dict[str, Any]
 KeyOf = str | Expression | Sequence[str | Expression] | Callable[[U], Any]
 Url = str | PathLike[str]
+
+
+class JobArguments(TaskOptions, total=False):
+    """The arguments of `Job` that `Dataset.to_job` takes."""
+
+    name: str
+    outputs: Mapping[str, OutputFormat | str]
 
 
 class Dataset(Generic[T]):
@@ -368,6 +375,7 @@ class Dataset(Generic[T]):
             raise SpecError('aggregate: found no reducer, allowed: at least one, such as total=Sum("cents")')
         return GroupedDataset[T](self._node, Key("aggregate")).aggregate(**reducers)
 
+    @explains_keywords
     def join(
         self,
         other: "Dataset[U]",
@@ -422,6 +430,7 @@ class Dataset(Generic[T]):
         )
         return Dataset(Joined(call, (self._node, other._node), spec, broadcast))
 
+    @explains_keywords
     def distinct(self, key: KeyOf[T] | None = None) -> "Dataset[T]":
         """Keep the first record for each key, or by default one of each set of equal records."""
         if key is None:
@@ -440,6 +449,7 @@ class Dataset(Generic[T]):
             )
         )
 
+    @explains_keywords
     def sort(self, key: KeyOf[T] | None = None, descending: bool | Sequence[bool] = False) -> "Dataset[T]":
         """Sort the records by a key, or by default by themselves. The sort is stable, and None is always last.
 
@@ -495,7 +505,7 @@ class Dataset(Generic[T]):
         """
         return self._runs.explain()
 
-    def to_job(self, output_format: OutputFormat | str = "text", **options: Any) -> Job:
+    def to_job(self, output_format: OutputFormat | str = "text", **options: Unpack[JobArguments]) -> Job:
         """Return the job that writes this dataset, for `jobrunner run`, `jobrunner submit` and `Client.submit`.
 
         `options` are arguments of `Job`, such as `name`, `files`, `requirements`, `memory` and `gpus`.

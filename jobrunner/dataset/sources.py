@@ -5,14 +5,16 @@
 it. A loaded file that has changed then fails the job, unless `on_changed` is "skip".
 """
 
-from collections.abc import Iterable, Sequence
-from typing import Any, TypeVar, cast
+from collections.abc import Iterable, Mapping, Sequence
+from os import PathLike
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
 from msgspec.structs import replace
 
 from jobrunner.api.job import Input
 from jobrunner.dataset.dataset import Dataset, Row
 from jobrunner.dataset.plan import Read, called
+from jobrunner.dataset.spellings import explains_keywords
 from jobrunner.errors import SpecError
 from jobrunner.formats.binary.whole_files import File, Files
 from jobrunner.formats.database.format import Database
@@ -25,8 +27,10 @@ from jobrunner.formats.textual.text import Text
 from jobrunner.formats.values.arrow_data import ARROW_URL, ArrowData
 from jobrunner.protocol.run_options import Urls, parse_urls
 from jobrunner.spec.plan_values import OnChanged
-from jobrunner.spec.wording import nearest
 from jobrunner.storage.urls import shown_url
+
+if TYPE_CHECKING:
+    import pyarrow as pa
 
 T = TypeVar("T")
 
@@ -40,42 +44,88 @@ def read(
     return _read("read", urls, input_format(format), incremental=incremental, on_changed=on_changed)
 
 
+@explains_keywords
 def read_text(
-    urls: Urls, *, incremental: bool = False, on_changed: OnChanged = "fail", **options: object
+    urls: Urls, *, encoding: str = "", incremental: bool = False, on_changed: OnChanged = "fail"
 ) -> Dataset[str]:
-    """Return the lines of text files, without their terminators. `options` are those of `Text`."""
-    return _read("read_text", urls, _format("read_text", Text, options), incremental=incremental, on_changed=on_changed)
+    """Return the lines of text files, without their terminators. For `encoding`, see `Text`."""
+    return _read("read_text", urls, Text(encoding=encoding), incremental=incremental, on_changed=on_changed)
 
 
+@explains_keywords
 def read_csv(
-    urls: Urls, *, incremental: bool = False, on_changed: OnChanged = "fail", **options: object
+    urls: Urls,
+    *,
+    columns: Sequence[str] = (),
+    delimiter: str = "",
+    names: Sequence[str] = (),
+    header: bool | None = None,
+    types: "Mapping[str, str | pa.DataType] | None" = None,
+    infer_types: bool = True,
+    null_values: Sequence[str] = (),
+    quote: str = '"',
+    escape: str = "",
+    multiline: bool = False,
+    ragged: Literal["fail", "fill"] = "fail",
+    encoding: str = "",
+    incremental: bool = False,
+    on_changed: OnChanged = "fail",
 ) -> Dataset[Row]:
     """Return the rows of CSV files as dicts. Numbers, booleans, dates and times are inferred from a sample.
 
-    `options` are those of `Csv`, such as `null_values=["NA"]`, `types={"zip": "string"}` or `infer_types=False`.
+        read_csv("orders/", null_values=["NA"], types={"zip": "string"})
+
+    `Csv` describes the options of the format. Raises SpecError if one is invalid.
     """
-    return _read("read_csv", urls, _format("read_csv", Csv, options), incremental=incremental, on_changed=on_changed)
+    if types is None:
+        types = {}
+    format = Csv(
+        columns=columns,
+        delimiter=delimiter,
+        names=names,
+        header=header,
+        types=cast(dict[str, object], types),
+        infer_types=infer_types,
+        null_values=null_values,
+        quote=quote,
+        escape=escape,
+        multiline=multiline,
+        ragged=ragged,
+        encoding=encoding,
+    )
+    return _read("read_csv", urls, format, incremental=incremental, on_changed=on_changed)
 
 
+@explains_keywords
 def read_json(
-    urls: Urls, *, incremental: bool = False, on_changed: OnChanged = "fail", **options: object
+    urls: Urls,
+    *,
+    schema: "pa.Schema | None" = None,
+    types: Mapping[str, Literal["int64", "float64"]] | None = None,
+    encoding: str = "",
+    incremental: bool = False,
+    on_changed: OnChanged = "fail",
 ) -> Dataset[Any]:
     """Return the value on each line of JSON Lines files, or the items of files that hold one JSON array.
 
-    `options` are those of `JsonLines`, such as `schema`.
+    `JsonLines` describes the options of the format. Raises SpecError if one is invalid.
     """
-    return _read(
-        "read_json", urls, _format("read_json", JsonLines, options), incremental=incremental, on_changed=on_changed
-    )
+    format = JsonLines(schema=schema, types=dict(types or {}), encoding=encoding)
+    return _read("read_json", urls, format, incremental=incremental, on_changed=on_changed)
 
 
+@explains_keywords
 def read_parquet(
-    urls: Urls, *, incremental: bool = False, on_changed: OnChanged = "fail", **options: object
+    urls: Urls,
+    *,
+    columns: Sequence[str] = (),
+    nanoseconds: Literal["fail", "drop"] = "fail",
+    incremental: bool = False,
+    on_changed: OnChanged = "fail",
 ) -> Dataset[Row]:
-    """Return the rows of Parquet files as dicts. `options` are those of `Parquet`, such as `columns`."""
-    return _read(
-        "read_parquet", urls, _format("read_parquet", Parquet, options), incremental=incremental, on_changed=on_changed
-    )
+    """Return the rows of Parquet files as dicts. Only `columns` are read, if given. See also `Parquet`."""
+    format = Parquet(columns=cast(tuple[str, ...], columns), nanoseconds=nanoseconds)
+    return _read("read_parquet", urls, format, incremental=incremental, on_changed=on_changed)
 
 
 def read_delta(url: Urls, *, version: int | None = None, columns: Sequence[str] = ()) -> Dataset[Row]:
@@ -89,7 +139,11 @@ def read_delta(url: Urls, *, version: int | None = None, columns: Sequence[str] 
 
 
 def read_iceberg(
-    name: str, *, catalog: object = None, snapshot: int | None = None, columns: Sequence[str] = ()
+    name: str,
+    *,
+    catalog: str | PathLike[str] | Mapping[str, str] | None = None,
+    snapshot: int | None = None,
+    columns: Sequence[str] = (),
 ) -> Dataset[Row]:
     """Return the rows of an Iceberg table such as "shop.sales". It needs the extra `iceberg`.
 
@@ -141,13 +195,6 @@ def from_arrow(data: object) -> Dataset[Row]:
     name. Raises SpecError.
     """
     return Dataset(Read(called("from_arrow"), (), Input(ARROW_URL, ArrowData.read_from(data))))
-
-
-def _format(method: str, kind: Any, options: dict[str, object]) -> InputFormat:
-    known = [name for name in kind.__struct_fields__ if not name.startswith("_")]
-    for name in options.keys() - set(known):
-        raise TypeError(f"{method}: unknown option {name!r}{nearest(name, known)}")
-    return input_format(kind(**options))
 
 
 def _read(

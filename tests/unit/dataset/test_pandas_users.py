@@ -55,7 +55,10 @@ def test_operation_agrees_with_pandas(theirs, ours):
         ("ds.filter(c('v').is_null)", "is_null() without its parentheses"),
         ("c('v').cast('float')", '"float64"'),
         ("jr.read_csv('a.csv', types={'v': 'float'})", '"float64"'),
-        ("jr.read_csv('a.csv', sep=';')", "allowed: columns, delimiter"),
+        ("jr.read_csv('a.csv', sep=';')", "use delimiter="),
+        ("jr.read_csv('a.csv', delimeter=';')", "did you mean delimiter?"),
+        ("ds.sort('v', ascending=False)", "use descending="),
+        ("ds.join(other, left_on='k', right_on='name')", "use on="),
     ],
 )
 def test_slip_names_the_fix(slip, advice):
