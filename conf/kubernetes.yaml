@@ -81,6 +81,8 @@ spec:
   template:
     metadata: { labels: { app: jobrunner-worker } }
     spec:
+      # On SIGTERM, a worker finishes its attempts and hands its map output over. Keep this above its grace period below.
+      terminationGracePeriodSeconds: 120
       securityContext: { runAsNonRoot: true, runAsUser: 1000, fsGroup: 1000, fsGroupChangePolicy: OnRootMismatch }
       containers:
         - name: worker
@@ -92,6 +94,7 @@ spec:
               exec jobrunner worker --config /data/cluster/cluster.toml --id "${HOSTNAME##*-}" --host "$POD_IP"
           env:
             - { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
+            - { name: JOBRUNNER_WORKER__GRACE_MS, value: "110000" }
           volumeMounts:
             - { name: data, mountPath: /data }
             - { name: secret, mountPath: /secret, readOnly: true }

@@ -360,8 +360,16 @@ class _Supervisor:
             fork_server = start_fork_server(one_job=True, may_fork=self._forks_tasks)
         ready = fork_server
         address = BindAddress(*directory.file.workers[number].bound)
-        serve = partial(serve_worker_of, handle_sigint=False, finished=self._finished)
-        return run_logged(lambda: serve(directory, number, directory.settings(), address, ready))
+
+        def serve() -> int:
+            settings = directory.settings()
+            worker = msgspec.structs.replace(settings.worker, grace_ms=0)  # It stops only with the whole cluster.
+            settings = msgspec.structs.replace(settings, worker=worker)
+            return serve_worker_of(
+                directory, number, settings, address, ready, handle_sigint=False, finished=self._finished
+            )
+
+        return run_logged(serve)
 
     def _supervise(self) -> None:
         """Restart dead processes until the command closes its socket or dies."""

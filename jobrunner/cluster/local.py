@@ -338,9 +338,10 @@ def cluster_down(directory: Path) -> list[str]:
 
 
 def stop_daemons(daemons: list[Daemon]) -> None:
-    """Stop daemons with SIGTERM, and with SIGKILL after a grace period."""
+    """Stop daemons without draining them, and with SIGKILL after a grace period."""
     for daemon in daemons:
-        _signal(daemon, signal.SIGTERM)
+        _signal(daemon, signal.SIGTERM)  # A daemon that is still starting may ignore SIGINT.
+        _signal(daemon, signal.SIGINT)
         _signal(daemon, signal.SIGCONT)
     deadline = time.monotonic() + _DOWN_S
     while any(_alive(daemon) for daemon in daemons):

@@ -18,6 +18,8 @@ from jobrunner.locks.limits import LockLimits
 from jobrunner.protocol.locks import AnyOutcome
 from jobrunner.protocol.values import Capacity, HostInfo
 
+STOPPING = "it is shutting down"  # The reason of a drain that the worker requested. It ends with the session.
+
 
 class WorkerSession(msgspec.Struct, frozen=True):
     """The registration of one worker process."""
@@ -40,7 +42,7 @@ class SessionTable:
         self.live: dict[SessionId, WorkerSession] = {}
         self.by_directory: dict[str, SessionId] = {}
         self.lost: dict[str, WorkerSession] = {}  # By directory, for `cluster status`.
-        # Drain reasons by directory, so that draining survives a worker restart.
+        # Drain reasons by directory, so that an operator's drain survives a worker restart.
         self.draining: dict[str, str] = {}
         self._number_counts: Counter[int] = Counter()  # Live sessions per worker id.
 
@@ -80,6 +82,7 @@ class SessionTable:
         replaced = self.live.pop(self.by_directory.get(session.directory, SessionId(-1)), None)
         if replaced is not None:
             self._number_counts[replaced.name] -= 1
+            self._end_own_drain(replaced)
         self._number_counts[session.name] += 1
         self.live[session.id] = session
         self.by_directory[session.directory] = session.id
@@ -93,7 +96,16 @@ class SessionTable:
             self._number_counts[session.name] -= 1
             self.by_directory.pop(session.directory, None)
             self.lost[session.directory] = session
+            self._end_own_drain(session)
         return session
+
+    def _end_own_drain(self, session: WorkerSession) -> None:
+        if self.is_stopping(session.directory):
+            del self.draining[session.directory]
+
+    def is_stopping(self, directory: str) -> bool:
+        """Return whether the worker of this directory drains because it is about to stop."""
+        return self.draining.get(directory) == STOPPING
 
     def is_draining(self, session: WorkerSession) -> bool:
         return session.directory in self.draining
@@ -103,10 +115,10 @@ class SessionTable:
         return len(self.draining) >= len(self.live) and all(map(self.is_draining, self.live.values()))
 
     def drain(self, session: WorkerSession, *, on: bool, reason: str) -> None:
-        if on:
-            self.draining.setdefault(session.directory, reason)
-        else:
+        if not on:
             self.draining.pop(session.directory, None)
+        elif self.is_stopping(session.directory) or not self.is_draining(session):
+            self.draining[session.directory] = reason
 
     def forget_lost(self, directory: str) -> None:
         if self.lost.pop(directory, None) is not None:

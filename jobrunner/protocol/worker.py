@@ -70,6 +70,15 @@ class WorkerHeartbeatAck(Message, frozen=True):
     heartbeat_ms: int = 0  # Interval until the next heartbeat. 0: unchanged.
 
 
+class DrainSession(Message, frozen=True):
+    """Drain a worker that is about to stop. The response is Draining, and the worker asks again until it is drained.
+
+    Unlike an operator's drain, this one ends with the session. Raises SessionEnded.
+    """
+
+    session: SessionId
+
+
 class LeaveCluster(Message, frozen=True):
     """Close the session on graceful shutdown. Interrupted attempts do not count against their tasks."""
 
@@ -402,5 +411,5 @@ class Instruct(Message, frozen=True):
 AgentMessage = (
     RegisterWorker | Registered | WorkerHeartbeat | WorkerHeartbeatAck | Report | Reported | OfferBlocks | Offered
     | ReportLostOutput | GetMapOutputs | MapOutputsPart | GetWinners | Winners | Instruct | LeaveCluster
-    | ReserveCalls | CallsReserved
+    | ReserveCalls | CallsReserved | DrainSession
 )  # fmt: skip

@@ -357,6 +357,9 @@ class WorkerSection(Section):
     logs_kept: Literal["failed", "all"] = Field(
         default="failed", description="the attempts whose logs are copied to worker.logs_url"
     )
+    grace_ms: int = Field(
+        default=25_000, ge=0, description="how long a worker may drain after SIGTERM before it stops; 0: no draining"
+    )
     stop_timeout_ms: int = Field(default=2_000, ge=10, description="how long a stopping agent waits for its slots")
 
 

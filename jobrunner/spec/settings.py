@@ -126,6 +126,7 @@ class WorkerSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     avoid_ms: int = 60_000
     logs_url: str = ""
     logs_kept: Literal["failed", "all"] = "failed"
+    grace_ms: int = 25_000
     stop_timeout_ms: int = 2_000
 
 
@@ -330,6 +331,7 @@ DESCRIPTIONS = {  # The comments in cluster.toml.
     "worker.avoid_ms": "how long a worker gets no new tasks after tasks failed or ran slowly there but not elsewhere; doubles on each consecutive occurrence; 0: disabled: an integer, at least 0 (ms)",
     "worker.logs_url": "URL to which workers archive the logs of finished attempts, such as s3://bucket/logs; empty: disabled: text",
     "worker.logs_kept": "the attempts whose logs are copied to worker.logs_url: one of failed, all",
+    "worker.grace_ms": "how long a worker may drain after SIGTERM before it stops; 0: no draining: an integer, at least 0 (ms)",
     "worker.stop_timeout_ms": "how long a stopping agent waits for its slots: an integer, at least 10 (ms)",
     "sharing.aging_ms": "a job that waits this long without a slot goes first; at most one job per interval: an integer, at least 100 (ms)",
     "sharing.preempt_ms": "time below the fair share before running attempts of others are preempted and rerun; 0: disabled: an integer, at least 0 (ms)",

@@ -64,4 +64,5 @@ def start_pod(home: Path, name: str, number: int, log: str, *, secret: Path, dat
     script = container["args"][0].replace("/secret", str(secret)).replace("/data", str(data))
     path = f"{program.parent}:{os.environ['PATH']}"
     env = {"HOSTNAME": f"{name}-{number}", "POD_IP": "127.0.0.1", "PATH": path}
+    env |= {one["name"]: one["value"] for one in container.get("env", []) if "value" in one}
     return daemon(home, log, [*container["command"], script], env)

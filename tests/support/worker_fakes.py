@@ -23,12 +23,14 @@ from jobrunner.graph.stages import StageFunctions
 from jobrunner.ids import AttemptId, Epoch, Hash, JobId, SessionId, StageName, Token, job_id_from_number
 from jobrunner.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan, blob_hash, encode_plan
 from jobrunner.protocol.client import GetJob, JobState, StageSpec
+from jobrunner.protocol.cluster import Draining
 from jobrunner.protocol.map_outputs import EncodedRows, cut_part, little_endian, pack_column
 from jobrunner.protocol.messages import Ack, message_decoder
 from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import OutputFile, TaskKind
 from jobrunner.protocol.worker import (
     BlockOwner,
+    DrainSession,
     EdgeInput,
     Ended,
     Failed,
@@ -36,6 +38,7 @@ from jobrunner.protocol.worker import (
     GetWinners,
     Instruct,
     Instruction,
+    LeaveCluster,
     MapDone,
     MapOutputsPart,
     OfferBlocks,
@@ -58,7 +61,7 @@ from jobrunner.rpc.connection import Connection
 from jobrunner.rpc.server import RpcServer
 from jobrunner.shipping.bundle import Bundle, JobFunctions, pack_code, pickle_code
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan, OutputPlan, ShufflePlan
-from jobrunner.spec.settings import AttemptSection, OutputSection, SessionSection, Settings
+from jobrunner.spec.settings import AttemptSection, OutputSection, SessionSection, Settings, WorkerSection
 from jobrunner.worker.daemon.agent import Agent
 from jobrunner.worker.directory import AgentConfig
 from jobrunner.worker.process.forkserver import ForkServerHandle
@@ -66,7 +69,11 @@ from tests.support.stage_graphs import shuffle_from
 
 CLUSTER, TOKEN = "c" * 32, "secret"
 DEADLINE_S = 60.0
-SETTINGS = Settings(session=SessionSection(heartbeat_ms=50), attempt=AttemptSection(slot_attempts_max=1000))
+SETTINGS = Settings(
+    session=SessionSection(heartbeat_ms=50),
+    attempt=AttemptSection(slot_attempts_max=1000),
+    worker=WorkerSection(grace_ms=3_600_000),
+)
 _jobs = itertools.count(1)
 
 
@@ -174,6 +181,8 @@ class FakeMaster:
         self.asked_jobs: list[JobId] = []
         self.cleaned_up = False  # Returned by GetJob.
         self.session_over = False
+        self.drain_requests = 0  # The response is never that the worker is drained.
+        self.has_left = False
         self.keep = True  # The response to offered blocks.
         self.mute = False  # Respond to everything with Unavailable.
         self.piggybacks = False
@@ -265,6 +274,12 @@ class FakeMaster:
         if isinstance(message, Report):
             self.ended += message.items
             return Reported([self.verdict(item) for item in message.items])
+        if isinstance(message, DrainSession):
+            self.drain_requests += 1
+            return Draining(draining=True, running=1, needed=0, drained=False)
+        if isinstance(message, LeaveCluster):
+            self.has_left = True
+            return Ack()
         if isinstance(message, OfferBlocks):
             self.offered.append(message)
             self.beats_at_offer = list(self.beats)

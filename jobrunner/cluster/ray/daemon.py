@@ -295,14 +295,13 @@ class DaemonActor:
         return msgspec.structs.replace(status, member=entry.member, address=entry.address)
 
     def stop(self) -> None:
-        """Stop the daemon with SIGTERM, then SIGKILL after a grace period, and do not restart it."""
+        """Stop the daemon, with SIGKILL after a grace period, and do not restart it."""
         self._stopping.set()
         self._wanted.set()
         process = self._process
         if process is None or process.poll() is not None:
             return
-        with contextlib.suppress(ProcessLookupError):
-            process.send_signal(signal.SIGTERM)
+        _stop_without_draining(process)
         try:
             process.wait(_STOP_S)
         except subprocess.TimeoutExpired:
@@ -388,7 +387,7 @@ class DaemonActor:
         def find() -> None:
             current = record_masters(self._spec, self._home)
             if self._spec.role == "worker" and current and not set(current) & set(known):
-                process.terminate()
+                _stop_without_draining(process)
 
         if self._finder is None or not self._finder.is_alive():
             self._finder = threading.Thread(target=find, name="find-masters", daemon=True)
@@ -504,3 +503,9 @@ class DaemonActor:
                 start_new_session=True,
                 preexec_fn=parent_death_hook(),  # noqa: PLW1509 - it takes no lock and imports nothing.
             )
+
+
+def _stop_without_draining(process: "subprocess.Popen[bytes]") -> None:
+    """Ask a daemon to stop at once. The autoscaler has already drained a worker that leaves a running cluster."""
+    process.send_signal(signal.SIGTERM)  # A daemon that is still starting may ignore SIGINT.
+    process.send_signal(signal.SIGINT)

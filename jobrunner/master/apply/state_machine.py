@@ -187,19 +187,22 @@ def _register(state: MasterState, command: RegisterSession) -> Result:
         slots=command.slots,
         capacity=command.capacity,
     )
+    was_stopping = state.sessions.is_stopping(command.directory)
     replaced = state.sessions.register(session)
     if replaced is not None:
-        lost_output.worker_lost(state, replaced, "its directory registered again")
+        lost_output.worker_lost(state, replaced, "its directory registered again", is_announced=was_stopping)
     state.assigned.begin_session(session.id, session.slots, session.capacity)
     state.event_log.add(state.at_ms, state.describe_worker(session.id), "joined")
     return session.id
 
 
 def _end_session(state: MasterState, command: EndSession) -> Result:
-    session = state.sessions.end(command.session)
+    session = state.sessions.live.get(command.session)
     if session is None:
         return False
-    lost_output.worker_lost(state, session, command.reason, is_announced=isinstance(command, LeaveSession))
+    is_announced = isinstance(command, LeaveSession) or state.sessions.is_stopping(session.directory)
+    state.sessions.end(session.id)
+    lost_output.worker_lost(state, session, command.reason, is_announced=is_announced)
     return True
 
 

@@ -14,6 +14,7 @@ import msgspec
 from jobrunner.encoding import big_integers
 from jobrunner.errors import JobEnded, JobrunnerError, NotLeader, Refused, SessionEnded, Unavailable
 from jobrunner.ids import Hash, JobId, SessionId, Token
+from jobrunner.locks.sessions import STOPPING
 from jobrunner.master.group.membership import GroupMembership
 from jobrunner.master.leader.controller import Controller, Proposal
 from jobrunner.master.leader.leases import heartbeat_ms_of
@@ -92,6 +93,7 @@ from jobrunner.protocol.status import (
 from jobrunner.protocol.values import DEFAULT_QUEUE, TaskKind
 from jobrunner.protocol.worker import (
     CallsReserved,
+    DrainSession,
     GetMapOutputs,
     GetWinners,
     Instruct,
@@ -158,6 +160,7 @@ class Requests:
         self._handlers: dict[type, Callable[[Any], Awaitable[msgspec.Struct]]] = {
             RegisterWorker: self._register,
             WorkerHeartbeat: self._heartbeat,
+            DrainSession: self._drain_session,
             LeaveCluster: self._leave,
             Report: self._report,
             OfferBlocks: self._offer,
@@ -231,6 +234,16 @@ class Requests:
         heartbeat_ms = heartbeat_ms_of(self._master.settings.session, len(self._master.state.sessions.live))
         return WorkerHeartbeatAck(controller.epoch, heartbeat_ms)
 
+    async def _drain_session(self, message: DrainSession) -> Draining:
+        self._master.leading()
+        await self._master.barrier()
+        await self._check_session(message.session)
+        sessions = self._master.state.sessions
+        if not sessions.is_draining(sessions.live[message.session]):
+            await self._master.propose(DrainWorkers([message.session], True, STOPPING))
+            self._master.wake()
+        return views.stopping(self._master.state, message.session)
+
     async def _leave(self, message: LeaveCluster) -> Ack:
         self._master.leading()
         await self._master.propose(LeaveSession(message.session, "it was shut down"))
@@ -295,7 +308,8 @@ class Requests:
         if not sessions:
             known = ", ".join(str(name) for name in sorted({one.name for one in state.sessions.live.values()})[:50])
             raise Refused(f"worker: found {message.worker}, allowed: {known or 'none is live'}")
-        if any(state.sessions.is_draining(session) != message.on for session in sessions):
+        is_change = any(state.sessions.is_draining(session) != message.on for session in sessions)
+        if is_change or any(state.sessions.is_stopping(session.directory) for session in sessions):
             await self._master.propose(DrainWorkers([one.id for one in sessions], message.on, message.reason))
             self._master.wake()
         return views.draining(state, [session.id for session in sessions])

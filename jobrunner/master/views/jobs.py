@@ -456,6 +456,17 @@ def draining(state: MasterState, sessions: list[SessionId]) -> Draining:
     return Draining(draining=is_draining, running=running, needed=needed, drained=is_drained)
 
 
+def stopping(state: MasterState, session: SessionId) -> Draining:
+    """Return the remaining work of a worker that is about to stop.
+
+    If all workers are draining and idle, none will read or copy its output, so it counts as drained.
+    """
+    left = draining(state, [session])
+    if state.sessions.all_drain() and not state.assigned.by_token:
+        return replace(left, drained=True)
+    return left
+
+
 def _attempts_in_slots(state: MasterState, session: WorkerSession) -> list[AssignedAttempt]:
     """Return the worker's attempts that occupy a slot, excluding queued and chained ones."""
     waiting = state.assigned.waiting.get(session.id, ())

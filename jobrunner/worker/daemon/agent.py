@@ -109,6 +109,7 @@ class Agent:
         self._decoder = message_decoder()
         self._early: deque[Instruct] = deque(maxlen=_EARLY_MAX)
         self._stopping: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        self._was_terminated = False
         self._tasks: set[asyncio.Task[None]] = set()
         self._scratch: dict[int, str] = {}  # Scratch directory of each slot that has run an attempt.
         self._preparing: dict[Token, asyncio.Task[None]] = {}
@@ -199,6 +200,34 @@ class Agent:
             logger.warning("%s: restarting with a new identity", error)
             write_new_identity(self._directory.path, self.config.cluster_id, error.fields.get("number"))
             self.stop(error.exit_status)
+
+    def terminate(self) -> None:
+        """Drain for up to worker.grace_ms, then stop. A second call stops at once."""
+        is_stopping = self._was_terminated or self._stopping.done()
+        if is_stopping or not self._settings.worker.grace_ms or not self._may_be_needed():
+            self.stop()
+            return
+        self._was_terminated = True
+        self._spawn(self._drain_and_stop())
+
+    def _may_be_needed(self) -> bool:
+        """Return whether this worker has attempts or files of a job. If not, it stops without asking the masters."""
+        if not self._core.session:
+            return False
+        try:
+            return bool(self._core.jobs() or jobs_left(self._directory))
+        except OSError:  # The directory is gone, and the output with it.
+            return False
+
+    async def _drain_and_stop(self) -> None:
+        grace_s = self._settings.worker.grace_ms / 1000
+        logger.info("draining for up to %g s; a second signal stops this worker at once", grace_s)
+        try:
+            async with asyncio.timeout(grace_s):
+                await self._session.drain()
+        except TimeoutError:
+            logger.warning("not drained within worker.grace_ms: other workers will redo what is left")
+        self.stop()
 
     def stop(self, status: int = 0) -> None:
         """Make `run` return this exit status, unless it is already stopping."""
@@ -658,8 +687,9 @@ class Agent:
 
 
 def run_worker_process(config: AgentConfig, fork_server: ForkServerHandle, load_web: WebLoader[WorkerParts]) -> int:
-    """Run the agent until SIGTERM, or SIGINT unless ignored, and return the exit status. The fork server exits too.
+    """Run the agent until a signal stops it, and return the exit status. The fork server exits too.
 
+    SIGTERM drains the worker first. A second SIGTERM, or SIGINT unless ignored, stops it at once.
     `fork_server` comes from `start_fork_server`, called in this process or in the process that forked it.
     """
     gc.freeze()
@@ -674,7 +704,7 @@ def run_worker_process(config: AgentConfig, fork_server: ForkServerHandle, load_
 async def _run(config: AgentConfig, fork_server: ForkServerHandle, load_web: WebLoader[WorkerParts]) -> int:
     agent = Agent(config, fork_server, load_web)
     loop = asyncio.get_running_loop()
-    loop.add_signal_handler(signal.SIGTERM, agent.stop)
+    loop.add_signal_handler(signal.SIGTERM, agent.terminate)
     if config.ignore_interrupt:
         signal.signal(signal.SIGINT, signal.SIG_IGN)
     else:

@@ -22,11 +22,13 @@ from jobrunner.failpoints import failpoint
 from jobrunner.ids import AttemptId, JobId
 from jobrunner.planner.plan import JobPlan
 from jobrunner.protocol.client import GetJob
+from jobrunner.protocol.cluster import Draining
 from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import EndCause, WorkerLoad
 from jobrunner.protocol.worker import (
     BlockOffer,
+    DrainSession,
     Ended,
     Failed,
     LeaveCluster,
@@ -52,6 +54,7 @@ logger = logging.getLogger(__name__)
 
 _RETRY_S = 0.2
 _CLEAN_UP_POLL_S = 1.0
+_DRAIN_POLL_S = 0.05  # Doubles up to the heartbeat interval.
 _REPORT_COUNT_MAX = 2_000
 _OFFER_COUNT_MAX = 2_000
 _CHAR_BYTES_MAX = 4
@@ -112,6 +115,8 @@ class MasterSession:
         # A report must fit in a frame and a log entry. A larger one would be rejected and retried forever.
         self._bytes_max = min(settings.limits.frame_bytes_max, settings.raft.bulk_bytes_max) // 2
         self._leave_s = settings.probe_timeout_s / 3  # Two round trips, since the connection is open.
+        self._ttl_s = settings.session.ttl_ms / 1000
+        self._is_drained = False
         self._heartbeat_s = settings.session.heartbeat_ms / 1000
         self._heartbeat_due = asyncio.Event()
         self._report_due = asyncio.Event()
@@ -255,9 +260,30 @@ class MasterSession:
             response = await self._call(report, Reported)
             self._owner.perform(self._core.verdicts(reports, response.verdicts))
 
+    async def drain(self) -> None:
+        """Have the leader drain this worker, and wait until no job needs it. The caller limits the time.
+
+        Give up if the session ends, or if no leader responds for session.ttl_ms.
+        """
+        request = DrainSession(self._core.session)
+        pause_s = _DRAIN_POLL_S
+        while True:
+            try:
+                left = await self._masters.call(request, deadline_s=self._ttl_s)
+            except JobrunnerError as error:
+                logger.warning("cannot drain: %s", error)
+                return
+            assert isinstance(left, Draining), left
+            if left.drained:
+                logger.info("drained")
+                self._is_drained = True
+                return
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, self._heartbeat_s)
+
     async def leave(self) -> None:
         """Notify the leader of a graceful shutdown, so that the lost attempts do not count as task failures."""
-        if self._core.session and self._core.has_unfinished:
+        if self._core.session and (self._core.has_unfinished or self._is_drained):
             with contextlib.suppress(JobrunnerError):  # The masters may be shutting down too.
                 await self._masters.call(LeaveCluster(self._core.session), deadline_s=self._leave_s)
 

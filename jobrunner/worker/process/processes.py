@@ -1,6 +1,7 @@
 """Helpers for forking, killing and reaping child processes.
 
 Each child leads a process group and is killed together with it. When a child dies, its group is killed again.
+Children survive SIGTERM, which a supervisor may send to all processes of a worker that should only drain.
 """
 
 import contextlib
@@ -9,15 +10,18 @@ import gc
 import os
 import signal
 import sys
+import threading
 import traceback
 from collections.abc import Callable, Iterable
+from functools import cache
+from types import FrameType
 
 import msgspec
 
 from jobrunner.system import portable
 
 _HEAP_KEPT_BYTES = 160 << 20  # Roughly the footprint of a map with the default buffer size.
-_RESET = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGCHLD, signal.SIGALRM, signal.SIGUSR1, signal.SIGUSR2)
+_RESET = (signal.SIGINT, signal.SIGHUP, signal.SIGCHLD, signal.SIGALRM, signal.SIGUSR1, signal.SIGUSR2)
 
 
 class Exit(msgspec.Struct, frozen=True):
@@ -70,6 +74,7 @@ def begin_child(keep: Iterable[int]) -> None:
     with contextlib.suppress(OSError):  # The parent already did this, or this process is a session leader.
         os.setpgid(0, 0)
     signal.set_wakeup_fd(-1)
+    _survive_sigterm()
     for number in _RESET:
         signal.signal(number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
@@ -78,6 +83,39 @@ def begin_child(keep: Iterable[int]) -> None:
     with contextlib.suppress(OSError, ValueError, RuntimeError):
         faulthandler.disable()  # If already enabled, enable() would not reinstall its handlers.
         faulthandler.enable(file=2, all_threads=False)
+
+
+def _survive_sigterm() -> None:
+    """Ignore SIGTERM in this process, but not in those that user code starts, which it must be able to terminate.
+
+    SIG_IGN would be inherited. A handler is reset by exec, and by the hooks below in a fork.
+    """
+    signal.signal(signal.SIGTERM, _ignore)
+    signal.siginterrupt(signal.SIGTERM, False)
+    _register_fork_hooks()
+
+
+def _ignore(number: int, frame: FrameType | None) -> None:
+    pass
+
+
+@cache
+def _register_fork_hooks() -> None:
+    """Restore SIGTERM in forks. It is blocked until then, or a fork that is terminated at once would miss it."""
+    forking = threading.local()
+
+    def block() -> None:
+        forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+
+    def unblock() -> None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, forking.mask)
+
+    def restore() -> None:
+        if signal.getsignal(signal.SIGTERM) is _ignore:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        unblock()
+
+    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=restore)
 
 
 def close_all_but(keep: Iterable[int]) -> None:

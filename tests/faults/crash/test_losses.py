@@ -11,13 +11,14 @@ from jobrunner import Client
 from jobrunner.protocol.client import JobState
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.bad_jobs import Gate, held
-from tests.support.crash_cluster import check_no_temporary_files, check_output, cluster_for, make_text
+from tests.support.crash_cluster import SETTINGS, check_no_temporary_files, check_output, cluster_for, make_text
 from tests.support.crash_faults import process_state
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with cluster_for(tmp_path_factory.mktemp("losses"), masters=1, workers=1, slots=2) as running:
+    settings = SETTINGS | {"worker.grace_ms": 300}  # The held map outlasts it.
+    with cluster_for(tmp_path_factory.mktemp("losses"), settings, masters=1, workers=1, slots=2) as running:
         yield running
 
 

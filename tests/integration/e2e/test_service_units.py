@@ -1,6 +1,7 @@
 """The commands in conf/kubernetes.yaml, run verbatim in separate directories. tests/faults/hosts runs the units."""
 
 import os
+import re
 import signal
 import ssl
 import subprocess
@@ -14,6 +15,7 @@ import yaml
 from jobrunner.client.client import Client
 from jobrunner.cluster.certificates import make_certificates
 from jobrunner.cluster.directory import free_ports
+from jobrunner.spec.settings import Settings
 from jobrunner.testing.local import wait_until
 from tests.support.crash_cluster import make_text, read_counts
 from tests.support.service_units import CONF, ROOT, machines, start_pod
@@ -79,3 +81,13 @@ def test_kubernetes_manifest_commands_run_cluster(tmp_path: Path) -> None:
             daemons.append(start_pod(tmp_path, name, number, data.name, secret=secret, data=data))
         wait_until(lambda: all(probe(path, address) for path in probes()), what="a successful probe")
         check_runs(tmp_path, files, daemons)
+
+
+def test_supervisors_wait_longer_than_a_worker_drains() -> None:
+    stop_ms = Settings().worker.stop_timeout_ms
+    (timeout_s,) = re.findall(r"^TimeoutStopSec=(\d+)$", (CONF / "jobrunner-worker.service").read_text(), re.MULTILINE)
+    assert Settings().worker.grace_ms + stop_ms < int(timeout_s) * 1000
+    *_, workers = yaml.safe_load_all((CONF / "kubernetes.yaml").read_text())
+    pod = workers["spec"]["template"]["spec"]
+    variables = {one["name"]: one.get("value") for one in pod["containers"][0]["env"]}
+    assert int(variables["JOBRUNNER_WORKER__GRACE_MS"]) + stop_ms < pod["terminationGracePeriodSeconds"] * 1000

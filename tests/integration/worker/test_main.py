@@ -112,14 +112,67 @@ def test_agent_death_kills_all_worker_processes(worker: Worker) -> None:
     worker.run(test)
 
 
-def test_sigterm_leaves_no_processes_and_exits_with_0(worker: Worker) -> None:
-    """systemd and Kubernetes send SIGTERM and check the exit status."""
+@pytest.mark.parametrize("second", [signal.SIGTERM, signal.SIGINT])
+def test_second_signal_ends_the_drain_and_leaves_no_processes(worker: Worker, second: signal.Signals) -> None:
+    """systemd and Kubernetes check the exit status."""
 
     async def test(master: FakeMaster) -> None:
         pids = await start_endless(master, worker.root)
         os.kill(worker.pid, signal.SIGTERM)
+        await until(lambda: master.drain_requests > 1, "the drain")
+        assert all(alive(pid) for pid in pids)
+        os.kill(worker.pid, second)
         assert await worker.end() == 0
+        await until(lambda: master.has_left, "the worker's farewell")
         await until(lambda: not any(alive(pid) for pid in (*pids, worker.fork_server)), "all processes to exit")
+
+    worker.run(test)
+
+
+def test_idle_worker_stops_without_asking(worker: Worker) -> None:
+    async def test(master: FakeMaster) -> None:
+        os.kill(worker.pid, signal.SIGTERM)
+        assert await worker.end() == 0
+        assert master.drain_requests == 0
+
+    worker.run(test)
+
+
+def test_worker_without_a_leader_does_not_wait_for_its_grace_period(worker: Worker) -> None:
+    async def test(master: FakeMaster) -> None:
+        await start_endless(master, worker.root)
+        master.mute = True
+        os.kill(worker.pid, signal.SIGTERM)
+        assert await worker.end() == 0
+
+    worker.run(test)
+
+
+def terminates_children(line: str) -> Any:
+    """Check that a program and forks die of a SIGTERM that they get right after their start."""
+    import multiprocessing
+    import subprocess
+    import time
+
+    program = subprocess.Popen(["sleep", "600"])
+    program.terminate()
+    assert program.wait() == -signal.SIGTERM
+    for _ in range(5):
+        fork = multiprocessing.get_context("fork").Process(target=time.sleep, args=(600,))
+        fork.start()
+        fork.terminate()
+        fork.join()
+        assert fork.exitcode == -signal.SIGTERM
+    yield line, 1
+
+
+def test_task_can_terminate_its_own_processes(worker: Worker) -> None:
+    """A slot survives SIGTERM. If its children did too, leaving a multiprocessing pool would hang."""
+
+    async def test(master: FakeMaster) -> None:
+        job = master.add(FakeJob(worker.root, StageFunctions(terminates_children, Sum()), ["a\n"]))
+        report = await master.do(job, TaskKind.MAP)
+        assert isinstance(report, MapDone), report
 
     worker.run(test)
 

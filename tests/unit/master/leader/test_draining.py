@@ -3,10 +3,11 @@
 import msgspec
 
 from jobrunner.ids import SessionId, Token
+from jobrunner.locks.sessions import STOPPING
 from jobrunner.master.group.corruption_check import PART_ROWS, START, encode_part
 from jobrunner.master.state.commands import DrainWorkers, EndSession, ForgetWorkers
 from jobrunner.master.state.snapshot import decode_state, encode_state
-from jobrunner.master.views.jobs import draining, waiting_for, worker_infos
+from jobrunner.master.views.jobs import draining, stopping, waiting_for, worker_infos
 from jobrunner.protocol.client import JobState, Keeping
 from jobrunner.protocol.cluster import Draining
 from jobrunner.protocol.worker import EarlierAttempt
@@ -81,6 +82,42 @@ def test_drain_persists_across_worker_restart() -> None:
     cluster.run()
     assert cluster.job == JobState.COMMITTED
     assert not cluster.state.attempts[again]
+
+
+def test_own_drain_ends_with_the_session_and_blames_no_task() -> None:
+    """A worker that was restarted with SIGTERM must get tasks again, even if it was killed before it could leave."""
+    cluster = FakeCluster()
+    first, second = start_job(cluster, maps=8)
+    cluster.propose(DrainWorkers([first, second], True, STOPPING))
+    cluster.register(0, process="q")
+    cluster.propose(EndSession(second, "its lease expired"))
+    assert not cluster.state.sessions.draining
+    assert not cluster.state.jobs[JOB].losses
+
+
+def test_operator_drain_outlasts_own_drain() -> None:
+    cluster = FakeCluster()
+    first, second = start_job(cluster, maps=8)
+    drain(cluster, first)
+    cluster.propose(DrainWorkers([first, second], True, STOPPING))
+    drain(cluster, second)
+    cluster.register(0, process="q")
+    cluster.register(1, process="r")
+    assert [info.reason for info in worker_infos(cluster.state, set())] == ["new kernel", "new kernel"]
+
+
+def test_last_workers_stop_once_no_attempt_can_read_their_output() -> None:
+    cluster = FakeCluster()
+    first, second = start_job(cluster, maps=4, reduces=2)
+    cluster.propose(DrainWorkers([first, second], True, STOPPING))
+    for session, start in cluster.running("map"):
+        if session == first:
+            cluster.finish(session, start)
+    assert stopping(cluster.state, first) == Draining(True, 0, 2, drained=False)
+    cluster.finish_all("map")
+    assert stopping(cluster.state, first) == Draining(True, 0, 2, drained=True)
+    cluster.register(2)
+    assert not stopping(cluster.state, first).drained
 
 
 def test_drain_is_snapshotted_hashed_and_dropped_with_worker() -> None:
