@@ -24,23 +24,24 @@ from tests.support.crash_cluster import Text, check_no_temporary_files, make_tex
 COMMAND_S = 170.0
 _START_S = 120.0
 MIB = 1 << 20
-NODE = {"num_cpus": 3, "object_store_memory": 80 * MIB, "resources": {"ssd": 2}, "labels": {"zone": "a"}}
+NODE = {"object_store_memory": 80 * MIB, "resources": {"ssd": 2}, "labels": {"zone": "a"}}
 HEAD = {"num_cpus": 0, "include_dashboard": False, "include_log_monitor": False, "object_store_memory": 80 * MIB}
 
 
 class Nodes:
     """A Ray cluster with a head that runs no actors, and nodes that tests can kill."""
 
-    def __init__(self, count: int) -> None:
+    def __init__(self, count: int, *, cpus: int = 3) -> None:
         from ray.cluster_utils import Cluster
 
         self.ray = Cluster(initialize_head=True, head_node_args=HEAD, shutdown_at_exit=False)
-        self.nodes = [self.ray.add_node(wait=False, **NODE) for _ in range(count)]
+        self._options = {**NODE, "num_cpus": cpus}
+        self.nodes = [self.ray.add_node(wait=False, **self._options) for _ in range(count)]
         self.ray.wait_for_nodes(timeout=_START_S)
         self.address = str(self.ray.address)
 
     def add(self) -> None:
-        self.nodes.append(self.ray.add_node(wait=False, **NODE))
+        self.nodes.append(self.ray.add_node(wait=False, **self._options))
         self.ray._wait_for_node(self.nodes[-1], _START_S)  # `wait` would time out after 30 s.
 
     def remove(self, node_id: str) -> None:
