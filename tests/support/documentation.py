@@ -33,6 +33,7 @@ NOT_RUN = {  # Command prefixes and reasons. tests/unit/test_documentation.py ch
     "sudo ": "changes this machine",
     "docker ": "needs a Docker engine",
     "kubectl ": "needs Kubernetes",
+    "sbatch ": "needs Slurm; tests/integration/slurm runs the script",
 }
 SIGPIPE = 141  # The exit status of `sort` when `head` closes the pipe.
 MARK = "=== the command has ended with status"

@@ -10,6 +10,7 @@ from jobrunner.cli.options import JsonOpt, StaleOpt, takes_cluster
 from jobrunner.errors import SpecError, Unavailable
 
 if TYPE_CHECKING:
+    from jobrunner.client.client import Client
     from jobrunner.protocol.cluster import Draining
 
 workers = typer.Typer(
@@ -18,6 +19,8 @@ workers = typer.Typer(
     rich_markup_mode=None,
 )
 WorkerArg = Annotated[int, typer.Argument(metavar="N", help="Worker id, from `workers list`.")]
+OptionalWorkerArg = Annotated[int | None, typer.Argument(metavar="N", help="Worker id, from `workers list`.")]
+AllOpt = Annotated[bool, typer.Option("--all", help="All workers that are not lost, instead of N.")]
 _POLL_S = 0.2
 
 
@@ -44,7 +47,8 @@ def list_workers(where: ClusterOptions, stale: StaleOpt = False, as_json: JsonOp
 @takes_cluster
 def drain(
     where: ClusterOptions,
-    worker: WorkerArg,
+    worker: OptionalWorkerArg = None,
+    all_workers: AllOpt = False,
     wait: Annotated[
         float | None,
         typer.Option("--wait", metavar="S", help="Wait up to S seconds for the drain; exit 3 on timeout."),
@@ -65,22 +69,26 @@ def drain(
         raise SpecError(f"--wait: found {wait:g}, allowed: seconds, at least 0")
     with open_client(where) as client:
         deadline = time.monotonic() + (wait or 0.0)
-        while True:
-            left = client.drain_worker(worker, reason=reason)
-            if left.drained or wait is None:
-                break
-            if time.monotonic() > deadline:
-                raise Unavailable(f"worker {worker} is not drained after {wait:g} s: {_remaining_work(left)}")
-            time.sleep(_POLL_S)
-    if left.drained:
-        print(f"worker {worker} is drained and can be stopped")
-    else:
-        print(f"worker {worker}: {_remaining_work(left)}")
+        numbers = _chosen(client, worker, all_workers=all_workers)
+        for number in numbers[1:]:  # Or they would take new tasks while this waits for the first.
+            client.drain_worker(number, reason=reason)
+        for number in numbers:
+            while True:
+                left = client.drain_worker(number, reason=reason)
+                if left.drained or wait is None:
+                    break
+                if time.monotonic() > deadline:
+                    raise Unavailable(f"worker {number} is not drained after {wait:g} s: {_remaining_work(left)}")
+                time.sleep(_POLL_S)
+            if left.drained:
+                print(f"worker {number} is drained and can be stopped")
+            else:
+                print(f"worker {number}: {_remaining_work(left)}")
 
 
 @workers.command("resume")
 @takes_cluster
-def resume(where: ClusterOptions, worker: WorkerArg) -> None:
+def resume(where: ClusterOptions, worker: OptionalWorkerArg = None, all_workers: AllOpt = False) -> None:
     """Resume assigning tasks to a drained worker.
 
     \b
@@ -88,8 +96,9 @@ def resume(where: ClusterOptions, worker: WorkerArg) -> None:
       jobrunner workers resume 3
     """
     with open_client(where) as client:
-        client.drain_worker(worker, on=False)
-    print(f"worker {worker} is accepting new attempts")
+        for number in _chosen(client, worker, all_workers=all_workers):
+            client.drain_worker(number, on=False)
+            print(f"worker {number} is accepting new attempts")
 
 
 @workers.command("forget")
@@ -110,3 +119,12 @@ def forget(where: ClusterOptions, worker: WorkerArg) -> None:
 
 def _remaining_work(left: "Draining") -> str:
     return f"{left.running} attempts running, {left.needed} of its map outputs are needed"
+
+
+def _chosen(client: "Client", worker: int | None, *, all_workers: bool) -> list[int]:
+    """Return the ids of the workers that the arguments name. Raises SpecError."""
+    if all_workers == (worker is not None):
+        raise SpecError("give either a worker's id or --all")
+    if worker is not None:
+        return [worker]
+    return sorted({one.id for one in client.cluster().workers if one.state != "lost"})
