@@ -20,6 +20,7 @@ import pyarrow as pa
 from jobrunner.functions.keys import encode_keys
 from jobrunner.ids import AttemptId, JobId, StageName, Token
 from jobrunner.planner.build import plan_shuffle
+from jobrunner.protocol.values import Weights
 from jobrunner.shuffle.files.blocks import PartitionFile, read_partition_bytes
 from jobrunner.shuffle.files.runs import BytesRun, write_partition
 from jobrunner.shuffle.kernels.columns import make_rows, value_column
@@ -53,7 +54,7 @@ def measure(rows: Any, compression: str, path: Path) -> tuple[float, float, int]
     before = cpu_ms()
     with PartitionFile(path.with_suffix(".tmp")) as file:
         write_partition(file, [rows], plan(compression))
-        size = file.publish(path, attempt=ATTEMPT, token=Token(1), digest=0)
+        size = file.publish(path, attempt=ATTEMPT, token=Token(1), digest=0, weights=Weights())
     written = cpu_ms()
     count = sum(len(batch) for batch in BytesRun(read_partition_bytes(path, 0), str(path)).batches())
     assert count == len(rows)

@@ -30,7 +30,8 @@ import uvloop
 from jobrunner.ids import AttemptId, JobId, SessionId, StageName, Token
 from jobrunner.planner.build import plan_shuffle
 from jobrunner.protocol.worker import BlockOwner, MapOutputs
-from jobrunner.shuffle.files.blocks import block_path, read_index
+from jobrunner.shuffle.files.blocks import BlockReader, block_path, read_index
+from jobrunner.shuffle.files.runs import FileRun
 from jobrunner.shuffle.map_side.writer import MapOutputWriter
 from jobrunner.shuffle.reduce_side.fetch import fetch_runs
 from jobrunner.spec.plan_values import ShufflePlan
@@ -56,6 +57,16 @@ def make(root: Path, maps: int, mib: int) -> None:
         writer = MapOutputWriter(root, path_of(root, number), AttemptId(JOB, STAGE, number, 0), Token(1), 1, plan())
         writer.add_table(pa.table({"key": keys, "value": values}))
         writer.finish()
+        copy_for_flight(path_of(root, number))
+
+
+def copy_for_flight(path: Path) -> None:
+    """Store the same batches as an Arrow IPC stream, which Flight sends without decoding."""
+    index = read_index(path)
+    batches = list(FileRun(path, index.offsets[0], index.lengths[0]).batches())
+    with pa.ipc.new_stream(str(path.with_suffix(".arrows")), batches[0].schema) as stream:
+        for batch in batches:
+            stream.write_batch(batch)
 
 
 def serve(kind: str, root: Path, maps: int) -> None:
@@ -103,10 +114,8 @@ def serve_flight(root: Path) -> None:
 
     class Server(flight.FlightServerBase):  # type: ignore[misc]
         def do_get(self, context: object, ticket: flight.Ticket) -> flight.RecordBatchStream:
-            path = path_of(root, int(ticket.ticket))
-            index = read_index(path)
-            mapped = pa.memory_map(str(path)).read_buffer()
-            return flight.RecordBatchStream(pa.ipc.open_stream(mapped.slice(index.offsets[0], index.lengths[0])))
+            mapped = pa.memory_map(str(path_of(root, int(ticket.ticket)).with_suffix(".arrows")))
+            return flight.RecordBatchStream(pa.ipc.open_stream(mapped))
 
     server = Server("grpc://127.0.0.1:0")
     print(server.port, flush=True)
@@ -120,7 +129,7 @@ def get_ours(port: int, root: Path, maps: int) -> None:
     digests = [index.digest for index in indexes]
     outputs = MapOutputs(1, [owner], [0] * maps, [0] * maps, [1] * maps, digests, sizes)
     fetched = fetch_runs(
-        outputs, 0, own_directory="mine", blocks_root=root, job=JOB, stage=STAGE, cluster_token="", plan=plan(),
+        outputs, range(1), own_directory="mine", blocks_root=root, job=JOB, stage=STAGE, cluster_token="", plan=plan(),
         scratch=root,
     )  # fmt: skip
     assert len(fetched.runs) == maps
@@ -142,7 +151,8 @@ def get_flight(port: int, root: Path, maps: int) -> None:
     with flight.connect(f"grpc://127.0.0.1:{port}") as client:
         for number in range(maps):
             rows = sum(len(chunk.data) for chunk in client.do_get(flight.Ticket(str(number).encode())))
-            assert rows == sum(read_index(path_of(root, number)).rows)
+            with BlockReader(path_of(root, number)) as file:
+                assert rows == file.description().rows
 
 
 GET: dict[str, Callable[[int, Path, int], None]] = {

@@ -24,7 +24,7 @@ from jobrunner.functions.context import SharedSplit, SplitInfo, StoredBatches, T
 from jobrunner.planner.plan import JobPlan
 from jobrunner.protocol.worker import EdgeInput, MapOutputs, Start, combine_digests
 from jobrunner.runtime import ipc
-from jobrunner.shuffle.files.runs import Run
+from jobrunner.shuffle.files.runs import Run, StoredRun
 from jobrunner.shuffle.files.stored import StoredRuns
 from jobrunner.shuffle.kernels.columns import plain_columns
 from jobrunner.shuffle.reduce_side.fetch import FetchedRuns, fetch_runs
@@ -186,7 +186,7 @@ def _pair_batches(pairs: list[tuple[object, object]]) -> Iterator[pa.RecordBatch
 class FetchedInput(msgspec.Struct, frozen=True):
     """The input of an attempt over its one-to-one or shuffle edges, which carry either pairs or batches."""
 
-    runs: list[Run]
+    runs: list[StoredRun]
     stored: list[StoredBatches]  # One for each edge.
     input_digest: int  # Over all edges, including broadcasts.
 
@@ -205,7 +205,7 @@ def fetch_input(run: ipc.ExecuteAttempt, plan: JobPlan, limits: ShufflePlan, tas
     first_partition = 0
     if is_side:
         first_partition = plan.stage(edges[0].stage).output_partitions
-    runs = list[Run]()
+    runs = list[StoredRun]()
     stored = list[StoredBatches]()
     digests = []
     size = 0
@@ -243,7 +243,7 @@ def _fetch_edge(
         maps = range(edge.share.first, edge.share.last)
     return fetch_runs(
         msgspec.msgpack.decode(outputs.read(), type=MapOutputs),
-        partition,
+        range(partition, partition + 1),
         maps,
         own_directory=run.directory_id,
         blocks_root=Path(run.directory, "blocks"),

@@ -32,12 +32,13 @@ from jobrunner.runtime.outputs import open_outputs
 from jobrunner.runtime.results import block_of, block_report, write_results
 from jobrunner.runtime.user_code import StepTimer, name_function_in_errors, raised_by_user
 from jobrunner.shuffle.files.merge import merge_all
-from jobrunner.shuffle.files.runs import Run
+from jobrunner.shuffle.files.runs import Run, StoredRun, join_small_runs
 from jobrunner.shuffle.kernels.groups import NO_KEY, Groups
 from jobrunner.shuffle.map_side.writer import write_block
 from jobrunner.shuffle.reduce_side.reduce import gives_rows, pairs_of, reduce_partition, reduce_rows
 from jobrunner.shuffle.timing import stopwatch
 from jobrunner.spec.notes import AttemptNotes, empty_tally
+from jobrunner.spec.plan_values import ShufflePlan
 from jobrunner.system.files import empty_directory
 
 
@@ -50,7 +51,7 @@ def _write_side_partition(
     on_fetched()
     stopwatch.switch("reduce")
     with open_outputs(plan, run, task, storage) as outputs:
-        for rows in merge_all(_watched(fetched.runs, task), stage.shuffle, Path(run.scratch), None):
+        for rows in merge_all(_watched(fetched.runs, stage.shuffle, task), stage.shuffle, Path(run.scratch), None):
             outputs.write_side_partition(pairs_of(rows))
         return outputs.finish(fetched.input_digest, empty_tally)
 
@@ -113,7 +114,7 @@ def run_merge(
         on_fetched()
         stopwatch.switch("merge")
         with name_function_in_errors(f"reduce function {function_name(code.reduce)}"):
-            batches = merge_all(_watched(fetched.runs, task), limits, scratch, code.reduce)
+            batches = merge_all(_watched(fetched.runs, limits, task), limits, scratch, code.reduce)
             path = Path(block_of(run))
             summary = write_block(path, batches, limits, attempt, token, fetched.input_digest)
         return block_report(run, summary, fetched.input_digest, empty_tally)
@@ -143,7 +144,7 @@ class ReduceRunner:
         return chain.from_iterable(self._call())
 
     def _call(self) -> Iterator[Iterable[Any]]:
-        runs = _watched(self._fetched.runs, self.task)
+        runs = _watched(self._fetched.runs, self._stage.shuffle, self.task)
         if takes_of(self._reducer) == "stored":
             function = prepare_function(self._reducer, "reduce")
             yield function.around(function.call(self._fetched.stored))
@@ -176,8 +177,9 @@ class ReduceRunner:
         return counters | self.bad.counters, msgspec.structs.replace(self.task.notes(), calls=self.bad.calls)
 
 
-def _watched(runs: Sequence[Run], task: Task) -> list[Run]:
-    return [WatchedRun(run, task.progress) for run in runs]
+def _watched(runs: Sequence[StoredRun], limits: ShufflePlan, task: Task) -> list[Run]:
+    """Return the runs to merge."""
+    return [WatchedRun(run, task.progress) for run in join_small_runs(runs, limits)]
 
 
 class WatchedRun:

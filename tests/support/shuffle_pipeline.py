@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 from jobrunner.functions.reducers import Count
 from jobrunner.ids import AttemptId, JobId, StageName, Token
 from jobrunner.shuffle.files.blocks import block_path, read_partition_bytes
-from jobrunner.shuffle.files.runs import BytesRun
+from jobrunner.shuffle.files.runs import BytesRun, join_small_runs
 from jobrunner.shuffle.map_side.writer import MapOutputWriter
 from jobrunner.shuffle.reduce_side.reduce import reduce_partition
 from jobrunner.spec.plan_values import ShufflePlan
@@ -61,7 +61,7 @@ def run(maps: list[Any], reducers: int, reduce: Any, combine: Any = None, **how:
         for reducer in range(reducers):
             runs = [BytesRun(read_partition_bytes(path, reducer), str(path)) for path, _ in written]
             plan = msgspec.structs.replace(MAP_PLAN, sort_values=how.get("sort_values", False))
-            outputs.append(list(reduce_partition(runs, reduce, plan, directory)))
+            outputs.append(list(reduce_partition(join_small_runs(runs, plan), reduce, plan, directory)))
         left = [path.name for path in directory.rglob("*.run")] + [path.name for path in directory.rglob("*.tmp")]
         assert left == []
         return outputs, sum(summary.spills for _, summary in written)

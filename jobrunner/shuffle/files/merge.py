@@ -183,7 +183,7 @@ def _write_run(path: Path, group: Sequence[Run], limits: ShufflePlan, fold: Buil
     with PartitionFile(path) as file:
         write_partition(file, _merge_and_fold(group, fold), limits)
         file.finish()
-    return FileRun(path, file.offsets[0], file.lengths[0], file.peaks[0])
+    return FileRun(path, file.offsets[0], file.lengths[0])
 
 
 def _remove_pass(scratch: Path, level: int) -> None:

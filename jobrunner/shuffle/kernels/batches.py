@@ -22,12 +22,16 @@ def batch_bytes(batch: pa.RecordBatch | pa.Array) -> int:
         return int(batch.get_total_buffer_size())
 
 
+def without_columns(rows: int) -> pa.RecordBatch:
+    """Return a batch that has rows, but no columns."""
+    return pa.RecordBatch.from_struct_array(pa.Array.from_buffers(pa.struct([]), rows, [None], children=[]))
+
+
 def join_batches(batches: Sequence[pa.RecordBatch]) -> list[pa.RecordBatch]:
     """Copy batches of one schema into a new one. Return them as they are if their dictionaries do not fit in one."""
     schema = batches[0].schema
     if not schema.names:
-        rows = pa.Array.from_buffers(pa.struct([]), sum(map(len, batches)), [None], children=[])
-        return [pa.RecordBatch.from_struct_array(rows)]
+        return [without_columns(sum(map(len, batches)))]
     try:
         columns = [pa.concat_arrays(chunks) for chunks in zip(*(batch.columns for batch in batches), strict=True)]
     except (pa.ArrowInvalid, pa.ArrowNotImplementedError):

@@ -169,6 +169,12 @@ class OutputDigest:
         weight = 2 * partition + 1  # An odd factor loses no bit of the sum.
         self.value = (self.value + weight * total) % (1 << 64)
 
+    def add_span(self, first: int, counts: Integers, hashes: Words) -> None:
+        """Like `add`, for `counts[i]` consecutive rows of each partition `first + i`."""
+        weights = 2 * np.arange(first, first + len(counts), dtype=np.uint64) + np.uint64(1)
+        total = int(np.add.reduce(hashes * np.repeat(weights, counts), dtype=np.uint64))
+        self.value = (self.value + total) % (1 << 64)
+
 
 def _row_sums(column: pa.Array) -> Words:
     """Return the digest hash of each row of a binary or large_binary array without nulls.

@@ -18,8 +18,8 @@ from jobrunner.ids import AttemptId, Token
 from jobrunner.protocol.values import Weights, heaviest_partitions
 from jobrunner.shuffle.files.blocks import PartitionFile, read_range
 from jobrunner.shuffle.files.runs import write_partition
-from jobrunner.shuffle.files.stored import TOTALS, write_batch
-from jobrunner.shuffle.kernels.batches import BatchDigest, batch_bytes, cut_batch, join_batches
+from jobrunner.shuffle.files.stored import BatchEncoder
+from jobrunner.shuffle.kernels.batches import BatchDigest, cut_batch, join_batches
 from jobrunner.shuffle.map_side.writer import BlockSummary
 from jobrunner.shuffle.timing import phase
 from jobrunner.spec.notes import TallyFunction, empty_tally
@@ -38,8 +38,7 @@ class _Partition(msgspec.Struct):
     held: list[_Sized] = []
     spilled: list[tuple[int, int]] = []  # Offsets and lengths in the spill file.
     digest: BatchDigest = msgspec.field(default_factory=BatchDigest)
-    rows: int = 0  # This field and the next count what has been encoded.
-    bytes: int = 0
+    rows: int = 0  # Those that have been encoded.
 
 
 class BatchWriter:
@@ -66,6 +65,7 @@ class BatchWriter:
         self._count = partitions
         self._plan = plan
         self._progress = progress
+        self._encoder = BatchEncoder(plan.compression)
         self._partitions: dict[int, _Partition] = {}  # Those with rows.
         self._held_rows = 0
         self._held_bytes = 0  # Of the values.
@@ -150,39 +150,36 @@ class BatchWriter:
         self._shared.clear()
 
     def _block_file(self) -> PartitionFile:
-        """Return the block file, in which the first partition has begun."""
         if self._block is None:
             make_directories(self._path.parent, levels=3)  # blocks/<job>/<stage>
             self._block = self._files.enter_context(PartitionFile(self._path.with_suffix(".tmp")))
-            self._block.begin()
         return self._block
 
     def _encode(self, partition: _Partition, file: PartitionFile) -> None:
-        for batch, size in self._joined(partition.held):
+        for batch in self._joined(partition.held):
             partition.digest.add(batch)
-            write_batch(file, batch, size, self._plan)
+            self._encoder.write(file, batch)
             partition.rows += len(batch)
-            partition.bytes += size
             self._progress()
         partition.held = []
 
-    def _joined(self, held: list[_Sized]) -> Iterator[_Sized]:
+    def _joined(self, held: list[_Sized]) -> Iterator[pa.RecordBatch]:
         """Yield the batches, with consecutive small ones of the same schema as one."""
-        small: list[_Sized] = []
+        small: list[pa.RecordBatch] = []
         small_rows = 0
         small_bytes = 0
         for batch, size in held:
             is_large = self._has_units(len(batch), size, 1)
             is_full = self._has_units(small_rows, small_bytes, _JOINED_UNITS)
-            if small and (is_large or is_full or not batch.schema.equals(small[0][0].schema, check_metadata=True)):
+            if small and (is_large or is_full or not batch.schema.equals(small[0].schema, check_metadata=True)):
                 yield from _as_one(small)
                 small = []
                 small_rows = 0
                 small_bytes = 0
             if is_large:
-                yield batch, size
+                yield batch
             else:
-                small.append((batch, size))
+                small.append(batch)
                 small_rows += len(batch)
                 small_bytes += size
         yield from _as_one(small)
@@ -200,8 +197,6 @@ class BatchWriter:
             file = self._block_file()
             digests = hashlib.blake2b(digest_size=8)
             for number in range(self._count):
-                if number:
-                    file.begin()
                 rows = 0
                 if partition := self._partitions.get(number):
                     self._complete(partition, file)
@@ -219,6 +214,8 @@ class BatchWriter:
                 attempt=self._attempt,
                 token=self._token,
                 digest=digest,
+                weights=weights,
+                schemas=self._encoder.schemas,
                 tally=tally,
                 input_digest=input_digest,
             )
@@ -230,10 +227,9 @@ class BatchWriter:
                 file.write(chunk)
             self._progress()
         self._encode(partition, file)
-        file.write(TOTALS.pack(partition.rows, partition.bytes))
 
 
-def _as_one(small: list[_Sized]) -> list[_Sized]:
+def _as_one(small: list[pa.RecordBatch]) -> list[pa.RecordBatch]:
     if len(small) < 2:
         return small
-    return [(batch, batch_bytes(batch)) for batch in join_batches([batch for batch, _ in small])]
+    return join_batches(small)

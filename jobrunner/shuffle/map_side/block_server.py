@@ -11,7 +11,6 @@ import contextlib
 import os
 import re
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from functools import lru_cache
 from itertools import chain
 from pathlib import Path
 from typing import TypeVar
@@ -19,17 +18,18 @@ from typing import TypeVar
 import msgspec
 from aiohttp import web
 
+from jobrunner.encoding.checksum import crc32
 from jobrunner.errors import CorruptData
 from jobrunner.ids import AttemptId, StageName, Token, parse_job_id
 from jobrunner.shuffle.files.blocks import (
+    BLOCKS_MAX,
     CHUNK_BYTES,
     HEADER,
-    BlockIndex,
+    PLACE,
+    BlockReader,
     BlocksRequest,
     Status,
-    batch_peak,
-    block_path,
-    read_index,
+    block_file,
     read_range,
 )
 
@@ -38,7 +38,7 @@ Result = TypeVar("Result")
 _STAGE = re.compile(r"[\w-]+")
 _READ_BYTES_MAX = 1 << 18  # Larger partitions are sent with sendfile.
 _DRAIN_POLL_S = 0.001
-_INDEXES_MAX = 64  # Indexes are cached, because concurrent reducers request the same maps.
+_EARLY_BYTES_MAX = 1 << 20  # The first small blocks of a response are read with their index, while the file is open.
 
 _decoder = msgspec.msgpack.Decoder(BlocksRequest)
 
@@ -47,7 +47,6 @@ def blocks_handler(
     root: Path, on_sent: Callable[[int], None] = lambda count: None
 ) -> Callable[[web.Request], Awaitable[web.StreamResponse]]:
     """Return the `POST /blocks` handler for the block files under `root`. `on_sent` receives each response size."""
-    index_of = lru_cache(_INDEXES_MAX)(read_index)
 
     async def handle(request: web.Request) -> web.StreamResponse:
         try:
@@ -55,61 +54,78 @@ def blocks_handler(
             parse_job_id(query.job)
         except (msgspec.MsgspecError, ValueError) as error:
             return web.Response(status=400, text=f"{error}\n")
-        if not _STAGE.fullmatch(query.stage) or query.reducer < 0:
-            return web.Response(status=400, text="no such stage or reducer\n")
-        frames = await _in_thread(lambda: list(_frames(root, query, index_of)))
+        if not _STAGE.fullmatch(query.stage) or not 0 <= query.first < query.end:
+            return web.Response(status=400, text="no such stage or partitions\n")
+        if len(query.maps) > 1 and len(query.maps) * (query.end - query.first) > BLOCKS_MAX:
+            return web.Response(status=400, text=f"more than {BLOCKS_MAX} blocks\n")
+        answers = await _in_thread(lambda: list(_answers(str(root), query)))
+        size = sum(len(answer.head) + answer.length for answer in answers)
+        if not any(answer.length for answer in answers):
+            on_sent(size)
+            return web.Response(body=b"".join(answer.head for answer in answers))
         response = web.StreamResponse(headers={"Content-Type": "application/octet-stream"})
-        response.content_length = sum(HEADER.size + frame.length for frame in frames)
+        response.content_length = size
         with contextlib.suppress(ConnectionError):  # The reducer has received everything, or was killed.
             await response.prepare(request)
-            await _send(request, response, frames)
-            on_sent(response.content_length)
+            await _send(request, response, answers)
+            on_sent(size)
             await response.write_eof()
         return response
 
     return handle
 
 
-class _Frame(msgspec.Struct, frozen=True):
-    """The response for one map: a header and a file range, which is empty if there is no data."""
+class _Answer(msgspec.Struct, frozen=True):
+    """The response for one map: bytes in memory, and then a file range, which may be empty."""
 
-    header: bytes
-    path: Path
+    head: bytes
+    path: str = ""
     offset: int = 0
     length: int = 0
 
 
-def _frames(root: Path, query: BlocksRequest, index_of: Callable[[Path], BlockIndex]) -> Iterator[_Frame]:
+def _answers(root: str, query: BlocksRequest) -> Iterator[_Answer]:
+    job = parse_job_id(query.job)
+    partitions = range(query.first, query.end)
+    early_bytes = 0
+    sent_schemas = b""
     for partition, number, token in query.maps:
-        attempt = AttemptId(parse_job_id(query.job), StageName(query.stage), partition, number)
-        path = block_path(root, attempt, Token(token))
+        path = block_file(root, AttemptId(job, StageName(query.stage), partition, number), Token(token))
+        data = b""
         try:
-            index = index_of(path)
-            if not path.exists():  # The index may still be cached.
-                raise FileNotFoundError(path)
-            if index.attempt != attempt or index.token != token or query.reducer >= len(index.lengths):
-                raise CorruptData(f"{path}: holds {index.attempt} with {len(index.lengths)} partitions", path=str(path))
+            with BlockReader(path) as file:
+                index = file.index(partitions)
+                length = sum(index.lengths)
+                if length <= _READ_BYTES_MAX and early_bytes + length <= _EARLY_BYTES_MAX:
+                    data = file.read(index.offsets[0], length)
         except FileNotFoundError:
-            yield _Frame(HEADER.pack(partition, Status.MISSING, 0, 0, 0, 0), path)
+            yield _Answer(HEADER.pack(partition, Status.MISSING, 0, False, 0, 0))
             continue
         except (CorruptData, OSError):
-            yield _Frame(HEADER.pack(partition, Status.CORRUPT, 0, 0, 0, 0), path)
+            yield _Answer(HEADER.pack(partition, Status.CORRUPT, 0, False, 0, 0))
             continue
-        length = index.lengths[query.reducer]
-        checksum = index.checksums[query.reducer]
-        header = HEADER.pack(partition, Status.OK, length, checksum, index.digest, batch_peak(index, query.reducer))
-        yield _Frame(header, path, index.offsets[query.reducer], length)
+        early_bytes += len(data)
+        has_schemas = index.schemas != sent_schemas
+        pieces = [
+            HEADER.pack(partition, Status.OK, index.digest, has_schemas, len(index.schemas), crc32(index.schemas))
+        ]
+        if has_schemas:
+            pieces.append(index.schemas)
+            sent_schemas = index.schemas
+        pieces += map(PLACE.pack, index.lengths, index.checksums)
+        pieces.append(data)
+        yield _Answer(b"".join(pieces), path, index.offsets[0], length - len(data))
 
 
-async def _send(request: web.Request, response: web.StreamResponse, frames: list[_Frame]) -> None:
-    """Send the frames. Raises CorruptData for a truncated file, which closes the connection to alert the reducer."""
+async def _send(request: web.Request, response: web.StreamResponse, answers: list[_Answer]) -> None:
+    """Send the answers. Raises CorruptData for a truncated file, which closes the connection to alert the reducer."""
     transport = request.transport
     if transport is None:
         raise ConnectionResetError("the reducer hung up")
     whole_max = None
     if transport.get_extra_info("sslcontext") is None:  # sendfile cannot encrypt.
         whole_max = _READ_BYTES_MAX
-    chunks = _chunks(frames, whole_max=whole_max)
+    chunks = _chunks(answers, whole_max=whole_max)
     while chunk := await _in_thread(next, chunks, b""):
         if isinstance(chunk, bytes):
             await response.write(chunk)
@@ -119,16 +135,16 @@ async def _send(request: web.Request, response: web.StreamResponse, frames: list
             await _send_range(transport, chunk)
 
 
-def _chunks(frames: Iterable[_Frame], *, whole_max: int | None) -> Iterator[bytes | _Frame]:
-    """Yield chunks of about CHUNK_BYTES. For a frame larger than `whole_max`, yield its header, then the frame."""
+def _chunks(answers: Iterable[_Answer], *, whole_max: int | None) -> Iterator[bytes | _Answer]:
+    """Yield chunks of about CHUNK_BYTES. For a range longer than `whole_max`, yield the head, then the answer."""
     held: list[bytes] = []
     size = 0
-    for frame in frames:
-        is_large = whole_max is not None and frame.length > whole_max
+    for answer in answers:
+        is_large = whole_max is not None and answer.length > whole_max
         body: Iterable[bytes] = ()
         if not is_large:
-            body = read_range(frame.path, frame.offset, frame.length)
-        for data in chain((frame.header,), body):
+            body = read_range(answer.path, answer.offset, answer.length)
+        for data in chain((answer.head,), body):
             held.append(data)
             size += len(data)
             if size >= CHUNK_BYTES:
@@ -140,16 +156,16 @@ def _chunks(frames: Iterable[_Frame], *, whole_max: int | None) -> Iterator[byte
                 yield b"".join(held)
                 held = []
                 size = 0
-            yield frame
+            yield answer
     if held:
         yield b"".join(held)
 
 
-async def _send_range(transport: asyncio.Transport, frame: _Frame) -> None:
+async def _send_range(transport: asyncio.Transport, answer: _Answer) -> None:
     """Send a file range to a non-TLS socket whose transport has been drained. uvloop has no sendfile."""
-    offset = frame.offset
-    end = frame.offset + frame.length
-    file = await _in_thread(open, frame.path, "rb", 0)
+    offset = answer.offset
+    end = answer.offset + answer.length
+    file = await _in_thread(open, answer.path, "rb", 0)
     socket = os.dup(transport.get_extra_info("socket").fileno())  # asyncio refuses to watch a transport's fd.
     try:
         while offset < end:
@@ -159,7 +175,7 @@ async def _send_range(transport: asyncio.Transport, frame: _Frame) -> None:
                 await _writable(socket)
                 continue
             if not sent:
-                raise CorruptData(f"{frame.path}: ends {end - offset} bytes early", path=str(frame.path))
+                raise CorruptData(f"{answer.path}: ends {end - offset} bytes early", path=answer.path)
             offset += sent
     finally:
         os.close(socket)

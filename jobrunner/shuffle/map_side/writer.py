@@ -8,7 +8,7 @@ pairs and how they are divided among calls to `add`, never on timing or free mem
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import chain, pairwise
+from itertools import chain
 from pathlib import Path
 
 import msgspec
@@ -22,10 +22,10 @@ from jobrunner.functions.reducers import Distinct
 from jobrunner.functions.total_order import cut_order
 from jobrunner.functions.user_function import BadPair
 from jobrunner.ids import AttemptId, Token
-from jobrunner.protocol.values import Weights, heaviest_partitions
+from jobrunner.protocol.values import KeyWeight, Weights, heaviest_partitions
 from jobrunner.shuffle.files.blocks import PartitionFile
 from jobrunner.shuffle.files.merge import merge_all
-from jobrunner.shuffle.files.runs import FileRun, RowsRun, Run, write_partition
+from jobrunner.shuffle.files.runs import FileRun, RowsRun, join_small_runs, read_rows, write_partition, write_span
 from jobrunner.shuffle.kernels.columns import (
     KeyColumns,
     concat_rows,
@@ -38,7 +38,7 @@ from jobrunner.shuffle.kernels.columns import (
     value_column,
     values_list,
 )
-from jobrunner.shuffle.kernels.fold import fold_rows, group_starts
+from jobrunner.shuffle.kernels.fold import fold_rows, fold_sorted, group_starts
 from jobrunner.shuffle.kernels.groups import Groups
 from jobrunner.shuffle.kernels.partition import (
     HeavyHitters,
@@ -49,7 +49,7 @@ from jobrunner.shuffle.kernels.partition import (
     partition_of,
     row_hashes,
 )
-from jobrunner.shuffle.kernels.sorting import has_repeated_keys, sort_groups, sort_order
+from jobrunner.shuffle.kernels.sorting import has_repeated_keys, sort_groups, sort_order, sorted_chunks
 from jobrunner.shuffle.map_side.batch_rows import BareRows, column_keys, join_rows, table_chunks, table_pairs
 from jobrunner.shuffle.map_side.buffer import GroupBuffer, KeyOnlyBuffer, PairBuffer, chunks
 from jobrunner.shuffle.map_side.combiner import Combine, combiner_for
@@ -75,6 +75,45 @@ class BlockSummary(msgspec.Struct, frozen=True):
 
 # Represents empty map output, which has no file.
 NO_ROWS = BlockSummary(digest=0, rows=0, bytes=0, spills=0, weights=Weights())
+
+
+class Span(msgspec.Struct, frozen=True):
+    """Consecutive partitions, which are written together: the sorted rows of one after another, and their counts."""
+
+    batches: Iterable[pa.RecordBatch]
+    counts: list[int]
+
+
+class _Partitioned(msgspec.Struct, frozen=True):
+    """Rows in memory, ordered by reducer and then by key. `order` and `key_order` are as for `sorted_chunks`."""
+
+    rows: pa.RecordBatch
+    order: Integers
+    key_order: Integers | None
+    bounds: Integers  # The position in `order` at which each reducer starts, and the end.
+
+    def run(self, reducers: range, plan: ShufflePlan) -> RowsRun:
+        part = slice(self.bounds[reducers.start], self.bounds[reducers.stop])
+        if self.key_order is None:
+            return RowsRun(self.rows, self.order[part], plan)
+        return RowsRun(self.rows, self.order[part], plan, self.key_order[part])
+
+    def span(self, reducers: range, plan: ShufflePlan) -> Span:
+        counts = np.diff(self.bounds[reducers.start : reducers.stop + 1])
+        return Span(self.run(reducers, plan).chunks(), counts.tolist())
+
+
+class _Spill(msgspec.Struct, frozen=True):
+    """A file with one sorted run for each reducer."""
+
+    path: Path
+    bounds: Integers  # The offset of each run, and the end.
+    counts: Integers
+    sizes: Integers  # Uncompressed.
+
+    def run(self, reducers: range) -> FileRun:
+        start = int(self.bounds[reducers.start])
+        return FileRun(self.path, start, int(self.bounds[reducers.stop]) - start)
 
 
 class MapOutputWriter:
@@ -131,7 +170,7 @@ class MapOutputWriter:
         self._held: list[pa.RecordBatch | BareRows] = []  # Combined but unsorted.
         self._held_bytes = 0
         self._headers: list[pa.RecordBatch] = []  # Rows that start every partition.
-        self._spills: list[list[FileRun]] = []  # For each spill, one run per reducer.
+        self._spills: list[_Spill] = []
         self._heavy_hitters = HeavyHitters()
         self._hold_all(self._combiner.opening())
 
@@ -260,34 +299,35 @@ class MapOutputWriter:
             held = join_rows(self._held)
             self._held = []
             self._held_bytes = 0
-            for run in self._partitions(held):
-                write_partition(file, run.chunks(), self._plan)
+            span = self._partitioned(held).span(range(self._reducers), self._plan)
+            sizes = write_span(file, span.batches, span.counts, self._plan)
             file.finish()
-        places = zip(file.offsets, file.lengths, file.peaks, strict=True)
-        self._spills.append([FileRun(path, offset, length, peak) for offset, length, peak in places])
+        bounds = np.array([*file.offsets, file.position])
+        self._spills.append(_Spill(path=path, bounds=bounds, counts=np.array(span.counts), sizes=np.array(sizes)))
 
-    def _partitions(self, rows: pa.RecordBatch) -> Iterator[RowsRun]:
-        """Yield each reducer's rows, stably sorted by key."""
-        if self._is_composite:
-            keys = key_prefixes(rows.column("key"))
-        else:
-            keys = rows.column("key")
-        is_hashed = self._cuts is None and self._reducers > 1 and len(rows) > 0
-        if is_hashed and (self._partition_fn is not None or has_repeated_keys(keys)):
-            return phased("sort", self._partition_groups(rows, keys))
+    def _partitioned(self, rows: pa.RecordBatch) -> _Partitioned:
+        """Order the rows by reducer, and then stably by key."""
         with phase("sort"):
+            if self._is_composite:
+                keys = key_prefixes(rows.column("key"))
+            else:
+                keys = rows.column("key")
+            is_hashed = self._cuts is None and self._reducers > 1 and len(rows) > 0
+            if is_hashed and (self._partition_fn is not None or has_repeated_keys(keys)):
+                return self._partitioned_by_group(rows, keys)
             order = sort_order(rows.column("key"))
-            ends = [len(order)] * self._reducers
+            bounds: Integers = np.full(self._reducers + 1, len(order))
+            bounds[0] = 0
             if self._cuts is not None:
-                ends[:-1] = cut_order(rows.column("key"), order, self._cuts, composite=self._is_composite)
+                bounds[1:-1] = cut_order(rows.column("key"), order, self._cuts, composite=self._is_composite)
             elif is_hashed:
                 numbers = partition_of(hash_column(keys), self._reducers)[order]
-                by_reducer, ends = self._by_reducer(numbers)
+                by_reducer, bounds = self._by_reducer(numbers)
                 order = order[by_reducer]
-        return (RowsRun(rows, order[start:end], self._plan) for start, end in pairwise([0, *ends]))
+            return _Partitioned(rows=rows, order=order, key_order=None, bounds=bounds)
 
-    def _partition_groups(self, rows: pa.RecordBatch, keys: pa.Array) -> Iterator[RowsRun]:
-        """Yield the runs of `_partitions`, choosing the reducer once for each distinct key."""
+    def _partitioned_by_group(self, rows: pa.RecordBatch, keys: pa.Array) -> _Partitioned:
+        """Like `_partitioned`, choosing the reducer once for each distinct key."""
         if self._is_composite:
             order = sort_order(rows.column("key"))
             sizes = np.diff(group_starts(keys.take(number_column(order))), append=len(order))
@@ -296,25 +336,24 @@ class MapOutputWriter:
         starts = np.cumsum(sizes) - sizes
         firsts = order[starts]
         distinct = KeyColumns(keys, keys_of(rows).originals).take(number_column(firsts))
-        by_reducer, ends = self._by_reducer(self._partition_keys(distinct))
-        for groups in np.split(by_reducer, ends[:-1]):
-            counts = sizes[groups]
-            new_starts = np.cumsum(counts) - counts  # Within this reducer's rows.
-            positions = np.repeat(starts[groups] - new_starts, counts)
-            positions += np.arange(len(positions))
-            if self._is_composite:
-                key_order = None
-            else:
-                key_order = np.repeat(firsts[groups], counts)
-            yield RowsRun(rows, order[positions], self._plan, key_order)
+        groups, group_bounds = self._by_reducer(self._partition_keys(distinct))
+        counts = sizes[groups]
+        new_starts = _bounds_of(counts)
+        positions = np.repeat(starts[groups] - new_starts[:-1], counts)
+        positions += np.arange(len(positions))
+        order = order[positions]
+        del positions
+        key_order = None
+        if not self._is_composite:
+            key_order = np.repeat(firsts[groups], counts)
+        return _Partitioned(rows=rows, order=order, key_order=key_order, bounds=new_starts[group_bounds])
 
-    def _by_reducer(self, numbers: np.ndarray) -> tuple[Integers, list[int]]:
-        """Return the indices that stably sort reducer numbers, and the end of each reducer's range."""
+    def _by_reducer(self, numbers: np.ndarray) -> tuple[Integers, Integers]:
+        """Return the indices that stably sort reducer numbers, and the bounds of each reducer's range."""
         if self._reducers <= 65_536:
             numbers = numbers.astype(np.uint16)  # numpy uses radix sort for 16-bit integers.
         order = np.argsort(numbers, kind="stable")
-        ends = np.cumsum(np.bincount(numbers, minlength=self._reducers))
-        return order, ends.tolist()
+        return order, _bounds_of(np.bincount(numbers, minlength=self._reducers))
 
     def _partition_keys(self, keys: KeyColumns) -> ReducerNumbers:
         if self._partition_fn is None:
@@ -364,41 +403,85 @@ class MapOutputWriter:
         else:
             held = key_columns([]).with_values(value_column([]))
         self._held = []
-        held_runs: Iterable[RowsRun] = self._partitions(held)
-        digest = None
-        is_all_held = not (self._spills or self._headers)
-        if is_all_held and 0 < rows_bytes(held) <= self._plan.batch_bytes:
-            held_runs = list(held_runs)
-            digest = _digest_at_once(held, held_runs)
         summary = write_partitions(
             Path(self._path),
-            self._final_partitions(held_runs),
+            self._final_partitions(self._partitioned(held)),
             self._plan,
             attempt=self._attempt,
             token=self._token,
             input_digest=input_digest,
             tally=tally,
             side_partitions=side_partitions,
-            digest=digest,
+            keys=self._heavy_hitters.heaviest(),
         )
         if self._partitioner is not None:
             self._partitioner.close()
-        for runs in self._spills:
-            runs[0].path.unlink(missing_ok=True)  # The runs of a spill share one file.
+        for spill in self._spills:
+            spill.path.unlink(missing_ok=True)
         rows = summary.rows - self._reducers * sum(map(len, self._headers))
-        weights = Weights(summary.weights.partitions, self._heavy_hitters.heaviest())
-        return BlockSummary(
-            digest=summary.digest, rows=rows, bytes=summary.bytes, spills=len(self._spills), weights=weights
-        )
+        return msgspec.structs.replace(summary, rows=rows, spills=len(self._spills))
 
-    def _final_partitions(self, held_runs: Iterable[RowsRun]) -> Iterator[Iterable[pa.RecordBatch]]:
-        """Yield the sorted batches of each reducer."""
-        for reducer, last in enumerate(held_runs):
+    def _final_partitions(self, held: _Partitioned) -> Iterator[Span | Iterable[pa.RecordBatch]]:
+        """Yield the sorted batches of each reducer, or of several at once."""
+        if not (self._spills or self._headers):
+            yield held.span(range(self._reducers), self._plan)
+            return
+        for reducers in self._merged_ranges(held):
+            if len(reducers) > 1:
+                with phase("merge"):
+                    span = self._merged_span(held, reducers)
+                yield span
+                continue
+            last = held.run(reducers, self._plan)
             batches = last.chunks()
             if self._spills:
-                runs: list[Run] = [*(spill[reducer] for spill in self._spills), last]
-                batches = phased("merge", merge_all(runs, self._plan, self._scratch, self._combiner.reducer))
+                runs = join_small_runs([spill.run(reducers) for spill in self._spills], self._plan)
+                batches = phased("merge", merge_all([*runs, last], self._plan, self._scratch, self._combiner.reducer))
             yield chain(self._headers, batches)
+
+    def _merged_ranges(self, held: _Partitioned) -> Iterator[range]:
+        """Divide the reducers into ranges that have about a batch of rows at most, or a single reducer."""
+        if self._headers:
+            yield from (range(reducer, reducer + 1) for reducer in range(self._reducers))
+            return
+        row_bytes = rows_bytes(held.rows) // max(len(held.rows), 1)
+        sizes = np.diff(held.bounds) * row_bytes
+        for spill in self._spills:
+            sizes += spill.sizes
+        totals = _bounds_of(sizes)
+        first = 0
+        while first < self._reducers:
+            fitting = int(totals.searchsorted(totals[first] + self._plan.batch_bytes, side="right")) - 1
+            end = max(fitting, first + 1)
+            yield range(first, end)
+            first = end
+
+    def _merged_span(self, held: _Partitioned, reducers: range) -> Span:
+        """Merge the spilled and the held rows of several reducers with one sort."""
+        last = held.span(reducers, self._plan)
+        parts = [read_rows([run]) for spill in self._spills if (run := spill.run(reducers)).length]
+        parts += last.batches
+        if not parts:
+            return Span([], last.counts)
+        rows = concat_rows(parts)
+        counts = [spill.counts[reducers.start : reducers.stop] for spill in self._spills]
+        numbers = np.concatenate([np.repeat(np.arange(len(reducers)), some) for some in [*counts, last.counts]])
+        order = sort_order(rows.column("key"))
+        order = order[np.argsort(numbers[order], kind="stable")]
+        numbers = numbers[order]
+        rows = concat_rows(list(sorted_chunks(rows, order)))
+        if self._combiner.reducer is not None:
+            numbers = numbers[group_starts(rows.column("key"))]
+            rows = fold_sorted(rows, self._combiner.reducer)
+        assert len(rows) == len(numbers)
+        return Span([rows], np.bincount(numbers, minlength=len(reducers)).tolist())
+
+
+def _bounds_of(counts: Integers) -> Integers:
+    """Return 0 and the running totals of `counts`."""
+    bounds = np.zeros(len(counts) + 1, np.int64)
+    np.cumsum(counts, out=bounds[1:])
+    return bounds
 
 
 def write_block(
@@ -422,7 +505,7 @@ def write_block(
 
 def write_partitions(
     path: Path,
-    partitions: Iterable[Iterable[pa.RecordBatch]],
+    partitions: Iterable[Span | Iterable[pa.RecordBatch]],
     plan: ShufflePlan,
     attempt: AttemptId,
     token: Token,
@@ -430,26 +513,34 @@ def write_partitions(
     tally: TallyFunction,
     *,
     side_partitions: Iterable[Iterable[pa.RecordBatch]] = (),
-    digest: int | None = None,
+    keys: tuple[KeyWeight, ...] = (),
 ) -> BlockSummary:
     """Write a block file, given the sorted batches of each partition. `tally` is called after the last batch.
 
-    `side_partitions` come last, and have no part in the digest and the weights. Pass the `digest` if it is known.
+    `side_partitions` come last, and have no part in the digest and the weights. `keys` are the heaviest keys.
     """
     make_directories(path.parent, levels=3)  # blocks/<job>/<stage>
-    computed = OutputDigest()
+    digest = OutputDigest()
     with PartitionFile(path.with_suffix(".tmp")) as file:
-        for partition, batches in enumerate(partitions):
-            if digest is None:
-                batches = _digested(batches, partition, computed)
-            write_partition(file, batches, plan)
-        weights = Weights(heaviest_partitions(file.lengths, file.rows))
+        for part in partitions:
+            first = len(file.lengths)
+            if isinstance(part, Span):
+                write_span(file, _digested_span(part, first, digest), part.counts, plan)
+            else:
+                write_partition(file, _digested(part, first, digest), plan)
+        weights = Weights(heaviest_partitions(file.lengths, file.rows), keys)
         for batches in side_partitions:
             write_partition(file, batches, plan)
-        if digest is None:
-            digest = computed.value
-        size = file.publish(path, attempt=attempt, token=token, digest=digest, tally=tally, input_digest=input_digest)
-    return BlockSummary(digest=digest, rows=sum(file.rows), bytes=size, spills=0, weights=weights)
+        size = file.publish(
+            path,
+            attempt=attempt,
+            token=token,
+            digest=digest.value,
+            weights=weights,
+            tally=tally,
+            input_digest=input_digest,
+        )
+    return BlockSummary(digest=digest.value, rows=sum(file.rows), bytes=size, spills=0, weights=weights)
 
 
 def _digested(batches: Iterable[pa.RecordBatch], partition: int, digest: OutputDigest) -> Iterator[pa.RecordBatch]:
@@ -459,10 +550,12 @@ def _digested(batches: Iterable[pa.RecordBatch], partition: int, digest: OutputD
         yield batch
 
 
-def _digest_at_once(rows: pa.RecordBatch, runs: Sequence[RowsRun]) -> int:
-    """Return the digest of a small output, given each partition's run of `rows`. One pass is faster than one each."""
-    hashes = row_hashes(rows.column("key"), rows.column("value"))
-    digest = OutputDigest()
-    for partition, run in enumerate(runs):
-        digest.add(partition, hashes[run.order])
-    return digest.value
+def _digested_span(span: Span, first: int, digest: OutputDigest) -> Iterator[pa.RecordBatch]:
+    """Yield the batches of a span that starts at partition `first`, and add each to the digest."""
+    bounds = _bounds_of(np.array(span.counts))
+    position = 0
+    for batch in span.batches:
+        counts = np.diff(bounds.clip(position, position + len(batch)))
+        digest.add_span(first, counts, row_hashes(batch.column("key"), batch.column("value")))
+        position += len(batch)
+        yield batch

@@ -1,7 +1,7 @@
-"""Fetching one reducer's partition of every map output, as sorted runs in map order. Runs in a slot.
+"""Fetching a range of partitions from every map output, as runs. Runs in a slot.
 
-    on this worker's disk   small partitions are read; large ones are verified now and memory-mapped later
-    on other workers        one HTTP request per worker for all its maps
+    on this worker's disk   small blocks are read; large ones are verified now and read later
+    on other workers        one HTTP request per worker for all its maps, on a connection that later attempts reuse
 
 Up to fetch_bytes_max is kept in memory, and the rest spills to the scratch directory. All data is verified against the
 checksum in the block's index, and every index against the digest that the masters recorded.
@@ -10,12 +10,15 @@ An unresponsive worker is tried up to fetch_retries_max times without progress. 
 that the map is rerun and the failure does not count against the reducer.
 """
 
+import random
 import threading
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from operator import itemgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, BinaryIO, TypeVar
 
 import msgspec
 import pyarrow as pa
@@ -24,29 +27,31 @@ from jobrunner.encoding.checksum import crc32
 from jobrunner.errors import CorruptData, Denied, JobrunnerError, StorageFailed
 from jobrunner.ids import AttemptId, JobId, StageName, Token
 from jobrunner.protocol.worker import LossKind, MapOutputs
-from jobrunner.rpc.tls import Certificates, client_context
+from jobrunner.rpc.tls import Certificates
 from jobrunner.shuffle.files.blocks import (
+    BLOCKS_MAX,
     CHUNK_BYTES,
     HEADER,
     MAPS_MAX,
     PATH,
+    PLACE,
     ROWS_VERSION,
+    BlockReader,
     BlocksRequest,
     Status,
-    batch_peak,
-    block_path,
-    check_partition,
-    read_index,
-    read_partition_bytes,
+    block_file,
 )
-from jobrunner.shuffle.files.runs import BytesRun, FileRun, Run
+from jobrunner.shuffle.files.runs import BytesRun, FileRun, StoredRun
+from jobrunner.shuffle.reduce_side.connections import Peer, idle_connections
 from jobrunner.spec.plan_values import ShufflePlan
 from jobrunner.system.files import make_directories, open_named
 
 if TYPE_CHECKING:
     import http.client
 
-_COPIED_BYTES_MAX = 1 << 20  # Larger local partitions are memory-mapped instead of copied.
+_COPIED_BYTES_MAX = 1 << 20  # Larger local blocks stay in their file until they are needed.
+
+MapRuns = dict[int, BytesRun | FileRun]  # The non-empty blocks of one map, by partition.
 
 
 class LostOutput(JobrunnerError):
@@ -59,10 +64,10 @@ class LostOutput(JobrunnerError):
 
 
 class FetchedRuns(msgspec.Struct, frozen=True):
-    """Runs in map order, and the sum modulo 2^64 of their map outputs' digests."""
+    """A run for each non-empty block, ordered by partition and then by map."""
 
-    runs: list[Run]
-    input_digest: int
+    runs: list[StoredRun]
+    input_digest: int  # The sum modulo 2^64 of the map outputs' digests.
     bytes: int  # Total size of the runs.
 
 
@@ -92,7 +97,7 @@ class Fetch(msgspec.Struct):
     """The state of one `fetch_runs` call, shared by its threads."""
 
     outputs: MapOutputs
-    reducer: int
+    partitions: range
     job: JobId
     stage: StageName
     limits: ShufflePlan
@@ -101,7 +106,7 @@ class Fetch(msgspec.Struct):
     certificates: Certificates | None
     progress: Callable[[], None]
     budget: _Budget
-    runs: list[Run | None]
+    runs: list[MapRuns | None]  # None until a map has been fetched.
     lost: dict[int, Lost] = msgspec.field(default_factory=dict)
 
     def attempt(self, number: int) -> AttemptId:
@@ -110,7 +115,7 @@ class Fetch(msgspec.Struct):
 
 def fetch_runs(
     outputs: MapOutputs,
-    reducer: int,
+    partitions: range,
     numbers: range | None = None,
     *,
     own_directory: str,
@@ -123,7 +128,7 @@ def fetch_runs(
     scratch: Path,
     progress: Callable[[], None] = lambda: None,
 ) -> FetchedRuns:
-    """Fetch partition `reducer` from all map outputs of `stage`, or only from the maps in `numbers`.
+    """Fetch consecutive `partitions` from all map outputs of `stage`, or only from the maps in `numbers`.
 
     Empty map outputs have no file and produce no run. Runs may be stored in `scratch`, so keep it until they have been
     read. `progress` is called, possibly from other threads, whenever data arrives.
@@ -135,7 +140,7 @@ def fetch_runs(
         numbers = range(count)
     fetch = Fetch(
         outputs=outputs,
-        reducer=reducer,
+        partitions=partitions,
         job=job,
         stage=stage,
         limits=plan,
@@ -161,15 +166,17 @@ def fetch_runs(
     if remote:
         fetch_remote(fetch, remote)
     _raise_lost(fetch)
-    runs = [run for run in fetch.runs if run is not None]
-    assert len(runs) == sum(1 for number in numbers if outputs.bytes[number])
+    assert all(fetch.runs[number] is not None for number in numbers if outputs.bytes[number])
+    runs = ordered_runs(fetch.runs)
     digest = sum(outputs.digest[number] for number in numbers) % (1 << 64)
-    return FetchedRuns(runs, digest, sum(map(_size_of, runs)))
+    return FetchedRuns(list(runs), digest, sum(run.length for run in runs))
 
 
-def _size_of(run: Run) -> int:
-    assert isinstance(run, BytesRun | FileRun)
-    return run.length
+def ordered_runs(by_map: Sequence[MapRuns | None]) -> list[BytesRun | FileRun]:
+    """Return the runs ordered by partition, and then by map."""
+    blocks = [block for runs in by_map if runs for block in runs.items()]
+    blocks.sort(key=itemgetter(0))
+    return [run for _, run in blocks]
 
 
 def _raise_lost(fetch: Fetch) -> None:
@@ -182,23 +189,31 @@ def _raise_lost(fetch: Fetch) -> None:
 
 def _fetch_local(fetch: Fetch, number: int, root: Path) -> None:
     token = Token(fetch.outputs.token[number])
-    path = block_path(root, fetch.attempt(number), token)
+    path = block_file(str(root), fetch.attempt(number), token)
     try:
-        index = read_index(path)
-        if index.digest != fetch.outputs.digest[number]:
-            raise CorruptData(f"{path}: digest does not match the recorded one", path=str(path))
-        length = index.lengths[fetch.reducer]
-        peak = batch_peak(index, fetch.reducer)
-        if length == 0 or (length <= _COPIED_BYTES_MAX and fetch.budget.take(length)):
-            fetch.runs[number] = BytesRun(read_partition_bytes(path, fetch.reducer, index), str(path), peak)
-        else:
-            check_partition(path, index, fetch.reducer)
-            fetch.runs[number] = FileRun(path, index.offsets[fetch.reducer], length, peak)
+        fetch.runs[number] = local_runs(path, fetch.partitions, fetch.outputs.digest[number], fetch.budget)
         fetch.progress()
     except FileNotFoundError:
         fetch.lost[number] = Lost(LossKind.MISSING, f"{path} does not exist")
-    except (CorruptData, IndexError) as error:
+    except CorruptData as error:
         fetch.lost[number] = Lost(LossKind.CORRUPT, str(error))
+
+
+def local_runs(path: Path | str, partitions: range, digest: int, budget: _Budget) -> MapRuns:
+    """Verify some blocks of a file whose output must have `digest`. Raises CorruptData, FileNotFoundError."""
+    runs: MapRuns = {}
+    with BlockReader(path) as file:
+        index = file.index(partitions)
+        if index.digest != digest:
+            raise CorruptData(f"{path}: digest does not match the recorded one", path=str(path))
+        for number, length in enumerate(index.lengths):
+            if length and length <= _COPIED_BYTES_MAX and budget.take(length):
+                runs[partitions[number]] = BytesRun(file.block(index, number), file.name, schemas=index.schemas)
+                continue
+            file.check(index, number)
+            if length:
+                runs[partitions[number]] = FileRun(Path(path), index.offsets[number], length, schemas=index.schemas)
+    return runs
 
 
 T = TypeVar("T")
@@ -206,7 +221,7 @@ _STREAMS_MAX = 4  # Workers fetched from concurrently.
 _BACKOFF_S = 0.05
 _BACKOFF_S_MAX = 1.0
 _CONNECT_SHARE = 0.4  # Of shuffle.fetch_timeout_ms. A firewall that drops packets is detected only by this timeout.
-_DAMAGED_MAX = 2  # Checksum mismatches per partition. One may be a network error; two indicate a corrupt file.
+_DAMAGED_MAX = 2  # Checksum mismatches per map. One may be a network error; two indicate a corrupt file.
 
 
 def fetch_remote(fetch: Fetch, numbers: dict[int, list[int]]) -> None:
@@ -223,7 +238,21 @@ def fetch_remote(fetch: Fetch, numbers: dict[int, list[int]]) -> None:
         fetch_from(owner)
     else:
         with ThreadPoolExecutor(min(_STREAMS_MAX, len(numbers)), "fetch") as pool:
-            list(pool.map(fetch_from, numbers))  # Reading the results raises the threads' errors.
+            owners = _visiting_order(fetch, list(numbers))
+            list(pool.map(fetch_from, owners))  # Reading the results raises the threads' errors.
+
+
+def _visiting_order(fetch: Fetch, owners: list[int]) -> list[int]:
+    """Return the owners in an order that differs between reducers, so that a few workers do not serve all at once.
+
+    Those with an idle connection come first, before new connections displace it.
+    """
+    shuffled = random.Random(fetch.partitions.start).sample(owners, len(owners))
+    return sorted(shuffled, key=lambda owner: not idle_connections.has(_peer_of(fetch, owner)))
+
+
+def _peer_of(fetch: Fetch, owner: int) -> Peer:
+    return Peer(fetch.outputs.owners[owner].address, fetch.certificates)
 
 
 class _Source:
@@ -231,18 +260,21 @@ class _Source:
 
     def __init__(self, fetch: Fetch, owner: int) -> None:
         self._fetch = fetch
-        self._owner = owner
-        self._address = fetch.outputs.owners[owner].address
+        self._peer = _peer_of(fetch, owner)
+        self._address = self._peer.address
         self._damaged: dict[int, int] = {}
         self._spill = fetch.scratch / f"fetch-{owner}.run"
+        self._spill_file: BinaryIO | None = None  # Open until the end of the current response.
+        self._schemas = b""  # The latest ones in the current response.
 
     def fetch(self, numbers: list[int]) -> None:
-        """Record a run for each map, or the reason that its output is lost."""
+        """Record the runs of each map, or the reason that its output is lost."""
         import http.client  # Slow to import, and needed only with more than one worker.
 
         tries = 0
         reason = ""
         todo = numbers
+        maps_max = min(MAPS_MAX, max(BLOCKS_MAX // len(self._fetch.partitions), 1))
         while todo:
             if tries >= self._fetch.limits.fetch_retries_max:
                 for number in todo:
@@ -252,7 +284,7 @@ class _Source:
                 time.sleep(min(_BACKOFF_S * 2 ** (tries - 1), _BACKOFF_S_MAX))
             tries += 1
             try:
-                self._request(todo[:MAPS_MAX])
+                self._request(todo[:maps_max])
             except (OSError, http.client.HTTPException) as error:
                 reason = f"{type(error).__name__}: {error}"
             left = [number for number in todo if self._fetch.runs[number] is None and number not in self._fetch.lost]
@@ -260,43 +292,61 @@ class _Source:
                 tries = 0
             todo = left
 
-    def _new_connection(self) -> "http.client.HTTPConnection":
-        import http.client
-
-        host, _, port = self._address.rpartition(":")
-        host = host.strip("[]")
-        timeout_s = _CONNECT_SHARE * (self._fetch.limits.fetch_timeout_ms / 1000)
-        if self._fetch.certificates is None:
-            return http.client.HTTPConnection(host, int(port), timeout=timeout_s, blocksize=CHUNK_BYTES)
-        context = client_context(self._fetch.certificates)
-        return http.client.HTTPSConnection(host, int(port), timeout=timeout_s, blocksize=CHUNK_BYTES, context=context)
-
     def _request(self, numbers: list[int]) -> None:
         """Send one request and process the response. Raises OSError, HTTPException."""
-        fetch = self._fetch
-        connection = self._new_connection()
-        try:
-            connection.connect()
-            connection.sock.settimeout(fetch.limits.fetch_timeout_ms / 1000)
-            maps = [(number, fetch.outputs.attempt[number], fetch.outputs.token[number]) for number in numbers]
-            query = BlocksRequest(
-                job=fetch.job, stage=fetch.stage, reducer=fetch.reducer, maps=maps, rows_version=ROWS_VERSION
-            )
-            body = msgspec.msgpack.encode(query)
-            connection.request("POST", PATH, body, {"Authorization": f"Bearer {fetch.cluster_token}"})
-            response = connection.getresponse()
+        with ExitStack() as closing:
+            connection, response = self._send(self._query(numbers), closing)
             if response.status in (401, 403):
                 raise Denied(f"{self._address}: {response.status} {response.reason}", address=self._address)
             if response.status != 200:
                 raise ConnectionError(f"{response.status} {response.reason}")
-            for number in numbers:
-                self._take(response, number)
-        finally:
-            connection.close()
+            self._schemas = b""
+            try:
+                for number in numbers:
+                    self._take(response, number)
+            finally:
+                self._close_spill()
+            if response.isclosed() and not response.will_close:  # All of the response has been read.
+                closing.pop_all()
+                idle_connections.put(self._peer, connection)
+
+    def _query(self, numbers: list[int]) -> bytes:
+        fetch = self._fetch
+        query = BlocksRequest(
+            job=fetch.job,
+            stage=fetch.stage,
+            first=fetch.partitions.start,
+            end=fetch.partitions.stop,
+            maps=[(number, fetch.outputs.attempt[number], fetch.outputs.token[number]) for number in numbers],
+            rows_version=ROWS_VERSION,
+        )
+        return msgspec.msgpack.encode(query)
+
+    def _send(self, body: bytes, closing: ExitStack) -> tuple["http.client.HTTPConnection", "http.client.HTTPResponse"]:
+        """Send a request on an idle connection, or else on a new one. `closing` closes it."""
+        connection = idle_connections.take(self._peer)
+        if connection is not None:
+            try:
+                return connection, self._post(connection, body, closing)
+            except TimeoutError:
+                raise
+            except OSError:  # The worker may have closed the connection while it was idle, which is no failure.
+                connection.close()
+        connection = self._peer.connect(timeout_s=_CONNECT_SHARE * self._fetch.limits.fetch_timeout_ms / 1000)
+        return connection, self._post(connection, body, closing)
+
+    def _post(
+        self, connection: "http.client.HTTPConnection", body: bytes, closing: ExitStack
+    ) -> "http.client.HTTPResponse":
+        closing.callback(connection.close)
+        connection.sock.settimeout(self._fetch.limits.fetch_timeout_ms / 1000)
+        connection.request("POST", PATH, body, {"Authorization": f"Bearer {self._fetch.cluster_token}"})
+        return closing.enter_context(connection.getresponse())
 
     def _take(self, response: "http.client.HTTPResponse", number: int) -> None:
         """Read the part of the response for one map."""
-        partition, status, length, checksum, digest, peak = HEADER.unpack(_header(response))
+        header = HEADER.unpack(_read(response, HEADER.size))
+        partition, status, digest, has_schemas, schemas_length, schemas_checksum = header
         if partition != number:
             raise ConnectionError(f"requested map {number}, got {partition}")
         fetch = self._fetch
@@ -307,42 +357,62 @@ class _Source:
                 kind = LossKind.CORRUPT
             fetch.lost[number] = Lost(kind, f"{self._address} has no complete output of map {number}")
             return
-        run, received_checksum = self._keep(response, length, peak)
+        if has_schemas:
+            self._schemas = _read(response, schemas_length)
+        is_intact = crc32(self._schemas) == schemas_checksum
+        places = PLACE.iter_unpack(_read(response, PLACE.size * len(fetch.partitions)))
+        runs: MapRuns = {}
+        for partition, (length, checksum) in zip(fetch.partitions, places, strict=True):
+            received_checksum = 0
+            if length:
+                runs[partition], received_checksum = self._keep(response, length)
+            is_intact = is_intact and received_checksum == checksum
         fetch.progress()
         if digest != fetch.outputs.digest[number]:
             fetch.lost[number] = Lost(LossKind.CORRUPT, f"{self._address}: map {number} is not the recorded output")
-        elif received_checksum == checksum:
-            fetch.runs[number] = run
+        elif is_intact:
+            fetch.runs[number] = runs
         else:
             self._damaged[number] = self._damaged.get(number, 0) + 1
             if self._damaged[number] >= _DAMAGED_MAX:
                 fetch.lost[number] = Lost(LossKind.CORRUPT, f"{self._address}: map {number} has a wrong checksum")
 
-    def _keep(self, response: "http.client.HTTPResponse", length: int, peak: int) -> tuple[Run, int]:
-        """Read a partition into memory or to disk. Return the run and its checksum."""
+    def _keep(self, response: "http.client.HTTPResponse", length: int) -> tuple[BytesRun | FileRun, int]:
+        """Read a block into memory or to disk. Return the run and its checksum."""
+        if not self._fetch.budget.take(length):
+            return self._keep_on_disk(response, length)
+        if length <= CHUNK_BYTES:
+            small = _read(response, length)
+            return BytesRun(small, self._address, schemas=self._schemas), crc32(small)
         checksum = 0
-        if length == 0 or self._fetch.budget.take(length):
-            data = memoryview(pa.allocate_buffer(length))  # A bytearray would be zero-filled first.
-            for start in range(0, length, CHUNK_BYTES):
-                chunk = data[start : start + CHUNK_BYTES]
-                _fill(response, chunk)
-                checksum = crc32(chunk, checksum)
-                self._fetch.progress()
-            return BytesRun(data, self._address, peak), checksum
+        data = memoryview(pa.allocate_buffer(length))  # A bytearray would be zero-filled first.
+        for start in range(0, length, CHUNK_BYTES):
+            chunk = data[start : start + CHUNK_BYTES]
+            _fill(response, chunk)
+            checksum = crc32(chunk, checksum)
+            self._fetch.progress()
+        return BytesRun(data, self._address, schemas=self._schemas), checksum
+
+    def _keep_on_disk(self, response: "http.client.HTTPResponse", length: int) -> tuple[FileRun, int]:
+        if self._spill_file is None:
+            _on_disk(lambda: make_directories(self._spill.parent, levels=2))  # <job>/<slot>
+            self._spill_file = _on_disk(open_named, self._spill, "a")
+        offset = self._spill_file.tell()
+        checksum = 0
         buffer = memoryview(bytearray(min(length, CHUNK_BYTES)))
-        _on_disk(lambda: make_directories(self._spill.parent, levels=2))  # <job>/<slot>
-        file = _on_disk(open_named, self._spill, "a")
-        try:
-            offset = file.tell()
-            for start in range(0, length, CHUNK_BYTES):
-                chunk = buffer[: length - start]
-                _fill(response, chunk)
-                checksum = crc32(chunk, checksum)
-                _on_disk(file.write, chunk)
-                self._fetch.progress()
-        finally:
+        for start in range(0, length, CHUNK_BYTES):
+            chunk = buffer[: length - start]
+            _fill(response, chunk)
+            checksum = crc32(chunk, checksum)
+            _on_disk(self._spill_file.write, chunk)
+            self._fetch.progress()
+        return FileRun(self._spill, offset, length, schemas=self._schemas), checksum
+
+    def _close_spill(self) -> None:
+        file = self._spill_file
+        self._spill_file = None
+        if file is not None:
             _on_disk(file.close)
-        return FileRun(self._spill, offset, length, peak), checksum
 
 
 def _on_disk(action: Callable[..., T], *arguments: object) -> T:
@@ -353,10 +423,14 @@ def _on_disk(action: Callable[..., T], *arguments: object) -> T:
         raise StorageFailed(str(error)) from error
 
 
-def _header(response: "http.client.HTTPResponse") -> bytearray:
-    header = bytearray(HEADER.size)
-    _fill(response, memoryview(header))
-    return header
+def _read(response: "http.client.HTTPResponse", length: int) -> bytes:
+    """Read exactly `length` bytes. Raises IncompleteRead if the response is truncated."""
+    data = response.read(length)
+    if len(data) < length:
+        from http.client import IncompleteRead
+
+        raise IncompleteRead(data, length - len(data))
+    return data
 
 
 def _fill(response: "http.client.HTTPResponse", buffer: memoryview) -> None:

@@ -38,7 +38,8 @@ from jobrunner.functions.reducers import (
     Sum,
 )
 from jobrunner.protocol.values import KeyWeight, Weights, heaviest_partitions
-from jobrunner.shuffle.files.blocks import read_index
+from jobrunner.shuffle.files.blocks import read_index, read_partition_bytes
+from jobrunner.shuffle.files.runs import BytesRun
 from jobrunner.shuffle.kernels.partition import hash_column, partition_of
 from jobrunner.shuffle.map_side.buffer import BadPair, GroupBuffer, PairBuffer
 from jobrunner.shuffle.map_side.writer import BlockSummary
@@ -221,9 +222,10 @@ def test_rerun_map_writes_same_file() -> None:
 def test_summary_matches_block_file(tmp_path: Path) -> None:
     path, summary = write(tmp_path, [("a", 1), ("b", 2), ("a", 3)], reducers=3)
     index = read_index(path)
-    weights = Weights(heaviest_partitions(index.lengths, index.rows), (KeyWeight("'a'", 2), KeyWeight("'b'", 1)))
+    rows = [sum(map(len, BytesRun(read_partition_bytes(path, number), "").batches())) for number in range(3)]
+    weights = Weights(heaviest_partitions(index.lengths, rows), (KeyWeight("'a'", 2), KeyWeight("'b'", 1)))
     assert summary == BlockSummary(index.digest, 3, path.stat().st_size, 0, weights)
-    assert sum(index.rows) == 3
+    assert sum(rows) == 3
 
 
 def test_empty_map_output_has_no_rows(tmp_path: Path) -> None:

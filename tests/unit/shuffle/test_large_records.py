@@ -11,7 +11,7 @@ import pytest
 from jobrunner.functions.reducers import Count
 from jobrunner.ids import AttemptId, JobId, StageName, Token
 from jobrunner.shuffle.files import merge as shuffle_merge
-from jobrunner.shuffle.files.blocks import batch_peak, read_index
+from jobrunner.shuffle.files.blocks import read_index
 from jobrunner.shuffle.files.merge import merge_all, merge_batches
 from jobrunner.shuffle.files.runs import FileRun, Run
 from jobrunner.shuffle.map_side.buffer import CHUNK, BadPair, chunks, take_some
@@ -47,7 +47,7 @@ def run_of(directory: Path, number: int, pairs: list[Any]) -> FileRun:
     made.finish()
     path = directory / f"{number}.jrb"
     index = read_index(path)
-    return FileRun(path, index.offsets[0], index.lengths[0], batch_peak(index, 0))
+    return FileRun(path, index.offsets[0], index.lengths[0])
 
 
 def give(made: MapOutputWriter, how: str) -> None:
@@ -111,10 +111,3 @@ def test_large_rows_reduce_merge_fan_in(
     assert rows == sorted(rows) and len(rows) == 22
     assert max(merged) == at_once
     assert list((tmp_path / "scratch").iterdir()) == []
-
-
-def test_old_block_file_without_peaks_is_read(tmp_path: Path) -> None:
-    """After an upgrade, a worker offers the blocks that the previous version wrote."""
-    run_of(tmp_path, 0, [("a", 1)])
-    index = read_index(tmp_path / "0.jrb")
-    assert batch_peak(msgspec.structs.replace(index, peaks=[]), 0) == 0

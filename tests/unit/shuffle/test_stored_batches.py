@@ -14,9 +14,9 @@ from jobrunner import Job, SpecError, Sum
 from jobrunner.functions.decorators import stage_function
 from jobrunner.graph.builder import GraphBuilder
 from jobrunner.ids import AttemptId, JobId, StageName, Token
-from jobrunner.shuffle.files import runs
-from jobrunner.shuffle.files.blocks import check_partition, read_index, read_partition_bytes
-from jobrunner.shuffle.files.runs import BytesRun, FileRun
+from jobrunner.shuffle.files.blocks import read_index, read_partition_bytes
+from jobrunner.shuffle.files.frames import is_flat
+from jobrunner.shuffle.files.runs import BytesRun, FileRun, StoredRun
 from jobrunner.shuffle.files.stored import StoredRuns
 from jobrunner.shuffle.kernels.batches import BatchDigest
 from jobrunner.shuffle.map_side.batch_writer import BatchWriter
@@ -48,10 +48,9 @@ def write(
     index = read_index(path)
     stored = []
     for partition, (offset, length) in enumerate(zip(index.offsets, index.lengths, strict=True)):
-        check_partition(path, index, partition)
-        run = (
-            FileRun(path, offset, length) if partition % 2 == 0 else BytesRun(read_partition_bytes(path, partition), "")
-        )
+        run: StoredRun = BytesRun(read_partition_bytes(path, partition), "", schemas=index.schemas)
+        if partition % 2 == 0:
+            run = FileRun(path, offset, length, schemas=index.schemas)
         stored.append(StoredRuns([run], lambda: None))
     return summary, stored
 
@@ -137,8 +136,7 @@ def test_digest_tells_similar_values_apart(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("partitions", [1, 3])
-def test_order_and_digest_do_not_depend_on_spills(tmp_path: Path, partitions: int, monkeypatch: Any) -> None:
-    monkeypatch.setattr(runs, "_MAPPED_BYTES", 1_000)
+def test_order_and_digest_do_not_depend_on_spills(tmp_path: Path, partitions: int) -> None:
     whole = batch_of(np.arange(60_000))
     given = [(number % partitions, whole.take(np.arange(200) + 200 * number)) for number in range(300)]
     digests = set()
@@ -189,6 +187,34 @@ def test_schema_may_change_and_have_no_columns(tmp_path: Path) -> None:
     assert stored.rows == sum(map(len, stored)) == 309
     assert (list(empty), empty.rows, empty.bytes) == ([], 0, 0)
     assert values(write(tmp_path, [(0, batch_of(one)) for one in many])[1][0]) == list(range(200))
+
+
+def test_small_blocks_have_no_schema_and_are_read_as_one_batch(tmp_path: Path) -> None:
+    """Only some blocks have nulls, in columns of both bytes of the null mask."""
+    flat = [column for column in columns() if is_flat(column.type)]
+    assert len(flat) > 8
+    whole = pa.record_batch(flat, [f"c{number}" for number in range(len(flat))])
+    write(tmp_path, [(row, whole.slice(row, 1)) for row in range(12)], 12)
+    index = read_index(tmp_path / "block.jrb")
+    places = zip(index.offsets, index.lengths, strict=True)
+    runs = [FileRun(tmp_path / "block.jrb", offset, length, schemas=index.schemas) for offset, length in places]
+    (joined,) = StoredRuns(runs, lambda: None)
+    joined.validate(full=True)
+    assert joined.equals(whole)
+    few, many = (write(tmp_path, [(row, batch_of([row])) for row in range(count)], count)[0] for count in (40, 140))
+    assert many.bytes - few.bytes <= 100 * (8 + 32)
+
+
+def test_blocks_of_files_with_other_schemas_keep_their_own(tmp_path: Path) -> None:
+    """Each file numbers its schemas from 0, and these columns have the same width."""
+    given = [batch_of([1]), batch_of([2.5]), batch_of([3.5]).replace_schema_metadata({"a": "b"})]
+    runs = []
+    for batch in given:
+        write(tmp_path, [(0, batch)])
+        path = tmp_path / "block.jrb"
+        runs.append(BytesRun(read_partition_bytes(path, 0), "", schemas=read_index(path).schemas))
+    for found, batch in zip(StoredRuns(runs, lambda: None), given, strict=True):
+        assert found.equals(batch, check_metadata=True)
 
 
 def test_batches_are_compressed_like_pairs(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ import pytest
 from jobrunner import Distinct, First, Max, Mean, Sum, TopK
 from jobrunner.ids import AttemptId, JobId, StageName, Token
 from jobrunner.protocol.values import KEYS_MAX, PARTITIONS_MAX, heaviest_partitions
-from jobrunner.shuffle.files.blocks import read_index, read_partition_bytes
+from jobrunner.shuffle.files.blocks import BlockReader, read_partition_bytes
 from jobrunner.shuffle.files.merge import merge_all
 from jobrunner.shuffle.files.runs import BytesRun
 from jobrunner.shuffle.kernels.columns import key_columns
@@ -92,8 +92,9 @@ def test_partition_reduced_in_parts_matches_whole(reducer: Any, tmp_path: Path) 
         for path in (tmp_path / f"{number}.jrb", tmp_path / f"{number}-again.jrb"):
             batches = merge_all([runs[m] for m in share], PLAN, tmp_path, reducer)
             summary = write_block(path, batches, PLAN, attempt, Token(3), 77)
-            index = read_index(path)
-            assert (summary.digest, summary.rows, index.input_digest) == (index.digest, index.rows[0], 77)
+            with BlockReader(path) as file:
+                stored = file.description()
+                assert (file.index().digest, stored.rows, stored.input_digest) == (summary.digest, summary.rows, 77)
             parts.append((path, summary.digest))
     assert parts[0][1] == parts[1][1] and parts[2][1] == parts[3][1]
     merged = [BytesRun(read_partition_bytes(path, 0), str(path)) for path, _ in (parts[0], parts[2])]

@@ -1,14 +1,17 @@
 """Fetching map output from the local disk and over HTTP, and classifying lost output."""
 
 import asyncio
+import os
 import socket
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
+import pyarrow as pa
 import pytest
 import uvloop
 from aiohttp import web
@@ -16,11 +19,16 @@ from aiohttp import web
 from jobrunner.errors import Denied, StorageFailed
 from jobrunner.functions.reducers import Sum
 from jobrunner.ids import AttemptId, JobId, SessionId, StageName, Token
+from jobrunner.protocol.values import Weights
 from jobrunner.protocol.worker import BlockOwner, LossKind, MapOutputs
 from jobrunner.shuffle.files.blocks import ROWS_VERSION, BlocksRequest, PartitionFile, block_path
 from jobrunner.shuffle.files.runs import BytesRun, FileRun
+from jobrunner.shuffle.files.stored import StoredRuns
+from jobrunner.shuffle.map_side import block_server
+from jobrunner.shuffle.map_side.batch_writer import BatchWriter
 from jobrunner.shuffle.map_side.block_server import blocks_handler
 from jobrunner.shuffle.map_side.writer import MapOutputWriter
+from jobrunner.shuffle.reduce_side import connections
 from jobrunner.shuffle.reduce_side.fetch import FetchedRuns, LostOutput, fetch_runs
 from jobrunner.shuffle.reduce_side.reduce import reduce_partition
 from jobrunner.spec.plan_values import ShufflePlan
@@ -90,9 +98,11 @@ def at(outputs: MapOutputs, address: str) -> MapOutputs:
     return msgspec.structs.replace(outputs, owners=owners)
 
 
-def fetch(outputs: MapOutputs, directory: Path, reducer: int = 0, plan: ShufflePlan = PLAN) -> FetchedRuns:
+def fetch(
+    outputs: MapOutputs, directory: Path, reducer: int = 0, plan: ShufflePlan = PLAN, count: int = 1
+) -> FetchedRuns:
     return fetch_runs(
-        outputs, reducer, own_directory="d0", blocks_root=directory / "blocks-0", job=JOB, stage=STAGE,
+        outputs, range(reducer, reducer + count), own_directory="d0", blocks_root=directory / "blocks-0", job=JOB, stage=STAGE,
         cluster_token="secret", plan=plan, scratch=directory / "job" / "slot",
     )  # fmt: skip
 
@@ -113,6 +123,74 @@ def test_local_and_remote_outputs_become_runs_in_map_order(outputs: MapOutputs, 
     assert dict(got) == {f"k{i}": 10 for i in range(500)}
 
 
+@pytest.mark.parametrize("bytes_max", [1 << 20, 0])
+def test_range_of_partitions_arrives_with_the_schemas_of_each_map(tmp_path: Path, bytes_max: int) -> None:
+    """Partition 2 is empty. Of the remote maps, 3 has the schema of 1, and 5 has another."""
+    summaries = []
+    for number, name in enumerate("aaaaab"):
+        with BatchWriter(
+            scratch_dir=tmp_path, path=path_of(tmp_path, number), attempt=attempt_of(number), token=Token(10 + number),
+            partitions=5, plan=PLAN, progress=lambda: None,
+        ) as writer:  # fmt: skip
+            for partition in (0, 1, 3, 4):
+                writer.add(partition, pa.record_batch({name: [10 * partition + number]}))
+            summaries.append(writer.finish())
+    plan = msgspec.structs.replace(PLAN, fetch_bytes_max=bytes_max)
+    with served(blocks_handler(tmp_path / "blocks-1")) as address:
+        owners = [BlockOwner(SessionId(1), "d0", "127.0.0.1:1"), BlockOwner(SessionId(2), "d1", address)]
+        digests = [summary.digest for summary in summaries]
+        outputs = MapOutputs(1, owners, [0, 1] * 3, [0] * 6, list(range(10, 16)), digests, [1] * 6)
+        fetched = fetch(outputs, tmp_path, 1, plan, count=3)
+    rows = [row for batch in StoredRuns(fetched.runs, lambda: None) for row in batch.to_pylist()]
+    assert rows == [{name: 10 * partition + number} for partition in (1, 3) for number, name in enumerate("aaaaab")]
+
+
+def test_connection_is_reused_and_replaced_without_using_up_a_try(outputs: MapOutputs, tmp_path: Path) -> None:
+    inner = blocks_handler(tmp_path / "blocks-1")
+    transports = []
+
+    async def noting(request: web.Request) -> web.StreamResponse:
+        transports.append(request.transport)
+        if len(transports) == 3:
+            assert request.transport
+            request.transport.close()
+        return await inner(request)
+
+    plan = msgspec.structs.replace(PLAN, fetch_retries_max=1)
+    with served(noting) as address:
+        for _ in range(3):
+            assert len(fetch(at(outputs, address), tmp_path, plan=plan).runs) == MAPS
+    assert transports[0] is transports[1] is transports[2] is not transports[3]
+
+
+def test_oldest_idle_connections_are_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connections, "IDLE_MAX", 2)
+    idle = connections.IdleConnections()
+    peers = [connections.Peer(f"host:{port}", None) for port in range(3)]
+    opened = [Mock() for _ in peers]
+    for peer, connection in zip(peers, opened, strict=True):
+        idle.put(peer, connection)
+    assert [connection.close.called for connection in opened] == [True, False, False]
+    assert [idle.take(peer) for peer in peers] == [None, *opened[1:]]
+
+
+def test_reducers_visit_workers_in_different_orders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    visited = []
+
+    def refuse(peer: connections.Peer, *, timeout_s: float) -> None:
+        visited.append(peer.address)
+        raise ConnectionRefusedError
+
+    monkeypatch.setattr(connections.Peer, "connect", refuse)
+    monkeypatch.setattr("jobrunner.shuffle.reduce_side.fetch._STREAMS_MAX", 1)
+    owners = [BlockOwner(SessionId(number), f"other-{number}", f"host:{number}") for number in range(8)]
+    outputs = MapOutputs(1, owners, list(range(8)), [0] * 8, [1] * 8, [0] * 8, [1] * 8)
+    for reducer in range(20):
+        with pytest.raises(LostOutput):
+            fetch(outputs, tmp_path, reducer, msgspec.structs.replace(PLAN, fetch_retries_max=1))
+    assert len(set(visited[::8])) > 4
+
+
 @pytest.mark.parametrize("number", [0, 1])
 def test_deleted_block_is_reported_missing(outputs: MapOutputs, tmp_path: Path, number: int) -> None:
     path_of(tmp_path, number).unlink()
@@ -121,10 +199,10 @@ def test_deleted_block_is_reported_missing(outputs: MapOutputs, tmp_path: Path, 
     assert (caught.value.lost, caught.value.kind) == ((attempt_of(number),), LossKind.MISSING)
 
 
-@pytest.mark.parametrize("where", [20, -60])
+@pytest.mark.parametrize("where", [20, -20])
 @pytest.mark.parametrize("number", [0, 1])
 def test_damaged_block_is_reported_corrupt(outputs: MapOutputs, tmp_path: Path, number: int, where: int) -> None:
-    """Covers corruption in both the data and the index."""
+    """Covers corruption in both the data and the trailer."""
     path = path_of(tmp_path, number)
     data = bytearray(path.read_bytes())
     data[where] ^= 255
@@ -202,7 +280,7 @@ def test_request_cannot_escape_blocks_directory(tmp_path: Path) -> None:
         for job, stage in (("../x", "map"), (JOB, "../.."), (JOB, "")):
             connection = http.client.HTTPConnection(address, timeout=5)
             connection.request(
-                "POST", "/blocks", msgspec.msgpack.encode(BlocksRequest(job, stage, 0, [(0, 0, 1)], ROWS_VERSION))
+                "POST", "/blocks", msgspec.msgpack.encode(BlocksRequest(job, stage, 0, 1, [(0, 0, 1)], ROWS_VERSION))
             )
             assert connection.getresponse().status == 400
             connection.close()
@@ -215,10 +293,11 @@ def write_large(directory: Path, number: int, size: int) -> tuple[bytes, int]:
     path.parent.mkdir(parents=True, exist_ok=True)
     with PartitionFile(path.with_suffix(".tmp")) as file:
         for part in (data, b""):
-            file.begin()
             file.write(part)
             file.end(1)
-        return data, file.publish(path, attempt=attempt_of(number), token=Token(10 + number), digest=0)
+        return data, file.publish(
+            path, attempt=attempt_of(number), token=Token(10 + number), digest=0, weights=Weights()
+        )
 
 
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
@@ -244,18 +323,25 @@ def test_large_and_small_partitions_arrive_intact(
             assert isinstance(run, BytesRun) and bytes(run.data) == data
 
 
-def test_truncated_file_aborts_response(tmp_path: Path) -> None:
+def test_truncated_file_aborts_response(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the reducer would wait for its timeout before retrying."""
     _, size = write_large(tmp_path, 1, 1 << 20)
     with served(blocks_handler(tmp_path / "blocks-1")) as address:
         owner = BlockOwner(SessionId(2), "d1", address)
         outputs = MapOutputs(1, [owner], [0, 0], [0, 0], [10, 11], [0, 0], [0, size])
         assert len(fetch(outputs, tmp_path).runs) == 1
-        with open(path_of(tmp_path, 1), "r+b") as file:
-            file.truncate(1 << 19)  # The server has cached the index.
-        with pytest.raises(LostOutput, match="IncompleteRead") as caught:
+        send = block_server._send
+
+        async def truncate_and_send(*arguments: Any) -> None:
+            os.truncate(path_of(tmp_path, 1), 1 << 19)
+            await send(*arguments)
+
+        monkeypatch.setattr(block_server, "_send", truncate_and_send)
+        with pytest.raises(LostOutput, match="IncompleteRead"):
+            fetch(outputs, tmp_path, plan=msgspec.structs.replace(PLAN, fetch_retries_max=1))
+        with pytest.raises(LostOutput) as caught:
             fetch(outputs, tmp_path)
-    assert caught.value.kind == LossKind.UNREACHABLE
+    assert caught.value.kind == LossKind.CORRUPT
 
 
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
@@ -264,7 +350,7 @@ def test_stalled_reducer_does_not_block_server(
 ) -> None:
     """A reducer may be suspended mid-transfer; the agent must keep serving and be able to shut down."""
     write_large(tmp_path, 1, 64 << 20)
-    body = msgspec.msgpack.encode(BlocksRequest(JOB, STAGE, 0, [(1, 0, 11)], ROWS_VERSION))
+    body = msgspec.msgpack.encode(BlocksRequest(JOB, STAGE, 0, 1, [(1, 0, 11)], ROWS_VERSION))
     with served(blocks_handler(tmp_path / "blocks-1"), new_loop) as address:
         host, _, port = address.rpartition(":")
         head = f"POST /blocks HTTP/1.1\r\nHost: {address}\r\nContent-Length: {len(body)}\r\n\r\n"
