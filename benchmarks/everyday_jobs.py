@@ -5,6 +5,7 @@ import gzip
 import itertools
 import json
 import random
+from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
@@ -136,6 +137,16 @@ def frequent(pair: tuple[str, str], counts: Iterator[int]) -> Pairs:
         yield " ".join(pair), count
 
 
+def next_words(line: str) -> Pairs:
+    yield from itertools.pairwise(line.split()[1:])
+
+
+def likeliest_word(word: str, followers: Iterator[str]) -> Pairs:
+    counts = Counter(followers)
+    most = max(counts.values())
+    yield word, min(follower for follower, count in counts.items() if count == most)
+
+
 def words(line: str) -> Pairs:
     for word in line.split()[1:]:
         yield word, 1
@@ -229,4 +240,5 @@ RICH_TYPES = {
     "user-tags": Workload("csv", tags, count_tags),
     "largest-order": Workload("parquet", order, largest_order),
 }
-WORKLOADS = BASIC | RICH_TYPES
+TINY_PAIRS = {"next-words": Workload("text", next_words, likeliest_word)}
+WORKLOADS = BASIC | RICH_TYPES | TINY_PAIRS

@@ -467,14 +467,15 @@ class MapOutputWriter:
         counts = [spill.counts[reducers.start : reducers.stop] for spill in self._spills]
         numbers = np.concatenate([np.repeat(np.arange(len(reducers)), some) for some in [*counts, last.counts]])
         order = sort_order(rows.column("key"))
-        order = order[np.argsort(numbers[order], kind="stable")]
         numbers = numbers[order]
-        rows = concat_rows(list(sorted_chunks(rows, order)))
         if self._combiner.reducer is not None:
+            rows = concat_rows(list(sorted_chunks(rows, order)))
             numbers = numbers[group_starts(rows.column("key"))]
             rows = fold_sorted(rows, self._combiner.reducer)
-        assert len(rows) == len(numbers)
-        return Span([rows], np.bincount(numbers, minlength=len(reducers)).tolist())
+            assert len(rows) == len(numbers)
+            order = np.arange(len(rows))
+        order = order[np.argsort(numbers, kind="stable")]
+        return Span(sorted_chunks(rows, order), np.bincount(numbers, minlength=len(reducers)).tolist())
 
 
 def _bounds_of(counts: Integers) -> Integers:

@@ -102,8 +102,8 @@ def fetch(
     outputs: MapOutputs, directory: Path, reducer: int = 0, plan: ShufflePlan = PLAN, count: int = 1
 ) -> FetchedRuns:
     return fetch_runs(
-        outputs, range(reducer, reducer + count), own_directory="d0", blocks_root=directory / "blocks-0", job=JOB, stage=STAGE,
-        cluster_token="secret", plan=plan, scratch=directory / "job" / "slot",
+        outputs, range(reducer, reducer + count), own_directory="d0", blocks_root=directory / "blocks-0",
+        job=JOB, stage=STAGE, cluster_token="secret", plan=plan, scratch=directory / "job" / "slot",
     )  # fmt: skip
 
 
