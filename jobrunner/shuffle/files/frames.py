@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from functools import cache
 from itertools import accumulate, pairwise
 from operator import add
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 import numpy as np
@@ -38,7 +38,8 @@ _SAMPLED_BYTES = 1 << 18  # A smaller body is compressed without a trial.
 _SAMPLE_BYTES = 1 << 14
 _LENGTH_BYTES = 4
 
-_OFFSET_TYPES: dict[int, type[np.int32 | np.int64]] = {
+_OffsetType = type[np.signedinteger[Any]]
+_OFFSET_TYPES: dict[int, _OffsetType] = {
     pa.binary().id: np.int32,
     pa.string().id: np.int32,
     pa.large_binary().id: np.int64,
@@ -95,7 +96,7 @@ class ColumnEncoder:
         buffers = column.buffers()
         if kind.id in _OFFSET_TYPES:
             all_offsets = np.frombuffer(buffers[1], _OFFSET_TYPES[kind.id], column.offset + len(column) + 1)
-            offsets = all_offsets[column.offset :]
+            offsets: Integers = all_offsets[column.offset :]
             lengths = (offsets[1:] - offsets[:-1]).astype(np.int32, copy=False)  # Wraps around to the same u32.
             self._add_fixed(lengths.view(np.uint8).data, width=_LENGTH_BYTES)
             self._sections.append((memoryview(buffers[2] or b""), offsets[self._bounds].tolist()))
@@ -245,7 +246,7 @@ class _SectionReader:
             return [pa.py_buffer(np.packbits(values, bitorder="little"))]
         return [pa.py_buffer(self._fixed(kind.byte_width))]
 
-    def _binary_buffers(self, offset_type: type[np.int32 | np.int64]) -> list[pa.Buffer]:
+    def _binary_buffers(self, offset_type: _OffsetType) -> list[pa.Buffer]:
         lengths = np.frombuffer(self._fixed(_LENGTH_BYTES), np.uint32)
         offsets: Integers = np.empty(self.rows + 1, offset_type)
         offsets[0] = 0

@@ -465,7 +465,8 @@ class MapOutputWriter:
             return Span([], last.counts)
         rows = concat_rows(parts)
         counts = [spill.counts[reducers.start : reducers.stop] for spill in self._spills]
-        numbers = np.concatenate([np.repeat(np.arange(len(reducers)), some) for some in [*counts, last.counts]])
+        counts.append(np.array(last.counts))
+        numbers = np.concatenate([np.repeat(np.arange(len(reducers)), some) for some in counts])
         order = sort_order(rows.column("key"))
         numbers = numbers[order]
         if self._combiner.reducer is not None:
