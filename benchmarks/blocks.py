@@ -64,10 +64,14 @@ def measure(tree: Path, tasks: int, count: int) -> tuple[float, int]:
         before = _children_cpu_s()
         command = [str(python), __file__, "--run", directory, "--tasks", str(tasks), "--pairs", str(count)]
         environment = os.environ | {"PYTHONPATH": str(tree), "PYTHONSAFEPATH": "1"}
-        subprocess.run(command, cwd=directory, env=environment, check=True)
+        process = subprocess.Popen(command, cwd=directory, env=environment)
         with suppress(ChildProcessError):
-            while True:  # The daemons have become children of this process.
-                os.wait()
+            while True:  # The daemons become children of this process, which then accounts for their CPU time.
+                pid, status = os.wait()
+                if pid == process.pid:
+                    process.returncode = os.waitstatus_to_exitcode(status)
+        if process.returncode:
+            sys.exit(f"{tree}: the job failed")
         seconds = _children_cpu_s() - before
         lines = [line for part in Path(directory, "out").glob("part-*") for line in part.read_bytes().splitlines()]
     if len(lines) != count:
