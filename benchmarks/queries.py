@@ -82,7 +82,7 @@ def main() -> None:
     print("| query | CPU time | size |\n|---|---|---|")
     asyncio.run(ask(requests, questions(options.tasks), options.rounds))
     for name, call in {
-        "all workers": lambda: jobs.worker_infos(state, set()),
+        "a page of workers": lambda: jobs.worker_page(state, set())[0],
         "snapshot": lambda: SnapshotEncoder().encode(state),
     }.items():
         began = time.process_time()

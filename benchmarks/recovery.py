@@ -117,7 +117,7 @@ def worker_killed(cluster: LocalCluster, root: Path) -> float:
     wait_healthy(cluster)
     work = Round(cluster, root, tasks=2, seconds=_LONG_S)
     wait_until(lambda: len(work.started()) == 2)
-    running = {attempt: worker.id for worker in cluster.status().workers for attempt in worker.running}
+    running = {str(one.attempt): one.worker_id for one in work.handle.attempts() if one.state == "running"}
     attempt, worker = next((a, w) for a, w in running.items() if "/map/" in a)
     partition = int(attempt.split("/")[-2])
     killed_at = time.time()

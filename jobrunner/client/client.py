@@ -22,7 +22,6 @@ from jobrunner.graph.stages import FrontEnd
 from jobrunner.ids import JobId, is_job_prefix, parse_job_id
 from jobrunner.protocol.client import (
     FindJobs,
-    GetCluster,
     GetClusterEvents,
     JobsFound,
     JobState,
@@ -44,7 +43,7 @@ from jobrunner.protocol.cluster import (
 from jobrunner.protocol.locks import ForceRelease, ListLocks, LockList, LockOwner
 from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.run_options import SubmitOptions, check_names, takes_options
-from jobrunner.protocol.status import ClusterHistory, ClusterInfo, JobList, JobStatus, limit_note_of
+from jobrunner.protocol.status import ClusterHistory, ClusterInfo, JobList, JobStatus, limit_note_of, whole_cluster
 from jobrunner.spec.load import checked_settings, resolve_settings
 from jobrunner.spec.settings import Settings
 from jobrunner.submission.prepare import make_request
@@ -213,7 +212,8 @@ class Client:
 
     def cluster(self, *, stale: bool = False) -> ClusterInfo:
         """Return the status of the masters and workers, and job counts by state. See `jobs` for `stale`."""
-        return self.connection.call(GetCluster(stale), ClusterInfo)
+        pages = whole_cluster(lambda request: self.connection.request(request, ClusterInfo), stale=stale)
+        return self.connection.run(pages)
 
     def kept_work(self, user: str, output: str) -> "KeptWork":
         """Return the workers' stores of finished work, for resuming a job of this user and output. Internal."""

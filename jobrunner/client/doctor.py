@@ -14,7 +14,6 @@ from jobrunner.client import diagnosis
 from jobrunner.client.cluster_connection import ClusterConnection
 from jobrunner.client.diagnosis import CLIENT, Node, Problem
 from jobrunner.errors import SpecError
-from jobrunner.protocol.client import GetCluster
 from jobrunner.protocol.doctor import (
     DIALS_MAX,
     TIMEOUT_MS_MAX,
@@ -33,7 +32,7 @@ from jobrunner.protocol.doctor import (
     UrlComparison,
     UrlSample,
 )
-from jobrunner.protocol.status import ClusterInfo
+from jobrunner.protocol.status import ClusterInfo, whole_cluster
 from jobrunner.protocol.values import Value
 from jobrunner.rpc.address import split_address
 from jobrunner.spec.settings import Settings
@@ -97,7 +96,7 @@ class Doctor:
 
     async def run(self, urls: Sequence[str]) -> DoctorReport:
         """Run all checks. Raises SpecError if a URL is invalid here, and Unavailable if there is no leader."""
-        cluster = await self._connection.request(GetCluster(), ClusterInfo)
+        cluster = await whole_cluster(lambda request: self._connection.request(request, ClusterInfo))
         masters = {
             Node("master", one.id, split_address(one.address)[0], one.address): one.member
             for one in cluster.masters
@@ -124,7 +123,7 @@ class Doctor:
 
     async def is_shared(self, url: str) -> bool:
         """Return whether most sampled worker hosts see the same storage at `url` as this machine."""
-        cluster = await self._connection.request(GetCluster(), ClusterInfo)
+        cluster = await whole_cluster(lambda request: self._connection.request(request, ClusterInfo))
         hosts = {
             one.host: Node("worker", one.id, one.host, one.address) for one in cluster.workers if one.state != "lost"
         }

@@ -28,9 +28,8 @@ from jobrunner.cluster.directory import (
 )
 from jobrunner.cluster.run_directory import mark_kept
 from jobrunner.errors import CorruptData, JobrunnerError, LogTooNew, SpecError, StorageFailed, Unavailable
-from jobrunner.protocol.client import GetCluster
 from jobrunner.protocol.discovery import connect_masters
-from jobrunner.protocol.status import ClusterInfo
+from jobrunner.protocol.status import ClusterInfo, whole_cluster
 from jobrunner.rpc.client import MasterClient
 from jobrunner.shipping.loading.importing import refuse_during_import
 from jobrunner.spec.settings import Settings
@@ -231,12 +230,11 @@ async def _wait_accepting(cluster: ClusterDir, timeout_s: float, workers: int) -
             if cluster.file.ray is None and _just_died(cluster):
                 start_missing(cluster)
             try:
-                info = await masters.call(GetCluster(), deadline_s=round_s)
+                info = await whole_cluster(lambda request: masters.call(request, deadline_s=round_s))
             except Unavailable:
                 missing = None
                 _start_problems(cluster, has_leader=False)
                 continue
-            assert isinstance(info, ClusterInfo)
             missing = _missing(cluster, info, workers)
             if not missing:
                 return _start_problems(cluster)  # A daemon may have exited during the request.

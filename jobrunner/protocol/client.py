@@ -390,7 +390,10 @@ class GetColumns(Message, frozen=True):
 
 
 class GetCluster(Message, frozen=True):
+    """Request a page of the cluster's status. `status.whole_cluster` reads all pages."""
+
     stale: bool = False
+    after: int | None = None  # List the workers with a higher id.
 
 
 class GetMember(Message, frozen=True):

@@ -16,7 +16,7 @@ def connect_masters(
 
     def on_push(connection: Connection, message: object) -> None:
         if isinstance(message, LeaderChanged):
-            masters.set_leader(message.epoch, message.address, source=connection)
+            masters.set_leader(message.epoch, message.address, message.beacon_ms, source=connection)
         elif isinstance(message, MasterList):
             masters.set_masters(message.index, [one.address for one in message.masters])
 

@@ -4,7 +4,7 @@ Every worker needs every location, so the leader encodes the whole table once an
 in parts that fit in a frame. After that, a worker asks only for the rows that have changed since its version.
 
 A column is stored as byte planes: the lowest byte of each value, then the next byte of each, and so on. The high planes
-are nearly constant, so a row takes about 13 bytes, 8 of them for its digest.
+are nearly constant, so a row takes about 11 bytes, 8 of them for its digest.
 """
 
 import sys
@@ -34,7 +34,7 @@ class EncodedRows(msgspec.Struct, frozen=True, array_like=True):
     owner: bytes
     attempt: bytes
     token: bytes
-    size: bytes
+    size_bits: bytes  # The bit length of the output's size. The exact size would make a row a quarter larger.
     digest: bytes  # From `little_endian`, since hashes do not compress.
 
 
@@ -56,6 +56,10 @@ def pack_column(column: "array[int]") -> bytes:
         return b""
     compressor = zlib.compressobj(level=1, strategy=zlib.Z_RLE)  # A search for longer matches would find none.
     return compressor.compress(b"".join(planes)) + compressor.flush()
+
+
+def pack_sizes(sizes: Iterable[int]) -> bytes:
+    return pack_column(array("B", bytes(map(int.bit_length, sizes))))
 
 
 def _unpack_column(packed: bytes, count: int) -> list[int]:
@@ -135,7 +139,7 @@ def _updated(table: MapOutputs | None, rows: EncodedRows) -> MapOutputs:
     owner = _owner_column(rows, owners)
     attempt = _unpack_column(rows.attempt, rows.count)
     token = _unpack_column(rows.token, rows.count)
-    size = _unpack_column(rows.size, rows.count)
+    size = [(1 << bits) - 1 for bits in _unpack_column(rows.size_bits, rows.count)]
     digest = _values_of(rows.digest)
     if rows.partition is not None:
         assert table is not None, "the leader sends changes only to a worker that has the table"

@@ -8,13 +8,13 @@ Field names and meanings are a contract: add fields, never change them. The Open
 structs, so their docstrings are user documentation. The status of locks is in locks.py.
 """
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Literal
 
 import msgspec
 
 from jobrunner.ids import JobId, StageName
-from jobrunner.protocol.client import Edge, JobError, JobState, OutputTotals, StageSpec, SubmitJob
+from jobrunner.protocol.client import Edge, GetCluster, JobError, JobState, OutputTotals, StageSpec, SubmitJob
 from jobrunner.protocol.run_report import RunReport
 from jobrunner.protocol.tally import JobNotes, JobTally, PhaseTotals
 from jobrunner.protocol.values import (
@@ -494,8 +494,8 @@ class MemberInfo(Message, frozen=True):
 class WorkerInfo(Value, frozen=True):
     """A worker. `state` is live, suspect, lost, draining or avoided, and `reason` explains it.
 
-    `running` lists attempt ids. `needed` counts map outputs on a draining worker that are still needed. `load` is known
-    only to the leader, and only after a few heartbeats.
+    `running` counts the attempts in its slots. `needed` counts map outputs on a draining worker that are still needed.
+    `load` is known only to the leader, and only after a few heartbeats.
     """
 
     id: int
@@ -504,7 +504,7 @@ class WorkerInfo(Value, frozen=True):
     host: str
     slots: int
     state: str
-    running: list[str]
+    running: int
     needed: int = 0
     reason: str = ""
     load: WorkerLoad | None = None
@@ -544,7 +544,10 @@ class ConsensusInfo(Value, frozen=True):
 
 
 class ClusterInfo(Message, frozen=True):
-    """The cluster. `leader` is the leader's master id, or null. `jobs` counts jobs by state."""
+    """The cluster. `leader` is the leader's master id, or null. `jobs` counts jobs by state.
+
+    If more workers follow, `next` is the `after` of the next page. Only the first page lists the masters.
+    """
 
     cluster_id: str
     leader: int | None
@@ -553,6 +556,21 @@ class ClusterInfo(Message, frozen=True):
     workers: list[WorkerInfo]
     jobs: dict[str, int]
     consensus: ConsensusInfo
+    next: int | None = None
+
+
+async def whole_cluster(call: Callable[[GetCluster], Awaitable[object]], *, stale: bool = False) -> ClusterInfo:
+    """Return the cluster's status with all workers. `call` sends a request to the masters."""
+    first = await call(GetCluster(stale))
+    assert isinstance(first, ClusterInfo), first
+    workers = list(first.workers)
+    after = first.next
+    while after is not None:
+        page = await call(GetCluster(stale, after))
+        assert isinstance(page, ClusterInfo), page
+        workers += page.workers
+        after = page.next
+    return msgspec.structs.replace(first, workers=workers, next=None)
 
 
 # --- change feed -----------------------------------------------------------------------------------------------------

@@ -225,6 +225,7 @@ class GetMapOutputs(Message, frozen=True):
     version: int
     known: int | None = None  # The version that the worker has, if any. It then needs only the changes.
     offset: int = 0  # The bytes that it has received in earlier parts.
+    stale: bool = False
 
 
 class MapOutputsPart(Message, frozen=True):
@@ -266,7 +267,7 @@ class MapOutputs(Value, frozen=True):
     attempt: list[int]
     token: list[int]
     digest: list[int]
-    bytes: list[int]
+    bytes: list[int]  # Exact only within a factor of two. 0: the output is empty.
 
 
 class GetWinners(Message, frozen=True):

@@ -13,8 +13,8 @@ A call is retried until it gets a response or its deadline passes:
 
 Every attempt sends the same message with the same ids, so the masters can detect duplicates.
 
-A master is unresponsive if no frame has arrived for several `session.beacon_ms` intervals. The client counts intervals
-rather than seconds, so suspending its process counts as only one missed interval.
+A master is unresponsive if no frame has arrived for several beacon intervals. The client counts ticks of
+`session.beacon_ms` rather than seconds, so suspending its process counts as only one missed tick.
 """
 
 import asyncio
@@ -125,6 +125,7 @@ class MasterClient:
         self._tick = 0
         self._frames: dict[str, int] = {}  # Frames received as of the last tick, by address.
         self._silent_ticks: dict[str, int] = {}  # Ticks since the last frame, by address.
+        self._silent_ticks_max = _BEACONS_MISSED
         self._dialers: dict[str, Dialer] = {}
         self._dropping: set[asyncio.Task[None]] = set()
         self._masters_index = 0
@@ -247,14 +248,15 @@ class MasterClient:
 
     # --- leader discovery ---
 
-    def set_leader(self, epoch: int, address: str, *, source: Connection) -> None:
+    def set_leader(self, epoch: int, address: str, beacon_ms: int = 0, *, source: Connection) -> None:
         """Record a master's announcement of the leader of `epoch` ("" if unknown). The highest epoch wins.
 
         A master that is cut off from the leader also announces "", so within an epoch only the leader itself can clear
-        the address.
+        the address. `beacon_ms` is the interval of the leader's beacons, if it is longer than the setting.
         """
         if epoch < self.leader_epoch:
             return
+        self._silent_ticks_max = _BEACONS_MISSED * max(1, math.ceil(beacon_ms / self._settings.session.beacon_ms))
         if not address and epoch == self.leader_epoch and source.address != self.leader_address:
             return
         self.leader_epoch = epoch
@@ -308,7 +310,7 @@ class MasterClient:
         return hint
 
     def _is_silent(self, connection: Connection) -> bool:
-        return self._silent_ticks.get(connection.address, 0) >= _BEACONS_MISSED
+        return self._silent_ticks.get(connection.address, 0) >= self._silent_ticks_max
 
     async def _watch(self) -> None:
         while True:
@@ -349,6 +351,13 @@ class MasterClient:
         if not dialer:
             return None
         return dialer.connection
+
+    def any_follower(self) -> Connection | None:
+        """Return the open connection to a random master other than the leader, if there is one."""
+        followers = [address for address in self.connected if address != self.leader_address]
+        if not followers:
+            return None
+        return self.connection(self._rng.choice(followers))
 
     async def wait_connected(self, timeout_s: float) -> bool:
         """Wait until a master is connected. Return False on timeout. Raises Denied if all masters deny access."""
@@ -418,7 +427,7 @@ class MasterClient:
         return sorted(
             self._rng.sample(self.connected, len(self.connected)),
             key=lambda each: (
-                self._silent_ticks.get(each, 0) >= _BEACONS_MISSED,
+                self._silent_ticks.get(each, 0) >= self._silent_ticks_max,
                 (each == self.leader_address) != leader_first,
             ),
         )

@@ -20,6 +20,7 @@ import msgspec
 
 from jobrunner.errors import JobrunnerError, Refused, SpecError, Unavailable, Unknown
 from jobrunner.rpc.channel import BadFrame, Channel, Envelope, Failure, Push, Reply, Request, remote_error
+from jobrunner.rpc.turns import TurnQuota
 from jobrunner.rpc.wire import Wire
 from jobrunner.spec.settings import Settings
 from jobrunner.system import portable
@@ -111,12 +112,13 @@ class Connection:
         clock: Clock | None = None,
         fast_path: FastPath | None = None,
         outbox: Outbox | None = None,
+        quota: TurnQuota | None = None,
     ) -> None:
         """Wrap a wire that has completed the handshake.
 
         `fast_path` is tried before `on_request` to avoid creating a task for frequent requests. It returns True to
         accept the request, and must then call its third argument once with the response, at any time. Responses are
-        batched in `outbox`, by default one per connection.
+        batched in `outbox`, by default one per connection. Each incoming frame waits for `quota`.
         """
         self.peer = peer
         self.role = peer.role
@@ -132,6 +134,7 @@ class Connection:
         self._handler = handler
         self._fast_path = fast_path
         self._outbox = outbox or Outbox()
+        self._quota = quota
         self._clock = clock or SystemClock()
         self._channel = Channel(
             frame_bytes_max=settings.limits.frame_bytes_max,
@@ -249,6 +252,8 @@ class Connection:
             except OSError:
                 self._end("closed by the peer")
                 return
+            if self._quota is not None:
+                await self._quota.wait()
             try:
                 self._on_frame(frame)
             except Exception as error:

@@ -34,6 +34,7 @@ from jobrunner.rpc.connection import Connection, FastPath, Handler, Outbox, Peer
 from jobrunner.rpc.listener import Arrival, Listener, clients_max
 from jobrunner.rpc.tls import certificates_of, server_context
 from jobrunner.rpc.transfer import send_value
+from jobrunner.rpc.turns import TurnQuota
 from jobrunner.rpc.wire import Wire
 from jobrunner.spec.settings import Settings
 from jobrunner.system.clock import Clock
@@ -49,6 +50,7 @@ logger = logging.getLogger(__name__)
 ReadValue = Callable[[str], Awaitable[bytes | None]]
 RouteLoader = Callable[[], Iterable["web.RouteDef"]]
 
+_WORKER_FRAMES_PER_TURN = 32  # Thousands of workers may send at once, and other masters must not wait for them.
 _LOOPBACK = frozenset(("localhost", "127.0.0.1", "::1"))
 _REFUSED_MAX = 100
 _HEX = frozenset("0123456789abcdef")
@@ -75,6 +77,7 @@ class RpcServer:
         """Create a server. See Connection for `fast_path`."""
         self.connections: set[Connection] = set()
         self.outbox = Outbox()  # Batches the responses of one loop iteration.
+        self._worker_frames = TurnQuota(_WORKER_FRAMES_PER_TURN)
         self._refused: set[tuple[str, str]] = set()  # (identity, reason) pairs, to log each rejection once.
         self.address = ""
         # The next four are to be filled before the first request.
@@ -204,6 +207,9 @@ class RpcServer:
         if peer is None:
             wire.close(linger=True)
             return
+        quota = None
+        if peer.role == "worker":
+            quota = self._worker_frames
         connection = Connection(
             wire,
             peer,
@@ -212,6 +218,7 @@ class RpcServer:
             clock=self._clock,
             fast_path=self._fast_path,
             outbox=self.outbox,
+            quota=quota,
         )
         self.connections.add(connection)
         try:

@@ -134,7 +134,10 @@ class SessionSection(Section):
     ttl_ms: int = Field(default=5_000, ge=200, description="time without a heartbeat after which a worker is lost")
     heartbeat_ms: int = Field(default=1_000, ge=20, description="worker heartbeat interval in a small cluster")
     heartbeats_per_s_max: int = Field(
-        default=2_000, ge=1, description="cluster-wide heartbeat rate; above it, heartbeat_ms and ttl_ms are scaled up"
+        default=500,
+        ge=1,
+        description="cluster-wide rate of heartbeats, and of beacons to workers; above it, their intervals and ttl_ms "
+        "are scaled up",
     )
     beacon_ms: int = Field(
         default=200, ge=20, description="interval of the leader's announcements to clients and workers"

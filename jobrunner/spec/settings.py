@@ -51,7 +51,7 @@ class RaftSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 class SessionSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     ttl_ms: int = 5_000
     heartbeat_ms: int = 1_000
-    heartbeats_per_s_max: int = 2_000
+    heartbeats_per_s_max: int = 500
     beacon_ms: int = 200
 
 
@@ -277,7 +277,7 @@ DESCRIPTIONS = {  # The comments in cluster.toml.
     "raft.check_ms": "interval of the incremental corruption check; a master whose state differs from the majority's stops; 0: disabled: an integer, at least 0 (ms)",
     "session.ttl_ms": "time without a heartbeat after which a worker is lost: an integer, at least 200 (ms)",
     "session.heartbeat_ms": "worker heartbeat interval in a small cluster: an integer, at least 20 (ms)",
-    "session.heartbeats_per_s_max": "cluster-wide heartbeat rate; above it, heartbeat_ms and ttl_ms are scaled up: an integer, at least 1",
+    "session.heartbeats_per_s_max": "cluster-wide rate of heartbeats, and of beacons to workers; above it, their intervals and ttl_ms are scaled up: an integer, at least 1",
     "session.beacon_ms": "interval of the leader's announcements to clients and workers: an integer, at least 20 (ms)",
     "attempt.failures_max": "failed attempts caused by one task before the job fails: an integer, at least 1",
     "attempt.losses_max": "workers lost unexpectedly while running one task before the job fails: an integer, at least 1",

@@ -38,7 +38,9 @@ def collect(get: Get, job: str) -> dict[str, Any]:
     fetch(f"{path}/history")
     fetch(f"{path}/parts")
     fetch(f"jobs?name={quote(status['name'], safe='')}&limit=20")
-    fetch("cluster")
+    after = fetch("cluster").get("next")
+    while after is not None:
+        after = fetch(f"cluster?after={after}").get("next")
     stages = [stage for stage in status["stages"] if stage["attempts"]["started"]]
     if sum(stage["tasks"] for stage in status["stages"]) <= TASKS_MAX:
         for stage in stages:

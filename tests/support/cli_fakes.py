@@ -188,8 +188,8 @@ def cluster_info(slots: int = 3) -> ClusterInfo:
             MasterInfo(1, "b" * 32, "127.0.0.1:2", None, "down", 3, 0, 0),
         ],
         workers=[
-            WorkerInfo(0, "127.0.0.1:3", 12, "host", slots, "live", [f"{JOB}/map/1/0"]),
-            WorkerInfo(1, "127.0.0.1:4", 13, "host", 8, "lost", []),
+            WorkerInfo(0, "127.0.0.1:3", 12, "host", slots, "live", 1),
+            WorkerInfo(1, "127.0.0.1:4", 13, "host", 8, "lost", 0),
         ],
         jobs={"running": 1, "committed": 2},
     )

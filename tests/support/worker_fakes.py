@@ -24,7 +24,7 @@ from jobrunner.ids import AttemptId, Epoch, Hash, JobId, SessionId, StageName, T
 from jobrunner.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan, blob_hash, encode_plan
 from jobrunner.protocol.client import GetJob, JobState, StageSpec
 from jobrunner.protocol.cluster import Draining
-from jobrunner.protocol.map_outputs import EncodedRows, cut_part, little_endian, pack_column
+from jobrunner.protocol.map_outputs import EncodedRows, cut_part, little_endian, pack_column, pack_sizes
 from jobrunner.protocol.messages import Ack, message_decoder
 from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import OutputFile, TaskKind
@@ -314,7 +314,7 @@ class FakeMaster:
             owner=pack_column(array("Q", [owner.session] * len(done))),
             attempt=pack_column(array("Q", [item.attempt.attempt for item in done])),
             token=pack_column(array("Q", [item.token for item in done])),
-            size=pack_column(array("Q", [item.bytes for item in done])),
+            size_bits=pack_sizes(item.bytes for item in done),
             digest=little_endian(array("Q", [item.digest for item in done])),
         )
         data = msgspec.msgpack.encode(rows)

@@ -103,9 +103,10 @@ def to_json(value: object) -> str:
 
 def cluster_object(info: ClusterInfo, ray: "RayStatus | None" = None) -> object:
     """Return the JSON object for `cluster status`. The "ray" key is present only for clusters on Ray."""
+    fields = {name: value for name, value in public_fields(info).items() if name != "next"}  # It has all workers.
     if ray is None:
-        return info
-    return {**public_fields(info), "ray": ray_object(ray)}
+        return fields
+    return {**fields, "ray": ray_object(ray)}
 
 
 _RECORD_CHARS_MAX = 100
@@ -365,7 +366,7 @@ def workers_text(info: ClusterInfo) -> str:
     """Return the table of `jobrunner workers list`."""
     workers = [("WORKER", "STATE", "ADDRESS", "PID", "HOST", "RUNNING")]
     for worker in info.workers:
-        running = f"{len(worker.running)}/{worker.slots}"
+        running = f"{worker.running}/{worker.slots}"
         if worker.reason and worker.state in ("draining", "avoided"):
             state = f"{worker.state} ({worker.reason})"
         else:

@@ -50,9 +50,9 @@ from jobrunner.cluster.ray.placement import (
 )
 from jobrunner.errors import JobrunnerError, Refused, Unavailable
 from jobrunner.ids import JobId
-from jobrunner.protocol.client import GetCluster, JobState, ListJobs, TransferLeadership
+from jobrunner.protocol.client import JobState, ListJobs, TransferLeadership
 from jobrunner.protocol.cluster import DrainWorker
-from jobrunner.protocol.status import ClusterInfo, JobList, JobStatus, WorkerInfo
+from jobrunner.protocol.status import ClusterInfo, JobList, JobStatus, WorkerInfo, whole_cluster
 
 T = TypeVar("T")
 logger = logging.getLogger(__name__)
@@ -119,8 +119,7 @@ class Autoscaler:
         `leaving` maps draining nodes to the seconds until Ray removes them.
         """
         section = cluster.settings().ray
-        info = await group.masters.call(GetCluster(), deadline_s=group.timeout_s)
-        assert isinstance(info, ClusterInfo), info
+        info = await whole_cluster(lambda request: group.masters.call(request, deadline_s=group.timeout_s))
         actors = await asyncio.to_thread(actors_of, cluster)
         draining = {}
         if leaving:
@@ -163,9 +162,7 @@ class Autoscaler:
             info = known.get(number)
             if info is not None:
                 is_drained_by_us = info.state == "draining" and info.reason == REASON
-                worker = replace(
-                    worker, live=True, running=len(info.running), needed=info.needed, draining=is_drained_by_us
-                )
+                worker = replace(worker, live=True, running=info.running, needed=info.needed, draining=is_drained_by_us)
             if worker.running:
                 self._idle_since.pop(number, None)
             else:

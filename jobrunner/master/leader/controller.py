@@ -160,7 +160,8 @@ class LeaderLimits(msgspec.Struct, frozen=True):
     ttl_s: float
     queue_max: int  # Prefetched attempts per slot.
     jobs_kept_max: int
-    placements_max: int = 1024
+    placements_max: int = 512
+    reconciled_max: int | None = None  # Workers per tick. None: all that have changed.
     instructions_max: int = 2048  # Per message to a worker, which must fit in a frame.
     gap_s: float = GAP_S
     slow_ms_min: float = SLOW_MS_MIN
@@ -202,6 +203,7 @@ class Controller:
 
     def __init__(self, epoch: Epoch, now: float, limits: LeaderLimits) -> None:
         self.epoch = epoch
+        self.has_backlog = False  # The last tick left changed workers for the next one, which should follow at once.
         self.level = 1  # The highest log level that all masters support.
         self.leases = Leases(limits.ttl_s)
         self.lock_timers = LockTimers(limits.locks)
@@ -340,10 +342,12 @@ class Controller:
     def _reconcile(self, state: MasterState, drops: Drops, now: float) -> list[Instruct]:
         """Reconcile the workers that have changed, and refresh their cache entries."""
         changed = self._changed | state.assigned.changed
-        self._changed = {}
         state.assigned.changed.clear()
+        due = list(islice(changed, self._limits.reconciled_max))
+        self._changed = dict.fromkeys(islice(changed, len(due), None))
+        self.has_backlog = bool(self._changed)
         instructs = []
-        for id in changed:
+        for id in due:
             worker = self.workers.get(id)
             if worker is None or not worker.heard:
                 continue
@@ -384,7 +388,7 @@ class Controller:
         self._watch.update(state)
         for id in self._watch.sealed:
             yield Proposal(f"commit {id}", CommitJob(id))
-        if "assign" not in self._proposed and self._capacity.slots_of:
+        if self._may_assign and self._capacity.slots_of:
             placer = self._placer(state, now)
             if placements := placer.place_all():
                 yield Proposal("assign", Assign(placements))
@@ -394,6 +398,11 @@ class Controller:
             yield Proposal(key, command)
         yield from self._hand_overs(state, now)
         yield from self._housekeeping(state, now)
+
+    @property
+    def _may_assign(self) -> bool:
+        """False while the cached loads lack some assignments."""
+        return "assign" not in self._proposed and not self.has_backlog
 
     def _hand_overs(self, state: MasterState, now: float) -> Iterator[Proposal]:
         """Move map output off draining workers, provided that another worker can take it."""
@@ -430,7 +439,8 @@ class Controller:
 
         If the job `next` is due a slot, return all of them so that they do not take the next free one.
         """
-        if not self._crowded:
+        crowded = self._crowded.keys() & state.assigned.waiting.keys()
+        if not crowded:
             return []
         if next:
             count_max = self._limits.placements_max
@@ -440,7 +450,7 @@ class Controller:
             return []
         movable: list[Token] = []
         for id in self._crowded:
-            if id in state.assigned.waiting:
+            if id in crowded:
                 movable += [token for token in self.workers[id].stuck() if self._may_move(state, token, next)]
         return movable[:count_max]
 
@@ -495,7 +505,7 @@ class Controller:
             worker=lambda: min(self._capacity.slots_of, key=lambda id: len(state.assigned.by_session.get(id, ()))),
             new_placer=lambda: self._placer_after(state, command, now),
             set_ups=sum(key.startswith(TaskKind.SETUP) for key in self._proposed),
-            may_assign="assign" not in self._proposed,
+            may_assign=self._may_assign,
         )
         proposals = [Proposal(key, follow_up) for key, follow_up in due if key not in self._proposed]
         self._proposed.update(proposal.key for proposal in proposals)

@@ -22,6 +22,11 @@ def heartbeat_ms_of(times: SessionSection, workers: int) -> int:
     return max(times.heartbeat_ms, workers * 1000 // times.heartbeats_per_s_max)
 
 
+def beacon_ms_of(times: SessionSection, workers: int) -> int:
+    """Return the interval of the leader's announcements to a worker. They are limited to the rate of heartbeats."""
+    return max(times.beacon_ms, workers * 1000 // times.heartbeats_per_s_max)
+
+
 class Leases:
     """Worker session deadlines, in seconds on the caller's monotonic clock."""
 

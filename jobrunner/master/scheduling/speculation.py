@@ -40,6 +40,7 @@ class StragglerFinder:
     def __init__(self, slow_ms_min: float = SLOW_MS_MIN) -> None:
         self._slow_ms_min = slow_ms_min
         self._run_ms: dict[tuple[JobId, StageName], deque[float]] = {}
+        self._medians: dict[tuple[JobId, StageName], float] = {}  # Of `_run_ms`, until a run time is added.
         self._long: dict[SessionId, dict[Token, int]] = {}  # Run times of candidate stragglers.
         self._slow: dict[Token, float] = {}  # Each straggler's run time as a multiple of the typical one.
         # Original attempts that are racing a speculative one, by worker.
@@ -55,6 +56,7 @@ class StragglerFinder:
         if run_times is None:
             run_times = self._run_ms[job, stage] = deque(maxlen=_RUN_TIMES_MAX)
         run_times.append(run_ms)
+        self._medians.pop((job, stage), None)
 
     def on_heartbeat(self, session: SessionId, held: Iterable[HeldAttempt]) -> None:
         """Record the run times in a heartbeat. The caller must then call `find_stragglers`."""
@@ -86,10 +88,12 @@ class StragglerFinder:
             return 0.0
         if running.kind in COMMIT_KINDS:
             return run_ms / (COMMIT_FACTOR * self._slow_ms_min)
-        run_times = self._run_ms.get((job.submit.job, stage.spec.name))
-        if run_times is None or stage.done < min(DONE_MIN, -(-stage.spec.tasks // 2)):
+        key = (job.submit.job, stage.spec.name)
+        if key not in self._run_ms or stage.done < min(DONE_MIN, -(-stage.spec.tasks // 2)):
             return 0.0
-        return run_ms / max(1.0, median(run_times) * _relative_size(job, stage, partition))
+        if key not in self._medians:
+            self._medians[key] = median(self._run_ms[key])
+        return run_ms / max(1.0, self._medians[key] * _relative_size(job, stage, partition))
 
     def excuse(self, state: MasterState, jobs: Collection[JobId]) -> None:
         """Drop the stragglers of these jobs until their workers' next heartbeats."""
@@ -172,6 +176,7 @@ class StragglerFinder:
     def keep_only(self, jobs: Container[JobId]) -> None:
         """Drop the run times of all other jobs."""
         self._run_ms = {key: times for key, times in self._run_ms.items() if key[0] in jobs}
+        self._medians.clear()
 
     def follow(self, sessions: Container[SessionId]) -> None:
         """Drop the records of all other workers."""

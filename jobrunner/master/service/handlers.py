@@ -137,7 +137,7 @@ class Master(StateAccess, Protocol):
 
     def wall_ms(self) -> int: ...
     async def member_info(self) -> MemberInfo: ...
-    async def cluster_info(self) -> msgspec.Struct: ...
+    async def cluster_info(self, after: int | None) -> msgspec.Struct: ...
 
 
 class _Waiter(msgspec.Struct, eq=False):
@@ -280,7 +280,8 @@ class Requests:
         return Ack()
 
     async def _map_outputs(self, message: GetMapOutputs) -> MapOutputsPart:
-        await self._master.barrier()
+        if not message.stale:
+            await self._master.barrier()
         return self._map_outputs_cache.part(self._master.state, message)
 
     async def _winners(self, message: GetWinners) -> Winners:
@@ -506,7 +507,7 @@ class Requests:
     async def _get_cluster(self, message: GetCluster) -> msgspec.Struct:
         if not message.stale:
             await self._master.barrier()
-        return await self._master.cluster_info()
+        return await self._master.cluster_info(message.after)
 
     async def _get_member(self, message: GetMember) -> MemberInfo:
         return await self._master.member_info()

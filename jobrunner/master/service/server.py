@@ -10,6 +10,7 @@ import os
 import random
 import signal
 from collections.abc import Coroutine, Sequence
+from functools import partial
 from socket import socket
 from typing import Any
 
@@ -34,7 +35,7 @@ from jobrunner.master.group.corruption_monitor import CorruptionMonitor
 from jobrunner.master.group.membership import GroupMembership
 from jobrunner.master.group.peers import Roster
 from jobrunner.master.leader.controller import GAP_S, Controller, LeaderLimits, Proposal
-from jobrunner.master.leader.leases import heartbeat_ms_of
+from jobrunner.master.leader.leases import beacon_ms_of, heartbeat_ms_of
 from jobrunner.master.scheduling.fair_share import sharing_rules
 from jobrunner.master.service.clones import CloneWatch
 from jobrunner.master.service.handlers import Requests, piggyback_data, relay_check
@@ -42,7 +43,6 @@ from jobrunner.master.service.integrations import LockHolders, send_notification
 from jobrunner.master.service.large_blobs import LargeBlobs
 from jobrunner.master.service.lock_handlers import begin
 from jobrunner.master.service.sanitizing import sanitized
-from jobrunner.master.service.turns import TurnQuota
 from jobrunner.master.state.commands import (
     LEVEL,
     AnyCommand,
@@ -81,6 +81,7 @@ from jobrunner.rpc.peers import PeerLinks
 from jobrunner.rpc.server import LazyHandler, RpcServer, WebLoader
 from jobrunner.rpc.tls import certificates_of
 from jobrunner.rpc.transfer import PATH as LARGE_BLOBS_PATH
+from jobrunner.rpc.turns import Rounds, TurnQuota
 from jobrunner.spec.settings_file import dump_toml
 from jobrunner.system.clock import SystemClock
 from jobrunner.system.portable import process_alive
@@ -122,6 +123,7 @@ _PROBES_S = (0.0, 0.02, 0.1, 0.5)
 _LEVEL_S = 1.0  # Time between checks of the other masters' log levels.
 _OVERDUE_MS = 1_000  # However frequent heartbeats are, a shorter delay is normal on a busy host.
 _FAILING_S = 10.0  # Interval between reports of failing ticks. A second consecutive report transfers leadership.
+_WORKERS_PER_TICK = 64
 _READS_PER_TURN = 32  # One read barrier can release a request from every worker.
 _INSTRUCTION_BYTES = 512  # Twice the size of a Start.
 
@@ -187,7 +189,7 @@ class MasterServer:
         self._ticked_at = self._clock.now()
         self._timer: asyncio.TimerHandle | None = None
         self._lock_holders: LockHolders | None = None  # Created on the leader once a job needs an external lock.
-        self._beacon_at = 0.0
+        self._beacons = {role: Rounds(partial(self._connections_of, role)) for role in ("client", "worker")}
         self._failure_logged_at = -math.inf  # When a failed tick was last logged.
         self._tasks: set[asyncio.Task[None]] = set()
         self._workers: dict[str, Connection] = {}  # Connections for instructions, by the worker's directory.
@@ -292,9 +294,15 @@ class MasterServer:
 
     def _broadcast(self, message: msgspec.Struct) -> None:
         """Push a message to all workers and clients."""
-        for connection in list(self._server.connections):
-            if connection.peer.role in ("worker", "client"):
-                connection.push(message)
+        self._push_to("client", message)
+        self._push_to("worker", message)
+
+    def _push_to(self, role: str, message: msgspec.Struct) -> None:
+        for connection in self._connections_of(role):
+            connection.push(message)
+
+    def _connections_of(self, role: str) -> list[Connection]:
+        return [connection for connection in self._server.connections if connection.role == role]
 
     def _voters(self) -> tuple[Member, ...]:
         return self._driver.status().members.voters
@@ -383,6 +391,7 @@ class MasterServer:
             queue_max=settings.worker.queue_max,
             jobs_kept_max=settings.limits.jobs_kept_max,
             instructions_max=settings.limits.frame_bytes_max // _INSTRUCTION_BYTES,
+            reconciled_max=_WORKERS_PER_TICK,
             locks=limits_of(settings.locks),
             sharing=sharing_rules(settings),
             settings=settings,
@@ -432,7 +441,21 @@ class MasterServer:
         """Announce the leader to all workers and clients."""
         self._epoch = epoch
         self._leader_address = address
-        self._broadcast(LeaderChanged(Epoch(epoch), address))
+        self._push_to("client", self._announcement("client"))
+        self._push_to("worker", self._announcement("worker"))
+
+    def _announcement(self, role: str) -> LeaderChanged:
+        beacon_ms = 0
+        if role == "worker":
+            beacon_ms = beacon_ms_of(self.settings.session, len(self.state.sessions.live))
+        return LeaderChanged(Epoch(self._epoch), self._leader_address, beacon_ms)
+
+    def _send_beacons(self, now: float) -> None:
+        for role, beacons in self._beacons.items():
+            announcement = self._announcement(role)
+            interval_ms = announcement.beacon_ms or self.settings.session.beacon_ms
+            for connection in beacons.due(now, interval_s=interval_ms / 1000):
+                connection.push(announcement)
 
     # --- the leader's tick -------------------------------------------------------------------------------------------
 
@@ -458,9 +481,8 @@ class MasterServer:
         self._ticked_at = now
         if elapsed > GAP_S and self._controller is not None:
             logger.warning("event loop stalled for %.1f s: extending leases accordingly", elapsed)
-        if self._controller is not None and now - self._beacon_at >= self.settings.session.beacon_ms / 1000:
-            self._beacon_at = now
-            self._announce(self._controller.epoch, self._leader_address)
+        if self._controller is not None:
+            self._send_beacons(now)
         self._timer = self._loop.call_later(TICK_S, self._on_timer)
         self.wake()
 
@@ -482,6 +504,8 @@ class MasterServer:
                 self._propose_for(controller, proposal)
             for instruct in instructs:
                 self._instruct(controller, instruct)
+            if controller.has_backlog:
+                self.wake()
         except Exception as error:
             self._tick_failed(controller, error)
 
@@ -599,7 +623,7 @@ class MasterServer:
         if peer.peer.role in ("worker", "client"):
             if self._roster.committed.masters:
                 peer.push(self._roster.committed)
-            peer.push(LeaderChanged(Epoch(self._epoch), self._leader_address))
+            peer.push(self._announcement(peer.role))
         elif peer.peer.role == "master":
             self._roster.opened(peer.peer)
 
@@ -684,8 +708,10 @@ class MasterServer:
         now = self.now()
         return {id for id in self.state.sessions.live if leases.remaining(id, now) < suspect_s}
 
-    async def cluster_info(self) -> ClusterInfo:
-        infos = await self._roster.infos(self._own_info())
+    async def cluster_info(self, after: int | None) -> ClusterInfo:
+        infos = []
+        if after is None:  # Asking a master that is down takes long.
+            infos = await self._roster.infos(self._own_info())
         jobs: dict[str, int] = dict(self.state.ended_counts)
         for job in self.state.active.values():
             if not job.ended:
@@ -697,7 +723,8 @@ class MasterServer:
             avoided = self._controller.health.reasons(self.now())
             loads = self._controller.loads
             epoch = self._controller.epoch
-        workers = views.worker_infos(self.state, self.suspects(), avoided, loads)
+        bytes_max = self.settings.limits.frame_bytes_max // 2
+        workers, next = views.worker_page(self.state, self.suspects(), avoided, loads, after=after, bytes_max=bytes_max)
         leads = self._roster.master_id_of(self._leader_address)
         consensus = consensus_info(self.settings.cluster, len(self._voters()))
         return ClusterInfo(
@@ -708,6 +735,7 @@ class MasterServer:
             workers=workers,
             jobs=jobs,
             consensus=consensus,
+            next=next,
         )
 
 

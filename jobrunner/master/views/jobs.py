@@ -8,7 +8,7 @@ import fnmatch
 import math
 import re
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
 from typing import TypeVar
 
@@ -104,6 +104,7 @@ def _long_ms(stage: Stage) -> int:
 
 PAGE_BYTES = 524_288
 _SCANNED_MAX = 5_000  # Jobs scanned per list request.
+WORKERS_MAX = 500  # Workers per response.
 _JOBS_MAX = 50  # Statuses per response. The leader builds them on its event loop.
 _EVENTS_MAX = 500  # Events of a job per response, unless the request sets a limit.
 _FOUND_MAX = 10  # Ids per response to FindJobs.
@@ -467,66 +468,83 @@ def stopping(state: MasterState, session: SessionId) -> Draining:
     return left
 
 
-def _attempts_in_slots(state: MasterState, session: WorkerSession) -> list[AssignedAttempt]:
-    """Return the worker's attempts that occupy a slot, excluding queued and chained ones."""
+def _attempts_in_slots(state: MasterState, session: WorkerSession) -> int:
+    """Count the worker's attempts that occupy a slot, excluding queued and chained ones."""
     waiting = state.assigned.waiting.get(session.id, ())
-    attempts = state.attempts[session.id].values()
-    return [one for one in attempts if one.token not in waiting and not state.assigned.follows(one)]
+    count = 0
+    for one in state.attempts[session.id].values():
+        if one.token not in waiting and not (one.after and state.assigned.follows(one)):
+            count += 1
+    return count
 
 
-def worker_infos(
+def worker_page(
     state: MasterState,
-    suspect: set[SessionId],
+    suspect: Container[SessionId] = (),
     avoided: Mapping[SessionId, str] | None = None,
     loads: Mapping[SessionId, WorkerLoad] | None = None,
-) -> list[WorkerInfo]:
-    """List live and recently lost workers by id.
+    *,
+    after: int | None = None,
+    bytes_max: int = PAGE_BYTES,
+) -> tuple[list[WorkerInfo], int | None]:
+    """Return a page of the live and recently lost workers with ids above `after`, and the `after` of the next page.
 
     `suspect` holds the sessions with overdue heartbeats. `avoided` maps avoided workers to the reason.
     """
-    infos = []
+    by_name: dict[int, list[WorkerSession]] = {}  # A lost worker may have the id of a live one.
+    for session in (*state.sessions.live.values(), *state.sessions.lost.values()):
+        if after is None or session.name > after:
+            by_name.setdefault(session.name, []).append(session)
     losses = state.event_log.losses()
-    for session in state.sessions.live.values():
-        running = [str(attempt.attempt) for attempt in _attempts_in_slots(state, session)]
-        draining = state.sessions.is_draining(session)
-        reason = state.sessions.draining.get(session.directory, "") or (avoided or {}).get(session.id, "")
-        if draining:
-            condition = "draining"
-        elif reason:
-            condition = "avoided"
-        else:
-            condition = "live"
-        if session.id in suspect:
-            condition = "suspect"
-        infos.append(
-            WorkerInfo(
-                id=session.name,
-                address=session.address,
-                pid=session.pid,
-                host=session.host.hostname,
-                slots=session.slots,
-                state=condition,
-                running=running,
-                needed=outputs_needed(state, session.id) if draining else 0,
-                reason=reason,
-                load=(loads or {}).get(session.id),
-            )
-        )
-    for session in state.sessions.lost.values():
-        reason = losses.get(f"worker {session.name} ({session.address})", "")
-        infos.append(
-            WorkerInfo(
-                id=session.name,
-                address=session.address,
-                pid=session.pid,
-                host=session.host.hostname,
-                slots=session.slots,
-                state="lost",
-                running=[],
-                reason=reason,
-            )
-        )
-    return sorted(infos, key=lambda info: (info.id, info.state))
+
+    def infos_of(name: int) -> list[WorkerInfo]:
+        infos = []
+        for session in by_name[name]:
+            if session.id in state.sessions.live:
+                reason = (avoided or {}).get(session.id, "")
+                load = (loads or {}).get(session.id)
+                infos.append(_live_worker(state, session, is_suspect=session.id in suspect, avoided=reason, load=load))
+            else:
+                reason = losses.get(f"worker {session.name} ({session.address})", "")
+                infos.append(_worker_info(session, "lost", reason))
+        return sorted(infos, key=lambda info: info.state)
+
+    groups, more = _page(map(infos_of, sorted(by_name)), bytes_max, WORKERS_MAX)
+    workers = [info for group in groups for info in group]
+    if more:
+        return workers, workers[-1].id
+    return workers, None
+
+
+def _live_worker(
+    state: MasterState, session: WorkerSession, *, is_suspect: bool, avoided: str, load: WorkerLoad | None
+) -> WorkerInfo:
+    reason = state.sessions.draining.get(session.directory, "") or avoided
+    needed = 0
+    if state.sessions.is_draining(session):
+        condition = "draining"
+        needed = outputs_needed(state, session.id)
+    elif reason:
+        condition = "avoided"
+    else:
+        condition = "live"
+    if is_suspect:
+        condition = "suspect"
+    info = _worker_info(session, condition, reason)
+    return replace(info, running=_attempts_in_slots(state, session), needed=needed, load=load)
+
+
+def _worker_info(session: WorkerSession, condition: str, reason: str) -> WorkerInfo:
+    return WorkerInfo(
+        id=session.name,
+        address=session.address,
+        pid=session.pid,
+        host=session.host.hostname,
+        slots=session.slots,
+        state=condition,
+        running=0,
+        reason=reason,
+    )
 
 
 # --- change feed -----------------------------------------------------------------------------------------------------

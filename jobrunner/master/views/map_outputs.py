@@ -16,7 +16,7 @@ from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import Stage, TaskState
 from jobrunner.protocol.client import Keeping
-from jobrunner.protocol.map_outputs import EncodedRows, cut_part, little_endian, pack_column
+from jobrunner.protocol.map_outputs import EncodedRows, cut_part, little_endian, pack_column, pack_sizes
 from jobrunner.protocol.worker import GetMapOutputs, MapOutputsPart, Place
 
 _ROW_BYTES = 200  # The size of a changed row that has an owner of its own.
@@ -148,7 +148,7 @@ def _encode_whole(state: MasterState, job: JobRecord, stage: Stage) -> _Encoded:
         owner=pack_column(padded(stage.owner)),
         attempt=pack_column(padded(stage.done_attempt)),
         token=pack_column(padded(stage.done_token)),
-        size=pack_column(padded(stage.bytes)),
+        size_bits=pack_sizes(padded(stage.bytes)),
         digest=little_endian(padded(stage.digest)),
     )
     return _encode(rows)
@@ -170,7 +170,7 @@ def _encode_changes(state: MasterState, job: JobRecord, stage: Stage, partitions
         owner=pack_column(owner),
         attempt=pack_column(picked(stage.done_attempt)),
         token=pack_column(picked(stage.done_token)),
-        size=pack_column(picked(stage.bytes)),
+        size_bits=pack_sizes(picked(stage.bytes)),
         digest=little_endian(picked(stage.digest)),
     )
     return _encode(rows)

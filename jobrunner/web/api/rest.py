@@ -27,7 +27,15 @@ from jobrunner.protocol.client import (
 from jobrunner.protocol.cluster import Draining, DrainWorker
 from jobrunner.protocol.locks import ForceRelease, ListLocks, LockList
 from jobrunner.protocol.messages import Ack
-from jobrunner.protocol.status import ClusterHistory, ClusterInfo, JobHistory, JobList, JobStatus, TaskColumns
+from jobrunner.protocol.status import (
+    ClusterHistory,
+    ClusterInfo,
+    JobHistory,
+    JobList,
+    JobStatus,
+    TaskColumns,
+    whole_cluster,
+)
 from jobrunner.protocol.values import Message, Priority
 from jobrunner.protocol.worker import GetWinners, Winners
 from jobrunner.rpc.tls import certificates_of
@@ -56,8 +64,7 @@ async def get_targets(source: Source, params: NoParameters, caller: Caller) -> T
     Masters that are down are included so that the outage is visible. Lost workers are omitted because they may have
     been replaced.
     """
-    info = await source.call(GetCluster(stale=True))
-    assert isinstance(info, ClusterInfo)
+    info = await whole_cluster(source.call, stale=True)
     common = {"cluster": info.cluster_id[:8]}
     if certificates_of(source.settings.cluster):
         common["__scheme__"] = "https"
@@ -324,9 +331,13 @@ class ClusterQuery(Parameters, frozen=True):
     fresh: Fresh = False
 
 
-async def get_cluster(source: Source, params: ClusterQuery, caller: Caller) -> ClusterInfo:
-    """Get the masters, the workers and job counts by state."""
-    return await call_masters(source, GetCluster(stale=not params.fresh), ClusterInfo)
+class WorkersQuery(ClusterQuery, frozen=True):
+    after: Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1, description="`next` of the previous page.")] | None = None
+
+
+async def get_cluster(source: Source, params: WorkersQuery, caller: Caller) -> ClusterInfo:
+    """Get the masters, a page of the workers, and job counts by state."""
+    return await call_masters(source, GetCluster(stale=not params.fresh, after=params.after), ClusterInfo)
 
 
 class ClusterEventsQuery(ClusterQuery, frozen=True):
@@ -515,7 +526,7 @@ TABLE = Table(
         Route(
             method="GET",
             path="/cluster",
-            parameters=ClusterQuery,
+            parameters=WorkersQuery,
             response=ClusterInfo,
             handler=get_cluster,
             waits=True,

@@ -25,10 +25,9 @@ import msgspec
 
 from jobrunner.errors import SpecError, Unavailable, Unknown
 from jobrunner.ids import GIVEN_JOB_ID_PATTERN, JobId, parse_job_id
-from jobrunner.protocol.client import GetCluster
 from jobrunner.protocol.host import is_loopback
 from jobrunner.protocol.run_options import SubmitOptions, declared, flag_of, is_required, resolve_options
-from jobrunner.protocol.status import ClusterInfo
+from jobrunner.protocol.status import whole_cluster
 from jobrunner.rpc.address import split_address
 from jobrunner.spec.job_key import KEY_CHARS_MAX
 from jobrunner.spec.settings_file import dump_toml
@@ -104,8 +103,7 @@ def _options_of(body: SubmitBody) -> dict[str, Any]:
 
 async def submit_at_worker(source: Source, body: SubmitBody) -> JobId:
     """Submit the job through a worker. Raises SpecError, Unavailable or Unknown."""
-    info = await source.call(GetCluster())
-    assert isinstance(info, ClusterInfo)
+    info = await whole_cluster(source.call)
     # As a last resort, a worker that takes no tasks or whose heartbeat is late can still import a module.
     live = [worker for worker in info.workers if worker.state == "live"]
     workers = live or [worker for worker in info.workers if worker.state != "lost"]

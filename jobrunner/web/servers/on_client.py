@@ -3,9 +3,9 @@
 import secrets
 from collections.abc import Sequence
 
-from jobrunner.protocol.client import AttemptInfo, GetCluster
+from jobrunner.protocol.client import AttemptInfo
 from jobrunner.protocol.discovery import connect_masters
-from jobrunner.protocol.status import ClusterInfo
+from jobrunner.protocol.status import whole_cluster
 from jobrunner.protocol.values import Message
 from jobrunner.spec.settings import Settings
 from jobrunner.web.access.authorization import Authorizer, Caller
@@ -35,8 +35,7 @@ class ClientSource:
         """Return the workers that can read worker.logs_url."""
         if not self.settings.worker.logs_url:
             return []
-        cluster = await self.call(GetCluster(stale=True))
-        assert isinstance(cluster, ClusterInfo)
+        cluster = await whole_cluster(self.call, stale=True)
         return [worker.address for worker in cluster.workers if worker.state != "lost"]
 
     def index(self) -> int:

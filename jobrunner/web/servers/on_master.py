@@ -32,7 +32,7 @@ class MasterSource:
     async def call(self, message: Message) -> Message:
         if isinstance(message, GetCluster) and self._follows():  # Only the leader knows the workers' health.
             try:
-                return await self._call_leader(GetCluster())
+                return await self._call_leader(GetCluster(after=message.after))
             except Unavailable:
                 pass
         try:

@@ -95,3 +95,15 @@ function stream(pass) {
   };
   for (const kind of KINDS) source.addEventListener(kind, (event) => pass(kind, JSON.parse(event.data), event.lastEventId));
 }
+
+// The cluster's status, with the workers of all pages.
+export async function getCluster() {
+  const cluster = await get("cluster");
+  let { workers, next } = cluster;
+  while (next !== null) {
+    const page = await get(`cluster?after=${next}`);
+    workers = workers.concat(page.workers);
+    next = page.next;
+  }
+  return { ...cluster, workers };
+}

@@ -4,7 +4,7 @@
 //                  ▲ on events, or by polling if there is no event stream
 
 import { html, nothing, render } from "./lit-html/lit-html.js";
-import { follow, get, login, Problem } from "./api.js";
+import { follow, getCluster, login, Problem } from "./api.js";
 import { go, href, read, recorded } from "./address.js";
 import { setUtc } from "./format.js";
 import { head } from "./head.js";
@@ -83,7 +83,7 @@ function loadHead() {
   headTimer = setTimeout(async () => {
     headAt = Date.now() + HEAD_MS;
     headTimer = null; // An event that arrives from now on is newer than the response.
-    const cluster = await get("cluster").catch((problem) => problem);
+    const cluster = await getCluster().catch((problem) => problem);
     const failed = cluster instanceof Problem;
     if (!failed) known = { ...known, cluster };
     if (!failed) draw();
@@ -156,7 +156,7 @@ async function start() {
     history.replaceState(null, "", location.pathname + location.search);
     await login({ ticket }).catch((problem) => { refused = problem.message; }); // An earlier cookie may still be valid.
   }
-  if (recorded) known.cluster = await get("cluster");
+  if (recorded) known.cluster = await getCluster();
   else login().then((who) => { known = { ...known, ...who }; draw(); }, () => {});
   addEventListener("popstate", open);
   document.addEventListener("click", click);

@@ -2,7 +2,7 @@
 
 import { html, nothing } from "./lit-html/lit-html.js";
 import { repeat } from "./lit-html/directives/repeat.js";
-import { get, post, Problem } from "./api.js";
+import { get, getCluster, post, Problem } from "./api.js";
 import { href } from "./address.js";
 import { bytes, count, digits, percent } from "./format.js";
 import { confirm, section, time } from "./parts.js";
@@ -15,7 +15,7 @@ export const events = new Set(["cluster", "jobs"]);
 export const title = () => "cluster";
 
 export async function load(at, put) {
-  put({ cluster: await get("cluster") });
+  put({ cluster: await getCluster() });
   const found = await get("cluster/history").catch((problem) => {
     if (problem instanceof Problem && problem.status === 404) return null;
     throw problem;
@@ -49,7 +49,7 @@ export function view({ cluster, history, dropped, live, shown = SHOWN_MAX }, at,
         <tbody>${repeat(workers.slice(0, shown), (worker) => worker.id + worker.address, (worker) => html`
           <tr class=${worker.state} id=${`worker-${worker.id}`}><th scope="row">${worker.id}</th>
             <td><span class="state ${{ live: "", draining: "running" }[worker.state] ?? "failed"}">${worker.state}</span> ${worker.reason ? html`<small>${worker.reason}</small>` : nothing}</td>
-            <td>${slots(worker)} ${worker.running.length} of ${worker.slots}</td>
+            <td>${slots(worker)} ${worker.running} of ${worker.slots}</td>
             <td class="number">${worker.load?.memory_bytes ? bytes(worker.load.memory_bytes) : "–"}</td>
             <td class="number">${worker.load?.disk_total_bytes ? html`<span class=${worker.load.disk_free_bytes < 0.1 * worker.load.disk_total_bytes ? "bad" : ""}>
               ${bytes(worker.load.disk_free_bytes)}, ${percent(worker.load.disk_free_bytes / worker.load.disk_total_bytes)}</span>` : "–"}</td>
@@ -58,7 +58,7 @@ export function view({ cluster, history, dropped, live, shown = SHOWN_MAX }, at,
             ${may ? html`<td>${worker.state === "draining"
               ? html`<button type="button" class="quiet" @click=${act(`workers/${worker.id}/resume`)}>Resume</button>`
               : worker.state === "lost" ? nothing : html`<button type="button" class="quiet" @click=${act(`workers/${worker.id}/drain`,
-                `Drain worker ${worker.id}? It will finish its ${worker.running.length} running attempts and receive no new ones.`, "Drain")}>Drain…</button>`}</td>` : nothing}</tr>`)}
+                `Drain worker ${worker.id}? It will finish its ${worker.running} running attempts and receive no new ones.`, "Drain")}>Drain…</button>`}</td>` : nothing}</tr>`)}
         </tbody></table>
       ${workers.length > shown ? html`<p><button type="button" class="quiet" @click=${() => put({ shown: shown + SHOWN_MAX })}>Show more of ${count(workers.length)} workers</button></p>` : nothing}`,
       count(workers.length))}
@@ -81,9 +81,9 @@ export function view({ cluster, history, dropped, live, shown = SHOWN_MAX }, at,
 }
 
 const slots = (worker) => html`<svg class="slots" viewBox="0 0 ${Math.max(1, worker.slots)} 1" preserveAspectRatio="none" aria-hidden="true">
-  <rect width=${Math.min(worker.slots, worker.running.length)} height="1"/></svg>`;
+  <rect width=${Math.min(worker.slots, worker.running)} height="1"/></svg>`;
 
 // One cell per worker, filled in proportion to its busy slots.
 const grid = (workers) => html`<div class="grid">${workers.map((worker) => html`
-  <a class=${worker.state} href="#worker-${worker.id}" title="worker ${worker.id}: ${worker.state}, ${worker.running.length} of ${worker.slots} slots in use">
-    <i .style=${`height:${(100 * worker.running.length) / Math.max(1, worker.slots)}%`}></i></a>`)}</div>`;
+  <a class=${worker.state} href="#worker-${worker.id}" title="worker ${worker.id}: ${worker.state}, ${worker.running} of ${worker.slots} slots in use">
+    <i .style=${`height:${(100 * worker.running) / Math.max(1, worker.slots)}%`}></i></a>`)}</div>`;

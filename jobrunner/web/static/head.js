@@ -50,7 +50,7 @@ export function head(at, { cluster }, now) {
 function health(cluster) {
   const live = cluster.workers.filter((worker) => worker.state !== "lost");
   const slots = live.reduce((sum, worker) => sum + worker.slots, 0);
-  const busy = live.reduce((sum, worker) => sum + worker.running.length, 0);
+  const busy = live.reduce((sum, worker) => sum + worker.running, 0);
   const leader = cluster.leader === null ? html`<strong class="bad">no leader</strong>` : `leader: master ${cluster.leader}`;
   const own = cluster.masters.find((master) => master.address === location.host);
   const behind = own ? Math.max(...cluster.masters.map((master) => master.commit_index)) - own.applied_index : 0;

@@ -297,7 +297,7 @@ class Agent:
 
     def _on_push(self, connection: Connection, message: msgspec.Struct) -> None:
         if isinstance(message, LeaderChanged):
-            self._masters.set_leader(message.epoch, message.address, source=connection)
+            self._masters.set_leader(message.epoch, message.address, message.beacon_ms, source=connection)
             if message.address and self._core.leader(message.epoch):
                 self._session.send_heartbeat()
         elif isinstance(message, MasterList):

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from jobrunner.errors import Refused, Unavailable
+from jobrunner.errors import JobrunnerError, Refused, Unavailable
 from jobrunner.ids import Hash, JobId, SessionId, StageName
 from jobrunner.planner.plan import JobPlan, blob_hash, decode_plan
 from jobrunner.protocol.map_outputs import MapOutputsReader
@@ -62,6 +62,7 @@ class ArtifactCache:
         self._directory = directory
         self._masters = masters
         self._bytes_max = settings.limits.job_bytes_max
+        self._timeout_s = settings.limits.call_timeout_ms / 1000
         self._plans: dict[Hash, JobPlan] = {}
         self._files: dict[Key, str] = {}  # Blob paths.
         self._large: dict[JobId, set[Hash]] = {}  # The large blobs that each job has requested.
@@ -198,12 +199,9 @@ class ArtifactCache:
         return self._tables[job, stage]
 
     async def _update(self, reader: MapOutputsReader, version: int) -> MapOutputs:
-        while True:
-            part = await self._masters.call(reader.request(version))
-            assert isinstance(part, MapOutputsPart), part
-            if reader.add(part):
-                assert reader.outputs is not None
-                return reader.outputs
+        await update_locations(self._masters, reader, version, timeout_s=self._timeout_s)
+        assert reader.outputs is not None
+        return reader.outputs
 
     async def _fetch_winners(self, request: GetWinners) -> Winners:
         whole = await self._masters.call(request)
@@ -235,6 +233,33 @@ class ArtifactCache:
         finally:
             if self._fetching.get(key) is asyncio.current_task():  # Otherwise it was cancelled and removed.
                 del self._fetching[key]
+
+
+async def update_locations(masters: MasterClient, reader: MapOutputsReader, version: int, *, timeout_s: float) -> None:
+    """Update a copy of a stage's locations to at least `version`. Raises MasterClient's errors.
+
+    The first request goes to the leader. If the response has more parts, a follower sends them, to spare the leader. A
+    follower has the same bytes, or else the reader starts again with that follower's. If it fails or does not
+    respond within `timeout_s`, the leader continues.
+    """
+    follower = None
+    has_chosen = False
+    while True:
+        request = reader.request(version)
+        if request.offset and not has_chosen:
+            follower = masters.any_follower()
+            has_chosen = True
+        if follower is None:
+            part = await masters.call(request)
+        else:
+            try:
+                part = await follower.call(msgspec.structs.replace(request, stale=True), timeout_s)
+            except JobrunnerError:  # It may be down or behind.
+                follower = None
+                continue
+        assert isinstance(part, MapOutputsPart), part
+        if reader.add(part):
+            return
 
 
 def _key_of(request: GetMapOutputs | GetWinners) -> Key:

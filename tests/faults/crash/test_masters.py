@@ -366,7 +366,8 @@ def test_worker_partitioned_from_masters_publishes_nothing(field: Testbed, proxy
 
         def reduces_there() -> set[str]:
             worker = next(worker for worker in field.cluster.status().workers if worker.pid == process.pid)
-            return {attempt for attempt in worker.running if "/reduce/" in attempt}
+            running = [one for one in handle.attempts() if one.state == "running" and one.worker_id == worker.id]
+            return {str(one.attempt) for one in running if one.attempt.stage == "reduce" and one.began_ms is not None}
 
         wait_until(reduces_there, what="a reduce behind the proxy")
         theirs = reduces_there()

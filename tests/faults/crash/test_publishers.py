@@ -50,7 +50,8 @@ def test_slow_publication_is_speculated_and_leaves_one_output(
         faults.arm(point, "pause")
     handle = cluster.client.submit(wordcount, input=text.directory, output=tmp_path / "out", reducers=FILES)
     pids = {name: faults.wait_paused(point) for name, point in points.items()}
-    assert [sum(f"{handle.id}/publish/" in one for one in w.running) for w in cluster.status().workers] == [1, 1]
+    running = [one for one in handle.attempts() if one.state == "running" and one.attempt.stage == "publish"]
+    assert len(running) == len({one.worker_id for one in running}) == 2
     end_stopped([pids[name] for name in woken])
     status = handle.ended(120, cleanup=True)
     wait_until(lambda: all(process_state(pid) != "T" for pid in pids.values()), what="the slower publisher to exit")

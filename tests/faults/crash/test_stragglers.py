@@ -45,7 +45,8 @@ def test_only_one_of_two_finished_attempts_wins(
     seen = f"seen.{stage}.{words.format(0)}.*"
     wait_until(lambda: len(list(gate.directory.glob(seen))) == 2, what="a second attempt at the gate")
     task = f"{id}/{stage}/0/"
-    attempts = {one: worker.id for worker in cluster.status().workers for one in worker.running if task in one}
+    running = {str(one.attempt): one.worker_id for one in handle.attempts() if one.state == "running"}
+    attempts = {attempt: worker for attempt, worker in running.items() if task in attempt}
     first, second = sorted(attempts)
     agent = cluster.workers[attempts[first if late == "first" else second]]
     os.kill(agent.pid, signal.SIGSTOP)

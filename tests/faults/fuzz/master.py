@@ -146,9 +146,9 @@ class FuzzedMaster:
     def suspects(self) -> set[SessionId]:
         return set()
 
-    async def cluster_info(self) -> ClusterInfo:
+    async def cluster_info(self, after: int | None) -> ClusterInfo:
         avoided = self.controller.health.reasons(self.seconds)
-        workers = jobs.worker_infos(self.state, set(), avoided, self.controller.loads)
+        workers, _ = jobs.worker_page(self.state, set(), avoided, self.controller.loads, after=after)
         return ClusterInfo(
             "c",
             0,

@@ -132,7 +132,8 @@ class MasterStub:
     async def member_info(self) -> MemberInfo:
         raise AssertionError("not used in the simulation")
 
-    cluster_info = member_info
+    async def cluster_info(self, after: int | None) -> MemberInfo:
+        return await self.member_info()
 
 
 class Master(Node):

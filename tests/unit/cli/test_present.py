@@ -136,7 +136,7 @@ def test_cluster_json_matches_contract() -> None:
         "host": "host",
         "slots": 3,
         "state": "live",
-        "running": [f"{JOB}/map/1/0"],
+        "running": 1,
         "needed": 0,
         "reason": "",
         "load": None,

@@ -306,6 +306,27 @@ def test_silent_leader_is_abandoned_after_three_beacons() -> None:
     run(main)
 
 
+def test_leader_with_rare_beacons_is_not_abandoned() -> None:
+    """In a large cluster the leader announces a longer interval, and is silent in between."""
+
+    async def main() -> None:
+        async with group() as masters, client(masters.addresses) as asking:
+            await until(lambda: len(asking.connected) == 3)
+            masters.lead(0, epoch=1)
+            assert await text(asking, "x") == "x by 0"
+            leader = asking.connection(masters.addresses[0])
+            assert leader is not None
+            asking.set_leader(2, leader.address, 3_600_000, source=leader)
+            waiting = asyncio.ensure_future(text(asking, "wait"))
+            first = asking._tick
+            await until(lambda: asking._tick > first + 8)
+            assert masters.masters[0].asked.count("wait") == 1 and "wait" not in masters.masters[1].asked
+            masters.masters[0].gate.set()
+            assert await waiting == "wait by 0"
+
+    run(main)
+
+
 def test_slow_leader_with_beacons_is_not_abandoned() -> None:
     """A long poll must stay with a live leader."""
 

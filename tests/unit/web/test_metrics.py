@@ -124,7 +124,7 @@ def test_series_count_is_bounded() -> None:
 def test_service_discovery_lists_all_masters_and_live_workers(tls: bool) -> None:
     """A master that is down should trigger an alert. A lost worker may never return and would alert forever."""
     masters = [MasterInfo(0, "m", "a:1", 1, "leader", 1, 7, 7), MasterInfo(1, "n", "b:1", None, "down", 1, 7, 7)]
-    workers = [WorkerInfo(4, "c:1", 1, "c", 2, "live", []), WorkerInfo(5, "d:1", 1, "d", 2, "lost", [])]
+    workers = [WorkerInfo(4, "c:1", 1, "c", 2, "live", 0), WorkerInfo(5, "d:1", 1, "d", 2, "lost", 0)]
 
     async def call(message: object) -> ClusterInfo:
         return ClusterInfo(

@@ -18,7 +18,7 @@ from jobrunner.master.state.commands import (
 )
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.snapshot import decode_state, encode_state
-from jobrunner.master.views.jobs import job_status, worker_infos
+from jobrunner.master.views.jobs import job_status, worker_page
 from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import HostRules, JobState, StageSpec, SubmitJob
 from jobrunner.protocol.locations import encode_locations
@@ -390,7 +390,7 @@ def test_later_jobs_avoid_unreachable_worker() -> None:
     cluster.begin(maps=10, reduces=10)
     (excluded,) = cluster.to_end().excluded
     assert str(excluded).startswith("worker 2 on h2 (10.0.0.2:7200) is unreachable from worker ")
-    infos = worker_infos(cluster.state, set(), cluster.leader.health.reasons(cluster.now))
+    infos = worker_page(cluster.state, set(), cluster.leader.health.reasons(cluster.now))[0]
     assert [(info.id, "unreachable" in info.reason) for info in infos if info.state == "avoided"] == [(2, True)]
     second = job_id_from_number(8)
     cluster.begin(maps=10, job=second)

@@ -12,7 +12,7 @@ from jobrunner.master.leader.leases import Leases, heartbeat_ms_of
 from jobrunner.master.scheduling.scheduler import JOBS_AHEAD, FailureTracker
 from jobrunner.master.state.commands import DropAttempts, EndAttempts, EndSession
 from jobrunner.master.state.tasks import Stage, TaskState
-from jobrunner.master.views.jobs import job_status, waiting_for, worker_infos
+from jobrunner.master.views.jobs import job_status, waiting_for, worker_page
 from jobrunner.protocol.client import StageSpec
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
@@ -84,7 +84,7 @@ def test_short_attempts_are_prefetched_in_batches(cluster: FakeCluster) -> None:
     cluster.tick()
     cluster.tick()
     assert len(cluster.running("map")) == 2 * (1 + 4), "expected two slots, each with queue_max prefetched attempts"
-    assert worker_infos(cluster.state, set())[0].running == [f"{JOB}/map/{number}/0" for number in (2, 3)]
+    assert worker_page(cluster.state, set())[0][0].running == 2
     entries = []
     for _ in range(5):
         _, start = cluster.running("map")[0]
@@ -108,6 +108,25 @@ def test_missed_instructions_are_resent_in_bounded_messages(cluster: FakeCluster
     instructs = [one for _ in range(4) for one in cluster.leader.tick(cluster.state, cluster.now)[1]]
     assert [len(one.items) for one in instructs] == [4, 4, 3]
     assert [item.token for one in instructs for item in one.items if not isinstance(item, Forget)] == [1, *assigned]
+
+
+def test_tick_instructs_few_workers_and_overfills_none(cluster: FakeCluster) -> None:  # noqa: F811
+    """Regression test: one tick instructed a thousand workers, which stalled the leader for 300 ms."""
+    sessions = [cluster.register(name) for name in range(10)]
+    cluster.submit(maps=100)
+    cluster.tick()
+    cluster.tick()
+    cluster.leader = Controller(Epoch(cluster.epoch), cluster.now, LeaderLimits(5, 0, 3, reconciled_max=3))
+    cluster.sequence = dict.fromkeys(sessions, 0)
+    for session in sessions:
+        cluster.heartbeat(session)
+    cluster.finish_all("setup")
+    for _ in range(20):
+        before = dict(cluster.sequence)
+        cluster.tick(beats=False)
+        assert sum(cluster.sequence[session] != before[session] for session in sessions) <= 3
+    assert not cluster.leader.has_backlog
+    assert [len(cluster.held[session]) for session in sessions] == [2] * 10
 
 
 def test_prefetch_at_large_worker_fits_in_heartbeat(cluster: FakeCluster) -> None:  # noqa: F811
@@ -246,7 +265,7 @@ def test_open_tasks_are_ordered_without_full_scan() -> None:
 def test_heartbeat_interval_and_lease_grow_with_cluster_size() -> None:
     """Ten thousand heartbeats per second would nearly saturate the leader, and a lease must span several of them."""
     times = SessionSection()
-    assert (heartbeat_ms_of(times, 10), heartbeat_ms_of(times, 10_000)) == (1_000, 5_000)
+    assert (heartbeat_ms_of(times, 10), heartbeat_ms_of(times, 10_000)) == (1_000, 20_000)
     leases = Leases(5.0)
     leases.follow([SessionId(1)], 0.0)
     leases.ttl_s = 25.0

@@ -7,7 +7,7 @@ from jobrunner.locks.sessions import STOPPING
 from jobrunner.master.group.corruption_check import PART_ROWS, START, encode_part
 from jobrunner.master.state.commands import DrainWorkers, EndSession, ForgetWorkers
 from jobrunner.master.state.snapshot import decode_state, encode_state
-from jobrunner.master.views.jobs import draining, stopping, waiting_for, worker_infos
+from jobrunner.master.views.jobs import draining, stopping, waiting_for, worker_page
 from jobrunner.protocol.client import JobState, Keeping
 from jobrunner.protocol.cluster import Draining
 from jobrunner.protocol.worker import EarlierAttempt
@@ -77,8 +77,8 @@ def test_drain_persists_across_worker_restart() -> None:
     first, _ = start_job(cluster, maps=8)
     drain(cluster, first)
     again = cluster.register(0, process="q")
-    assert [info.state for info in worker_infos(cluster.state, set())] == ["draining", "live"]
-    assert [info.reason for info in worker_infos(cluster.state, set())] == ["new kernel", ""]
+    assert [info.state for info in worker_page(cluster.state, set())[0]] == ["draining", "live"]
+    assert [info.reason for info in worker_page(cluster.state, set())[0]] == ["new kernel", ""]
     cluster.run()
     assert cluster.job == JobState.COMMITTED
     assert not cluster.state.attempts[again]
@@ -103,7 +103,7 @@ def test_operator_drain_outlasts_own_drain() -> None:
     drain(cluster, second)
     cluster.register(0, process="q")
     cluster.register(1, process="r")
-    assert [info.reason for info in worker_infos(cluster.state, set())] == ["new kernel", "new kernel"]
+    assert [info.reason for info in worker_page(cluster.state)[0]] == ["new kernel", "new kernel"]
 
 
 def test_last_workers_stop_once_no_attempt_can_read_their_output() -> None:

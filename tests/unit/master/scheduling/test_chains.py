@@ -12,7 +12,7 @@ from jobrunner.master.state.commands import (
 )
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.state.tasks import TaskState
-from jobrunner.master.views.jobs import job_status, worker_infos
+from jobrunner.master.views.jobs import job_status, worker_page
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.values import EndCause, OutputFile
 from jobrunner.protocol.worker import (
@@ -121,7 +121,7 @@ def test_chained_attempts_take_no_slot_until_runnable(cluster: FakeCluster) -> N
     cluster.finish(session, set_up)
     assert assigned.tasks[session] == 1
     assert [stage.running for stage in job_status(cluster.state, cluster.state.jobs[JOB]).stages] == [1, 0]
-    assert worker_infos(cluster.state, set())[0].running == [str(map.attempt)]
+    assert worker_page(cluster.state, set())[0][0].running == 1
     cluster.finish(session, map)
     assert assigned.tasks[session] == 2
     assert decode_state(encode_state(cluster.state)).assigned.tasks == assigned.tasks

@@ -3,12 +3,13 @@
 import pytest
 
 from jobrunner.ids import SessionId
+from jobrunner.master.scheduling import speculation
 from jobrunner.master.scheduling.speculation import DONE_MIN
 from jobrunner.master.state.commands import DrainWorkers, EndSession, Placement, Speculate
 from jobrunner.master.state.snapshot import decode_state, encode_state
-from jobrunner.master.views.jobs import job_status, worker_infos
+from jobrunner.master.views.jobs import job_status, worker_page
 from jobrunner.protocol.values import EndCause, PartitionWeight, Weights
-from jobrunner.protocol.worker import Failed, MapDone, OutputDone, ReserveCalls, Start, Verdict
+from jobrunner.protocol.worker import Failed, HeldAttempt, MapDone, OutputDone, ReserveCalls, Start, Verdict
 from jobrunner.spec.notes import AttemptNotes
 from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster, cluster, heartbeat, run_slowly, start_job  # noqa: F401 - a fixture
 
@@ -153,7 +154,7 @@ def test_overtaken_worker_is_temporarily_avoided(race: tuple[FakeCluster, Sessio
     for _ in range(3):
         masters.tick()
     assert len(masters.running("reduce")) == 2 and slow not in dict(masters.running("reduce"))
-    infos = worker_infos(masters.state, set(), masters.leader.health.reasons(masters.now))
+    infos = worker_page(masters.state, set(), masters.leader.health.reasons(masters.now))[0]
     (avoided,) = [info for info in infos if info.state == "avoided"]
     assert (
         avoided.id == 0
@@ -242,3 +243,25 @@ def test_stale_or_invalid_speculative_placement_is_skipped(cluster: FakeCluster)
     assert cluster.propose(Speculate([Placement(JOB, MAP, partition, there)] * 2)) == 1
     report(cluster, here, start, 10)
     assert cluster.propose(Speculate([Placement(JOB, MAP, partition, there)])) == 0
+
+
+def test_median_is_computed_once_for_all_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression test: a median for each attempt in each heartbeat took half of the leader's core."""
+    masters = FakeCluster()
+    sessions = start_job(masters, workers=2, maps=4)
+    finder = speculation.StragglerFinder()
+    for session, start in masters.running("map")[:2]:
+        masters.finish(session, start)
+        finder.record(JOB, MAP, 5_000)
+    medians = []
+    monkeypatch.setattr(speculation, "median", lambda times: medians.append(list(times)) or max(times))
+    for run_ms in (6_000, 7_000, 11_000):
+        assert not finder
+        for session in sessions:
+            finder.on_heartbeat(session, [HeldAttempt(token, True, run_ms=run_ms) for token in masters.held[session]])
+            finder.find_stragglers(masters.state, session, 1.0)
+    assert finder and len(medians) == 1
+    finder.record(JOB, MAP, 20_000)
+    for session in sessions:
+        finder.find_stragglers(masters.state, session, 1.0)
+    assert not finder and len(medians) == 2

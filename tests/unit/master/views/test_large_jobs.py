@@ -24,6 +24,7 @@ from jobrunner.protocol.client import (
     AttemptInfo,
     FindJobs,
     GetAttempts,
+    GetCluster,
     GetClusterEvents,
     GetColumns,
     GetHistory,
@@ -31,6 +32,7 @@ from jobrunner.protocol.client import (
     ListJobs,
 )
 from jobrunner.protocol.cluster import DrainWorker, GetSlots
+from jobrunner.protocol.status import ClusterInfo, ConsensusInfo, whole_cluster
 from jobrunner.protocol.worker import GetMapOutputs, GetWinners
 from jobrunner.spec.settings import Settings
 from tests.support.large_jobs import LARGE_JOB, MAPS, REDUCES, apply, columns_of, large_state
@@ -147,11 +149,29 @@ def test_cluster_status_does_not_scan_all_tasks(state: MasterState) -> None:
     for session in state.sessions.live.values():
         state.sessions.drain(session, on=True, reason="")
     Touches.count = 0
-    infos = jobs.worker_infos(state, set())
+    infos = jobs.worker_page(state, set())[0]
     assert Touches.count <= TOUCHED_MAX
     assert sum(info.needed for info in infos) == TASKS
     for session in state.sessions.live.values():
         state.sessions.drain(session, on=False, reason="")
+
+
+def test_cluster_status_comes_in_pages_that_fit_a_frame() -> None:
+    """Regression test: with thousands of workers and their attempts, `cluster status` did not fit a frame."""
+    state = large_state(10, workers=700)
+    apply(state, EndSession(next(iter(state.sessions.live)), "gone"))
+    sizes = []
+
+    async def call(request: GetCluster) -> ClusterInfo:
+        workers, next = jobs.worker_page(state, after=request.after, bytes_max=16_384)
+        sizes.append(len(msgspec.msgpack.encode(workers)))
+        return ClusterInfo("c", 0, 1, [], workers, {}, ConsensusInfo.of("raft", voters=1, commit=1, election=1), next)
+
+    whole = asyncio.run(whole_cluster(call))
+    assert [worker.id for worker in whole.workers] == list(range(700)) and whole.next is None
+    assert whole.workers[0].state == "lost"
+    assert len(sizes) > 1 and max(sizes) <= 16_384
+    assert len(jobs.worker_page(state)[0]) == jobs.WORKERS_MAX
 
 
 def test_loss_of_a_worker_reads_only_its_own_outputs() -> None:

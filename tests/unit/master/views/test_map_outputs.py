@@ -1,11 +1,14 @@
 """The locations of map outputs: a worker's copy equals the masters' table, and the leader's work is shared."""
 
+import asyncio
 import random
 from array import array
+from typing import cast
 
 import pytest
 from msgspec.structs import replace
 
+from jobrunner.errors import Unavailable
 from jobrunner.ids import SessionId, Token
 from jobrunner.master.state.commands import EndSession
 from jobrunner.master.state.model import MasterState
@@ -15,7 +18,9 @@ from jobrunner.master.views import map_outputs
 from jobrunner.master.views.map_outputs import MapOutputsCache
 from jobrunner.protocol.client import Keeping
 from jobrunner.protocol.map_outputs import MapOutputsReader, pack_column
-from jobrunner.protocol.worker import Place
+from jobrunner.protocol.worker import GetMapOutputs, MapOutputsPart, Place
+from jobrunner.rpc.client import MasterClient
+from jobrunner.worker.daemon.artifact_cache import update_locations
 from tests.support.large_jobs import LARGE_JOB, MAPS, apply, large_state
 
 TASKS = 4_000
@@ -74,7 +79,8 @@ def check_copy(reader: MapOutputsReader, state: MasterState) -> None:
     outputs = reader.outputs
     assert outputs is not None and outputs.version == maps.version
     assert (outputs.attempt, outputs.token) == (list(maps.done_attempt), list(maps.done_token))
-    assert (outputs.digest, outputs.bytes) == (list(maps.digest), list(maps.bytes))
+    assert outputs.digest == list(maps.digest)
+    assert all(size <= bound <= 2 * size for size, bound in zip(maps.bytes, outputs.bytes, strict=True))
     for partition, number in enumerate(outputs.owner):
         owner = outputs.owners[number]
         if maps.state_of(partition) == TaskState.DONE:
@@ -96,9 +102,9 @@ def test_table_is_compact_and_encoded_once(state: MasterState, monkeypatch: pyte
     cache = MapOutputsCache(PART_BYTES)
     for _ in range(10):
         reader = MapOutputsReader(LARGE_JOB, MAPS)
-        assert update(reader, cache, state) <= 14 * TASKS
+        assert update(reader, cache, state) <= 11 * TASKS
     check_copy(reader, state)
-    assert packed == [TASKS] * 5
+    assert packed == [TASKS] * 4
 
 
 def test_only_changes_are_sent_after_a_loss(state: MasterState, serves_incomplete: None) -> None:
@@ -141,6 +147,40 @@ def test_copies_converge_despite_losses_and_failovers(state: MasterState, serves
     for reader in readers:
         update(reader, cache, state)
         check_copy(reader, state)
+
+
+class FakeMaster:
+    """Both a MasterClient and the connection to a follower."""
+
+    def __init__(self, state: MasterState, *, follower: "FakeMaster | None" = None, parts_max: int = 100) -> None:
+        self.parts = 0
+        self._state = state
+        self._follower = follower
+        self._parts_max = parts_max
+        self._cache = MapOutputsCache(PART_BYTES)
+
+    def any_follower(self) -> "FakeMaster | None":
+        return self._follower
+
+    async def call(self, request: GetMapOutputs, timeout_s: float = 0) -> MapOutputsPart:
+        assert request.stale == (self._follower is None)
+        if self.parts == self._parts_max:
+            raise Unavailable("down")
+        self.parts += 1
+        return self._cache.part(self._state, request)
+
+
+@pytest.mark.parametrize(("case", "leader_parts"), [("equal", 1), ("ahead", 1), ("fails", 3)])
+def test_follower_sends_the_rest_of_a_large_table(state: MasterState, case: str, leader_parts: int) -> None:
+    copy = decode_state(encode_state(state))
+    if case == "ahead":
+        maps_of(copy).note_change(0)
+    follower = FakeMaster(copy, parts_max={"fails": 2}.get(case, 100))
+    leader = FakeMaster(state, follower=follower)
+    reader = MapOutputsReader(LARGE_JOB, MAPS)
+    asyncio.run(update_locations(cast("MasterClient", leader), reader, 0, timeout_s=1))
+    check_copy(reader, copy)
+    assert leader.parts == leader_parts
 
 
 def test_finished_output_of_a_lost_worker_is_in_the_checkpoint(state: MasterState) -> None:

@@ -11,7 +11,7 @@ from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.state.commands import DrainWorkers, EndAttempts, EndSession, RegisterSession
 from jobrunner.master.state.model import KEPT_MAX, EventLog
 from jobrunner.master.state.snapshot import decode_state, encode_state
-from jobrunner.master.views.jobs import cluster_events, job_status, time_left, worker_infos
+from jobrunner.master.views.jobs import cluster_events, job_status, time_left, worker_page
 from jobrunner.master.views.tasks import attempt_list, task_columns
 from jobrunner.protocol.client import GetAttempts, GetClusterEvents, GetColumns, OutputTotals
 from jobrunner.protocol.cluster import MasterList, MasterMember
@@ -158,7 +158,7 @@ def test_event_log_records_worker_joins_and_losses_with_cause(cluster: FakeClust
         ("worker 0 (w0)", "lost", "no heartbeat for 5 s"),
     ]
     assert [event.number for event in cluster_events(cluster.state, GetClusterEvents(after=3)).events] == [4]
-    assert [info.reason for info in worker_infos(cluster.state, set())] == ["no heartbeat for 5 s"]
+    assert [info.reason for info in worker_page(cluster.state, set())[0]] == ["no heartbeat for 5 s"]
 
 
 def test_leader_records_its_election_once(cluster: FakeCluster) -> None:  # noqa: F811
@@ -210,7 +210,7 @@ def test_leader_tracks_worker_load_until_worker_is_lost(cluster: FakeCluster) ->
     cluster.leader.on_heartbeat(msgspec.structs.replace(heartbeat, load=load), 0.0)
     cluster.leader.on_heartbeat(heartbeat, 0.0)
     cluster.tick()
-    assert worker_infos(cluster.state, set(), {}, cluster.leader.loads)[0].load == load
+    assert worker_page(cluster.state, set(), {}, cluster.leader.loads)[0][0].load == load
     cluster.propose(EndSession(session, "gone"))
     cluster.tick()
     assert cluster.leader.loads == {}

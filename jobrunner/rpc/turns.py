@@ -1,0 +1,65 @@
+"""Limits on the work in one turn of the event loop, so that consensus messages never wait for long."""
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import Callable
+from typing import Generic, TypeVar
+
+T = TypeVar("T")
+
+_AT_ONCE = 100  # A round with at most this many items is not spread.
+
+
+class Rounds(Generic[T]):
+    """Visits each of some items once per interval. The visits of a large round are spread evenly over the interval."""
+
+    def __init__(self, items: Callable[[], list[T]]) -> None:
+        """`items` is called at the start of each round."""
+        self._items = items
+        self._round: list[T] = []
+        self._visited = 0
+        self._began = -math.inf
+
+    def due(self, now: float, *, interval_s: float) -> list[T]:
+        """Return the items to visit now."""
+        if self._visited == len(self._round) and now - self._began >= interval_s:
+            self._round = self._items()
+            self._visited = 0
+            self._began = now
+        first = self._visited
+        on_schedule = _AT_ONCE + int(len(self._round) * (now - self._began) / interval_s)
+        self._visited = min(len(self._round), max(first, on_schedule))
+        return self._round[first : self._visited]
+
+
+class TurnQuota:
+    """Lets at most `count` tasks proceed in each turn of the event loop, in the order of their arrival."""
+
+    def __init__(self, count: int) -> None:
+        self._count = count
+        self._left = count
+        self._waiting: deque[asyncio.Future[None]] = deque()  # At most one for each request in progress.
+        self._loop = asyncio.get_running_loop()
+
+    async def wait(self) -> None:
+        """Return in this turn if the quota allows it, or else in a later one."""
+        if self._left:
+            self._take()
+            return
+        future = self._loop.create_future()
+        self._waiting.append(future)
+        await future
+
+    def _take(self) -> None:
+        if self._left == self._count:
+            self._loop.call_soon(self._next_turn)
+        self._left -= 1
+
+    def _next_turn(self) -> None:
+        self._left = self._count
+        while self._waiting and self._left:
+            future = self._waiting.popleft()
+            if not future.cancelled():
+                future.set_result(None)
+                self._take()
