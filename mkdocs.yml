@@ -45,7 +45,23 @@ plugins:
 nav:
   - Home: index.md
   - tutorial.md
-  - Jobs: [jobs.md, datasets.md, expressions.md, pandas.md, expensive-functions.md, imports.md, context.md, testing.md, inputs.md, formats.md, binary-formats.md, outputs.md, rows.md, lakehouse.md, databases.md, loads.md, custom-formats.md, object-stores.md, web.md, migrating.md]
+  - Recipes:
+      - recipes/index.md
+      - recipes/daily-partitions.md
+      - recipes/incremental-load.md
+      - recipes/upserts.md
+      - recipes/backfill.md
+      - recipes/postgresql.md
+      - recipes/top-n.md
+      - recipes/sessions.md
+      - recipes/near-duplicates.md
+      - recipes/embeddings.md
+      - recipes/flaky-api.md
+      - recipes/images.md
+      - recipes/testing.md
+      - recipes/airflow.md
+      - recipes/dagster.md
+  - Jobs: [jobs.md, datasets.md, expressions.md, dataframes.md, expensive-functions.md, imports.md, context.md, testing.md, inputs.md, formats.md, binary-formats.md, outputs.md, rows.md, lakehouse.md, databases.md, loads.md, custom-formats.md, object-stores.md, web.md, migrating.md]
   - Clusters: [deploy.md, ray.md, configuration.md, sharing.md, operations.md, scale.md, monitoring.md, security.md]
   - Fault tolerance: [guarantees.md, resume.md, partial-partitions.md, consensus.md, locks.md, external-locks.md]
   - Reference: [api.md, cli.md, rest.md, changelog.md]

@@ -2,8 +2,8 @@
 
 - A command must succeed, unless its comment says that it fails or exits with a non-zero status.
 - A Python block that starts with `# NAME.py` is also saved as that file.
-- The lines of a `text` block must appear in the output of the preceding commands; `...` matches any text. Text after
-  `(Pdb)` is sent to their stdin.
+- The lines of a `text` block must appear in the output of the preceding commands and Python blocks; `...` matches
+  any text. Text after `(Pdb)` is sent to the commands' stdin.
 """
 
 import ast
@@ -14,13 +14,15 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, redirect_stdout
+from io import StringIO
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).parents[2]
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
+PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+RECIPES = sorted((ROOT / "docs/recipes").glob("*.md"))  # These are run by tests/integration/e2e/test_recipes.py.
 FIRST_PAGES = [ROOT / "README.md", ROOT / "docs/tutorial.md"]  # The pages that a new user follows.
 # These pages are run by tests/integration/external_locks, tests/integration/stores and tests/integration/ray.
 SERVER_PAGES = [ROOT / "docs" / name for name in ("external-locks.md", "object-stores.md", "ray.md")]
@@ -99,8 +101,11 @@ def clone(directory: Path) -> Iterator[None]:
             subprocess.run(command, stdout=subprocess.DEVNULL, check=False)  # Also stops clusters on Ray.
 
 
-def read(page: Path, directory: Path, replaced: dict[str, str] | None = None) -> None:
-    """Run a page. Propagates Python errors; raises AssertionError for a failed command or wrong output."""
+def read(page: Path, directory: Path, replaced: dict[str, str] | None = None) -> dict[str, Any]:
+    """Run a page, and return the names that it defines.
+
+    Propagates Python errors; raises AssertionError for a failed command or wrong output.
+    """
     names: dict[str, Any] = {"__name__": "documentation"}
     printed = ""
     with clone(directory):
@@ -109,7 +114,9 @@ def read(page: Path, directory: Path, replaced: dict[str, str] | None = None) ->
             for old, new in {**REPLACED, **(replaced or {})}.items():
                 text = text.replace(old, new)
             if language == "python":
-                run_python(text, f"{page.name}: {text.splitlines()[0]}", names)
+                with redirect_stdout(StringIO()) as output:
+                    run_python(text, f"{page.name}: {text.splitlines()[0]}", names)
+                printed += output.getvalue()
             elif language == "sh":
                 typed = "".join(re.findall(r"^\(Pdb\) (.*\n)", expected, re.MULTILINE)) if following == "text" else ""
                 printed = "".join(shell.run(command, typed) for command in commands(text) if is_run(command))
@@ -118,6 +125,7 @@ def read(page: Path, directory: Path, replaced: dict[str, str] | None = None) ->
                     pattern = ".*".join(map(re.escape, line.strip().split("...")))
                     assert line.startswith("(Pdb)") or re.search(pattern, printed), f"{line}\nis not in:\n{printed}"
         shell.close()
+    return names
 
 
 def run_python(text: str, name: str, names: dict[str, Any]) -> None:

@@ -1,12 +1,12 @@
 """Hadoop and other Java libraries from Maven Central, for long tests and benchmarks. They stay in the user's cache."""
 
-import fcntl
-import hashlib
 import os
 import shutil
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
+
+from tests.support.downloads import built
 
 VERSION = "3.5.0"
 STREAMING_VERSION = "2.10.2"  # Not every mirror serves a 3.x jar. This one only adds the pipes to 3.5's MapReduce.
@@ -15,7 +15,6 @@ CLIENT = (f"org.apache.hadoop:hadoop-client-minicluster:{VERSION}",)  # Also has
 STREAMING = (f"org.apache.hadoop:hadoop-streaming:{STREAMING_VERSION}", "commons-cli:commons-cli:1.2")
 JAVA = ("java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")  # For short runs, this halves the CPU time.
 
-_CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "jobrunner-tests")
 _NO_DEPENDENCIES = "<exclusions><exclusion><groupId>*</groupId><artifactId>*</artifactId></exclusion></exclusions>"
 
 
@@ -34,32 +33,17 @@ def class_path(artifacts: Sequence[str] = CLIENT, *, alone: Sequence[str] = (), 
     )
     pom = f"<project>{project}<dependencies>{dependencies}</dependencies></project>"
     fetch = ["mvn", "-B", "-q", "dependency:copy-dependencies", "-DoutputDirectory=."]
-    jars = _built("hadoop", {"pom.xml": pom}, fetch) / "*"
+    jars = built("hadoop", {"pom.xml": pom}, fetch) / "*"
     if not sources:
         return str(jars)
     texts = {source.name: source.read_text() for source in sources}
-    return f"{_built('classes', texts, ['javac', '-nowarn', '-proc:none', '-cp', str(jars), *texts])}{os.pathsep}{jars}"
+    return f"{built('classes', texts, ['javac', '-nowarn', '-proc:none', '-cp', str(jars), *texts])}{os.pathsep}{jars}"
 
 
 def _dependency(artifact: str, *, is_alone: bool) -> str:
     tags = zip(("groupId", "artifactId", "version", "classifier"), artifact.split(":"), strict=False)
     coordinates = "".join(f"<{tag}>{value}</{tag}>" for tag, value in tags)
     return f"<dependency>{coordinates}{_NO_DEPENDENCIES if is_alone else ''}</dependency>"
-
-
-def _built(name: str, files: dict[str, str], command: list[str]) -> Path:
-    """Return a cached directory in which `command` has succeeded on `files`."""
-    directory = _CACHE / f"{name}-{hashlib.sha256(repr((files, command)).encode()).hexdigest()[:12]}"
-    directory.mkdir(parents=True, exist_ok=True)
-    with open(directory / "lock", "w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        if not (directory / "done").exists():
-            for file, text in files.items():
-                (directory / file).write_text(text)
-            result = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
-            assert result.returncode == 0, result.stdout + result.stderr
-            (directory / "done").touch()
-    return directory
 
 
 def run_streaming(command_lines: Sequence[Sequence[str]], directory: Path, java: Sequence[str] = JAVA) -> list[int]:

@@ -1,7 +1,7 @@
 """Static checks of the README and docs: links resolve, and commands have the options and files shown.
 
-The commands and Python code in the pages are executed by tests/integration/e2e/test_first_docs.py and test_docs.py,
-tests/integration/stores and tests/integration/ray.
+The commands and Python code in the pages are executed by tests/integration/e2e/test_first_docs.py, test_docs.py and
+test_recipes.py, tests/integration/stores and tests/integration/ray.
 """
 
 import os
@@ -17,7 +17,7 @@ import pytest
 from typer.testing import CliRunner
 
 from jobrunner.cli.app import _COMMANDS, make_app
-from tests.support.documentation import FIRST_PAGES, NOT_RUN, PAGES, ROOT, blocks, commands, is_run
+from tests.support.documentation import FIRST_PAGES, NOT_RUN, PAGES, RECIPES, ROOT, blocks, commands, is_run
 
 ALL_PAGES = [*PAGES, ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "tests").glob("**/README.md"))]
 
@@ -32,9 +32,16 @@ def test_links_resolve(page: Path) -> None:
             assert heading in [re.sub(r"[^a-z0-9 -]", "", one.lower()).replace(" ", "-") for one in headings], heading
 
 
-@pytest.mark.parametrize("page", PAGES[1:], ids=lambda page: page.name)
+@pytest.mark.parametrize("page", [page for page in PAGES[1:] if page not in RECIPES], ids=lambda page: page.name)
 def test_page_starts_with_its_audience(page: Path) -> None:
     assert page.read_text().splitlines()[2].startswith("For ")
+
+
+@pytest.mark.parametrize("page", [page for page in RECIPES if page.name != "index.md"], ids=lambda page: page.name)
+def test_recipe_is_short_listed_and_tested(page: Path) -> None:
+    assert len(page.read_text().splitlines()) <= 50
+    assert f"]({page.name})" in page.with_name("index.md").read_text()
+    assert f'"{page.name}"' in (ROOT / "tests/integration/e2e/test_recipes.py").read_text()
 
 
 @pytest.mark.parametrize("page", FIRST_PAGES, ids=lambda page: page.name)

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.documentation import FIRST_PAGES, INSTALL, PAGES, ROOT, SERVER_PAGES, read
+from tests.support.documentation import FIRST_PAGES, INSTALL, PAGES, RECIPES, ROOT, SERVER_PAGES, read
 
 pytestmark = pytest.mark.timeout(900)  # A page has up to 30 commands, and the machine may be busy.
 
 
 @pytest.mark.parametrize(
-    "page", [page for page in PAGES if page not in [*FIRST_PAGES, *SERVER_PAGES]], ids=lambda page: page.name
+    "page", [page for page in PAGES if page not in [*FIRST_PAGES, *SERVER_PAGES, *RECIPES]], ids=lambda page: page.name
 )
 def test_documented_examples_run(page: Path, tmp_path: Path) -> None:
     read(page, tmp_path)

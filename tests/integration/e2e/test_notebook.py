@@ -7,6 +7,8 @@ import nbformat
 import pytest
 from nbclient import NotebookClient
 
+from tests.support.documentation import ROOT
+
 CELLS = [
     "from jobrunner import Job, Sum\n"
     "where = dict(input='in.txt', masters=1)\n"
@@ -16,12 +18,16 @@ CELLS = [
 ]
 
 
-@pytest.fixture
-def outputs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[list[Any]]:
-    """The outputs of each cell."""
+@pytest.fixture(autouse=True)
+def own_directories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("IPYTHONDIR", "JUPYTER_RUNTIME_DIR", "JUPYTER_CONFIG_DIR", "TMPDIR"):
         monkeypatch.setenv(name, str(tmp_path / name.lower()))
         (tmp_path / name.lower()).mkdir()
+
+
+@pytest.fixture
+def outputs(tmp_path: Path) -> list[list[Any]]:
+    """The outputs of each cell."""
     (tmp_path / "in.txt").write_text("<a> b <a>\n")
     (tmp_path / "bad.txt").write_text("b\nb <c>\n")
     book = nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(cell) for cell in CELLS])
@@ -43,3 +49,20 @@ def test_cells_show_progress_results_and_user_traceback(outputs: list[list[Any]]
     assert "return [(word, 1 / (word != '<c>')) for word in line.split()]" in text
     assert f"it read 'b <c>' of {tmp_path}/bad.txt at byte 2" in text
     assert "jobrunner replay j-" in text and "jobrunner/launch" not in text and "jobrunner/client" not in text
+
+
+def test_example_notebook_runs(tmp_path: Path) -> None:
+    book = nbformat.read(ROOT / "examples/explore_sales.ipynb", as_version=4)
+    cells = [cell for cell in book.cells if cell.cell_type == "code"]
+    assert not any(cell.outputs for cell in cells), "clear the outputs before you commit the notebook"
+    (tmp_path / "data").symlink_to(ROOT / "examples/data")
+    NotebookClient(book, timeout=120, coalesce_streams=True, resources={"metadata": {"path": str(tmp_path)}}).execute()
+
+    preview, schema, pivot, plan, written, one_day = (cell.outputs[-1] for cell in cells)
+    assert "<td>1250</td>" in preview.data["text/html"]
+    assert "size: string" in schema.data["text/plain"]
+    shops = [line.split() for line in pivot.data["text/plain"].splitlines()[2:]]
+    assert shops == [["north", "2250.0", "399.0"], ["south", "NaN", "2130.0"], ["west", "2100.0", "NaN"]]
+    assert "read_csv" in plan.text
+    assert "committed" in written.data["text/plain"]
+    assert one_day.text.splitlines()[3:] == ["2026-12-16  north   1000", "2026-12-16  south    780"]

@@ -47,8 +47,6 @@ CASES: list[tuple[str, Any]] = [
     ("numbers.groupby(lambda record: 0).aggregate(total=Sum()).collect()", [{"key": 0, "total": 8}]),
     ("path = 'out'; numbers.write_text(path); read_text(path)", ["1", "2", "2", "3"]),
     ("path = 'out'; numbers.write_text(path, reducers=4); len([*Path(path).glob('part-*')])", 4),
-    ('path = "out"; a.map(lambda row: {"day": row["k"], "v": 0}).write_parquet(path, partition_by=["day"]); '
-     "sorted(one.name for one in Path(path).glob('day=*'))", ["day=x", "day=y"]),
     ("'distinct' in a.distinct().explain()", True),
 ]  # fmt: skip
 # These are not complete expressions, or are not methods of a Dataset.

@@ -1,4 +1,4 @@
-"""The operations in docs/pandas.md give what pandas gives, and the habits of its users get useful errors."""
+"""The operations in docs/dataframes.md give what pandas and Polars give, and their users' habits get useful errors."""
 
 import re
 
@@ -7,28 +7,22 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.dataset.spellings import DATASET_FIXES, GROUP_FIXES
-from tests.support.documentation import ROOT
+from tests.support.dataframes import OPERATIONS, OTHER, TABLE, check_rows, names_for_datasets
 
 pd = pytest.importorskip("pandas")
 
-OPERATIONS = (ROOT / "docs/pandas.md").read_text().partition("## Operations")[2]
-PAIRS = re.findall(r"^\| `(.+)` \| `(.+)` \|$", OPERATIONS, re.MULTILINE)
-TABLE = pa.table({"k": ["a", "bb", "a", "c"], "v": [1.0, None, 3.0, 2.0]})
-OTHER = pa.table({"k": ["a", "z"], "name": ["bb", "y"], "v": [7.0, 8.0]})
+
+@pytest.mark.parametrize("operation", OPERATIONS, ids=lambda operation: operation.ours)
+def test_operation_agrees_with_pandas(operation):
+    frame = eval(operation.pandas, {"pd": pd, "df": TABLE.to_pandas(), "other": OTHER.to_pandas()})
+    check_rows(operation, pa.Table.from_pandas(frame, preserve_index=False).to_pylist())
 
 
-def names_for_datasets():
-    return {"jr": jr, "c": jr.col, "ds": jr.from_arrow(TABLE), "other": jr.from_arrow(OTHER), "df": TABLE.to_pandas()}
-
-
-@pytest.mark.parametrize(("theirs", "ours"), PAIRS)
-def test_operation_agrees_with_pandas(theirs, ours):
-    frame = eval(theirs, {"pd": pd, "df": TABLE.to_pandas(), "other": OTHER.to_pandas()})
-    expected = pa.Table.from_pandas(frame, preserve_index=False).to_pylist()
-    found = eval(ours, names_for_datasets()).collect(inline=True)
-    if ".sort(" in ours:
-        assert found == expected
-    assert sorted(map(repr, found)) == sorted(map(repr, expected))
+@pytest.mark.parametrize("operation", OPERATIONS, ids=lambda operation: operation.ours)
+def test_operation_agrees_with_polars(operation):
+    pl = pytest.importorskip("polars")
+    frame = eval(operation.polars, {"pl": pl, "c": pl.col, "df": pl.DataFrame(TABLE), "other": pl.DataFrame(OTHER)})
+    check_rows(operation, frame.to_dicts())
 
 
 @pytest.mark.parametrize(
@@ -63,7 +57,7 @@ def test_operation_agrees_with_pandas(theirs, ours):
 )
 def test_slip_names_the_fix(slip, advice):
     with pytest.raises((AttributeError, TypeError, jr.SpecError), match=re.escape(advice)):
-        eval(slip, names_for_datasets())
+        eval(slip, names_for_datasets() | {"df": TABLE.to_pandas()})
 
 
 def test_no_advice_is_for_a_method_that_exists():

@@ -1,0 +1,271 @@
+"""Every recipe in docs/recipes, run as printed. Other libraries then read what it has written."""
+
+import json
+import os
+import signal
+import socket
+import sqlite3
+import subprocess
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from decimal import Decimal
+from http import HTTPStatus
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from io import BytesIO
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import psycopg
+import pyarrow as pa
+import pyarrow.parquet
+import pytest
+from deltalake import DeltaTable
+from PIL import Image
+
+from jobrunner.cluster.directory import free_ports
+from jobrunner.testing import LocalCluster
+from jobrunner.testing.local import wait_until
+from tests.support.crash_cluster import LONG_LEASES
+from tests.support.documentation import ROOT, blocks, clone, read
+from tests.support.downloads import environment_with
+from tests.support.stores.postgres import postgres
+
+pytestmark = pytest.mark.timeout(1800)  # The first run of an extended test installs its environment.
+
+RECIPES = ROOT / "docs/recipes"
+SCHEDULER_WAIT_S = 300
+
+# Appended to a scheduler's recipe. The first try is killed after its commit, before the scheduler hears of it.
+KILL_AFTER_COMMIT = """
+
+import os, signal, jobrunner
+
+def write_and_die(*arguments, write=jobrunner.Dataset.write_delta, **options):
+    report = (result := write(*arguments, **options)).report
+    with open(os.environ["RECIPE_TRIES"], "a") as tries:
+        print(report.outcome, report.rows_inserted, file=tries)
+    if report.outcome == "committed":
+        os.kill(os.getpid(), signal.SIGKILL)
+    return result
+
+jobrunner.Dataset.write_delta = write_and_die
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[LocalCluster]:
+    with LocalCluster(masters=1, workers=1, settings=LONG_LEASES) as made:
+        yield made
+
+
+@pytest.fixture
+def on_cluster(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Share one cluster, instead of starting one for each job."""
+    monkeypatch.setenv("JOBRUNNER_CLUSTER", ",".join(cluster.client.addresses))
+    monkeypatch.setenv("JOBRUNNER_TOKEN_FILE", str(cluster.directory / "token"))
+
+
+def block(name: str, language: str) -> str:
+    (text,) = (text for found, text in blocks(RECIPES / name) if found == language)
+    return text
+
+
+def delta_rows(path: Path, *columns: str, version: int | None = None) -> list[tuple[Any, ...]]:
+    table = DeltaTable(path, version=version).to_pyarrow_table(columns=list(columns))
+    return sorted(tuple(row.values()) for row in table.to_pylist())
+
+
+@pytest.mark.usefixtures("on_cluster")
+class TestOnSharedCluster:
+    def test_repeated_day_replaces_only_itself(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        names = read(RECIPES / "daily-partitions.md", tmp_path)
+        days = [(id, day.day) for id, day in delta_rows(tmp_path / "lake/sales", "id", "day")]
+        assert days == [(1, 14), (2, 14), (3, 14), (4, 15), (5, 15), (6, 15)]
+        monkeypatch.chdir(tmp_path)
+        assert "files: 1 read, 1 skipped" in names["one_day"].explain()
+
+    def test_each_file_is_loaded_once(self, tmp_path: Path) -> None:
+        read(RECIPES / "incremental-load.md", tmp_path)
+        assert delta_rows(tmp_path / "lake/sales", "id") == [(1,), (2,), (3,), (7,), (8,)]
+
+    def test_latest_change_wins(self, tmp_path: Path) -> None:
+        read(RECIPES / "upserts.md", tmp_path)
+        assert delta_rows(tmp_path / "lake/customers", "id", "city") == [(1, "Turin"), (3, "Austin")]
+
+    def test_backfill_replaces_its_days_in_one_commit(self, tmp_path: Path) -> None:
+        read(RECIPES / "backfill.md", tmp_path)
+        table = tmp_path / "lake/revenue"
+        assert DeltaTable(table).version() == 1
+        assert [cents for _, cents in delta_rows(table, "day", "cents", version=0)] == [2099, 3000, 1780]
+        assert [cents for _, cents in delta_rows(table, "day", "cents")] == [2099, 2550, 1780]
+
+    def test_totals_reach_postgresql(self, tmp_path: Path) -> None:
+        with postgres() as server, psycopg.connect(server.url, autocommit=True) as connection:
+            connection.execute(block("postgresql.md", "sql"))
+            read(RECIPES / "postgresql.md", tmp_path, {"postgresql://ann@db.example.com/shop": server.url})
+            totals = connection.execute("SELECT customer, orders, total FROM customer_totals ORDER BY 1").fetchall()
+        assert totals == [("ann", 2, Decimal("22.40")), ("bob", 1, Decimal("25.00"))]
+
+    def test_each_shop_keeps_its_two_largest_sales(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        names = read(RECIPES / "top-n.md", tmp_path)
+        monkeypatch.chdir(tmp_path)
+        assert [row["id"] for row in names["top"].collect()] == [1, 7, 5, 8, 6]
+
+    def test_pause_starts_a_session(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        names = read(RECIPES / "sessions.md", tmp_path)
+        monkeypatch.chdir(tmp_path)
+        sessions = [(row["user"], row["clicks"]) for row in names["sessions"].collect()]
+        assert sessions == [("ann", 3), ("ann", 1), ("bob", 2)]
+
+    def test_near_duplicates_are_dropped(self, tmp_path: Path) -> None:
+        read(RECIPES / "near-duplicates.md", tmp_path)
+        kept = [line for part in (tmp_path / "unique").glob("part-*") for line in part.read_text().splitlines()]
+        documents = (ROOT / "examples/data/documents.jsonl").read_text().splitlines()
+        assert sorted(kept) == [documents[0], documents[1], documents[3]]
+
+    def test_failed_calls_are_repeated_or_kept(self, tmp_path: Path) -> None:
+        with flaky_service() as (url, requests):
+            read(RECIPES / "flaky-api.md", tmp_path, {"https://api.example.com": url})
+        paid = pyarrow.parquet.read_table(tmp_path / "paid").sort_by("id")
+        assert paid["method"].to_pylist() == [f"card {id}" for id in (1, 2, 3, 5, 6, 7, 8)]
+        assert requests[4] >= 6
+
+    def test_images_get_thumbnails(self, tmp_path: Path) -> None:
+        read(RECIPES / "images.md", tmp_path)
+        rows = pyarrow.parquet.read_table(tmp_path / "thumbnails").to_pylist()
+        sizes = {Path(row["path"]).name: Image.open(BytesIO(row["thumbnail"])).size for row in rows}
+        assert sizes == {"sky.png": (32, 64), "sunset.jpg": (64, 48)}
+
+
+def test_tests_of_a_job_pass(tmp_path: Path) -> None:
+    read(RECIPES / "testing.md", tmp_path)
+
+
+@contextmanager
+def flaky_service() -> Iterator[tuple[str, Counter[int]]]:
+    """Yield the URL of a server, and its requests by id. It refuses the first two for each id, and does not know 4."""
+    requests: Counter[int] = Counter()
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            id = int(self.path.removeprefix("/payments/"))
+            requests[id] += 1
+            if requests[id] == 1:
+                self.send_error(HTTPStatus.TOO_MANY_REQUESTS)
+            elif requests[id] == 2:
+                self.send_error(HTTPStatus.SERVICE_UNAVAILABLE)
+            elif id == 4:
+                self.send_error(HTTPStatus.NOT_FOUND)
+            else:
+                self.send_response(HTTPStatus.OK)
+                self.send_header("Content-Type", "application/json")
+                self.end_headers()
+                self.wfile.write(json.dumps({"method": f"card {id}"}).encode())
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            yield f"http://127.0.0.1:{server.server_port}", requests
+        finally:
+            server.shutdown()
+
+
+@pytest.mark.extended
+def test_similar_documents_get_similar_embeddings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    programs = environment_with("sentence-transformers==6.3.0")
+    monkeypatch.delenv("SSL_CERT_FILE")  # See tests/conftest.py.
+    with clone(tmp_path):
+        Path("embed.py").write_text(block("embeddings.md", "python"))
+        subprocess.run([programs / "python", "embed.py"], check=True)
+    table = pyarrow.parquet.read_table(tmp_path / "embeddings").sort_by("id")
+    assert table["embedding"].type == pa.list_(pa.float32(), 384)
+    vectors = np.array(table["embedding"].to_pylist())
+    similarity = vectors @ vectors.T
+    assert np.allclose(similarity.diagonal(), np.ones(5), atol=1e-4)
+    assert similarity[0, 2] > 0.9 > 0.6 > similarity[0, 1], "documents 1 and 3 differ in one word"
+
+
+@pytest.fixture
+def scheduler_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The working directory, which also stands for /data."""
+    (tmp_path / "sales").symlink_to(ROOT / "examples/data/sales")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("RECIPE_TRIES", str(tmp_path / "tries"))
+    return tmp_path
+
+
+def save_with_kill(name: str, path: Path, home: Path) -> None:
+    path.parent.mkdir(exist_ok=True)
+    path.write_text(block(name, "python").replace('"/data/', f'"{home}/') + KILL_AFTER_COMMIT)
+
+
+@contextmanager
+def daemon(*command: str) -> Iterator[None]:
+    with subprocess.Popen(command, start_new_session=True) as process:
+        try:
+            yield
+        finally:
+            os.killpg(process.pid, signal.SIGKILL)
+
+
+def wait_for_run(database: Path, query: str) -> str:
+    """Return the state that `query` finds in a scheduler's database, once it finds one. Their commands start slowly."""
+    with closing(sqlite3.connect(database, timeout=SCHEDULER_WAIT_S)) as connection:
+        wait_until(lambda: connection.execute(query).fetchall(), what="the run to end", timeout_s=SCHEDULER_WAIT_S)
+        ((state,),) = connection.execute(query).fetchall()
+    return state
+
+
+def check_retry_added_nothing(home: Path) -> None:
+    assert (home / "tries").read_text().splitlines() == ["committed 3", "already committed 3"]
+    assert delta_rows(home / "lake/sales", "id") == [(1,), (2,), (3,)]
+
+
+@pytest.mark.extended
+def test_airflow_retries_without_duplicates(scheduler_home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    programs = environment_with("apache-airflow==3.3.2")
+    (port,) = free_ports("127.0.0.1", 1)
+    variables = {
+        "PATH": f"{programs}{os.pathsep}{os.environ['PATH']}",
+        "AIRFLOW_HOME": str(scheduler_home),
+        "AIRFLOW__API__BASE_URL": f"http://127.0.0.1:{port}",
+        "AIRFLOW__CORE__DAGS_ARE_PAUSED_AT_CREATION": "false",
+        "AIRFLOW__CORE__LOAD_EXAMPLES": "false",
+        "AIRFLOW__CORE__PARALLELISM": "1",
+        "AIRFLOW__SCHEDULER__USE_JOB_SCHEDULE": "false",  # There is no file for today.
+    }
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    save_with_kill("airflow.md", scheduler_home / "dags/daily_sales.py", scheduler_home)
+    subprocess.run(["airflow", "db", "migrate"], check=True)
+    subprocess.run(["airflow", "dags", "reserialize"], check=True)
+    with daemon("airflow", "api-server", "--apps", "execution", "--host", "127.0.0.1", "--port", str(port)):
+        subprocess.run(["airflow", "dags", "trigger", "daily_sales", "--logical-date", "2026-12-14"], check=True)
+        wait_until(lambda: is_listening(port), what="the API server to start", timeout_s=SCHEDULER_WAIT_S)
+        with daemon("airflow", "scheduler", "--skip-serve-logs"):
+            query = "SELECT state FROM dag_run WHERE state IN ('success', 'failed')"
+            assert wait_for_run(scheduler_home / "airflow.db", query) == "success"
+    check_retry_added_nothing(scheduler_home)
+
+
+def is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+@pytest.mark.extended
+def test_dagster_retries_without_duplicates(scheduler_home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    programs = environment_with("dagster==1.13.35")
+    monkeypatch.setenv("PATH", f"{programs}{os.pathsep}{os.environ['PATH']}")
+    monkeypatch.setenv("DAGSTER_HOME", str(scheduler_home))
+    (scheduler_home / "dagster.yaml").write_text("telemetry: {enabled: false}\n")
+    save_with_kill("dagster.md", scheduler_home / "assets.py", scheduler_home)
+    tags = json.dumps({"dagster/partition": "2026-12-14"})
+    subprocess.run(["dagster", "job", "launch", "-f", "assets.py", "-j", "daily_sales", "--tags", tags], check=True)
+    with daemon("dagster-daemon", "run", "-f", "assets.py"):  # It takes the run from the queue.
+        query = "SELECT status FROM runs WHERE status IN ('SUCCESS', 'FAILURE')"
+        assert wait_for_run(scheduler_home / "history/runs.db", query) == "SUCCESS"
+    check_retry_added_nothing(scheduler_home)
