@@ -1,7 +1,7 @@
 """Runs a documentation page: every block in order, in one shell and one Python namespace, as in a fresh clone.
 
 - A command must succeed, unless its comment says that it fails or exits with a non-zero status.
-- A Python block that starts with `# NAME.py` is also saved as that file.
+- A Python block that starts with `# NAME.py` is also saved as that file. A `test_NAME.py` is only saved.
 - The lines of a `text` block must appear in the output of the preceding commands and Python blocks; `...` matches
   any text. Text after `(Pdb)` is sent to the commands' stdin.
 """
@@ -132,6 +132,8 @@ def run_python(text: str, name: str, names: dict[str, Any]) -> None:
     """Run a block in the page's namespace, with support for top-level `await`."""
     if saved := re.match(r"# (\w+\.py)\n", text):
         Path(saved[1]).write_text(text)
+        if saved[1].startswith("test_"):
+            return
     result = eval(compile(text, name, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names)
     if inspect.iscoroutine(result):
         asyncio.run(result)

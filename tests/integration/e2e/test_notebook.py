@@ -65,4 +65,5 @@ def test_example_notebook_runs(tmp_path: Path) -> None:
     assert shops == [["north", "2250.0", "399.0"], ["south", "NaN", "2130.0"], ["west", "2100.0", "NaN"]]
     assert "read_csv" in plan.text
     assert "committed" in written.data["text/plain"]
-    assert one_day.text.splitlines()[3:] == ["2026-12-16  north   1000", "2026-12-16  south    780"]
+    sales = [line.split() for line in one_day.text.splitlines()[3:]]
+    assert sales == [["2026-12-16", "north", "1000"], ["2026-12-16", "south", "780"]]

@@ -1,4 +1,4 @@
-"""Every recipe in docs/recipes, run as printed. Other libraries then read what it has written."""
+"""Every recipe in docs/recipes, run as printed, with checks of what it has computed and written."""
 
 import json
 import os
@@ -25,10 +25,9 @@ import pytest
 from deltalake import DeltaTable
 from PIL import Image
 
+from jobrunner import Job
 from jobrunner.cluster.directory import free_ports
-from jobrunner.testing import LocalCluster
 from jobrunner.testing.local import wait_until
-from tests.support.crash_cluster import LONG_LEASES
 from tests.support.documentation import ROOT, blocks, clone, read
 from tests.support.downloads import environment_with
 from tests.support.stores.postgres import postgres
@@ -55,17 +54,13 @@ jobrunner.Dataset.write_delta = write_and_die
 """
 
 
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster(masters=1, workers=1, settings=LONG_LEASES) as made:
-        yield made
-
-
-@pytest.fixture
-def on_cluster(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Share one cluster, instead of starting one for each job."""
-    monkeypatch.setenv("JOBRUNNER_CLUSTER", ",".join(cluster.client.addresses))
-    monkeypatch.setenv("JOBRUNNER_TOKEN_FILE", str(cluster.directory / "token"))
+@pytest.fixture(params=["inline", pytest.param("cluster", marks=pytest.mark.extended)])
+def either_way(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run a recipe's jobs in this process, or each on its own cluster, which costs two CPU seconds."""
+    monkeypatch.chdir(tmp_path)
+    if request.param == "inline":
+        run = Job.run
+        monkeypatch.setattr(Job, "run", lambda job, **options: run(job, **options | {"inline": True}))
 
 
 def block(name: str, language: str) -> str:
@@ -74,70 +69,82 @@ def block(name: str, language: str) -> str:
 
 
 def delta_rows(path: Path, *columns: str, version: int | None = None) -> list[tuple[Any, ...]]:
-    table = DeltaTable(path, version=version).to_pyarrow_table(columns=list(columns))
+    table = DeltaTable(path, version=version).to_pyarrow_table(columns=list(columns), engine="datafusion")
     return sorted(tuple(row.values()) for row in table.to_pylist())
 
 
-@pytest.mark.usefixtures("on_cluster")
-class TestOnSharedCluster:
-    def test_repeated_day_replaces_only_itself(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        names = read(RECIPES / "daily-partitions.md", tmp_path)
-        days = [(id, day.day) for id, day in delta_rows(tmp_path / "lake/sales", "id", "day")]
-        assert days == [(1, 14), (2, 14), (3, 14), (4, 15), (5, 15), (6, 15)]
-        monkeypatch.chdir(tmp_path)
-        assert "files: 1 read, 1 skipped" in names["one_day"].explain()
+@pytest.mark.usefixtures("either_way")
+def test_repeated_day_replaces_only_itself(tmp_path: Path) -> None:
+    names = read(RECIPES / "daily-partitions.md", tmp_path)
+    days = [(id, day.day) for id, day in delta_rows(tmp_path / "lake/sales", "id", "day")]
+    assert days == [(1, 14), (2, 14), (3, 14), (4, 15), (5, 15), (6, 15)]
+    assert "files: 1 read, 1 skipped" in names["one_day"].explain()
 
-    def test_each_file_is_loaded_once(self, tmp_path: Path) -> None:
-        read(RECIPES / "incremental-load.md", tmp_path)
-        assert delta_rows(tmp_path / "lake/sales", "id") == [(1,), (2,), (3,), (7,), (8,)]
 
-    def test_latest_change_wins(self, tmp_path: Path) -> None:
-        read(RECIPES / "upserts.md", tmp_path)
-        assert delta_rows(tmp_path / "lake/customers", "id", "city") == [(1, "Turin"), (3, "Austin")]
+def test_each_file_is_loaded_once(tmp_path: Path) -> None:
+    read(RECIPES / "incremental-load.md", tmp_path)
+    assert delta_rows(tmp_path / "lake/sales", "id") == [(1,), (2,), (3,), (7,), (8,)]
 
-    def test_backfill_replaces_its_days_in_one_commit(self, tmp_path: Path) -> None:
-        read(RECIPES / "backfill.md", tmp_path)
-        table = tmp_path / "lake/revenue"
-        assert DeltaTable(table).version() == 1
-        assert [cents for _, cents in delta_rows(table, "day", "cents", version=0)] == [2099, 3000, 1780]
-        assert [cents for _, cents in delta_rows(table, "day", "cents")] == [2099, 2550, 1780]
 
-    def test_totals_reach_postgresql(self, tmp_path: Path) -> None:
-        with postgres() as server, psycopg.connect(server.url, autocommit=True) as connection:
-            connection.execute(block("postgresql.md", "sql"))
-            read(RECIPES / "postgresql.md", tmp_path, {"postgresql://ann@db.example.com/shop": server.url})
-            totals = connection.execute("SELECT customer, orders, total FROM customer_totals ORDER BY 1").fetchall()
-        assert totals == [("ann", 2, Decimal("22.40")), ("bob", 1, Decimal("25.00"))]
+@pytest.mark.usefixtures("either_way")
+def test_latest_change_wins(tmp_path: Path) -> None:
+    read(RECIPES / "upserts.md", tmp_path)
+    assert delta_rows(tmp_path / "lake/customers", "id", "city") == [(1, "Turin"), (3, "Austin")]
 
-    def test_each_shop_keeps_its_two_largest_sales(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        names = read(RECIPES / "top-n.md", tmp_path)
-        monkeypatch.chdir(tmp_path)
-        assert [row["id"] for row in names["top"].collect()] == [1, 7, 5, 8, 6]
 
-    def test_pause_starts_a_session(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        names = read(RECIPES / "sessions.md", tmp_path)
-        monkeypatch.chdir(tmp_path)
-        sessions = [(row["user"], row["clicks"]) for row in names["sessions"].collect()]
-        assert sessions == [("ann", 3), ("ann", 1), ("bob", 2)]
+@pytest.mark.usefixtures("either_way")
+def test_backfill_replaces_its_days_in_one_commit(tmp_path: Path) -> None:
+    read(RECIPES / "backfill.md", tmp_path)
+    table = tmp_path / "lake/revenue"
+    assert DeltaTable(table).version() == 1
+    assert [cents for _, cents in delta_rows(table, "day", "cents", version=0)] == [2099, 3000, 1780]
+    assert [cents for _, cents in delta_rows(table, "day", "cents")] == [2099, 2550, 1780]
 
-    def test_near_duplicates_are_dropped(self, tmp_path: Path) -> None:
-        read(RECIPES / "near-duplicates.md", tmp_path)
-        kept = [line for part in (tmp_path / "unique").glob("part-*") for line in part.read_text().splitlines()]
-        documents = (ROOT / "examples/data/documents.jsonl").read_text().splitlines()
-        assert sorted(kept) == [documents[0], documents[1], documents[3]]
 
-    def test_failed_calls_are_repeated_or_kept(self, tmp_path: Path) -> None:
-        with flaky_service() as (url, requests):
-            read(RECIPES / "flaky-api.md", tmp_path, {"https://api.example.com": url})
-        paid = pyarrow.parquet.read_table(tmp_path / "paid").sort_by("id")
-        assert paid["method"].to_pylist() == [f"card {id}" for id in (1, 2, 3, 5, 6, 7, 8)]
-        assert requests[4] >= 6
+@pytest.mark.usefixtures("either_way")
+def test_totals_reach_postgresql(tmp_path: Path) -> None:
+    with postgres() as server, psycopg.connect(server.url, autocommit=True) as connection:
+        connection.execute(block("postgresql.md", "sql"))
+        read(RECIPES / "postgresql.md", tmp_path, {"postgresql://ann@db.example.com/shop": server.url})
+        totals = connection.execute("SELECT customer, orders, total FROM customer_totals ORDER BY 1").fetchall()
+    assert totals == [("ann", 2, Decimal("22.40")), ("bob", 1, Decimal("25.00"))]
 
-    def test_images_get_thumbnails(self, tmp_path: Path) -> None:
-        read(RECIPES / "images.md", tmp_path)
-        rows = pyarrow.parquet.read_table(tmp_path / "thumbnails").to_pylist()
-        sizes = {Path(row["path"]).name: Image.open(BytesIO(row["thumbnail"])).size for row in rows}
-        assert sizes == {"sky.png": (32, 64), "sunset.jpg": (64, 48)}
+
+@pytest.mark.usefixtures("either_way")
+def test_each_shop_keeps_its_two_largest_sales(tmp_path: Path) -> None:
+    names = read(RECIPES / "top-n.md", tmp_path)
+    assert [row["id"] for row in names["top"].collect(inline=True)] == [1, 7, 5, 8, 6]
+
+
+@pytest.mark.usefixtures("either_way")
+def test_pause_starts_a_session(tmp_path: Path) -> None:
+    names = read(RECIPES / "sessions.md", tmp_path)
+    sessions = [(row["user"], row["clicks"]) for row in names["sessions"].collect(inline=True)]
+    assert sessions == [("ann", 3), ("ann", 1), ("bob", 2)]
+
+
+@pytest.mark.usefixtures("either_way")
+def test_near_duplicates_are_dropped(tmp_path: Path) -> None:
+    read(RECIPES / "near-duplicates.md", tmp_path)
+    kept = [line for part in (tmp_path / "unique").glob("part-*") for line in part.read_text().splitlines()]
+    documents = (ROOT / "examples/data/documents.jsonl").read_text().splitlines()
+    assert sorted(kept) == [documents[0], documents[1], documents[3]]
+
+
+def test_failed_calls_are_repeated_or_kept(tmp_path: Path) -> None:
+    with flaky_service() as (url, requests):
+        read(RECIPES / "flaky-api.md", tmp_path, {"https://api.example.com": url})
+    paid = pyarrow.parquet.read_table(tmp_path / "paid").sort_by("id")
+    assert paid["method"].to_pylist() == [f"card {id}" for id in (1, 2, 3, 5, 6, 7, 8)]
+    assert requests[4] >= 6
+
+
+@pytest.mark.usefixtures("either_way")
+def test_images_get_thumbnails(tmp_path: Path) -> None:
+    read(RECIPES / "images.md", tmp_path)
+    rows = pyarrow.parquet.read_table(tmp_path / "thumbnails").to_pylist()
+    sizes = {Path(row["path"]).name: Image.open(BytesIO(row["thumbnail"])).size for row in rows}
+    assert sizes == {"sky.png": (32, 64), "sunset.jpg": (64, 48)}
 
 
 def test_tests_of_a_job_pass(tmp_path: Path) -> None:
