@@ -43,7 +43,8 @@ KILL_AFTER_COMMIT = """
 import os, signal, jobrunner
 
 def write_and_die(*arguments, write=jobrunner.Dataset.write_delta, **options):
-    report = (result := write(*arguments, **options)).report
+    result = write(*arguments, **options)
+    report = result.report
     with open(os.environ["RECIPE_TRIES"], "a") as tries:
         print(report.outcome, report.rows_inserted, file=tries)
     if report.outcome == "committed":
@@ -200,6 +201,7 @@ def scheduler_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The working directory, which also stands for /data."""
     (tmp_path / "sales").symlink_to(ROOT / "examples/data/sales")
     monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("SSL_CERT_FILE")  # See tests/conftest.py.
     monkeypatch.setenv("RECIPE_TRIES", str(tmp_path / "tries"))
     return tmp_path
 
