@@ -18,6 +18,7 @@ stores, files appear one at a time and `_SUCCESS` comes last, so read with `open
     nesting.py      the check that a new output is not inside another one, or inside a table
     manifest.py     COMMIT.json and _SUCCESS
     listing.py      file listings of attempts that write partitions
+    concurrency.py  operations on many files at once
     reader.py       reading and verifying a committed output; opening.py has `open_output`
     recovery.py     `recover` and `gc`, which need no masters
 

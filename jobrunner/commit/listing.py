@@ -7,10 +7,11 @@ An attempt may write thousands of files. Its report then has one summary for eac
 of files and whose checksum is that of the listing. The publisher reads the listings of the winners.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 
 import msgspec
 
+from jobrunner.commit.concurrency import map_concurrently
 from jobrunner.encoding.checksum import crc32
 from jobrunner.errors import CorruptData
 from jobrunner.protocol.values import OutputFile
@@ -55,12 +56,13 @@ def is_summarized(winner: Winner) -> bool:
     return any(file.count for file in winner.files)
 
 
-def expand(winners: Iterable[Winner], read_listing: Callable[[Winner], bytes]) -> list[Winner]:
+def expand(winners: Sequence[Winner], read_listing: Callable[[Winner], bytes]) -> list[Winner]:
     """Return the winners with all their files. Raises CorruptData, and propagates errors from `read_listing`."""
+    listings = iter(map_concurrently(read_listing, [winner for winner in winners if is_summarized(winner)]))
     expanded = []
     for winner in winners:
         if is_summarized(winner):
-            expanded.append(_expanded(winner, read_listing(winner)))
+            expanded.append(_expanded(winner, next(listings)))
         else:
             expanded.append(winner)
     return expanded

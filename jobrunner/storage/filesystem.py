@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from fsspec import AbstractFileSystem
 
 RANGE_BYTES = 4 << 20
+REQUESTS_MAX = 64  # Concurrent requests of one process that publishes many files.
 _COPY_BYTES = 1 << 20
 _SFTP = ("sftp", "ssh")
 _HDFS = ("hdfs", "viewfs")
@@ -81,6 +82,8 @@ def open_filesystem(url: str) -> tuple[AbstractFileSystem, str]:
             return NativeHdfs(server), plain_url(url).removeprefix(server) or "/"
         if scheme_of(url) in _SFTP:
             filesystem, path = _open_sftp(url)
+        elif scheme_of(url) == "s3":
+            filesystem, path = url_to_fs(url, use_listings_cache=False, config_kwargs=_s3_client_options())
         else:
             filesystem, path = url_to_fs(url, use_listings_cache=False)
     except ImportError as error:
@@ -93,6 +96,16 @@ def open_filesystem(url: str) -> tuple[AbstractFileSystem, str]:
     if scheme_of(url) == "gs":
         filesystem = without_grpc(filesystem)
     return filesystem, path
+
+
+def _s3_client_options() -> dict[str, Any]:
+    """Return the user's options for botocore, with more connections than its default of 10."""
+    from fsspec import config
+
+    options: dict[str, Any] = {"max_pool_connections": REQUESTS_MAX}
+    for protocol in ("s3", "s3a"):
+        options |= config.conf.get(protocol, {}).get("config_kwargs") or {}
+    return options
 
 
 def _check_webhdfs_read(response: Any, **_: Any) -> None:

@@ -14,6 +14,9 @@ The staging directory may vanish at any point because another process has publis
 The publisher then gets FileNotFoundError and rechecks the staging directory and the output, in that order. If the
 staging directory is gone and the output does not belong to this job, that outcome is final.
 
+Many files or directories are handled concurrently, but one step ends before the next begins. Within a step, the order
+does not matter: a crash leaves some subset done, as several publishers always could.
+
 Files get their part names when they move into final/. The old output's files are hidden only once the publishing rename
 is durable, because until then a retraction must be able to restore the old output with a single rename.
 
@@ -24,9 +27,11 @@ import errno
 import os
 import uuid
 from collections.abc import Callable
+from itertools import groupby
 
 import msgspec
 
+from jobrunner.commit.concurrency import map_concurrently
 from jobrunner.commit.directory.disk import Disk, is_directory, rename_unless_occupied
 from jobrunner.commit.directory.paths import PLACEHOLDER, SUCCESS, Instance, StagingPaths, directories_of, hidden_name
 from jobrunner.commit.directory.staging import (
@@ -215,28 +220,30 @@ class Publisher:
         Globs match a file as soon as it is moved, so all slow or fallible work happens before the first move.
         """
         directories = self._directories(instance)
-        for directory in directories:
-            self._make_directory(directory)
-        for parent in sorted(set(map(os.path.dirname, directories))):
-            self._disk.sync_directory(parent)  # Otherwise a power failure could lose a directory and its files.
+        for _, level in groupby(sorted(directories, key=_depth), key=_depth):
+            map_concurrently(self._make_directory, list(level))
+        # Otherwise a power failure could lose a directory and its files.
+        map_concurrently(self._disk.sync_directory, sorted(set(map(os.path.dirname, directories))))
         files = [(winner, file) for winner in self._record.winners for file in winner.files]
-        sources = [self._find_file(winner, file, instance) for winner, file in files]
+        sources = map_concurrently(lambda entry: self._find_file(*entry, instance), files)
         success = self._write_temporary(encode_manifest(make_manifest(self._record)))
         failpoint("commit.success.temp")
-        for source, (winner, file) in zip(sources, files, strict=True):
-            target = os.path.join(instance.final, file.file)
-            try:
-                if source != target:
-                    self._disk.rename(source, target)
-            except FileNotFoundError:
-                if self._find_file(winner, file, instance) != target:
-                    raise
-            failpoint("commit.move.one")
+        map_concurrently(lambda number: self._move_file(sources[number], *files[number], instance), range(len(files)))
         failpoint("commit.move.all")
         self._disk.rename_record(success, os.path.join(instance.final, SUCCESS))
-        for directory in (*directories, instance.final):
-            self._disk.sync_directory(directory)
+        map_concurrently(self._disk.sync_directory, [*directories, instance.final])
         failpoint("commit.success.after")
+
+    def _move_file(self, source: str, winner: Winner, file: OutputFile, instance: Instance) -> None:
+        """Move a winner's file into final/, unless another process has."""
+        target = os.path.join(instance.final, file.file)
+        try:
+            if source != target:
+                self._disk.rename(source, target)
+        except FileNotFoundError:
+            if self._find_file(winner, file, instance) != target:
+                raise
+        failpoint("commit.move.one")
 
     def _directories(self, instance: Instance) -> list[str]:
         """Return the subdirectories of final/, parents first. Each of several outputs has one, even if it is empty."""
@@ -302,6 +309,10 @@ class Publisher:
         path = os.path.join(self._paths.temporary, uuid.uuid4().hex)
         self._disk.write_new(path, data)
         return path
+
+
+def _depth(path: str) -> int:
+    return path.count(os.sep)
 
 
 def _describe(winner: Winner) -> str:

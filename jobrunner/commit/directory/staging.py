@@ -8,9 +8,10 @@ import contextlib
 import errno
 import os
 import uuid
-from itertools import takewhile
+from itertools import chain, takewhile
 from pathlib import Path
 
+from jobrunner.commit.concurrency import map_concurrently
 from jobrunner.commit.directory.disk import Disk, PosixDisk, is_directory, mkdir_unless_there, rename_unless_occupied
 from jobrunner.commit.directory.paths import (
     HIDDEN_SUFFIX,
@@ -182,17 +183,24 @@ def _hide_files(directory: str, disk: Disk) -> None:
     """
     if not is_directory(disk.stat(directory)):  # Never follow a symlink.
         return
-    for name in disk.list(directory):
-        path = os.path.join(directory, name)
-        is_hidden = name.startswith("_") and name.endswith(HIDDEN_SUFFIX)
-        if is_hidden or name in (SUCCESS, PLACEHOLDER):
-            continue
-        is_part = name.startswith("part-") and "=" not in name  # The name saves a request for each part.
-        if not is_part and is_directory(disk.stat(path)):
-            _hide_files(path, disk)
-        else:
-            with contextlib.suppress(FileNotFoundError):  # Another process renamed it first.
-                disk.rename(path, os.path.join(directory, hidden_name(name)))
+    paths = [os.path.join(directory, name) for name in disk.list(directory)]
+    while paths:
+        below = map_concurrently(lambda path: _hide_entry(path, disk), paths)
+        paths = list(chain.from_iterable(below))
+
+
+def _hide_entry(path: str, disk: Disk) -> list[str]:
+    """Hide a file, or return the paths in a directory."""
+    directory, name = os.path.split(path)
+    is_hidden = name.startswith("_") and name.endswith(HIDDEN_SUFFIX)
+    if is_hidden or name in (SUCCESS, PLACEHOLDER):
+        return []
+    is_part = name.startswith("part-") and "=" not in name  # The name saves a request for each part.
+    if not is_part and is_directory(disk.stat(path)):
+        return [os.path.join(path, entry) for entry in disk.list(path)]
+    with contextlib.suppress(FileNotFoundError):  # Another process renamed it first.
+        disk.rename(path, os.path.join(directory, hidden_name(name)))
+    return []
 
 
 def move_to_trash(paths: StagingPaths, disk: Disk) -> bool:

@@ -12,6 +12,7 @@ import uuid
 
 import msgspec
 
+from jobrunner.commit.concurrency import map_concurrently
 from jobrunner.commit.directory.attempt import AttemptWriters, OutputWriter
 from jobrunner.commit.directory.paths import hidden_name, is_inside, is_part_name
 from jobrunner.commit.listing import LISTING, summarize
@@ -109,13 +110,15 @@ def is_own(paths: StorePaths, store: ObjectStore, staged: Staged) -> bool:
 
 def withdraw_begun(paths: StorePaths, store: ObjectStore, notes: list[str]) -> None:
     """Withdraw the files described by the `.begun` markers among these paths, so that they cannot be released."""
-    for path in notes:
-        if path.endswith(".begun"):
-            with contextlib.suppress(FileNotFoundError, msgspec.MsgspecError):
-                staged = _staged.decode(store.read(path)[0])
-                is_final = staged.target == staged.source  # Then the file may be committed.
-                if not is_final and is_own(paths, store, staged):
-                    store.withdraw(staged)
+
+    def withdraw(path: str) -> None:
+        with contextlib.suppress(FileNotFoundError, msgspec.MsgspecError):
+            staged = _staged.decode(store.read(path)[0])
+            is_final = staged.target == staged.source  # Then the file may be committed.
+            if not is_final and is_own(paths, store, staged):
+                store.withdraw(staged)
+
+    map_concurrently(withdraw, [path for path in notes if path.endswith(".begun")])
 
 
 def read_store_listing(paths: StorePaths, store: ObjectStore, winner: Winner) -> bytes:

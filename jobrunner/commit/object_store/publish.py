@@ -24,10 +24,9 @@ name. The first overwrite is the point of no return, after which a retraction ro
 
 import contextlib
 import errno
-from collections.abc import Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
+from jobrunner.commit.concurrency import map_concurrently
 from jobrunner.commit.manifest import (
     CommitRecord,
     Part,
@@ -144,9 +143,6 @@ def _is_void(paths: StorePaths, store: ObjectStore) -> bool:
 
 
 # --- publication and retraction --------------------------------------------------------------------------------------
-
-T = TypeVar("T")
-_REQUESTS_MAX = 16  # Concurrent requests.
 
 
 class StorePublisher:
@@ -331,8 +327,8 @@ class StorePublisher:
             for entry in own[:1]:
                 release(entry)
 
-        _in_parallel(release_first, self._record.winners)
-        _in_parallel(release, files)
+        map_concurrently(release_first, self._record.winners, serial_max=0)
+        map_concurrently(release, files, serial_max=0)
 
     def _release_file(self, winner: Winner, file: OutputFile, staged: Staged | None) -> None:
         target = self._paths.part(file.file)
@@ -385,19 +381,19 @@ class StorePublisher:
         except FileNotFoundError:
             return
         ours = {file.file for winner in self._record.winners for file in winner.files}
-        for part in old.files:
-            head = None
-            if part.name not in ours and not part.path:
-                head = store.head(paths.part(part.name))
-            if head is not None and head.metadata.get(JOB) == old.job:
-                store.delete_version(paths.part(part.name), head.version)
+        left = [paths.part(part.name) for part in old.files if part.name not in ours and not part.path]
+        _delete_files_of(old.job, left, store)
 
 
-def _in_parallel(action: Callable[[T], object], items: Iterable[T]) -> None:
-    """Call `action` on each item concurrently. The first error is raised after all calls finish."""
-    with ThreadPoolExecutor(_REQUESTS_MAX) as pool:
-        for done in [pool.submit(action, item) for item in items]:
-            done.result()
+def _delete_files_of(job: JobId, files: list[str], store: ObjectStore) -> None:
+    """Delete those of the files that a job has written, each by its version."""
+
+    def delete(path: str) -> None:
+        head = store.head(path)
+        if head is not None and head.metadata.get(JOB) == job:
+            store.delete_version(path, head.version)
+
+    map_concurrently(delete, files)
 
 
 def retract_store(paths: StorePaths, store: ObjectStore, *, can_swap: bool) -> bool:
@@ -475,12 +471,8 @@ def _restore_old_success(paths: StorePaths, store: ObjectStore) -> bool:
 
 def _delete_released(paths: StorePaths, store: ObjectStore) -> None:
     """Delete the files that this job has released."""
-    for path in store.list_files(paths.output):
-        head = None
-        if not path.startswith(f"{paths.root}/"):
-            head = store.head(path)
-        if head is not None and head.metadata.get(JOB) == paths.job:
-            store.delete_version(path, head.version)
+    files = [path for path in store.list_files(paths.output) if not path.startswith(f"{paths.root}/")]
+    _delete_files_of(paths.job, files, store)
 
 
 def _read_replaced_manifest(paths: StorePaths, store: ObjectStore) -> bytes | None:

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 import msgspec
 
+from jobrunner.commit.concurrency import map_concurrently
 from jobrunner.commit.directory.publish import OutputState
 from jobrunner.commit.manifest import Part, decode_manifest
 from jobrunner.commit.object_store.attempt import JOB, is_own, withdraw_begun
@@ -136,8 +137,9 @@ def delete_staging_files(paths: StorePaths, store: ObjectStore) -> None:
     for _ in range(_ROUNDS_MAX):
         # Delete the marker first, so that no new attempt or publisher can start.
         left = [path for path in store.list_files(paths.staging) if path not in kept and path != paths.sentinel]
-        for path in sorted(left, key=lambda path: path != paths.marker):
-            store.delete(path)
+        if paths.marker in left:
+            store.delete(paths.marker)
+        map_concurrently(store.delete, [path for path in left if path != paths.marker])
         if not left:
             break
     failpoint("commit.cleanup.after")
@@ -147,6 +149,4 @@ def _delete_replaced(paths: StorePaths, store: ObjectStore) -> None:
     """Delete the files of a replaced `manifest` output. Their paths contain its job id, so no other job uses them."""
     with contextlib.suppress(FileNotFoundError):
         replaced = decode_manifest(store.read(paths.replaced)[0], where=paths.replaced)
-        for part in replaced.files:
-            if part.path:
-                store.delete(paths.part(part.path))
+        map_concurrently(store.delete, [paths.part(part.path) for part in replaced.files if part.path])

@@ -68,6 +68,7 @@ from jobrunner.ids import JobId
 from jobrunner.protocol.run_report import Commit
 from jobrunner.protocol.values import BAD_RECORDS, FOOTPRINT
 from jobrunner.spec.settings import OutputSection
+from jobrunner.storage.filesystem import REQUESTS_MAX
 from jobrunner.storage.urls import is_local, shown_url
 from jobrunner.system.files import write_atomically
 
@@ -80,7 +81,6 @@ KEPT = f"{ROOT}/table/bad_records"  # Vacuuming and the removal of orphan files 
 _CONFLICTS_MAX = 200  # Commits that other writers may win before a job gives up.
 _BACKOFF_S = 0.02
 _BACKOFF_MAX_S = 2.0
-_REQUESTS_MAX = 16
 _STATE_FILE = re.compile(r"/(?P<transaction>[0-9a-f-]{36})\.(?P<state>open|rejected|ended)$")
 
 
@@ -528,7 +528,7 @@ class TableJob:
 
     def _thread_pool(self) -> ThreadPoolExecutor:
         """Return threads for many small requests. Only a remote store gains from more than one."""
-        return ThreadPoolExecutor(1 if is_local(self.directory.url) else _REQUESTS_MAX)
+        return ThreadPoolExecutor(1 if is_local(self.directory.url) else REQUESTS_MAX)
 
 
 def _version_of(snapshot: Snapshot | None) -> int | None:

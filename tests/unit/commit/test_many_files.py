@@ -1,0 +1,119 @@
+"""Publication of so many files that they are handled concurrently."""
+
+import errno
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from jobrunner.commit.concurrency import SERIAL_MAX, map_concurrently
+from jobrunner.commit.directory.disk import PosixDisk
+from jobrunner.errors import CorruptData
+from jobrunner.ids import Token
+from jobrunner.protocol.worker import Winner, Winners
+from tests.support.commit_fixtures import AnyCommit, FaultyDisk, beside, make_commit, prepare, set_up
+from tests.support.stores import jobs
+from tests.support.stores.fakes import FakeStore
+
+FILES = SERIAL_MAX + 6
+NAMES = sorted(f"day={number}/hour={number % 2}/part-00000.txt" for number in range(FILES))
+
+
+class Meeting:
+    """The first two callers of `attend` wait for each other, which fails unless they run concurrently."""
+
+    def __init__(self) -> None:
+        self._seats = threading.Semaphore(2)
+        self._barrier = threading.Barrier(2, timeout=30)
+        self.took_place = False
+
+    def attend(self) -> None:
+        if self._seats.acquire(blocking=False):
+            self._barrier.wait()
+            self.took_place = True
+
+
+def write_partitions(commit: AnyCommit) -> Winners:
+    set_up(commit)
+    with commit.open_attempt(0, 0, 100) as output:
+        for name in NAMES:
+            output.create(name).write(name.encode(), records=1)
+        return Winners([Winner(0, 0, Token(100), output.seal())], {})
+
+
+def parts_in(directory: Path) -> list[str]:
+    return sorted(path.read_text() for path in directory.rglob("part-*"))
+
+
+def test_each_step_is_concurrent_and_is_finished_after_errors(tmp_path: Path) -> None:
+    meetings = {"mkdir": Meeting(), "sync_directory": Meeting(), "rename": Meeting()}
+    failing = {name for name in NAMES if "hour=1" in name}
+
+    def fault(call: str, path: str) -> OSError | None:
+        name = path.partition("/final/")[2]
+        if call == "mkdir" or (call == "sync_directory" and name) or (call == "rename" and name in NAMES):
+            meetings[call].attend()
+        if call == "rename" and name in failing:
+            assert not (tmp_path / "out").exists()
+            failing.remove(name)
+            return OSError(errno.EAGAIN, "busy")
+        return None
+
+    winners = write_partitions(make_commit(tmp_path / "out"))
+    make_commit(tmp_path / "out", disk=FaultyDisk(fault)).publish(winners)
+    assert parts_in(tmp_path / "out") == NAMES
+    assert not failing
+    assert all(meeting.took_place for meeting in meetings.values())
+
+
+def test_two_publishers_replace_an_output_together_and_hide_its_files(tmp_path: Path) -> None:
+    old = make_commit(tmp_path / "out")
+    old.publish(write_partitions(old))
+    old.clean_up()
+    commits = [make_commit(tmp_path / "out", 2, if_exists="replace", disk=PosixDisk()) for _ in range(2)]
+    winners = write_partitions(commits[0])
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(lambda commit: commit.publish(winners), commits))
+    assert parts_in(tmp_path) == parts_in(tmp_path / "out") == NAMES
+    commits[0].clean_up()
+    assert beside(tmp_path / "out") == []
+
+
+def test_one_lost_file_among_many_publishes_nothing(tmp_path: Path) -> None:
+    commit = make_commit(tmp_path / "out")
+    winners = write_partitions(commit)
+    next(path for path in tmp_path.rglob("*part-*") if path.read_text() == NAMES[-1]).unlink()
+    with pytest.raises(CorruptData, match=NAMES[-1]):
+        commit.publish(winners)
+    assert parts_in(tmp_path) == []
+
+
+def test_object_store_is_cleaned_up_concurrently_after_its_marker_is_gone() -> None:
+    store = FakeStore()
+    commit = jobs.make_commit(store, 1)
+    commit.publish(prepare(commit, FILES))
+    meeting = Meeting()
+
+    def gate(request: str, path: str) -> None:
+        if request == "delete" and path.startswith(commit.paths.attempts):
+            assert commit.paths.marker not in store.objects
+            meeting.attend()
+
+    store.gate = gate
+    commit.clean_up()
+    assert meeting.took_place
+    assert len(store.objects) == FILES + 1
+
+
+def test_results_keep_their_order_and_an_outage_does_not_try_every_item() -> None:
+    assert map_concurrently(str, range(500)) == list(map(str, range(500)))
+    tried = []
+
+    def fail(number: int) -> None:
+        tried.append(number)
+        raise OSError(errno.EAGAIN, f"item {number}.")
+
+    with pytest.raises(OSError, match=r"item 0\."):
+        map_concurrently(fail, range(1_000_000))
+    assert len(tried) < 2_000
