@@ -188,6 +188,7 @@ class _FileScan(Scan):
             read=partial(self._read, format, chosen),
             measure=partial(self._measure, chosen, schema),
             files=len(chosen),
+            stored_bytes=sum(one.file.bytes for one in chosen),
             skipped_files=len(self._files) - len(chosen),
             is_cheap_to_repeat=isinstance(self._format, ColumnFormat) and not isinstance(self._format, Avro),
         )

@@ -29,6 +29,7 @@ class Narrowed:
     input:              Gives batches with exactly these columns.
     read:               Yields those batches in this process.
     files:              The number of files that are read.
+    stored_bytes:       Their size.
     skipped_files:      The number of other files, which the filters rule out.
     is_cheap_to_repeat: True if reading the input again costs less than storing its rows.
     """
@@ -40,11 +41,13 @@ class Narrowed:
         read: Callable[[], Iterator[pa.RecordBatch]],
         measure: Callable[[], TableSize | None],
         files: int = 0,
+        stored_bytes: int = 0,
         skipped_files: int = 0,
         is_cheap_to_repeat: bool = False,
     ) -> None:
         self.input = input
         self.files = files
+        self.stored_bytes = stored_bytes
         self.skipped_files = skipped_files
         self.is_cheap_to_repeat = is_cheap_to_repeat
         self.read = read

@@ -175,6 +175,7 @@ class _TableScan(Scan):
             read=partial(self._read, format, columns, chosen),
             measure=partial(_measure, columns, chosen),
             files=files,
+            stored_bytes=sum(file.bytes for own in chosen.values() for file in own),
             skipped_files=sum(len(table.scan.files) for table in self._tables) - files,
             is_cheap_to_repeat=True,
         )

@@ -227,7 +227,7 @@ class Task:
 
     @property
     def stage_tasks(self) -> int:
-        """The number of tasks of the stage. For jobrunner's own functions, like the next two properties."""
+        """The number of tasks of the stage. For jobrunner's own functions, like the next three properties."""
         asked.add(TASK_COUNT)
         return int(self.plan.stage(self.stage).tasks)
 
@@ -235,6 +235,11 @@ class Task:
     def output_partitions(self) -> int:
         """The number of partitions that a function which gives "partitioned" chooses from."""
         return int(self.plan.stage(self.stage).output_partitions)
+
+    @property
+    def reducers_max(self) -> int:
+        """The largest number of partitions of any shuffle of the job, which a sample must suffice for."""
+        return max(int(stage.shuffle.reducers) for stage in self.plan.stages)
 
     @property
     def buffer_bytes(self) -> int:

@@ -20,14 +20,52 @@ if TYPE_CHECKING:
     from jobrunner.encoding.arrow import Integers
 
 CUT_BYTES_MAX = 1_024  # Longer keys are truncated, since a prefix is an equally valid cut point.
+PART_KEYS = (
+    64  # Sampled keys for each part, at least. The largest of thousands of parts then has about 1.5 times the mean.
+)
+CUT_KEYS = 4  # For each part, in a sample that is sorted and then thinned evenly.
+
+_TASK_KEYS_MIN = 16
+_TASK_KEYS_MAX = 65_536
+_SCATTER = 0x9E3779B1  # Odd, so that the multiples of consecutive numbers differ modulo any power of two.
 
 
 class TotalOrder(msgspec.Struct, frozen=True):
     """A range partitioner: all keys of one reducer sort before those of the next.
 
-    The ranges are derived from a sample of about 20,000 keys, so part sizes vary slightly. All rows of a key go to the
-    same reducer. If one key has more rows than a whole part, some of the following parts are empty.
+    The ranges are derived from a sample that grows with the number of reducers, so part sizes vary slightly. All rows
+    of a key go to the same reducer. If one key has more rows than a whole part, some of the following parts are empty.
     """
+
+
+def task_keys(*, tasks: int, reducers: int, stage_keys: int, usual_keys: int) -> int:
+    """Return how many keys each of `tasks` samples: `usual_keys` up to `stage_keys` in all, or what `reducers` need."""
+    for_stage = min(usual_keys, stage_keys // tasks)
+    for_reducers = min(-(-PART_KEYS * reducers // tasks), _TASK_KEYS_MAX)
+    return max(for_stage, for_reducers, _TASK_KEYS_MIN)
+
+
+class EvenRows:
+    """Chooses every `stride`-th row of a stream of unknown length: `wanted` to twice as many, unless there are fewer.
+
+    Each `task_number` starts at another row. Otherwise tasks with sorted rows would all sample the same few quantiles.
+    """
+
+    def __init__(self, wanted: int, task_number: int = 0) -> None:
+        self.stride = 1
+        self._wanted = wanted
+        self._origin = task_number * _SCATTER  # A row is chosen if its number equals this, modulo the stride.
+        self._seen = 0
+
+    def advance(self, rows: int) -> tuple[slice, range]:
+        """Pass further rows. Return which of those chosen so far remain, and which of the new ones are chosen."""
+        before = self.stride
+        while (self._seen + rows) // self.stride > 2 * self._wanted:
+            self.stride *= 2
+        kept = slice(self._origin % self.stride // before, None, self.stride // before)
+        chosen = range((self._origin - self._seen) % self.stride, rows, self.stride)
+        self._seen += rows
+        return kept, chosen
 
 
 def cut_points(encoded: Iterable[bytes], reducers: int) -> list[bytes]:

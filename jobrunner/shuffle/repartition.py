@@ -15,13 +15,15 @@ import msgspec
 
 from jobrunner.functions.context import task
 from jobrunner.functions.decorators import stage_function
-from jobrunner.functions.total_order import CUT_BYTES_MAX, cut_points
+from jobrunner.functions.total_order import CUT_BYTES_MAX, CUT_KEYS, EvenRows, cut_points, task_keys
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
-_TASK_KEYS = 512  # A sample has between this many keys and twice as many, unless there are fewer rows.
-_STAGE_KEYS = 8_192
+# The sizes of samples, unless there are many reducers.
+_TASK_KEYS = 512
+_STAGE_KEYS = 65_536
+_MERGED_KEYS = 8_192
 
 
 @stage_function("rows", "rows")
@@ -43,32 +45,32 @@ class SampleKeys(msgspec.Struct, frozen=True):
     def __call__(self, batches: Iterator["pa.RecordBatch"]) -> Iterator[tuple[bytes, int]]:
         from jobrunner.shuffle.kernels.columns import key_prefixes
 
+        own = task()
+        wanted = task_keys(
+            tasks=own.stage_tasks, reducers=own.reducers_max, stage_keys=_STAGE_KEYS, usual_keys=_TASK_KEYS
+        )
+        even = EvenRows(wanted, own.partition)
         sample: list[bytes] = []
-        stride = 1
-        seen = 0
         for rows in batches:
             if self.is_composite:
                 keys = key_prefixes(rows.column("key"))
             else:
                 keys = rows.column("key")
-            while (seen + len(keys)) // stride > 2 * _TASK_KEYS:
-                sample = sample[::2]
-                stride *= 2
-            first = -seen % stride  # The sample has every row of the task whose number is a multiple of `stride`.
-            sample += [keys[row].as_py()[:CUT_BYTES_MAX] for row in range(first, len(keys), stride)]
-            seen += len(keys)
-        yield from ((key, stride) for key in sample)
+            kept, chosen = even.advance(len(keys))
+            sample = sample[kept] + [keys[row].as_py()[:CUT_BYTES_MAX] for row in chosen]
+        yield from ((key, even.stride) for key in sample)
 
 
 @stage_function("groups", "records")
 def merge_samples(groups: Iterator[tuple[bytes, Iterator[int]]]) -> Iterator[tuple[bytes, None]]:
     """Reduce the samples of all tasks to one of bounded size, in which each key stands for the same number of rows."""
+    merged_keys = max(_MERGED_KEYS, CUT_KEYS * task().reducers_max)
     sample: list[bytes] = []
     stride = 1
     seen = 0
     for key, weights in groups:
         seen += sum(weights)
-        while seen // stride > 2 * _STAGE_KEYS:
+        while seen // stride > 2 * merged_keys:
             sample = sample[::2]
             stride *= 2
         wanted = (seen + stride - 1) // stride

@@ -2,6 +2,7 @@
 
 Before the job runs, its map function is applied to records from evenly spaced input positions. The positions are
 deterministic, so resubmitting a job yields the same cut points. They are stored in the plan.
+The sample grows with the number of reducers.
 """
 
 import math
@@ -18,7 +19,7 @@ from jobrunner.functions.context import Task, running
 from jobrunner.functions.decorators import PAIR_TABLES
 from jobrunner.functions.keys import encode_key
 from jobrunner.functions.slot_state import new_slot
-from jobrunner.functions.total_order import cut_points
+from jobrunner.functions.total_order import CUT_BYTES_MAX, PART_KEYS, cut_points
 from jobrunner.functions.user_function import function_name, prepare_map
 from jobrunner.graph.stages import StageFunctions
 from jobrunner.ids import AttemptId, JobId, RecordPosition, StageName
@@ -33,10 +34,14 @@ from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
 if TYPE_CHECKING:
     from jobrunner.formats.textual.lines import BatchReader
 
-SAMPLES = 128
+SAMPLES = 128  # At least. With more reducers, there is one for each.
 SAMPLE_BYTES = 16_384
-SAMPLE_ROWS_MAX = 2_000  # Records per sample. For Parquet, a sample is a row group.
-_KEYS_MAX = 200_000
+SAMPLE_ROWS_MAX = 2_000  # Records per sample, unless there are few samples for many reducers.
+_KEYS_MAX = 200_000  # At least. With many reducers, the limit is `_PART_KEYS` for each.
+_PART_KEYS = 2 * PART_KEYS
+_KEY_BYTES_MAX = 256 << 20  # For all keys, which are thinned evenly to fit.
+_KEY_OVERHEAD_BYTES = 48
+_PARTS_PER_FILE = SAMPLE_ROWS_MAX // _PART_KEYS  # Opening a file that cannot be cut is worth more rows.
 
 
 def sample_cuts(
@@ -55,8 +60,10 @@ def sample_cuts(
     Raises SpecError if the map function raises or the input cannot be read.
     """
     whole_files = whole_files or getattr(plan.format, "has_large_blocks", True)
-    ranges = plan_samples([abs(file.bytes) for file in files], whole_files=whole_files)  # UNSIZED is -1.
-    open_sample = partial(_SampledInput, plan, files, ranges)
+    sizes = [abs(file.bytes) for file in files]  # UNSIZED is -1.
+    ranges = plan_samples(sizes, whole_files=whole_files, reducers=reducers)
+    rows_max = max(SAMPLE_ROWS_MAX, _PART_KEYS * reducers // max(1, len(ranges)))
+    open_sample = partial(_SampledInput, plan, files, ranges, rows_max)
     return cuts_of_sample(functions, plan, open_sample, reducers=reducers, job=job, params=params)
 
 
@@ -77,7 +84,7 @@ def cuts_of_sample(
             with running(task), new_slot():
                 bad = BadRecords(plan, quiet=True)  # The tasks report bad records.
                 mapped = MapRunner(open_sample(task, bad), prepare_map(functions), task, name="sample")
-                keys = list(islice(_mapped_keys(mapped), _KEYS_MAX))
+                keys = _thinned(_mapped_keys(mapped), reducers)
     except Exception as caught:
         error = original_error(caught)
         if isinstance(error, JobrunnerError):
@@ -87,23 +94,44 @@ def cuts_of_sample(
     return cut_points(keys, reducers)
 
 
-def plan_samples(sizes: Sequence[int], *, whole_files: bool) -> list[FileRange]:
+def _thinned(keys: Iterator[bytes], reducers: int) -> list[bytes]:
+    """Return evenly spaced keys that fit in memory. A map function may emit any number of them, even without end."""
+    keys_max = max(_KEYS_MAX, _PART_KEYS * reducers)
+    read_max = _KEYS_MAX * max(1, math.ceil(reducers / SAMPLES))
+    sample: list[bytes] = []
+    sample_bytes = 0
+    stride = 1
+    for number, key in enumerate(islice(keys, read_max)):
+        if number % stride:
+            continue
+        sample.append(key[:CUT_BYTES_MAX])
+        sample_bytes += len(sample[-1]) + _KEY_OVERHEAD_BYTES
+        if len(sample) > keys_max or sample_bytes > _KEY_BYTES_MAX:
+            sample = sample[::2]
+            sample_bytes = sum(map(len, sample)) + _KEY_OVERHEAD_BYTES * len(sample)
+            stride *= 2
+    return sample
+
+
+def plan_samples(sizes: Sequence[int], *, whole_files: bool, reducers: int = 1) -> list[FileRange]:
     """Return the byte ranges to sample: whole files if they are small or unsplittable, else evenly spaced ranges."""
     total = sum(sizes)
+    samples = max(SAMPLES, reducers)
     if whole_files or total <= SAMPLES * SAMPLE_BYTES:
         files = [FileRange(number, 0, size) for number, size in enumerate(sizes) if size]
-        stride = max(1, math.ceil(len(files) / SAMPLES))
+        stride = max(1, math.ceil(len(files) / max(SAMPLES, reducers // _PARTS_PER_FILE)))
         return files[::stride]
+    length = max(1, min(SAMPLE_BYTES, total // samples))
     ranges = []
     file = 0
     before = 0
-    for number in range(SAMPLES):
-        at = total * number // SAMPLES
+    for number in range(samples):
+        at = total * number // samples
         while at >= before + sizes[file]:
             before += sizes[file]
             file += 1
         start = at - before
-        ranges.append(FileRange(file, start, min(SAMPLE_BYTES, sizes[file] - start)))
+        ranges.append(FileRange(file, start, min(length, sizes[file] - start)))
     return ranges
 
 
@@ -113,11 +141,18 @@ class _SampledInput:
     bytes = 0
 
     def __init__(
-        self, plan: InputPlan, files: Sequence[InputFile], ranges: list[FileRange], task: Task, bad: BadRecords
+        self,
+        plan: InputPlan,
+        files: Sequence[InputFile],
+        ranges: list[FileRange],
+        rows_max: int,
+        task: Task,
+        bad: BadRecords,
     ) -> None:
         self._plan = plan
         self._files = files
         self._ranges = ranges
+        self._rows_max = rows_max
         self._task = task
         self.bad = bad
         if ranges:  # For setup() and close(). A wrong file name can only skew the partition sizes.
@@ -132,9 +167,8 @@ class _SampledInput:
     def _open(self, *, batches: bool) -> Iterator[RecordReader]:
         for file_range in self._ranges:
             self._task.split = split_info(self._files, file_range)
-            yield _FirstRecords(
-                open_file_range(self._plan, self._files, file_range, {}, self.bad.unread, batches=batches)
-            )
+            source = open_file_range(self._plan, self._files, file_range, {}, self.bad.unread, batches=batches)
+            yield _FirstRecords(source, self._rows_max)
 
     def counters(self, records: int) -> dict[str, int]:
         return {}
@@ -146,8 +180,9 @@ class _SampledInput:
 class _FirstRecords(RecordReader):
     """The first records of a source."""
 
-    def __init__(self, source: RecordReader) -> None:
+    def __init__(self, source: RecordReader, count: int) -> None:
         self._source = source
+        self._count = count
 
     def position(self, record: int) -> RecordPosition | None:
         return self._source.position(record)
@@ -156,17 +191,17 @@ class _FirstRecords(RecordReader):
         return self._source.positions(count)
 
     def __iter__(self) -> Iterator[Any]:
-        return _first(self._source)
+        return _first(self._source, self._count)
 
     def batches(self) -> Iterator[Any]:
-        return _first(self._source.batches())
+        return _first(self._source.batches(), self._count)
 
     def blocks(self) -> Iterator[bytes]:
         yield from cast("BatchReader", self._source).blocks()
 
 
-def _first(parts: Iterable[Any]) -> Iterator[Any]:
-    left = SAMPLE_ROWS_MAX
+def _first(parts: Iterable[Any], count: int) -> Iterator[Any]:
+    left = count
     for part in parts:
         yield part[:left]
         left -= len(part)

@@ -42,6 +42,8 @@ RECORDS_MAX = 200_000
 # No footer bounds the length of repeated or computed text, so a side that was judged to be small may exceed this.
 HELD_BYTES_MAX = 2 * TABLE_BYTES_MAX
 
+LARGE_INPUT_BYTES = 4 << 30  # Such a job has so many tasks that a further stage costs nothing in comparison.
+
 _INDEX_BYTES = 8  # For each row of a broadcast table.
 _COMPUTED_BYTES = 32  # The size of the widest number.
 _HEAD_BYTES = 1 << 16
@@ -67,6 +69,9 @@ class Estimates:
         """Return whether the batches of a node are known to fit in the memory of every task."""
         size = self._size(node)
         return size is not None and size.bytes + _INDEX_BYTES * size.rows <= TABLE_BYTES_MAX
+
+    def has_large_input(self) -> bool:
+        return sum(narrowed.stored_bytes for narrowed in self._inputs.values()) > LARGE_INPUT_BYTES
 
     def has_few_records(self, node: Node) -> bool:
         """Return whether the records of a node are known to fit in the memory of every task as Python values."""

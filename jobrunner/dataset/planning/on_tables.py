@@ -49,7 +49,7 @@ from jobrunner.dataset.tables.columns import (
 from jobrunner.dataset.tables.exchange import AddPositions, ByHash, LoadBatches, StoreBatches
 from jobrunner.dataset.tables.joins import BroadcastJoin, Matching, ShuffleJoin
 from jobrunner.dataset.tables.keys import SortKey, is_comparable
-from jobrunner.dataset.tables.sorting import ByRange, RowGroups, SampleKeys, Sort, TopRows
+from jobrunner.dataset.tables.sorting import ByRange, RowGroups, SampleKeys, Sort, ThinSample, TopRows
 from jobrunner.expressions.tree import Column, Expression, when
 
 Types = dict[str, pa.DataType]
@@ -259,6 +259,9 @@ class TablePlanner:
             branches.append(branch)
             sampled.append(key_scan or branch)
         samples = stages.close_all(sampled, SampleKeys(keys), _as_step(call, "sample"))
+        if self._estimates.has_large_input():
+            gathered = Branch(parents=samples, shuffle=Shuffling(tasks=1, keeps_order=True))
+            samples = (stages.close(gathered.then(ThinSample(keys), _as_step(call, "cuts"))),)
         parents = []
         for branch in branches:
             receiving, edges = stages.with_broadcasts(branch, samples)

@@ -3,6 +3,8 @@
     rows ─┬─► SampleKeys ─┐ (broadcast)
           └─────────────► ByRange ─► shuffle ─► Sort
 
+A large sort passes the samples of all its tasks through one task with `ThinSample`, so that the others read little.
+
 The rows are stored first, unless they come straight from columnar files, whose key columns are simply read twice.
 
 Every sort is stable. A shuffle delivers rows by task and then in the order written, so rows with equal keys keep the
@@ -33,18 +35,17 @@ from jobrunner.dataset.tables.batches import (
     take_in_pieces,
     with_columns,
 )
-from jobrunner.dataset.tables.exchange import Part, Partitioner, broadcast, divided
+from jobrunner.dataset.tables.exchange import Edges, Part, Partitioner, broadcast, divided
 from jobrunner.dataset.tables.keys import Codes, SortKey, group_starts, row_codes, sort_order
 from jobrunner.encoding.arrow import number_column, numbers_of
-from jobrunner.functions.context import task
+from jobrunner.functions.context import StoredBatches, task
 from jobrunner.functions.timing import as_input
-from jobrunner.functions.total_order import CUT_BYTES_MAX
+from jobrunner.functions.total_order import CUT_BYTES_MAX, CUT_KEYS, EvenRows, task_keys
 from jobrunner.shuffle.kernels.groups import read_once
 
 _MERGED_RUNS_MAX = 32
-_STAGE_KEYS = 16_384  # The size of the sample that every task receives, unless the stage has very many tasks.
-_TASK_KEYS_MIN = 16
-_TASK_KEYS_MAX = 1_024
+_STAGE_KEYS = 16_384  # The size of the sample that every task receives, unless there are many tasks or reducers.
+_TASK_KEYS = 1_024
 _WEIGHT = "__jobrunner_weight__"
 
 
@@ -163,22 +164,44 @@ class SampleKeys(Partitioner, frozen=True):
     keys: tuple[SortKey, ...]
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
-        wanted = min(max(_STAGE_KEYS // task().stage_tasks, _TASK_KEYS_MIN), _TASK_KEYS_MAX)
-        sample: list[pa.RecordBatch] = []  # Every row of the task whose number is a multiple of `stride`.
-        stride = 1
-        seen = 0
+        own = task()
+        wanted = task_keys(
+            tasks=own.stage_tasks, reducers=own.reducers_max, stage_keys=_STAGE_KEYS, usual_keys=_TASK_KEYS
+        )
+        even = EvenRows(wanted, own.partition)
+        sample: list[pa.RecordBatch] = []
         for batch in items:
-            while (seen + len(batch)) // stride > 2 * wanted:
-                stride *= 2
-                if sample:
-                    earlier = concatenated(sample)
-                    sample = [take(earlier, np.arange(0, len(earlier), 2))]
-            rows = np.arange(-seen % stride, len(batch), stride)
-            if len(rows):
+            kept, chosen = even.advance(len(batch))
+            if sample and kept.step > 1:
+                earlier = concatenated(sample)
+                sample = [take(earlier, np.arange(len(earlier))[kept])]
+            if chosen:
+                rows = np.arange(chosen.start, chosen.stop, chosen.step)
                 sample.append(_shortened(take(selected(batch, _names(self.keys)), rows)))
-            seen += len(batch)
         for keys in sample:
-            yield 0, with_columns(keys, {_WEIGHT: number_column(np.full(len(keys), stride))})
+            yield 0, with_columns(keys, {_WEIGHT: number_column(np.full(len(keys), even.stride))})
+
+
+class ThinSample(Operator, frozen=True):
+    """Store evenly spaced rows of the sorted samples, with the weights of those between them. It can spill."""
+
+    keys: tuple[SortKey, ...]
+
+    takes = "stored"
+    gives = "partitioned"
+
+    def run(self, items: Iterator[StoredBatches]) -> Iterator[Part]:
+        samples = Edges(list(items))
+        rows = sum(int(numbers_of(batch.column(_WEIGHT)).sum()) for batch in samples)
+        stride = max(1, rows // max(_STAGE_KEYS, CUT_KEYS * task().reducers_max))
+        seen = 0
+        for batch in filter(len, sorted_batches(samples, self.keys)):
+            ends = seen + np.cumsum(numbers_of(batch.column(_WEIGHT)))
+            strides = np.diff(ends // stride, prepend=seen // stride)
+            seen = int(ends[-1])
+            chosen = np.flatnonzero(strides)
+            if len(chosen):
+                yield 0, with_columns(take(batch, chosen), {_WEIGHT: number_column(strides[chosen] * stride)})
 
 
 def _shortened(keys: pa.RecordBatch) -> pa.RecordBatch:
