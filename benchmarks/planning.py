@@ -54,7 +54,7 @@ def main() -> None:
     print(f"{maps} maps, {reducers} reducers")
     print(f"{cpu_s:.1f} CPU s, {peak_mib} MiB of memory")
     print(f"each worker downloads a plan of {len(built.blobs[built.submit.plan])} bytes")
-    print(f"each master stores {sum(map(len, built.blobs.values()))} bytes")
+    print(f"each master stores {sum(blob.bytes for blob in built.submit.large_blobs)} bytes of large blobs")
 
 
 if __name__ == "__main__":

@@ -65,8 +65,7 @@ class Workspace(contextlib.ExitStack):
     def input_file(self) -> str:
         """The path or URL of a map task's file, as it was listed: a symbolic link is not resolved."""
         plan = self.task.plan
-        split = plan.splits[plan.split_of(self.task.attempt_id)]
-        file = plan.inputs[split[0].file]
+        file = plan.split(plan.split_of(self.task.attempt_id)).files[0]
         url: str = file.link or file.url
         if is_local(url):
             return local_path(url)

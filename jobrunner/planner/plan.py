@@ -1,7 +1,7 @@
 """The JobPlan, its encoding as a blob, and the grouping of input files into paths.
 
 The client builds the plan once, and workers fetch it by hash. Masters never decode it, because SubmitJob has everything
-they need.
+they need. A long list of files is stored apart from the plan, so that each task can fetch only its own split.
 """
 
 import hashlib
@@ -28,6 +28,7 @@ from jobrunner.spec.plan_values import (
     FileRange,
     InputFile,
     InputPlan,
+    NewFiles,
     OutputPlan,
     PlannedFormat,
     PlanValue,
@@ -36,7 +37,7 @@ from jobrunner.spec.plan_values import (
 from jobrunner.spec.settings import AttemptSection, StorageSection
 from jobrunner.storage.urls import shown_url
 
-_PLAN_BYTES_MAX = 1 << 28  # Limit on the decompressed size.
+_PLAN_BYTES_MAX = 1 << 28  # Limit on the decompressed size, which excludes a stored listing.
 
 
 class Splits(PlanValue, array_like=True, frozen=True):
@@ -101,22 +102,53 @@ def _columns(splits: Splits) -> "tuple[array[int], array[int], array[int], array
 
 
 def _unpack(packed: bytes) -> "array[int]":
-    differences = array("q", _inflate(packed))
+    differences = array("q", _inflate(packed, bytes_max=sys.maxsize))
     if sys.byteorder == "big":
         differences.byteswap()
     return array("q", accumulate(differences))
 
 
-def _inflate(data: bytes) -> bytes:
-    """Decompress data. Raise CorruptData if it is corrupt or exceeds the maximum plan size."""
+def _inflate(data: bytes, *, bytes_max: int) -> bytes:
+    """Decompress data. Raise CorruptData if it is corrupt or exceeds `bytes_max`."""
     inflater = zlib.decompressobj()
     try:
-        whole = inflater.decompress(data, _PLAN_BYTES_MAX)
+        whole = inflater.decompress(data, bytes_max)
     except zlib.error as error:
         raise CorruptData(f"cannot read the plan: {error}") from None
     if not inflater.eof:
-        raise CorruptData(f"the plan is truncated or larger than {_PLAN_BYTES_MAX} bytes")
+        raise CorruptData(f"the plan is truncated or larger than {bytes_max} bytes")
     return whole
+
+
+class TaskSplit(PlanValue, array_like=True, frozen=True):
+    """The input of one map task."""
+
+    number: int
+    files: list[InputFile]
+    ranges: list[FileRange]  # Their `file` is an index into `files`.
+    file_numbers: list[int]  # The index of each of `files` in `JobPlan.inputs`.
+
+    @property
+    def source(self) -> int:
+        """The index of the input that the split belongs to."""
+        if not self.files:
+            return 0
+        return self.files[0].source
+
+
+class StoredListing(PlanValue, frozen=True):
+    """The large blobs that replace a plan's files and splits, if there are more than `limits.plan_entries_max`."""
+
+    splits: Hash  # A file of records (see `storage.record_files`), with one TaskSplit for each split.
+    whole: Hash  # The result of `encode_listing`. Only the publisher and `replay` need it.
+    journal: Hash | None  # The run's own record for a store of finished work, which lists all splits too.
+    path_files: tuple[InputFile, ...]
+
+
+class _Listing(PlanValue, frozen=True):
+    inputs: list[InputFile]
+    splits: Splits
+    new_files: NewFiles | None
 
 
 class AttemptPlan(AttemptSection, frozen=True):
@@ -211,7 +243,10 @@ class ResumePlan(PlanValue, frozen=True, omit_defaults=True):
 
 
 class JobPlan(CommitPlan, frozen=True):
-    """Everything that a worker needs to run any attempt of the job, except the code."""
+    """Everything that a worker needs to run any attempt of the job, except the code.
+
+    With a `listing`, workers get no `inputs` and `splits`. Tasks therefore use only `split` and `path_files`.
+    """
 
     name: str
     code: Hash  # Hash of the code bundle.
@@ -232,22 +267,50 @@ class JobPlan(CommitPlan, frozen=True):
     named_outputs: tuple[str, ...] = ()  # Those of `outputs` that functions write with `named_output`.
     resume: ResumePlan | None = None  # None: the job keeps no finished work.
     merge_files: bytes = b""  # As in OutputTarget.
+    listing: StoredListing | None = None
+    own_split: TaskSplit | None = None  # With a `listing`: the split of the attempt that a slot is running.
 
     @property
     def input(self) -> InputPlan:
         """The plan of the first input. Its bad-record policy applies to the whole job."""
         return self.sources[0]
 
-    def source_of(self, split: int) -> int:
-        """Return the index of the input that a split belongs to."""
-        ranges = self.splits[split]
-        if not ranges:
-            return 0
-        return self.inputs[ranges[0].file].source
+    @property
+    def path_files(self) -> tuple[InputFile, ...]:
+        """One file of each of `input_paths`."""
+        if self.listing is not None:
+            return self.listing.path_files
+        return tuple(self.inputs[path.file] for path in self.input_paths)
 
-    def input_of(self, file: int) -> InputPlan:
-        """Return the input plan for the file with this index."""
-        return self.sources[self.inputs[file].source]
+    @property
+    def replay_blobs(self) -> list[Hash]:
+        """The large blobs that `replay` needs next to the plan."""
+        blobs = list(self.large_blobs.values())
+        if self.listing is not None:
+            blobs.append(self.listing.whole)
+        return blobs
+
+    def split(self, number: int) -> TaskSplit:
+        """Return a split. Raises IndexError if it is in a stored listing, and was not fetched."""
+        if self.own_split is not None and self.own_split.number == number:
+            return self.own_split
+        positions = dict[int, int]()
+        ranges = []
+        for file_range in self.splits[number]:
+            position = positions.setdefault(file_range.file, len(positions))
+            ranges.append(FileRange(position, file_range.start, file_range.length))
+        files = [_for_task(self.inputs[file]) for file in positions]
+        return TaskSplit(number, files, ranges, list(positions))
+
+    def split_for(self, attempt: AttemptId) -> TaskSplit | None:
+        """Return the split that an attempt reads, or None if its stage reads no splits."""
+        if not self.reads_split(attempt):
+            return None
+        return self.split(self.split_of(attempt))
+
+    def reads_split(self, attempt: AttemptId) -> bool:
+        stage = self.find_stage(attempt.stage)
+        return stage is not None and stage.reads_splits
 
     def with_formats(self, convert: Callable[[int | str, PlannedFormat], PlannedFormat]) -> "JobPlan":
         """Return a copy with converted formats. `convert` also receives the input's index or the output's name."""
@@ -288,22 +351,56 @@ class JobPlan(CommitPlan, frozen=True):
         return stage.first_part + attempt.partition
 
 
+def _for_task(file: InputFile) -> InputFile:
+    """Drop the starts of all the file's splits, which each of them would otherwise repeat."""
+    if not file.starts:
+        return file
+    return msgspec.structs.replace(file, starts=())
+
+
 _decoder = msgspec.msgpack.Decoder(JobPlan)
 _encoder = msgspec.msgpack.Encoder(order="deterministic")
 
 
 def encode_plan(plan: JobPlan) -> bytes:
     """Encode and compress a plan. Raise SpecError if workers would reject its size."""
+    if plan.listing is not None:
+        plan = _with_lists(plan, _Listing(inputs=[], splits=Splits.pack([]), new_files=None))
     encoded = _encoder.encode(plan.with_formats(lambda _, format: describe_format(format)))
     if len(encoded) >= _PLAN_BYTES_MAX:
-        found = f"{len(plan.inputs)} files, whose list takes {len(encoded) >> 20} MiB"
-        raise SpecError(f"input: found {found}, allowed: {_PLAN_BYTES_MAX >> 20} MiB; run several jobs")
+        found = f"a plan of {len(encoded) >> 20} MiB with {len(plan.inputs)} files"
+        raise SpecError(f"limits.plan_entries_max: found {found}, allowed: {_PLAN_BYTES_MAX >> 20} MiB")
     return zlib.compress(encoded, 1)
 
 
 def decode_plan(data: bytes) -> JobPlan:
     """Decode a plan. Raise CorruptData or msgspec.MsgspecError if the data is invalid."""
-    return _decoder.decode(_inflate(data))
+    return _decoder.decode(_inflate(data, bytes_max=_PLAN_BYTES_MAX))
+
+
+def encode_split(split: TaskSplit) -> bytes:
+    return _encoder.encode(split)
+
+
+def with_own_split(plan: JobPlan, encoded: bytes) -> JobPlan:
+    """Return a worker's plan with a result of `encode_split`."""
+    return msgspec.structs.replace(plan, own_split=msgspec.msgpack.decode(encoded, type=TaskSplit))
+
+
+def encode_listing(plan: JobPlan) -> bytes:
+    """Encode the fields that `encode_plan` omits from a plan with a stored listing."""
+    listing = _Listing(inputs=plan.inputs, splits=plan.splits, new_files=plan.output.new_files)
+    return zlib.compress(_encoder.encode(listing), 1)
+
+
+def with_whole_listing(plan: JobPlan, encoded: bytes) -> JobPlan:
+    """Return a worker's plan with a result of `encode_listing`. Raises as `decode_plan` does."""
+    return _with_lists(plan, msgspec.msgpack.decode(_inflate(encoded, bytes_max=sys.maxsize), type=_Listing))
+
+
+def _with_lists(plan: JobPlan, listing: _Listing) -> JobPlan:
+    output = msgspec.structs.replace(plan.output, new_files=listing.new_files)
+    return msgspec.structs.replace(plan, inputs=listing.inputs, splits=listing.splits, output=output)
 
 
 def blob_hash(data: bytes) -> Hash:

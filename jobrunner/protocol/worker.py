@@ -270,6 +270,20 @@ class MapOutputs(Value, frozen=True):
     bytes: list[int]  # Exact only within a factor of two. 0: the output is empty.
 
 
+class GetBlobRecord(Message, frozen=True):
+    """Request one record of a large blob, such as a task's split, from any master. Raises Refused if it has no copy."""
+
+    job: JobId
+    blob: Hash
+    number: int
+    offset: int = 0  # Number of bytes in earlier parts.
+
+
+class BlobRecord(Message, frozen=True):
+    data: bytes
+    more: bool
+
+
 class GetWinners(Message, frozen=True):
     """Request the outputs to publish. Raises Unavailable until every partition is sealed."""
 
@@ -413,4 +427,5 @@ AgentMessage = (
     RegisterWorker | Registered | WorkerHeartbeat | WorkerHeartbeatAck | Report | Reported | OfferBlocks | Offered
     | ReportLostOutput | GetMapOutputs | MapOutputsPart | GetWinners | Winners | Instruct | LeaveCluster
     | ReserveCalls | CallsReserved | DrainSession
+    | GetBlobRecord | BlobRecord
 )  # fmt: skip

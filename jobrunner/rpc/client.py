@@ -383,6 +383,24 @@ class MasterClient:
                 failure = error
         raise failure
 
+    async def call_any(self, message: msgspec.Struct) -> msgspec.Struct:
+        """Send a read that any master can answer. Followers are asked first, to spare the leader.
+
+        Raises the last master's Unavailable or Refused error.
+        """
+        timeout_s = self._settings.limits.call_timeout_ms / 1000
+        await self.wait_connected(timeout_s)
+        failure: Refused | Unavailable = Unavailable(f"no master of {', '.join(self._dialers)} is connected")
+        for address in self._by_preference(leader_first=False):
+            connection = self.connection(address)
+            if connection is None:
+                continue
+            try:
+                return await connection.call(message, timeout_s)
+            except (Refused, Unavailable) as error:
+                failure = error
+        raise failure
+
     async def download_blob(self, blob: BlobId, path: str) -> None:
         """Store a large blob at `path`. Followers are asked first, to spare the leader. See `transfer.download`."""
         await self.wait_connected(self._settings.limits.call_timeout_ms / 1000)

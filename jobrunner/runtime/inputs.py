@@ -21,7 +21,7 @@ from jobrunner.formats.values.batches import NoColumns, batches_of
 from jobrunner.formats.values.row_buffer import RowBuffer
 from jobrunner.formats.values.spool import Workspace
 from jobrunner.functions.context import SharedSplit, SplitInfo, StoredBatches, Task
-from jobrunner.planner.plan import JobPlan
+from jobrunner.planner.plan import JobPlan, TaskSplit
 from jobrunner.protocol.worker import EdgeInput, MapOutputs, Start, combine_digests
 from jobrunner.runtime import ipc
 from jobrunner.shuffle.files.runs import Run, StoredRun
@@ -56,10 +56,11 @@ class MapInput(Protocol):
 class Split:
     """A list of byte ranges in the job's input files. With a `limit`, only that many of their records are read."""
 
-    def __init__(self, plan: JobPlan, ranges: list[FileRange], task: Task, bad: BadRecords, limit: int = 0) -> None:
+    def __init__(self, plan: JobPlan, split: TaskSplit, task: Task, bad: BadRecords, limit: int = 0) -> None:
         self._budget = RecordBudget(limit) if limit else None
         self._plan = plan
-        self._ranges = ranges
+        self._files = split.files
+        self._ranges = split.ranges
         self._task = task
         self.bad = bad
         self._counters: dict[str, int] = {}
@@ -67,16 +68,14 @@ class Split:
         self._undecodable: dict[str, int] = {}  # By file.
         self._undecodable_total = 0  # The value of the counter when `_undecodable` was last updated.
         # setup() and close() have no current record, so they see the split as a whole.
-        files = len({file_range.file for file_range in ranges})
-        if files == 1:
-            whole = FileRange(ranges[0].file, ranges[0].start, self.bytes)
-            task.split = split_info(plan.inputs, whole)
-        elif files:
-            task.split = SharedSplit(files)
+        if len(split.files) == 1:
+            task.split = split_info(split.files, FileRange(0, split.ranges[0].start, self.bytes))
+        elif split.files:
+            task.split = SharedSplit(len(split.files))
 
     @property
     def bytes(self) -> int:
-        return sum(file_range.length for file_range in self._ranges if self._plan.inputs[file_range.file].split is None)
+        return sum(file_range.length for file_range in self._ranges if self._files[file_range.file].split is None)
 
     def records(self) -> Iterator[RecordReader]:
         return self._open_ranges(batches=False)
@@ -100,7 +99,7 @@ class Split:
 
     def _open_ranges(self, *, batches: bool) -> Iterator[RecordReader]:
         """Open each chunk, after setting `task().split` and the bad-record policy."""
-        files = self._plan.inputs
+        files = self._files
         task = self._task
         budget = self._budget
         open_range = budget.open_file_range if budget else open_file_range
@@ -110,7 +109,7 @@ class Split:
             self._count_undecodable()
             self._url = files[file_range.file].url
             task.split = split_info(files, file_range)
-            plan = self.bad.plan = self._plan.input_of(file_range.file)
+            plan = self.bad.plan = self._plan.sources[files[file_range.file].source]
             yield open_range(
                 plan, files, file_range, self._counters, self.bad.unread, batches=batches, progress=task.progress
             )
@@ -272,10 +271,8 @@ class TaskStorage:
     """Access to an attempt's input split and output part. `run_inline` substitutes in-memory lists for these files."""
 
     def open_split(self, plan: JobPlan, task: Task, bad: BadRecords) -> MapInput:
-        split = plan.split_of(task.attempt_id)
-        return Split(
-            plan=plan, ranges=plan.splits[split], task=task, bad=bad, limit=dict(plan.split_limits).get(split, 0)
-        )
+        split = plan.split(plan.split_of(task.attempt_id))
+        return Split(plan=plan, split=split, task=task, bad=bad, limit=dict(plan.split_limits).get(split.number, 0))
 
     def open_attempt(self, plan: JobPlan, start: Start) -> AttemptFiles:
         return committer_for(plan).open_attempt(

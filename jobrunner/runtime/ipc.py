@@ -157,6 +157,7 @@ class ExecuteAttempt(IpcMessage, frozen=True):
     outputs: tuple[Outputs, ...] = ()  # The MapOutputs of each of `start.inputs`, or the Winners to publish.
     gpus: tuple[str, ...] = ()  # Assigned to the slot for its whole lifetime.
     finished: tuple[str, ...] = ()  # The directories in which to keep finished work. See AgentConfig.
+    split: str = ""  # Path of the attempt's TaskSplit, if the plan has a stored listing.
 
 
 class CallsGranted(IpcMessage, frozen=True):

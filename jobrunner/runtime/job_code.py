@@ -17,7 +17,7 @@ from jobrunner.functions.decorators import PAIR_TABLES, gives_of
 from jobrunner.functions.random_numbers import seed_task
 from jobrunner.functions.timing import function_times
 from jobrunner.graph.stages import StageFunctions
-from jobrunner.planner.plan import JobPlan, StagePlan, decode_plan
+from jobrunner.planner.plan import JobPlan, StagePlan, decode_plan, with_whole_listing
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import MapDone, OutputDone
 from jobrunner.resume.task import opened_files
@@ -178,7 +178,7 @@ def _urls_of(plan: JobPlan) -> list[str]:
     urls = [plan.output.url]
     if plan.resume:
         urls.append(plan.resume.checkpoint)
-    return urls + [file.url for file in plan.inputs if file.split is None]
+    return urls + [file.url for file in (*plan.path_files, *plan.inputs) if file.split is None]
 
 
 def _import_format_libraries(plan: JobPlan) -> None:
@@ -206,6 +206,15 @@ def load_plan(plan_file: str) -> JobPlan:
     use_config_dir(plan.storage.config_dir)
     use_blobs(plan.large_blobs, os.path.dirname(os.path.abspath(plan_file)))
     return plan
+
+
+def load_whole_plan(plan_file: str) -> JobPlan:
+    """Load a plan with all its files and splits. A stored listing must be next to it."""
+    plan = load_plan(plan_file)
+    if plan.listing is None:
+        return plan
+    with open(os.path.join(os.path.dirname(plan_file), plan.listing.whole), "rb") as file:
+        return with_whole_listing(plan, file.read())
 
 
 def _functions_of(stage: StagePlan, functions: JobFunctions) -> StageFunctions:

@@ -56,7 +56,7 @@ def run_map(
     stopwatch.begin("fetch" if run.outputs else "map")
     task = Task(run.start.attempt, plan.params, run.scratch + "/user", on_progress=progress, plan=plan)
     if code.maps and stage.reads_splits:
-        code = code.for_source(plan.source_of(plan.split_of(run.start.attempt)))
+        code = code.for_source(plan.split(plan.split_of(run.start.attempt)).source)
     try:
         records, input_digest = _open_input(run, plan, stage, task, on_fetched, storage)
         with running(task):

@@ -21,14 +21,17 @@ from jobrunner.protocol.worker import BlockOwner, EdgeInput, MapDone, MapOutputs
 from jobrunner.rpc.tls import Certificates
 from jobrunner.runtime import ipc
 from jobrunner.runtime.inputs import FILES, TaskStorage
-from jobrunner.runtime.job_code import JobCode, load_code, load_plan
+from jobrunner.runtime.job_code import JobCode, load_code, load_whole_plan
 
 _HERE = "replay"  # Placeholder for a worker's directory id.
 
 
 def plan_of(plan_file: str, attempt: AttemptId) -> tuple[JobPlan, StageSpec]:
     """Return the job's plan and the attempt's stage. Raises CorruptData, or SpecError if there is no such task."""
-    plan = load_plan(plan_file)
+    try:
+        plan = load_whole_plan(plan_file)
+    except FileNotFoundError:
+        raise SpecError(f"{attempt}: the job's list of input files is no longer kept") from None
     stages = {stage.name: stage for stage in plan.stages}
     stage = stages.get(attempt.stage)
     if stage is None:

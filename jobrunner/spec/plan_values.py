@@ -65,7 +65,7 @@ class InputFile(PlanValue, frozen=True, omit_defaults=True, gc=False):
 class FileRange(PlanValue, array_like=True, frozen=True):
     """The byte range [start, start + length) of an input file. A record belongs to the range in which it starts."""
 
-    file: int  # Index into JobPlan.inputs.
+    file: int  # Index into JobPlan.inputs, or into TaskSplit.files.
     start: int
     length: int
 

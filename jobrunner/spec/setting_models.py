@@ -485,6 +485,11 @@ class LimitsSection(Section):
         default=1_000, ge=1, description="finished jobs retained; resubmitting an evicted job runs it again"
     )
     tasks_max: int = Field(default=1_000_000, ge=1, description="tasks in one stage")
+    plan_entries_max: int = Field(
+        default=30_000,
+        ge=0,
+        description="input files plus splits that every worker receives; with more, each task fetches its own split",
+    )
     attempts_kept_max: int = Field(
         default=1_000, ge=10, description="finished attempts retained per job, for `logs` and `status`"
     )

@@ -187,6 +187,7 @@ class LimitsSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     jobs_running_max: int = 1_000
     jobs_kept_max: int = 1_000
     tasks_max: int = 1_000_000
+    plan_entries_max: int = 30_000
     attempts_kept_max: int = 1_000
     calls_max: int = 4_096
     connect_timeout_ms: int = 60_000
@@ -377,6 +378,7 @@ DESCRIPTIONS = {  # The comments in cluster.toml.
     "limits.jobs_running_max": "unfinished jobs before submissions are rejected: an integer, at least 1",
     "limits.jobs_kept_max": "finished jobs retained; resubmitting an evicted job runs it again: an integer, at least 1",
     "limits.tasks_max": "tasks in one stage: an integer, at least 1",
+    "limits.plan_entries_max": "input files plus splits that every worker receives; with more, each task fetches its own split: an integer, at least 0",
     "limits.attempts_kept_max": "finished attempts retained per job, for `logs` and `status`: an integer, at least 10",
     "limits.calls_max": "outstanding calls per connection: an integer, at least 16",
     "limits.connect_timeout_ms": "how long a client tries to reach the cluster: an integer, at least 100 (ms)",

@@ -5,6 +5,7 @@
     filesystem            opening inputs, locally or through fsspec
     http_files            reading from web servers
     compression           streaming codecs
+    record_files          files of numbered records, each of which can be read alone
     partition_columns     Hive-style columns from directory names
     locations             data locality, using `mounts` and WebHDFS
     native_hdfs           the file system of hdfs:// URLs

@@ -158,6 +158,10 @@ def prepare(
 
     code = Code(bundle=bundle, spools=spools, seeds=draw_seeds())
     plan = resumption.complete(build_plan(request, settings, target, division, code, shuffling))
+    if len(plan.inputs) + len(plan.splits) > settings.limits.plan_entries_max:
+        from jobrunner.submission.stored_listing import with_stored_listing
+
+        plan = with_stored_listing(plan, spools)
     sources = _shown_sources(request)
     built = build_job(request, settings, plan, code, slots=skew_slots, shown_sources=sources, submitted_ms=_now_ms())
     _warn_about(request, plan)

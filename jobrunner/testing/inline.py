@@ -166,7 +166,7 @@ class _Lists(TaskStorage):
 
     def open_split(self, plan: JobPlan, task: Task, bad: BadRecords) -> MapInput:
         split = plan.split_of(task.attempt_id)
-        return _ListInput(self._splits[split], task, bad, blocks=self._takes_blocks[plan.source_of(split)])
+        return _ListInput(self._splits[split], task, bad, blocks=self._takes_blocks[plan.split(split).source])
 
     def open_sample(self, task: Task, bad: BadRecords) -> MapInput:
         """Return the sample that a client would take of small files: the first records of each."""

@@ -29,7 +29,7 @@ import msgspec
 from jobrunner.commit.registry import committer_named
 from jobrunner.encoding import big_integers
 from jobrunner.errors import CorruptData, JobrunnerError, SpecError
-from jobrunner.ids import DirectoryId, Hash, JobId
+from jobrunner.ids import AttemptId, DirectoryId, Hash, JobId
 from jobrunner.planner.plan import JobPlan, blob_hash
 from jobrunner.protocol.values import Capacity, TaskKind
 from jobrunner.protocol.worker import Start
@@ -177,6 +177,11 @@ def keep_outputs(directory: Directory, job: JobId, name: str, outputs: msgspec.S
     path = os.path.join(folder, name)
     write_atomically(path, data, sync_file=False, sync_name=False)
     return Outputs(path)
+
+
+def split_file(directory: Directory, attempt: AttemptId) -> str:
+    """Return the path of the split that was fetched for an attempt. It is deleted with the job."""
+    return directory.below("responses", attempt.job, f"split-{attempt.stage}-{attempt.partition}")
 
 
 def delete_attempt(directory: Directory, start: Start, plan: JobPlan | None) -> None:

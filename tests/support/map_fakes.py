@@ -8,6 +8,7 @@ from typing import Any
 from jobrunner.formats.bad_records import BadRecords
 from jobrunner.formats.textual.text import Text
 from jobrunner.functions.user_function import prepare_function
+from jobrunner.planner.plan import TaskSplit
 from jobrunner.runtime.inputs import Split
 from jobrunner.runtime.map_task import MapRunner
 from jobrunner.spec.notes import AttemptNotes
@@ -19,9 +20,10 @@ def mapped(path: Path, function: Any, task: Any = None) -> MapRunner:
     size = path.stat().st_size
     file = InputFile(url=path.as_uri(), bytes=size, mtime_ns=path.stat().st_mtime_ns, etag="")
     words = InputPlan(Text(), errors="replace", line_bytes_max=1 << 20)
-    plan: Any = SimpleNamespace(inputs=[file], input_of=lambda _: words)
+    plan: Any = SimpleNamespace(sources=[words])
     task = task or SimpleNamespace(
         clock=time.monotonic, progress=lambda: None, split=None, counted=dict, notes=AttemptNotes
     )
     ranges = [FileRange(0, 0, size // 2), FileRange(0, size // 2, size - size // 2)]
-    return MapRunner(Split(plan, ranges, task, BadRecords(words)), prepare_function(function, "map"), task)
+    split = TaskSplit(number=0, files=[file], ranges=ranges, file_numbers=[0])
+    return MapRunner(Split(plan, split, task, BadRecords(words)), prepare_function(function, "map"), task)

@@ -125,7 +125,7 @@ def _prepare(where: ClusterOptions, attempt: AttemptId, target: str | None, home
     new_plan_file.write_bytes(encode_plan(plan))
     new_code_file = home.with_name("code")
     new_code_file.write_bytes(code)
-    for blob in plan.large_blobs.values():  # They are expected next to the plan.
+    for blob in plan.replay_blobs:  # They are expected next to the plan.
         if not home.with_name(blob).exists():
             home.with_name(blob).symlink_to(Path(plan_file).absolute().with_name(blob))
     return Replay(
@@ -162,7 +162,7 @@ def _find_plan_and_code(
         try:
             for name in REPLAY_FILES:
                 (scratch / name).write_bytes(from_daemon(located, worker, f"/jobs/{attempt.job}/{name}"))
-            for blob in decode_plan((scratch / "plan").read_bytes()).large_blobs.values():
+            for blob in decode_plan((scratch / "plan").read_bytes()).replay_blobs:
                 source = open_at_daemon(located, worker, f"/jobs/{attempt.job}/{blob}")
                 with source, open(scratch / blob, "w+b") as file:
                     shutil.copyfileobj(source, file)

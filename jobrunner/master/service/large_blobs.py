@@ -7,6 +7,8 @@
     copy         fetch a copy from another master; 202 until it is stored
     get          return the blob, in compressed chunks for another master
 
+A worker can also request one record of a blob, over its usual connection. That is how a task gets its own split.
+
 A client uploads each blob to one master, and submits the job once the blob is durable on a commit quorum, like a log
 entry. The log holds only the hashes. Each master then compares its files with its state: it fetches the missing blobs
 of active jobs, and deletes those of jobs that were cleaned up or never submitted. Jobs share no blobs, so deletion
@@ -33,6 +35,7 @@ from jobrunner.errors import CorruptData, JobrunnerError, Refused, Unavailable
 from jobrunner.ids import Hash, JobId, parse_job_id
 from jobrunner.master.config import MasterConfig
 from jobrunner.master.state.model import MasterState
+from jobrunner.protocol.worker import BlobRecord, GetBlobRecord
 from jobrunner.rpc.dialing import Session
 from jobrunner.rpc.transfer import (
     DIRECTORY,
@@ -47,6 +50,7 @@ from jobrunner.rpc.transfer import (
     send_file,
 )
 from jobrunner.rpc.wire import Wire
+from jobrunner.storage.record_files import read_record_part
 from jobrunner.system.files import TEMPORARY, RealFiles, make_directories, remove_tree
 
 logger = logging.getLogger(__name__)
@@ -182,6 +186,20 @@ class LargeBlobs:
             wire.answer(error.fields.get("status", 400), str(error).encode(errors="replace"))
         except (Unavailable, CorruptData) as error:
             wire.answer(503, str(error).encode(errors="replace"))
+
+    async def record(self, request: GetBlobRecord) -> BlobRecord:
+        """Return part of a record, at a cost that does not depend on the size of its blob. Raises Refused."""
+        blob = BlobId(request.job, request.blob)
+        if blob not in self._held:
+            raise Refused("this master has no such blob", status=_NOT_FOUND)
+        bytes_max = self._config.settings.limits.frame_bytes_max // 2
+        try:
+            data, more = await asyncio.to_thread(
+                read_record_part, self._path(blob), request.number, offset=request.offset, bytes_max=bytes_max
+            )
+        except (OSError, CorruptData) as error:
+            raise Refused(str(error)) from None
+        return BlobRecord(data=data, more=more)
 
     async def _answer(self, wire: Wire, request: BlobRequest) -> None:
         blob = request.blob

@@ -67,6 +67,7 @@ from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
     CommitTaskDone,
     Failed,
+    GetBlobRecord,
     Instruct,
     OfferBlocks,
     RegisterWorker,
@@ -600,6 +601,8 @@ class MasterServer:
             self._workers[peer.peer.identity] = peer
         if isinstance(message, RelayCheck):
             return await relay_check(self, self._workers, message)
+        if isinstance(message, GetBlobRecord):
+            return await self._large_blobs.record(message)
         return await self._requests.handle(message)
 
     async def _refuse_clone(self, message: RegisterWorker, peer: Connection) -> None:

@@ -62,6 +62,7 @@ _FUNCTIONS = {"map function", "reduce function", *_REDUCING}
 _PLAN_IGNORED = {
     "job", "name", "code", "params", "splits", "stages", "sources", "inputs", "input_paths", "seeds", "output",
     "outputs", "output_settings", "attempt", "storage", "brings_files", "large_blobs", "resume", "merge_files",
+    "listing", "own_split",
 }  # fmt: skip
 _STAGE_IGNORED = {
     "name", "tasks", "locations", "first_split", "is_foldable", "shuffle", "first_partition",

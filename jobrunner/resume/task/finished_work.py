@@ -219,12 +219,10 @@ class _Attempt(TaskStorage):
 
     def _input_files(self) -> set[str]:
         """Return the real paths of the local files in the attempt's split, whose versions are in the task's key."""
-        plan = self._plan
-        stage = plan.find_stage(self._start.attempt.stage)
-        if stage is None or not stage.reads_splits:
+        split = self._plan.split_for(self._start.attempt)
+        if split is None:
             return set()
-        files = [plan.inputs[one.file] for one in plan.splits[plan.split_of(self._start.attempt)]]
-        return {os.path.realpath(file.url) for file in files if file.split is None and is_local(file.url)}
+        return {os.path.realpath(file.url) for file in split.files if file.split is None and is_local(file.url)}
 
     def _input(self) -> str:
         """Return a hash of the digests of the attempt's input, in the order in which it reads them."""
@@ -380,14 +378,26 @@ class _Attempt(TaskStorage):
         except FileNotFoundError:  # Slots that race here each write the first lines, which is harmless.
             make_directories(directory, levels=2)
             descriptor = os.open(journal, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
-            head = records.run_of(self._plan), self._environment
+            head = (self._environment,)
+            if self._plan.listing is None:
+                head = (records.run_of(self._plan), *head)
         try:
             if head:
                 os.write(descriptor, encode_records(*head))
+            self._link_run(f"{directory}/{record.run}.run{records.JOURNAL}")
             if all(self._link(path, f"{directory}/{name}") for path, name in zip(paths, record.files, strict=False)):
                 os.write(descriptor, encode_records(record))
         finally:
             os.close(descriptor)
+
+    def _link_run(self, kept: str) -> None:
+        """Keep the record of a run with a stored listing, if this worker is one of the few that have fetched it."""
+        listing = self._plan.listing
+        if listing is None or listing.journal is None or os.path.exists(kept):
+            return
+        blob = os.path.join(os.path.dirname(self._run.plan), listing.journal)
+        if os.path.exists(blob):
+            self._link(blob, kept)
 
     def _link(self, path: str, kept: str) -> bool:
         """Link a file into the local store, or copy it from another file system. Return False if it does not fit."""

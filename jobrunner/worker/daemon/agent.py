@@ -49,6 +49,7 @@ from jobrunner.rpc.client import MasterClient
 from jobrunner.rpc.connection import Connection
 from jobrunner.rpc.server import LazyHandler, WebLoader
 from jobrunner.rpc.tls import certificates_of
+from jobrunner.rpc.transfer import BlobId
 from jobrunner.runtime import ipc
 from jobrunner.shuffle.files.blocks import delete_blocks, scan_blocks
 from jobrunner.storage.urls import is_local
@@ -68,9 +69,10 @@ from jobrunner.worker.directory import (
     drop_job,
     jobs_left,
     open_directory,
+    split_file,
     write_new_identity,
 )
-from jobrunner.worker.logs import AttemptLog, LogStore, keep_for_replay, log_directory, replay_blobs
+from jobrunner.worker.logs import AttemptLog, LogStore, keep_for_replay, log_directory, replay_blobs, replay_file
 from jobrunner.worker.process.forkserver import ForkServerHandle
 from jobrunner.worker.process.pool import ImportFailure, Pool
 from jobrunner.worker.resources import MemoryWatch, Watched, memory_message, memory_share
@@ -398,6 +400,8 @@ class Agent:
         task.add_done_callback(lambda done: self._preparing.pop(start.token, None))
 
     def _is_prepared(self, start: Start, plan: JobPlan) -> bool:
+        if plan.listing is not None:
+            return False
         if start.kind in USER_KINDS and not self._pool.has_imported(self._owners.owner(plan)):
             return False
         return self._artifacts.cached_outputs(start) is not None
@@ -420,6 +424,7 @@ class Agent:
                 plan = await self._artifacts.plan(start.attempt.job, start.plan)
                 if start.kind in USER_KINDS:
                     await self._import_modules(start, plan)
+                await self._artifacts.fetch_listing(start, plan)
                 await self._artifacts.outputs(start)
                 self._on_prepared(start, plan)
                 if start.kind is TaskKind.SETUP:
@@ -505,6 +510,9 @@ class Agent:
         assert plan is not None and outputs is not None, start
         limits = plan.attempt
         scratch = self._scratch[slot] = self._directory.below("scratch", start.attempt.job, f"slot-{slot}")
+        split = ""
+        if plan.listing is not None and plan.reads_split(start.attempt):
+            split = split_file(self._directory, start.attempt)
         run = ipc.ExecuteAttempt(
             start,
             plan=self._directory.below("blobs", start.plan),
@@ -517,6 +525,7 @@ class Agent:
             outputs=outputs,
             gpus=gpus,
             finished=self._finished,
+            split=split,
         )
         self._pool.run(slot, run, lambda: self._log(start, limits))
 
@@ -616,10 +625,16 @@ class Agent:
         plan_file = blob_file(self._directory, start.plan)
         code_file = blob_file(self._directory, plan.code)
         large = [blob_file(self._directory, blob) for blob in plan.large_blobs.values()]
-        if large:
+        if plan.listing is not None and plan.job not in self._has_replay_blobs:
+            self._spawn(self._download_for_replay(BlobId(plan.job, plan.listing.whole)))
+        if large or plan.listing is not None:
             self._has_replay_blobs.add(plan.job)
         with contextlib.suppress(OSError):  # Replay will be unavailable, but the job continues.
             keep_for_replay(self.config.cluster_dir, plan.job, plan=plan_file, code=code_file, large_blobs=large)
+
+    async def _download_for_replay(self, blob: BlobId) -> None:
+        with contextlib.suppress(OSError, JobrunnerError):  # Replay will be unavailable, but the job continues.
+            await self._artifacts.download(blob, replay_file(self.config.cluster_dir, blob.job, blob.hash))
 
     async def _prune_replay_blobs(self, job: JobId) -> None:
         """Delete the large blobs that were kept for replay, except those of the latest job that did not commit."""

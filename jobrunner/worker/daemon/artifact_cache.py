@@ -2,6 +2,7 @@
 
     plan, code           ── GET /blobs/<hash> from a master ──► a file, verified against its hash
     large blobs          ── GET /blobs/<job>/<hash>, streamed ──► the same
+    a task's own split   ── a call to any master ──► a file that its slot reads
     MapOutputs, Winners  ── a call to the leader ──► a file that slots read, or inline in their message
 
 Small artifacts are piggybacked on the instruction instead.
@@ -9,6 +10,7 @@ Small artifacts are piggybacked on the instruction instead.
 
 import asyncio
 import contextlib
+import os
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, TypeVar
@@ -19,8 +21,11 @@ from jobrunner.errors import JobrunnerError, Refused, Unavailable
 from jobrunner.ids import Hash, JobId, SessionId, StageName
 from jobrunner.planner.plan import JobPlan, blob_hash, decode_plan
 from jobrunner.protocol.map_outputs import MapOutputsReader
+from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import (
+    BlobRecord,
     BlockOwner,
+    GetBlobRecord,
     GetMapOutputs,
     GetWinners,
     Instruct,
@@ -34,8 +39,10 @@ from jobrunner.rpc.client import MasterClient
 from jobrunner.rpc.transfer import BlobId, link_copy
 from jobrunner.runtime.ipc import Outputs
 from jobrunner.spec.settings import Settings
+from jobrunner.storage.record_files import verified_record
+from jobrunner.system.files import make_directories, write_atomically
 from jobrunner.worker.core.attempts import outputs_here, requests_of
-from jobrunner.worker.directory import Directory, blob_file, keep_blob, keep_outputs, load_blob
+from jobrunner.worker.directory import Directory, blob_file, keep_blob, keep_outputs, load_blob, split_file
 
 T = TypeVar("T")
 Key = tuple[str, ...]  # Kind and name.
@@ -97,6 +104,34 @@ class ArtifactCache:
         """Return the path of a large blob, fetching it if necessary."""
         self._large.setdefault(job, set()).add(blob)
         return await self._once(self._files, ("large", blob), lambda: self._fetch_large(BlobId(job, blob)))
+
+    async def fetch_listing(self, start: Start, plan: JobPlan) -> None:
+        """Fetch what an attempt needs of a stored listing."""
+        listing = plan.listing
+        if listing is None:
+            return
+        if start.kind is TaskKind.PUBLISH:
+            await self.large_blob(plan.job, listing.whole)
+        if not plan.reads_split(start.attempt):
+            return
+        number = plan.split_of(start.attempt)
+        # Resuming needs one copy of the run's record. Those for splits 0, 1, 2, 4, 8 ... spread over time and workers.
+        if listing.journal is not None and number.bit_count() <= 1:
+            await self.large_blob(plan.job, listing.journal)
+        record = await self._fetch_record(GetBlobRecord(job=plan.job, blob=listing.splits, number=number))
+        path = split_file(self._directory, start.attempt)
+        make_directories(os.path.dirname(path), levels=1)
+        write_atomically(path, record, sync_file=False, sync_name=False)
+
+    async def _fetch_record(self, request: GetBlobRecord) -> bytes:
+        stored = bytearray()
+        while True:
+            async with self._may_fetch:
+                part = await self._masters.call_any(msgspec.structs.replace(request, offset=len(stored)))
+            assert isinstance(part, BlobRecord), part
+            stored += part.data
+            if not part.more:
+                return verified_record(bytes(stored))
 
     async def blob(self, blob: Hash) -> str:
         """Return the path of a blob, fetching it if necessary."""
@@ -178,10 +213,14 @@ class ArtifactCache:
 
     async def _fetch_large(self, blob: BlobId) -> str:
         path = blob_file(self._directory, blob.hash)
+        await self.download(blob, path)
+        return path
+
+    async def download(self, blob: BlobId, path: str) -> None:
+        """Store a large blob at `path`, without caching it."""
         async with self._may_download:
             if not await asyncio.to_thread(link_copy, self._cluster_dir, blob, path, verifies=True):
                 await self._masters.download_blob(blob, path)
-        return path
 
     async def _fetch_outputs(self, key: Key, request: GetMapOutputs | GetWinners) -> Outputs:
         if isinstance(request, GetWinners):

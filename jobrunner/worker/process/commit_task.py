@@ -112,11 +112,7 @@ _Check = tuple[int, str, Callable[[], None]]  # Path number, a URL under it, and
 def check_paths(start: Start, plan: JobPlan) -> tuple[Denial, ...]:
     """Return the paths among `start.check` that this host cannot access."""
     wanted = start.check
-    checks = [
-        _input_check(number, plan.inputs[path.file])
-        for number, path in enumerate(plan.input_paths, 1)
-        if wanted >> number & 1
-    ]
+    checks = [_input_check(number, file) for number, file in enumerate(plan.path_files, 1) if wanted >> number & 1]
     if wanted >> OUTPUT_PATH & 1:
         checks.append(_output_check(plan, thorough=False))
     return _run_checks(checks, plan)
@@ -125,17 +121,18 @@ def check_paths(start: Start, plan: JobPlan) -> tuple[Denial, ...]:
 def explain_failure(start: Start, plan: JobPlan, error: BaseException) -> tuple[Denial, ...]:
     """Return the paths of a failed attempt that this host cannot access. If there are none, the task is at fault."""
     spec = plan.find_stage(start.attempt.stage)
-    files = []
-    if spec and spec.reads_splits:
-        files = [file_range.file for file_range in plan.splits[plan.split_of(start.attempt)]]
-    files = [file for file in files if plan.inputs[file].is_external]
+    inputs = dict[int, InputFile]()
+    is_split_known = plan.listing is None or plan.own_split is not None  # Reading it may be what has failed.
+    if is_split_known and (split := plan.split_for(start.attempt)):
+        inputs = dict(zip(split.file_numbers, split.files, strict=True))
+    files = [number for number, file in inputs.items() if file.is_external]
     if isinstance(error, InputChanged):
-        changed = [file for file in files if plan.inputs[file].url == error.fields["url"]]
+        changed = [file for file in files if inputs[file].url == error.fields["url"]]
         return tuple(_denial(path_of_file(plan.input_paths, file), error) for file in changed[:1])
     suspects = files
     if isinstance(error, OSError) and error.filename:
-        suspects = [file for file in files if plan.inputs[file].url.endswith(str(error.filename))] or files
-    checks = [_input_check(path_of_file(plan.input_paths, file), plan.inputs[file]) for file in suspects[:1]]
+        suspects = [file for file in files if inputs[file].url.endswith(str(error.filename))] or files
+    checks = [_input_check(path_of_file(plan.input_paths, file), inputs[file]) for file in suspects[:1]]
     if spec:
         writes = spec.final
     else:

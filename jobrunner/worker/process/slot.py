@@ -27,12 +27,12 @@ from jobrunner.functions.rate_limit import CallLimits, Reservation
 from jobrunner.functions.reducers import Sum
 from jobrunner.functions.slot_state import reserve_calls_with
 from jobrunner.ids import AttemptId, JobId, StageName, Token, traceparent
-from jobrunner.planner.plan import JobPlan
+from jobrunner.planner.plan import JobPlan, with_own_split
 from jobrunner.protocol.secret_masking import sanitize
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import CommitTaskDone, Denial, Ended, Failed, MapDone, OutputDone, ReserveCalls, Start
 from jobrunner.runtime import ipc
-from jobrunner.runtime.job_code import JobCode, load_code, load_plan
+from jobrunner.runtime.job_code import JobCode, load_code, load_plan, load_whole_plan
 from jobrunner.runtime.user_code import describe_failure, original_error
 from jobrunner.shuffle.files.blocks import block_path, read_index
 from jobrunner.shuffle.files.runs import FileRun
@@ -154,7 +154,10 @@ class SlotProcess:
         if start.kind not in USER_KINDS:
             self._ticker = self._ticker or ProgressTicker()
             with self._ticker.calling(progress):
-                self._plan = load_plan(run.plan)
+                if start.kind is TaskKind.PUBLISH:  # The manifest lists the input files.
+                    self._plan = load_whole_plan(run.plan)
+                else:
+                    self._plan = load_plan(run.plan)
                 return _refuse_without_access(start, self._plan) or self._commit(run, self._plan)
         os.environ["TRACEPARENT"] = traceparent(start.attempt.job, start.attempt.stage)
         if self._code is None or self._code.plan_file != run.plan:
@@ -172,6 +175,10 @@ class SlotProcess:
         else:
             stage = self._stages[start.attempt.stage]
             self._spent = stage.stateful
+        if run.split:
+            with open(run.split, "rb") as file:
+                self._plan = with_own_split(stage.plan, file.read())
+            stage = msgspec.structs.replace(stage, plan=self._plan)
         may_share = not self._spent and is_tiny(stage.plan) and not stage.plan.brings_files
         count_before = 0
         if may_share:

@@ -226,6 +226,23 @@ def test_tiny_jobs_share_an_import_only_until_a_file_that_it_read_changes(home: 
             assert home.totals == [(key, total * factor) for key, total in TOTALS]
 
 
+def test_job_whose_tasks_fetch_their_own_splits_is_replayed_resumed_and_published(home: Home) -> None:
+    (home.path / "job.py").write_text(JOB.replace("sum(number", "smu(number"))
+    with LocalCluster(masters=1, workers=2, slots=1, directory=home.path / ".jobrunner") as cluster:
+        words = [*home.job(), "--dir", cluster.directory, "--set", "limits.plan_entries_max=0", "--reducers", 1]
+        _, failed = home.run(*words, status=1)
+        (job,) = (path.name for path in (cluster.directory / "jobs").iterdir())
+        assert "smu" in failed
+        (home.path / "job.py").write_text(JOB)
+        _, replayed = home.run("replay", f"{job}/reduce/0/0", "--code", "job.py", "--dir", cluster.directory)
+        assert replayed.count("reusing upstream task") == FILES
+        home.run(*words, "--resume")
+    assert home.totals == TOTALS
+    assert sorted((home.path / "calls").read_text().split()) == [str(number) for number in range(FILES)]
+    manifest = json.loads((home.path / "results/out/_SUCCESS").read_text())
+    assert [Path(file["url"]).name for file in manifest["inputs"]] == [f"{number}.txt" for number in range(FILES)]
+
+
 PROGRAM = """
 import sys
 import jobrunner as jr

@@ -189,9 +189,9 @@ def planned(directory: Path, job: Job, settings: dict[str, object]) -> Any:
 def lines_by_file(directory: Path, function: Any, settings: dict[str, object]) -> dict[str, int]:
     job, totals = Job(map=function, reduce=Sum()), dict[str, int]()
     plan = planned(directory, job, settings)
-    for ranges in plan.splits:
+    for number in range(len(plan.splits)):
         with running(Task(ATTEMPT, {}, "/nowhere")) as current:
-            split = Split(plan, ranges, current, BadRecords(plan.input))
+            split = Split(plan, plan.split(number), current, BadRecords(plan.input))
             runner = MapRunner(split, prepare_map(job.graph.stages[0].functions), current)
             pairs = runner.results()
             if runner.gives == "tables":

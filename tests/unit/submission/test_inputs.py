@@ -52,9 +52,9 @@ def test_each_input_uses_its_own_format_and_function(shop: Path) -> None:
     code = open_code(built.blobs[built.plan.code]).load().stages["map"]
     pairs = []
     for partition, ranges in enumerate(built.plan.splits):
-        function = code.for_source(built.plan.source_of(partition)).map
+        function = code.for_source(built.plan.split(partition).source).map
         for file_range in ranges:
-            words = built.plan.input_of(file_range.file)
+            words = built.plan.sources[built.plan.inputs[file_range.file].source]
             records = record_lists(words, built.plan.inputs, [file_range], {})
             pairs.append([pair for some in records for record in some for pair in function(record)])
     assert len(built.plan.splits) == 2  # Small files share a split only if they share a map function.

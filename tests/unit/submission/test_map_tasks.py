@@ -69,7 +69,7 @@ def tasks_of(job: Job, *, batches: bool = False, sets: Any = None, **options: An
     built = prepare(make_request(job, output="out", **options), resolve_settings(sets), slots=lambda: 8)
     plan, found = built.plan, []
     for number, ranges in enumerate(plan.splits):
-        arguments = plan.sources[plan.source_of(number)], plan.inputs, ranges, {}
+        arguments = plan.sources[plan.split(number).source], plan.inputs, ranges, {}
         lists = (one.to_pylist() for one in record_batches(*arguments)) if batches else record_lists(*arguments)
         found.append(list(chain.from_iterable(lists)))
     return found
