@@ -14,9 +14,14 @@ A merge never invalidates a sealed partition, because the underlying map output 
 
 A task may itself crash its worker, so each unannounced worker loss counts against the tasks that were running there.
 After two losses a task runs in isolation, and at `losses_max` it fails the job.
+
+A loss does not count if it is part of a mass loss: within MASS_LOSS_MS, two more workers were lost that were not
+running that task. If every task crashes its worker, that looks the same, so a task is excused only `losses_max` times.
 """
 
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Collection, Container, Iterator, Sequence
+
+from msgspec.structs import replace
 
 from jobrunner.ids import AttemptId, SessionId, Token
 from jobrunner.locks.sessions import WorkerSession
@@ -32,6 +37,8 @@ from jobrunner.protocol.worker import BlockOffer, EarlierAttempt, LossKind, MapD
 _NAMED_MAX = 10  # Maximum number of workers listed in a message.
 _ANNOUNCED_MAX = 100  # From this attempt on, SIGTERM counts as a loss: the task may trigger it, as under earlyoom.
 _WAITING_MAX = 512  # Limit on queued attempts that a lost worker may have started without reporting it.
+MASS_LOSS_MS = 10_000
+_MASS_LOSS_OTHERS = 2
 
 # --- changed output ---------------------------------------------------------------------------------------------------
 
@@ -124,21 +131,64 @@ def _count_loss(state: MasterState, session: WorkerSession, attempts: list[Assig
     """Count a worker loss against its tasks. Return the culprit if there is a single suspect at its loss limit."""
     waiting = state.assigned.waiting.get(session.id, ())
     ran = {one.token: one for one in attempts if one.token not in waiting}  # Chained attempts too: they report late.
-    loss = WorkerLoss(session.directory, f"worker {session.name} on {session.host.hostname}")
+    loss = WorkerLoss(session.directory, f"worker {session.name} on {session.host.hostname}", state.at_ms)
     for one in attempts[: len(ran) + _WAITING_MAX]:
         task = one.attempt
         job = state.jobs[task.job]
         losses = job.losses.setdefault(task.stage, {}).setdefault(task.partition, [])
         if one.token in ran:
-            losses[:] = [*losses, loss][-job.submit.rules.losses_max :]
+            _add_loss(losses, loss, losses_max=job.submit.rules.losses_max)
+    excuse_mass_loss(state, ran.values())
     suspects = [one for one in ran.values() if one.kind not in COMMIT_KINDS] or list(ran.values())
     if len(suspects) != 1:
         return None
     task = suspects[0].attempt
     job = state.jobs[task.job]
-    if len(job.losses[task.stage][task.partition]) >= job.submit.rules.losses_max:
+    stage = job.stage(task.stage)
+    assert stage is not None
+    if len(job.losses_of(stage, task.partition)) >= job.submit.rules.losses_max:
         return task
     return None
+
+
+def _add_loss(losses: list[WorkerLoss], loss: WorkerLoss, *, losses_max: int) -> None:
+    """Append a loss, and keep only the latest `losses_max` of those that count."""
+    losses.append(loss)
+    counted = [one for one in losses if not one.is_excused]
+    if len(counted) > losses_max:
+        losses.remove(counted[0])
+
+
+def excuse_mass_loss(state: MasterState, interrupted: Collection[AssignedAttempt]) -> None:
+    """Excuse the recent losses that have turned out to be part of a mass loss.
+
+    The first workers of a mass loss look like single losses, so their tasks are judged again after each further one.
+    """
+    since_ms = state.at_ms - MASS_LOSS_MS
+    for job in state.active.values():
+        if not job.losses:
+            continue
+        losses_max = job.submit.rules.losses_max
+        decisive = 2 * losses_max + _MASS_LOSS_OTHERS  # With so many, no task can have been running at all but one.
+        lost = state.event_log.count_losses(since_ms=since_ms, count_max=decisive + 1)
+        if lost <= _MASS_LOSS_OTHERS:
+            continue
+        if lost <= decisive:
+            tasks = [losses for of_stage in job.losses.values() for losses in of_stage.values()]
+        else:  # The earlier ones have been judged, and a scan for each of thousands of workers would take too long.
+            own = (one.attempt for one in interrupted if one.attempt.job == job.submit.job)
+            tasks = [job.losses[attempt.stage][attempt.partition] for attempt in own]
+        for losses in tasks:
+            recent = [position for position, loss in enumerate(losses) if loss.at_ms >= since_ms]
+            if lost - len(recent) >= _MASS_LOSS_OTHERS:
+                _excuse(losses, recent, count_max=losses_max)
+
+
+def _excuse(losses: list[WorkerLoss], positions: list[int], *, count_max: int) -> None:
+    left = count_max - sum(loss.is_excused for loss in losses)
+    counted = [position for position in positions if not losses[position].is_excused]
+    for position in counted[:left]:
+        losses[position] = replace(losses[position], is_excused=True)
 
 
 def _fail_culprit(state: MasterState, attempt: AttemptId) -> None:

@@ -229,6 +229,8 @@ class WorkerLoss(msgspec.Struct, frozen=True, array_like=True):
 
     directory: str
     worker: str  # Display name.
+    at_ms: int
+    is_excused: bool = False  # It was part of a mass loss, and does not count against the task.
 
 
 TaskLosses = dict[StageName, dict[int, list[WorkerLoss]]]
@@ -325,7 +327,9 @@ class JobRecord(msgspec.Struct):
         return sum(len(stage.running) + len(stage.speculative) for stage in self.stages.values())
 
     def losses_of(self, stage: Stage, partition: int) -> Sequence[WorkerLoss]:
-        return self.losses.get(stage.spec.name, {}).get(partition, ())
+        """Return the worker losses that count against a task."""
+        losses = self.losses.get(stage.spec.name, {}).get(partition, ())
+        return [loss for loss in losses if not loss.is_excused]
 
     def runs_alone(self, stage: Stage, partition: int) -> bool:
         """Return whether a task needs a worker to itself, so that another loss can be attributed to it."""

@@ -53,6 +53,16 @@ class EventLog(msgspec.Struct):
             ClusterEvent(number=self.count, at_ms=at_ms, who=who, what=what, cause=cause[:_CAUSE_CHARS_MAX])
         )
 
+    def count_losses(self, *, since_ms: int, count_max: int) -> int:
+        """Count the workers lost since this time, up to `count_max`."""
+        count = 0
+        for event in reversed(self.events):
+            if event.at_ms < since_ms or count == count_max:
+                break
+            if event.what == "lost":
+                count += 1
+        return count
+
     def losses(self) -> dict[str, str]:
         """Return the cause of each worker's most recent loss, by display name."""
         return {event.who: event.cause for event in self.events if event.what == "lost"}
