@@ -179,3 +179,16 @@ def _patched(column: list[int], partitions: Iterable[int], values: Iterable[int]
     for partition, value in zip(partitions, values, strict=True):
         patched[partition] = value
     return patched
+
+
+# --- readers that wait ------------------------------------------------------------------------------------------------
+
+
+def is_worth_fetching(outputs: MapOutputs, missing: Iterable[int]) -> bool:
+    """Return whether any of the outputs that a reader lacks has a place."""
+    return any(outputs.owners[outputs.owner[number]].place is not Place.MISSING for number in missing)
+
+
+def replaced_outputs(before: MapOutputs, after: MapOutputs, numbers: Iterable[int]) -> list[int]:
+    """Return those of the maps whose rerun gave other output. A reader must not combine the two tables then."""
+    return [number for number in numbers if before.digest[number] != after.digest[number]]

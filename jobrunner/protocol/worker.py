@@ -51,8 +51,8 @@ class HeldAttempt(Value, frozen=True, omit_defaults=True):
 
     token: Token
     running: bool  # False if it is waiting for a slot, or has ended and its report is unacknowledged.
-    ready: bool = False  # Reduces only: all input is fetched, so losing map output no longer affects it.
-    run_ms: Natural = 0  # Elapsed run time. 0 if it is waiting or has ended.
+    waits: bool = False  # It waits for map output, or is queued behind attempts of its stage that do.
+    run_ms: Natural = 0  # Run time so far, without waits for map output. 0 if it is waiting or has ended.
 
 
 class WorkerHeartbeat(Message, frozen=True):
@@ -209,7 +209,7 @@ class LossKind(StrEnum):
 
 
 class ReportLostOutput(Message, frozen=True):
-    """Report that the outputs of the attempts `lost` are unreadable. `reader` ends without counting as a failure."""
+    """Report that the outputs of the attempts `lost` are unreadable. `reader` waits, and then tries again."""
 
     session: SessionId
     reader: AttemptId
@@ -354,7 +354,7 @@ def combine_digests(digests: Sequence[int]) -> int:
 
 
 class EarlierAttempt(Value, frozen=True, array_like=True):
-    """The attempt that has already finished a task whose output must move. `address` is "" if its worker is lost."""
+    """The attempt that has already finished a task whose output must move, and the address of its worker."""
 
     token: Token
     address: str

@@ -63,6 +63,7 @@ class FinishedTask(Record, frozen=True):
     environment: str
     report: MapDone | OutputDone  # It lists every file, even if the masters received summaries.
     block: str = ""  # The name of its block file, unless it wrote none.
+    block_bytes: int = 0  # The size of that file. In `report`, it may be that of a copy.
     parts: tuple[str, ...] = ()  # The names of its output files, in the order of the report.
     input: str = ""  # A hash of the ordered digests of the map output that it read.
     reads: tuple[str, ...] = ()  # The keys of `Run.values` that it depends on, and possibly POSITION and TASK_COUNT.

@@ -3,7 +3,7 @@
 Map output contains pickles, so whoever can forge it can run code in the tasks that read it. A local directory that only
 this user can write to needs no signatures. Nothing tells us who can write to a remote store.
 
-    the user's key file ──HMAC of the scope──► the key in a job's plan ──HMAC of name and content──► a file's last line
+    the user's key file ──HMAC of the scope──► the key in a job's plan ──HMAC of name and content──► a line per page
 """
 
 import contextlib

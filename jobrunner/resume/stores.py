@@ -13,6 +13,7 @@ import secrets
 import time
 from collections.abc import Iterable, Iterator
 from functools import cached_property
+from itertools import islice
 from typing import Any
 
 import msgspec
@@ -35,6 +36,7 @@ _CHECKPOINT_ROOT = "_finished"  # Input listings skip names that start with an u
 _BUCKETS = ("s3", "gs", "abfs")  # These have no directories, and `makedirs` would create a bucket.
 _WORKER_TIMEOUT_S = 10.0
 _SIGNATURE_BYTES = 65  # A line break and 64 hexadecimal digits.
+_PAGE_BYTES = 1 << 16  # Content per signature. A reader of a range transfers whole pages.
 _UNSIGNED_JOURNAL = b"unsigned"  # Read in place of a journal with a wrong signature. It counts as one damaged record.
 
 
@@ -222,6 +224,9 @@ class RemoteStore(Store):
             if name.endswith(JOURNAL):  # Small, so one request is enough.
                 yield bytes(filesystem.cat_file(path))[start:][:length]
                 return
+            if length is not None:
+                yield bytes(filesystem.cat_file(path, start=start, end=start + length))
+                return
             with filesystem.open(path, "rb") as file:
                 yield from iter(lambda: file.read(CHUNK_BYTES), b"")
 
@@ -299,7 +304,11 @@ class WorkerStore(Store):
 
 
 class SignedStore(Store):
-    """A checkpoint whose files end with a signature of their name and content (see signing.py)."""
+    """A checkpoint whose files are signed page by page, so that a byte range can be verified (see signing.py).
+
+    A signature covers the file's name and the page's number and content. Only the last page is shorter than
+    _PAGE_BYTES, and may be empty, so a truncated file is detected too.
+    """
 
     def __init__(self, store: Store, key: str) -> None:
         self.url = store.url
@@ -310,10 +319,12 @@ class SignedStore(Store):
         return self._store.names(directory)
 
     def chunks(self, name: str, start: int = 0, length: int | None = None) -> Iterator[bytes]:
-        """A data file with a wrong signature raises CorruptData after its last chunk, so use none before then."""
+        """A data file with a wrong signature raises CorruptData instead of yielding that page."""
         if not name.endswith(JOURNAL):
-            assert start == 0 and length is None, "only journals are read in ranges"
-            return self._verified(name)
+            if length is None:
+                assert start == 0, "a range needs a length"
+                return self._verified(name)
+            return iter([self._verified_range(name, start, length)])
         try:
             journal = b"".join(self._verified(name))
         except CorruptData:
@@ -332,27 +343,46 @@ class SignedStore(Store):
     def written_ms(self, lineage: str) -> int:
         return self._store.written_ms(lineage)
 
-    def _signature(self, name: str) -> hmac.HMAC:
-        return hmac.new(self._key, f"{name}\0".encode(errors="surrogateescape"), "sha256")
+    def _signature(self, name: str, number: int, content: bytes) -> bytes:
+        signature = hmac.new(self._key, f"{name}\0{number}\0".encode(errors="surrogateescape"), "sha256")
+        signature.update(content)
+        return f"\n{signature.hexdigest()}".encode()
 
     def _signed(self, name: str, chunks: Iterable[bytes]) -> Iterator[bytes]:
-        signature = self._signature(name)
-        for chunk in chunks:
-            signature.update(chunk)
-            yield chunk
-        yield f"\n{signature.hexdigest()}".encode()
+        for number, content in enumerate(_pages(chunks, _PAGE_BYTES)):
+            yield content + self._signature(name, number, content)
+
+    def _content(self, name: str, number: int, page: bytes) -> bytes:
+        content = page[:-_SIGNATURE_BYTES]
+        if not hmac.compare_digest(page[-_SIGNATURE_BYTES:], self._signature(name, number, content)):
+            raise CorruptData(f"{self}/{name} has a wrong signature")
+        return content
 
     def _verified(self, name: str) -> Iterator[bytes]:
-        signature = self._signature(name)
-        tail = b""
-        for chunk in self._store.chunks(name):
-            data = tail + chunk
-            tail = data[-_SIGNATURE_BYTES:]
-            content = data[:-_SIGNATURE_BYTES]
-            signature.update(content)
-            yield content
-        if not hmac.compare_digest(tail, f"\n{signature.hexdigest()}".encode()):
-            raise CorruptData(f"{self}/{name} has a wrong signature")
+        for number, page in enumerate(_pages(self._store.chunks(name), _PAGE_BYTES + _SIGNATURE_BYTES)):
+            yield self._content(name, number, page)
+
+    def _verified_range(self, name: str, start: int, length: int) -> bytes:
+        stored_bytes = _PAGE_BYTES + _SIGNATURE_BYTES
+        first, skipped = divmod(start, _PAGE_BYTES)
+        count = -(-(skipped + length) // _PAGE_BYTES)
+        data = self._store.read(name, first * stored_bytes, count * stored_bytes)
+        contents = []
+        for number, page in enumerate(islice(_pages([data], stored_bytes), count), first):
+            contents.append(self._content(name, number, page))
+        return b"".join(contents)[skipped : skipped + length]
+
+
+def _pages(chunks: Iterable[bytes], size: int) -> Iterator[bytes]:
+    """Yield the same bytes in pieces of `size`, and then the rest, even if that is empty."""
+    rest = b""
+    for chunk in chunks:
+        data = rest + chunk
+        end = len(data) - len(data) % size
+        for start in range(0, end, size):
+            yield data[start : start + size]
+        rest = data[end:]
+    yield rest
 
 
 def open_store(url: str, token: str = "", certificates: Certificates | None = None, *, key: str = "") -> Store:

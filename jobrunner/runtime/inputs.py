@@ -23,11 +23,12 @@ from jobrunner.formats.values.spool import Workspace
 from jobrunner.functions.context import SharedSplit, SplitInfo, StoredBatches, Task
 from jobrunner.planner.plan import JobPlan, TaskSplit
 from jobrunner.protocol.worker import EdgeInput, MapOutputs, Start, combine_digests
+from jobrunner.resume.task.checkpoint_blocks import CheckpointBlocks
 from jobrunner.runtime import ipc
 from jobrunner.shuffle.files.runs import Run, StoredRun
 from jobrunner.shuffle.files.stored import StoredRuns
 from jobrunner.shuffle.kernels.columns import plain_columns
-from jobrunner.shuffle.reduce_side.fetch import FetchedRuns, fetch_runs
+from jobrunner.shuffle.reduce_side.fetch import FetchedRuns, OpenCopy, WaitForOutputs, fetch_runs
 from jobrunner.shuffle.reduce_side.reduce import pairs_of
 from jobrunner.shuffle.timing import stopwatch
 from jobrunner.spec.file_counts import UNDECODABLE, count_file
@@ -190,11 +191,15 @@ class FetchedInput(msgspec.Struct, frozen=True):
     input_digest: int  # Over all edges, including broadcasts.
 
 
-def fetch_input(run: ipc.ExecuteAttempt, plan: JobPlan, limits: ShufflePlan, task: Task) -> FetchedInput:
+def fetch_input(
+    run: ipc.ExecuteAttempt, plan: JobPlan, limits: ShufflePlan, task: Task, wait: WaitForOutputs | None
+) -> FetchedInput:
     """Fetch the map output of all edges of an attempt into memory and its scratch directory.
 
     The returned runs are ordered by edge, then by map task, so values with equal keys have a deterministic order. The
-    runs of broadcast edges go to `task.broadcasts` instead. Raise LostOutput, Denied or OSError.
+    runs of broadcast edges go to `task.broadcasts` instead. `wait` is called while some output is lost.
+
+    Raises LostOutput, Denied, StorageFailed or OSError.
     """
     edges = run.start.inputs
     if len(edges) > 1:
@@ -206,10 +211,15 @@ def fetch_input(run: ipc.ExecuteAttempt, plan: JobPlan, limits: ShufflePlan, tas
         first_partition = plan.stage(edges[0].stage).output_partitions
     runs = list[StoredRun]()
     stored = list[StoredBatches]()
+    open_copy = None
+    if edges and plan.resume is not None and plan.resume.checkpoint:
+        open_copy = CheckpointBlocks(plan.resume).open
     digests = []
     size = 0
     for edge, outputs in zip(edges, run.outputs, strict=True):
-        fetched = _fetch_edge(run, edge, outputs, limits, task.progress, first_partition)
+        fetched = _fetch_edge(
+            run, edge, outputs, limits, task.progress, first_partition, wait=wait, open_copy=open_copy
+        )
         digests.append(fetched.input_digest)
         size += fetched.bytes
         source = plan.find_stage(edge.stage)
@@ -234,6 +244,9 @@ def _fetch_edge(
     limits: ShufflePlan,
     progress: Callable[[], None],
     first_partition: int,
+    *,
+    wait: WaitForOutputs | None,
+    open_copy: OpenCopy | None,
 ) -> FetchedRuns:
     partition = first_partition + run.start.attempt.partition
     maps = None
@@ -253,6 +266,8 @@ def _fetch_edge(
         plan=limits,
         scratch=Path(run.scratch),
         progress=progress,
+        wait=wait,
+        open_copy=open_copy,
     )
 
 

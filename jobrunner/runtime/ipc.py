@@ -4,9 +4,10 @@ A frame is a 4-byte little-endian length followed by a msgpack struct. File desc
 of their frame, so frames and descriptors arrive in the same order.
 
     agent ──► fork server:  AgentHello, StartForkServer, ImportModules, ForkSlot, KillChild, WarnChild
-    agent ──► slot:         ImportModules (spare slots only), CallsGranted; ExecuteAttempt, on a separate socket
+    agent ──► slot:         ImportModules (spare slots only), CallsGranted, InputLocated
+                            and, on a separate socket, ExecuteAttempt
     agent ◄── fork server:  ModulesImported, ImportFailed, ChildForked, ChildExited
-    agent ◄── slot:         ModulesImported, ImportFailed, ProgressMade, InputFetched, CallsWanted, Finished, LostInput
+    agent ◄── slot:         ModulesImported, ImportFailed, ProgressMade, InputWanted, CallsWanted, Finished
 
 Both ends always run the same version, because they are forked from the same process.
 """
@@ -22,7 +23,7 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from jobrunner.ids import AttemptId, Token
+from jobrunner.ids import AttemptId, StageName, Token
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import Ended, LossKind, ReserveCalls, Start
 from jobrunner.resume.task.opened_files import Reads
@@ -168,6 +169,12 @@ class CallsGranted(IpcMessage, frozen=True):
     refusal: str = ""
 
 
+class InputLocated(IpcMessage, frozen=True):
+    """The response to InputWanted: the current MapOutputs of that stage."""
+
+    outputs: Outputs
+
+
 # --- slot to agent ---------------------------------------------------------------------------------------------------
 
 
@@ -175,10 +182,17 @@ class ProgressMade(IpcMessage, frozen=True):
     token: Token
 
 
-class InputFetched(IpcMessage, frozen=True):
-    """The attempt has fetched all of its input, so lost map output no longer affects it."""
+class InputWanted(IpcMessage, frozen=True):
+    """The attempt has fetched all that it can of a stage's output, and waits for the maps in `missing`.
+
+    `lost` lists outputs that it could not read where they should be, all for the reason `kind`.
+    """
 
     token: Token
+    stage: StageName
+    missing: list[int]
+    lost: list[AttemptId]
+    kind: LossKind
 
 
 class CallsWanted(IpcMessage, frozen=True):
@@ -199,19 +213,11 @@ class Finished(IpcMessage, frozen=True):
     spent: bool = False
 
 
-class LostInput(IpcMessage, frozen=True):
-    """The attempt failed because it could not read some map outputs."""
-
-    token: Token
-    lost: list[AttemptId]
-    kind: LossKind
-    message: str
-
-
 ToForkServer = AgentHello | StartForkServer | ImportModules | ForkSlot | KillChild | WarnChild
 ForkServerRequest = StartForkServer | ForkSlot | ImportModules
 FromForkServer = ModulesImported | ImportFailed | ChildForked | ChildExited
-AttemptEvent = ProgressMade | InputFetched | CallsWanted | Finished | LostInput
+AttemptEvent = ProgressMade | InputWanted | CallsWanted | Finished
+SlotResponse = CallsGranted | InputLocated
 FromSlot = AttemptEvent | ModulesImported | ImportFailed
 
 encode = msgspec.msgpack.Encoder().encode

@@ -35,6 +35,7 @@ from jobrunner.shuffle.files.merge import merge_all
 from jobrunner.shuffle.files.runs import Run, StoredRun, join_small_runs
 from jobrunner.shuffle.kernels.groups import NO_KEY, Groups
 from jobrunner.shuffle.map_side.writer import write_block
+from jobrunner.shuffle.reduce_side.fetch import WaitForOutputs
 from jobrunner.shuffle.reduce_side.reduce import gives_rows, pairs_of, reduce_partition, reduce_rows
 from jobrunner.shuffle.timing import stopwatch
 from jobrunner.spec.notes import AttemptNotes, empty_tally
@@ -43,12 +44,11 @@ from jobrunner.system.files import empty_directory
 
 
 def _write_side_partition(
-    run: ipc.ExecuteAttempt, plan: JobPlan, task: Task, on_fetched: Callable[[], None], storage: TaskStorage
+    run: ipc.ExecuteAttempt, plan: JobPlan, task: Task, wait: WaitForOutputs | None, storage: TaskStorage
 ) -> OutputDone | MapDone:
     """Write the rows that the previous stage has stored for a side stage. Raises BadOutput, LostOutput, OSError."""
     stage = plan.stage(run.start.attempt.stage)
-    fetched = fetch_input(run, plan, stage.shuffle, task)
-    on_fetched()
+    fetched = fetch_input(run, plan, stage.shuffle, task, wait)
     stopwatch.switch("reduce")
     with open_outputs(plan, run, task, storage) as outputs:
         for rows in merge_all(_watched(fetched.runs, stage.shuffle, task), stage.shuffle, Path(run.scratch), None):
@@ -61,11 +61,11 @@ def run_reduce(
     plan: JobPlan,
     code: StageFunctions,
     progress: Callable[[], None],
-    on_fetched: Callable[[], None],
+    wait: WaitForOutputs | None,
     *,
     storage: TaskStorage = FILES,
 ) -> OutputDone | MapDone:
-    """Run a reduce attempt, calling `on_fetched` once all input is fetched.
+    """Run a reduce attempt, calling `wait` while some of its input is lost.
 
     Raises LostOutput and propagates errors from user code and I/O.
     """
@@ -77,11 +77,10 @@ def run_reduce(
     try:
         if stage.is_side:
             with running(task):  # A custom format may use task() and param().
-                return _write_side_partition(run, plan, task, on_fetched, storage)
-        fetched = fetch_input(run, plan, stage.shuffle, task)
+                return _write_side_partition(run, plan, task, wait, storage)
+        fetched = fetch_input(run, plan, stage.shuffle, task, wait)
         failpoint("reduce.fetched")
         stopwatch.switch("reduce")
-        on_fetched()
         with running(task):
             reducer = ReduceRunner(fetched, code.reduce, stage, task, scratch)
             return write_results(run, plan, code, reducer, fetched.input_digest, storage)
@@ -94,7 +93,7 @@ def run_merge(
     plan: JobPlan,
     code: StageFunctions,
     progress: Callable[[], None],
-    on_fetched: Callable[[], None],
+    wait: WaitForOutputs | None,
 ) -> MapDone:
     """Merge the rows of a split partition from a range of maps into one block file.
 
@@ -109,9 +108,8 @@ def run_merge(
     stopwatch.begin("fetch")
     limits = plan.stage(run.start.inputs[0].stage).shuffle  # The masters add merge stages, so the plan lacks them.
     try:
-        fetched = fetch_input(run, plan, limits, task)
+        fetched = fetch_input(run, plan, limits, task, wait)
         failpoint("merge.fetched")
-        on_fetched()
         stopwatch.switch("merge")
         with name_function_in_errors(f"reduce function {function_name(code.reduce)}"):
             batches = merge_all(_watched(fetched.runs, limits, task), limits, scratch, code.reduce)

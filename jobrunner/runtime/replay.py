@@ -109,7 +109,7 @@ class LocalAttempts:
             outputs=outputs,
             finished=self.finished,
         )
-        done = self._code[spec.name].run_attempt(run, lambda: None, lambda: None, self._storage)
+        done = self._code[spec.name].run_attempt(run, lambda: None, None, self._storage)
         if isinstance(done, MapDone):
             self._done[attempt] = done
         return done

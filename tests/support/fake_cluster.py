@@ -104,8 +104,16 @@ class FakeCluster:
         return self.propose(Submit(submit))
 
     def heartbeat(self, session: SessionId) -> None:
-        held = [HeldAttempt(t, True, t in self.ready) for t in self.held[session]]  # type: ignore[arg-type]
+        held = [HeldAttempt(start.token, True, self.waits(start)) for start in self.held[session].values()]
         self.leader.on_heartbeat(WorkerHeartbeat(session, Epoch(self.epoch), self.sequence[session], held), self.now)
+
+    def waits(self, start: Start) -> bool:
+        """Return whether an attempt waits for lost input. Those in `ready` have fetched all of it."""
+        running = self.state.assigned.by_token.get(start.token)
+        if running is None or self.state.assigned.follows(running) or not start.inputs or start.token in self.ready:
+            return False
+        job = self.state.jobs[start.attempt.job]
+        return job.input_lost(job.stages[start.attempt.stage], start.attempt.partition)
 
     def tick(self, *, beats: bool = True) -> None:
         """Run one round: send heartbeats, tick the leader, apply its proposals and deliver its instructions."""

@@ -10,7 +10,7 @@ from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import COMMIT_KINDS, DIGEST_MASK, AssignedAttempt, Stage, TaskState
-from jobrunner.protocol.client import EdgeKind, OutputTotals, SubmitJob
+from jobrunner.protocol.client import EdgeKind, Keeping, OutputTotals, SubmitJob
 from jobrunner.protocol.locks import OUTPUT_PREFIX
 from jobrunner.protocol.values import CHARGED, TaskKind
 from tests.support.lock_invariants import broken_locks
@@ -207,7 +207,8 @@ def _waits(state: MasterState, job: JobRecord) -> Iterator[str]:
         return
     if not (job.lacks_lock or any(stage.running for stage in job.all_stages()) or job.open_stages()):
         yield f"{job.submit.job}: {job.phase} but no task is running or assignable"
-    for stage in job.stages.values() if job.phase == JobPhase.RUNNING else ():
+    needs_workers = job.phase == JobPhase.RUNNING and job.submit.keeps is not Keeping.CHECKPOINT
+    for stage in job.stages.values() if needs_workers else ():
         for edge in () if stage.complete else stage.spec.edges:
             maps = job.stages[edge.source]
             gone = [

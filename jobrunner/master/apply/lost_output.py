@@ -10,6 +10,9 @@ Map output is stored on one worker's disk until all partitions that depend on it
     different                yes                               The job fails: a user function is not deterministic.
     different, from a merge  yes or no                         The reduce task that reads it restarts.
 
+Meanwhile, readers keep what they have fetched and wait for the rest (see scheduling/lending.py). If the job has
+a checkpoint, they read lost output from there, and it is recomputed only if they report that copy as lost too.
+
 A merge never invalidates a sealed partition, because the underlying map output is unchanged.
 
 A task may itself crash its worker, so each unannounced worker loss counts against the tasks that were running there.
@@ -98,6 +101,8 @@ def worker_lost(state: MasterState, session: WorkerSession, reason: str, *, is_a
     culprit = None
     if not is_announced and not state.sessions.is_draining(session):
         culprit = _count_loss(state, session, attempts)
+    else:
+        excuse_mass_loss(state, ())
     # Drop chained attempts first; otherwise they would be revoked along with their predecessor.
     for running in reversed(attempts):
         cause = f"worker {session.name} was lost: {reason}"
@@ -106,7 +111,9 @@ def worker_lost(state: MasterState, session: WorkerSession, reason: str, *, is_a
     if culprit is not None:
         _fail_culprit(state, culprit)
     for job in state.active.values():
-        if job.phase == JobPhase.RUNNING:
+        if job.phase == JobPhase.RUNNING and job.submit.keeps is Keeping.CHECKPOINT:
+            _fall_back_to_checkpoint(job, session.id)
+        elif job.phase == JobPhase.RUNNING:
             for stage, count in _rerun_outputs_at(state, job, session.id):
                 cause = (
                     f"{reason}; {count} of the outputs of {stage.spec.name} were stored there and must be recomputed"
@@ -115,6 +122,13 @@ def worker_lost(state: MasterState, session: WorkerSession, reason: str, *, is_a
         access.forget_worker(state, job, session)
         evacuate_unreachable(state, job)
         job.workers_used.pop(session.id, None)
+
+
+def _fall_back_to_checkpoint(job: JobRecord, session: SessionId) -> None:
+    """Tell readers that a lost worker's outputs are now in the checkpoint only. Their tasks stay finished."""
+    for stage in job.stages.values():
+        for partition in stage.outputs_at(session):
+            stage.note_change(partition)
 
 
 def _rerun_outputs_at(state: MasterState, job: JobRecord, session: SessionId) -> Iterator[tuple[Stage, int]]:
@@ -130,9 +144,14 @@ def _rerun_outputs_at(state: MasterState, job: JobRecord, session: SessionId) ->
 def _count_loss(state: MasterState, session: WorkerSession, attempts: list[AssignedAttempt]) -> AttemptId | None:
     """Count a worker loss against its tasks. Return the culprit if there is a single suspect at its loss limit."""
     waiting = state.assigned.waiting.get(session.id, ())
-    ran = {one.token: one for one in attempts if one.token not in waiting}  # Chained attempts too: they report late.
+    # This includes chained attempts, because they report late.
+    ran = {one.token: one for one in attempts if one.token not in waiting or one.is_borrowing}
+    borrowers = [one for one in ran.values() if one.is_borrowing]
+    if len(borrowers) == 1 and borrowers[0].size.slots == session.slots:  # All the others were waiting.
+        ran = {borrowers[0].token: borrowers[0]}
     loss = WorkerLoss(session.directory, f"worker {session.name} on {session.host.hostname}", state.at_ms)
-    for one in attempts[: len(ran) + _WAITING_MAX]:
+    queued = [one for one in attempts if one.token not in ran]
+    for one in (*ran.values(), *queued[:_WAITING_MAX]):
         task = one.attempt
         job = state.jobs[task.job]
         losses = job.losses.setdefault(task.stage, {}).setdefault(task.partition, [])
@@ -209,22 +228,18 @@ def _fail_culprit(state: MasterState, attempt: AttemptId) -> None:
 
 
 def lose_output(state: MasterState, reader: AttemptId, lost: list[AttemptId], kind: LossKind) -> None:
-    """Handle map output that `reader` could not read, and end `reader` without charging its task.
+    """Handle map output that `reader` could not read, and now waits for.
 
     Missing or corrupt output is recomputed; repeated loss of the same output fails the job. If the output's worker is
-    unreachable, access.py decides whether to move the reader or the output.
+    unreachable, access.py decides whether to move the reader or the output. A reader that moves is not charged.
     """
     job = state.jobs.get(reader.job)
     if job is None or job.phase != JobPhase.RUNNING:
         return
     broken: list[SessionId] = []  # Workers that the reader cannot use.
     for attempt in lost:
-        stage = job.stages.get(attempt.stage)
-        if stage is None or stage.spec.final or stage.state_of(attempt.partition) != TaskState.DONE:
-            continue
-        if stage.done_attempt[attempt.partition] != attempt.attempt:
-            continue
-        if not job.needed_outputs(attempt.stage, [attempt.partition]):
+        stage = _stage_of_current(job, attempt)
+        if stage is None:
             continue
         owner = SessionId(stage.owner[attempt.partition])
         # Output that is missing twice may mean that a different worker now listens at the owner's address.
@@ -237,15 +252,35 @@ def lose_output(state: MasterState, reader: AttemptId, lost: list[AttemptId], ki
         job.add_attempt_event(attempt, state.at_ms, "output lost", cause=found)
         if _is_lost_too_often(state, job, stage, attempt, kind):
             return
-    readers = job.stages.get(reader.stage)
-    if readers is None:
+    running = state.find_attempt(reader)
+    if running is None or not broken:
         return
-    for running in readers.attempts_of(reader.partition):
-        if running.attempt == reader:
-            state.drop_attempt(running, EndCause.LOST_INPUT, f"map output was {kind}: {_list_attempts(lost)}")
-            if broken:
-                access.cut_off(state, job, running.session, broken)
-                evacuate_unreachable(state, job)
+    access.cut_off(state, job, running.session, broken)
+    if not access.allows(job, job.stages[reader.stage], reader.partition, running.session):
+        state.drop_attempt(running, EndCause.LOST_INPUT, f"map output was {kind}: {_list_attempts(lost)}")
+    evacuate_unreachable(state, job)
+
+
+def _stage_of_current(job: JobRecord, attempt: AttemptId) -> Stage | None:
+    """Return an attempt's stage if its output is the task's current one, and is still needed."""
+    stage = job.stages.get(attempt.stage)
+    if stage is None or stage.spec.final or stage.state_of(attempt.partition) != TaskState.DONE:
+        return None
+    if stage.done_attempt[attempt.partition] != attempt.attempt:
+        return None
+    if not job.needed_outputs(attempt.stage, [attempt.partition]):
+        return None
+    return stage
+
+
+def holders_of(state: MasterState, outputs: list[AttemptId]) -> list[SessionId]:
+    """Return the live workers that store these outputs, as far as they are current and needed."""
+    holders: dict[SessionId, None] = {}
+    for attempt in outputs:
+        job = state.active.get(attempt.job)
+        if job is not None and (stage := _stage_of_current(job, attempt)) is not None:
+            holders[SessionId(stage.owner[attempt.partition])] = None
+    return [id for id in holders if id in state.sessions.live]
 
 
 def evacuate_unreachable(state: MasterState, job: JobRecord) -> None:
@@ -297,15 +332,13 @@ def hand_over(state: MasterState, session: SessionId) -> None:
 
 
 def earlier_attempt(state: MasterState, job: JobRecord, stage: Stage, partition: int) -> EarlierAttempt | None:
-    """Return the attempt whose output a reopened task can copy, from its worker or from the checkpoint."""
+    """Return the attempt whose output a reopened task can copy from its worker."""
     if not job.submit.keeps or stage.spec.final or not stage.done_token[partition]:
         return None
     owner = state.sessions.live.get(SessionId(stage.owner[partition]))
     token = Token(stage.done_token[partition])
     if owner is not None and owner.id not in job.exclusions.unreachable and partition not in stage.corruptions:
         return EarlierAttempt(token, owner.address)
-    if job.submit.keeps is Keeping.CHECKPOINT:
-        return EarlierAttempt(token, "")
     return None
 
 
@@ -319,7 +352,7 @@ def _is_lost_too_often(state: MasterState, job: JobRecord, stage: Stage, attempt
         count_max = max(count_max, submit.rules.losses_max)
     if count < count_max:
         return False
-    owner = state.describe_worker(SessionId(stage.owner[partition]))
+    owner = state.describe_worker(SessionId(stage.owner[partition])) or "the checkpoint"
     message = f"the output of map {attempt.task} was damaged or missing {count} times, last on {owner}: check its disk"
     state.fail_job(job, JobError("corrupt", message, str(attempt.task), str(attempt)))
     return True
@@ -341,13 +374,13 @@ def _rerun(state: MasterState, job: JobRecord, stage: Stage, partitions: list[in
         job.history.add_of_task(stage.spec.name, partition, state.at_ms, what, kept_max=kept_max)
     if partitions:
         job.version += len(partitions)
-        for reader in job.readers(stage.spec.name):  # The leader decides which of these attempts to stop.
-            state.assigned.mark_changed(running.session for running in reader.attempts())
         rerun_inputs(state, job, stage, partitions)
 
 
 def rerun_inputs(state: MasterState, job: JobRecord, stage: Stage, partitions: Sequence[int]) -> None:
     """Recompute any input of reopened tasks that was lost while no task needed it."""
+    if job.submit.keeps is Keeping.CHECKPOINT:  # Readers find it there.
+        return
     if stage.spec.kind == TaskKind.MERGE:  # Merge input stays needed until the reduces finish.
         return
     for partition in partitions:

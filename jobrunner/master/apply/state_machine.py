@@ -360,7 +360,7 @@ def _forget_jobs(state: MasterState, command: ForgetJobs) -> Result:
 def _assign(state: MasterState, command: Assign) -> Result:
     """Start the placed attempts and return how many were started."""
     started = 0
-    open_stages: dict[JobId, list[Stage]] = {}  # Cached per job: assigning a task never opens another stage.
+    open_stages: dict[JobId, list[Stage]] = {}  # Cached per job: assigning a task closes no other stage.
     chains: dict[tuple[JobId, StageName, SessionId], Token] = {}  # Possible predecessors within this command.
     for placement in command.placements:
         target = _find_target(state, placement)

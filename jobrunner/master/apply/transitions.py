@@ -162,6 +162,7 @@ def assign(
         return Token(0)
     attempt = AttemptId(placement.job, placement.stage, partition, stage.next_attempt(partition))
     running = stage.assign(attempt, state.locks.next_token(), session, size, at_ms=state.at_ms, after=after)
+    running.is_borrowing = placement.is_borrowing
     stage.note_begun(partition, state.at_ms - job.submitted_ms, state.sessions.live[session].name)
     state.assigned.add(running, job.submit)
     job.workers_used[session] = None

@@ -10,15 +10,16 @@ from itertools import chain, islice
 
 import msgspec
 
-from jobrunner.ids import Epoch, Hash, JobId, SessionId, StageName, Token
+from jobrunner.ids import AttemptId, Epoch, Hash, JobId, SessionId, StageName, Token
 from jobrunner.locks.limits import LockLimits
-from jobrunner.master.apply.lost_output import movable_outputs
+from jobrunner.master.apply.lost_output import holders_of, movable_outputs
 from jobrunner.master.leader.access_watch import AccessWatch
 from jobrunner.master.leader.leases import Leases, LockTimers, heartbeat_ms_of
 from jobrunner.master.leader.rate_limits import RateLimits
 from jobrunner.master.leader.reconciler import NOT_HELD, Drops, WorkerReconciler
 from jobrunner.master.scheduling.capacity import WorkerCapacity
 from jobrunner.master.scheduling.fair_share import JobWatch, SharingRules, UsageHistory
+from jobrunner.master.scheduling.lending import SlotLending
 from jobrunner.master.scheduling.locality import InputLocator
 from jobrunner.master.scheduling.preemption import Preemptor
 from jobrunner.master.scheduling.scheduler import FailureTracker, Placer
@@ -225,6 +226,7 @@ class Controller:
         self._locator = InputLocator()
         self._stragglers = StragglerFinder(limits.slow_ms_min)
         self._preemptor = Preemptor(self._capacity, self._sharing, self._failures)
+        self._lending = SlotLending(self._capacity, self._failures)
         self.health = WorkerHealth(limits.settings.worker.avoid_ms / 1000)
         self._access = AccessWatch(self._capacity, self.health)
         self.loads: dict[SessionId, WorkerLoad] = {}  # The latest host load reported by each worker.
@@ -275,6 +277,24 @@ class Controller:
             if failed is not None:
                 for other in sorted(failed.sessions - {session}):
                     self.health.failed(other, str(task.task), now)
+
+    def is_link_broken(self, state: MasterState, reader: AttemptId, lost: list[AttemptId]) -> bool:
+        """Process a report of unreachable outputs. Return whether it shows a fault of the network.
+
+        Most unreachable workers are dead, and their sessions are about to end. A link is at fault only if the reader
+        fails again after the worker has sent another heartbeat.
+        """
+        running = state.find_attempt(reader)
+        if running is None or running.session not in self.workers:
+            return False
+        first = self.workers[running.session].unreachable.setdefault(running.token, {})
+        are_alive = []
+        for id in holders_of(state, lost):
+            heartbeats = 0
+            if id in self.workers:
+                heartbeats = self.workers[id].heartbeats
+            are_alive.append(heartbeats > first.setdefault(id, heartbeats))
+        return bool(are_alive) and all(are_alive)
 
     def touch_blobs(self, hashes: list[Hash], now: float) -> None:
         """Postpone the expiry of these blobs, because a client has queried them and will rely on them."""
@@ -331,6 +351,7 @@ class Controller:
         self.leases.follow(live, now)
         self.workers = {id: self.workers.get(id) or WorkerReconciler() for id in live}
         self._stragglers.follow(live)
+        self._lending.follow(live)
         self.health.follow(live)
         self.loads = {id: load for id, load in self.loads.items() if id in live}
         for known in (self._crowded, self._changed):
@@ -361,6 +382,7 @@ class Controller:
                 self.health.overtaken(id, str(attempt.task), now)
             self._stragglers.find_stragglers(state, id, self.health.slowdown(id))
             self._update_capacity(state, id)
+            self._lending.update(state, id, worker.waiting)
         return instructs
 
     def _update_capacity(self, state: MasterState, id: SessionId, ending: int = 0) -> None:
@@ -390,7 +412,10 @@ class Controller:
             yield Proposal(f"commit {id}", CommitJob(id))
         if self._may_assign and self._capacity.slots_of:
             placer = self._placer(state, now)
-            if placements := placer.place_all():
+            placements = placer.place_all()
+            count_max = self._limits.placements_max - len(placements)
+            placements += self._lending.place(state, self._watch.open.values(), placements, count_max)
+            if placements:
                 yield Proposal("assign", Assign(placements))
             elif not is_moving:
                 yield from self._rebalance(state, now, placer.waiting)

@@ -1,10 +1,10 @@
 """Reconciliation of a worker's desired attempts with its actual ones.
 
 Any instruction can be lost, so the difference is recomputed each time and correctness never depends on a single
-instruction. `sent`, `stopped`, `forgotten` and `asked` record what was sent, with the instruction's sequence number.
+instruction. `sent`, `stopped` and `forgotten` record what was sent, with the instruction's sequence number.
 
-When map output is lost, the reduces that read it must be stopped unless they have already fetched all of it. The last
-heartbeat may be stale, and restarting a reduce discards its work, so the worker is queried first.
+An attempt that waits for lost map output is stopped only if it cannot lend what it holds to the tasks that recompute
+it: a process keeps its GPUs until it exits, and a draining worker takes no tasks.
 """
 
 from collections.abc import Container
@@ -37,6 +37,7 @@ from jobrunner.protocol.worker import (
 )
 
 Key = TypeVar("Key", Token, JobId)
+Value = TypeVar("Value")
 Drops = dict[tuple[EndCause, str], list[Token]]
 
 NOT_HELD = (EndCause.UNSTARTED, "the worker does not hold it")
@@ -53,11 +54,10 @@ class WorkerReconciler(msgspec.Struct):
     received: int = 0
     void: int = 0  # Undelivered instructions up to this sequence number are abandoned; their content is resent.
     held: dict[Token, HeldAttempt] = msgspec.field(default_factory=dict)
+    waiting: dict[Token, HeldAttempt] = msgspec.field(default_factory=dict)  # Those of `held` that wait for input.
     sent: dict[Token, int] = msgspec.field(default_factory=dict)
     stopped: dict[Token, int] = msgspec.field(default_factory=dict)
     forgotten: dict[JobId, int] = msgspec.field(default_factory=dict)
-    # Reduces with lost input, for which the worker was queried whether they have fetched all of it.
-    asked: dict[Token, int] = msgspec.field(default_factory=dict)
     # Queued attempts that the worker is asked to give back. The sequence number is 0 until the request is sent.
     reclaimed: dict[Token, int] = msgspec.field(default_factory=dict)
     unacked_heartbeats: int = 0
@@ -65,9 +65,13 @@ class WorkerReconciler(msgspec.Struct):
     waited: dict[Token, int] = msgspec.field(default_factory=dict)
     # Jobs whose paths the worker has checked, as shown by a finished task.
     checked: dict[JobId, None] = msgspec.field(default_factory=dict)
+    heartbeats: int = 0
+    # The workers that each attempt could not reach, with their `heartbeats` at its first report.
+    unreachable: dict[Token, dict[SessionId, int]] = msgspec.field(default_factory=dict)
 
     def on_heartbeat(self, heartbeat: WorkerHeartbeat, epoch: Epoch) -> None:
         self.heard = True
+        self.heartbeats += 1
         received = 0
         if heartbeat.epoch == epoch:
             received = heartbeat.sequence
@@ -77,12 +81,12 @@ class WorkerReconciler(msgspec.Struct):
             self.unacked_heartbeats = 0
         self.received = received
         self.held = {held.token: held for held in heartbeat.held}
+        self.waiting = {held.token: held for held in heartbeat.held if held.waits}
         self.waited = {held.token: self.waited.get(held.token, 0) + 1 for held in heartbeat.held if not held.running}
         if self.unacked_heartbeats >= RESEND_HEARTBEATS:
             _drop_above(self.sent, received)
             _drop_above(self.stopped, received)
             _drop_above(self.forgotten, received)
-            _drop_above(self.asked, received)
             _drop_above(self.reclaimed, received)
             self.void = self.sequence
             self.unacked_heartbeats = 0
@@ -118,8 +122,7 @@ class WorkerReconciler(msgspec.Struct):
     def drops(self, state: MasterState, session: SessionId, drops: Drops) -> None:
         """Add this worker's attempts that must be revoked to `drops`.
 
-        These are attempts that the worker has rejected or given back, and reduces whose input is lost. For reduces that
-        may have fetched all their input, `instruct` queries the worker first.
+        These are attempts that the worker has rejected or given back, and those that must not wait for their input.
         """
         for running in state.assigned.by_session[session].values():
             token = running.token
@@ -132,9 +135,7 @@ class WorkerReconciler(msgspec.Struct):
                 self.waited.pop(token, None)  # It is waiting for its predecessor, not for a slot.
                 if self._has_slow_predecessor(state, running):
                     self.reclaim(token)
-            elif held.ready or not _input_gone(state, running, has_begun=held.running):
-                self.asked.pop(token, None)
-            elif self.asked.setdefault(token, self.sequence + 1) <= self.received:
+            elif held.waits and _must_not_wait(state, running):
                 drops.setdefault((EndCause.LOST_INPUT, "map output was lost"), []).append(token)
 
     def _has_slow_predecessor(self, state: MasterState, running: AssignedAttempt) -> bool:
@@ -151,6 +152,7 @@ class WorkerReconciler(msgspec.Struct):
         assigned = state.assigned.by_session[session]
         _keep_only(self.sent, assigned)
         _keep_only(self.stopped, self.held)
+        _keep_only(self.unreachable, assigned)
         sequence = self.sequence + 1
         over = [token for token in self.held if token not in assigned and token not in self.stopped][:items_max]
         self.stopped |= dict.fromkeys(over, sequence)
@@ -167,9 +169,7 @@ class WorkerReconciler(msgspec.Struct):
         reclaims = self._reclaims(assigned, sequence, max(0, items_max - len(items)))
         items += reclaims
         items += self._forgets(state, session, sequence, max(0, items_max - len(items)))
-        _keep_only(self.asked, self.held)
-        wants_heartbeat = bool(reclaims) or sequence in self.asked.values()
-        if not items and not wants_heartbeat:
+        if not items:
             return None
         self.sequence = sequence
         return Instruct(
@@ -178,7 +178,7 @@ class WorkerReconciler(msgspec.Struct):
             sequence=sequence,
             items=items,
             void=self.void,
-            wants_heartbeat=wants_heartbeat,
+            wants_heartbeat=bool(reclaims),
         )
 
     def _reclaims(self, assigned: dict[int, AssignedAttempt], sequence: int, count_max: int) -> list[Reclaim]:
@@ -210,17 +210,14 @@ def _token_of(running: AssignedAttempt) -> Token:
     return running.token
 
 
-def _input_gone(state: MasterState, running: AssignedAttempt, *, has_begun: bool) -> bool:
-    """Return whether an attempt cannot read its input until lost output is recomputed.
-
-    Output locations are served only for complete stages. An attempt that has not begun may be waiting for them, and
-    must not keep the slot that the recomputation needs.
-    """
+def _must_not_wait(state: MasterState, running: AssignedAttempt) -> bool:
+    """Return whether an attempt waits for tasks to which it cannot lend what it holds."""
+    is_draining = state.sessions.is_draining(state.sessions.live[running.session])
+    if not running.size.gpus and not is_draining:
+        return False
     job = state.jobs[running.attempt.job]
     stage = job.stage(running.attempt.stage)
-    if stage is None or not stage.spec.edges:
-        return False
-    return job.input_lost(stage, running.attempt.partition) or not (has_begun or job.inputs_complete(stage))
+    return stage is not None and job.input_lost(stage, running.attempt.partition)
 
 
 def _start(state: MasterState, running: AssignedAttempt, *, is_first: bool) -> Start:
@@ -251,6 +248,6 @@ def _drop_above(sent: dict[Key, int], received: int) -> None:
         del sent[key]
 
 
-def _keep_only(sent: dict[Key, int], keys: Container[object]) -> None:
+def _keep_only(sent: dict[Key, Value], keys: Container[object]) -> None:
     for key in list(filterfalse(keys.__contains__, sent)):
         del sent[key]

@@ -98,6 +98,7 @@ from jobrunner.protocol.worker import (
     GetWinners,
     Instruct,
     LeaveCluster,
+    LossKind,
     MapOutputsPart,
     OfferBlocks,
     Offered,
@@ -276,6 +277,10 @@ class Requests:
     async def _lost_output(self, message: ReportLostOutput) -> Ack:
         self._master.leading()
         await self._check_session(message.session)
+        if message.kind is LossKind.UNREACHABLE:
+            controller = self._master.leading()
+            if not controller.is_link_broken(self._master.state, message.reader, message.lost):
+                return Ack()  # The reader keeps trying, and reports again.
         await self._master.propose(LoseOutput(message.reader, message.lost, message.kind))
         return Ack()
 

@@ -92,6 +92,7 @@ class Placement(msgspec.Struct, frozen=True, array_like=True):
     session: SessionId
     # The same command assigns its predecessor to the same worker. See scheduling/scheduler.py.
     is_chained: bool = False
+    is_borrowing: bool = False  # It takes the slots of attempts that wait. See scheduling/lending.py.
 
 
 class Assign(Command, frozen=True):
@@ -129,7 +130,7 @@ class Offer(Command, frozen=True):
 
 
 class LoseOutput(Command, frozen=True):
-    """Recompute map output that `reader` could not read, and end `reader` without charging its task."""
+    """Recompute map output that `reader` could not read, or else move `reader` to a worker that can read it."""
 
     reader: AttemptId
     lost: list[AttemptId]

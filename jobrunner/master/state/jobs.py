@@ -504,8 +504,17 @@ class JobRecord(msgspec.Struct):
     # --- tasks to assign ---------------------------------------------------------------------------------------------
 
     def inputs_complete(self, stage: Stage) -> bool:
-        """Return whether all of a stage's input is available. Until then, none of its tasks is assigned."""
+        """Return whether all of a stage's input is available."""
         return all(self.stages[edge.source].complete for edge in stage.spec.edges)
+
+    def may_start(self, stage: Stage) -> bool:
+        """Return whether a stage's tasks may be assigned: its input is complete, or all that was lost is being rerun.
+
+        Where workers are lost all the time, the input may never be complete. Tasks with GPUs cannot wait for input.
+        """
+        if self.submit.resources.gpus:
+            return self.inputs_complete(stage)
+        return all(one.complete or (one.is_recorded and not one.open_count) for one in self.parents(stage))
 
     def held_back(self, stage: Stage) -> Collection[int]:
         """Return the split partitions of a stage that are still waiting for their merges."""
@@ -525,10 +534,10 @@ class JobRecord(msgspec.Struct):
             return [stage]
         if self.phase != JobPhase.RUNNING:
             return []
-        return [stage for stage in self.stages.values() if self.inputs_complete(stage) and self.assignable(stage) > 0]
+        return [stage for stage in self.stages.values() if self.may_start(stage) and self.assignable(stage) > 0]
 
     def assignable(self, stage: Stage) -> int:
-        """Count the tasks that could be assigned now, in a stage whose inputs are complete."""
+        """Count the tasks that could be assigned now, in a stage that may start."""
         held = self.held_back(stage)
         return stage.open_count - sum(stage.state_of(partition) == TaskState.OPEN for partition in held)
 

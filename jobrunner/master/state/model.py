@@ -14,7 +14,7 @@ import msgspec
 
 from jobrunner.errors import Refused, UnknownJob
 from jobrunner.external_locks.table import ExternalLockTable
-from jobrunner.ids import Epoch, Hash, JobId, SessionId
+from jobrunner.ids import AttemptId, Epoch, Hash, JobId, SessionId
 from jobrunner.locks.service import LockService
 from jobrunner.locks.sessions import SessionTable
 from jobrunner.locks.table import LockTable
@@ -419,6 +419,14 @@ class MasterState:
     def attempts(self) -> dict[SessionId, dict[int, AssignedAttempt]]:
         """Assigned attempts of each live session, by token."""
         return self.assigned.by_session
+
+    def find_attempt(self, attempt: AttemptId) -> AssignedAttempt | None:
+        """Return an attempt of a stage that runs user functions, if it is assigned."""
+        job = self.active.get(attempt.job)
+        if job is None or attempt.stage not in job.stages:
+            return None
+        of_task = job.stages[attempt.stage].attempts_of(attempt.partition)
+        return next((running for running in of_task if running.attempt == attempt), None)
 
     def blobs_in_use(self) -> set[str]:
         return {hash for job in self.active.values() for hash in job.submit.blobs}

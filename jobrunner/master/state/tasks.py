@@ -208,6 +208,7 @@ class AssignedAttempt(msgspec.Struct):
     at_ms: int = 0  # When it was assigned.
     # Its predecessor in a chain, which it waits for while that attempt is assigned. See scheduling/scheduler.py.
     after: Token = Token(0)
+    is_borrowing: bool = False  # It may run although it counts as queued. See scheduling/lending.py.
 
 
 RUN_TIMES = 24  # Buckets in the run time histogram. The last one is unbounded.
@@ -286,6 +287,11 @@ class Stage(msgspec.Struct):
     @property
     def complete(self) -> bool:
         return self.done == self.spec.tasks
+
+    @property
+    def is_recorded(self) -> bool:
+        """True if every task has produced output, although some of it may since have been lost."""
+        return self.recorded == self.spec.tasks
 
     def state_of(self, partition: int) -> TaskState:
         if partition < len(self.state):

@@ -371,7 +371,7 @@ def _task_activity(state: MasterState, job: JobRecord, task: TaskId) -> str:
         return "done"
     if job.ended:
         return f"never finished: the job is {job.state}"
-    if not job.inputs_complete(stage):
+    if not job.may_start(stage):
         maps = next(parent for parent in job.parents(stage) if not parent.complete)
         return f"waiting for all of {maps.spec.name}: {maps.done} of {maps.spec.tasks} are done"
     if task.partition in job.held_back(stage):

@@ -122,7 +122,7 @@ def _stage_of(state: MasterState, job: JobRecord, request: GetMapOutputs) -> Sta
     stage = job.stages.get(request.stage)
     if stage is None:
         raise Refused(f"job {request.job} has no stage {request.stage}", job=request.job)
-    if not stage.complete:
+    if not stage.is_recorded:
         raise Unavailable(f"map output of {name} is incomplete: {stage.done} of {stage.spec.tasks}")
     if stage.version < request.version:
         raise Unavailable(f"map output of {name} has version {stage.version}, not yet {request.version}")

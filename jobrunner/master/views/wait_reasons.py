@@ -49,7 +49,7 @@ def wait_reason(
 ) -> WaitReason | None:
     """Return a job's wait reason, or None if the job has ended.
 
-    `workers` (leader only) distinguishes running attempts from those still importing.
+    `workers` (leader only) distinguishes running attempts from those that import modules or wait for input.
     """
     if job.cleaned_up or job.ended:
         return None
@@ -81,7 +81,7 @@ def wait_reason(
         if resource:
             return _blocked_by_jobs(state, resource, since_ms)
         return _blocked_by_jobs(state, _slot_of(job), since_ms, queue=_full_queue(state, job))
-    return WaitReason(_progress(job, resource or _slot_of(job)))
+    return WaitReason(_progress(job, resource or _slot_of(job), workers or {}))
 
 
 def waiting_for(state: MasterState, job: JobRecord) -> str | None:
@@ -181,7 +181,7 @@ def _is_importing(state: MasterState, job: JobRecord, workers: Mapping[SessionId
 
 def _wants_slots(job: JobRecord) -> bool:
     """Return whether the job has runnable or assigned tasks."""
-    return any(stage.running or (job.inputs_complete(stage) and job.assignable(stage)) for stage in job.stages.values())
+    return any(stage.running or (job.may_start(stage) and job.assignable(stage)) for stage in job.stages.values())
 
 
 def _slot_of(job: JobRecord) -> str:
@@ -225,19 +225,36 @@ def _blocked_by_jobs(state: MasterState, text: str, since_ms: int, *, queue: str
     return WaitReason(text, since_ms, behind, ahead)
 
 
-def _progress(job: JobRecord, wanted: str) -> str:
+def _lost_input(job: JobRecord, stage: Stage, workers: Mapping[SessionId, WorkerReconciler]) -> str:
+    """Describe the input for which a stage's attempts wait, or will once they have fetched the rest. Else return ""."""
+    lost = {one.spec.name: one.spec.tasks - one.done for one in job.parents(stage) if one.is_recorded}
+    texts = [f"{count} of the outputs of {name}" for name, count in lost.items() if count]
+    if texts:
+        return f", waiting for {' and '.join(texts)} to be recomputed"
+    for running in islice(stage.running.values(), _SCANNED_MAX):
+        if running.session in workers and running.token in workers[running.session].waiting:
+            return ", waiting for input that could not be fetched yet"
+    return ""
+
+
+def _progress(job: JobRecord, wanted: str, workers: Mapping[SessionId, WorkerReconciler]) -> str:
     """Describe the progress of each stage. Open tasks are reported as waiting for `wanted`."""
     parts = []
     for stage in job.stages.values():
         if stage.complete:
             continue
-        if not job.inputs_complete(stage):
+        may_start = job.may_start(stage)
+        if not may_start and not stage.running:
             missing = dict.fromkeys(parent.spec.name for parent in job.parents(stage) if not parent.complete)
             parts.append(f"{stage.spec.name}: waiting for {' and '.join(missing)}")
             continue
         text = f"{stage.spec.name}: {stage.done} of {stage.spec.tasks} done, {len(stage.running)} running"
         if stage.speculative:
             text += f" ({len(stage.speculative)} of them slow, with a speculative attempt)"
+        text += _lost_input(job, stage, workers)
+        if not may_start:
+            parts.append(text)
+            continue
         waiting = job.assignable(stage)
         if waiting:
             text += f", {waiting} waiting for {wanted}"

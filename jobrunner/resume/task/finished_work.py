@@ -30,7 +30,7 @@ from jobrunner.functions.pickling import order_classes
 from jobrunner.functions.random_numbers import drawn_generators
 from jobrunner.planner.plan import JobPlan
 from jobrunner.protocol.values import OutputFile
-from jobrunner.protocol.worker import MapDone, MapOutputs, OutputDone, Start
+from jobrunner.protocol.worker import EarlierAttempt, MapDone, MapOutputs, OutputDone, Start
 from jobrunner.resume import records, retention
 from jobrunner.resume.records import Environment, FinishedTask, digest, encode_records
 from jobrunner.resume.stores import WORKER, Store, checkpoint_store, file_chunks, open_store
@@ -161,20 +161,18 @@ class _Attempt(TaskStorage):
         """Yield a function for each place where the task's work may be. They raise _NotReusable."""
         earlier = self._start.earlier
         attempt = self._start.attempt
-        if earlier is not None and earlier.address:
-            yield lambda: self._earlier_attempt(self._open(WORKER + earlier.address))
-        if earlier is not None and (checkpoint := self._checkpoint) is not None:
-            yield lambda: self._earlier_attempt(checkpoint)
+        if earlier is not None:
+            yield lambda: self._earlier_attempt(earlier)
         if location := self._resume.record_of(attempt):
             yield lambda: self._earlier_run(*location)
 
     def _open(self, url: str) -> Store:
         return open_store(url, self._run.cluster_token, self._run.certificates, key=self._resume.checkpoint_key)
 
-    def _earlier_attempt(self, store: Store) -> tuple[Store, FinishedTask]:
-        assert self._start.earlier is not None
+    def _earlier_attempt(self, earlier: EarlierAttempt) -> tuple[Store, FinishedTask]:
+        store = self._open(WORKER + earlier.address)
         with self._reading(store):
-            record = store.find(self._resume.lineage, self._resume.run, self._start.earlier.token)
+            record = store.find(self._resume.lineage, self._resume.run, earlier.token)
         if record is None:
             raise _NotReusable("their output was deleted")
         return store, record
@@ -337,9 +335,9 @@ class _Attempt(TaskStorage):
         notes = replace(done.notes, phase_us={}, phase_bytes={}, functions=(), warnings=(), is_reused=False)
         in_source = replace(record, run=resume.run, environment=self._environment.id, report=replace(done, notes=notes))
         if has_block:
-            own = replace(in_source, block=names[0], parts=tuple(names[1:]))
+            own = replace(in_source, block=names[0], block_bytes=os.path.getsize(self._block), parts=tuple(names[1:]))
         else:
-            own = replace(in_source, block="", parts=tuple(names))
+            own = replace(in_source, block="", block_bytes=0, parts=tuple(names))
         if self._local and all(paths):
             with contextlib.suppress(OSError):
                 if source is not None and source.url in self._local:

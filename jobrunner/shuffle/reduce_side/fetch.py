@@ -6,16 +6,17 @@
 Up to fetch_bytes_max is kept in memory, and the rest spills to the scratch directory. All data is verified against the
 checksum in the block's index, and every index against the digest that the masters recorded.
 
-An unresponsive worker is tried up to fetch_retries_max times without progress. Failures are reported as LostOutput, so
-that the map is rerun and the failure does not count against the reducer.
+An unresponsive worker is tried up to fetch_retries_max times without progress. What a worker cannot serve is read from
+the job's checkpoint, if it has one. Otherwise the reducer keeps what it has, reports the rest, and waits for it.
 """
 
 import random
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from functools import partial
 from operator import itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, TypeVar
@@ -26,7 +27,8 @@ import pyarrow as pa
 from jobrunner.encoding.checksum import crc32
 from jobrunner.errors import CorruptData, Denied, JobrunnerError, StorageFailed
 from jobrunner.ids import AttemptId, JobId, StageName, Token
-from jobrunner.protocol.worker import LossKind, MapOutputs
+from jobrunner.protocol.map_outputs import replaced_outputs
+from jobrunner.protocol.worker import LossKind, MapOutputs, Place
 from jobrunner.rpc.tls import Certificates
 from jobrunner.shuffle.files.blocks import (
     BLOCKS_MAX,
@@ -36,10 +38,13 @@ from jobrunner.shuffle.files.blocks import (
     PATH,
     PLACE,
     ROWS_VERSION,
+    BlockIndex,
     BlockReader,
     BlocksRequest,
+    ReadAt,
     Status,
     block_file,
+    locate_blocks,
 )
 from jobrunner.shuffle.files.runs import BytesRun, FileRun, StoredRun
 from jobrunner.shuffle.reduce_side.connections import Peer, idle_connections
@@ -49,6 +54,7 @@ from jobrunner.system.files import make_directories, open_named
 if TYPE_CHECKING:
     import http.client
 
+_RANGE_BYTES_MAX = 8 << 20  # Per request to a checkpoint.
 _COPIED_BYTES_MAX = 1 << 20  # Larger local blocks stay in their file until they are needed.
 
 MapRuns = dict[int, BytesRun | FileRun]  # The non-empty blocks of one map, by partition.
@@ -76,6 +82,29 @@ class Lost(msgspec.Struct, frozen=True):
 
     kind: LossKind
     message: str
+
+
+class MissingOutputs(msgspec.Struct, frozen=True):
+    """The maps of a stage that a reducer still lacks. Of these, `lost` were not readable, all for the reason `kind`."""
+
+    stage: StageName
+    numbers: list[int]
+    lost: list[AttemptId]
+    kind: LossKind
+
+
+WaitForOutputs = Callable[[MissingOutputs], MapOutputs]  # Returns newer locations, once it is worth trying again.
+
+
+class BlockCopy(msgspec.Struct, frozen=True):
+    """A block file in a checkpoint."""
+
+    name: str
+    size: int
+    read_at: ReadAt
+
+
+OpenCopy = Callable[[Token], BlockCopy]  # It and `read_at` raise FileNotFoundError, CorruptData and StorageFailed.
 
 
 class _Budget:
@@ -127,13 +156,16 @@ def fetch_runs(
     plan: ShufflePlan,
     scratch: Path,
     progress: Callable[[], None] = lambda: None,
+    wait: WaitForOutputs | None = None,
+    open_copy: OpenCopy | None = None,
 ) -> FetchedRuns:
     """Fetch consecutive `partitions` from all map outputs of `stage`, or only from the maps in `numbers`.
 
     Empty map outputs have no file and produce no run. Runs may be stored in `scratch`, so keep it until they have been
     read. `progress` is called, possibly from other threads, whenever data arrives.
 
-    Raises LostOutput, Denied, or OSError from the local disk.
+    Raises Denied, StorageFailed, OSError from the local disk, and LostOutput: if a rerun has replaced an output with a
+    different one, or if one is missing and there is no `wait`.
     """
     count = len(outputs.owner)
     if numbers is None:
@@ -151,22 +183,18 @@ def fetch_runs(
         budget=_Budget(plan.fetch_bytes_max),
         runs=[None] * count,
     )
-    remote: dict[int, list[int]] = {}
-    for number in numbers:
-        if not outputs.bytes[number]:
-            continue
-        owner = outputs.owner[number]
-        if outputs.owners[owner].directory == own_directory:
-            _fetch_local(fetch, number, blocks_root)
-        elif not outputs.owners[owner].address:
-            fetch.lost[number] = Lost(LossKind.MISSING, "its worker left while the output was not needed")
-        else:
-            remote.setdefault(owner, []).append(number)
-    _raise_lost(fetch)  # Fail before contacting other workers.
-    if remote:
-        fetch_remote(fetch, remote)
-    _raise_lost(fetch)
-    assert all(fetch.runs[number] is not None for number in numbers if outputs.bytes[number])
+    missing = list(numbers)
+    while True:
+        _fetch_from_workers(fetch, missing, own_directory, blocks_root)
+        if open_copy is not None:
+            _fetch_from_checkpoint(fetch, missing, open_copy)
+        missing = [number for number in missing if fetch.runs[number] is None]
+        if not missing:
+            break
+        _wait_for_more(fetch, missing, wait)
+        if replaced := replaced_outputs(outputs, fetch.outputs, numbers):
+            attempts = [fetch.attempt(number) for number in replaced]
+            raise LostOutput(attempts, LossKind.MISSING, "their reruns gave different output")
     runs = ordered_runs(fetch.runs)
     digest = sum(outputs.digest[number] for number in numbers) % (1 << 64)
     return FetchedRuns(list(runs), digest, sum(run.length for run in runs))
@@ -179,12 +207,103 @@ def ordered_runs(by_map: Sequence[MapRuns | None]) -> list[BytesRun | FileRun]:
     return [run for _, run in blocks]
 
 
-def _raise_lost(fetch: Fetch) -> None:
-    """Raise LostOutput for any missing outputs, otherwise for corrupt ones, otherwise for unreachable ones."""
-    for kind in (LossKind.MISSING, LossKind.CORRUPT, LossKind.UNREACHABLE):
-        numbers = sorted(number for number, lost in fetch.lost.items() if lost.kind is kind)
-        if numbers:
-            raise LostOutput([fetch.attempt(number) for number in numbers], kind, fetch.lost[numbers[0]].message)
+def _fetch_from_workers(fetch: Fetch, numbers: list[int], own_directory: str, blocks_root: Path) -> None:
+    """Fetch those of the outputs that are on a worker, into `fetch.runs` and `fetch.lost`."""
+    outputs = fetch.outputs
+    remote: dict[int, list[int]] = {}
+    for number in numbers:
+        owner = outputs.owner[number]
+        if not outputs.bytes[number]:
+            fetch.runs[number] = {}
+        elif outputs.owners[owner].directory == own_directory:
+            _fetch_local(fetch, number, blocks_root)
+        elif outputs.owners[owner].address:
+            remote.setdefault(owner, []).append(number)
+    if remote:
+        fetch_remote(fetch, remote)
+
+
+def _wait_for_more(fetch: Fetch, missing: list[int], wait: WaitForOutputs | None) -> None:
+    """Report the outputs that could not be read, and wait for newer locations. Without `wait`, raise LostOutput.
+
+    Missing outputs are reported before corrupt ones, and those before unreachable ones.
+    """
+    kinds = {lost.kind for lost in fetch.lost.values()}
+    kind = next((kind for kind in LossKind if kind in kinds), LossKind.MISSING)
+    numbers = sorted(number for number, lost in fetch.lost.items() if lost.kind is kind)
+    attempts = [fetch.attempt(number) for number in numbers]
+    if wait is None and numbers:
+        raise LostOutput(attempts, kind, fetch.lost[numbers[0]].message)
+    if wait is None:
+        raise LostOutput([fetch.attempt(number) for number in missing], kind, "no worker has them")
+    fetch.outputs = wait(MissingOutputs(fetch.stage, missing, attempts, kind))
+    fetch.lost = {}
+
+
+def _fetch_from_checkpoint(fetch: Fetch, numbers: list[int], open_copy: OpenCopy) -> None:
+    """Fetch those of the outputs whose worker is lost, or has failed to serve them."""
+    outputs = fetch.outputs
+    wanted = []
+    for number in numbers:
+        place = outputs.owners[outputs.owner[number]].place
+        if fetch.runs[number] is None and (place is Place.CHECKPOINT or number in fetch.lost):
+            wanted.append(number)
+    if wanted:
+        with ThreadPoolExecutor(min(_STREAMS_MAX, len(wanted)), "fetch") as pool:
+            list(pool.map(partial(_fetch_copy, fetch, open_copy), wanted))
+
+
+def _fetch_copy(fetch: Fetch, open_copy: OpenCopy, number: int) -> None:
+    """Read one map's blocks from the checkpoint. If that fails too, its worker's failure is the one to report."""
+    try:
+        copy = open_copy(Token(fetch.outputs.token[number]))
+        index = locate_blocks(copy.read_at, copy.size, fetch.partitions, copy.name)
+        if index.digest != fetch.outputs.digest[number]:
+            raise CorruptData(f"{copy.name}: digest does not match the recorded one", path=copy.name)
+        runs: MapRuns = {}
+        for position, partition in enumerate(fetch.partitions):
+            if index.lengths[position]:
+                runs[partition] = _copy_block(fetch, copy, index, position, fetch.scratch / f"copy-{number}.run")
+    except FileNotFoundError as error:
+        fetch.lost.setdefault(number, Lost(LossKind.MISSING, str(error)))
+    except CorruptData as error:
+        fetch.lost.setdefault(number, Lost(LossKind.CORRUPT, str(error)))
+    else:
+        fetch.runs[number] = runs
+        fetch.lost.pop(number, None)
+    fetch.progress()
+
+
+def _copy_block(fetch: Fetch, copy: BlockCopy, index: BlockIndex, position: int, spill: Path) -> BytesRun | FileRun:
+    """Read and verify one block, into memory or to the end of the file `spill`."""
+    length = index.lengths[position]
+    pieces = _verified_pieces(copy, index, position, fetch.progress)
+    if fetch.budget.take(length):
+        return BytesRun(b"".join(pieces), copy.name, schemas=index.schemas)
+    _on_disk(lambda: make_directories(spill.parent, levels=2))  # <job>/<slot>
+    file = _on_disk(open_named, spill, "a")
+    try:
+        offset = file.tell()
+        for piece in pieces:
+            _on_disk(file.write, piece)
+    finally:
+        _on_disk(file.close)
+    return FileRun(spill, offset, length, schemas=index.schemas)
+
+
+def _verified_pieces(
+    copy: BlockCopy, index: BlockIndex, position: int, progress: Callable[[], None]
+) -> Iterator[bytes]:
+    """Yield a block in pieces. After the last one, raise CorruptData if they are not that block."""
+    end = index.offsets[position] + index.lengths[position]
+    checksum = 0
+    for start in range(index.offsets[position], end, _RANGE_BYTES_MAX):
+        piece = copy.read_at(min(_RANGE_BYTES_MAX, end - start), start)
+        checksum = crc32(piece, checksum)
+        progress()
+        yield piece
+    if checksum != index.checksums[position]:
+        raise CorruptData(f"{copy.name}: a block is damaged", path=copy.name)
 
 
 def _fetch_local(fetch: Fetch, number: int, root: Path) -> None:

@@ -41,7 +41,7 @@ async def worker_metrics(parts: WorkerParts) -> Iterable[Metric]:
         counter("phase_seconds", "Time that successful attempts spent in each phase.", seconds, ("kind", "phase")),
         counter("phase_bytes", "Bytes read or written by successful attempts, by phase.", moved, ("kind", "phase")),
         counter("shuffle_served_bytes", "Bytes of map output served to other workers.", totals.served_bytes),
-        counter("shuffle_fetch_failures", "Attempts that could not read map output.",
+        counter("shuffle_fetch_failures", "Times that an attempt could not read map output.",
                 {(kind,): totals.lost_inputs.get(kind, 0) for kind in LossKind}, ("kind",)),
     ]  # fmt: skip
 

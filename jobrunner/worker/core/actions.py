@@ -38,6 +38,13 @@ class Recall(msgspec.Struct, frozen=True):
     slot: int
 
 
+class ResumeAttempt(msgspec.Struct, frozen=True):
+    """Give a waiting attempt the current locations of its input. It has its slot again."""
+
+    slot: int
+    token: Token
+
+
 class KillSlot(msgspec.Struct, frozen=True):
     """Kill the slot's process group. Call `slot_exited` once it has exited."""
 
@@ -71,4 +78,16 @@ class Refuse(msgspec.Struct, frozen=True):
     why: str
 
 
-Action = Prepare | Unprepare | StartSlot | RunAttempt | Recall | KillSlot | Accepted | DeleteFiles | ForgetJob | Refuse
+Action = (
+    Prepare
+    | Unprepare
+    | StartSlot
+    | RunAttempt
+    | ResumeAttempt
+    | Recall
+    | KillSlot
+    | Accepted
+    | DeleteFiles
+    | ForgetJob
+    | Refuse
+)

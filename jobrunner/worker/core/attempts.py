@@ -2,6 +2,7 @@
 
     Start ─► PREPARING ─► READY ──────────────► RUNNING ─► ENDED ─verdict─► forgotten
                             └─► PREFETCHED ─────┘
+    While a RUNNING attempt waits for lost input, it keeps its process, but other attempts may use its slot.
     A chained attempt waits before PREPARING until its predecessor has a result.
     Stop, Forget and session expiry withdraw an unfinished attempt without reporting it. So does Reclaim, but only
     if the attempt has not started.
@@ -45,11 +46,13 @@ from jobrunner.worker.core.actions import (
     Prepare,
     Recall,
     Refuse,
+    ResumeAttempt,
     RunAttempt,
     StartSlot,
     Unprepare,
 )
 from jobrunner.worker.core.slots import (
+    JobStage,
     LocalAttempt,
     Phase,
     PrefetchPolicy,
@@ -57,6 +60,8 @@ from jobrunner.worker.core.slots import (
     SlotEvent,
     SlotState,
     choose_slot,
+    is_held_back,
+    room_to_resume,
     shortest_queue,
 )
 
@@ -169,7 +174,8 @@ class Attempts:
         self._sequence_last = 0  # The last accepted Instruct. Exceeds `sequence` if there is a gap.
         self.token_peak = Token(0)
         self._attempts: dict[Token, LocalAttempt] = {}
-        self._ready: dict[bool, list[Token]] = {True: [], False: []}  # Heaps for user code and commit tasks.
+        # Heaps of (turn, token), for user code and commit tasks. The turn is the token, unless the attempt has waited.
+        self._ready: dict[bool, list[tuple[Token, Token]]] = {True: [], False: []}
         self._ended: set[Token] = set()  # Attempts awaiting a verdict.
         self._slots: dict[int, Slot] = {}
         self._prefetch = prefetch or PrefetchPolicy()
@@ -289,11 +295,27 @@ class Attempts:
         if attempt is not None:
             attempt.progress_at = self._now or 0.0
 
-    def fetched(self, token: Token) -> None:
-        """Record that the attempt has fetched all of its input."""
+    def wait(self, token: Token) -> list[Action]:
+        """Record that a running attempt waits for input. Until it resumes, it has no slot and no timeout."""
         attempt = self._attempts.get(token)
-        if attempt is not None:
-            attempt.has_input = True
+        if attempt is None or attempt.phase is not Phase.RUNNING:
+            return []
+        slot = self._slots[attempt.slot]
+        slot.waits_in = attempt.stage
+        attempt.waiting_since = self._now or 0.0
+        actions: list[Action] = []
+        if slot.waiting:
+            actions += self._recall(attempt.slot)
+        return actions + self._fill_slots()
+
+    def wake(self, token: Token) -> list[Action]:
+        """Resume a waiting attempt once there is room, after the attempts that this worker has already received."""
+        attempt = self._attempts.get(token)
+        if attempt is None or not attempt.is_waiting or attempt.is_woken:
+            return []
+        attempt.is_woken = True
+        heappush(self._ready[True], (Token(self.token_peak + 1), token))
+        return self._fill_slots()
 
     def ended(self, report: Ended, run_us: int = 0, *, spent: bool = False) -> list[Action]:
         """Handle an attempt that finished or could not be prepared. If `spent`, its slot must not be reused."""
@@ -376,7 +398,9 @@ class Attempts:
             if not slot.queue:
                 continue
             attempt = self._attempts[slot.queue[0]]
-            if gap > GAP_S:
+            if attempt.is_waiting:
+                attempt.progress_at = now
+            elif gap > GAP_S:
                 attempt.progress_at += gap
             slot.ticks += 1
             if now - attempt.progress_at > attempt.timeout_s and not slot.is_dying:
@@ -400,7 +424,8 @@ class Attempts:
     def held(self) -> list[HeldAttempt]:
         """Return all attempts, ordered by token."""
         now = self._now or 0.0
-        return [one.describe(now) for _, one in sorted(self._attempts.items())]
+        waiting_stages = self._waiting_stages()
+        return [one.describe(now, waiting_stages) for _, one in sorted(self._attempts.items())]
 
     def reports(self, count_max: int) -> list[Ended]:
         """Return the reports awaiting a verdict, oldest token first."""
@@ -444,6 +469,13 @@ class Attempts:
         running = ((number, self.running_on(number)) for number, slot in self._slots.items() if not slot.is_dying)
         return [(number, start) for number, start in running if start is not None and start.kind in USER_KINDS]
 
+    def is_waiting(self, token: Token) -> bool:
+        attempt = self._attempts.get(token)
+        return attempt is not None and attempt.is_waiting
+
+    def _waiting_stages(self) -> set[JobStage]:
+        return {slot.waits_in for slot in self._slots.values() if slot.waits_in is not None and not slot.is_dying}
+
     def knows(self, token: Token) -> bool:
         return token in self._attempts
 
@@ -484,7 +516,7 @@ class Attempts:
     def _make_ready(self, attempt: LocalAttempt) -> None:
         attempt.phase = Phase.READY
         attempt.slot = 0
-        heappush(self._ready[attempt.start.kind in USER_KINDS], attempt.start.token)
+        heappush(self._ready[attempt.start.kind in USER_KINDS], (attempt.start.token, attempt.start.token))
 
     def _end(self, attempt: LocalAttempt, report: Ended) -> list[Action]:
         """Store the report until its verdict arrives, and prepare or drop the chained attempts."""
@@ -601,17 +633,53 @@ class Attempts:
             attempt.started_at = attempt.progress_at = self._now or 0.0
 
     def _fill_slots(self) -> list[Action]:
-        """Dispatch ready attempts in token order, stopping at the first that cannot be placed."""
+        """Dispatch ready and woken attempts in turn, stopping at the first that cannot be placed.
+
+        Those that are held back by waiting attempts are passed over, or they would block the tasks that these wait for.
+        """
         actions: list[Action] = []
         for user, ready in self._ready.items():
+            if not ready:
+                continue
+            waiting_stages = self._waiting_stages()
+            passed = []
             while ready:
-                attempt = self._attempts.get(ready[0])
-                if attempt is not None and attempt.phase is Phase.READY:
+                _, token = ready[0]
+                attempt = self._attempts.get(token)
+                if attempt is not None and attempt.is_waiting and attempt.is_woken:
+                    actions += self._resume(attempt)
+                    if attempt.is_woken:
+                        break
+                elif attempt is not None and attempt.phase is Phase.READY:
+                    if attempt.stage in waiting_stages and is_held_back(self._slots, attempt, slots_max=self.slots_max):
+                        passed.append(heappop(ready))
+                        continue
                     actions += self._place(attempt, user=user)
                     if attempt.phase is Phase.READY:
                         break
                 heappop(ready)
+            for entry in passed:
+                heappush(ready, entry)
         return actions
+
+    def _resume(self, attempt: LocalAttempt) -> list[Action]:
+        """Give a woken attempt its slot back, if there is room."""
+        slot = self._slots[attempt.slot]
+        if slot.is_dying:
+            attempt.is_woken = False
+            return []
+        choice = room_to_resume(self._slots, slot.width, slots_max=self.slots_max)
+        if not choice.has_capacity:
+            return []
+        actions = [action for idle in choice.to_evict for action in self._kill(idle, "its slot was only lent")]
+        now = self._now or 0.0
+        assert attempt.waiting_since is not None
+        attempt.started_at += now - attempt.waiting_since
+        attempt.progress_at = now
+        attempt.waiting_since = None
+        attempt.is_woken = False
+        slot.waits_in = None
+        return [*actions, ResumeAttempt(attempt.slot, attempt.start.token)]
 
     def _place(self, attempt: LocalAttempt, *, user: bool) -> list[Action]:
         """Dispatch an attempt to an idle slot of its owner, a new slot, or the queue of a busy slot.

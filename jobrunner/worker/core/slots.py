@@ -29,6 +29,8 @@ SMALL_JOB_US = 50_000  # If a job's maps took less in total here, its reduces ar
 SMALL_JOB_QUEUE_MAX = 3  # Maximum queued reduces per slot for such a job.
 _SLOW_TICKS = 2
 
+JobStage = tuple[JobId, StageName]
+
 
 class Phase(StrEnum):
     CHAINED = "chained"  # Waiting for its predecessor's result.
@@ -49,19 +51,29 @@ class LocalAttempt(msgspec.Struct):
     timeout_s: float = 0.0
     started_at: float = 0.0
     progress_at: float = 0.0
-    has_input: bool = False
+    waiting_since: float | None = None  # Set while it waits for input, and then for its slot.
+    is_woken: bool = False  # It waits only for its slot.
     report: Ended | None = None
     run_us: int = 0
     successors: tuple[Token, ...] = ()  # Attempts chained after this one. Some may have been dropped.
     withdrawn: str = ""  # Reason for the withdrawal, while it is unknown whether the attempt has started.
     is_reclaimed: bool = False  # Drop it if its slot has not started it.
 
-    def describe(self, now: float) -> HeldAttempt:
+    @property
+    def stage(self) -> JobStage:
+        return self.start.attempt.job, self.start.attempt.stage
+
+    @property
+    def is_waiting(self) -> bool:
+        return self.phase is Phase.RUNNING and self.waiting_since is not None
+
+    def describe(self, now: float, waiting_stages: Container[JobStage]) -> HeldAttempt:
         """Return the attempt's heartbeat entry. It counts as running until its report is acknowledged."""
         run_ms = 0
-        if self.phase is Phase.RUNNING:
+        if self.phase is Phase.RUNNING and not self.is_waiting:
             run_ms = int(1000 * (now - self.started_at))
-        return HeldAttempt(self.start.token, self.phase in (Phase.RUNNING, Phase.ENDED), self.has_input, run_ms)
+        waits = self.is_waiting or (self.phase is Phase.READY and self.stage in waiting_stages)
+        return HeldAttempt(self.start.token, self.phase in (Phase.RUNNING, Phase.ENDED), waits, run_ms)
 
 
 class SlotState(Enum):
@@ -100,6 +112,7 @@ class Slot(msgspec.Struct):
     forget_again: JobId | None = None  # A job that was forgotten while this slot could still write its files.
     width: int = 1  # Number of slots that it occupies.
     gpus: tuple[str, ...] = ()
+    waits_in: JobStage | None = None  # The stage of its attempt, while that waits for input and occupies no slot.
 
     def step(self, event: SlotEvent) -> None:
         """Apply a state transition. Raises AssertionError if it is invalid."""
@@ -109,6 +122,8 @@ class Slot(msgspec.Struct):
 
     def remove(self, token: Token) -> None:
         """Remove a finished or dropped attempt."""
+        if token == self.queue[0]:
+            self.waits_in = None
         self.queue.remove(token)
         self.ticks = 0
 
@@ -119,7 +134,7 @@ class Slot(msgspec.Struct):
     @property
     def is_slow(self) -> bool:
         """True if the current attempt is too slow for others to queue behind it."""
-        return self.ticks >= _SLOW_TICKS
+        return self.ticks >= _SLOW_TICKS or self.waits_in is not None
 
     @property
     def waiting(self) -> int:
@@ -223,7 +238,7 @@ def choose_slot(
     used = 0
     idle = []
     for number, slot in slots.items():
-        if slot.is_dying or (slot.owner is None) != (owner is None):
+        if slot.is_dying or slot.waits_in is not None or (slot.owner is None) != (owner is None):
             continue
         if not slot.queue:
             if slot.owner == owner and (slot.width, len(slot.gpus)) == (size.slots, size.gpus):
@@ -244,6 +259,22 @@ def choose_slot(
         holders = tuple(number for number in idle + to_evict if slots[number].gpus)
         return SlotChoice(to_evict=holders, has_capacity=False)
     return SlotChoice(to_evict=tuple(to_evict), gpus=free)
+
+
+def room_to_resume(slots: Mapping[int, Slot], width: int, *, slots_max: int) -> SlotChoice:
+    """Make room for an attempt that has waited. It has a process already, so it reuses no idle slot."""
+    nobody = JobId("")
+    return choose_slot(slots, nobody, AttemptSize(width), slots_max=slots_max, gpus=())
+
+
+def is_held_back(slots: Mapping[int, Slot], attempt: LocalAttempt, *, slots_max: int) -> bool:
+    """Return whether an attempt would need the slots of waiting attempts of its own stage.
+
+    It would probably wait too, and so would each one after it, until the worker ran out of processes.
+    """
+    busy = [slot for slot in slots.values() if slot.queue and slot.owner is not None and not slot.is_dying]
+    taken = sum(slot.width for slot in busy if slot.waits_in in (None, attempt.stage))
+    return taken + attempt.start.size.slots > slots_max
 
 
 # --- slot owners -----------------------------------------------------------------------------------------------------

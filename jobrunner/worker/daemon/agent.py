@@ -37,6 +37,7 @@ from jobrunner.protocol.worker import (
     CallsReserved,
     Failed,
     Instruct,
+    LossKind,
     OutputDone,
     RegisterWorker,
     ReserveCalls,
@@ -58,6 +59,7 @@ from jobrunner.worker.core import actions
 from jobrunner.worker.core.attempts import USER_KINDS, Attempts
 from jobrunner.worker.core.slots import QUEUE_MAX, PrefetchPolicy, SlotOwners, is_tiny
 from jobrunner.worker.daemon.artifact_cache import ArtifactCache
+from jobrunner.worker.daemon.input_waits import InputWaits
 from jobrunner.worker.daemon.master_session import MasterSession, watch_load
 from jobrunner.worker.daemon.server import WorkerParts, WorkerTotals, make_server
 from jobrunner.worker.directory import (
@@ -156,6 +158,7 @@ class Agent:
         )
         self._web_handler = self._server.frontend = LazyHandler(self._load_web, parts)
         self._artifacts = ArtifactCache(self._directory, self._masters, self._settings, config.cluster_dir)
+        self._input_waits = InputWaits(self._core, self._artifacts, self.perform)
         jobs_max = self._settings.limits.jobs_kept_max + self._settings.limits.jobs_running_max
         self._janitor = Janitor(
             config.cluster_dir,
@@ -189,6 +192,7 @@ class Agent:
         self._spawn(self._keep_session())
         self._spawn(self._janitor.run())
         self._spawn(self._tick())
+        self._spawn(self._input_waits.run())
         self._spawn(watch_load(self._session, self._directory.path, config.capacity.memory_bytes))
         try:
             return await self._stopping
@@ -367,6 +371,8 @@ class Agent:
                 self._pool.start_slot(slot, job)
             case actions.RunAttempt(slot, start, gpus):
                 self._run(slot, start, gpus)
+            case actions.ResumeAttempt(slot, token):
+                self._pool.respond(slot, self._input_waits.take(token))
             case actions.Recall(slot):
                 self.perform(self._core.recalled(slot, self._pool.recall(slot)))
             case actions.KillSlot(slot, why):
@@ -543,19 +549,11 @@ class Agent:
         if isinstance(message, ipc.ProgressMade):
             self._core.progress(message.token)
             return
-        if isinstance(message, ipc.InputFetched):
-            self._core.fetched(message.token)
+        if isinstance(message, ipc.InputWanted):
+            self._wait_for_input(slot, message)
             return
         if isinstance(message, ipc.CallsWanted):
             self._spawn(self._reserve_calls(slot, message.request))
-            return
-        if isinstance(message, ipc.LostInput):
-            start = self._core.running_on(slot)
-            if start is None or start.token != message.token:
-                return
-            self._session.report_lost(start.attempt, message.lost, message.kind)
-            report = Failed(start.attempt, start.token, EndCause.LOST_INPUT, message.message)
-            self.perform(self._core.ended(report))
             return
         ended = message.report
         if isinstance(ended, Failed):
@@ -565,17 +563,27 @@ class Agent:
             self._keep_for_replay(start)
         self.perform(self._core.ended(ended, message.run_us, spent=message.spent))
 
+    def _wait_for_input(self, slot: int, wanted: ipc.InputWanted) -> None:
+        start = self._core.running_on(slot)
+        if start is None or start.token != wanted.token:
+            return  # It has been stopped.
+        if wanted.lost:
+            self._session.report_lost(start.attempt, wanted.lost, wanted.kind)
+        self._input_waits.add(start.attempt.job, wanted)
+        if not wanted.lost or wanted.kind is not LossKind.UNREACHABLE:
+            self._session.send_heartbeat()  # Maps are being rerun, and the leader may need this slot for them.
+
     async def _reserve_calls(self, slot: int, request: ReserveCalls) -> None:
         """Pass a slot's request for permits to the leader. Without a leader, tell the slot to ask again."""
         try:
             response = await self._masters.call(request, deadline_s=RESERVE_TIMEOUT_S, timeout_s=RESERVE_TIMEOUT_S)
         except (Unavailable, JobEnded):
-            self._pool.grant(slot, ipc.CallsGranted(_TICK_S, 0))
+            self._pool.respond(slot, ipc.CallsGranted(_TICK_S, 0))
         except JobrunnerError as error:
-            self._pool.grant(slot, ipc.CallsGranted(0.0, 0, str(error)))
+            self._pool.respond(slot, ipc.CallsGranted(0.0, 0, str(error)))
         else:
             assert isinstance(response, CallsReserved), response
-            self._pool.grant(slot, ipc.CallsGranted(response.delay_s, response.count))
+            self._pool.respond(slot, ipc.CallsGranted(response.delay_s, response.count))
 
     def on_slot_exited(self, slot: int, cause: EndCause, message: str, not_begun: list[Token]) -> None:
         start = self._core.running_on(slot)

@@ -158,6 +158,10 @@ class ArtifactCache:
         async with table.lock:
             return await self._update(table.reader, version)
 
+    def keep_latest(self, job: JobId, stage: StageName, outputs: MapOutputs) -> Outputs:
+        """Encode a result of `map_outputs` for slots. It replaces the previous one, which slots may still be given."""
+        return self._keep_outputs(("outputs", job, stage, "latest"), outputs)
+
     def keep_piggyback(self, message: Instruct) -> None:
         """Cache the artifacts piggybacked on an instruction. After a disk error, they are fetched later."""
         with contextlib.suppress(OSError):

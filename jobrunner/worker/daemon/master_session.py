@@ -148,10 +148,12 @@ class MasterSession:
         self._report_due.set()
 
     def report_lost(self, reader: AttemptId, lost: list[AttemptId], kind: LossKind) -> None:
-        """Report map outputs that an attempt could not read. This is sent before the attempt's own report.
+        """Report map outputs that an attempt could not read, unless its previous report is still pending.
 
-        The list is truncated to fit in one message. The next reader will detect the rest.
+        The list is truncated to fit in one message. The attempt reports the rest after its next try.
         """
+        if any(pending == reader for pending, _, _ in self._lost):
+            return
         self._lost.append((reader, self._prefix_that_fits(lost), kind))
         self._report_due.set()
 

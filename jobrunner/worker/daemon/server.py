@@ -33,7 +33,7 @@ class WorkerTotals:
         self.served_bytes = 0  # Bytes of map output served.
         self.phase_us: dict[TaskKind, dict[str, int]] = {}  # By kind and phase, as in AttemptNotes.
         self.phase_bytes: dict[TaskKind, dict[str, int]] = {}
-        self.lost_inputs: dict[str, int] = {}  # Attempts that could not read map output, by LossKind.
+        self.lost_inputs: dict[str, int] = {}  # Times that an attempt could not read map output, by LossKind.
 
     def begin_session(self) -> None:
         self.session_began = time.time()
@@ -43,7 +43,7 @@ class WorkerTotals:
 
     def add(self, message: ipc.AttemptEvent) -> None:
         """Update the totals from an attempt event."""
-        if isinstance(message, ipc.LostInput):
+        if isinstance(message, ipc.InputWanted) and message.lost:
             self.lost_inputs[message.kind] = self.lost_inputs.get(message.kind, 0) + 1
         elif isinstance(message, ipc.Finished) and isinstance(message.report, MapDone | OutputDone):
             notes = message.report.notes

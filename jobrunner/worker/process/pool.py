@@ -326,8 +326,8 @@ class Pool:
             if self._poll_timer is None:
                 self._poll_timer = asyncio.get_running_loop().call_later(_POLL_S, self._poll)
 
-    def grant(self, number: int, message: ipc.CallsGranted) -> None:
-        """Respond to a slot's request for permits, unless it has exited."""
+    def respond(self, number: int, message: ipc.SlotResponse) -> None:
+        """Respond to a slot's request, unless it has exited."""
         slot = self._slots.get(number)
         if slot is not None:
             slot.link.send(message)
@@ -399,7 +399,7 @@ class Pool:
             return
         assert slot.number is not None
         self._events.on_attempt_event(slot.number, message)
-        if isinstance(message, ipc.Finished | ipc.LostInput):
+        if isinstance(message, ipc.Finished):
             slot.output.end_attempt()
 
     def _on_slot_closed(self, slot: _SlotChild) -> None:

@@ -14,6 +14,7 @@ import sys
 import threading
 import time
 import traceback
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from types import FrameType
@@ -30,7 +31,17 @@ from jobrunner.ids import AttemptId, JobId, StageName, Token, traceparent
 from jobrunner.planner.plan import JobPlan, with_own_split
 from jobrunner.protocol.secret_masking import sanitize
 from jobrunner.protocol.values import EndCause, TaskKind
-from jobrunner.protocol.worker import CommitTaskDone, Denial, Ended, Failed, MapDone, OutputDone, ReserveCalls, Start
+from jobrunner.protocol.worker import (
+    CommitTaskDone,
+    Denial,
+    Ended,
+    Failed,
+    MapDone,
+    MapOutputs,
+    OutputDone,
+    ReserveCalls,
+    Start,
+)
 from jobrunner.runtime import ipc
 from jobrunner.runtime.job_code import JobCode, load_code, load_plan, load_whole_plan
 from jobrunner.runtime.user_code import describe_failure, original_error
@@ -38,7 +49,7 @@ from jobrunner.shuffle.files.blocks import block_path, read_index
 from jobrunner.shuffle.files.runs import FileRun
 from jobrunner.shuffle.kernels.columns import plain_columns
 from jobrunner.shuffle.map_side.writer import MapOutputWriter
-from jobrunner.shuffle.reduce_side.fetch import LostOutput
+from jobrunner.shuffle.reduce_side.fetch import LostOutput, MissingOutputs
 from jobrunner.shuffle.reduce_side.reduce import reduce_rows
 from jobrunner.shuffle.timing import stopwatch
 from jobrunner.spec.plan_values import ShufflePlan
@@ -68,8 +79,9 @@ class SlotProcess:
         code: JobCode | None,
         code_file: str = "",
     ) -> None:
-        self._agent: ipc.MessageSocket[ipc.CallsGranted] = ipc.MessageSocket(agent, ipc.CallsGranted)
-        self._reserving = threading.Lock()
+        self._agent: ipc.MessageSocket[ipc.SlotResponse] = ipc.MessageSocket(agent, ipc.SlotResponse)
+        self._asking = threading.Lock()  # Held from a request to the agent until its response.
+        self._waited_s = 0.0  # How long the current attempt has waited for input.
         self._attempts = attempts
         self._code = code
         self._stages = code.by_stage() if code is not None else {}
@@ -92,7 +104,7 @@ class SlotProcess:
             ended = self._execute(decode(data))
             wait_for_reader()
             self._agent.send(ended)
-            if isinstance(ended, ipc.LostInput) or isinstance(ended.report, Failed) or ended.spent:
+            if isinstance(ended.report, Failed) or ended.spent:
                 while self._agent.receive() is not None:  # A cancelled call may still get its permits.
                     pass
                 return
@@ -100,7 +112,7 @@ class SlotProcess:
     def _reserve_calls(self, limits: CallLimits, wanted: int) -> Reservation:
         """Reserve calls at the leader, through the agent. Thread-safe. Raises Fatal."""
         current = task()
-        with self._reserving:
+        with self._asking:
             self._agent.send(ipc.CallsWanted(ReserveCalls(current.job, limits.group, limits.rate, wanted)))
             poll = select.poll()
             poll.register(self._agent.socket, select.POLLIN)
@@ -109,11 +121,26 @@ class SlotProcess:
             granted = self._agent.receive_one()
         if granted is None:
             raise Unavailable("the worker has stopped")
+        assert isinstance(granted, ipc.CallsGranted), granted
         if granted.refusal:
             raise Fatal(f"rate_limit: the masters refuse to grant calls: {granted.refusal}")
         return Reservation(granted.delay_s, granted.count)
 
-    def _execute(self, run: ipc.ExecuteAttempt) -> ipc.Finished | ipc.LostInput:
+    def _wait_for_outputs(self, token: Token, missing: MissingOutputs) -> MapOutputs:
+        """Lend this slot until it is worth fetching again. Return the current locations of the stage's outputs."""
+        began = time.perf_counter()
+        with self._asking:
+            self._agent.send(ipc.InputWanted(token, missing.stage, missing.numbers, missing.lost, missing.kind))
+            response = self._agent.receive_one()
+            while isinstance(response, ipc.CallsGranted):  # For a call that an earlier attempt has cancelled.
+                response = self._agent.receive_one()
+        if response is None:
+            raise Unavailable("the worker has stopped")
+        self._waited_s += time.perf_counter() - began
+        return msgspec.msgpack.decode(response.outputs.read(), type=MapOutputs)
+
+    def _execute(self, run: ipc.ExecuteAttempt) -> ipc.Finished:
+        self._waited_s = 0.0
         started = time.perf_counter()
         try:
             if run.gpus:  # CUDA reads this on first use of a GPU.
@@ -127,9 +154,11 @@ class SlotProcess:
             finally:
                 self._memory_bytes = 0
             run_us = int((time.perf_counter() - started) * 1_000_000)
-            return ipc.Finished(_measured(report, run_us), run.start.kind, run_us, self._spent)
+            work_us = run_us - int(self._waited_s * 1_000_000)  # The leader compares these to find stragglers.
+            return ipc.Finished(_measured(report, run_us), run.start.kind, max(work_us, 0), self._spent)
         except LostOutput as error:
-            return ipc.LostInput(run.start.token, list(error.lost), error.kind, str(error))
+            failed = Failed(run.start.attempt, run.start.token, EndCause.LOST_INPUT, str(error))
+            return ipc.Finished(failed, run.start.kind)
         except BaseException as error:
             failed = _failed(run, error, int((time.perf_counter() - started) * 1_000))
             if self._code is not None and not self._code.plan.attempt.show_record:
@@ -183,7 +212,7 @@ class SlotProcess:
         count_before = 0
         if may_share:
             count_before = _count_threads_and_children()
-        report = stage.run_attempt(run, progress, lambda: self._agent.send(ipc.InputFetched(start.token)))
+        report = stage.run_attempt(run, progress, partial(self._wait_for_outputs, start.token))
         if may_share and _count_threads_and_children() > count_before:  # The next attempt may belong to another job.
             self._spent = True
         return report

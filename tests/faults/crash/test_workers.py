@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -79,15 +80,28 @@ class Run:
     """A job with MAPS maps, with its input, gate and handle."""
 
     def __init__(
-        self, cluster: LocalCluster, path: Path, *hold: str, job: Job = held, reducers: int = 4, slow: int = 4
+        self,
+        cluster: LocalCluster,
+        path: Path,
+        *hold: str,
+        job: Job = held,
+        reducers: int = 4,
+        slow: int = 4,
+        **options: Any,
     ) -> None:
         self.cluster = cluster
         self.output = path / "out"
         self.gate = Gate(path / "gate", *hold)
         self.text = make_text(path / "in", files=MAPS, lines=60, slow=slow)
-        with Client.from_dir(cluster.directory, settings=EACH_FILE_A_MAP) as client:
+        settings = EACH_FILE_A_MAP | {"resume.key_file": str(path / "key")}
+        with Client.from_dir(cluster.directory, settings=settings) as client:
             id = client.submit(
-                job, input=self.text.directory, output=self.output, reducers=reducers, params=self.gate.params
+                job,
+                input=self.text.directory,
+                output=self.output,
+                reducers=reducers,
+                params=self.gate.params,
+                **options,
             ).id
         self.handle: JobHandle = cluster.client.job(id)
 
@@ -132,18 +146,38 @@ def test_job_survives_worker_kill_during_maps(cluster: LocalCluster, tmp_path: P
     assert stages["map"].attempts["failed"] == 0
 
 
-def test_job_survives_worker_kill_before_fetch(pausing: LocalCluster, tmp_path: Path) -> None:
-    """Finished maps must rerun, so the reduces that fill all slots must yield to them."""
-    run = Run(pausing, tmp_path)
+def kill_worker_while_reducers_fetch(run: Run) -> None:
+    """Kill worker 0 once all four slots have a reduce that knows where the map output was, but has not fetched it."""
+    cluster = run.cluster
     wait_until(
-        lambda: len(stopped_slots(pausing, 0)) == 2 and len(stopped_slots(pausing, 1)) == 2, what="four stopped reduces"
+        lambda: [len(stopped_slots(cluster, number)) for number in (0, 1)] == [2, 2], what="four stopped reduces"
     )
     assert run.stage("map").done == MAPS
-    pausing.kill_worker(0)
+    cluster.kill_worker(0)
+
+
+def test_reducers_wait_for_lost_maps_which_rerun_in_their_slots(pausing: LocalCluster, tmp_path: Path) -> None:
+    """The two surviving reduces fill all remaining slots, and are not started again."""
+    run = Run(pausing, tmp_path)
+    kill_worker_while_reducers_fetch(run)
+    wait_until(lambda: "to be recomputed" in (run.handle.status().waiting_for or ""), what="the reason for the wait")
     wake_until_ended(run)
     stages = run.check()
     assert stages["map"].attempts["started"] > MAPS
-    assert stages["reduce"].attempts["failed"] == 0
+    assert stages["reduce"].attempts["started"] == 4 + 2
+
+
+def test_reducers_read_lost_output_from_the_checkpoint(pausing: LocalCluster, tmp_path: Path) -> None:
+    """Others can write to this one, so it is signed."""
+    checkpoint = tmp_path / "checkpoint"
+    checkpoint.mkdir()
+    checkpoint.chmod(0o777)
+    run = Run(pausing, tmp_path, checkpoint=checkpoint)
+    kill_worker_while_reducers_fetch(run)
+    wake_until_ended(run)
+    stages = run.check()
+    assert stages["map"].attempts["started"] == MAPS
+    assert stages["reduce"].attempts["started"] == 4 + 2
 
 
 def test_job_survives_worker_kill_while_all_slots_reduce(cluster: LocalCluster, tmp_path: Path) -> None:

@@ -691,8 +691,8 @@ def test_forgotten_job_leaves_nothing_on_worker(tmp_path: Path, fork_server: For
     asyncio.run(main())
 
 
-def test_lost_map_output_is_reported_before_reducer_failure(tmp_path: Path, fork_server: ForkServerHandle) -> None:
-    """The masters need the cause first, so that the failure is not charged to the reducer."""
+def test_reducer_reports_unreachable_output_and_waits_for_it(tmp_path: Path, fork_server: ForkServerHandle) -> None:
+    """It asks for the locations again, and finishes in the same attempt."""
 
     async def main() -> None:
         async with Cluster(tmp_path, fork_server) as cluster:
@@ -701,12 +701,13 @@ def test_lost_map_output_is_reported_before_reducer_failure(tmp_path: Path, fork
             await master.do(job, TaskKind.SETUP)
             done = await master.do(job, TaskKind.MAP)
             master.lost_owner = BlockOwner(SessionId(1), "f" * 32, "127.0.0.1:1")
-            report = failed(await master.do(job, TaskKind.REDUCE, version=1))
-            assert report.cause is EndCause.LOST_INPUT
-            (lost,) = master.lost
-            assert (lost.reader, lost.lost, lost.kind) == (report.attempt, [done.attempt], LossKind.UNREACHABLE)
+            reducing = asyncio.create_task(master.do(job, TaskKind.REDUCE, version=1))
+            await until(lambda: master.lost, "a report of lost output")
             master.lost_owner = None
-            assert isinstance(await master.do(job, TaskKind.REDUCE, attempt=1, version=2), OutputDone)
+            report = await reducing
+            assert isinstance(report, OutputDone)
+            lost = master.lost[0]
+            assert (lost.reader, lost.lost, lost.kind) == (report.attempt, [done.attempt], LossKind.UNREACHABLE)
 
     asyncio.run(main())
 

@@ -22,6 +22,7 @@ from jobrunner.protocol.client import (
     GetJob,
     HaveBlobs,
     HostRules,
+    Keeping,
     KillJob,
     PrioritizeJob,
     PutBlob,
@@ -88,6 +89,10 @@ class SimJob:
     def split(self) -> bool:
         """True if partition 0 is heavily skewed. Derived from the id, so that it consumes no random numbers."""
         return self.reduces > 1 and crc32(self.id.encode()) % 3 == 0
+
+    @property
+    def has_checkpoint(self) -> bool:
+        return crc32(b"checkpoint" + self.id.encode()) % 5 == 0
 
     @property
     def chained(self) -> int:
@@ -161,7 +166,7 @@ class SimJob:
             self.id, "sim", self.output, blob_hash(self.plan), blob_hash(CODE), self.stages, self.failures_max,
             submitted_ms, attempts_kept_max=self.maps + 4, split=SplitRule(2, 1, 3) if self.split else None,
             resources=self.resources, rules=HostRules(inputs, losses_max=5, access_timeout_ms=2_500),
-            **self.sharing,
+            keeps=Keeping.CHECKPOINT if self.has_checkpoint else None, **self.sharing,
         )  # fmt: skip
         for position, blob in enumerate(map(self.locations, self.stages)):
             submit = submit.located(blob_hash(blob), position) if blob else submit

@@ -25,6 +25,7 @@ class ControlFaults(Faults):
     """Faults in addition to `Faults`. Rates are per second across all workers; fractions are of attempts by default."""
 
     worker_crashes: float = 0.0
+    mass_crashes: float = 0.0  # All workers crash at once.
     worker_pauses: float = 0.0
     worker_cuts: float = 0.0  # Partition a worker from all masters, but not from workers, for longer than its lease.
     worker_joins: float = 0.0
@@ -74,7 +75,7 @@ class ControlFaults(Faults):
             corruption=some(0.02), refusals=some(0.3), write_crashes=some(0.02), failed_syncs=some(0.004),
             damage=some(1), user_crashes=some(1), user_pauses=some(2), forces=some(1.5), clock_jumps=some(1),
             drift=some(0.04), slow=some(0.25), fickle=some(0.8), worker_cuts=some(0.5), half_open=some(0.6),
-            changes=some(6),
+            changes=some(6), mass_crashes=some(0.2),
         )  # fmt: skip
 
     def some(self, rng: Random, always: tuple[str, ...] = ()) -> "ControlFaults":

@@ -33,6 +33,7 @@ from jobrunner.protocol.client import EdgeKind, JobState
 from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import CHARGED, EndCause, TaskKind
 from jobrunner.protocol.worker import Ended, Failed, OutputDone, Start, Verdict, combine_digests
+from tests.simulation.cluster.loss_history import LossHistory
 from tests.simulation.consensus.history import Broken
 from tests.support.master_invariants import check_state
 
@@ -118,6 +119,8 @@ class ControlHistory:
         self._outputs: dict[TaskId, int] = {}  # Token of each accepted map output.
         self._refused: set[int] = set()  # Tokens of results that workers were instructed to delete.
         self._late: list[OutputDone] = []
+        self._losses = LossHistory(world)
+        self._mixed: set[int] = set()  # Tokens of attempts that read other blocks than their input digest says.
 
     # --- masters -----------------------------------------------------------------------------------------------------
 
@@ -127,6 +130,7 @@ class ControlHistory:
         self._late = []
         if newest:
             self._world.lock_history.before(master.state)
+            self._losses.before(master.state, command)
         if newest and isinstance(command, EndAttempts | EndSession):
             self._mark_races(master.state, command)
         if newest and isinstance(command, EndSession) and _has_followers(master.state, command.session):
@@ -169,6 +173,7 @@ class ControlHistory:
             self._world.note(f"{index}: {type(entry.command).__name__} -> {text[:200]}")
             self._check(state, f"entry {index} {entry.command}"[:500])
             self._check_queue(state)
+            self._losses.applied(state, entry)
             self._world.lock_history.applied(state, entry.command, result)
             self._mark(state)
 
@@ -222,6 +227,7 @@ class ControlHistory:
         for id, job in state.jobs.items():
             self._check_winners(state, job)
             self._check_charges(job)
+            self._check_unmixed(state, job)
             before = self.newest.get(id)
             if before != job.phase:
                 self._check_step(state, job)
@@ -299,6 +305,14 @@ class ControlHistory:
                 wanted = self._world.job(job.submit.job).made(table.spec.name, partition, read)
                 if table.digest[partition] != wanted:
                     raise Broken(f"{job.submit.job}/{table.spec.name}/{partition} was computed from stale output")
+
+    def _check_unmixed(self, state: MasterState, job: JobRecord) -> None:
+        if not self._mixed:
+            return
+        for stage in job.stages.values():
+            winners = state.locks.winners.get((job.submit.job, stage.spec.name), {})
+            if self._mixed.intersection([*stage.done_token, *(claim.token for claim in winners.values())]):
+                raise Broken(f"{job.submit.job}/{stage.spec.name}: accepted a mix of old and new map output")
 
     def _check_charges(self, job: JobRecord) -> None:
         for table in job.stages.values():
@@ -420,6 +434,9 @@ class ControlHistory:
         self._charges.setdefault(attempt.task, set()).add(token)
         if cause in (EndCause.FATAL, EndCause.INPUT_CHANGED):
             self._hopeless.add(attempt.job)
+
+    def mixed(self, token: int) -> None:
+        self._mixed.add(token)
 
     def damaged(self, attempt: AttemptId) -> None:
         self._damaged.add(attempt.job)

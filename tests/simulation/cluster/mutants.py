@@ -22,17 +22,22 @@ from jobrunner.master.apply import access, lost_output, state_machine, transitio
 from jobrunner.master.leader import reconciler
 from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.leader.leases import Leases
+from jobrunner.master.scheduling.lending import SlotLending
 from jobrunner.master.scheduling.scheduler import Placer
 from jobrunner.master.state import jobs
+from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import AssignedAttempt, Stage, TaskEvent, TaskState
+from jobrunner.protocol import map_outputs
 from jobrunner.protocol.client import EdgeKind
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import OutputDone, Verdict
 from jobrunner.spec.settings import LimitsSection, SessionSection, Settings, WorkerSection
+from jobrunner.worker.core import attempts
 from jobrunner.worker.core.actions import Action
 from jobrunner.worker.core.attempts import Attempts
+from jobrunner.worker.core.slots import SlotChoice
 from tests.simulation.cluster.faults import BUSY, TINY, ControlFaults, Load
 from tests.simulation.cluster.world import ControlWorld
 from tests.simulation.consensus.world import MS
@@ -121,6 +126,15 @@ REPLACEMENTS = _on_hosts(12, outputs=1, play_ms=10_000, unmounts=1)
 MOUNTS = _on_hosts(3, missing_mounts=0.6, missing_inputs=0.3)
 LINKS = _on_hosts(2, closed_ports=0.5, broken_links=0.7)
 DEADLY = _on_hosts(2, deadly=0.7)
+ALL_DEADLY = _on_hosts(5, deadly=1)
+# Workers that are lost for good while reducers fetch, and maps that are slow to rerun.
+SPOT = Profile(
+    ControlFaults(worker_crashes=1.5, wipes=1, slow=0.9),
+    Load(jobs=(6, 6), maps=(4, 6), reduces=(4,), empty=0, users=(0, 0)),
+    cluster=Settings(session=SessionSection(ttl_ms=400, heartbeat_ms=50)), members=1, play_ms=6_000, swarm=False,
+)  # fmt: skip
+FICKLE_SPOT = replace(SPOT, faults=replace(SPOT.faults, fickle=1, loss=0.3, slow=0.3))
+MASS_LOSSES = replace(SPOT, faults=ControlFaults(mass_crashes=1, worker_joins=2, slow=0.9), play_ms=3_000)
 
 
 @dataclass(frozen=True)
@@ -383,6 +397,74 @@ def broadcast_edge_is_no_dependency(patch: Patch) -> None:
     patch.setattr(JobRecord, "dependents", dependents)
 
 
+def waiting_readers_keep_their_slots(patch: Patch) -> None:
+    """Readers fill all slots, and wait for maps that can never run."""
+    patch.setattr(SlotLending, "place", lambda *arguments: [])
+
+
+def waiting_readers_keep_their_gpus(patch: Patch) -> None:
+    """The same with GPUs, which a process cannot lend."""
+    patch.setattr(reconciler, "_must_not_wait", lambda state, running: False)
+
+
+def loss_restarts_waiting_readers(patch: Patch) -> None:
+    """Each lost worker costs all the blocks that readers have fetched."""
+    patch.setattr(reconciler, "_must_not_wait", lambda state, running: True)
+
+
+def reader_resumes_without_a_slot(patch: Patch) -> None:
+    """A reader and the map in its slot run at once, with the memory of one."""
+    patch.setattr(attempts, "room_to_resume", lambda slots, width, slots_max: SlotChoice())
+
+
+def waiting_counts_as_hanging(patch: Patch) -> None:
+    """Readers time out, and are charged, while their maps rerun."""
+    right = Attempts.tick
+
+    def tick(self: Attempts, now: float) -> list[Action]:
+        before = {token: one.progress_at for token, one in self._attempts.items() if one.is_waiting}
+        actions = right(self, now)
+        for token, progress_at in before.items():
+            attempt = self._attempts[token]
+            slot = self._slots[attempt.slot]
+            attempt.progress_at = progress_at
+            if attempt.is_waiting and now - progress_at > attempt.timeout_s and not slot.is_dying:
+                slot.end = (EndCause.TIMEOUT, "no progress")
+                actions += self._kill(attempt.slot, "no progress")
+        return actions
+
+    patch.setattr(Attempts, "tick", tick)
+
+
+def reader_combines_old_and_new_output(patch: Patch) -> None:
+    """A reader keeps the block of a map whose rerun gave other rows, and reports the digest of the new ones."""
+    patch.setattr(map_outputs, "replaced_outputs", lambda before, after, numbers: [])
+
+
+def checkpointed_output_is_recomputed(patch: Patch) -> None:
+    """Output that readers could take from the checkpoint costs new attempts."""
+    right = lost_output.worker_lost
+
+    def worker_lost(state: MasterState, session: WorkerSession, reason: str, **options: bool) -> None:
+        right(state, session, reason, **options)
+        for job in state.active.values():
+            if job.phase == JobPhase.RUNNING:
+                list(lost_output._rerun_outputs_at(state, job, session.id))
+
+    patch.setattr(lost_output, "worker_lost", worker_lost)
+
+
+def mass_loss_blames_tasks(patch: Patch) -> None:
+    """After two mass losses, each task gets a whole worker."""
+    patch.setattr(lost_output, "excuse_mass_loss", lambda state, interrupted: None)
+
+
+def mass_losses_are_excused_without_limit(patch: Patch) -> None:
+    """Tasks that kill their workers excuse each other for ever."""
+    right = lost_output._excuse
+    patch.setattr(lost_output, "_excuse", lambda losses, positions, count_max: right(losses, positions, count_max=999))
+
+
 MUTANTS = {
     one.apply.__name__: one
     for one in (
@@ -417,6 +499,15 @@ MUTANTS = {
         Mutant(all_workers_see_the_same_files, "faults are charged|no such fault", MOUNTS),
         Mutant(all_workers_reach_each_other, "without faults, still unfinished", LINKS),
         Mutant(no_task_is_blamed_for_a_lost_worker, "without faults, still unfinished", DEADLY),
+        Mutant(waiting_readers_keep_their_slots, "without faults, still unfinished", SPOT),
+        Mutant(waiting_readers_keep_their_gpus, "without faults, still unfinished", SPOT),
+        Mutant(loss_restarts_waiting_readers, "could have waited", SPOT),
+        Mutant(reader_resumes_without_a_slot, "oversubscribed", SPOT),
+        Mutant(waiting_counts_as_hanging, "faults are charged", SPOT),
+        Mutant(reader_combines_old_and_new_output, "a mix of old and new", FICKLE_SPOT),
+        Mutant(checkpointed_output_is_recomputed, "despite its checkpoint", SPOT),
+        Mutant(mass_loss_blames_tasks, "blamed for a mass loss", MASS_LOSSES),
+        Mutant(mass_losses_are_excused_without_limit, "excused [0-9]+ times", ALL_DEADLY),
     )
 }
 

@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from jobrunner.errors import CorruptData, StorageFailed
-from jobrunner.ids import AttemptId
+from jobrunner.ids import AttemptId, Token
 from jobrunner.master.state.tasks import DIGEST_MASK
+from jobrunner.protocol import map_outputs
 from jobrunner.protocol.values import OUTPUT_PATH, EndCause, OutputFile, PartitionWeight, TaskKind, Weights
 from jobrunner.protocol.worker import (
     BlockOffer,
@@ -24,10 +25,12 @@ from jobrunner.protocol.worker import (
     MapDone,
     MapOutputs,
     OutputDone,
+    Place,
     Start,
     Winners,
     combine_digests,
 )
+from jobrunner.runtime.ipc import InputWanted
 from jobrunner.spec.column_types import merge_schemas
 from tests.simulation.consensus.world import MS
 
@@ -45,9 +48,14 @@ class Run:
     def __init__(self, worker: SimWorker, slot: Slot, start: Start, responses: list[msgspec.Struct | None]) -> None:
         self._worker, self._slot, self._start, self._answers = worker, slot, start, responses
         self._digests: list[int] = []  # Covers the edges read so far.
+        self._outputs_seen: MapOutputs  # This field and the next three describe the current edge.
+        self._maps = range(0)
+        self._fetched: dict[int, int] = {}  # The digest of each block that was read.
+        self._lost: dict[AttemptId, LossKind] = {}
         self._world = worker.world
         self._life = worker.life
         self.token = start.token
+        self.stage = (start.attempt.job, start.attempt.stage)
         self.is_step = start.kind not in (TaskKind.MAP, TaskKind.MERGE, TaskKind.REDUCE)
 
     def begin(self) -> None:
@@ -96,6 +104,8 @@ class Run:
 
     def _ended(self, report: Ended) -> None:
         self._slot.run, self._slot.failed = None, isinstance(report, Failed)
+        if isinstance(report, MapDone) and self._world.job(report.attempt.job).has_checkpoint:
+            self._world.checkpoint[report.token] = report.digest
         report = msgspec.structs.replace(report, ran_ms=(self._world.now_us - self._began_us) // 1_000)
         self._say(lambda: self._worker.perform(self._worker.core.ended(report)))
         self._slot.resume()
@@ -189,9 +199,14 @@ class Run:
         start = self._start
         if len(self._digests) < len(start.inputs):
             share = start.inputs[len(self._digests)].share
-            self._read(share.first if share else 0, 0)
+            outputs = self._answers[len(self._digests)]
+            assert isinstance(outputs, MapOutputs)
+            self._outputs_seen = outputs
+            self._maps = range(share.first, share.last) if share else range(len(outputs.owner))
+            self._fetched = {}
+            self._lost = {}
+            self._read(list(self._maps))
             return
-        self._say(lambda: self._worker.fetched(start.token))
         stage = self._world.job(start.attempt.job).stage(start.attempt.stage)
         if stage is None:
             done = self._merge
@@ -199,39 +214,80 @@ class Run:
             done = self._map if stage.reads_splits else self._seal if stage.final else self._leave
         self._after(self._world.task_us() // 2, lambda: done(combine_digests(self._digests)))
 
-    def _read(self, partition: int, input_digest: int) -> None:
-        """Fetch the map outputs one at a time."""
-        edge, outputs = self._start.inputs[len(self._digests)], self._answers[len(self._digests)]
-        assert isinstance(outputs, MapOutputs)
-        if partition == (edge.share.last if edge.share else len(outputs.owner)):
-            self._digests.append(input_digest)
-            self._read_edge()
+    def _read(self, maps: list[int]) -> None:
+        """Try to fetch these maps' outputs one at a time, as `fetch_runs` does."""
+        if not maps:
+            self._end_round()
             return
-        owner = outputs.owners[outputs.owner[partition]]
-        attempt = AttemptId(self._start.attempt.job, edge.stage, partition, outputs.attempt[partition])
-        if not owner.address:  # Its worker was lost while no task needed it.
-            self._lost(attempt, LossKind.MISSING)
-            return
-        source = self._world.worker_of(owner.directory)
+        number = maps[0]
+        outputs = self._outputs_seen
+        stage = self._start.inputs[len(self._digests)].stage
+        attempt = AttemptId(self._start.attempt.job, stage, number, outputs.attempt[number])
+        owner = outputs.owners[outputs.owner[number]]
+        token = Token(outputs.token[number])
+        found: int | LossKind | None = None
+        if owner.place is Place.WORKER:
+            found = self._read_block(self._world.worker_of(owner.directory), attempt, token)
+        delay_us = 30 * MS if found is LossKind.UNREACHABLE else self._world.rng.randint(100, 2 * MS)
+        has_failed = isinstance(found, LossKind)
+        if owner.place is Place.CHECKPOINT or (has_failed and self._world.job(attempt.job).has_checkpoint):
+            found = self._read_checkpoint(attempt, token, otherwise=found or LossKind.CORRUPT)
+        if isinstance(found, LossKind):
+            self._lost[attempt] = found
+        elif found is not None:
+            self._fetched[number] = found
+        self._after(delay_us, lambda: self._read(maps[1:]))
+
+    def _read_block(self, source: SimWorker, attempt: AttemptId, token: Token) -> int | LossKind:
+        """Return the digest of a block on a worker, or the reason why it cannot be read."""
         if not self._world.reaches(self._worker, source):
             self._world.hosts.hinder(attempt.job, self._worker.name, source.name)
-            self._after(30 * MS, lambda: self._lost(attempt, LossKind.UNREACHABLE))
-            return
-        block = next((each for token, each in source.blocks.items() if token == outputs.token[partition]), None)
+            return LossKind.UNREACHABLE
+        block = source.blocks.get(token)
         if block is None:
-            self._lost(attempt, LossKind.MISSING)
-        elif self._world.rng.random() < self._world.faults.corruption:
-            self._lost(attempt, LossKind.CORRUPT)
-        else:
-            assert block.attempt == attempt, (block, attempt)
-            total = (input_digest + block.digest) & DIGEST_MASK
-            self._after(self._world.rng.randint(100, 2 * MS), lambda: self._read(partition + 1, total))
-
-    def _lost(self, attempt: AttemptId, kind: LossKind) -> None:
-        self._slot.run, self._slot.failed = None, True
-        if kind is LossKind.CORRUPT:
+            return LossKind.MISSING
+        if self._world.rng.random() < self._world.faults.corruption:
             self._world.control.damaged(attempt)
-        self._say(lambda: self._worker.cannot_read(self._start, [attempt], kind))
+            return LossKind.CORRUPT
+        assert block.attempt == attempt, (block, attempt)
+        return block.digest
+
+    def _read_checkpoint(self, attempt: AttemptId, token: Token, *, otherwise: int | LossKind) -> int | LossKind:
+        if self._world.rng.random() < self._world.faults.corruption:
+            self._world.control.damaged(attempt)
+            return otherwise
+        self._world.mark("block read from a checkpoint")
+        return self._world.checkpoint[token]
+
+    def _end_round(self) -> None:
+        """Finish the edge, or else wait for what is missing."""
+        missing = [number for number in self._maps if number not in self._fetched]
+        if not missing:
+            claimed = sum(self._outputs_seen.digest[number] for number in self._maps) & DIGEST_MASK
+            if claimed != sum(self._fetched.values()) & DIGEST_MASK:
+                self._world.control.mixed(self.token)
+            self._digests.append(claimed)
+            self._read_edge()
+            return
+        kind = next((kind for kind in LossKind if kind in self._lost.values()), LossKind.MISSING)
+        lost = [attempt for attempt, found in self._lost.items() if found is kind]
+        stage = self._start.inputs[len(self._digests)].stage
+        wanted = InputWanted(self.token, stage, missing, lost, kind)
+        self._slot.is_waiting = True
+        self._say(lambda: self._worker.wait_for_input(self._start, wanted))
+
+    def resume(self, outputs: MapOutputs) -> None:
+        """Continue to fetch with newer locations."""
+        self._slot.is_waiting = False
+        if map_outputs.replaced_outputs(self._outputs_seen, outputs, self._maps):
+            self._world.mark("waiting reader found replaced output")
+            self._ended(Failed(self._start.attempt, self.token, EndCause.LOST_INPUT, "map output was replaced"))
+            return
+        if self._fetched:
+            self._world.mark("reader resumed with its blocks")
+        self._outputs_seen = outputs
+        self._lost = {}
+        self._read([number for number in self._maps if number not in self._fetched])
 
     def _seal(self, input_digest: int) -> None:
         start, job = self._start, self._world.job(self._start.attempt.job)

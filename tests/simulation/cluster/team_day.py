@@ -165,7 +165,7 @@ class TeamDay:
         worker = self._workers.get(session)
         if worker is None:
             return
-        held = [HeldAttempt(token, token in worker.running, ready=True) for token in worker.held]
+        held = [HeldAttempt(token, token in worker.running) for token in worker.held]
         self.leader.on_heartbeat(Heartbeat(session, Epoch(self.epoch), worker.sequence, held), self.now)
         self._wake()
 

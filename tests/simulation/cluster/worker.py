@@ -16,7 +16,7 @@ import msgspec
 
 from jobrunner.errors import JobEnded, JobrunnerError, SessionEnded, UnknownJob
 from jobrunner.ids import AttemptId, Hash, JobId, SlotOwner, StageName, Token
-from jobrunner.protocol.map_outputs import MapOutputsReader
+from jobrunner.protocol.map_outputs import MapOutputsReader, is_worth_fetching
 from jobrunner.protocol.messages import LeaderChanged
 from jobrunner.protocol.values import Capacity, EndCause, HostInfo, TaskKind
 from jobrunner.protocol.worker import (
@@ -27,6 +27,7 @@ from jobrunner.protocol.worker import (
     GetWinners,
     Instruct,
     LossKind,
+    MapOutputs,
     MapOutputsPart,
     OfferBlocks,
     Offered,
@@ -39,6 +40,7 @@ from jobrunner.protocol.worker import (
     WorkerHeartbeat,
     WorkerHeartbeatAck,
 )
+from jobrunner.runtime.ipc import InputWanted
 from jobrunner.worker.core import actions as todo
 from jobrunner.worker.core import attempts as core
 from jobrunner.worker.core.attempts import outputs_here, requests_of
@@ -66,6 +68,7 @@ class Slot:
     gpus: tuple[str, ...] = ()
     run: Run | None = None
     failed: bool = False
+    is_waiting: bool = False  # Its attempt waits for input.
     queue: deque[Run] = field(default_factory=deque)  # Not started yet.
     told: deque[Callable[[], None]] = field(default_factory=deque)  # Messages that the agent has not read.
 
@@ -122,6 +125,7 @@ class SimWorker(Actor):
         self.slots: dict[int, Slot] = {}
         self._answers: dict[GetMapOutputs | GetWinners, msgspec.Struct] = {}
         self._readers: dict[tuple[JobId, StageName], MapOutputsReader] = {}
+        self._located: dict[Token, MapOutputs] = {}  # For attempts that were woken.
         self._early: deque[Instruct] = deque(maxlen=64)
         self._lost: deque[tuple[AttemptId, list[AttemptId], LossKind]] = deque()
         self._todo: deque[todo.Action] = deque()
@@ -364,6 +368,11 @@ class SimWorker(Actor):
                 slot.give(Run(self, slot, start, [self._answers.get(one) for one in requests_of(start)]))
                 if slot.queue:
                     self.world.mark("attempt prefetched")
+            case todo.ResumeAttempt(number, token):
+                slot = self.slots[number]
+                self._check_load(slot)
+                if slot.alive and slot.run is not None:
+                    slot.run.resume(self._located.pop(token))
             case todo.Recall(number):
                 slot = self.slots[number]
                 tokens = slot.recall()
@@ -387,12 +396,22 @@ class SimWorker(Actor):
         assert not {gpu for one in others for gpu in one.gpus}.intersection(gpus), (
             f"{self.name}: GPUs {gpus} are assigned twice"
         )
-        busy = [one for one in others if one.run is not None and not one.killed]
-        assert slot.width + sum(one.width for one in busy) <= self.slots_max, f"{self.name} is oversubscribed"
+        self._check_load(slot)
+        stage = (start.attempt.job, start.attempt.stage)
+        same = [one for one in others if one.run is not None and one.run.stage == stage and not one.killed]
+        assert slot.width + sum(one.width for one in same) <= self.slots_max, f"{self.name} has too many processes"
+        if any(one.is_waiting and not one.killed for one in others):
+            self.world.mark("attempt started beside a waiting one")
         if slot.width > 1:
             self.world.mark("attempt of several slots")
         if gpus:
             self.world.mark("attempt with a gpu")
+
+    def _check_load(self, slot: Slot) -> None:
+        """Check that there is room for a slot that is about to work."""
+        others = [one for one in self.slots.values() if one is not slot and one.alive]
+        busy = [one for one in others if one.run is not None and not one.killed and not one.is_waiting]
+        assert slot.width + sum(one.width for one in busy) <= self.slots_max, f"{self.name} is oversubscribed"
 
     def _prepare(self, start: Start) -> None:
         """Fetch the attempt's prerequisites, retrying until they arrive or the attempt is withdrawn."""
@@ -450,10 +469,6 @@ class SimWorker(Actor):
 
     # --- from its slots ----------------------------------------------------------------------------------------------
 
-    def fetched(self, token: Token) -> None:
-        """Record that a reduce has fetched all its input."""
-        self.core.fetched(token)
-
     def slot_exits(self, number: int, cause: EndCause) -> None:
         slot = self.slots.get(number)
         if slot is not None and slot.alive:
@@ -463,12 +478,38 @@ class SimWorker(Actor):
             del self.slots[number]
             self.perform(self.core.slot_exited(number, cause, f"slot ended: {cause}", not_begun=not_begun))
 
-    def cannot_read(self, start: Start, lost: list[AttemptId], kind: LossKind) -> None:
+    def wait_for_input(self, start: Start, wanted: InputWanted) -> None:
         if not self.core.knows(start.token):
             return
-        self.world.mark(f"lost input: {kind}")
-        self._lost.append((start.attempt, lost, kind))
-        self.perform(self.core.ended(Failed(start.attempt, start.token, EndCause.LOST_INPUT, "map output is gone")))
+        if wanted.lost and all(reader != start.attempt for reader, _, _ in self._lost):
+            self.world.mark(f"lost input: {wanted.kind}")
+            self._lost.append((start.attempt, wanted.lost, wanted.kind))
+        self.perform(self.core.wait(start.token))
+        self.later(RETRY_US, lambda: self._poll(start.attempt.job, wanted))
+
+    def _poll(self, job: JobId, wanted: InputWanted) -> None:
+        """Update the locations until it is worth waking an attempt, as `InputWaits` does."""
+        if not self.core.is_waiting(wanted.token):
+            return
+        question = GetMapOutputs(job, wanted.stage, 0)
+        request = self._next_request(question)
+
+        def again() -> None:
+            self.later(RETRY_US, lambda: self._poll(job, wanted))
+
+        def answered(answer: msgspec.Struct) -> None:
+            assert isinstance(answer, MapOutputsPart)
+            if not self.core.is_waiting(wanted.token) or self._next_request(question) != request:
+                again()
+                return
+            reader = self._readers[job, wanted.stage]
+            if reader.add(answer) and reader.outputs and is_worth_fetching(reader.outputs, wanted.missing):
+                self._located[wanted.token] = reader.outputs
+                self.perform(self.core.wake(wanted.token))
+            else:
+                again()
+
+        self.caller.ask(request, answered, lambda error: again(), for_us=500 * MS)
 
 
 def _owner(start: Start) -> SlotOwner:

@@ -69,6 +69,7 @@ class ControlWorld(ConsensusWorld):
         self.workers: dict[str, SimWorker] = {}
         self.clients: list[SimClient] = []
         self._jobs: dict[JobId, SimJob] = {}
+        self.checkpoint: dict[int, int] = {}  # The digest of each map output in a checkpoint, by token.
         self._arrived: dict[tuple[str, str], int] = {}
         self._sent = 0
         settings = draw_consensus(draw)
@@ -105,6 +106,10 @@ class ControlWorld(ConsensusWorld):
 
     def wall_ms(self, name: str) -> int:
         return (self.now_us + self._wall_us.get(name, 0)) // MS
+
+    @property
+    def has_steady_clocks(self) -> bool:
+        return not self._wall_us
 
     def _jump_clock(self) -> None:
         name = self.rng.choice([*self.nodes, *(actor.name for actor in self.actors())])
@@ -178,6 +183,7 @@ class ControlWorld(ConsensusWorld):
             self.at(self.rng.randint(0, duration_us // 2), lambda client=client, job=job: client.submit(job))
         actions: list[tuple[float, Callable[[], None]]] = [
             (faults.worker_crashes, self._crash_worker),
+            (faults.mass_crashes, self._crash_all_workers),
             (faults.worker_pauses, self._pause_worker),
             (faults.worker_cuts, self._cut_worker),
             (faults.worker_joins, self._join_worker),
@@ -226,6 +232,10 @@ class ControlWorld(ConsensusWorld):
         if not running:
             return
         self.crash_worker(self.rng.choice(running))
+
+    def _crash_all_workers(self) -> None:
+        for worker in [worker for worker in self.workers.values() if worker.running]:
+            self.crash_worker(worker)
 
     def crash_worker(self, worker: SimWorker) -> None:
         """Kill a worker. A supervisor restarts it."""

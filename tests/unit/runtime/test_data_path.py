@@ -133,7 +133,7 @@ class Case:
             run = ipc.ExecuteAttempt(
                 start, "", directory, scratch, "here", "", outputs=(ipc.Outputs(how["outputs"]),) if reads else ()
             )
-            return function(run, plan, code, lambda: None, lambda: None)
+            return function(run, plan, code, lambda: None, None)
 
         def answer(done: list[MapDone]) -> str:
             columns = zip(*[(0, 0, one.token, one.digest, one.bytes) for one in done], strict=True)

@@ -506,3 +506,36 @@ def test_losses_spread_over_tasks_do_not_fail_job() -> None:
     cluster.begin(maps=20, reduces=0, losses_max=3)
     assert len(kill_workers_of(cluster, lambda start: start.attempt.attempt == 0, lambda number: None)) == 20
     assert cluster.job is JobState.COMMITTED
+
+
+def replace_all_workers(cluster: Hosts, *, but: Callable[[Start], bool]) -> None:
+    cluster.wall_ms += 60_000
+    for _ in range(3):
+        cluster.step(but=but)
+    for number in list(cluster.sessions):
+        cluster.wall_ms += 100
+        cluster.start(number)
+
+
+def is_map(start: Start) -> bool:
+    return start.kind is TaskKind.MAP
+
+
+@pytest.mark.parametrize("workers", [3, 30])
+def test_mass_losses_blame_no_task(workers: int) -> None:
+    """Otherwise each task that was running both times would get a whole worker."""
+    cluster = Hosts(workers)
+    cluster.begin(maps=2 * workers, reduces=0, losses_max=3)
+    for _ in range(3):
+        replace_all_workers(cluster, but=is_map)
+    maps = cluster.record.stages[MAP]
+    assert maps.ends[EndCause.LOST_WORKER] >= 4 * workers
+    assert not any(cluster.record.losses_of(maps, partition) for partition in range(maps.spec.tasks))
+
+
+def test_stage_whose_every_task_crashes_its_worker_still_fails() -> None:
+    cluster = Hosts(4)
+    cluster.begin(maps=8, reduces=0, losses_max=3)
+    for _ in range(10):
+        replace_all_workers(cluster, but=is_map)
+    assert cluster.status.error is not None and cluster.status.error.kind == "lost_worker"

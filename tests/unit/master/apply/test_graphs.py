@@ -5,8 +5,8 @@ from msgspec.structs import replace
 
 from jobrunner.errors import SpecError
 from jobrunner.protocol.client import StageSpec, check_graph
-from jobrunner.protocol.values import EndCause, PartitionWeight, SplitRule, Weights
-from jobrunner.protocol.worker import HeldAttempt, MapDone, Verdict, WorkerHeartbeat
+from jobrunner.protocol.values import PartitionWeight, SplitRule, Weights
+from jobrunner.protocol.worker import MapDone, Verdict
 from tests.support.fake_cluster import JOB
 from tests.support.stage_graphs import BROADCAST, ONE_TO_ONE, SHUFFLE, diamond, stage, two_outputs
 from tests.support.step_cluster import Chain
@@ -80,18 +80,3 @@ def test_only_foldable_consumer_of_skewed_shuffle_is_split() -> None:
         assert isinstance(done, MapDone)
         cluster.report(session, replace(done, weights=Weights((PartitionWeight(0, 10, 1),))))
     assert list(cluster.state.jobs[JOB].stages) == ["source", "sums-parts", "sums", "side", "shares"]
-
-
-def test_attempt_waiting_for_locations_releases_its_slot() -> None:
-    """Locations are served only once the parent is complete again, and recomputing the parent needs a slot."""
-    cluster = Chain([stage("a", 2), stage("b", 2, ("a", ONE_TO_ONE), output="main")])
-    cluster.end("a")
-    cluster.tick()
-    cluster.tick()
-    session, start = next(one for one in cluster.running("b") if one[0] == cluster.sessions[1])
-    cluster.lose(0)
-    for _ in range(3):
-        held = [HeldAttempt(start.token, running=False)]
-        cluster.leader.on_heartbeat(WorkerHeartbeat(session, cluster.leader.epoch, cluster.sequence[session], held), 0)
-        cluster.tick(beats=False)
-    assert cluster.table("b").ends[EndCause.LOST_INPUT] == 1

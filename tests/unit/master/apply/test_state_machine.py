@@ -254,7 +254,7 @@ def test_no_deadlock_when_reduces_fill_all_slots_and_maps_must_rerun(cluster: Fa
     cluster.propose(EndSession(sessions[0], "gone"))
     for _ in range(4):
         cluster.tick()
-    assert cluster.running("map") and not cluster.running("reduce")
+    assert len(cluster.running("map")) == len(cluster.running("reduce")) == 2
     cluster.run()
     assert cluster.job == JobState.COMMITTED
 
@@ -472,11 +472,10 @@ def test_lost_input_is_not_charged_to_reader_and_corruption_is_bounded(cluster: 
     """A bad disk is not the reducer's fault, but four corrupt outputs of one map fail the job."""
     start_job(cluster, maps=1, reduces=1)
     for round in range(4):
-        cluster.run_stage("map") if not cluster.running("reduce") else None
         finish_maps(cluster)
         cluster.tick()
-        session, start = cluster.running("reduce")[0]
-        cluster.held[session].pop(start.token)
+        _, start = cluster.running("reduce")[0]
+        assert start.attempt.attempt == 0, "the reader waits for each rerun"
         lost = _attempt(0, cluster.state.jobs[JOB].stages[MAP].done_attempt[0])
         cluster.propose(LoseOutput(start.attempt, [lost], LossKind.CORRUPT))
         assert cluster.job == (JobState.FAILED if round == 3 else JobState.RUNNING)

@@ -10,7 +10,7 @@ from jobrunner.master.group.backup import TOKEN_MAX
 from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.leader.leases import Leases, heartbeat_ms_of
 from jobrunner.master.scheduling.scheduler import JOBS_AHEAD, FailureTracker
-from jobrunner.master.state.commands import DropAttempts, EndAttempts, EndSession
+from jobrunner.master.state.commands import EndAttempts
 from jobrunner.master.state.tasks import Stage, TaskState
 from jobrunner.master.views.jobs import job_status, waiting_for, worker_page
 from jobrunner.protocol.client import StageSpec
@@ -21,7 +21,6 @@ from jobrunner.protocol.worker import (
     Forget,
     HeldAttempt,
     MapDone,
-    Verdict,
     WorkerHeartbeat,
 )
 from jobrunner.spec.settings import LimitsSection, SessionSection
@@ -200,39 +199,6 @@ def test_tick_visits_only_changed_workers(cluster: FakeCluster) -> None:  # noqa
     assert len(cluster.state.assigned.changed) == 1
     cluster.leader.on_heartbeat(WorkerHeartbeat(sessions[2], Epoch(cluster.epoch), 0, []), cluster.now)
     assert set(cluster.leader._changed) == {sessions[2]}
-
-
-def test_reduce_is_not_restarted_based_on_stale_heartbeat(cluster: FakeCluster) -> None:  # noqa: F811
-    """The reduce finished fetching after its worker's last heartbeat, just before another worker was lost."""
-    sessions = start_job(cluster, maps=4, reduces=2)
-    finish_maps(cluster)
-    session, start = next((s, h) for s, h in cluster.running("reduce") if s == sessions[1])
-    cluster.heartbeat(session)
-    cluster.ready.add(start.token)
-    cluster.propose(EndSession(sessions[0], "gone"))
-    proposals, instructs = cluster.leader.tick(cluster.state, cluster.now)
-    assert [instruct.session for instruct in instructs if instruct.wants_heartbeat] == [session]
-    assert not any(isinstance(proposal.command, DropAttempts) for proposal in proposals)
-    cluster.sequence[session] = instructs[0].sequence
-    cluster.heartbeat(session)
-    cluster.tick()
-    assert cluster.finish(session, start) == Verdict.WON
-
-
-def test_lost_query_to_worker_is_resent(cluster: FakeCluster) -> None:  # noqa: F811
-    """Otherwise a reduce that waits for lost maps would keep the slot that they need."""
-    sessions = start_job(cluster, maps=4, reduces=2)
-    finish_maps(cluster)
-    cluster.propose(EndSession(sessions[0], "gone"))
-    asked = 0
-    for _ in range(4):  # Its instructions are lost, but its heartbeats arrive.
-        asked += sum(instruct.wants_heartbeat for instruct in cluster.leader.tick(cluster.state, cluster.now)[1])
-        cluster.heartbeat(sessions[1])
-    assert asked == 2 and len(cluster.state.jobs[JOB].stages[REDUCE].running) == 1
-    cluster.tick()
-    cluster.tick()
-    cluster.tick()
-    assert not cluster.state.jobs[JOB].stages[REDUCE].running
 
 
 def test_failing_commit_task_is_retried_with_backoff() -> None:

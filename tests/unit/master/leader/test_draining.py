@@ -179,10 +179,11 @@ def test_worker_with_checkpointed_output_may_leave_at_once() -> None:
     cluster = FakeCluster()
     first, _ = start_keeping(cluster, Keeping.CHECKPOINT)
     maps = cluster.state.jobs[JOB].stages[MAP]
-    tokens = {maps.done_token[at] for at in maps.outputs_at(first)}
+    version = maps.version
     drain(cluster, first)
     assert draining(cluster.state, [first]).drained
     cluster.propose(EndSession(first, "left"))
     del cluster.held[first]
     cluster.listen(1)
-    assert {start.earlier for _, start in cluster.running("map")} == {EarlierAttempt(Token(one), "") for one in tokens}
+    assert maps.complete and not cluster.running("map"), "readers find the output in the checkpoint"
+    assert maps.version > version

@@ -15,7 +15,6 @@ from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import ListJobs, StageSpec, SubmitJob
 from jobrunner.protocol.status import HeavyKey
 from jobrunner.protocol.values import (
-    EndCause,
     KeyWeight,
     OutputFile,
     PartitionWeight,
@@ -246,7 +245,7 @@ def test_offered_merge_is_accepted_if_its_map_output_is_current(cluster: Splitti
 
 
 def test_map_loss_does_not_stop_reduce_of_split_partition(cluster: Splitting) -> None:
-    """That reduce reads only merge output, so stopping it would waste work."""
+    """That reduce reads only merge output, so it has no reason to wait."""
     cluster.end("map")
     cluster.end("reduce-parts")
     _, start = cluster.start_of("reduce", HEAVY)
@@ -256,7 +255,7 @@ def test_map_loss_does_not_stop_reduce_of_split_partition(cluster: Splitting) ->
     cluster.tick()
     cluster.tick()
     assert start.attempt.partition in cluster.job.stages[REDUCE].running
-    assert cluster.job.stages[REDUCE].ends.get(EndCause.LOST_INPUT) == 2  # Partitions 0 and 2.
+    assert [one.attempt.partition for _, one in cluster.running("reduce") if not cluster.waits(one)] == [HEAVY]
 
 
 def test_split_job_survives_snapshot_restore(cluster: Splitting) -> None:

@@ -99,7 +99,7 @@ def test_reason_reports_lost_map_output(cluster: FakeCluster) -> None:  # noqa: 
     cluster.propose(EndSession(SessionId(sessions[0]), "gone"))
     assert reason(cluster).text == "a slot"
     tick_twice(cluster)
-    assert "reduce: waiting for map" in reason(cluster).text
+    assert "waiting for 1 of the outputs of map to be recomputed" in reason(cluster).text
 
 
 def test_reason_reports_missing_quorum(cluster: FakeCluster) -> None:  # noqa: F811

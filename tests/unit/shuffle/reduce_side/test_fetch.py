@@ -19,6 +19,7 @@ from aiohttp import web
 from jobrunner.errors import Denied, StorageFailed
 from jobrunner.functions.reducers import Sum
 from jobrunner.ids import AttemptId, JobId, SessionId, StageName, Token
+from jobrunner.protocol.map_outputs import IN_CHECKPOINT, MISSING
 from jobrunner.protocol.values import Weights
 from jobrunner.protocol.worker import BlockOwner, LossKind, MapOutputs
 from jobrunner.shuffle.files.blocks import ROWS_VERSION, BlocksRequest, PartitionFile, block_path
@@ -29,7 +30,7 @@ from jobrunner.shuffle.map_side.batch_writer import BatchWriter
 from jobrunner.shuffle.map_side.block_server import blocks_handler
 from jobrunner.shuffle.map_side.writer import MapOutputWriter
 from jobrunner.shuffle.reduce_side import connections
-from jobrunner.shuffle.reduce_side.fetch import FetchedRuns, LostOutput, fetch_runs
+from jobrunner.shuffle.reduce_side.fetch import BlockCopy, FetchedRuns, LostOutput, MissingOutputs, fetch_runs
 from jobrunner.shuffle.reduce_side.reduce import reduce_partition
 from jobrunner.spec.plan_values import ShufflePlan
 
@@ -99,11 +100,11 @@ def at(outputs: MapOutputs, address: str) -> MapOutputs:
 
 
 def fetch(
-    outputs: MapOutputs, directory: Path, reducer: int = 0, plan: ShufflePlan = PLAN, count: int = 1
+    outputs: MapOutputs, directory: Path, reducer: int = 0, plan: ShufflePlan = PLAN, count: int = 1, **more: Any
 ) -> FetchedRuns:
     return fetch_runs(
-        outputs, range(reducer, reducer + count), own_directory="d0", blocks_root=directory / "blocks-0",
-        job=JOB, stage=STAGE, cluster_token="secret", plan=plan, scratch=directory / "job" / "slot",
+        outputs, range(reducer, reducer + count), own_directory="d0", blocks_root=directory / "blocks-0", job=JOB,
+        stage=STAGE, cluster_token="secret", plan=plan, scratch=directory / "job" / "slot", **more,
     )  # fmt: skip
 
 
@@ -366,3 +367,58 @@ def test_stalled_reducer_does_not_block_server(
                 count = len(other.recv(1 << 20))
                 assert count
                 left -= count
+
+
+def with_second_owner(outputs: MapOutputs, owner: BlockOwner) -> MapOutputs:
+    return msgspec.structs.replace(outputs, owners=[outputs.owners[0], owner])
+
+
+def first_values(fetched: FetchedRuns) -> list[int]:
+    return [next(iter(run.batches())).column("value")[0].as_py() for run in fetched.runs]
+
+
+def test_reducer_keeps_its_blocks_while_it_waits_for_the_others(outputs: MapOutputs, tmp_path: Path) -> None:
+    waits: list[MissingOutputs] = []
+    with served(blocks_handler(tmp_path / "blocks-1")) as address:
+
+        def wait(missing: MissingOutputs) -> MapOutputs:
+            waits.append(missing)
+            if len(waits) > 1:
+                return at(outputs, address)
+            for number in (0, 2):  # Fetching them again would fail.
+                path_of(tmp_path, number).unlink()
+            return with_second_owner(outputs, MISSING)
+
+        fetched = fetch(outputs, tmp_path, wait=wait)
+    assert first_values(fetched) == [1, 2, 3, 4] and fetched.input_digest == sum(outputs.digest) % (1 << 64)
+    assert waits == [
+        MissingOutputs(STAGE, [1, 3], [attempt_of(1), attempt_of(3)], LossKind.UNREACHABLE),
+        MissingOutputs(STAGE, [1, 3], [], LossKind.MISSING),
+    ]
+
+
+def test_reducer_gives_up_if_a_block_that_it_has_is_replaced(outputs: MapOutputs, tmp_path: Path) -> None:
+    with served(blocks_handler(tmp_path / "blocks-1")) as address:
+        newer = msgspec.structs.replace(at(outputs, address), digest=[7, *outputs.digest[1:]])
+        with pytest.raises(LostOutput, match="different output"):
+            fetch(with_second_owner(outputs, MISSING), tmp_path, wait=lambda missing: newer)
+
+
+@pytest.mark.parametrize(("is_lost", "bytes_max"), [(True, 1 << 20), (False, 0)])
+def test_checkpoint_stands_in_for_a_worker(outputs: MapOutputs, tmp_path: Path, is_lost: bool, bytes_max: int) -> None:
+    """The worker is either known to be lost, or does not respond."""
+    copies = {10 + number: bytearray(path_of(tmp_path, number).read_bytes()) for number in (1, 3)}
+
+    def open_copy(token: Token) -> BlockCopy:
+        data = copies[token]
+        return BlockCopy("copy", len(data), lambda length, offset: bytes(data[offset : offset + length]))
+
+    if is_lost:
+        outputs = with_second_owner(outputs, IN_CHECKPOINT)
+    plan = msgspec.structs.replace(PLAN, fetch_bytes_max=bytes_max)
+    assert first_values(fetch(outputs, tmp_path, plan=plan, count=2, open_copy=open_copy)) == [1, 2, 3, 4] * 2
+    copies[13][20] ^= 1
+    with pytest.raises(LostOutput) as raised:
+        fetch(outputs, tmp_path, plan=plan, open_copy=open_copy)
+    assert raised.value.lost == (attempt_of(3),)
+    assert raised.value.kind is (LossKind.CORRUPT if is_lost else LossKind.UNREACHABLE)

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from jobrunner.ids import Epoch, Hash, SessionId, Token
+from jobrunner.ids import Epoch, Hash, SessionId
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
     CommitTaskDone,
@@ -203,19 +203,6 @@ def test_late_report_of_stopped_attempt_is_ignored() -> None:
     worker.run(item)
     worker.instruct(Stop(item.token, EndCause.PREEMPTED))
     assert worker.core.ended(map_done(item)) == [] and worker.core.reports(10) == []
-
-
-def test_heartbeat_reports_which_reduces_have_fetched_input() -> None:
-    """Otherwise the leader would restart them over map output that they no longer need."""
-    worker, item = Worker(), start(1, TaskKind.REDUCE)
-    worker.run(item)
-    assert [held.ready for held in worker.core.held()] == [False]
-    worker.core.fetched(item.token)
-    assert [held.ready for held in worker.core.held()] == [True]
-    worker.core.ended(sealable(item))
-    assert [held.ready for held in worker.core.held()] == [True]
-    worker.core.fetched(Token(2))  # This attempt has since been stopped.
-    assert len(worker.core.held()) == 1
 
 
 def test_stop_keeps_possible_winner() -> None:

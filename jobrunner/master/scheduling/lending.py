@@ -1,0 +1,156 @@
+"""Lending: an attempt that waits for lost input lends its slots to the tasks that recompute lost output.
+
+    worker:  reduce 7 ── fetches ──► waits ······························ fetches the rest ──► reduces
+                                       └─► map 3, in the borrowed slot ──┘
+
+Only a job that has waiting attempts borrows, and no more slots than these hold, so its share and its limits stay as
+they are. It borrows them from any waiting attempt, whichever job that belongs to, but never within one stage, which
+bounds the number of processes on a worker.
+
+There is no deadlock: the earliest stage with lost output has all its input, so none of its attempts waits, and its
+tasks may use every slot whose attempt does. An attempt that cannot lend is restarted (see leader/reconciler.py).
+
+The state counts a borrower as queued at its worker, which runs it because a slot there is waiting. Who waits is known
+from heartbeats, and is not replicated.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping
+
+import msgspec
+
+from jobrunner.ids import JobId, SessionId, StageName, Token
+from jobrunner.master.scheduling.capacity import WorkerCapacity, unfit_workers
+from jobrunner.master.scheduling.fair_share import OpenJob
+from jobrunner.master.scheduling.scheduler import FailureTracker
+from jobrunner.master.state.commands import Placement
+from jobrunner.master.state.jobs import JobRecord
+from jobrunner.master.state.model import MasterState
+from jobrunner.master.state.resources import slots_for, task_resource_request
+from jobrunner.master.state.tasks import Stage
+from jobrunner.protocol.worker import HeldAttempt
+
+_PASSED_MAX = 16  # Tasks skipped per stage and tick because they fit no worker with room.
+
+
+class _Lender(msgspec.Struct, frozen=True):
+    """The slots of one worker's waiting attempts."""
+
+    by_stage: Counter[tuple[JobId, StageName]]
+    credit: Counter[JobId]  # The slots that each job's attempts lend, less those that they borrow.
+
+
+class SlotLending:
+    """The workers with waiting attempts, and the placement of tasks in their slots."""
+
+    def __init__(self, capacity: WorkerCapacity, failures: FailureTracker) -> None:
+        self._capacity = capacity
+        self._failures = failures
+        self._lenders: dict[SessionId, _Lender] = {}
+
+    def update(self, state: MasterState, session: SessionId, waiting: Mapping[Token, HeldAttempt]) -> None:
+        """Count a worker's slots again. `waiting` has the attempts that waited at its last heartbeat."""
+        if not waiting and session not in self._lenders:
+            return
+        lender = _Lender(Counter(), Counter())
+        for running in state.assigned.by_session[session].values():
+            task = running.attempt
+            held = waiting.get(running.token)
+            if held is not None:
+                lender.by_stage[task.job, task.stage] += running.size.slots
+            if held is not None and held.running:
+                lender.credit[task.job] += running.size.slots
+            elif held is None and running.is_borrowing:
+                lender.credit[task.job] -= running.size.slots
+        if lender.by_stage or lender.credit:
+            self._lenders[session] = lender
+        else:
+            self._lenders.pop(session, None)
+
+    def follow(self, sessions: Container[SessionId]) -> None:
+        """Drop the records of all other workers."""
+        self._lenders = {id: lender for id, lender in self._lenders.items() if id in sessions}
+
+    def place(
+        self, state: MasterState, jobs: Iterable[OpenJob], placed: Collection[Placement], count_max: int
+    ) -> list[Placement]:
+        """Place up to `count_max` tasks that recompute lost output, other than those already `placed` in this tick."""
+        placements: list[Placement] = []
+        if not self._lenders:
+            return placements
+        for one in jobs:
+            job = one.job
+            stages = [stage for stage in one.stages if _may_borrow(job, stage)]
+            if not stages:
+                continue
+            credit = sum(lender.credit[job.submit.job] for lender in self._lenders.values())
+            for stage in stages:
+                key = (job.submit.job, stage.spec.name)
+                taken = {other.partition for other in placed if (other.job, other.stage) == key}
+                count = min(credit, count_max - len(placements))
+                tasks = [task for task in job.next_tasks(stage, count + len(taken) + _PASSED_MAX) if task not in taken]
+                for placement, slots in self._place_tasks(state, job, stage, tasks, slots_max=count):
+                    placements.append(placement)
+                    credit -= slots
+        return placements
+
+    def _place_tasks(
+        self, state: MasterState, job: JobRecord, stage: Stage, tasks: list[int], *, slots_max: int
+    ) -> Iterator[tuple[Placement, int]]:
+        """Yield placements with their slots. The last one may exceed `slots_max`, or a wide task would never run."""
+        if slots_max <= 0:
+            return
+        capacity = self._capacity
+        rooms = self._rooms((job.submit.job, stage.spec.name))
+        passed = 0
+        for partition in tasks:
+            if slots_max <= 0 or not rooms or passed >= _PASSED_MAX:
+                return
+            chosen = self._choose(state, job, stage, partition, rooms)
+            if chosen is None:
+                passed += 1
+                continue
+            id, slots = chosen
+            left = rooms.pop(id) - slots
+            if left:
+                rooms[id] = left  # Now last, so that the new output is spread over the workers.
+            capacity.update(id, capacity.slots_of[id], capacity.attempts(id) + slots)
+            self._lenders.setdefault(id, _Lender(Counter(), Counter()))  # So that `update` counts the borrower.
+            slots_max -= slots
+            yield Placement(job.submit.job, stage.spec.name, partition, id, is_borrowing=True), slots
+
+    def _rooms(self, borrower: tuple[JobId, StageName]) -> dict[SessionId, int]:
+        """Return the slots that a stage can use on each worker. They include free ones that a limit keeps from it."""
+        capacity = self._capacity
+        rooms = {}
+        for id in (*self._lenders, *capacity.free):
+            if id not in capacity.slots_of:
+                continue
+            room = capacity.slots_of[id] - capacity.attempts(id)
+            if (lender := self._lenders.get(id)) is not None:
+                room += lender.by_stage.total() - lender.by_stage[borrower]
+            if room > 0:
+                rooms[id] = room
+        return rooms
+
+    def _choose(
+        self, state: MasterState, job: JobRecord, stage: Stage, partition: int, rooms: dict[SessionId, int]
+    ) -> tuple[SessionId, int] | None:
+        """Return a worker and the slots that the task takes there. Prefer one where it has not failed."""
+        resources = task_resource_request(job, stage, partition, state.assigned.shapes)
+        barred = unfit_workers(state, job, stage, partition, self._capacity)
+        failed = self._failures.of(job.submit.job, stage.spec.name, partition)
+        fallback = None
+        for id, room in rooms.items():
+            slots = slots_for(resources, state.assigned.shape_of(id))
+            if id in barred or not 0 < slots <= room:
+                continue
+            if failed is None or id not in failed.sessions:
+                return id, slots
+            fallback = id, slots
+        return fallback
+
+
+def _may_borrow(job: JobRecord, stage: Stage) -> bool:
+    """Return whether a stage's open tasks recompute lost output, and would not have to wait themselves."""
+    return stage.is_recorded and job.inputs_complete(stage) and not job.submit.resources.gpus

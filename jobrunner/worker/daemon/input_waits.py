@@ -1,0 +1,89 @@
+"""The attempts that wait for map output, and the polling of its locations on their behalf.
+
+    slot ── InputWanted ──► agent ── ReportLostOutput, GetMapOutputs ──► leader
+         ◄─ InputLocated ──   once one of its missing outputs has a place, and it has its slot back
+
+All attempts that read one stage share one request, and the leader responds only with what has changed.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable
+
+import msgspec
+
+from jobrunner.errors import JobrunnerError
+from jobrunner.ids import JobId, StageName, Token
+from jobrunner.protocol.map_outputs import is_worth_fetching
+from jobrunner.runtime import ipc
+from jobrunner.worker.core.actions import Action
+from jobrunner.worker.core.attempts import Attempts
+from jobrunner.worker.daemon.artifact_cache import ArtifactCache
+
+logger = logging.getLogger(__name__)
+
+_PAUSE_S_MIN = 0.05
+_PAUSE_S_MAX = 1.0
+
+
+class _Wait(msgspec.Struct):
+    job: JobId
+    wanted: ipc.InputWanted
+    outputs: ipc.Outputs | None = None  # Set when the attempt is woken.
+
+
+class InputWaits:
+    """The waiting attempts of one worker. `run` must be running."""
+
+    def __init__(self, core: Attempts, artifacts: ArtifactCache, perform: Callable[[list[Action]], None]) -> None:
+        self._core = core
+        self._artifacts = artifacts
+        self._perform = perform
+        self._waits: dict[Token, _Wait] = {}
+        self._has_waits = asyncio.Event()
+        self._pause_s = _PAUSE_S_MIN
+
+    def add(self, job: JobId, wanted: ipc.InputWanted) -> None:
+        """Let an attempt wait, and lend its slot."""
+        self._waits[wanted.token] = _Wait(job, wanted)
+        self._has_waits.set()
+        self._perform(self._core.wait(wanted.token))
+
+    def take(self, token: Token) -> ipc.InputLocated:
+        """End the wait of an attempt that the core resumes, and return the response to its slot."""
+        outputs = self._waits.pop(token).outputs
+        assert outputs is not None, "only a woken attempt resumes"
+        return ipc.InputLocated(outputs)
+
+    async def run(self) -> None:
+        """Poll for ever, but only while an attempt waits. The pauses grow, and shrink again after a quiet second."""
+        loop = asyncio.get_running_loop()
+        while True:
+            idle_since = loop.time()
+            await self._has_waits.wait()
+            if loop.time() - idle_since > _PAUSE_S_MAX:
+                self._pause_s = _PAUSE_S_MIN
+            await asyncio.sleep(self._pause_s)
+            self._pause_s = min(2 * self._pause_s, _PAUSE_S_MAX)
+            for job, stage in {(wait.job, wait.wanted.stage) for wait in self._asleep()}:
+                try:
+                    await self._poll(job, stage)
+                except (JobrunnerError, OSError) as error:  # If the job has ended, the leader stops its attempts.
+                    logger.info("%s/%s: cannot update the locations of its output: %s", job, stage, error)
+            self._waits = {token: wait for token, wait in self._waits.items() if self._core.is_waiting(token)}
+            if not self._waits:
+                self._has_waits.clear()
+
+    def _asleep(self) -> list[_Wait]:
+        return [wait for token, wait in self._waits.items() if wait.outputs is None and self._core.is_waiting(token)]
+
+    async def _poll(self, job: JobId, stage: StageName) -> None:
+        outputs = await self._artifacts.map_outputs(job, stage)
+        of_stage = [wait for wait in self._asleep() if (wait.job, wait.wanted.stage) == (job, stage)]
+        woken = [wait for wait in of_stage if is_worth_fetching(outputs, wait.wanted.missing)]
+        if not woken:
+            return
+        kept = self._artifacts.keep_latest(job, stage, outputs)
+        for wait in woken:
+            wait.outputs = kept
+            self._perform(self._core.wake(wait.wanted.token))
