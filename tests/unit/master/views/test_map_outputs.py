@@ -37,11 +37,6 @@ def state() -> MasterState:
     return state
 
 
-@pytest.fixture
-def serves_incomplete(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(map_outputs, "_stage_of", lambda state, job, request: job.stages[request.stage])
-
-
 def maps_of(state: MasterState) -> Stage:
     return state.jobs[LARGE_JOB].stages[MAPS]
 
@@ -107,7 +102,7 @@ def test_table_is_compact_and_encoded_once(state: MasterState, monkeypatch: pyte
     assert packed == [TASKS] * 4
 
 
-def test_only_changes_are_sent_after_a_loss(state: MasterState, serves_incomplete: None) -> None:
+def test_only_changes_are_sent_after_a_loss(state: MasterState) -> None:
     cache = MapOutputsCache(PART_BYTES)
     reader = MapOutputsReader(LARGE_JOB, MAPS)
     update(reader, cache, state)
@@ -125,7 +120,7 @@ def test_only_changes_are_sent_after_a_loss(state: MasterState, serves_incomplet
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_copies_converge_despite_losses_and_failovers(state: MasterState, serves_incomplete: None, seed: int) -> None:
+def test_copies_converge_despite_losses_and_failovers(state: MasterState, seed: int) -> None:
     """The table changes between any two responses, and a new leader may not remember the changes."""
     rng = random.Random(seed)
     cache = MapOutputsCache(PART_BYTES)
