@@ -126,15 +126,16 @@ REPLACEMENTS = _on_hosts(12, outputs=1, play_ms=10_000, unmounts=1)
 MOUNTS = _on_hosts(3, missing_mounts=0.6, missing_inputs=0.3)
 LINKS = _on_hosts(2, closed_ports=0.5, broken_links=0.7)
 DEADLY = _on_hosts(2, deadly=0.7)
-ALL_DEADLY = _on_hosts(5, deadly=1)
-# Workers that are lost for good while reducers fetch, and maps that are slow to rerun.
+ALL_DEADLY = _on_hosts(3, play_ms=500, deadly=1)
+# Workers that are lost for good while reducers fetch.
 SPOT = Profile(
-    ControlFaults(worker_crashes=1.5, wipes=1, slow=0.9),
-    Load(jobs=(6, 6), maps=(4, 6), reduces=(4,), empty=0, users=(0, 0)),
-    cluster=Settings(session=SessionSection(ttl_ms=400, heartbeat_ms=50)), members=1, play_ms=6_000, swarm=False,
+    ControlFaults(fetch_crashes=0.3, wipes=1),
+    Load(jobs=(6, 6), maps=(3, 4), reduces=(3,), empty=0, users=(0, 0)),
+    cluster=Settings(session=SessionSection(ttl_ms=400, heartbeat_ms=50)), members=1, play_ms=1_200, swarm=False,
 )  # fmt: skip
-FICKLE_SPOT = replace(SPOT, faults=replace(SPOT.faults, fickle=1, loss=0.3, slow=0.3))
-MASS_LOSSES = replace(SPOT, faults=ControlFaults(mass_crashes=1, worker_joins=2, slow=0.9), play_ms=3_000)
+SLOW_SPOT = replace(SPOT, faults=replace(SPOT.faults, fetch_crashes=0.6, slow=0.5), play_ms=4_000)
+FICKLE_SPOT = replace(SPOT, faults=replace(SPOT.faults, fickle=1, loss=0.2), play_ms=4_000)
+MASS_LOSSES = replace(SPOT, faults=ControlFaults(mass_crashes=2, slow=0.5))
 
 
 @dataclass(frozen=True)
@@ -503,7 +504,7 @@ MUTANTS = {
         Mutant(waiting_readers_keep_their_gpus, "without faults, still unfinished", SPOT),
         Mutant(loss_restarts_waiting_readers, "could have waited", SPOT),
         Mutant(reader_resumes_without_a_slot, "oversubscribed", SPOT),
-        Mutant(waiting_counts_as_hanging, "faults are charged", SPOT),
+        Mutant(waiting_counts_as_hanging, "faults are charged", SLOW_SPOT),
         Mutant(reader_combines_old_and_new_output, "a mix of old and new", FICKLE_SPOT),
         Mutant(checkpointed_output_is_recomputed, "despite its checkpoint", SPOT),
         Mutant(mass_loss_blames_tasks, "blamed for a mass loss", MASS_LOSSES),

@@ -205,6 +205,7 @@ class Run:
             self._maps = range(share.first, share.last) if share else range(len(outputs.owner))
             self._fetched = {}
             self._lost = {}
+            self._world.crash_source(self._worker, outputs)
             self._read(list(self._maps))
             return
         stage = self._world.job(start.attempt.job).stage(start.attempt.stage)

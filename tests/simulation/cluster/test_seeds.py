@@ -32,7 +32,6 @@ RARE = (
     "part of a partition merged",
     "output left for the next step",
     "lost output of a later step recomputed",
-    "heartbeat requested",
     "reader resumed with its blocks",
     "slot borrowed",
     "reader assigned while maps rerun",

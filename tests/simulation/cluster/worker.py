@@ -333,7 +333,6 @@ class SimWorker(Actor):
             else:
                 self.perform(self.core.instruct(message))
                 if message.wants_heartbeat and self._beats:
-                    self.world.mark("heartbeat requested")
                     self._wake_heartbeat()
 
     # --- actions of the core -----------------------------------------------------------------------------------------

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from jobrunner.ids import JobId, job_id_from_number
 from jobrunner.protocol.locks import ForceRelease
+from jobrunner.protocol.worker import MapOutputs
 from jobrunner.spec.settings import Settings
 from tests.simulation.cluster.client import SimClient, SimJob
 from tests.simulation.cluster.external_lock import SimExternalLock
@@ -236,6 +237,15 @@ class ControlWorld(ConsensusWorld):
     def _crash_all_workers(self) -> None:
         for worker in [worker for worker in self.workers.values() if worker.running]:
             self.crash_worker(worker)
+
+    def crash_source(self, reader: SimWorker, outputs: MapOutputs) -> None:
+        """Possibly crash another worker that has some of the output which `reader` is about to fetch."""
+        share = self._control_faults.fetch_crashes
+        if share and self.rng.random() < share:
+            sources = [self.worker_of(owner.directory) for owner in outputs.owners if owner.address]
+            others = [worker for worker in sources if worker.running and worker is not reader]
+            if others:
+                self.crash_worker(self.rng.choice(others))
 
     def crash_worker(self, worker: SimWorker) -> None:
         """Kill a worker. A supervisor restarts it."""
