@@ -189,9 +189,9 @@ def _register(state: MasterState, command: RegisterSession) -> Result:
     )
     was_stopping = state.sessions.is_stopping(command.directory)
     replaced = state.sessions.register(session)
+    state.assigned.begin_session(session.id, session.slots, session.capacity)  # `worker_lost` considers it too.
     if replaced is not None:
         lost_output.worker_lost(state, replaced, "its directory registered again", is_announced=was_stopping)
-    state.assigned.begin_session(session.id, session.slots, session.capacity)
     state.event_log.add(state.at_ms, state.describe_worker(session.id), "joined")
     return session.id
 

@@ -384,6 +384,19 @@ def test_job_commits_despite_broken_links(workers: int, reaches: Callable[[int, 
     assert status.excluded and all(one.path is None and "10.0.0." in one.reason for one in status.excluded)
 
 
+def test_worker_restarts_while_all_others_are_cut_off() -> None:
+    """The search for an eligible worker then reaches the new session while the old one is being ended."""
+    cluster = Hosts(3)
+    cluster.begin(maps=6, reduces=6)
+    cluster.until(lambda: cluster.running("reduce"), but=lambda start: bool(start.inputs))
+    for reader, source in ((0, 1), (1, 0)):
+        start = next(iter(cluster.held[cluster.sessions[reader]].values()))
+        partition = cluster.record.stages[MAP].outputs_at(cluster.sessions[source])[0]
+        cluster.propose(LoseOutput(start.attempt, [AttemptId(JOB, MAP, partition, 0)], LossKind.UNREACHABLE))
+    cluster.start(2)
+    assert cluster.to_end().state is JobState.COMMITTED
+
+
 def test_later_jobs_avoid_unreachable_worker() -> None:
     cluster = Hosts(5)
     cluster.reaches = lambda reader, source: source != 2
