@@ -26,7 +26,7 @@ class ControlFaults(Faults):
 
     worker_crashes: float = 0.0
     mass_crashes: float = 0.0  # All workers crash at once.
-    fetch_crashes: float = 0.0  # Fraction of fetches at whose start another worker with some of the input crashes.
+    fetch_crashes: float = 0.0  # Fraction of fetches during which another worker with some of the input crashes.
     worker_pauses: float = 0.0
     worker_cuts: float = 0.0  # Partition a worker from all masters, but not from workers, for longer than its lease.
     worker_joins: float = 0.0

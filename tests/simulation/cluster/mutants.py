@@ -57,6 +57,7 @@ class Profile:
     play_ms: int = 3_000
     swarm: bool = True
     hosts: bool = False
+    attempt_timeout_s: float = ControlWorld.attempt_timeout_s
 
 
 HARD = Profile(
@@ -133,8 +134,8 @@ SPOT = Profile(
     Load(jobs=(6, 6), maps=(3, 4), reduces=(3,), empty=0, users=(0, 0)),
     cluster=Settings(session=SessionSection(ttl_ms=400, heartbeat_ms=50)), members=1, play_ms=1_200, swarm=False,
 )  # fmt: skip
-SLOW_SPOT = replace(SPOT, faults=replace(SPOT.faults, fetch_crashes=0.6, slow=0.5), play_ms=4_000)
-FICKLE_SPOT = replace(SPOT, faults=replace(SPOT.faults, fickle=1, loss=0.2), play_ms=4_000)
+IMPATIENT_SPOT = replace(SPOT, attempt_timeout_s=0.2)  # Just enough for a reducer that does not wait.
+FICKLE_SPOT = replace(SPOT, faults=replace(SPOT.faults, fickle=1, fetch_crashes=0.5), play_ms=2_500)
 MASS_LOSSES = replace(SPOT, faults=ControlFaults(mass_crashes=2, slow=0.5))
 
 
@@ -157,6 +158,7 @@ def finding(seed: int, profile: Profile) -> str | None:
             seed, faults=faults, load=profile.load, cluster=profile.cluster,
             members=profile.members, hosts=profile.hosts,
         )  # fmt: skip
+        world.attempt_timeout_s = profile.attempt_timeout_s
         world.play_all(profile.play_ms * MS)
         world.finish((30_000 if profile.hosts else 6_000) * MS)
     except Exception as error:
@@ -439,6 +441,13 @@ def waiting_counts_as_hanging(patch: Patch) -> None:
 
 def reader_combines_old_and_new_output(patch: Patch) -> None:
     """A reader keeps the block of a map whose rerun gave other rows, and reports the digest of the new ones."""
+    right = lost_output._restart_all
+
+    def restart_all(state: MasterState, job: JobRecord, stage: Stage, reason: str) -> None:
+        if len(job.stages) > 2:  # Longer jobs would break other invariants first.
+            right(state, job, stage, reason)
+
+    patch.setattr(lost_output, "_restart_all", restart_all)
     patch.setattr(map_outputs, "replaced_outputs", lambda before, after, numbers: [])
 
 
@@ -503,8 +512,8 @@ MUTANTS = {
         Mutant(waiting_readers_keep_their_slots, "without faults, still unfinished", SPOT),
         Mutant(waiting_readers_keep_their_gpus, "without faults, still unfinished", SPOT),
         Mutant(loss_restarts_waiting_readers, "could have waited", SPOT),
-        Mutant(reader_resumes_without_a_slot, "oversubscribed", SPOT),
-        Mutant(waiting_counts_as_hanging, "faults are charged", SLOW_SPOT),
+        Mutant(reader_resumes_without_a_slot, "oversubscribed", FICKLE_SPOT),
+        Mutant(waiting_counts_as_hanging, "faults are charged", IMPATIENT_SPOT),
         Mutant(reader_combines_old_and_new_output, "a mix of old and new", FICKLE_SPOT),
         Mutant(checkpointed_output_is_recomputed, "despite its checkpoint", SPOT),
         Mutant(mass_loss_blames_tasks, "blamed for a mass loss", MASS_LOSSES),

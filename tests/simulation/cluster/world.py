@@ -239,13 +239,14 @@ class ControlWorld(ConsensusWorld):
             self.crash_worker(worker)
 
     def crash_source(self, reader: SimWorker, outputs: MapOutputs) -> None:
-        """Possibly crash another worker that has some of the output which `reader` is about to fetch."""
+        """Possibly crash another worker that has some of the output which `reader` starts to fetch."""
         share = self._control_faults.fetch_crashes
         if share and self.rng.random() < share:
             sources = [self.worker_of(owner.directory) for owner in outputs.owners if owner.address]
             others = [worker for worker in sources if worker.running and worker is not reader]
             if others:
-                self.crash_worker(self.rng.choice(others))
+                victim = self.rng.choice(others)
+                self.at(self.rng.randint(0, 3 * MS), lambda: self.crash_worker(victim) if victim.running else None)
 
     def crash_worker(self, worker: SimWorker) -> None:
         """Kill a worker. A supervisor restarts it."""
