@@ -44,6 +44,9 @@ from jobrunner.worker.daemon import artifact_cache
 from jobrunner.worker.daemon.master_session import MasterSession
 
 IS_OLD = not hasattr(worker, "MapOutputsPart")  # The messages of commit e70c36e1.
+if not IS_OLD:
+    from jobrunner.protocol import map_outputs
+
 JOB = job_id_from_number(1)
 MAP = "map"
 OUTPUT_BYTES = 32 << 20
@@ -183,6 +186,7 @@ class SimulatedWorker:
         self._tasks: set[asyncio.Task[None]] = set()
         self._slots: dict[int, asyncio.Task[None]] = {}
         self._locations: dict[int, asyncio.Task[None]] = {}  # By version.
+        self._resumed: dict[int, asyncio.Event] = {}  # By the token of an attempt that waits for input.
         identity = f"{random.Random(number).getrandbits(128):032x}"
         self._masters = MasterClient(
             run.cluster.addresses,
@@ -204,11 +208,14 @@ class SimulatedWorker:
             host=HostInfo(f"node-{number}", identity, identity),
             slots=run.load.slots,
         )
+        self._address = hello.address
+        run.addresses.add(self._address)
         self._session = MasterSession(self, self.core, self._masters, hello, run.settings)
         self._spawn(self._session.run())
 
     async def stop(self) -> None:
         """Vanish, without telling the masters."""
+        self._run.addresses.discard(self._address)
         for task in self._tasks:
             task.cancel()
         await self._masters.close()
@@ -262,6 +269,8 @@ class SimulatedWorker:
                 if action.slot in self._slots:
                     self._slots.pop(action.slot).cancel()
                 self._spawn(self._exit(action.slot))
+            elif not IS_OLD and isinstance(action, actions.ResumeAttempt):
+                self._resumed.pop(action.token).set()
         if self.core.has_reports:
             self._session.send_reports()
 
@@ -314,11 +323,47 @@ class SimulatedWorker:
         self.perform(self.core.ended(run.result_of(start, ran_ms=int(1000 * ran_s)), int(1e6 * ran_s)))
 
     async def _reduce(self, start: worker.Start, duration_s: float) -> None:
-        """Fetch for half of the time. The leader stops a reduce whose input is lost before it has fetched all."""
+        """Fetch for half of the time. The old leader stops a reduce whose input is lost before it has fetched all."""
         await self._run.may_reduce.wait()
+        if self._run.load.mode == "losses" and not IS_OLD:
+            await self._fetch(start, duration_s / 2)
+        else:
+            await asyncio.sleep(duration_s / 2)
+        if IS_OLD:
+            self.core.fetched(start.token)
         await asyncio.sleep(duration_s / 2)
-        self.core.fetched(start.token)
-        await asyncio.sleep(duration_s / 2)
+
+    async def _fetch(self, start: worker.Start, duration_s: float) -> None:
+        """Visit the workers in random order, and wait for the outputs of those that vanish before they are read."""
+        run = self._run
+        reader = map_outputs.MapOutputsReader(JOB, MAP)
+        await artifact_cache.update_locations(self._masters, reader, start.inputs[0].version)
+        missing = set(range(run.load.maps))
+        while True:
+            by_address: dict[str, list[int]] = {}
+            for number in missing:
+                by_address.setdefault(reader.outputs.owners[reader.outputs.owner[number]].address, []).append(number)
+            for address in random.sample(list(by_address), len(by_address)):
+                if address in run.addresses:
+                    await asyncio.sleep(duration_s * len(by_address[address]) / run.load.maps)
+                if address in run.addresses:
+                    missing.difference_update(by_address[address])
+            if not missing:
+                return
+            await self._wait(start, reader, missing)
+
+    async def _wait(self, start: worker.Start, reader: "map_outputs.MapOutputsReader", missing: set[int]) -> None:
+        """Lend the slot and poll the locations, as an agent does once its pauses have reached their longest."""
+        resumed = self._resumed[start.token] = asyncio.Event()
+        self.perform(self.core.wait(start.token))
+        self._session.send_heartbeat()
+        while True:
+            await asyncio.sleep(1.0)
+            await artifact_cache.update_locations(self._masters, reader, 0)
+            if map_outputs.is_worth_fetching(reader.outputs, missing):
+                break
+        self.perform(self.core.wake(start.token))
+        await resumed.wait()
 
 
 # --- runs -------------------------------------------------------------------------------------------------------------
@@ -330,6 +375,7 @@ class Run:
         self.cluster = ClusterDir.read(directory)
         self.settings = self.cluster.settings()
         self.token = self.cluster.token
+        self.addresses: set[str] = set()  # Of the workers that have not vanished.
         self.sessions = 0  # Registrations.
         self.tables = 0  # Complete downloads of the locations.
         self.may_finish_maps = asyncio.Event()  # These two separate the start of the reduces from other load.
