@@ -18,7 +18,7 @@ ROOT = Path(__file__).parents[3]
 PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}:/usr/sbin"
 PROGRAMS = ("munged", "slurmctld", "slurmd", "sbatch")
 CPUS = 2  # Of each node.
-_POLL_S = 0.5
+_POLL_S = 1.0
 
 _CONFIG = """
 ClusterName=test
