@@ -27,7 +27,7 @@ def pairs(line: str) -> Iterator[tuple[str, str]]:
     """Yield the pairs with the numbers in a range. Their values do not compress."""
     first, end = map(int, line.split())
     for number in range(first, end):
-        text = hashlib.blake2b(b"%d" % number, digest_size=20).hexdigest()
+        text = hashlib.sha1(b"%d" % number).hexdigest()
         yield f"{number:010}", text
 
 
