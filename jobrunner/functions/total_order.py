@@ -8,16 +8,9 @@ boundaries. User modules import this module, so it must not import numpy or pyar
 Source: O'Malley, TeraByte Sort on Apache Hadoop, 2008 (sampled cut points).
 """
 
-from bisect import bisect_left
-from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 import msgspec
-
-if TYPE_CHECKING:
-    import pyarrow as pa
-
-    from jobrunner.encoding.arrow import Integers
 
 CUT_BYTES_MAX = 1_024  # Longer keys are truncated, since a prefix is an equally valid cut point.
 PART_KEYS = (
@@ -74,31 +67,3 @@ def cut_points(encoded: Iterable[bytes], reducers: int) -> list[bytes]:
     if not ordered:
         return [b"\xff"] * (reducers - 1)
     return [ordered[number * len(ordered) // reducers][:CUT_BYTES_MAX] for number in range(1, reducers)]
-
-
-def cut_order(keys: "pa.Array", order: "Integers", cuts: Sequence[bytes], *, composite: bool) -> list[int]:
-    """Return the number of rows before each cut. `order` holds the indices that sort the column `keys`."""
-    if composite:  # Cuts must be escaped like the elements of composite keys.
-        cuts = [cut.replace(b"\x00", b"\x00\xff") + b"\x00" for cut in cuts]
-    view = _Ordered(keys, order)
-    positions = []
-    start = 0
-    for cut in cuts:
-        start = bisect_left(view, cut, start)
-        positions.append(start)
-    return positions
-
-
-class _Ordered:
-    """A sorted view of a column for bisect. Only the rows that bisect probes are converted to Python objects."""
-
-    def __init__(self, keys: "pa.Array", order: "Integers") -> None:
-        self._keys = keys
-        self._order = order
-
-    def __len__(self) -> int:
-        return len(self._order)
-
-    def __getitem__(self, position: int) -> bytes:
-        key: bytes = self._keys[int(self._order[position])].as_py()
-        return key

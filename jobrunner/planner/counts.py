@@ -20,6 +20,8 @@ STAGE_TASKS = 4_096  # Beyond this many tasks in a stage, larger tasks are prefe
 
 _SPLIT_BYTES = InputSection().split_bytes
 _LARGE_SPLIT_BYTES = 512 << 20  # A larger split would make a task too expensive to lose.
+_SMALL_SPLIT_BYTES = 4 << 20  # Python takes about a second to shuffle such a split, far longer than to start a task.
+_SMALL_INPUT_SPLITS = 4
 _LIMIT_SHARE = 4  # Splits fill only this part of limits.tasks_max, because the ends of files add further ones.
 _REDUCER_BYTES_MIN = 1 << 30
 _SPLITS_PER_REDUCER = 8
@@ -34,6 +36,19 @@ def split_bytes_for(input_bytes: int, *, slots: Callable[[], int], tasks_max: in
         size *= 2
     while divide_up(input_bytes, size) > max(1, tasks_max // _LIMIT_SHARE):
         size *= 2
+    return size
+
+
+def small_split_bytes(input_bytes: int) -> int:
+    """Return the split size for a small input whose maps are slow, and lose nothing by being small.
+
+    It ignores the slots, so that a resumed run has the same splits on any cluster.
+    """
+    size = _SPLIT_BYTES
+    if input_bytes < 2 * _SMALL_SPLIT_BYTES:
+        return size
+    while size > _SMALL_SPLIT_BYTES and divide_up(input_bytes, size) < _SMALL_INPUT_SPLITS:
+        size //= 2
     return size
 
 

@@ -30,7 +30,7 @@ from msgspec.structs import replace
 from jobrunner.formats.inputs import SHARED_BYTES_MAX, FileInputFormat, InputFormat, ReadContext, ScanWork
 from jobrunner.formats.registry import is_built_in
 from jobrunner.formats.textual.lines import LineFormat
-from jobrunner.planner.counts import SPLITS_PER_SLOT, divide_up, split_bytes_for
+from jobrunner.planner.counts import SPLITS_PER_SLOT, divide_up, small_split_bytes, split_bytes_for
 from jobrunner.spec.plan_values import FileRange, InputFile
 from jobrunner.spec.settings import InputSection, LimitsSection
 from jobrunner.storage.urls import compression_of
@@ -61,6 +61,7 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
     fills_slots: bool = False  # The size of the input says little about the work.
     prefers_small_splits: bool = False  # Repeating a task costs much more than starting one.
     prefers_large_splits: bool = False
+    shuffles_every_pair: bool = False  # A function of one record makes pairs, which nothing combines.
     takes_split: bool = False  # The function may rely on seeing a compressed or small file whole.
     may_share_records: bool = True  # Several tasks may divide the records of a small file.
     scan: ScanWork | None = None
@@ -194,6 +195,8 @@ def _effective_section(listed: Sequence[InputFile], request: SplitRequest) -> In
     if section.split_bytes == default.split_bytes and prefers_large_splits:
         large_bytes = _large_split_bytes(section.split_bytes, sum(file.bytes for file in listed), request.slots)
         split_bytes = max(split_bytes, large_bytes)
+    if split_bytes == default.split_bytes and all(workload.shuffles_every_pair for workload in request.workloads):
+        split_bytes = small_split_bytes(_stored_bytes(listed))
     return replace(section, split_bytes=split_bytes, split_files_max=_files_max(request))
 
 

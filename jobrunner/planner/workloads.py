@@ -13,7 +13,7 @@ from jobrunner.functions.decorators import (
     user_functions,
 )
 from jobrunner.functions.reducers import BuiltinReducer
-from jobrunner.graph.stages import JobGraph
+from jobrunner.graph.stages import JobGraph, StageFunctions
 from jobrunner.planner.splits import Workload
 
 
@@ -34,17 +34,25 @@ def workloads_of(graph: JobGraph) -> list[Workload]:
             needs_whole_files = takes_split(source.map) and takes_of(source.map) != "columns"
             # A dataset's chain takes a whole split too, but the user's functions in it see only records or batches.
             calls_per_record = is_fused(source.map) and bool(user_functions(source.map) or stage.name in feeding)
+            is_per_record = not (is_batch(source.map) or takes_split(source.map))
             workload = Workload(
                 format=format,
                 fills_slots=has_unsized_work or stage.name in feeding or _is_expensive(source.map),
                 prefers_small_splits=stage.name in feeding_models or _keeps_model(source.map),
                 prefers_large_splits=combines_batches or writes_partitions,
+                shuffles_every_pair=is_per_record and _reduces_uncombined(stage.functions),
                 takes_split=needs_whole_files,
                 may_share_records=calls_per_record or not (needs_whole_files or takes_of(source.map) == "blocks"),
                 scan=source.format.scan_work,
             )
             workloads.append(workload)
     return workloads
+
+
+def _reduces_uncombined(functions: StageFunctions) -> bool:
+    if functions.reduce is None or isinstance(functions.reduce, BuiltinReducer):
+        return False
+    return functions.combine is None
 
 
 def _feeding(graph: JobGraph, is_wanted: Callable[[object], bool]) -> set[str]:

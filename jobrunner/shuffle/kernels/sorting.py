@@ -7,14 +7,14 @@
 If many keys repeat, only the distinct keys are sorted.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.encoding.arrow import Bytes, Integers, Words, number_column, numbers_of
+from jobrunner.encoding.arrow import Bytes, Integers, Words, binary_column, number_column, numbers_of
 from jobrunner.functions.keys import fixed_width
 from jobrunner.shuffle.kernels.columns import cells_of, make_rows, rows_bytes
 from jobrunner.shuffle.kernels.partition import row_words
@@ -230,6 +230,22 @@ def sort_rows(rows: pa.RecordBatch) -> pa.RecordBatch:
         return rows
     order = sort_order(rows.column("key"))
     return make_rows(*(_taker(column)(order) for column in rows.columns))
+
+
+def cut_order(keys: pa.Array, order: Integers, cuts: Sequence[bytes], *, composite: bool) -> Integers:
+    """Return the number of rows before each cut. `order` holds the indices that sort the column `keys`."""
+    if composite:  # Cuts must be escaped like the elements of composite keys.
+        cuts = [cut.replace(b"\x00", b"\x00\xff") + b"\x00" for cut in cuts]
+    column = binary_column(cuts)
+    longest = max(map(len, cuts), default=0)
+    counts = np.zeros(len(cuts), np.int64)
+    for bit in reversed(range(len(order).bit_length())):  # A binary search for all cuts at once.
+        tried = np.minimum(counts + (1 << bit), len(order))
+        rows, positions = np.unique(order[tried - 1], return_inverse=True)
+        heads = pc.binary_slice(keys.take(number_column(rows)), 0, longest)  # A long key must not be copied often.
+        is_before = numbers_of(pc.less(heads.take(number_column(positions)), column))
+        counts = np.where(is_before, tried, counts)
+    return counts
 
 
 def first_words(column: pa.Array) -> Words:

@@ -19,7 +19,6 @@ import pyarrow.compute as pc
 from jobrunner.encoding.arrow import Integers, binary_scalar, number_column
 from jobrunner.functions.keys import encode_key
 from jobrunner.functions.reducers import Distinct
-from jobrunner.functions.total_order import cut_order
 from jobrunner.functions.user_function import BadPair
 from jobrunner.ids import AttemptId, Token
 from jobrunner.protocol.values import KeyWeight, Weights, heaviest_partitions
@@ -49,7 +48,7 @@ from jobrunner.shuffle.kernels.partition import (
     partition_of,
     row_hashes,
 )
-from jobrunner.shuffle.kernels.sorting import has_repeated_keys, sort_groups, sort_order, sorted_chunks
+from jobrunner.shuffle.kernels.sorting import cut_order, has_repeated_keys, sort_groups, sort_order, sorted_chunks
 from jobrunner.shuffle.map_side.batch_rows import BareRows, column_keys, join_rows, table_chunks, table_pairs
 from jobrunner.shuffle.map_side.buffer import GroupBuffer, KeyOnlyBuffer, PairBuffer, chunks
 from jobrunner.shuffle.map_side.combiner import Combine, combiner_for

@@ -25,9 +25,9 @@ from jobrunner import (
     whole_split,
 )
 from jobrunner.functions.keys import encode_key, encode_keys
-from jobrunner.functions.total_order import cut_order, cut_points
+from jobrunner.functions.total_order import cut_points
 from jobrunner.shuffle.kernels.columns import compose
-from jobrunner.shuffle.kernels.sorting import sort_order
+from jobrunner.shuffle.kernels.sorting import cut_order, sort_order
 from jobrunner.spec.load import resolve_settings
 from jobrunner.submission.input_sampler import SAMPLE_BYTES, SAMPLES, plan_samples
 from jobrunner.submission.prepare import make_request, prepare

@@ -22,13 +22,21 @@ def words(line: str) -> list[tuple[str, int]]:
     return [(word, 1) for word in line.split()]
 
 
-def tasks_of(directory: Path, *, files: int, file_bytes: int, slots: int, **options: Any) -> list[int]:
+def total(word: str, counts: Iterator[int]) -> list[tuple[str, int]]:
+    return [(word, sum(counts))]
+
+
+def tasks_of(
+    directory: Path, *, files: int, file_bytes: int, slots: int, job: Job | None = None, **options: Any
+) -> list[int]:
     (directory / "in").mkdir()
     for number in range(files):
         path = directory / "in" / f"{number}.txt"
         path.write_text("a line\n" * 2_000)
         os.truncate(path, file_bytes)
-    request = make_request(Job(map=words, reduce=Sum()), input=directory / "in", output=directory / "out", **options)
+    request = make_request(
+        job or Job(map=words, reduce=Sum()), input=directory / "in", output=directory / "out", **options
+    )
     built = prepare(request, resolve_settings({"input.locality": False}), slots=lambda: slots)
     return [stage.tasks for stage in built.submit.stages]
 
@@ -69,6 +77,16 @@ def test_tasks_grow_with_input_and_free_slots_raise_their_number(
 ) -> None:
     assert split_bytes_for(size, slots=lambda: slots, tasks_max=TASKS_MAX) == split_mib * MIB
     assert default_reducers(size, slots=slots, tasks_max=TASKS_MAX) == reducers
+
+
+@pytest.mark.parametrize(
+    ("size_mib", "combine", "maps"), [(7, None, 1), (8, None, 2), (30, None, 4), (128, None, 4), (30, total, 1)]
+)
+def test_small_input_is_divided_if_every_pair_is_shuffled(
+    tmp_path: Path, size_mib: int, combine: Any, maps: int
+) -> None:
+    job = Job(map=words, reduce=total, combine=combine)
+    assert tasks_of(tmp_path, files=1, file_bytes=size_mib * MIB, slots=3, job=job) == [maps, 3]
 
 
 def test_resumed_run_keeps_its_reducers_until_input_has_doubled() -> None:
