@@ -60,7 +60,7 @@ def gpus_of_worker(gpus: tuple[str, ...], number: int, workers: int) -> tuple[st
 #                          still over after a second, or over twice the limit ─► the slot is killed
 #     slot, when warned:   releases freed memory; raises MemoryError if it is still over the limit
 #
-# The slot is warned first because its MemoryError gives the user a traceback and the record. Memory-mapped block files
+# The slot is warned first because its MemoryError gives the user a traceback and the record. Memory-mapped files
 # are not counted, since the kernel can evict them. Pages shared with the fork server are counted.
 
 MEMORY_SIGNAL = signal.SIGUSR2

@@ -73,4 +73,4 @@ def test_task_moves_many_times_its_memory_in_batches(tmp_path: Path) -> None:
         cluster.client.submit(job, output=tmp_path / "out").wait(240)
     rows = list(open_output(tmp_path / "out"))
     assert sum(row["bytes"] for row in rows) == 1 << 30
-    assert max(row["resident"] for row in rows) < 300 << 20, "mapped pages have piled up"
+    assert max(row["resident"] for row in rows) < 300 << 20, "batches have piled up"
