@@ -206,9 +206,8 @@ def scheduler_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def save_with_kill(name: str, path: Path, home: Path) -> None:
-    path.parent.mkdir(exist_ok=True)
-    path.write_text(block(name, "python").replace('"/data/', f'"{home}/') + KILL_AFTER_COMMIT)
+def with_kill(pipeline: str, home: Path) -> str:
+    return pipeline.replace('"/data/', f'"{home}/') + KILL_AFTER_COMMIT
 
 
 @contextmanager
@@ -248,7 +247,10 @@ def test_airflow_retries_without_duplicates(scheduler_home: Path, monkeypatch: p
     }
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
-    save_with_kill("airflow.md", scheduler_home / "dags/daily_sales.py", scheduler_home)
+    pipeline, dag = (text for _, text in blocks(RECIPES / "airflow.md"))
+    Path("dags").mkdir()
+    Path("dags/sales_pipeline.py").write_text(with_kill(pipeline, scheduler_home))
+    Path("dags/daily_sales.py").write_text(dag)
     subprocess.run(["airflow", "db", "migrate"], check=True)
     subprocess.run(["airflow", "dags", "reserialize"], check=True)
     with daemon("airflow", "api-server", "--apps", "execution", "--host", "127.0.0.1", "--port", str(port)):
@@ -271,7 +273,7 @@ def test_dagster_retries_without_duplicates(scheduler_home: Path, monkeypatch: p
     monkeypatch.setenv("PATH", f"{programs}{os.pathsep}{os.environ['PATH']}")
     monkeypatch.setenv("DAGSTER_HOME", str(scheduler_home))
     (scheduler_home / "dagster.yaml").write_text("telemetry: {enabled: false}\n")
-    save_with_kill("dagster.md", scheduler_home / "assets.py", scheduler_home)
+    Path("assets.py").write_text(with_kill(block("dagster.md", "python"), scheduler_home))
     tags = json.dumps({"dagster/partition": "2026-12-14"})
     subprocess.run(["dagster", "job", "launch", "-f", "assets.py", "-j", "daily_sales", "--tags", tags], check=True)
     with daemon("dagster-daemon", "run", "-f", "assets.py"):  # It takes the run from the queue.
