@@ -337,7 +337,7 @@ class SimulatedWorker:
         """Visit the workers in random order, and wait for the outputs of those that vanish before they are read."""
         run = self._run
         reader = map_outputs.MapOutputsReader(JOB, MAP)
-        await artifact_cache.update_locations(self._masters, reader, start.inputs[0].version)
+        await self._update(reader, start.inputs[0].version)
         missing = set(range(run.load.maps))
         while True:
             by_address: dict[str, list[int]] = {}
@@ -352,6 +352,10 @@ class SimulatedWorker:
                 return
             await self._wait(start, reader, missing)
 
+    async def _update(self, reader: "map_outputs.MapOutputsReader", version: int) -> None:
+        timeout_s = self._run.settings.limits.call_timeout_ms / 1000
+        await artifact_cache.update_locations(self._masters, reader, version, timeout_s=timeout_s)
+
     async def _wait(self, start: worker.Start, reader: "map_outputs.MapOutputsReader", missing: set[int]) -> None:
         """Lend the slot and poll the locations, as an agent does once its pauses have reached their longest."""
         resumed = self._resumed[start.token] = asyncio.Event()
@@ -359,7 +363,7 @@ class SimulatedWorker:
         self._session.send_heartbeat()
         while True:
             await asyncio.sleep(1.0)
-            await artifact_cache.update_locations(self._masters, reader, 0)
+            await self._update(reader, 0)
             if map_outputs.is_worth_fetching(reader.outputs, missing):
                 break
         self.perform(self.core.wake(start.token))

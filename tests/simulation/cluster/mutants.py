@@ -136,6 +136,12 @@ SPOT = Profile(
 )  # fmt: skip
 IMPATIENT_SPOT = replace(SPOT, attempt_timeout_s=0.2)  # Just enough for a reducer that does not wait.
 FICKLE_SPOT = replace(SPOT, faults=replace(SPOT.faults, fickle=1, fetch_crashes=0.5), play_ms=2_500)
+CROWDED_SPOT = replace(
+    SPOT,
+    faults=replace(SPOT.faults, slow=0.4),
+    load=Load(jobs=(3, 3), maps=(8,), reduces=(8,), empty=0, users=(0, 0)),
+    play_ms=3_000,
+)
 MASS_LOSSES = replace(SPOT, faults=ControlFaults(mass_crashes=2, slow=0.5))
 
 
@@ -512,9 +518,9 @@ MUTANTS = {
         Mutant(waiting_readers_keep_their_slots, "without faults, still unfinished", SPOT),
         Mutant(waiting_readers_keep_their_gpus, "without faults, still unfinished", SPOT),
         Mutant(loss_restarts_waiting_readers, "could have waited", SPOT),
-        Mutant(reader_resumes_without_a_slot, "oversubscribed", FICKLE_SPOT),
-        Mutant(waiting_counts_as_hanging, "faults are charged", IMPATIENT_SPOT),
-        Mutant(reader_combines_old_and_new_output, "a mix of old and new", FICKLE_SPOT),
+        Mutant(reader_resumes_without_a_slot, "oversubscribed", CROWDED_SPOT, first=10),
+        Mutant(waiting_counts_as_hanging, "faults are charged", IMPATIENT_SPOT, first=4),
+        Mutant(reader_combines_old_and_new_output, "a mix of old and new", FICKLE_SPOT, first=17),
         Mutant(checkpointed_output_is_recomputed, "despite its checkpoint", SPOT),
         Mutant(mass_loss_blames_tasks, "blamed for a mass loss", MASS_LOSSES),
         Mutant(mass_losses_are_excused_without_limit, "excused [0-9]+ times", ALL_DEADLY),
