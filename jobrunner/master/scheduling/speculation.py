@@ -72,14 +72,14 @@ class StragglerFinder:
             running = state.assigned.by_token.get(token)
             times = 0.0
             if running is not None:
-                times = self._slowdown(state, running, run_ms) * max(1.0, slowdown)
+                times = self._slowdown(state, running, run_ms * max(1.0, slowdown))
             if times >= SLOW_FACTOR:
                 self._slow[token] = times
             else:
                 self._slow.pop(token, None)
 
-    def _slowdown(self, state: MasterState, running: AssignedAttempt, run_ms: int) -> float:
-        """Return an attempt's run time as a multiple of the typical one, or 0.0 if it is not eligible."""
+    def _slowdown(self, state: MasterState, running: AssignedAttempt, run_ms: float) -> float:
+        """Return an attempt's run time as a multiple of the typical one, or 0.0 if it cannot be a straggler."""
         job = state.jobs[running.attempt.job]
         partition = running.attempt.partition
         stage = job.stage(running.attempt.stage)
@@ -93,6 +93,8 @@ class StragglerFinder:
             return 0.0
         if key not in self._medians:
             self._medians[key] = median(self._run_ms[key])
+        if run_ms < SLOW_FACTOR * self._medians[key]:  # Most attempts end here, without a look at partition sizes.
+            return 0.0
         return run_ms / max(1.0, self._medians[key] * _relative_size(job, stage, partition))
 
     def excuse(self, state: MasterState, jobs: Collection[JobId]) -> None:

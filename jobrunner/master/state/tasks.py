@@ -226,7 +226,7 @@ class OutputIndex:
     __slots__ = ("changes", "stored")
 
     def __init__(self) -> None:
-        # For each worker that stores outputs, the tasks whose output it has stored at some time.
+        # For each worker, the tasks whose output it has stored at some time.
         self.stored: dict[SessionId, array[int]] = {}
         self.changes = array("I")  # The task that each of the latest versions changed, oldest first.
 
@@ -450,7 +450,7 @@ class Stage(msgspec.Struct):
     def index_outputs(self) -> None:
         """Build the index of a stage that was restored from a snapshot."""
         for partition, owner in enumerate(self.owner):
-            if owner in self.outputs:
+            if owner:
                 self.index.add(SessionId(owner), partition)
 
     def note_change(self, partition: int) -> None:
@@ -478,7 +478,6 @@ class Stage(msgspec.Struct):
             self.outputs[owner] = count
         else:
             del self.outputs[owner]
-            del self.index.stored[owner]
 
     # --- attempt statistics, for display only -------------------------------------------------------------------------
 
@@ -519,8 +518,12 @@ class Stage(msgspec.Struct):
 
     def outputs_at(self, session: SessionId) -> list[int]:
         """Return the tasks whose output is stored on this worker, in order."""
+        return [partition for partition in self.recorded_at(session) if self.state[partition] == TaskState.DONE]
+
+    def recorded_at(self, session: SessionId) -> list[int]:
+        """Return the tasks whose recorded output is this worker's, in order, even if they have been reopened."""
         stored = sorted(set(self.index.stored.get(session, ())))
-        return [at for at in stored if self.owner[at] == session and self.state[at] == TaskState.DONE]
+        return [partition for partition in stored if self.owner[partition] == session and self.done_token[partition]]
 
     def digest_of(self, first: int, last: int) -> int | None:
         """Return the digest of the outputs of tasks `first` to `last - 1`, or None if one of them has no output."""

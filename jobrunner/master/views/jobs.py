@@ -436,15 +436,11 @@ def outputs_needed(state: MasterState, session: SessionId) -> int:
         for stage in job.stages.values():
             if stage.spec.final or not job.output_needed(stage.spec.name):
                 continue
-            count += stage.outputs.get(session, 0)
-            if job.submit.keeps:
-                count += _outputs_moving(stage, session)
+            if job.submit.keeps and not stage.complete:  # Some may have been reopened to be copied.
+                count += len(stage.recorded_at(session))
+            else:
+                count += stage.outputs.get(session, 0)
     return count
-
-
-def _outputs_moving(stage: Stage, session: SessionId) -> int:
-    unfinished = {at for at in (*stage.reopened, *stage.running) if stage.state_of(at) != TaskState.DONE}
-    return len([at for at in unfinished if stage.done_token[at] and stage.owner[at] == session])
 
 
 def draining(state: MasterState, sessions: list[SessionId]) -> Draining:

@@ -12,6 +12,7 @@ import pytest
 
 from jobrunner.errors import Refused, Unavailable
 from jobrunner.ids import Epoch, StageName, TaskId
+from jobrunner.master.apply.lost_output import hand_over
 from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.service.handlers import Master, Requests
 from jobrunner.master.state.commands import EndSession
@@ -29,6 +30,7 @@ from jobrunner.protocol.client import (
     GetColumns,
     GetHistory,
     GetJob,
+    Keeping,
     ListJobs,
 )
 from jobrunner.protocol.cluster import DrainWorker, GetSlots
@@ -172,6 +174,20 @@ def test_cluster_status_comes_in_pages_that_fit_a_frame() -> None:
     assert whole.workers[0].state == "lost"
     assert len(sizes) > 1 and max(sizes) <= 16_384
     assert len(jobs.worker_page(state)[0]) == jobs.WORKERS_MAX
+
+
+def test_draining_worker_counts_only_its_own_outputs() -> None:
+    """Regression test: for each draining worker, each poll and each status visited all unfinished tasks."""
+    state = counted(large_state(TASKS, workers=400))
+    job = state.jobs[LARGE_JOB]
+    job.submit = msgspec.structs.replace(job.submit, keeps=Keeping.WORKERS)
+    sessions = list(state.sessions.live)
+    for session in sessions[:40]:
+        hand_over(state, session)
+    assert job.stages[MAPS].open_count == TASKS // 10
+    Touches.count = 0
+    assert jobs.outputs_needed(state, sessions[0]) == TASKS // 400
+    assert Touches.count <= 5 * TASKS // 400
 
 
 def test_loss_of_a_worker_reads_only_its_own_outputs() -> None:
