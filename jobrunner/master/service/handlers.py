@@ -40,7 +40,7 @@ from jobrunner.master.state.model import MasterState
 from jobrunner.master.views import jobs as views
 from jobrunner.master.views import tasks
 from jobrunner.master.views.jobs import ChangeLog
-from jobrunner.master.views.map_outputs import MapOutputsCache, small_table
+from jobrunner.master.views.map_outputs import PART_BYTES, MapOutputsCache, small_table
 from jobrunner.master.views.wait_reasons import with_throttling, without_quorum
 from jobrunner.protocol.client import (
     AttemptList,
@@ -157,7 +157,7 @@ class Requests:
         self._locks = LockRequests(master)
         self._changes = ChangeLog()
         self._page_bytes = master.settings.limits.frame_bytes_max // 2
-        self._map_outputs_cache = MapOutputsCache(self._page_bytes)
+        self._map_outputs_cache = MapOutputsCache(min(PART_BYTES, self._page_bytes))
         self._handlers: dict[type, Callable[[Any], Awaitable[msgspec.Struct]]] = {
             RegisterWorker: self._register,
             WorkerHeartbeat: self._heartbeat,

@@ -19,8 +19,9 @@ from jobrunner.protocol.client import Keeping
 from jobrunner.protocol.map_outputs import EncodedRows, cut_part, little_endian, pack_column, pack_sizes
 from jobrunner.protocol.worker import GetMapOutputs, MapOutputsPart, Place
 
-_ROW_BYTES = 200  # The size of a changed row that has an owner of its own.
-_CHANGES_KEPT = 16  # Encoded sets of changes per stage. After a loss, most workers ask for the same few.
+PART_BYTES = 131_072  # Larger parts cost more per byte, and a turn of the event loop sends dozens.
+_ROW_BYTES = 80  # The usual size of a row that has an owner of its own.
+_CHANGES_KEPT = 64  # Encoded sets of changes per stage. After a loss, most workers ask for the same few.
 _STAGES_KEPT = 64
 _IS_DONE = bytes(value == TaskState.DONE for value in range(256))  # For bytes.translate.
 
@@ -93,7 +94,8 @@ class MapOutputsCache:
     def _changes(self, state: MasterState, job: JobRecord, cache: _StageCache, known: int) -> _Encoded | None:
         """Encode the next changes after version `known`. Return None if the stage does not remember them."""
         stage = cache.stage
-        version = min(stage.version, known + self._changes_max)
+        # Long runs of changes are cut at the same versions for all workers, which then share the encodings.
+        version = min(stage.version, known - known % self._changes_max + self._changes_max)
         encoded = cache.changes.get(known)
         if encoded is not None and encoded.version == version:
             return encoded
@@ -108,12 +110,14 @@ class MapOutputsCache:
 
 
 def small_table(state: MasterState, request: GetMapOutputs, *, bytes_max: int) -> MapOutputsPart | None:
-    """Return a stage's whole table if it is sure to fit in about `bytes_max`. Raises like MapOutputsCache.part."""
+    """Return a stage's whole table, or None if it exceeds `bytes_max`. Raises like MapOutputsCache.part."""
     job = state.job(request.job)
     stage = _stage_of(state, job, request)
     if stage.spec.tasks * _ROW_BYTES > bytes_max:
         return None
     whole = _encode_whole(state, job, stage)
+    if len(whole.data) > bytes_max:
+        return None
     return cut_part(whole.data, whole.checksum, 0, bytes_max=len(whole.data), is_newest=True)
 
 
