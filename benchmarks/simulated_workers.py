@@ -287,20 +287,21 @@ class SimulatedWorker:
 
     async def _fetch_locations(self, version: int) -> None:
         """Download the whole table, and discard it: this process could not decode thousands of them."""
-        timeout_s = self._run.settings.limits.call_timeout_ms / 1000
         while True:
             try:
                 if IS_OLD:
                     await self._fetch_old_locations(version)
                 else:
-                    await artifact_cache.update_locations(
-                        self._masters, DiscardingReader(), version, timeout_s=timeout_s
-                    )
+                    await self._update(DiscardingReader(), version)
             except JobrunnerError:
                 await asyncio.sleep(0.5)
             else:
                 self._run.tables += 1
                 return
+
+    async def _update(self, reader: "map_outputs.MapOutputsReader | DiscardingReader", version: int) -> None:
+        timeout_s = self._run.settings.limits.call_timeout_ms / 1000
+        await artifact_cache.update_locations(self._masters, reader, version, timeout_s=timeout_s)
 
     async def _fetch_old_locations(self, version: int) -> None:
         offset = 0
