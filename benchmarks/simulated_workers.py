@@ -283,6 +283,7 @@ class SimulatedWorker:
             if version not in self._locations:
                 self._locations[version] = self._spawn(self._fetch_locations(version))
             await asyncio.shield(self._locations[version])
+            self._run.located.add(start.attempt.partition)
         self.perform(self.core.prepared(start.token, NO_TIMEOUT_S))
 
     async def _fetch_locations(self, version: int) -> None:
@@ -296,7 +297,6 @@ class SimulatedWorker:
             except JobrunnerError:
                 await asyncio.sleep(0.5)
             else:
-                self._run.tables += 1
                 return
 
     async def _update(self, reader: "map_outputs.MapOutputsReader | DiscardingReader", version: int) -> None:
@@ -382,7 +382,7 @@ class Run:
         self.token = self.cluster.token
         self.addresses: set[str] = set()  # Of the workers that have not vanished.
         self.sessions = 0  # Registrations.
-        self.tables = 0  # Complete downloads of the locations.
+        self.located: set[int] = set()  # The reduces whose workers have downloaded the locations.
         self.may_finish_maps = asyncio.Event()  # These two separate the start of the reduces from other load.
         self.may_reduce = asyncio.Event()
         self.figures: dict[str, float] = {}
@@ -524,7 +524,7 @@ class Run:
         self.figures["leader's CPU per map, ms"] = 1000 * (first_cpu_s + other_cpu_s) / load.maps
         began = time.monotonic()
         self.may_finish_maps.set()
-        await self._until(lambda: self.tables >= min(load.workers, load.reduces))
+        await self._until(lambda: len(self.located) >= min(load.reduces, load.workers * load.slots))
         cpu_s = await self._measure("start of the reduces")
         elapsed_s = time.monotonic() - began
         self.figures["leader's CPU for locations, s"] = cpu_s[0] - idle_cores[0] * elapsed_s
