@@ -480,8 +480,8 @@ def hangs_in_reduce(key: Any, values: Any) -> Any:
         task().progress()
 
 
-def test_requested_heartbeat_reports_fetched_input_immediately(tmp_path: Path, fork_server: ForkServerHandle) -> None:
-    """After map output is lost, the leader needs this to free slots for the maps that must be rerun."""
+def test_requested_heartbeat_is_sent_immediately(tmp_path: Path, fork_server: ForkServerHandle) -> None:
+    """The leader needs it to learn whether a reclaimed attempt has started."""
 
     async def main() -> None:
         async with Cluster(tmp_path, fork_server) as cluster:
@@ -497,7 +497,7 @@ def test_requested_heartbeat_reports_fetched_input_immediately(tmp_path: Path, f
             master.instruct(start)
             await until(reading.exists, "a reduce that has all its input")
             master.instruct(wants_heartbeat=True)
-            await until(lambda: any(held.ready for held in master.beats[-1].held), "a heartbeat with a ready reduce")
+            await until(lambda: any(held.running for held in master.beats[-1].held), "a heartbeat with the reduce")
             assert [held.token for held in master.beats[-1].held] == [start.token]
 
     asyncio.run(main())

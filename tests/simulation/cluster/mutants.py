@@ -515,14 +515,14 @@ MUTANTS = {
         Mutant(all_workers_see_the_same_files, "faults are charged|no such fault", MOUNTS),
         Mutant(all_workers_reach_each_other, "without faults, still unfinished", LINKS),
         Mutant(no_task_is_blamed_for_a_lost_worker, "without faults, still unfinished", DEADLY),
-        Mutant(waiting_readers_keep_their_slots, "without faults, still unfinished", SPOT),
-        Mutant(waiting_readers_keep_their_gpus, "without faults, still unfinished", SPOT),
+        Mutant(waiting_readers_keep_their_slots, "without faults, still unfinished", SPOT, first=9),
+        Mutant(waiting_readers_keep_their_gpus, "without faults, still unfinished", SPOT, first=23),
         Mutant(loss_restarts_waiting_readers, "could have waited", SPOT),
         Mutant(reader_resumes_without_a_slot, "oversubscribed", CROWDED_SPOT, first=10),
         Mutant(waiting_counts_as_hanging, "faults are charged", IMPATIENT_SPOT, first=4),
         Mutant(reader_combines_old_and_new_output, "a mix of old and new", FICKLE_SPOT, first=17),
         Mutant(checkpointed_output_is_recomputed, "despite its checkpoint", SPOT),
-        Mutant(mass_loss_blames_tasks, "blamed for a mass loss", MASS_LOSSES),
+        Mutant(mass_loss_blames_tasks, "blamed for a mass loss", MASS_LOSSES, first=3),
         Mutant(mass_losses_are_excused_without_limit, "excused [0-9]+ times", ALL_DEADLY),
     )
 }
