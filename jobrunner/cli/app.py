@@ -153,7 +153,7 @@ _FOREIGN_OPTIONS = {"ignore_unknown_options": True, "help_option_names": ["--hel
 
 
 def make_app(only: str = "") -> typer.Typer:
-    """Build the app with all commands, or with `only` one to avoid importing the others."""
+    """Build the app with all commands. If `only` names one, the others are left out and not imported."""
     app = typer.Typer(
         name="jobrunner",
         cls=ErrorReportingGroup,
@@ -167,7 +167,7 @@ def make_app(only: str = "") -> typer.Typer:
     )
     app.callback()(_options)
     for name, path in _COMMANDS.items():
-        if only and name != only:
+        if only in _COMMANDS and name != only:
             continue
         module, _, attribute = path.partition(".")
         command = getattr(import_module(f"jobrunner.cli.commands.{module}"), attribute)
@@ -184,9 +184,7 @@ def make_app(only: str = "") -> typer.Typer:
 
 def run_app() -> None:
     """Run the command in sys.argv and exit."""
-    requested = ""
-    if len(sys.argv) > 1 and sys.argv[1] in _COMMANDS:
-        requested = sys.argv[1]
+    requested = next(iter(sys.argv[1:]), "")
     try:
         with gc_paused():
             app = make_app(requested)

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from jobrunner.cli.app import _COMMANDS, make_app
+from jobrunner.cli.app import make_app
 from tests.support.documentation import FIRST_PAGES, NOT_RUN, PAGES, RECIPES, ROOT, blocks, commands, is_run
 
 ALL_PAGES = [*PAGES, ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "tests").glob("**/README.md"))]
@@ -99,10 +99,8 @@ def own_commands() -> list[Any]:
 @pytest.mark.parametrize("words", own_commands())
 def test_documented_options_exist(words: list[str]) -> None:
     """Otherwise a renamed option could stay in the documentation for years."""
-    command = next((word for word in words[:1] if word in _COMMANDS), "")  # Building all commands is slow.
-    result = CliRunner().invoke(
-        make_app(command), [*words, "--help"]
-    )  # Only unknown options are checked before --help.
+    app = make_app(*words[:1])  # Building all commands is slow.
+    result = CliRunner().invoke(app, [*words, "--help"])  # Only unknown options are checked before --help.
     assert result.exit_code == 0, result.output
 
 
