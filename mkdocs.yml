@@ -59,6 +59,7 @@ nav:
       - recipes/flaky-api.md
       - recipes/images.md
       - recipes/testing.md
+      - recipes/debugging.md
       - recipes/airflow.md
       - recipes/dagster.md
   - Jobs: [jobs.md, datasets.md, expressions.md, dataframes.md, expensive-functions.md, imports.md, context.md, testing.md, inputs.md, formats.md, binary-formats.md, outputs.md, rows.md, lakehouse.md, databases.md, loads.md, custom-formats.md, object-stores.md, web.md, migrating.md]

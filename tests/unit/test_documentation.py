@@ -17,7 +17,7 @@ import pytest
 from typer.testing import CliRunner
 
 from jobrunner.cli.app import make_app
-from tests.support.documentation import FIRST_PAGES, NOT_RUN, PAGES, RECIPES, ROOT, blocks, commands, is_run
+from tests.support.documentation import NOT_RUN, PAGES, RECIPES, ROOT, blocks, commands, is_run
 
 ALL_PAGES = [*PAGES, ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "tests").glob("**/README.md"))]
 
@@ -44,10 +44,8 @@ def test_recipe_is_short_listed_and_tested(page: Path) -> None:
     assert f'"{page.name}"' in (ROOT / "tests/integration/e2e/test_recipes.py").read_text()
 
 
-@pytest.mark.parametrize("page", FIRST_PAGES, ids=lambda page: page.name)
-def test_introductory_job_matches_example_file(page: Path) -> None:
-    """Type annotations are omitted from the pages, where they would only distract."""
-    shown = next(text for language, text in blocks(page) if language == "python")
+def test_introductory_job_matches_example_file() -> None:
+    shown = next(text for language, text in blocks(ROOT / "README.md") if language == "python")
     example = (ROOT / "examples/wordcount.py").read_text().splitlines()
     assert [line for line in shown.splitlines() if line not in example and not line.startswith(("def ", '"""'))] == []
 

@@ -82,6 +82,11 @@ def test_repeated_day_replaces_only_itself(tmp_path: Path) -> None:
     assert "files: 1 read, 1 skipped" in names["one_day"].explain()
 
 
+def test_failed_task_is_replayed_in_the_debugger(tmp_path: Path) -> None:
+    read(RECIPES / "debugging.md", tmp_path)
+    assert not (tmp_path / "traffic").exists()
+
+
 def test_each_file_is_loaded_once(tmp_path: Path) -> None:
     read(RECIPES / "incremental-load.md", tmp_path)
     assert delta_rows(tmp_path / "lake/sales", "id") == [(1,), (2,), (3,), (7,), (8,)]
