@@ -341,6 +341,7 @@ class Job(FrontEnd):
                     combine=step.combine,
                     partition=step.partition,
                     sort_values=step.sort_values,
+                    may_coalesce=step.partition is None,
                     samples_input=bool(sources) and all(sources[0].is_like(other) for other in sources[1:]),
                 )
             sources = ()

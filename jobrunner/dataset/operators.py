@@ -553,14 +553,18 @@ def positions(branch: int) -> Iterator[bytes]:
     return map(_POSITION.pack, repeat(branch), repeat(task().partition), count())
 
 
+def run_positions(branch: int, length: int) -> Iterator[bytes]:
+    """Like `positions`, but yield each key `length` times."""
+    return chain.from_iterable(map(repeat, positions(branch), repeat(length)))
+
+
 class ByPosition(Operator, frozen=True):
     """Pairs whose keys are in the order of the dataset."""
 
     branch: int = 0
 
     def run(self, items: Iterator[object]) -> Iterator[tuple[bytes, object]]:
-        runs = map(repeat, positions(self.branch), repeat(_RUN_RECORDS))
-        return zip(chain.from_iterable(runs), items, strict=False)
+        return zip(run_positions(self.branch, _RUN_RECORDS), items, strict=False)
 
     def for_branch(self, branch: int) -> "ByPosition":
         return ByPosition(branch)

@@ -57,7 +57,7 @@ class GraphBuilder:
 
     def add(self, stage: Stage) -> str:
         """Add any stage. `read`, `map` and `reduce` are shorter for the usual ones."""
-        if stage.name in self._stages or "." in stage.name:  # Inserted stages have a dot in their names.
+        if stage.name in self._stages or stage.is_inserted:
             raise SpecError(f"stage: found {stage.name!r}, allowed: a new name without a dot")
         if not stage.sources and not stage.parents:
             raise SpecError(f"stage {stage.name}: found no parent, allowed: at least one")
@@ -106,6 +106,8 @@ class GraphBuilder:
         samples_input: bool = False,
         keeps_order: bool = False,
         input_bytes: int = 0,
+        may_coalesce: bool = False,
+        sides: tuple[tuple[int, ...], ...] = (),
         broadcasts: Sequence[str] = (),
         label: str = "",
     ) -> str:
@@ -116,6 +118,8 @@ class GraphBuilder:
         only parent reads all of the job's input in one way, so that the submitter can sample it for TotalOrder().
         `keeps_order` says that the parents partition their batches by range, so the output must not be regrouped.
         With `input_bytes`, a run that gives no number of reducers has so many tasks that each input fits in a buffer.
+        With `may_coalesce`, such a run has fewer tasks if the partitions turn out small. Each of `sides` has positions
+        in `parents` whose rows for a hot key may be divided among tasks, which all read the other parents' rows.
         """
         is_sorted = isinstance(partition, TotalOrder)
         if reduce is None or tasks < 0 or (tasks and is_sorted):
@@ -134,6 +138,8 @@ class GraphBuilder:
             samples_input=is_sorted and samples_input,
             keeps_order=keeps_order,
             input_bytes=input_bytes,
+            may_coalesce=may_coalesce and not tasks,
+            sides=sides,
             label=label or label_of(reduce),
         )
         return self.add(stage)

@@ -110,12 +110,20 @@ class Stage(msgspec.Struct, frozen=True):
     samples_input: bool = False  # Of a sorted stage: the submitter chooses its key ranges, which saves three stages.
     keeps_order: bool = False  # Of a reduce stage: its parents have partitioned their batches by range.
     input_bytes: int = 0  # Of a reduce stage that holds its input in memory: the size of that input, if it is known.
+    may_coalesce: bool = False  # Of a reduce stage: one task may read several consecutive partitions.
+    # Of a join: the sides whose rows for one key may be divided among tasks, each as positions in `parents`.
+    sides: tuple[tuple[int, ...], ...] = ()
     output: str = ""  # The output that it writes, or "" if other stages read it.
     label: str = ""  # The user's functions that it runs, for display.
 
     @property
     def is_reduce(self) -> bool:
         return self.functions.map is None
+
+    @property
+    def is_inserted(self) -> bool:
+        """True if the builder has added it, to copy or sample rows."""
+        return "." in self.name
 
     @property
     def function(self) -> object:

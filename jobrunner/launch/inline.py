@@ -70,6 +70,7 @@ class LocalJob:
         self.tally = JobTally()
         self.sealed: dict[AttemptId, OutputDone] = {}
         self.done: Counter[str] = Counter()  # Finished tasks, by stage.
+        self.tasks: dict[str, int] = {}  # The number of tasks of each stage that has begun.
         self.attempt: AttemptId | None = None  # The latest to start.
 
     @contextmanager
@@ -99,7 +100,7 @@ class LocalJob:
             attempts = LocalAttempts(JobCode(plan, "", shipped_functions(self._job)), Path(home), storage=storage)
             if self._job.keeps_processes:
                 with self._isolation.process(), new_slot():
-                    self._run_stages(attempts.run, plan)
+                    self._run_stages(attempts.run, attempts.tasks_of, plan)
                 return
 
             def run_isolated(attempt: AttemptId, *, schemas: dict[str, str]) -> MapDone | OutputDone:
@@ -107,11 +108,13 @@ class LocalJob:
                     return attempts.run(attempt, schemas=schemas)
 
             with new_slot():
-                self._run_stages(run_isolated, plan)
+                self._run_stages(run_isolated, attempts.tasks_of, plan)
             self.attempt = None  # It is unknown which task has changed a large object.
             self._isolation.check_large_objects()
 
-    def _run_stages(self, run: Callable[..., MapDone | OutputDone], plan: JobPlan) -> None:
+    def _run_stages(
+        self, run: Callable[..., MapDone | OutputDone], tasks_of: Callable[[StageName], int], plan: JobPlan
+    ) -> None:
         """As on a cluster, a table is rewritten if a later task widens the schema (see master/apply/transitions.py)."""
         schemas = dict[str, str]()
 
@@ -124,7 +127,8 @@ class LocalJob:
             return done
 
         for stage in plan.stages:
-            for partition in range(stage.tasks):
+            self.tasks[stage.name] = tasks_of(stage.name)
+            for partition in range(self.tasks[stage.name]):
                 done = run_and_seal(AttemptId(plan.job, stage.name, partition, 0))
                 self.tally.add(done)
                 self.done[stage.name] += 1
@@ -143,7 +147,7 @@ class LocalJob:
         if message := self.tally.bad_records_error(plan.input.count_max):
             raise Fatal(message)
         assert self.attempt is not None
-        if self.done[self.attempt.stage] < plan.stage(self.attempt.stage).tasks:
+        if self.done[self.attempt.stage] < self.tasks[self.attempt.stage]:
             return
         if message := self.tally.failed_calls_error(_parents(plan), self.done, plan.input.max_error_rate):
             self.attempt = None  # No single task is at fault.
@@ -241,7 +245,8 @@ def _publish(committer: OutputCommitter, local: LocalJob, plan: JobPlan) -> RunR
 
 def _status(built: BuiltJob, local: LocalJob, end: RunReport | JobError) -> JobStatus:
     submit = built.submit
-    stages = [base_stage_status(submit, spec, local.tally, done=local.done[spec.name]) for spec in submit.stages]
+    specs = [msgspec.structs.replace(spec, tasks=local.tasks.get(spec.name, spec.tasks)) for spec in submit.stages]
+    stages = [base_stage_status(submit, spec, local.tally, done=local.done[spec.name]) for spec in specs]
     status = base_job_status(submit, local.tally, JobState.COMMITTED, stages)
     status = msgspec.structs.replace(
         status,

@@ -18,6 +18,7 @@ from jobrunner.formats.registry import manifest_entry, with_schema
 from jobrunner.formats.textual.text import HadoopText, Lines, Text
 from jobrunner.graph.stages import JobGraph
 from jobrunner.ids import Hash, StageName
+from jobrunner.planner.balancing import with_balancing
 from jobrunner.planner.counts import STAGE_TASKS, divide_up
 from jobrunner.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan, blob_hash, encode_plan, group_inputs
 from jobrunner.planner.request import JobRequest
@@ -73,6 +74,7 @@ class Shuffling(msgspec.Struct, frozen=True):
     reducers: int  # Of each reduce stage that has no number of its own.
     cuts: list[bytes] | None = None  # The encoded key ranges of the stage for which the submitter samples the input.
     host_bytes: int = 0  # The machine's memory if all workers run on one, and otherwise 0.
+    slots: int = 0  # The slots that coalesced stages should fill, or 0 if that is unknown.
 
 
 class BuiltJob(msgspec.Struct, frozen=True):
@@ -113,6 +115,8 @@ def build_plan(
     stages = _stage_plans(graph, specs, settings, shuffling.cuts, is_in_memory=is_in_memory)
     stages = _with_write_stages(stages, regrouped, settings.output.regroup_bytes)
     stages = _with_side_stages(graph, stages, division.section)
+    may_coalesce = not request.options["reducers"]
+    stages = with_balancing(request.graph, stages, settings.shuffle, slots=shuffling.slots, may_coalesce=may_coalesce)
 
     outputs = _output_plans(request, formats, target, settings.output.compression)
     entries = tuple(_format_entry(graph, name, output) for name, output in outputs.items())

@@ -163,6 +163,7 @@ class StagePlan(StageSpec, frozen=True, kw_only=True):
     shuffle: ShufflePlan  # How a map stage partitions its output, or how the input of a reduce stage is partitioned.
     first_partition: int = 0  # Of a final stage: the number of tasks in all earlier final stages.
     first_part: int = 0  # Of a final stage: the number of tasks in earlier stages that write the same output.
+    header_partitions: int = 0  # 1 if the reducers' partitions in a block file are followed by one with only headers.
     # In a job with named outputs, a block file has this many more partitions for their rows. A side stage reads those.
     side_partitions: int = 0
     # If nonzero, the stage stores the rows of all outputs for a side stage, by partition directory. See the setting.
@@ -177,7 +178,7 @@ class StagePlan(StageSpec, frozen=True, kw_only=True):
 
     @property
     def output_partitions(self) -> int:
-        """The number of partitions in the stage's block files, before those for its side stage."""
+        """The number of partitions in the stage's block files, before those for headers and for its side stage."""
         if self.has_results:
             return 0
         if self.batch_partitions:

@@ -1,6 +1,6 @@
 """Messages between clients and masters, and the records that the masters keep. status.py has most responses."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from enum import StrEnum
 from itertools import pairwise
 from typing import Annotated, Protocol
@@ -16,6 +16,7 @@ from jobrunner.protocol.values import (
     MAIN_OUTPUT,
     OUTPUT_NAME,
     OUTPUT_NAMES,
+    Balancing,
     InputPath,
     Message,
     Positive,
@@ -61,7 +62,7 @@ EDGES_MAX = 12  # Per stage. The map output locations of all edges of an attempt
 class EdgeKind(StrEnum):
     """The part of a parent stage's output that task N of a consumer reads."""
 
-    SHUFFLE = "shuffle"  # Partition N of the output of every task.
+    SHUFFLE = "shuffle"  # Partition N of the output of every task, unless the stage is balanced.
     ONE_TO_ONE = "one_to_one"  # The output of task N.
     BROADCAST = "broadcast"  # The output of every task.
 
@@ -86,6 +87,7 @@ class StageSpec(Value, frozen=True, omit_defaults=True):
     output: str = MAIN_OUTPUT  # The output that a final stage writes.
     is_foldable: bool = False  # Skewed partitions may be split.
     is_side: bool = False  # It runs no function, and writes the rows that its parent has stored for it.
+    balancing: Balancing | None = None  # None: task N of a reduce stage reads partition N.
 
     @property
     def reads_splits(self) -> bool:
@@ -141,10 +143,44 @@ def check_graph(stages: Sequence[StageSpec]) -> None:
             splits += stage.tasks
         earlier[stage.name] = stage
     for stage in stages:
+        if stage.balancing is not None:
+            _check_balancing(stage, stage.balancing, stages)
         if not stage.final and stage.name not in consumed:
             raise SpecError(f"stage {stage.name}: found no consumer and no output, allowed: one of them")
     if not any(stage.final and stage.output == MAIN_OUTPUT for stage in stages):
         raise SpecError(f"stages: found none that writes the output {MAIN_OUTPUT!r}, allowed: at least one")
+
+
+def with_followers(stages: Iterable[StageSpec], name: StageName) -> list[StageName]:
+    """Return a stage and those that follow it over one-to-one edges. They all have the same number of tasks."""
+    names = [name]
+    for stage in stages:
+        if any(edge.kind == EdgeKind.ONE_TO_ONE and edge.source in names for edge in stage.edges):
+            names.append(stage.name)
+    return names
+
+
+def may_have_fewer_tasks(stages: Sequence[StageSpec], name: StageName) -> bool:
+    """Return whether a reduce stage and its followers can do with fewer tasks than planned.
+
+    Parts are numbered consecutively across the final stages, so only the last of those can.
+    """
+    names = with_followers(stages, name)
+    finals = [stage.name for stage in stages if stage.final]
+    if any(final in names for final in finals[:-1]):
+        return False
+    edges = [edge for stage in stages if stage.name in names for edge in stage.edges]
+    return all(edge.source in names for edge in edges if edge.kind == EdgeKind.ONE_TO_ONE)
+
+
+def _check_balancing(stage: StageSpec, rule: Balancing, stages: Sequence[StageSpec]) -> None:
+    shuffled = {position for position, edge in enumerate(stage.edges) if edge.kind == EdgeKind.SHUFFLE}
+    positions = [position for side in rule.sides for position in side]
+    are_sides_valid = all(rule.sides) and shuffled.issuperset(positions) and len(set(positions)) == len(positions)
+    if not shuffled or stage.is_side or not are_sides_valid or (rule.sides and stage.is_foldable):
+        raise SpecError(f"stage {stage.name}: found a rule for balancing that does not fit its edges")
+    if rule.coalesces and not may_have_fewer_tasks(stages, stage.name):
+        raise SpecError(f"stage {stage.name}: found coalescing, but other stages depend on its number of tasks")
 
 
 def _check_node(stage: StageSpec, splits_before: int) -> None:

@@ -162,7 +162,7 @@ def base_stage_status(submit: SubmitJob, spec: StageSpec, tally: JobTally, *, do
 
 
 class ShownPartition(Value, frozen=True):
-    """One of the largest partitions. `parts` is the number of merge tasks that it is split into, or 0."""
+    """One of the largest partitions. `parts` is the number of tasks that it is split into, or 0."""
 
     partition: int
     bytes: int

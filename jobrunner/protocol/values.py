@@ -7,6 +7,7 @@ from typing import Annotated
 import msgspec
 
 from jobrunner.errors import SpecError
+from jobrunner.ids import Natural
 
 Positive = Annotated[int, msgspec.Meta(ge=1)]
 Time = Annotated[str, msgspec.Meta(extra_json_schema={"format": "date-time"})]  # See system.clock.rfc3339.
@@ -223,12 +224,32 @@ class SplitRule(Value, frozen=True):
     parts_max: Positive
 
 
-class Share(Value, frozen=True):
-    """The input of an attempt: partition `reducer` of the outputs of tasks `first` to `last - 1`."""
+class Balancing(Value, frozen=True, omit_defaults=True):
+    """How the partitions of a reduce stage may be distributed over its tasks. See `balancing.py`.
+
+    With `task_bytes_min`, the stage gets one task for each `task_bytes_max` of input. To fill its `slots` it gets more,
+    down to `task_bytes_min` each. Without it, the number of tasks is fixed.
+    """
+
+    task_bytes_min: Natural = 0
+    task_bytes_max: Positive = 1
+    slots: Natural = 0  # 0: unknown.
+    # The sides of a join that may be divided while the other is replicated, each as positions of the stage's edges.
+    sides: tuple[tuple[int, ...], ...] = ()
+    has_headers: bool = False  # Each task needs the header rows of all maps. See `functions.decorators.takes_headers`.
+
+    @property
+    def coalesces(self) -> bool:
+        return self.task_bytes_min > 0
+
+
+class Share(Value, frozen=True, omit_defaults=True):
+    """The input of an attempt: so many `partitions` from number `reducer` on, of the tasks `first` to `last - 1`."""
 
     reducer: int
     first: int
     last: int
+    partitions: int = 1
 
 
 def heaviest_partitions(lengths: list[int], rows: list[int]) -> tuple[PartitionWeight, ...]:

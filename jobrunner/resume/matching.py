@@ -44,6 +44,7 @@ from jobrunner.spec.plan_values import UNSIZED, FileRange, InputFile
 from jobrunner.storage.filesystem import is_file_server
 from jobrunner.storage.urls import is_local
 
+UNFINISHED = "they did not finish"
 _READS_MAX = 16  # Concurrent requests to a remote store.
 _NAMED_MAX = 3
 _OPENED_MAX = 1_000  # Files that the ancestors of a stage have opened. The plan lists them.
@@ -254,7 +255,7 @@ class _Matcher:
         planned = {key for keys in self._earlier_keys.values() for key in keys.get(stage.name, ())}
         for partition, key in enumerate(keys):
             if key in planned:
-                reason = "they did not finish"
+                reason = UNFINISHED
             else:
                 reason = self._difference(stage, partition)
             for task in kept.get(key, ()):

@@ -208,7 +208,8 @@ def fetch_input(
     is_side = stage is not None and stage.is_side
     first_partition = 0
     if is_side:
-        first_partition = plan.stage(edges[0].stage).output_partitions
+        parent = plan.stage(edges[0].stage)
+        first_partition = parent.output_partitions + parent.header_partitions
     runs = list[StoredRun]()
     stored = list[StoredBatches]()
     open_copy = None
@@ -248,14 +249,15 @@ def _fetch_edge(
     wait: WaitForOutputs | None,
     open_copy: OpenCopy | None,
 ) -> FetchedRuns:
-    partition = first_partition + run.start.attempt.partition
+    own = first_partition + run.start.attempt.partition
+    partitions = range(own, own + 1)
     maps = None
     if edge.share:
-        partition = edge.share.reducer
+        partitions = range(edge.share.reducer, edge.share.reducer + edge.share.partitions)
         maps = range(edge.share.first, edge.share.last)
     return fetch_runs(
         msgspec.msgpack.decode(outputs.read(), type=MapOutputs),
-        range(partition, partition + 1),
+        partitions,
         maps,
         own_directory=run.directory_id,
         blocks_root=Path(run.directory, "blocks"),

@@ -13,10 +13,10 @@ import msgspec
 
 from jobrunner.commit.registry import committer_for
 from jobrunner.errors import SpecError
-from jobrunner.ids import AttemptId, SessionId, Token
+from jobrunner.ids import AttemptId, SessionId, StageName, Token
 from jobrunner.planner.plan import JobPlan, blob_hash
-from jobrunner.protocol.client import Edge, EdgeKind, StageSpec
-from jobrunner.protocol.values import Share
+from jobrunner.protocol.balancing import PartitionSizes, Slice, choose_slices, shares_of
+from jobrunner.protocol.client import EdgeKind, StageSpec
 from jobrunner.protocol.worker import BlockOwner, EdgeInput, MapDone, MapOutputs, OutputDone, Start
 from jobrunner.rpc.tls import Certificates
 from jobrunner.runtime import ipc
@@ -87,12 +87,19 @@ class LocalAttempts:
         self._specs = {spec.name: spec for spec in code.plan.stages}
         self._code = code.by_stage()
         self._done: dict[AttemptId, MapDone] = {}
+        self._job = code.plan.job
+        self._slices: dict[StageName, list[Slice]] = {}
         (home / "blocks").mkdir()
 
     def run(self, attempt: AttemptId, *, schemas: Mapping[str, str] | None = None) -> MapDone | OutputDone:
         """Run an attempt after its upstream tasks. `schemas` are those of the tables written so far, by output."""
         spec = self._specs[attempt.stage]
-        edges = tuple(self._edge_input(edge, attempt.partition) for edge in spec.edges)
+        if attempt.partition >= (tasks := self.tasks_of(spec.name)):
+            raise SpecError(f"{attempt}: stage {spec.name} has tasks 0 to {tasks - 1}")
+        shares = shares_of(spec, self._slices_of(spec), attempt.partition, self.tasks_of)
+        edges = tuple(
+            EdgeInput(edge.source, share=share, is_broadcast=edge.kind is EdgeKind.BROADCAST) for edge, share in shares
+        )
         outputs = tuple(self._run_sources(attempt, edge) for edge in edges)
         others = dict(schemas or {})
         token = Token(next(self._tokens))
@@ -114,30 +121,49 @@ class LocalAttempts:
             self._done[attempt] = done
         return done
 
-    def _edge_input(self, edge: Edge, partition: int) -> EdgeInput:
-        shares = {
-            EdgeKind.ONE_TO_ONE: Share(0, partition, partition + 1),
-            EdgeKind.BROADCAST: Share(0, 0, self._specs[edge.source].tasks),
-        }
-        return EdgeInput(edge.source, share=shares.get(edge.kind), is_broadcast=edge.kind is EdgeKind.BROADCAST)
+    def tasks_of(self, name: StageName) -> int:
+        """Return the number of tasks of a stage. If that depends on the size of its input, run the upstream tasks."""
+        spec = self._specs[name]
+        if spec.one_to_one:
+            return self.tasks_of(spec.one_to_one[0])
+        return len(self._slices_of(spec)) or spec.tasks
+
+    def _slices_of(self, spec: StageSpec) -> list[Slice]:
+        """Return the slices that the masters would choose."""
+        if spec.balancing is None:
+            return []
+        if spec.name not in self._slices:
+            maps = [self.tasks_of(edge.source) for edge in spec.edges]
+            sizes = [PartitionSizes() for _ in spec.edges]
+            for edge, tasks, of_edge in zip(spec.edges, maps, sizes, strict=True):
+                for done in self._finish(spec.name, edge.source, range(tasks)).values():
+                    if edge.kind is EdgeKind.SHUFFLE and done.weights is not None:
+                        of_edge.add(done.weights, done.bytes)
+            self._slices[spec.name] = choose_slices(spec.balancing, spec.tasks, sizes, maps)
+        return self._slices[spec.name]
 
     def _run_sources(self, reader: AttemptId, edge: EdgeInput) -> ipc.Outputs:
         """Run the unfinished tasks whose output an edge carries, and return their MapOutputs."""
-        source = self._specs[edge.stage]
-        done = dict[int, MapDone]()
-        partitions = range(source.tasks)
+        tasks = self.tasks_of(edge.stage)
+        partitions = range(tasks)
         if edge.share:
             partitions = range(edge.share.first, edge.share.last)
+        done = self._finish(str(reader), edge.stage, partitions)
+        return ipc.Outputs(data=msgspec.msgpack.encode(_map_outputs(done, tasks)))
+
+    def _finish(self, reader: str, source: StageName, partitions: range) -> dict[int, MapDone]:
+        """Return the results of some tasks of a stage, running those that have not run yet."""
+        done = dict[int, MapDone]()
         for partition in partitions:
-            attempt = AttemptId(reader.job, source.name, partition, 0)
+            attempt = AttemptId(self._job, source, partition, 0)
             if attempt not in self._done:
                 verb = "running"
                 if self._resume and self._resume.record_of(attempt):
                     verb = "reusing"
-                self.log(f"{reader}: {verb} upstream task {source.name} {partition + 1} of {source.tasks}")
+                self.log(f"{reader}: {verb} upstream task {source} {partition + 1} of {self.tasks_of(source)}")
                 self.run(attempt)
             done[partition] = self._done[attempt]
-        return ipc.Outputs(data=msgspec.msgpack.encode(_map_outputs(done, source.tasks)))
+        return done
 
 
 def _map_outputs(done: dict[int, MapDone], tasks: int) -> MapOutputs:

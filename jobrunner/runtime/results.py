@@ -145,6 +145,9 @@ def _store(
         side_partitions, has_side_rows = side.partitions()
         if writer.empty and not has_side_rows:  # Write no file: readers skip outputs of 0 bytes.
             return NO_ROWS
+        if stage.header_partitions:
+            assert isinstance(writer, MapOutputWriter)
+            side_partitions.insert(0, writer.headers)
         summary = writer.finish(runner.tally, input_digest, side_partitions)
     side.named.flush()  # A partition function may have tried to write.
     return summary

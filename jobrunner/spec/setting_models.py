@@ -206,15 +206,24 @@ class ShuffleSection(Section):
         description="block file compression; auto: none if all workers share one machine and the files fit in its "
         "memory, else lz4",
     )
+    coalesce_bytes: int = Field(
+        default=262_144,
+        ge=0,
+        description="without reducers=, a reduce stage that calls no function of yours gets at most one task for this "
+        "many bytes in block files; 0: partitions are never coalesced",
+    )
     split_factor: int = Field(
         default=3,
         ge=0,
-        description="with a built-in reducer, split partitions that are this many times the median size; 0: disabled",
+        description="with a built-in reducer, split partitions that are this many times the median size; 0: split "
+        "none, not even in a join",
     )
     split_bytes_min: int = Field(
-        default=33_554_432, ge=1, description="a partition with fewer bytes in block files is never split"
+        default=33_554_432, ge=1, description="a built-in reducer's partition with fewer bytes is never split"
     )
-    split_parts_max: int = Field(default=8, ge=2, description="maximum number of parts per split partition")
+    split_parts_max: int = Field(
+        default=8, ge=2, description="maximum number of parts of a built-in reducer's partition"
+    )
 
 
 class InputSection(Section):

@@ -151,6 +151,8 @@ def prepare(
         reducers = resumption.planned_reducers(input_bytes, slots=planned_slots(), tasks_max=settings.limits.tasks_max)
     cuts = resumption.earlier_cuts(graph, reducers) or _sample_cuts(request, division, bundle, reducers)
     shuffling = Shuffling(reducers=reducers, cuts=cuts, host_bytes=_machine_bytes() if one_host else 0)
+    if graph.has_reduce and not request.options["reducers"]:
+        shuffling = msgspec.structs.replace(shuffling, slots=planned_slots())
     # The plan records whether the slot count was needed, so ask for it first.
     skew_slots = 0
     if may_split_partitions(graph, division):

@@ -38,9 +38,10 @@ from jobrunner.submission.prepare import make_request, prepare
 
 
 class Outcome(msgspec.Struct):
-    """The result of a run. `reused` counts tasks by stage."""
+    """The result of a run. `tasks` and `reused` count finished tasks by stage."""
 
     plan: JobPlan
+    tasks: Counter[str] = msgspec.field(default_factory=Counter)
     reused: dict[str, int] = {}
     rerun_reasons: list[str] = []
     counters: Counter[str] = msgspec.field(default_factory=Counter)
@@ -61,7 +62,8 @@ class _Attempts(LocalAttempts):
     def run_final_stages(self, plan: JobPlan) -> list[Winner]:
         """Run each final task, and once more if its schema is narrower than its output's, as the masters would."""
         schemas, winners = dict[str, str](), dict[int, Winner]()
-        finals = [(stage.name, partition) for stage in plan.stages if stage.final for partition in range(stage.tasks)]
+        names = [stage.name for stage in plan.stages if stage.final]
+        finals = [(name, partition) for name in names for partition in range(self.tasks_of(name))]
         for number in range(2):
             for attempt in (AttemptId(plan.job, *task, number) for task in finals):
                 at = plan.output_partition(attempt)
@@ -145,6 +147,7 @@ class Project:
         tally = JobTally()
         for report in attempts.reports.values():
             tally.add(report)
+        outcome.tasks.update(name for name, _ in attempts.reports)
         outcome.counters.update(tally.counters)
         outcome.rerun_reasons = [f"{name} {reason}" for name, stage in tally.stages.items() for reason in stage.reruns]
         outcome.reused = {stage.name: tally.of_stage(stage.name).reused for stage in plan.stages}

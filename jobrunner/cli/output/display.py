@@ -163,7 +163,8 @@ class LiveDisplay:
             bar = self._bars[stage.name]
             if stage.attempts.get("started") and not self._progress.tasks[bar].started:
                 self._progress.start_task(bar)
-            self._progress.update(bar, completed=stage.done, note=escape_controls(_note(status, index)))
+            note = escape_controls(_note(status, index))
+            self._progress.update(bar, completed=stage.done, total=stage.tasks, note=note)
             if stage.done == stage.tasks and self._progress.tasks[bar].started:
                 self._progress.stop_task(bar)
 

@@ -37,6 +37,8 @@ class Shuffling(msgspec.Struct, frozen=True, kw_only=True):
     sort_values: bool = False
     keeps_order: bool = False
     input_bytes: int = 0
+    may_coalesce: bool = True
+    sides: tuple[tuple[int, ...], ...] = ()
 
 
 class Branch(msgspec.Struct, frozen=True, eq=False):
@@ -162,6 +164,8 @@ class Stages:
             tasks=shuffle.tasks,
             keeps_order=shuffle.keeps_order,
             input_bytes=shuffle.input_bytes,
+            may_coalesce=shuffle.may_coalesce,
+            sides=shuffle.sides,
             broadcasts=broadcasts,
             label=label,
         )

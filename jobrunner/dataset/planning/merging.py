@@ -29,7 +29,7 @@ def merged(stages: Stages, branches: Sequence[Branch], rule: MergeRule) -> Branc
 
 
 def _reducing(parents: tuple[str, ...]) -> Branch:
-    return Branch(parents=parents, shuffle=Shuffling())
+    return Branch(parents=parents, shuffle=Shuffling(may_coalesce=False))  # The number of a task selects its files.
 
 
 def _step(call: Call, step: str) -> Call:

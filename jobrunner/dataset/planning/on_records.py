@@ -16,6 +16,7 @@ from jobrunner.dataset.plan import Aggregated, Concat, Joined, Limit, Narrow, No
 from jobrunner.dataset.planning.branches import Branch, Shuffling, Stages
 from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.records.columns import Compute, Drop, Explode, Rename, Where
+from jobrunner.dataset.records.grouping import ByOrder
 from jobrunner.dataset.records.joins import BroadcastJoin, Join, JoinSpec, Summarize
 from jobrunner.functions.user_function import short_name
 
@@ -85,7 +86,10 @@ class RecordPlanner:
         return holder
 
     def _shuffle(self, node: Shuffle, branches: Branches, *, is_ordered: bool) -> Branch:
-        parents = self._stages.close_all(self._stages.few(branches), self._numbered(node.before), node.call)
+        before = self._numbered(node.before)
+        if isinstance(before, ByOrder):
+            before = replace(before, breaks_ties=True)
+        parents = self._stages.close_all(self._stages.few(branches), before, node.call)
         if isinstance(node, Aggregated) and node.is_total:
             shuffle = Shuffling(tasks=1, combine=node.combine)
         else:
@@ -127,7 +131,12 @@ class RecordPlanner:
         left_side, right_side = spec.sides()
         lefts = stages.close_all(stages.few(left), left_side, node.call)
         rights = stages.close_all(stages.few(right), right_side, node.call)
-        return [Branch(parents=(*rights, *lefts), shuffle=Shuffling(is_sorted=is_ordered)).then(Join(spec), node.call)]
+        if is_ordered:  # The pieces of a partition would each have several keys, and so be out of order.
+            shuffle = Shuffling(is_sorted=True)
+        else:
+            edges = range(len(rights) + len(lefts))
+            shuffle = Shuffling(sides=spec.divisible(left=edges[len(rights) :], right=edges[: len(rights)]))
+        return [Branch(parents=(*rights, *lefts), shuffle=shuffle).then(Join(spec), node.call)]
 
     def _side(self, branches: Branches, fields: tuple[object, ...] | None) -> Branches:
         """Return a side of a join whose fields unmatched rows need. Unless they are known, its filters note them."""

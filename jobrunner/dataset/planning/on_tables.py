@@ -244,11 +244,11 @@ class TablePlanner:
             if in_one_task:
                 branch = self._stages.gather(self._stages.few(table.branches), tasks=1)
             else:
-                branch = self._by_range(table, table.order, table.order_call)
+                branch = self._by_range(table, table.order, table.order_call, breaks_ties=True)
         return self.unordered(Table([branch.then(Sort(table.order), table.order_call)], table.types))
 
-    def _by_range(self, table: Table, keys: tuple[SortKey, ...], call: Call | None) -> Branch:
-        """Return a branch whose tasks are in the order of the keys."""
+    def _by_range(self, table: Table, keys: tuple[SortKey, ...], call: Call | None, *, breaks_ties: bool) -> Branch:
+        """Return a branch whose tasks are in the order of the keys. With `breaks_ties`, several may share a key."""
         stages = self._stages
         branches = []
         sampled = []
@@ -263,9 +263,10 @@ class TablePlanner:
             gathered = Branch(parents=samples, shuffle=Shuffling(tasks=1, keeps_order=True))
             samples = (stages.close(gathered.then(ThinSample(keys), _as_step(call, "cuts"))),)
         parents = []
-        for branch in branches:
+        for position, branch in enumerate(branches):
             receiving, edges = stages.with_broadcasts(branch, samples)
-            parents.append(stages.close(receiving.then(ByRange(keys, edges), _as_step(call, "ranges"))))
+            by_range = ByRange(keys, edges, breaks_ties=breaks_ties, branch=position)
+            parents.append(stages.close(receiving.then(by_range, _as_step(call, "ranges"))))
         shuffle = Shuffling(keeps_order=True, input_bytes=_known_bytes(table))
         return Branch(parents=tuple(parents), shuffle=shuffle).then(LoadBatches())
 
@@ -377,7 +378,7 @@ class TablePlanner:
         table, names = self._with_keys(table, before.key)
         keys = tuple(map(SortKey, names))
         if is_ordered:
-            branch = self._by_range(table, keys, node.call)
+            branch = self._by_range(table, keys, node.call, breaks_ties=False)
         else:
             branch = Branch(parents=self._by_hash(table, names, node.call), shuffle=Shuffling()).then(LoadBatches())
         groups = branch.then(Sort((*keys, *table.order))).then(RowGroups(tuple(names), before.key.is_tuple, columns))
@@ -475,7 +476,9 @@ class TablePlanner:
         matching = Matching(how, left.keys, right.keys, pa.schema(left_types), pa.schema(right_types))
         lefts = self._by_hash(left.table, left.keys, node.call)
         rights = self._by_hash(right.table, right.keys, node.call)
-        branch = Branch(parents=(*lefts, *rights), shuffle=Shuffling())
+        edges = range(len(lefts) + len(rights))
+        sides = node.spec.divisible(left=edges[: len(lefts)], right=edges[len(lefts) :])
+        branch = Branch(parents=(*lefts, *rights), shuffle=Shuffling(sides=sides))
         joined = Table([branch.then(ShuffleJoin(matching, len(lefts)), node.call)], left_types | right_types)
         if not is_ordered:
             return joined

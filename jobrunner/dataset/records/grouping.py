@@ -25,7 +25,7 @@ from jobrunner.dataset.keys import (
     sort_encoder,
     unpinned,
 )
-from jobrunner.dataset.operators import Apply, Group, Operator, Pair, Steps, positions, records_of
+from jobrunner.dataset.operators import Apply, Group, Operator, Pair, Steps, positions, records_of, run_positions
 from jobrunner.dataset.records.folds import empty_result, fold_of
 from jobrunner.encoding.missing import is_missing, may_be_missing
 from jobrunner.errors import Fatal, SpecError
@@ -36,6 +36,7 @@ from jobrunner.functions.timing import as_input
 
 _CHUNK_VALUES = 2_048  # Values that are folded at once. They stay in the CPU cache for all reducers.
 _CHUNK_RECORDS = 32  # Records that are unpickled at once.
+_TIED_RECORDS = 256  # Consecutive records that share a position in a sort. Equal keys are cheaper to shuffle.
 
 
 class Keyed(Operator, frozen=True):
@@ -72,13 +73,24 @@ class FirstOfGroups(Operator, frozen=True):
 
 
 class ByOrder(Keyed, frozen=True):
-    """Pairs whose keys are in the order of `sort`. With `count`, only those that can be among the first `count`."""
+    """Pairs whose keys are in the order of `sort`. With `count`, only those that can be among the first `count`.
+
+    With `breaks_ties`, a key ends with the record's position, so that a range of keys can end among equal ones.
+    """
 
     descending: bool | tuple[bool, ...] = False
     count: int = 0
+    breaks_ties: bool = False
+    branch: int = 0
+
+    def for_branch(self, branch: int) -> "ByOrder":
+        return msgspec.structs.replace(self, branch=branch)
 
     def run(self, items: Iterator[object]) -> Iterator[tuple[bytes, object]]:
         encode = sort_encoder(self.descending)
+        if self.breaks_ties:
+            placed = zip(self.key.pairs(items), run_positions(self.branch, _TIED_RECORDS), strict=False)
+            return ((encode(key) + position, record) for (key, record), position in placed)
         pairs = ((encode(key), record) for key, record in self.key.pairs(items))
         if self.count:
             return self._smallest(pairs)

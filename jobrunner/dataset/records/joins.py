@@ -77,6 +77,17 @@ class JoinSpec(msgspec.Struct, frozen=True):
         pairs = zip(self.left.fields, self.right.fields, strict=False)
         return tuple(one for one, other in pairs if isinstance(one, str) and isinstance(other, str) and one == other)
 
+    def divisible(self, left: range, right: range) -> tuple[tuple[int, ...], ...]:
+        """Return those of the two sides, given as positions of edges, that tasks may divide among them.
+
+        The other side is replicated, so a task cannot tell that one of its rows has no match in any task.
+        """
+        if self.how == "inner":
+            return tuple(left), tuple(right)
+        if self.how == "outer":
+            return ()
+        return (tuple(left),)
+
     def sides(self) -> tuple["JoinSide", "JoinSide"]:
         """Return the operators that end the left and the right side of a shuffle join."""
         left = JoinSide(self.left, is_left=True, keeps_unmatched=self.how in ("left", "outer", "anti"))

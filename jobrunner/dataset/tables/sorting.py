@@ -8,7 +8,7 @@ A large sort passes the samples of all its tasks through one task with `ThinSamp
 The rows are stored first, unless they come straight from columnar files, whose key columns are simply read twice.
 
 Every sort is stable. A shuffle delivers rows by task and then in the order written, so rows with equal keys keep the
-order that they had in the dataset.
+order that they had in the dataset. A key that fills several partitions is divided by the positions of its rows.
 
 Source: O'Malley, TeraByte Sort on Apache Hadoop, 2008 (sampled cut points).
 """
@@ -19,6 +19,7 @@ from operator import itemgetter
 from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
@@ -37,16 +38,21 @@ from jobrunner.dataset.tables.batches import (
 )
 from jobrunner.dataset.tables.exchange import Edges, Part, Partitioner, broadcast, divided
 from jobrunner.dataset.tables.keys import Codes, SortKey, group_starts, row_codes, sort_order
-from jobrunner.encoding.arrow import number_column, numbers_of
+from jobrunner.encoding.arrow import Integers, number_column, numbers_of
 from jobrunner.functions.context import StoredBatches, task
 from jobrunner.functions.timing import as_input
-from jobrunner.functions.total_order import CUT_BYTES_MAX, CUT_KEYS, EvenRows, task_keys
+from jobrunner.functions.total_order import CUT_BYTES_MAX, CUT_KEYS, task_keys
 from jobrunner.shuffle.kernels.groups import read_once
+
+Floats = npt.NDArray[np.float64]
 
 _MERGED_RUNS_MAX = 32
 _STAGE_KEYS = 16_384  # The size of the sample that every task receives, unless there are many tasks or reducers.
 _TASK_KEYS = 1_024
+_GOLDEN_RATIO = np.uint64(0x9E3779B97F4A7C15)  # This number and the next are fractions of 2^64.
+_SCATTER = 0x6A09E667F3BCC909  # The square root of 2.
 _WEIGHT = "__jobrunner_weight__"
+_POSITION = "__jobrunner_position__"
 
 
 def _names(keys: Sequence[SortKey]) -> list[str]:
@@ -158,28 +164,61 @@ class TopRows(OnBatches, frozen=True):
 # --- by range --------------------------------------------------------------------------------------------------------
 
 
+def _positions(branch: int, progress: Floats) -> Floats:
+    """Return numbers that never decrease with the order of the dataset, for rows that far (0 to 1) into this task.
+
+    They are fractions of the branch, because a sample that reads the files again may have other splits than the sort.
+    """
+    return branch + (task().partition + progress) / task().stage_tasks
+
+
 class SampleKeys(Partitioner, frozen=True):
-    """Store the keys of evenly spaced rows, with the number of rows that each stands for."""
+    """Store the keys of evenly spaced rows, with their positions and the number of rows that each stands for."""
 
     keys: tuple[SortKey, ...]
+    branch: int = 0
+
+    def for_branch(self, branch: int) -> "SampleKeys":
+        return SampleKeys(self.keys, branch)
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
         own = task()
         wanted = task_keys(
             tasks=own.stage_tasks, reducers=own.reducers_max, stage_keys=_STAGE_KEYS, usual_keys=_TASK_KEYS
         )
-        even = EvenRows(wanted, own.partition)
         sample: list[pa.RecordBatch] = []
+        numbers: list[Integers] = []  # Those of its rows within the task.
+        stride = 1
+        seen = 0
         for batch in items:
-            kept, chosen = even.advance(len(batch))
-            if sample and kept.step > 1:
-                earlier = concatenated(sample)
-                sample = [take(earlier, np.arange(len(earlier))[kept])]
-            if chosen:
-                rows = np.arange(chosen.start, chosen.stop, chosen.step)
+            while (seen + len(batch)) // stride > 2 * wanted:
+                stride *= 2
+                if sample:
+                    earlier = np.concatenate(numbers)
+                    kept = _sampled(earlier, stride)
+                    sample = [take(concatenated(sample), kept)]
+                    numbers = [earlier[kept]]
+            rows = _sampled(np.arange(seen, seen + len(batch)), stride)
+            if len(rows):
                 sample.append(_shortened(take(selected(batch, _names(self.keys)), rows)))
-        for keys in sample:
-            yield 0, with_columns(keys, {_WEIGHT: number_column(np.full(len(keys), even.stride))})
+                numbers.append(rows + seen)
+            seen += len(batch)
+        if sample:
+            keys = concatenated(sample)
+            weights = np.full(len(keys), stride)
+            positions = _positions(self.branch, np.concatenate(numbers) / seen)
+            yield 0, with_columns(keys, {_WEIGHT: number_column(weights), _POSITION: number_column(positions)})
+
+
+def _sampled(numbers: Integers, stride: int) -> Integers:
+    """Return the indexes of one in `stride` row numbers, which include those for any larger stride.
+
+    Multiples of the golden ratio are evenly spread but have no period, so they also find a key of every second row.
+    Each task starts elsewhere, or tasks with sorted rows would all sample the same quantiles.
+    """
+    origin = np.uint64(task().partition * _SCATTER % (1 << 64))
+    fractions = numbers.astype(np.uint64) * _GOLDEN_RATIO + origin
+    return np.flatnonzero(fractions <= np.uint64((1 << 64) // stride - 1))
 
 
 class ThinSample(Operator, frozen=True):
@@ -216,10 +255,15 @@ def _shortened(keys: pa.RecordBatch) -> pa.RecordBatch:
 
 
 class ByRange(Partitioner, frozen=True):
-    """Partitions that are in the order of the keys. `edges` are the broadcast edges that carry `SampleKeys`."""
+    """Partitions that are in the order of the keys. `edges` are the broadcast edges that carry `SampleKeys`.
+
+    With `breaks_ties`, a key that starts several partitions is spread over them, in the order of its rows.
+    """
 
     keys: tuple[SortKey, ...]
     edges: tuple[int, ...]
+    breaks_ties: bool = False
+    branch: int = 0
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
         partitions = task().output_partitions
@@ -229,20 +273,51 @@ class ByRange(Partitioner, frozen=True):
                 yield 0, batch
                 continue
             if cuts is None:
-                cuts = self._cuts(partitions)
-            cuts_and_keys = concatenated([cuts, selected(batch, _names(self.keys))])
-            numbers = row_codes(cuts_and_keys, self.keys).numbers
-            chosen = np.searchsorted(numbers[: len(cuts)], numbers[len(cuts) :], side="right")
-            yield from divided(batch, Codes(chosen, partitions))
+                cuts = _Cuts(self, concatenated(list(broadcast(self.edges))), partitions)
+            yield from divided(batch, Codes(cuts.partitions_of(batch), partitions))
 
-    def _cuts(self, partitions: int) -> pa.RecordBatch:
-        """Return the lower bounds of all partitions but the first."""
-        sample = concatenated(list(broadcast(self.edges)))
-        order = sort_order(sample, self.keys)
-        rows_so_far = np.cumsum(numbers_of(sample.column(_WEIGHT))[order])
+
+class _Cuts:
+    """The lower bounds of all partitions but the first, for the consecutive batches of one task."""
+
+    def __init__(self, by: ByRange, sample: pa.RecordBatch, partitions: int) -> None:
+        self._by = by
+        order = sort_order(sample, (*by.keys, SortKey(_POSITION)))
+        weights = numbers_of(sample.column(_WEIGHT))
+        rows_so_far = np.cumsum(weights[order])
         shares = np.arange(1, partitions) * (rows_so_far[-1] / partitions)
         chosen = order[np.searchsorted(rows_so_far, shares, side="right")]
-        return take(selected(sample, _names(self.keys)), chosen)
+        self._keys = take(selected(sample, _names(by.keys)), chosen)
+        codes = row_codes(self._keys, by.keys).numbers
+        is_repeated = np.searchsorted(codes, codes, side="right") - np.searchsorted(codes, codes) > 1
+        self._breaks_ties = by.breaks_ties and bool(is_repeated.any())
+        self._seen_rows = 0
+        if self._breaks_ties:
+            positions = numbers_of(sample.column(_POSITION))
+            start, end = _positions(by.branch, np.array([0.0, 1.0]))
+            self._expected_rows = max(1, int(weights[(start <= positions) & (positions < end)].sum()))
+            # A cut whose key is not repeated comes before all rows with that key.
+            self._positions = np.where(is_repeated, positions[chosen], -1.0)
+
+    def partitions_of(self, batch: pa.RecordBatch) -> Integers:
+        """Return the partition of each row."""
+        cuts_and_keys = concatenated([self._keys, selected(batch, _names(self._by.keys))])
+        codes = row_codes(cuts_and_keys, self._by.keys).numbers
+        cut_codes = codes[: len(self._keys)]
+        key_codes = codes[len(self._keys) :]
+        ends = np.searchsorted(cut_codes, key_codes, side="right")
+        if not self._breaks_ties:
+            return ends
+        numbers = np.arange(self._seen_rows, self._seen_rows + len(batch))
+        self._seen_rows += len(batch)
+        positions = _positions(self._by.branch, np.minimum(numbers / self._expected_rows, 1.0))
+        starts = np.searchsorted(cut_codes, key_codes, side="left")
+        # Each pair of a key's first cut and a position becomes one integer, so that one search handles all keys.
+        ascending = np.sort(self._positions)
+        width = len(ascending) + 1
+        cut_pairs = np.searchsorted(cut_codes, cut_codes) * width + np.searchsorted(ascending, self._positions, "right")
+        row_pairs = starts * width + np.searchsorted(ascending, positions, "right")
+        return np.minimum(np.searchsorted(cut_pairs, row_pairs, side="right"), ends)
 
 
 # --- groups ----------------------------------------------------------------------------------------------------------

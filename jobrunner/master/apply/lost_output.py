@@ -66,7 +66,7 @@ def accept_output(state: MasterState, job: JobRecord, stage: Stage, output: MapD
 def _restart_reduce_of(state: MasterState, job: JobRecord, merges: Stage, merge: int) -> None:
     reduces = job.reduces_of(merges.spec.name)
     assert reduces is not None
-    partition, _, _ = reduces.split_of(merge)
+    partition = reduces.reader_of(merge)
     for running in reduces.attempts_of(partition):
         state.drop_attempt(running, EndCause.LOST_INPUT, "a merge produced different output when rerun")
 

@@ -21,7 +21,8 @@ from jobrunner.master.state.job_lifecycle import JobEvent, JobPhase
 from jobrunner.master.state.jobs import KILL_ERROR, JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import grow_memory, size_at, task_resource_request
-from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, PartitionSizes, Stage, TaskEvent, TaskState
+from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, Stage, TaskEvent, TaskState
+from jobrunner.protocol.balancing import PartitionSizes
 from jobrunner.protocol.client import AttemptInfo, EdgeKind, JobError
 from jobrunner.protocol.tally import JobTally
 from jobrunner.protocol.values import CHARGED, FAILS_JOB, OUTPUT_PATH, DenialKind, EndCause, OutputFile, TaskKind
@@ -381,8 +382,8 @@ def _record_output(
             stage.sizes = stage.sizes or PartitionSizes()
             stage.sizes.add(item.weights, item.bytes)
     _check_tally(state, job, stage, item)
-    if stage.complete and stage.spec.kind == TaskKind.MAP and not job.ended:
-        job.split_skewed(stage)
+    if stage.complete and not job.ended:
+        job.balance_readers(stage)
     return True
 
 

@@ -167,6 +167,8 @@ def _head(job: JobRecord) -> object:
             stage.recorded,
             stage.version,
             list(stage.ends.items()),
+            stage.is_balanced,
+            stage.slices,
             list(stage.splits.items()),
             list(stage.outputs.items()),
             _sums(stage),

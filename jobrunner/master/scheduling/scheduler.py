@@ -16,7 +16,7 @@ The record of where tasks have failed is not replicated, so a new leader may ret
 
 from collections.abc import Callable, Container
 from heapq import heapify, heapreplace
-from itertools import islice
+from itertools import islice, takewhile
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -78,10 +78,10 @@ def is_tiny(job: SubmitJob, free_slots: int, *, others_are_free: bool) -> bool:
 
 
 def chained_after(set_up: Placement, job: SubmitJob) -> list[Placement]:
-    """Return the placements that follow the setup in a tiny job's chain."""
+    """Return the placements that follow the setup in a tiny job's chain. It ends where the tasks depend on the data."""
     return [
         Placement(job.job, spec.name, partition, set_up.session, is_chained=True)
-        for spec in job.stages
+        for spec in takewhile(lambda spec: spec.balancing is None, job.stages)
         for partition in range(spec.tasks)
     ]
 

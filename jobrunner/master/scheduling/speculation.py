@@ -192,7 +192,9 @@ def _relative_size(job: JobRecord, stage: Stage, partition: int) -> float:
     sizes = job.partition_sizes(stage)
     if sizes is None or partition in stage.splits:
         return 1.0
-    return max(1.0, sizes.bytes.get(partition, 0) * stage.spec.tasks / max(1, sizes.total_bytes))
+    own = stage.slice_of(partition)
+    size = sum(sizes.bytes.get(number, 0) for number in range(own.first, own.end))
+    return max(1.0, size / own.pieces * stage.spec.tasks / max(1, sizes.total_bytes))
 
 
 def _budget_left(job: JobRecord) -> int:

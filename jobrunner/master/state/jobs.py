@@ -17,11 +17,11 @@ from jobrunner.master.state.job_lifecycle import (
     next_phase,
     public_state,
 )
-from jobrunner.master.state.tasks import COMMIT_KINDS, PartitionSizes, Stage, TaskState, merges_name, reduces_name
+from jobrunner.master.state.tasks import COMMIT_KINDS, Stage, TaskState, merges_name, reduces_name
+from jobrunner.protocol.balancing import PartitionSizes, Slice, choose_slices, divided, shares_of, tasks_reading
 from jobrunner.protocol.client import (
     NO_TASK,
     AttemptInfo,
-    Edge,
     EdgeKind,
     HistoryEvent,
     JobError,
@@ -29,10 +29,11 @@ from jobrunner.protocol.client import (
     OutputTotals,
     StageSpec,
     SubmitJob,
+    with_followers,
 )
 from jobrunner.protocol.run_report import RunReport
 from jobrunner.protocol.tally import JobTally
-from jobrunner.protocol.values import OutputFile, Share, TaskKind
+from jobrunner.protocol.values import Balancing, OutputFile, Share, SplitRule, TaskKind
 from jobrunner.protocol.worker import Denial, combine_digests
 from jobrunner.spec.column_types import is_row_schema
 
@@ -439,24 +440,19 @@ class JobRecord(msgspec.Struct):
         return combine_digests(digests)
 
     def inputs_of(self, stage: Stage, partition: int) -> list[TaskInput]:
-        """Return the map output that a task reads, in the order of its stage's edges."""
-        return [self._input_of(stage, partition, edge) for edge in stage.spec.edges]
+        """Return the map output that a task reads, in order."""
+        inputs = []
+        for edge, share in shares_of(stage.spec, stage.slices, partition, self._tasks_of):
+            if edge.kind == EdgeKind.SHUFFLE and partition in stage.splits:
+                first, count = stage.splits[partition]
+                merges = self.stages[merges_name(stage.spec.name)]
+                inputs.append(TaskInput(merges, edge.kind, Share(0, first, first + count)))
+            else:
+                inputs.append(TaskInput(self.stages[edge.source], edge.kind, share))
+        return inputs
 
-    def _input_of(self, stage: Stage, partition: int, edge: Edge) -> TaskInput:
-        source = self.stages[edge.source]
-        if edge.kind == EdgeKind.ONE_TO_ONE:
-            return TaskInput(source, edge.kind, Share(0, partition, partition + 1))
-        if edge.kind == EdgeKind.BROADCAST:
-            return TaskInput(source, edge.kind, Share(0, 0, source.spec.tasks))
-        if partition in stage.splits:
-            first, merges = stage.splits[partition]
-            return TaskInput(self.stages[merges_name(stage.spec.name)], edge.kind, Share(0, first, first + merges))
-        reduces = self.reduces_of(stage.spec.name)
-        if reduces is None:
-            return TaskInput(source, edge.kind)
-        split, position, merges = reduces.split_of(partition)
-        maps = source.spec.tasks
-        return TaskInput(source, edge.kind, Share(split, maps * position // merges, maps * (position + 1) // merges))
+    def _tasks_of(self, name: StageName) -> int:
+        return self.stages[name].spec.tasks
 
     def shuffle_parents(self, stage: Stage) -> list[Stage]:
         """Return the stages that shuffle into a reduce stage. For any other kind of stage the list is empty."""
@@ -471,35 +467,65 @@ class JobRecord(msgspec.Struct):
             return PartitionSizes.combine(known)
         return next(iter(known), None)
 
-    def split_skewed(self, maps: Stage) -> None:
-        """Add merge stages for the skewed partitions of a complete map stage.
+    def balance_readers(self, maps: Stage) -> None:
+        """Decide the input of each reduce task that reads a complete stage, unless other parents are still running.
 
-        Reduce stages that have already started are not split, because they read the map output directly.
-        A stage with several shuffle edges is not split either, because a merge reads only one.
+        This happens once for each reduce stage, so a rerun of a map changes no task's slice.
         """
-        rule = self.submit.split
-        sizes = maps.sizes
-        if rule is None or sizes is None:
-            return
         for reduces in self.readers(maps.spec.name):
-            spec = reduces.spec
             parents = self.shuffle_parents(reduces)
-            if len(parents) != 1 or parents[0] is not maps or reduces.started or not spec.is_foldable:
+            if reduces.is_balanced or not parents or not all(parent.complete for parent in parents):
                 continue
-            name = merges_name(reduces.spec.name)
-            splits = sizes.splits(rule, partitions=reduces.spec.tasks, maps=maps.spec.tasks)
-            if not splits or name in self.stages:
-                continue
-            reduces.splits = splits
-            count = sum(merges for _, merges in splits.values())
-            edges = tuple(edge for edge in spec.edges if edge.kind == EdgeKind.SHUFFLE)
-            merges = Stage(StageSpec(name, TaskKind.MERGE, count, final=False, edges=edges))
-            before = list(self.stages.items())
-            self.stages.clear()
-            for other, stage in before:
-                if stage is reduces:  # Merges come first, because the reduces wait for them.
-                    self.stages[name] = merges
-                self.stages[other] = stage
+            reduces.is_balanced = True
+            if not reduces.started:  # The attempts of a chain are assigned before their input exists.
+                if reduces.spec.balancing is not None:
+                    self._choose_slices(reduces, reduces.spec.balancing)
+                if self.submit.split is not None and reduces.spec.is_foldable and len(parents) == 1:
+                    self._add_merges(reduces, parents[0], self.submit.split)
+            for parent in parents:
+                readers = [one for one in self.readers(parent.spec.name) if one.spec.kind == TaskKind.REDUCE]
+                if parent.sizes is not None and all(one.is_balanced for one in readers):
+                    parent.sizes.keep_largest(max(one.partitions for one in readers))
+
+    def _choose_slices(self, reduces: Stage, rule: Balancing) -> None:
+        names = with_followers(self.submit.stages, reduces.spec.name)
+        if any(self.stages[name].started for name in names):
+            return
+        parents = self.parents(reduces)
+        sizes = []
+        for edge, parent in zip(reduces.spec.edges, parents, strict=True):
+            if edge.kind == EdgeKind.SHUFFLE and parent.sizes is not None:
+                sizes.append(parent.sizes)
+            else:
+                sizes.append(PartitionSizes())
+        reduces.slices = choose_slices(rule, reduces.spec.tasks, sizes, [parent.spec.tasks for parent in parents])
+        if reduces.slices:
+            for name in names:
+                stage = self.stages[name]
+                stage.spec = msgspec.structs.replace(stage.spec, tasks=len(reduces.slices))
+
+    def _add_merges(self, reduces: Stage, maps: Stage, rule: SplitRule) -> None:
+        """Add a merge stage for the tasks with a skewed partition, if there are any."""
+        if maps.sizes is None:
+            return
+        slices = list[Slice]()
+        for partition, count in maps.sizes.skewed(rule, partitions=reduces.partitions, maps=maps.spec.tasks).items():
+            (task,) = tasks_reading(reduces.slices, partition)
+            if task not in reduces.splits:
+                reduces.splits[task] = (len(slices), count)
+                whole = reduces.slice_of(task)
+                slices += divided(whole.first, whole.end, edges=(0,), pieces=count)
+        if not slices:
+            return
+        name = merges_name(reduces.spec.name)
+        edges = tuple(edge for edge in reduces.spec.edges if edge.kind == EdgeKind.SHUFFLE)
+        merges = Stage(StageSpec(name, TaskKind.MERGE, len(slices), final=False, edges=edges), slices=slices)
+        before = list(self.stages.items())
+        self.stages.clear()
+        for other, stage in before:
+            if stage is reduces:  # Merges come first, because the reduces wait for them.
+                self.stages[name] = merges
+            self.stages[other] = stage
 
     # --- tasks to assign ---------------------------------------------------------------------------------------------
 
@@ -547,8 +573,9 @@ class JobRecord(msgspec.Struct):
         sizes = self.partition_sizes(stage)
         if sizes is None or count <= 0:
             return stage.next_open(count, held)
-        known = (p for p in sizes.largest() if 0 <= p < stage.spec.tasks and p not in held)
-        large = [p for p in known if stage.state_of(p) == TaskState.OPEN][:count]
+        partitions = [partition for partition in sizes.largest() if 0 <= partition < stage.partitions]
+        known = dict.fromkeys(task for partition in partitions for task in tasks_reading(stage.slices, partition))
+        large = [task for task in known if task not in held and stage.state_of(task) == TaskState.OPEN][:count]
         return large + stage.next_open(count - len(large), {*held, *large})
 
     # --- totals, errors and history ----------------------------------------------------------------------------------

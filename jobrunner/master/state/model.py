@@ -606,7 +606,7 @@ class MasterState:
         for stage in job.stages.values():
             for maps in job.shuffle_parents(stage):
                 if maps.sizes is not None:
-                    maps.sizes.keep_shown(stage.spec.tasks)
+                    maps.sizes.keep_shown(stage.partitions)
         self.external_locks.finish(job.submit.job)
         job.losses = {}
         job.exclusions = job.exclusions.trimmed()

@@ -32,8 +32,9 @@ from jobrunner.master.state.commands import LEVEL
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import Exclusions, JobEventLog, JobRecord, SavedEventLog, TaskLosses
 from jobrunner.master.state.model import EndedTotals, EventLog, MasterState
-from jobrunner.master.state.tasks import RUN_FIELDS, AssignedAttempt, PartitionSizes, Stage
+from jobrunner.master.state.tasks import RUN_FIELDS, AssignedAttempt, Stage
 from jobrunner.notifications.outbox import NotificationOutbox
+from jobrunner.protocol.balancing import PartitionSizes, Slice
 from jobrunner.protocol.client import AttemptInfo, JobError, OutputTotals, StageSpec, SubmitJob
 from jobrunner.protocol.locks import Forced, KeyChange, KeyValue
 from jobrunner.protocol.run_report import RunReport
@@ -45,7 +46,7 @@ _HEAD = struct.Struct("<8sHH")
 _COLUMNS = ("last_attempt", "last_token", "done_attempt", "done_token", "owner", "digest", "bytes", "runs")
 _STAGE_FIELDS = ("earlier", "reopened", "faults", "corruptions", "ends", "started", "speculative_started", "done",
                  "digest_sum", "recorded", "version", "sizes", "splits", "memory", "outputs", "run_times",
-                 "run_ms")  # fmt: skip
+                 "run_ms", "is_balanced", "slices")  # fmt: skip
 
 
 class _Part(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -75,6 +76,8 @@ class _Stage(_Part, frozen=True):
     outputs: dict[SessionId, int]
     run_times: list[int]
     run_ms: int
+    is_balanced: bool
+    slices: list[Slice]
 
 
 class _Job(_Part, frozen=True):

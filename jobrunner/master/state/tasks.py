@@ -1,4 +1,4 @@
-"""Task states, the task table of a stage, and the partition sizes used to detect skew.
+"""Task states, and the task table of a stage.
 
     OPEN --ASSIGNED--> RUNNING --FINISHED--> DONE
       ^-----ENDED---------'                   |
@@ -25,27 +25,17 @@ import msgspec
 
 from jobrunner.errors import SpecError
 from jobrunner.ids import AttemptId, SessionId, StageName, Token
+from jobrunner.protocol.balancing import PartitionSizes, Slice
 from jobrunner.protocol.client import StageSpec, check_graph
-from jobrunner.protocol.status import HeavyKey, JobSkew, ShownPartition
-from jobrunner.protocol.values import SHOWN_MAX, AttemptSize, EndCause, SplitRule, TaskKind, Weights
+from jobrunner.protocol.values import AttemptSize, EndCause, TaskKind
 
-# --- skew -------------------------------------------------------------------------------------------------------------
-# A skewed partition is much larger than the median, so its reduce would finish last.
-#
+# --- merge stages -----------------------------------------------------------------------------------------------------
 # Once all maps are done, a skewed partition of a built-in reducer is split. Each merge task folds the output of some
 # maps into one block, and the reduce task reads those blocks instead of the map output:
 #
 #     map 0..3 ─► merge 0 ─┐
 #     map 4..7 ─► merge 1 ─┴► reduce 5         all other reduces: map 0..7 ─► reduce
-#
-# The split depends only on the reported sizes and the job's SplitRule, so all masters compute the same one.
 
-SPLIT_MAX = 16  # Maximum number of split partitions per stage.
-# Per stage. `add` prunes the smallest at twice these counts.
-_PARTITIONS_KEPT = 256
-_KEYS_KEPT = 64
-_HEAVY_ROWS_MIN = 100
-_HEAVY_SHARE = 100  # A heavy key also has at least one of this many rows.
 _MERGES = "-parts"
 
 
@@ -57,110 +47,6 @@ def merges_name(reduces: StageName) -> StageName:
 def reduces_name(merges: StageName) -> StageName:
     """Return the name of the reduce stage that reads a merge stage."""
     return StageName(merges.removesuffix(_MERGES))
-
-
-class PartitionSizes(msgspec.Struct):
-    """Sizes of partitions and keys, summed over the map tasks of a stage. Each task counts once.
-
-    Only the largest partitions and keys are kept, so memory does not grow with their number.
-    """
-
-    bytes: dict[int, int] = msgspec.field(default_factory=dict)
-    rows: dict[int, int] = msgspec.field(default_factory=dict)
-    keys: dict[str, int] = msgspec.field(default_factory=dict)  # Row count per key.
-    total_bytes: int = 0
-    usual: int | None = None  # The result of `usual_bytes`, saved before `keep_shown` discards its inputs.
-
-    def add(self, weights: Weights, total_bytes: int) -> None:
-        """Add the sizes reported by one map task."""
-        self.total_bytes += total_bytes
-        for one in weights.partitions:
-            self.bytes[one.partition] = self.bytes.get(one.partition, 0) + one.bytes
-            self.rows[one.partition] = self.rows.get(one.partition, 0) + one.rows
-        for key in weights.keys:
-            self.keys[key.key] = self.keys.get(key.key, 0) + key.rows
-        if len(self.bytes) > 2 * _PARTITIONS_KEPT or len(self.keys) > 2 * _KEYS_KEPT:
-            self._keep_largest(_PARTITIONS_KEPT, _KEYS_KEPT)
-
-    @classmethod
-    def combine(cls, parents: Sequence[PartitionSizes]) -> PartitionSizes:
-        """Return the sums over the stages that shuffle into one reduce stage."""
-        total = cls(total_bytes=sum(one.total_bytes for one in parents))
-        for one in parents:
-            for partition, size in one.bytes.items():
-                total.bytes[partition] = total.bytes.get(partition, 0) + size
-                total.rows[partition] = total.rows.get(partition, 0) + one.rows[partition]
-            for key, rows in one.keys.items():
-                total.keys[key] = total.keys.get(key, 0) + rows
-        usual = [one.usual for one in parents if one.usual is not None]
-        if usual:
-            total.usual = sum(usual)
-        return total
-
-    def _keep_largest(self, partitions: int, keys: int) -> None:
-        self.bytes = {partition: self.bytes[partition] for partition in self.largest()[:partitions]}
-        self.rows = {partition: self.rows[partition] for partition in self.bytes}
-        self.keys = dict(self._largest_keys()[:keys])
-
-    def keep_shown(self, partitions: int) -> None:
-        """Discard everything that `status` does not show, once the job has ended."""
-        self.usual = self.usual_bytes(partitions)
-        self._keep_largest(SHOWN_MAX, SHOWN_MAX)
-
-    def usual_bytes(self, partitions: int) -> int:
-        """Estimate the size of the median partition.
-
-        Maps report only their largest partitions. If the average size of the unreported partitions exceeds the median,
-        return that average instead.
-        """
-        if self.usual is not None:
-            return self.usual
-        known = sorted(self.bytes.values())
-        unknown = max(0, partitions - len(known))
-        rest = 0
-        if unknown:
-            rest = max(0, self.total_bytes - sum(known)) // unknown
-        middle = (len(known) + unknown - 1) // 2 - unknown  # Unknown partitions count as empty.
-        if middle < 0:
-            return rest
-        return max(known[middle], rest)
-
-    def shown(self, stage: Stage, total_rows: int) -> JobSkew:
-        """Return the skew summary for `status`, given the reduce stage and the number of rows that it reads."""
-        largest = []
-        for partition in self.largest()[:SHOWN_MAX]:
-            _, merges = stage.splits.get(partition, (0, 0))
-            largest.append(
-                ShownPartition(partition, bytes=self.bytes[partition], rows=self.rows[partition], parts=merges)
-            )
-        rows_min = max(_HEAVY_ROWS_MIN, total_rows // _HEAVY_SHARE)
-        keys = [HeavyKey(key, rows) for key, rows in self._largest_keys()[:SHOWN_MAX] if rows >= rows_min]
-        return JobSkew(self.usual_bytes(stage.spec.tasks), largest, keys, stage.spec.name)
-
-    def splits(self, rule: SplitRule, *, partitions: int, maps: int) -> dict[int, tuple[int, int]]:
-        """Return the first merge task and the number of merge tasks for each partition to split."""
-        usual = self.usual_bytes(partitions)
-        merge_bytes = max(1, usual, rule.bytes_min // rule.factor)
-        splits: dict[int, tuple[int, int]] = {}
-        first = 0
-        for partition in self.largest()[:SPLIT_MAX]:
-            if partition < 0:  # The state machine does not rely on the leader's validation.
-                continue
-            size = self.bytes[partition]
-            merges = min(rule.parts_max, maps, -(-size // merge_bytes))
-            if size < max(rule.bytes_min, rule.factor * usual) or merges < 2:
-                break
-            splits[partition] = (first, merges)
-            first += merges
-        return splits
-
-    def largest(self) -> list[int]:
-        """Return the known partitions, largest first."""
-        # The sort is stable, so equal sizes stay in order. A key function in Python would take five times as long.
-        return sorted(sorted(self.bytes), key=self.bytes.__getitem__, reverse=True)
-
-    def _largest_keys(self) -> list[tuple[str, int]]:
-        return sorted(self.keys.items(), key=lambda item: (-item[1], item[0]))
 
 
 # --- tasks -----------------------------------------------------------------------------------------------------------
@@ -270,7 +156,9 @@ class Stage(msgspec.Struct):
     recorded: int = 0  # Tasks with a recorded digest. Their output may be lost.
     version: int = 0  # Incremented whenever a task's output or its place changes. See `note_change`.
     sizes: PartitionSizes | None = None  # Only in a map stage with reducers, once a map has reported sizes.
-    # Only in a reduce stage: the merge tasks of each split partition, as PartitionSizes.splits returns them.
+    is_balanced: bool = False  # Only in a reduce stage: `slices`, `splits` and `spec.tasks` are final.
+    slices: list[Slice] = msgspec.field(default_factory=list)  # The input of each task. Empty: its own partition.
+    # Only in a reduce stage: the first merge task and the number of merge tasks of each task that reads merges.
     splits: dict[int, tuple[int, int]] = msgspec.field(default_factory=dict)
     # Increased memory request, in bytes, of tasks that ran out of memory.
     memory: dict[int, int] = msgspec.field(default_factory=dict)
@@ -283,6 +171,13 @@ class Stage(msgspec.Struct):
     @property
     def open_count(self) -> int:
         return self.spec.tasks - self.done - len(self.running)
+
+    @property
+    def partitions(self) -> int:
+        """The number of partitions into which the input of a reduce stage is divided."""
+        if self.slices:
+            return self.slices[-1].end
+        return self.spec.tasks
 
     @property
     def complete(self) -> bool:
@@ -531,14 +426,17 @@ class Stage(msgspec.Struct):
             return None
         return sum(self.digest[first:last]) & DIGEST_MASK
 
-    def split_of(self, merge: int) -> tuple[int, int, int]:
-        """Locate a merge task within its split partition.
+    def slice_of(self, task: int) -> Slice:
+        """Return the input of a reduce task."""
+        if self.slices:
+            return self.slices[task]
+        return Slice(task, task + 1)
 
-        Return the partition, the task's position among the partition's merge tasks, and the number of those tasks.
-        """
-        for partition, (first, merges) in self.splits.items():
+    def reader_of(self, merge: int) -> int:
+        """Return the reduce task that reads a merge task."""
+        for task, (first, merges) in self.splits.items():
             if first <= merge < first + merges:
-                return partition, merge - first, merges
+                return task
         raise AssertionError(f"{self.spec.name} has no merge {merge}")
 
 

@@ -28,6 +28,7 @@ from jobrunner.master.state.tasks import AssignedAttempt, Stage, TaskState
 from jobrunner.master.views.timeline import timeline_of
 from jobrunner.master.views.wait_reasons import external_lock_status, wait_reason, waiting_for, with_wait_reason
 from jobrunner.protocol.advice import advise
+from jobrunner.protocol.balancing import PartitionSizes, tasks_reading
 from jobrunner.protocol.client import (
     NO_TASK,
     GetClusterEvents,
@@ -46,6 +47,7 @@ from jobrunner.protocol.status import (
     Changes,
     ClusterHistory,
     ClusterHistoryEntry,
+    HeavyKey,
     JobChange,
     JobHistory,
     JobHistoryEntry,
@@ -53,6 +55,7 @@ from jobrunner.protocol.status import (
     JobSkew,
     JobStatus,
     Quartiles,
+    ShownPartition,
     StageChange,
     StageStatus,
     WorkerInfo,
@@ -60,7 +63,7 @@ from jobrunner.protocol.status import (
     base_stage_status,
 )
 from jobrunner.protocol.tally import JobNotes
-from jobrunner.protocol.values import EndCause, ResourceRequest, WorkerLoad
+from jobrunner.protocol.values import SHOWN_MAX, EndCause, ResourceRequest, WorkerLoad
 from jobrunner.protocol.worker import CHAINED_MAX, Winner, Winners
 from jobrunner.system.clock import rfc3339
 
@@ -108,6 +111,8 @@ WORKERS_MAX = 500  # Workers per response.
 _JOBS_MAX = 50  # Statuses per response. The leader builds them on its event loop.
 _EVENTS_MAX = 500  # Events of a job per response, unless the request sets a limit.
 _FOUND_MAX = 10  # Ids per response to FindJobs.
+_HEAVY_ROWS_MIN = 100
+_HEAVY_SHARE = 100  # A heavy key also has at least one of this many rows.
 _TEXT_MAX = 1_000  # Length to which the strings of an oversized status are truncated.
 OMITTED = "jobrunner.omitted"
 _Row = TypeVar("_Row")
@@ -243,8 +248,19 @@ def _skew(job: JobRecord) -> JobSkew | None:
     for stage in job.stages.values():
         if (sizes := job.partition_sizes(stage)) is not None:
             rows = sum(job.tally.of_stage(parent.spec.name).rows for parent in job.shuffle_parents(stage))
-            return sizes.shown(stage, rows)
+            largest = [_shown_partition(stage, sizes, partition) for partition in sizes.largest(SHOWN_MAX)]
+            rows_min = max(_HEAVY_ROWS_MIN, rows // _HEAVY_SHARE)
+            keys = [HeavyKey(key, count) for key, count in sizes.largest_keys(SHOWN_MAX) if count >= rows_min]
+            return JobSkew(sizes.usual_bytes(stage.partitions), largest, keys, stage.spec.name)
     return None
+
+
+def _shown_partition(stage: Stage, sizes: PartitionSizes, partition: int) -> ShownPartition:
+    tasks = tasks_reading(stage.slices, partition)
+    _, parts = stage.splits.get(tasks.start, (0, 0))
+    if len(tasks) > 1:
+        parts = len(tasks)
+    return ShownPartition(partition, bytes=sizes.bytes[partition], rows=sizes.rows[partition], parts=parts)
 
 
 def job_list(state: MasterState, request: ListJobs, *, bytes_max: int = PAGE_BYTES) -> JobList:

@@ -27,6 +27,7 @@ from jobrunner.graph.stages import JobGraph, Stage
 from jobrunner.ids import JobId, StageName
 from jobrunner.planner.counts import default_reducers
 from jobrunner.planner.plan import Fingerprint, JobPlan, ResumePlan, StagePlan
+from jobrunner.protocol.client import with_followers
 from jobrunner.protocol.values import MAIN_OUTPUT, TaskKind
 from jobrunner.resume.records import JOURNAL, Run, digest, encode_records, run_of
 from jobrunner.resume.signing import checkpoint_key
@@ -66,7 +67,7 @@ _PLAN_IGNORED = {
 }  # fmt: skip
 _STAGE_IGNORED = {
     "name", "tasks", "locations", "first_split", "is_foldable", "shuffle", "first_partition",
-    "first_part",
+    "first_part", "balancing",
 }  # fmt: skip
 _INPUT_IGNORED = {
     "format", "split_bytes", "split_files_max", "locality", "directory_checks", "bad_records", "bad_records_max",
@@ -495,17 +496,28 @@ def _refuse_second_append(plan: JobPlan, matches: "dict[str, StageMatch]", histo
 
 
 def _describe(plan: JobPlan, matches: "dict[str, StageMatch]", history: "History") -> Iterator[str]:
+    from jobrunner.resume.matching import UNFINISHED
+
     if any(one.reusable for one in matches.values()):
         yield f"continuing job {history.latest.job}"
     else:
         yield f"nothing to reuse from job {history.latest.job}; running all tasks"
+    coalesced = set[str]()
+    for stage in plan.stages:
+        if stage.balancing is not None and stage.balancing.coalesces:
+            coalesced.update(with_followers(plan.stages, stage.name))
     for stage in plan.stages:
         one = matches[stage.name]
-        clauses = [f"{stage.name}: {len(one.reusable)} of {stage.tasks} tasks can be reused"]
-        clauses += [f"{len(tasks)} of them ran with the code of job {job}" for job, tasks in one.earlier_code.items()]
-        common = one.reasons.most_common(_REASONS_MAX)
+        tasks = str(stage.tasks)
+        reasons = one.reasons.copy()
+        if stage.name in coalesced:
+            tasks = f"at most {stage.tasks}"
+            del reasons[UNFINISHED]  # They may never have existed.
+        clauses = [f"{stage.name}: {len(one.reusable)} of {tasks} tasks can be reused"]
+        clauses += [f"{len(some)} of them ran with the code of job {job}" for job, some in one.earlier_code.items()]
+        common = reasons.most_common(_REASONS_MAX)
         clauses += [f"{count} must run because {reason}" for reason, count in common]
-        others = one.reasons.total() - sum(count for _, count in common)
+        others = reasons.total() - sum(count for _, count in common)
         if others:
             clauses.append(f"{others} for other reasons")
         yield "; ".join(clauses)

@@ -232,7 +232,8 @@ class _Attempt(TaskStorage):
             if edge.share:
                 of_edge = of_edge[edge.share.first : edge.share.last]
             digests.append(of_edge)
-        return digest(digests, [edge.share and edge.share.reducer for edge in self._start.inputs])
+        partitions = [edge.share and (edge.share.reducer, edge.share.partitions) for edge in self._start.inputs]
+        return digest(digests, partitions)
 
     # --- copying ---
 

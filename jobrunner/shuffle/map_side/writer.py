@@ -286,6 +286,11 @@ class MapOutputWriter:
         return Path(self._scratch_dir)
 
     @property
+    def headers(self) -> list[pa.RecordBatch]:
+        """The rows that start every partition. Valid after `end`."""
+        return self._headers
+
+    @property
     def empty(self) -> bool:
         """True if there are no rows, and hence no file to write. Valid after `end`."""
         return not (self._buffer.rows or self._held or self._headers or self._spills or self._combiner.has_delayed_rows)

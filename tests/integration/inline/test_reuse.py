@@ -898,7 +898,7 @@ job = rows.join(most, on="key", broadcast=False).sort("number").to_job("jsonl")
 @pytest.mark.parametrize("key", ["key", "pickle.loads(pickle.dumps(key))"])
 def test_dataset_keeps_the_stages_before_a_fixed_function(project: Project, key: str) -> None:
     def kept(outcome: Outcome) -> list[bool]:
-        return [outcome.reused[stage.name] == stage.tasks for stage in outcome.plan.stages]
+        return [outcome.reused[stage.name] == outcome.tasks[stage.name] for stage in outcome.plan.stages]
 
     project.write("flow.py", "import pickle" + DATASET.replace('key, "number"', f'{key}, "number"'))
     assert isinstance(project.run().error, NameError)

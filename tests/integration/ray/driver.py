@@ -33,6 +33,7 @@ if __name__ == "__main__":
         ray.init(**init)
     (home / "started").mkdir(exist_ok=True)
     settings = {"ray.directory": f"{home}/nodes/{{node}}", "cluster.start_timeout_ms": 120_000}
+    settings["shuffle.coalesce_bytes"] = 0  # The number of parts shows the number of slots.
     options = {"ray": True, "output": home / "out", "settings": settings | {"input.split_files_max": 1}} | options
     Job(map=describe, reduce=First(), output_format="jsonl").run(input=home / "in", params={"home": home}, **options)
     if init is None:

@@ -35,6 +35,7 @@ from jobrunner.protocol.messages import LeaderChanged
 from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import InputPath, Priority, ResourceRequest, SplitRule, TaskKind
 from jobrunner.spec.plan_values import DataHost
+from tests.simulation.cluster.balanced import BALANCED_GRAPHS
 from tests.simulation.cluster.faults import QUEUES
 from tests.simulation.cluster.network import Actor, Caller
 from tests.simulation.consensus.world import MS
@@ -88,7 +89,11 @@ class SimJob:
     @property
     def split(self) -> bool:
         """True if partition 0 is heavily skewed. Derived from the id, so that it consumes no random numbers."""
-        return self.reduces > 1 and crc32(self.id.encode()) % 3 == 0
+        return self.is_balanced or (self.reduces > 1 and crc32(self.id.encode()) % 3 == 0)
+
+    @property
+    def is_balanced(self) -> bool:
+        return self.graph in BALANCED_GRAPHS
 
     @property
     def has_checkpoint(self) -> bool:
@@ -102,7 +107,7 @@ class SimJob:
     @cached_property
     def stages(self) -> list[StageSpec]:
         if self.graph:
-            return GRAPHS[self.graph](self.maps, self.reduces)
+            return (GRAPHS | BALANCED_GRAPHS)[self.graph](self.maps, self.reduces)
         if self.map_only:
             return [StageSpec(MAP, TaskKind.MAP, self.maps, final=True)]
         if not self.chained:

@@ -108,6 +108,7 @@ class Load:
     holds: int = 6  # Maximum steps of work under a lock.
     guarded: float = 0.0  # Fraction of jobs with an external lock.
     graphs: float = 0.0  # Fraction of jobs whose stages are not linear, if the log level allows them.
+    balanced: bool = False  # The jobs are those of `balanced.py`.
 
     @classmethod
     def draw(cls, rng: Random) -> "Load":

@@ -28,11 +28,12 @@ from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import AssignmentIndex, MasterState
 from jobrunner.master.state.resources import size_at
 from jobrunner.master.state.snapshot import decode_state
-from jobrunner.master.state.tasks import OutputIndex, Stage
+from jobrunner.master.state.tasks import DIGEST_MASK, OutputIndex, Stage
 from jobrunner.protocol.client import EdgeKind, JobState
 from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import CHARGED, EndCause, TaskKind
 from jobrunner.protocol.worker import Ended, Failed, OutputDone, Start, Verdict, combine_digests
+from tests.simulation.cluster.balanced import check_blocks
 from tests.simulation.cluster.loss_history import LossHistory
 from tests.simulation.consensus.history import Broken
 from tests.support.master_invariants import check_state
@@ -58,8 +59,16 @@ def _has_followers(state: MasterState, session: SessionId) -> bool:
     return any(map(state.assigned.follows, state.attempts.get(session, {}).values()))
 
 
-def _recorded_input(job: JobRecord, stage: Stage, partition: int) -> int:
+def _recorded_input(job: JobRecord, stage: Stage, partition: int, start: Start) -> int:
     """Return the digest of a task's recorded input, independently of the masters. Simulated merges preserve sums."""
+    if stage.spec.balancing is not None and stage.spec.balancing.sides:  # `check_blocks` checks the shares.
+        digests = []
+        for edge in start.inputs:
+            of_edge = job.stages[edge.stage].digest
+            if edge.share is not None:
+                of_edge = of_edge[edge.share.first : edge.share.last]
+            digests.append(sum(of_edge) & DIGEST_MASK)
+        return combine_digests(digests)
     sources = [(job.stages[edge.source], edge.kind == EdgeKind.ONE_TO_ONE) for edge in stage.spec.edges]
     return combine_digests([source.digest[partition] if is_one else source.digest_sum for source, is_one in sources])
 
@@ -110,6 +119,7 @@ class ControlHistory:
         self._issued: dict[int, tuple[AttemptId, SessionId]] = {}
         self._token_peak = 0
         self._sessions: set[SessionId] = set()  # All sessions that were ever live.
+        self._starts: dict[int, Start] = {}  # Of the attempts that have begun, by token.
         self._began: dict[AttemptId, int] = {}
         self._charges: dict[TaskId, set[int]] = {}  # Tokens of attempts whose failure counts against the task.
         self._hopeless: set[JobId] = set()
@@ -285,7 +295,7 @@ class ControlHistory:
                     raise Broken(f"{task} is published with the schema {self._schemas[task]}, others with {schema}")
                 if claim.token in self._refused and not job.cleaned_up:
                     raise Broken(f"{task}: token {claim.token} won after its worker was instructed to delete its files")
-                if claim.input_digest != _recorded_input(job, table, partition):
+                if claim.input_digest != _recorded_input(job, table, partition, self._starts[claim.token]):
                     raise Broken(f"{task} was computed from stale output")
         self._check_chain(job)
         sealed = sum(1 for task in self._winners if task.job == job.submit.job)
@@ -301,7 +311,7 @@ class ControlHistory:
             for partition in range(len(table.state)):
                 if not table.done_token[partition]:
                     continue
-                read = _recorded_input(job, table, partition)
+                read = _recorded_input(job, table, partition, self._starts[table.done_token[partition]])
                 wanted = self._world.job(job.submit.job).made(table.spec.name, partition, read)
                 if table.digest[partition] != wanted:
                     raise Broken(f"{job.submit.job}/{table.spec.name}/{partition} was computed from stale output")
@@ -326,6 +336,9 @@ class ControlHistory:
     def _check_step(self, state: MasterState, job: JobRecord) -> None:
         """Check a transition of a job's commit phase."""
         id, published = job.submit.job, self._world.outputs.published
+        if job.phase is JobPhase.COMMITTING and self._world.job(id).is_balanced:
+            for what in check_blocks(state, job, self._starts):
+                self._world.mark(what)
         if job.phase in _COMMITTED:
             if id not in published:
                 raise Broken(f"{id} is {job.phase}, but nothing is published")
@@ -406,6 +419,7 @@ class ControlHistory:
 
     def began(self, start: Start) -> None:
         """Check that no attempt id runs under two tokens, although the ids of unstarted attempts are reused."""
+        self._starts[start.token] = start
         token = self._began.setdefault(start.attempt, start.token)
         if token != start.token:
             raise Broken(f"{start.attempt} ran under both tokens {token} and {start.token}")

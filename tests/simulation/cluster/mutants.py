@@ -29,9 +29,9 @@ from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import AssignedAttempt, Stage, TaskEvent, TaskState
-from jobrunner.protocol import map_outputs
+from jobrunner.protocol import balancing, map_outputs
 from jobrunner.protocol.client import EdgeKind
-from jobrunner.protocol.values import EndCause, TaskKind
+from jobrunner.protocol.values import EndCause, Share, TaskKind
 from jobrunner.protocol.worker import OutputDone, Verdict
 from jobrunner.spec.settings import LimitsSection, SessionSection, Settings, WorkerSection
 from jobrunner.worker.core import attempts
@@ -94,6 +94,13 @@ CHAINS = Profile(
 )  # fmt: skip
 # The same for jobs whose stages are not linear.
 GRAPHS = replace(CHAINS, load=Load(jobs=(8, 8), maps=(2, 3), reduces=(2, 3), empty=0, users=(0, 0), graphs=1.0))
+# The same for jobs whose partitions are coalesced or split.
+BALANCED = replace(
+    CHAINS,
+    faults=ControlFaults(worker_crashes=1.5, worker_pauses=0.5, wipes=1, slow=0.1, fickle=0.2),
+    load=Load(jobs=(5, 5), maps=(4, 6), reduces=(5, 8), empty=0, users=(0, 0), balanced=True),
+    play_ms=4_000,
+)
 # More concurrent jobs than the workers have capacity for.
 MORNING = Profile(
     ControlFaults(worker_crashes=1, worker_pauses=1, loss=0.05),
@@ -481,6 +488,47 @@ def mass_losses_are_excused_without_limit(patch: Patch) -> None:
     patch.setattr(lost_output, "_excuse", lambda losses, positions, count_max: right(losses, positions, count_max=999))
 
 
+def coalesced_task_reads_one_partition(patch: Patch) -> None:
+    """The other partitions of its range are dropped."""
+    patch.setattr(balancing, "_share", lambda own, first, last: Share(own.first, first, last))
+
+
+def pieces_divide_both_sides(patch: Patch) -> None:
+    """A left row misses the right rows of other maps."""
+    right = balancing.divided
+    patch.setattr(
+        balancing, "divided", lambda first, end, edges, pieces: right(first, end, (0, 1, 2)[: len(edges) + 1], pieces)
+    )
+
+
+def piece_reads_only_its_own_headers(patch: Patch) -> None:
+    """It does not know the fields that only other maps have seen."""
+    patch.setattr(jobs, "shares_of", lambda stage, *rest: balancing.shares_of(stage, *rest)[-len(stage.edges) :])
+
+
+def followers_keep_their_number_of_tasks(patch: Patch) -> None:
+    """A map after a coalesced stage has tasks without a parent."""
+    patch.setattr(jobs, "with_followers", lambda stages, name: [name])
+
+
+def merges_read_only_the_skewed_partition(patch: Patch) -> None:
+    """The partitions that were coalesced with it are dropped."""
+    patch.setattr(jobs, "divided", lambda first, end, **rest: balancing.divided(first, first + 1, **rest))
+
+
+def slices_are_chosen_again_after_a_rerun(patch: Patch) -> None:
+    """Finished tasks have read other slices than the remaining ones assume."""
+    right = JobRecord.balance_readers
+
+    def balance_readers(self: JobRecord, maps: Stage) -> None:
+        for reduces in self.readers(maps.spec.name):
+            if reduces.is_balanced and reduces.spec.balancing is not None and not reduces.spec.balancing.coalesces:
+                reduces.slices = []  # The sizes of the rerun show no hot key.
+        right(self, maps)
+
+    patch.setattr(JobRecord, "balance_readers", balance_readers)
+
+
 MUTANTS = {
     one.apply.__name__: one
     for one in (
@@ -504,6 +552,12 @@ MUTANTS = {
         Mutant(downstream_keeps_stale_results, "from stale output", CHAINS),
         Mutant(only_first_consumer_needs_output, "which are gone", GRAPHS, first=2),
         Mutant(broadcast_edge_is_no_dependency, "from stale output", GRAPHS),
+        Mutant(coalesced_task_reads_one_partition, "exactly once", BALANCED),
+        Mutant(pieces_divide_both_sides, "exactly once|lacks the headers", BALANCED),
+        Mutant(piece_reads_only_its_own_headers, "lacks the headers", BALANCED),
+        Mutant(followers_keep_their_number_of_tasks, "", BALANCED),
+        Mutant(merges_read_only_the_skewed_partition, "exactly once", BALANCED),
+        Mutant(slices_are_chosen_again_after_a_rerun, "exactly once", BALANCED, first=3),
         Mutant(whole_queue_is_set_up, "set up ahead of their turn", MORNING),
         Mutant(publication_needs_no_lock, "published without its lock", GUARDED, first=12),
         Mutant(

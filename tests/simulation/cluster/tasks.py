@@ -32,6 +32,7 @@ from jobrunner.protocol.worker import (
 )
 from jobrunner.runtime.ipc import InputWanted
 from jobrunner.spec.column_types import merge_schemas
+from tests.simulation.cluster.balanced import weights_of
 from tests.simulation.consensus.world import MS
 
 if TYPE_CHECKING:
@@ -175,6 +176,8 @@ class Run:
             world.mark("map output of no bytes")
         self._worker.blocks[start.token] = BlockOffer(start.attempt, start.token, digest, rows, size)
         weights = Weights((PartitionWeight(0, size, rows),)) if job.split and size else None
+        if job.is_balanced:
+            weights = weights_of(start.attempt, job.reduces)
         self._ended(MapDone(start.attempt, start.token, digest, rows, size, {"maps": 1}, weights=weights))
 
     def _merge(self, input_digest: int) -> None:
@@ -190,9 +193,13 @@ class Run:
         """Write the output that the next step reads."""
         start, attempt = self._start, self._start.attempt
         self._world.mark("output left for the next step")
-        digest = self._world.job(attempt.job).made(attempt.stage, attempt.partition, input_digest)
+        job = self._world.job(attempt.job)
+        digest = job.made(attempt.stage, attempt.partition, input_digest)
         self._worker.blocks[start.token] = BlockOffer(attempt, start.token, digest, 1, 10, input_digest=input_digest)
-        self._ended(MapDone(attempt, start.token, digest, 1, 10, {}, input_digest))
+        weights = None
+        if job.is_balanced:
+            weights = weights_of(attempt, job.reduces)
+        self._ended(MapDone(attempt, start.token, digest, 1, 10, {}, input_digest, weights))
 
     def _read_edge(self) -> None:
         """Start to fetch the next edge. After the last one, run the task."""

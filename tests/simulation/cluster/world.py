@@ -19,6 +19,7 @@ from jobrunner.ids import JobId, job_id_from_number
 from jobrunner.protocol.locks import ForceRelease
 from jobrunner.protocol.worker import MapOutputs
 from jobrunner.spec.settings import Settings
+from tests.simulation.cluster.balanced import BALANCED_GRAPHS
 from tests.simulation.cluster.client import SimClient, SimJob
 from tests.simulation.cluster.external_lock import SimExternalLock
 from tests.simulation.cluster.faults import QUEUES, ControlFaults, Load, draw_consensus, draw_settings
@@ -221,6 +222,8 @@ class ControlWorld(ConsensusWorld):
             job = dataclasses.replace(
                 job, graph=draw.choice(list(GRAPHS)), maps=max(2, job.maps), reduces=job.reduces or 2
             )
+        if load.balanced:
+            job = dataclasses.replace(job, graph=draw.choice(list(BALANCED_GRAPHS)))
         self._jobs[job.id] = job
         return job
 

@@ -13,10 +13,12 @@ from jobrunner.protocol.client import StageSpec
 from jobrunner.protocol.values import SplitRule, TaskKind
 from jobrunner.spec.load import load_settings
 from jobrunner.spec.plan_values import InputFile, OutputTarget
-from jobrunner.spec.settings import AttemptSection, InputSection, LimitsSection, Settings
+from jobrunner.spec.settings import AttemptSection, InputSection, LimitsSection, Settings, ShuffleSection
 from jobrunner.submission.prepare import make_request
 from tests.support.splits import division_of
 from tests.support.stage_graphs import one_to_one_from, shuffle_from
+
+FIXED = Settings(input=InputSection(split_bytes=100), shuffle=ShuffleSection(coalesce_bytes=0))
 
 
 def built(
@@ -43,7 +45,7 @@ def built(
 
 def test_stages_are_named_map_and_reduce() -> None:
     """These names appear in task ids in logs, event histories and paths."""
-    assert built().submit.stages == [
+    assert built(settings=FIXED).submit.stages == [
         StageSpec("map", TaskKind.MAP, 3, final=False),
         StageSpec("reduce", TaskKind.REDUCE, 2, final=True, edges=shuffle_from("map")),
     ]
@@ -59,7 +61,7 @@ def test_map_only_job_seals_one_part_per_map() -> None:
 def test_steps_are_chained_and_last_one_is_final() -> None:
     """Each map of a later step reads the output of one upstream task, so the task counts must match."""
     both, only_map = Step(map=len, reduce=max), Step(map=len)
-    job = built(steps=(only_map, both, Step(map=len, reduce=max, sort_values=True), only_map))
+    job = built(steps=(only_map, both, Step(map=len, reduce=max, sort_values=True), only_map), settings=FIXED)
     assert job.submit.stages == [
         StageSpec("1-map", TaskKind.MAP, 3, final=False),
         StageSpec("2-map", TaskKind.MAP, 3, final=False, edges=one_to_one_from("1-map")),

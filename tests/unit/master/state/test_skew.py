@@ -9,9 +9,10 @@ from jobrunner.master.apply.state_machine import Containment
 from jobrunner.master.state.commands import EndSession, LoseOutput, Offer, PutChunk, Submit
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.snapshot import decode_state, encode_state
-from jobrunner.master.state.tasks import DIGEST_MASK, PartitionSizes, TaskState
+from jobrunner.master.state.tasks import DIGEST_MASK, TaskState
 from jobrunner.master.views.jobs import job_list, job_status
 from jobrunner.planner.plan import blob_hash
+from jobrunner.protocol.balancing import PartitionSizes
 from jobrunner.protocol.client import ListJobs, StageSpec, SubmitJob
 from jobrunner.protocol.status import HeavyKey
 from jobrunner.protocol.values import (
@@ -270,33 +271,33 @@ def test_split_job_survives_snapshot_restore(cluster: Splitting) -> None:
 @pytest.mark.parametrize(
     ("sizes", "maps", "found"),
     [
-        ([300, 10, 10, 10], 8, {0: (0, 3)}),  # Parts of bytes_min / factor each.
-        ([600, 150, 150, 150], 8, {0: (0, 4)}),  # Parts are as large as the median.
-        ([4000, 10, 10, 10], 8, {0: (0, 4)}),  # parts_max.
-        ([4000, 10, 10, 10], 3, {0: (0, 3)}),  # No more parts than maps.
+        ([300, 10, 10, 10], 8, {0: 3}),  # Parts of bytes_min / factor each.
+        ([600, 150, 150, 150], 8, {0: 4}),  # Parts are as large as the median.
+        ([4000, 10, 10, 10], 8, {0: 4}),  # parts_max.
+        ([4000, 10, 10, 10], 3, {0: 3}),  # No more parts than maps.
         ([4000, 10, 10, 10], 1, {}),
         ([4000, 2000, 2000, 1000], 8, {}),  # Not far above the median.
         ([290, 10, 10, 10], 8, {}),  # Too small to split.
-        ([4000, 3000, 10, 10, 10], 8, {0: (0, 4), 1: (4, 4)}),
+        ([4000, 3000, 10, 10, 10], 8, {0: 4, 1: 4}),
         ([4000], 8, {}),  # A sole partition is its own median.
     ],
 )
-def test_split_depends_only_on_sizes(sizes: list[int], maps: int, found: dict[int, tuple[int, int]]) -> None:
+def test_split_depends_only_on_sizes(sizes: list[int], maps: int, found: dict[int, int]) -> None:
     """Each part costs a task and an extra read, so small ones are not worthwhile."""
     sums = PartitionSizes()
     sums.add(Weights(tuple(PartitionWeight(p, size, 1) for p, size in enumerate(sizes))), sum(sizes))
-    assert sums.splits(SplitRule(3, 300, 4), partitions=len(sizes), maps=maps) == found
+    assert sums.skewed(SplitRule(3, 300, 4), partitions=len(sizes), maps=maps) == found
 
 
 def test_size_statistics_are_bounded_and_keep_largest() -> None:
     """A million partitions and keys must neither exhaust the masters' memory nor hide the largest partition."""
     sums = PartitionSizes()
-    for number in range(200):
+    for number in range(2_000):
         sizes = tuple(PartitionWeight(number * 31 + p, 10 + p, 1) for p in range(31))
         weights = Weights(
             (PartitionWeight(1_000_000, 1_000, 9), *sizes), (KeyWeight("'hot'", 50), KeyWeight(f"{number}", 1))
         )
         sums.add(weights, 2_000)
-    assert len(sums.bytes) <= 512 and len(sums.keys) <= 128
-    assert sums.bytes[1_000_000] == 200_000 and sums.keys["'hot'"] == 10_000
+    assert len(sums.bytes) <= 32_768 and len(sums.keys) <= 128
+    assert sums.bytes[1_000_000] == 2_000_000 and sums.keys["'hot'"] == 100_000
     assert max(sums.bytes, key=lambda partition: sums.bytes[partition]) == 1_000_000

@@ -17,9 +17,9 @@ from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.service.handlers import Master, Requests
 from jobrunner.master.state.commands import EndSession
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.tasks import PartitionSizes
 from jobrunner.master.views import jobs
 from jobrunner.master.views.tasks import SCANNED_MAX, attempt_list, task_columns
+from jobrunner.protocol.balancing import PartitionSizes
 from jobrunner.protocol.client import (
     COLUMN_ROWS_MAX,
     AttemptInfo,

@@ -1,0 +1,309 @@
+"""The input of each reduce task, chosen by the sizes of the partitions once all maps are done.
+
+Maps write as many partitions as the plan has reduce tasks. Each task then gets a *slice*: a range of partitions from a
+range of maps.
+
+    partition   0     1     2 (a hot key)   3     4
+    map 0..3  ┌───────────┬───────────────┬───────────┐
+              │  task 0   │    task 1     │  task 3   │
+    map 4..7  │           ├───────────────┤           │
+              │           │    task 2     │           │
+              └───────────┴───────────────┴───────────┘
+
+A key is divided only if its function allows that. In a join, the tasks divide one side, and each reads all of the
+other. For a built-in reducer, the pieces are the tasks of a merge stage, whose results one reduce task folds again.
+
+Any slices give the same rows, so the sizes may be estimates. The masters and inline runs use the same functions.
+
+Source: the adaptive query execution of Apache Spark 3 (coalesced partitions and skew joins).
+"""
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Mapping, Sequence
+from heapq import nsmallest
+from itertools import accumulate, pairwise
+from operator import attrgetter
+
+import msgspec
+
+from jobrunner.ids import StageName
+from jobrunner.protocol.client import Edge, EdgeKind, StageSpec
+from jobrunner.protocol.values import PARTITIONS_MAX, SHOWN_MAX, Balancing, Share, SplitRule, Value, Weights
+
+SPLIT_MAX = 16  # Partitions of one stage that get merge tasks.
+# Per stage. `add` prunes the smallest at twice these counts. Until it does, the order of the reports has no effect.
+_PARTITIONS_SUMMED = 16_384
+_KEYS_KEPT = 64
+_PARTITIONS_KEPT = 256  # Once the slices are chosen, to start the largest tasks first.
+
+
+class Slice(Value, frozen=True, array_like=True):
+    """The partitions `first` to `end - 1`.
+
+    The maps of the stage's `edges` at these positions are divided into `pieces` ranges, of which the slice has number
+    `piece`. It has all maps of any other edge.
+    """
+
+    first: int
+    end: int
+    edges: tuple[int, ...] = ()
+    piece: int = 0
+    pieces: int = 1
+
+
+class PartitionSizes(msgspec.Struct):
+    """Sizes of partitions and keys, summed over the map tasks of a stage. Each task counts once.
+
+    Maps report only their largest partitions and keys, so the sums are lower bounds.
+    """
+
+    bytes: dict[int, int] = msgspec.field(default_factory=dict)
+    rows: dict[int, int] = msgspec.field(default_factory=dict)
+    keys: dict[str, int] = msgspec.field(default_factory=dict)  # Row count per key.
+    total_bytes: int = 0
+    usual: int | None = None  # The result of `usual_bytes`, saved before `keep_largest` discards its inputs.
+
+    def add(self, weights: Weights, file_bytes: int) -> None:
+        """Add the sizes reported by one map task, whose block file has `file_bytes`."""
+        sizes = self.bytes
+        rows = self.rows
+        listed_bytes = 0
+        for one in weights.partitions:
+            sizes[one.partition] = sizes.get(one.partition, 0) + one.bytes
+            rows[one.partition] = rows.get(one.partition, 0) + one.rows
+            listed_bytes += one.bytes
+        if len(weights.partitions) < PARTITIONS_MAX:  # It lists all that have rows, so the rest is the file's index.
+            self.total_bytes += listed_bytes
+        else:
+            self.total_bytes += file_bytes
+        for key in weights.keys:
+            self.keys[key.key] = self.keys.get(key.key, 0) + key.rows
+        if len(sizes) > 2 * _PARTITIONS_SUMMED:
+            self._prune(_PARTITIONS_SUMMED)
+        if len(self.keys) > 2 * _KEYS_KEPT:
+            self.keys = dict(self.largest_keys(_KEYS_KEPT))
+
+    @classmethod
+    def combine(cls, parents: Sequence["PartitionSizes"]) -> "PartitionSizes":
+        """Return the sums over the stages that shuffle into one reduce stage."""
+        total = cls(total_bytes=sum(one.total_bytes for one in parents))
+        for one in parents:
+            for partition, size in one.bytes.items():
+                total.bytes[partition] = total.bytes.get(partition, 0) + size
+                total.rows[partition] = total.rows.get(partition, 0) + one.rows[partition]
+            for key, rows in one.keys.items():
+                total.keys[key] = total.keys.get(key, 0) + rows
+        usual = [one.usual for one in parents if one.usual is not None]
+        if usual:
+            total.usual = sum(usual)
+        return total
+
+    def _prune(self, count: int) -> None:
+        self.bytes = {partition: self.bytes[partition] for partition in self.largest(count)}
+        self.rows = {partition: self.rows[partition] for partition in self.bytes}
+
+    def keep_largest(self, partitions: int) -> None:
+        """Discard the small ones of so many partitions, once all readers have their slices."""
+        self.usual = self.usual_bytes(partitions)
+        self._prune(_PARTITIONS_KEPT)
+
+    def keep_shown(self, partitions: int) -> None:
+        """Discard everything that `status` does not show, once the job has ended."""
+        self.usual = self.usual_bytes(partitions)
+        self._prune(SHOWN_MAX)
+        self.keys = dict(self.largest_keys(SHOWN_MAX))
+
+    def usual_bytes(self, partitions: int) -> int:
+        """Estimate the size of the median partition. What the maps have not attributed to one is spread evenly."""
+        if self.usual is not None:
+            return self.usual
+        known = sorted(self.bytes.values())
+        unknown = max(0, partitions - len(known))
+        rest = max(0, self.total_bytes - sum(known)) // partitions
+        middle = (len(known) + unknown - 1) // 2 - unknown  # Unknown partitions count as empty.
+        if middle < 0:
+            return rest
+        return known[middle] + rest
+
+    def skewed(self, rule: SplitRule, *, partitions: int, maps: int) -> dict[int, int]:
+        """Return the number of merge tasks for each partition to split, largest first."""
+        usual = self.usual_bytes(partitions)
+        merge_bytes = max(1, usual, rule.bytes_min // rule.factor)
+        counts = {}
+        for partition in self.largest(SPLIT_MAX):
+            if not 0 <= partition < partitions:  # The state machine does not rely on the leader's validation.
+                continue
+            size = self.bytes[partition]
+            merges = min(rule.parts_max, maps, _divide_up(size, merge_bytes))
+            if size < max(rule.bytes_min, rule.factor * usual) or merges < 2:
+                break
+            counts[partition] = merges
+        return counts
+
+    def largest(self, count: int = _PARTITIONS_KEPT) -> list[int]:
+        """Return up to `count` of the known partitions, largest first."""
+        return sorted(sorted(self.bytes), key=self.bytes.__getitem__, reverse=True)[:count]
+
+    def largest_keys(self, count: int) -> list[tuple[str, int]]:
+        """Return up to `count` keys with their numbers of rows, largest first."""
+        return nsmallest(count, self.keys.items(), key=lambda item: (-item[1], item[0]))
+
+
+# --- choosing slices --------------------------------------------------------------------------------------------------
+
+
+def choose_slices(
+    rule: Balancing, partitions: int, sizes: Sequence[PartitionSizes], maps: Sequence[int]
+) -> list[Slice]:
+    """Return the slice of each task, in the order of the partitions, or none if task N is to read partition N.
+
+    `sizes` and `maps`, the number of parent tasks, are by edge. There are never more slices than partitions.
+    """
+    estimates = _estimates(sizes, partitions)
+    total_bytes = sum(estimates)
+    tasks = _task_count(rule, partitions, total_bytes)
+    mean_bytes = max(1, _divide_up(total_bytes, tasks))
+    hot = _hot_partitions(rule, partitions, sizes, maps, mean_bytes=mean_bytes)
+    ranges = max(1, tasks - sum(one.pieces - 1 for one in hot))
+
+    used = [partition for partition, size in enumerate(estimates) if size]
+    if rule.coalesces:
+        ranges = max(1, min(ranges, len(used)))
+    if ranges == partitions:
+        return []
+    if len(used) < ranges:
+        used = list(range(partitions))
+    # However large a partition is, it takes only one of the ranges.
+    starts = _even_starts([min(estimates[partition], mean_bytes) for partition in used], ranges)
+    bounds = [0, *(used[start] for start in starts), partitions]
+
+    slices = []
+    waiting = hot[::-1]
+    for first, end in pairwise(bounds):
+        own = []
+        while waiting and waiting[-1].first < end:
+            own.append(waiting.pop())
+        if own:
+            pieces = 1 + sum(one.pieces - 1 for one in own)
+            slices += divided(first, end, max(own, key=attrgetter("pieces")).edges, pieces)
+        else:
+            slices.append(Slice(first, end))
+    return slices
+
+
+def divided(first: int, end: int, edges: tuple[int, ...], pieces: int) -> list[Slice]:
+    """Return the slices that divide the maps of `edges` for a range of partitions."""
+    return [Slice(first, end, edges, piece, pieces) for piece in range(pieces)]
+
+
+def _estimates(sizes: Sequence[PartitionSizes], partitions: int) -> list[int]:
+    """Return the size of each partition. What the maps have not attributed to one is spread evenly."""
+    estimates = [0] * partitions
+    for of_edge in sizes:
+        for partition, size in of_edge.bytes.items():
+            if 0 <= partition < partitions and size > 0:
+                estimates[partition] += size
+    unreported_bytes = sum(one.total_bytes for one in sizes) - sum(estimates)
+    if partitions <= PARTITIONS_MAX or unreported_bytes <= 0:
+        return estimates
+    rest = _divide_up(unreported_bytes, partitions)
+    return [size + rest for size in estimates]
+
+
+def _task_count(rule: Balancing, partitions: int, total_bytes: int) -> int:
+    if not rule.coalesces:
+        return partitions
+    for_slots = _divide_up(total_bytes, rule.task_bytes_min)
+    if rule.slots:
+        for_slots = min(for_slots, rule.slots)
+    for_size = _divide_up(total_bytes, rule.task_bytes_max)
+    return min(partitions, max(1, for_slots, for_size))
+
+
+def _hot_partitions(
+    rule: Balancing, partitions: int, sizes: Sequence[PartitionSizes], maps: Sequence[int], *, mean_bytes: int
+) -> list[Slice]:
+    """Return the first piece of each partition in which one side has at least two tasks' worth of bytes, in order."""
+    hot = dict[int, Slice]()
+    for edges in rule.sides:
+        side = PartitionSizes.combine([sizes[edge] for edge in edges])
+        pieces_max = sum(maps[edge] for edge in edges)
+        for partition, size in side.bytes.items():
+            pieces = min(size // mean_bytes, pieces_max)
+            if pieces < 2 or not 0 <= partition < partitions:
+                continue
+            if partition not in hot or pieces > hot[partition].pieces:
+                hot[partition] = Slice(partition, partition + 1, edges, pieces=pieces)
+    return [hot[partition] for partition in sorted(hot)]
+
+
+def _even_starts(sizes: Sequence[int], ranges: int) -> list[int]:
+    """Divide items into so many ranges of similar size, none empty. Return the start of each range but the first."""
+    before = [0, *accumulate(sizes)]
+    starts = []
+    start = 0
+    for left in range(ranges, 1, -1):
+        wanted = before[start] + (before[-1] - before[start]) // left
+        end = bisect_left(before, wanted, start + 1)
+        if end > start + 1 and wanted - before[end - 1] < before[end] - wanted:
+            end -= 1
+        start = min(end, len(sizes) - (left - 1))
+        starts.append(start)
+    return starts
+
+
+def _divide_up(size: int, unit: int) -> int:
+    return -(-size // unit)
+
+
+# --- reading slices ---------------------------------------------------------------------------------------------------
+
+
+def tasks_reading(slices: Sequence[Slice], partition: int) -> range:
+    """Return the tasks that read a partition. Without slices, that is the task with its number."""
+    if not slices:
+        return range(partition, partition + 1)
+    first = bisect_right(slices, partition, key=attrgetter("end"))
+    end = bisect_right(slices, partition, key=attrgetter("first"))
+    return range(first, end)
+
+
+def shares_of(
+    stage: StageSpec, slices: Sequence[Slice], task: int, tasks_of: Callable[[StageName], int]
+) -> list[tuple[Edge, Share | None]]:
+    """Return what a task reads, in order. None stands for its own partition of every output.
+
+    `tasks_of` returns the number of tasks of a parent. There is one share for each edge. Before them, a piece of a
+    stage with headers reads those of all maps of the divided edges, from the partition that follows the last.
+    """
+    headers = list[tuple[Edge, Share | None]]()
+    shares = list[tuple[Edge, Share | None]]()
+    for position, edge in enumerate(stage.edges):
+        maps = tasks_of(edge.source)
+        if edge.kind == EdgeKind.ONE_TO_ONE:
+            shares.append((edge, Share(0, task, task + 1)))
+        elif edge.kind == EdgeKind.BROADCAST:
+            shares.append((edge, Share(0, 0, maps)))
+        elif not slices:
+            shares.append((edge, None))
+        elif position not in slices[task].edges:
+            shares.append((edge, _share(slices[task], 0, maps)))
+        else:
+            counts = {other: tasks_of(stage.edges[other].source) for other in slices[task].edges}
+            shares.append((edge, _piece(slices[task], position, counts)))
+            if stage.balancing is not None and stage.balancing.has_headers:
+                headers.append((edge, Share(slices[-1].end, 0, maps)))
+    return headers + shares
+
+
+def _share(own: Slice, first: int, last: int) -> Share:
+    return Share(own.first, first, last, partitions=own.end - own.first)
+
+
+def _piece(own: Slice, position: int, maps: Mapping[int, int]) -> Share:
+    """Return a piece's share of one edge. `maps` has the number of maps of each divided edge, by position."""
+    total = sum(maps.values())
+    earlier = sum(count for other, count in maps.items() if other < position)
+    first = total * own.piece // own.pieces - earlier
+    last = total * (own.piece + 1) // own.pieces - earlier
+    return _share(own, min(max(first, 0), maps[position]), min(max(last, 0), maps[position]))

@@ -1,0 +1,150 @@
+"""Coalesced partitions and divided keys, in this process. Inline runs choose their slices as the masters do."""
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pytest
+
+import jobrunner as jr
+from tests.support.resumable import Project, project  # noqa: F401 - a fixture
+
+# ruff: noqa: F811
+
+HOT = 17
+ROWS = [{"id": number, "key": HOT if number % 2 else number * 7 % 400} for number in range(6_000)]
+OTHERS = [{"key": key, "name": f"n{key}-{copy}"} for key in range(10, 420) for copy in range(1 + (key == HOT))]
+both_kinds = pytest.mark.parametrize("is_typed", [False, True], ids=["python rows", "table"])
+
+
+def dataset_of(rows: list[dict[str, Any]], *, is_typed: bool) -> jr.Dataset[Any]:
+    if is_typed:
+        return jr.from_arrow(pa.Table.from_pylist(rows))
+    return jr.from_items(rows)
+
+
+def parts_of(dataset: jr.Dataset[Any], output: Path, **options: Any) -> list[list[dict[str, Any]]]:
+    dataset.write(output, "jsonl", inline=True, **{"slots": 8, **options})
+    return [list(map(json.loads, path.read_text().splitlines())) for path in sorted(output.glob("part-*"))]
+
+
+def as_set(parts: list[list[dict[str, Any]]]) -> list[str]:
+    return sorted(json.dumps(row) for part in parts for row in part)
+
+
+# --- hot keys --------------------------------------------------------------------------------------------------------
+
+
+@both_kinds
+@pytest.mark.parametrize("how", ["inner", "left", "semi", "anti", "outer"])
+@pytest.mark.parametrize("is_left_hot", [True, False], ids=["left", "right"])
+def test_join_has_the_rows_of_one_task(tmp_path: Path, how: Any, *, is_typed: bool, is_left_hot: bool) -> None:
+    sides = [dataset_of(ROWS, is_typed=is_typed), dataset_of(OTHERS, is_typed=is_typed)]
+    if not is_left_hot:
+        sides.reverse()
+    joined = sides[0].join(sides[1], on="key", how=how, broadcast=False)
+    parts = parts_of(joined, tmp_path / "many", reducers=8, mappers=6)
+    assert len(parts) == 8
+    assert as_set(parts) == as_set(parts_of(joined, tmp_path / "one", reducers=1, mappers=2))
+    with_hot_key = sum(any(row["key"] == HOT for row in part) for part in parts)
+    assert (with_hot_key > 1) == (how == "inner" or (is_left_hot and how in ("left", "semi")))
+
+
+def test_piece_knows_the_fields_of_all_maps(tmp_path: Path) -> None:
+    """A name clashes if any left row has it. The header partition must not be mistaken for the kept records."""
+
+    def checked(row: dict[str, Any]) -> dict[str, Any]:
+        if row["id"] == 3:
+            raise ValueError("a bad record")
+        return row
+
+    left = jr.from_items([*ROWS, {"id": -1, "key": 11, "name": "own"}]).map(checked, on_error="keep")
+    joined = left.join(jr.from_items(OTHERS), on="key", suffix="_right", broadcast=False)
+    joined.write(tmp_path / "out", "jsonl", inline=True, reducers=8, mappers=6)
+    output = jr.open_output(tmp_path / "out")
+    assert all(row["name_right"] for row in output)
+    assert sum(f'"key":{HOT},' in path.read_text().replace(" ", "") for path in tmp_path.glob("out/part-*")) > 1
+    assert sum(len(path.read_text().splitlines()) for path in tmp_path.glob("out/_bad_records/*")) == 1
+
+
+@both_kinds
+@pytest.mark.parametrize("descending", [False, True])
+def test_sort_divides_a_key_and_is_stable(tmp_path: Path, *, is_typed: bool, descending: bool) -> None:
+    halves = [dataset_of(rows, is_typed=is_typed) for rows in (ROWS[:2_000], ROWS[2_000:])]
+    ordered = halves[0].union(halves[1]).sort("key", descending=descending)
+    parts = parts_of(ordered, tmp_path / "out", reducers=16, mappers=2)
+    assert [row for part in parts for row in part] == sorted(ROWS, key=lambda row: row["key"], reverse=descending)
+    assert len(parts) == 16 and max(map(len, parts)) <= 2 * len(ROWS) / 16
+
+
+@both_kinds
+def test_function_sees_all_of_its_key(*, is_typed: bool) -> None:
+    sizes = dataset_of(ROWS, is_typed=is_typed).groupby("key").map_groups(lambda key, rows: [[key, len(list(rows))]])
+    found = sizes.collect(inline=True, reducers=8, mappers=4)
+    assert [size for key, size in found if key == HOT] == [3_000]
+
+
+# --- small partitions ------------------------------------------------------------------------------------------------
+
+
+@both_kinds
+def test_late_small_stage_has_one_task(tmp_path: Path, *, is_typed: bool) -> None:
+    counts = dataset_of(ROWS, is_typed=is_typed).groupby("key").aggregate(rows=jr.Count())
+    twice = counts.groupby("rows").aggregate(keys=jr.Count()).sort("rows")
+    assert parts_of(twice, tmp_path / "out", slots=32, mappers=2) == [
+        [{"rows": 15, "keys": 200}, {"rows": 3_000, "keys": 1}]
+    ]
+
+
+def word_pairs(line: str) -> Iterator[tuple[str, int]]:
+    for word in line.split():
+        yield word, 1
+
+
+def total(word: str, counts: Iterator[int]) -> Iterator[tuple[str, int]]:
+    yield word, sum(counts)
+
+
+@pytest.mark.parametrize(
+    ("given", "options", "parts"),
+    [
+        ({"reduce": jr.Sum()}, {}, 1),
+        ({"reduce": jr.Sum()}, {"settings": {"shuffle.coalesce_bytes": 1}}, 4),
+        ({"reduce": jr.Sum()}, {"settings": {"shuffle.coalesce_bytes": 0}}, 4),
+        ({"reduce": jr.Sum()}, {"reducers": 3}, 3),
+        ({"reduce": jr.Sum(), "partition": lambda word, reducers: 0}, {}, 4),
+        ({"reduce": jr.Sum(), "partition": jr.TotalOrder()}, {}, 4),
+        ({"reduce": total}, {}, 4),  # It may be slow, however small its input.
+    ],
+)
+def test_number_of_parts(tmp_path: Path, given: dict[str, Any], options: dict[str, Any], parts: int) -> None:
+    words = [f"w{number}" for number in range(50)]
+    job = jr.Job(map=word_pairs, **given)
+    job.run(items=[" ".join(words)] * 2, output=tmp_path / "out", inline=True, slots=4, **options)
+    texts = [path.read_text().splitlines() for path in sorted(tmp_path.glob("out/part-*"))]
+    assert len(texts) == parts and all(lines == sorted(lines) for lines in texts)
+    assert sorted(line for lines in texts for line in lines) == sorted(f"{word}\t2" for word in words)
+
+
+def test_parts_of_several_final_stages_are_consecutive(tmp_path: Path) -> None:
+    counts = [jr.from_items(ROWS[:size]).groupby("key").aggregate(rows=jr.Count()) for size in (50, 70)]
+    parts_of(counts[0].union(counts[1]), tmp_path / "out", slots=3)
+    assert sorted(path.name for path in tmp_path.glob("out/part-*")) == [f"part-0000{n}.jsonl" for n in range(4)]
+
+
+def test_resumed_task_with_another_slice_runs_again(project: Project) -> None:
+    """Task 0 has the same key and the same maps in both runs."""
+    flow = """
+        import jobrunner as jr
+
+        def pairs(line):
+            yield line, 1
+
+        job = jr.Job(map=pairs, reduce=jr.Sum())
+    """
+    project.write("flow.py", flow)
+    project.run({"shuffle.coalesce_bytes": 1_000_000}, slots=4)
+    assert project.resume({"shuffle.coalesce_bytes": 1_000_000}, slots=4).reused == {"map": 4, "reduce": 1}
+    assert project.resume({"shuffle.coalesce_bytes": 1}, slots=4).reused == {"map": 4, "reduce": 0}
