@@ -382,7 +382,7 @@ def _record_output(
             stage.sizes = stage.sizes or PartitionSizes()
             stage.sizes.add(item.weights, item.bytes)
     _check_tally(state, job, stage, item)
-    if stage.complete and not job.ended:
+    if stage.is_recorded and not job.ended:
         job.balance_readers(stage)
     return True
 

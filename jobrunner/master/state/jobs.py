@@ -468,13 +468,13 @@ class JobRecord(msgspec.Struct):
         return next(iter(known), None)
 
     def balance_readers(self, maps: Stage) -> None:
-        """Decide the input of each reduce task that reads a complete stage, unless other parents are still running.
+        """Decide the input of each reduce task that reads a stage, if every task of its parents has finished once.
 
         This happens once for each reduce stage, so a rerun of a map changes no task's slice.
         """
         for reduces in self.readers(maps.spec.name):
             parents = self.shuffle_parents(reduces)
-            if reduces.is_balanced or not parents or not all(parent.complete for parent in parents):
+            if reduces.is_balanced or not parents or not all(parent.is_recorded for parent in parents):
                 continue
             reduces.is_balanced = True
             if not reduces.started:  # The attempts of a chain are assigned before their input exists.

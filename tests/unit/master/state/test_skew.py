@@ -301,3 +301,15 @@ def test_size_statistics_are_bounded_and_keep_largest() -> None:
     assert len(sums.bytes) <= 32_768 and len(sums.keys) <= 128
     assert sums.bytes[1_000_000] == 2_000_000 and sums.keys["'hot'"] == 100_000
     assert max(sums.bytes, key=lambda partition: sums.bytes[partition]) == 1_000_000
+
+
+def test_partition_is_split_although_earlier_output_was_lost(cluster: Splitting) -> None:
+    """Reduces may start while lost maps rerun, so the split must not wait for those."""
+    cluster.end("map", count=1)
+    maps = cluster.job.stages[MAP]
+    (lost,) = (partition for partition in range(MAPS) if maps.state_of(partition) == TaskState.DONE)
+    others = cluster.running("map")
+    cluster.propose(LoseOutput(AttemptId(JOB, REDUCE, 0, 0), [AttemptId(JOB, MAP, lost, 0)], LossKind.MISSING))
+    for session, start in others:
+        cluster.report(session, cluster.result(start))
+    assert not maps.complete and PARTS in cluster.job.stages
