@@ -46,7 +46,7 @@ def run(cluster: LocalCluster, tmp_path: Path, name: str, text: str) -> str:
     """Run a job to completion and return its id."""
     (tmp_path / name).write_text(text)
     job = Job(map=parents, reduce=Sum())
-    handle = cluster.client.submit(job, input=tmp_path / name, output=tmp_path / f"{name}-out", name=name)
+    handle = cluster.client.submit(job, input=tmp_path / name, output=tmp_path / f"{name}-out", name=name, reducers=2)
     handle.ended(60)
     return handle.id
 
