@@ -19,7 +19,11 @@ validation:
   unrecognized_links: warn
 markdown_extensions:
   - pymdownx.highlight
-  - pymdownx.superfences
+  - pymdownx.superfences: # The theme draws the diagrams in the browser, and loads Mermaid from unpkg.com for that.
+      custom_fences:
+        - name: mermaid
+          class: mermaid
+          format: !!python/name:pymdownx.superfences.fence_code_format
   - toc: { permalink: true, toc_depth: 3 }
 plugins:
   - search
@@ -62,8 +66,53 @@ nav:
       - recipes/debugging.md
       - recipes/airflow.md
       - recipes/dagster.md
-  - Jobs: [jobs.md, datasets.md, expressions.md, dataframes.md, expensive-functions.md, imports.md, context.md, testing.md, inputs.md, formats.md, binary-formats.md, outputs.md, rows.md, lakehouse.md, databases.md, loads.md, custom-formats.md, object-stores.md, web.md, migrating.md]
-  - Clusters: [deploy.md, ray.md, configuration.md, sharing.md, operations.md, scale.md, monitoring.md, security.md]
-  - Fault tolerance: [guarantees.md, resume.md, partial-partitions.md, consensus.md, locks.md, external-locks.md]
-  - Reference: [api.md, cli.md, rest.md, changelog.md]
-  - Development: [contributing.md, architecture.md, tests.md, benchmarks.md]
+      - dataframes.md
+  - Concepts:
+      - concepts/how-a-job-runs.md
+      - concepts/exactly-once.md
+      - concepts/how-masters-agree.md
+  - Reference:
+      - reference/index.md
+      - Generated from the code:
+          - reference/api.md
+          - reference/cli.md
+          - reference/settings.md
+      - Writing pipelines:
+          - reference/datasets.md
+          - reference/expressions.md
+          - reference/jobs.md
+          - reference/expensive-functions.md
+          - reference/context.md
+          - reference/imports.md
+          - reference/testing.md
+          - reference/resume.md
+          - reference/migrating.md
+      - Reading and writing:
+          - reference/formats.md
+          - reference/binary-formats.md
+          - reference/inputs.md
+          - reference/outputs.md
+          - reference/rows.md
+          - reference/lakehouse.md
+          - reference/loads.md
+          - reference/databases.md
+          - reference/object-stores.md
+          - reference/custom-formats.md
+      - Running a cluster:
+          - reference/deploy.md
+          - reference/ray.md
+          - reference/configuration.md
+          - reference/scale.md
+          - reference/sharing.md
+          - reference/web.md
+          - reference/operations.md
+          - reference/monitoring.md
+          - reference/security.md
+          - reference/rest.md
+      - Failures and coordination:
+          - reference/guarantees.md
+          - reference/consensus.md
+          - reference/partial-partitions.md
+          - reference/locks.md
+          - reference/external-locks.md
+  - Development: [contributing.md, architecture.md, tests.md, benchmarks.md, changelog.md]

@@ -1,4 +1,4 @@
-# Prometheus alerting rules. Load them with rule_files: [prometheus-rules.yaml]. See docs/monitoring.md.
+# Prometheus alerting rules. Load them with rule_files: [prometheus-rules.yaml]. See docs/reference/monitoring.md.
 # The labels `cluster` and `worker` come from the masters' service discovery endpoint.
 groups:
   - name: jobrunner

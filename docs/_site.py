@@ -1,4 +1,4 @@
-"""MkDocs hooks: generate the API and CLI references, and publish the repository files that pages link to.
+"""MkDocs hooks: complete the API and CLI references, and publish the repository files that pages link to.
 
 Pages use relative links that work on GitHub. On the site, a link that leaves docs/ points to a generated page instead.
 """
@@ -49,13 +49,15 @@ class ParameterLists(griffe.Extension):
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
     """Add the generated pages, rewrite links, and add unlisted pages to the navigation."""
-    pages = {"api.md": api_reference(), "cli.md": "\n".join(cli_reference(typer.main.get_command(make_app())))}
+    pages: dict[str, str] = {}
     own = list(files.documentation_pages())
     pending = [*OUTSIDE_PAGES, *(DOCS / file.src_uri for file in own)]
     while pending:
         source = pending.pop()
         if site_path(source) not in pages:
             pages[site_path(source)] = render(source, pending)
+    pages["reference/api.md"] += "\n" + api_reference()
+    pages["reference/cli.md"] += "\n" + "\n".join(cli_reference(typer.main.get_command(make_app())))
     for file in own:
         file.content_string = pages.pop(file.src_uri)
     for path, content in pages.items():
@@ -96,11 +98,8 @@ def render(source: Path, pending: list[Path]) -> str:
 
 
 def api_reference() -> str:
-    """Return a page with one mkdocstrings directive per public name."""
-    lines = [
-        "# Python API",
-        "The public classes and functions. The changelog states [what is stable](changelog.md#stability).",
-    ]
+    """Return one mkdocstrings directive per public name."""
+    lines = []
     for module in (jobrunner, jobrunner.testing):
         lines += [f"## {module.__name__}", *(f"::: {module.__name__}.{name}" for name in module.__all__)]
     parts = ("When", "Cases", "TextMethods", "TimeMethods", "StructMethods", "ListMethods")
@@ -112,7 +111,7 @@ def cli_reference(command: Any, parent: Any = None, name: str = "jobrunner") -> 
     """Yield the `--help` output of a command and its subcommands."""
     context = command.context_class(command, parent, name, terminal_width=78, **command.context_settings)
     depth = len(context.command_path.split())
-    yield f"{'#' * depth} {context.command_path}\n" if parent else "# Command line\n"
+    yield f"{'#' * max(depth, 2)} {context.command_path}\n"
     yield f"```text\n{command.get_help(context)}\n```\n"
     for child_name, child in getattr(command, "commands", {}).items():
         if not child.hidden:

@@ -1,6 +1,6 @@
 """How to write a custom format that splits its files, with Avro as the example. Needs `pip install fastavro`.
 
-To use Avro in a job, you do not need this file: the format "avro" is built in (docs/binary-formats.md).
+To use Avro in a job, you do not need this file: the format "avro" is built in (docs/reference/binary-formats.md).
 
 jobrunner run examples/avro_format.py examples/data/rhymes --output counts
 python -m fastavro counts/part-*

@@ -25,16 +25,31 @@ ALL_PAGES = [*PAGES, ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", *sorted((R
 @pytest.mark.parametrize("page", ALL_PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_links_resolve(page: Path) -> None:
     text = page.read_text()
-    for target, heading in re.findall(r"\]\(([^)#]+)#?([^)]*)\)", text):
+    for path, heading in re.findall(r"\]\(([^)#]*)#?([^)]*)\)", text):
+        target = path or page.name
         assert "://" in target or (page.parent / target).exists(), target
         if heading and "://" not in target:
             headings = re.findall(r"^#+ (.*)", (page.parent / target).read_text(), re.MULTILINE)
-            assert heading in [re.sub(r"[^a-z0-9 -]", "", one.lower()).replace(" ", "-") for one in headings], heading
+            assert heading in [re.sub(r"[^a-z0-9_ -]", "", one.lower()).replace(" ", "-") for one in headings], heading
 
 
-@pytest.mark.parametrize("page", [page for page in PAGES[1:] if page not in RECIPES], ids=lambda page: page.name)
-def test_page_starts_with_its_audience(page: Path) -> None:
-    assert page.read_text().splitlines()[2].startswith("For ")
+def test_pages_named_in_the_source_exist() -> None:
+    """Comments, messages and tests name pages, and not all of those tests are quick."""
+    files = [*ROOT.glob("*.md"), ROOT / "pyproject.toml"]
+    for directory in ("jobrunner", "tests", "conf", "examples", "benchmarks", ".ci", ".github"):
+        files += [file for file in (ROOT / directory).rglob("*") if file.is_file() and file.suffix != ".pyc"]
+    missing = []
+    for file in files:
+        for page in re.findall(rb"docs/[\w/-]+\.md", file.read_bytes()):
+            if not (ROOT / page.decode()).exists():
+                missing.append((file, page))
+    assert missing == []
+
+
+def test_reference_index_lists_every_page() -> None:
+    index = ROOT / "docs/reference/index.md"
+    listed = re.findall(r"\]\(([\w-]+\.md)\)", index.read_text())
+    assert sorted([*listed, index.name]) == sorted(page.name for page in index.parent.glob("*.md"))
 
 
 @pytest.mark.parametrize("page", [page for page in RECIPES if page.name != "index.md"], ids=lambda page: page.name)

@@ -36,7 +36,7 @@ def test_nothing_installs_jobrunner_by_name() -> None:
     by_name = re.compile(
         r"""\bjobrunner(\[|[=>]=)|\b(pip[3x]?|uv|conda) (\w+ )?(install|add)( -\S+)* ['"]?jobrunner\b"""
     )
-    patterns = ("*.md", "conf/*", "docs/*.md", "examples/**/*.py", "jobrunner/**/*.py", "jobrunner/web/static/*.js")
+    patterns = ("*.md", "conf/*", "docs/**/*.md", "examples/**/*.py", "jobrunner/**/*.py", "jobrunner/web/static/*.js")
     files = [file for pattern in patterns for file in ROOT.glob(pattern)]
     found = {file.name for file in files if by_name.search(file.read_text())}
     assert found == {"environment.py"}  # Its constraint keeps pip from replacing the installed one.

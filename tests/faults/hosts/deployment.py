@@ -1,4 +1,4 @@
-"""A cluster with TLS on separate hosts, set up by the commands of docs/deploy.md and run by the units in conf/.
+"""A cluster with TLS on separate hosts, set up as in docs/reference/deploy.md and run by the units in conf/.
 
     def test_something(deploy: Deploy) -> None:
         cluster = deploy(masters="abc", workers="abcde", unmounted="e")     # One letter for each host.
@@ -47,8 +47,8 @@ _STAND_INS = {
 
 
 def page_block(title: str) -> str:
-    """Return the code block of docs/deploy.md that starts with the comment `title`."""
-    (text,) = [text for _, text in blocks(ROOT / "docs/deploy.md") if text.startswith(f"# {title}")]
+    """Return the code block of docs/reference/deploy.md that starts with the comment `title`."""
+    (text,) = [text for _, text in blocks(ROOT / "docs/reference/deploy.md") if text.startswith(f"# {title}")]
     return text
 
 
@@ -147,7 +147,7 @@ class Deployment:
         restart: bool = False,
         env: Mapping[str, str] = {},
     ) -> None:
-        """Follow docs/deploy.md, and wait until all workers are live.
+        """Follow docs/reference/deploy.md, and wait until all workers are live.
 
         `masters` is "abc" as documented, or the cheaper "a". Worker N runs on `workers[N]`. `unmounted` lists hosts
         without the shared directory. `restart` restarts daemons that exit, as systemd does. `env` adds variables for

@@ -1,4 +1,4 @@
-"""The cluster of docs/deploy.md works, and survives the loss of a host."""
+"""The cluster of docs/reference/deploy.md works, and survives the loss of a host."""
 
 from jobrunner.testing.local import wait_until
 from tests.faults.hosts.deployment import HELD_JOB, MASTER_PORT, WORKER_PORT, Deploy, page_block, write_text

@@ -1,4 +1,4 @@
-"""Screenshots for docs/web.md, taken from a real cluster: `python -m tests.integration.browser.screenshots`.
+"""Screenshots for docs/reference/web.md, taken from a real cluster: `python -m tests.integration.browser.screenshots`.
 
 The jobs sleep instead of computing, so the screenshots look the same on any machine. The font is Inter, if installed.
 """

@@ -123,7 +123,7 @@ def test_cross_origin_pages_cannot_read_or_write(browser: Browser, cluster: Loca
     assert {status for url, status in answers if url == drain} == {403}
     with ThreadPoolExecutor(1) as thread:
         assert not any(one.state == "draining" for one in thread.submit(cluster.status).result().workers)
-    # As noted in docs/security.md, browsers send a host's cookies to all of its ports.
+    # As noted in docs/reference/security.md, browsers send a host's cookies to all of its ports.
     assert any("jobrunner-" in cookie for cookie in cookies) == (host == "127.0.0.1")
 
 

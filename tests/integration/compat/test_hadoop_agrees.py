@@ -1,7 +1,7 @@
 """The same command lines and inputs give the same parts in real Hadoop Streaming and in jobrunner.
 
 Hadoop does not define the order of a key's values, nor of its map tasks. Apart from that, parts must be identical.
-The generated cases avoid the deliberate differences, which docs/migrating.md lists and test_streaming.py checks.
+The generated cases avoid the deliberate differences in docs/reference/migrating.md, which test_streaming.py checks.
 """
 
 import bz2

@@ -1,4 +1,4 @@
-"""Runs the examples in docs/external-locks.md against real servers."""
+"""Runs the examples in docs/reference/external-locks.md against real servers."""
 
 from pathlib import Path
 
@@ -22,7 +22,7 @@ def test_documentation_examples_work(tmp_path: Path, monkeypatch: pytest.MonkeyP
     try:
         (tmp_path / "page").mkdir()
         read(
-            ROOT / "docs/external-locks.md",
+            ROOT / "docs/reference/external-locks.md",
             tmp_path / "page",
             dict(zip(("127.0.0.1:2379", "127.0.0.1:2181"), addresses, strict=True)),
         )

@@ -18,7 +18,7 @@ def new_user(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
             "XDG_CONFIG_HOME", os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
         )  # For pip.
         patch.setenv("HOME", str(tmp_path_factory.mktemp("home")))
-        # docs/ray.md asks for this, so that nodes survive without their head.
+        # docs/reference/ray.md asks for this, so that nodes survive without their head.
         patch.setenv("RAY_gcs_rpc_server_reconnect_timeout_s", "3600")
         yield
         os.environ.pop("RAY_AUTH_MODE", None)  # Ray's test cluster has set it to the default.

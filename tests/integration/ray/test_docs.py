@@ -1,4 +1,4 @@
-"""Execution of docs/ray.md on a small Ray. test_job_clusters.py runs its Python program."""
+"""Execution of docs/reference/ray.md on a small Ray. test_job_clusters.py runs its Python program."""
 
 from contextlib import closing
 from pathlib import Path
@@ -22,4 +22,4 @@ def test_ray_documentation_examples_work(tmp_path: Path, monkeypatch: pytest.Mon
         monkeypatch.setenv("JOBRUNNER_CLUSTER__MASTERS", "1")
         monkeypatch.setenv("JOBRUNNER_CLUSTER__START_TIMEOUT_MS", "120000")
         smaller = {"--slots 4": "--slots 1", "counts --ray": "counts --ray --masters 1"}
-        read(ROOT / "docs/ray.md", tmp_path, {"head:6379": nodes.address} | smaller)
+        read(ROOT / "docs/reference/ray.md", tmp_path, {"head:6379": nodes.address} | smaller)

@@ -210,7 +210,7 @@ def test_submitted_job_fits_two_cpus_ends_when_stopped_and_resumes(small: SmallR
 @pytest.mark.timeout(900)
 def test_documented_program_gets_its_pip_packages_and_ray_data_reads_the_output(small: SmallRay, home: Path) -> None:
     assert find_spec("unidecode") is None
-    [program] = [text for language, text in blocks(ROOT / "docs/ray.md") if language == "py"]
+    [program] = [text for language, text in blocks(ROOT / "docs/reference/ray.md") if language == "py"]
     (home / "program.py").write_text(program.replace("/data/", f"{home}/"))
     (home / "books").write_text("été ete hiver\n")
     env = {name: value for name, value in small.env.items() if name != "SSL_CERT_FILE"}  # See tests/conftest.py.

@@ -92,7 +92,7 @@ def test_worker_restarts_if_another_actor_restores_deleted_node_directory(cluste
 
 
 def test_cluster_survives_loss_of_leader_node(cluster: RayCluster, nodes: Nodes) -> None:
-    """docs/ray.md promises to tolerate any single node loss. A new member then replaces the lost one on a new node."""
+    """docs/reference/ray.md promises to tolerate any single node loss. A member on a new node then takes over."""
     run = cluster.submit("map")
     run.wait_at("map", 2)
     before, leader = cluster.members(), 1

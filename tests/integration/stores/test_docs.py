@@ -1,4 +1,4 @@
-"""The examples in docs/object-stores.md, run against a real S3 server."""
+"""The examples in docs/reference/object-stores.md, run against a real S3 server."""
 
 from pathlib import Path
 
@@ -17,4 +17,4 @@ def test_documented_examples_run(
     bucket = "s3://test/page"
     with fsspec.open(f"{bucket}/books/one.txt", "w") as file:
         file.write("to be or not to be\n")
-    read(ROOT / "docs/object-stores.md", tmp_path, {"s3://bucket": bucket})
+    read(ROOT / "docs/reference/object-stores.md", tmp_path, {"s3://bucket": bucket})

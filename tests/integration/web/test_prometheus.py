@@ -121,7 +121,7 @@ def alerts(prometheus: Server) -> set[str]:
 
 
 def test_alerts_and_dashboard_use_only_documented_metrics() -> None:
-    documented = (CONF.parent / "docs/monitoring.md").read_text()
+    documented = (CONF.parent / "docs/reference/monitoring.md").read_text()
     for text in (*curves(), RULES.read_text()):
         for name in re.findall(r"jobrunner_(\w+)", text):
             assert f"`{re.sub('_(total|bucket)$', '', name)}" in documented, name

@@ -1,4 +1,4 @@
-"""The expressions in the table of Spark's RDD methods in docs/migrating.md run, and give what those methods give."""
+"""The equivalents of Spark's RDD methods in docs/reference/migrating.md run, and give what those methods give."""
 
 import re
 from operator import neg
@@ -76,7 +76,8 @@ def test_expression_gives_sparks_result(source: str, expected: Any) -> None:
 
 
 def test_every_expression_has_a_case() -> None:
-    section = (ROOT / "docs/migrating.md").read_text().partition("## Spark RDDs")[2]
+    page = (ROOT / "docs/reference/migrating.md").read_text()
+    section = page.partition("## Spark RDDs")[2].partition("\n## ")[0]
     cells = re.findall(r"^\|.*\|(.*)\|$", section, re.MULTILINE)
     calls = {span for cell in cells for span in re.findall("`(.*?)`", cell) if "(" in span} - ELSEWHERE
     sources = "\n".join(source for source, _ in CASES)
