@@ -126,6 +126,15 @@ def run_spark(work: Workload, source: Path, output: Path) -> None:
 SIDES = {"jobrunner": run_jobrunner, "script": run_script, "pool": run_pool, "spark": run_spark}
 
 
+def generated(directory: Path, events: int) -> Path:
+    """Return the directory with the input of this size, which is generated on first use."""
+    data = directory.resolve() / str(events)
+    if not (data / "complete").exists():
+        generate(data, events)
+        (data / "complete").touch()
+    return data
+
+
 def measure(python: str, side: str, name: str, data: Path) -> tuple[float, int]:
     """Run one side in a new process. Return its seconds, and an order-independent hash of its lines."""
     with tempfile.TemporaryDirectory() as directory:
@@ -175,10 +184,7 @@ def main() -> None:
         work = WORKLOADS[options.jobs[0]]
         SIDES[options.run[0]](work, options.data / work.input, Path(options.run[1]))
         return
-    data = options.data.resolve() / str(options.events)
-    if not (data / "complete").exists():
-        generate(data, options.events)
-        (data / "complete").touch()
+    data = generated(options.data, options.events)
     pythons = dict.fromkeys(["jobrunner", *options.sides.split(",")], sys.executable)
     pythons |= {"spark": options.spark} if options.spark else {}
     slow_rounds = options.slow_rounds or options.rounds
