@@ -353,10 +353,6 @@ class SimulatedWorker:
                 return
             await self._wait(start, reader, missing)
 
-    async def _update(self, reader: "map_outputs.MapOutputsReader", version: int) -> None:
-        timeout_s = self._run.settings.limits.call_timeout_ms / 1000
-        await artifact_cache.update_locations(self._masters, reader, version, timeout_s=timeout_s)
-
     async def _wait(self, start: worker.Start, reader: "map_outputs.MapOutputsReader", missing: set[int]) -> None:
         """Lend the slot and poll the locations, as an agent does once its pauses have reached their longest."""
         resumed = self._resumed[start.token] = asyncio.Event()
