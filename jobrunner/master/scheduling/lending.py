@@ -85,9 +85,11 @@ class SlotLending:
                 continue
             credit = sum(lender.credit[job.submit.job] for lender in self._lenders.values())
             for stage in stages:
+                count = min(credit, count_max - len(placements))
+                if count <= 0:  # The credit is negative if borrowers have outlasted their lenders.
+                    break
                 key = (job.submit.job, stage.spec.name)
                 taken = {other.partition for other in placed if (other.job, other.stage) == key}
-                count = min(credit, count_max - len(placements))
                 tasks = [task for task in job.next_tasks(stage, count + len(taken) + _PASSED_MAX) if task not in taken]
                 for placement, slots in self._place_tasks(state, job, stage, tasks, slots_max=count):
                     placements.append(placement)
@@ -98,8 +100,6 @@ class SlotLending:
         self, state: MasterState, job: JobRecord, stage: Stage, tasks: list[int], *, slots_max: int
     ) -> Iterator[tuple[Placement, int]]:
         """Yield placements with their slots. The last one may exceed `slots_max`, or a wide task would never run."""
-        if slots_max <= 0:
-            return
         capacity = self._capacity
         rooms = self._rooms((job.submit.job, stage.spec.name))
         passed = 0

@@ -113,6 +113,21 @@ def test_waiting_reducers_start_again_if_a_map_gives_other_output() -> None:
     assert reduce_ends(cluster)[EndCause.LOST_INPUT] == 2
 
 
+def test_borrowers_may_outlast_the_attempts_that_lent_their_slots() -> None:
+    cluster = FakeCluster()
+    first, _ = (cluster.register(number, slots=32) for number in range(2))
+    cluster.submit(maps=128, reduces=64)
+    cluster.run_stage("setup")
+    cluster.run_stage("map")
+    lose(cluster, first)
+    assert len(cluster.running("map")) == 32
+    cluster.finish(*cluster.running("map")[0], digest=99)
+    settle(cluster)
+    assert len(cluster.running("map")) == 32 and not cluster.running("reduce")
+    cluster.run()
+    assert cluster.job is JobState.COMMITTED
+
+
 def test_silent_worker_is_no_broken_link() -> None:
     """Otherwise the first readers that find a dead worker would lose their blocks, and be barred from the job."""
     cluster = FakeCluster()
