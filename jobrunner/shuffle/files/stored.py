@@ -18,6 +18,7 @@ from jobrunner.shuffle.kernels.batches import without_columns
 
 _JOINED_BYTES_MAX = 1 << 16  # Consecutive frames are decoded into one batch up to this size.
 _MESSAGE_PREFIX_BYTES = 8  # An IPC message starts with a marker and the length of its metadata, of 4 bytes each.
+_EXTENSION_KEY = b"ARROW:extension:name"
 
 
 class _Layout(msgspec.Struct, frozen=True):
@@ -28,8 +29,12 @@ class _Layout(msgspec.Struct, frozen=True):
 
 
 def _layout_of(schema: pa.Schema, message: bytes) -> _Layout:
-    types = schema.types
-    return _Layout(schema=schema, types=types, message=message, is_flat=all(map(is_flat, types)))
+    return _Layout(schema=schema, types=schema.types, message=message, is_flat=all(map(_is_flat_field, schema)))
+
+
+def _is_flat_field(field: pa.Field) -> bool:
+    """A process that has not registered an extension type sees its storage type, but must choose the same encoding."""
+    return is_flat(field.type) and _EXTENSION_KEY not in (field.metadata or {})
 
 
 class BatchEncoder:

@@ -112,6 +112,37 @@ def test_every_type_is_stored_and_has_a_digest_of_its_values(tmp_path: Path, col
     assert len(digests) == 1
 
 
+class Cents(pa.ExtensionType):
+    """An extension type that a process may not have registered."""
+
+    def __init__(self) -> None:
+        super().__init__(pa.int64(), "tests.cents")
+
+    def __arrow_ext_serialize__(self) -> bytes:
+        return b""
+
+    @classmethod
+    def __arrow_ext_deserialize__(cls, storage_type: pa.DataType, serialized: bytes) -> "Cents":
+        return cls()
+
+
+def test_extension_type_that_only_the_writer_knows_keeps_its_values(tmp_path: Path) -> None:
+    column = pa.ExtensionArray.from_storage(Cents(), pa.array([1, 2, 3]))
+    _, (stored,) = write(tmp_path, [(0, batch_of(column))])
+    assert values(stored) == [1, 2, 3]
+
+
+def test_extension_type_that_only_the_reader_knows_keeps_its_values(tmp_path: Path) -> None:
+    metadata = {"ARROW:extension:name": "tests.cents", "ARROW:extension:metadata": ""}
+    schema = pa.schema([pa.field("x", pa.int64(), metadata=metadata)])
+    _, (stored,) = write(tmp_path, [(0, pa.record_batch([[1, 2, 3]], schema=schema))])
+    pa.register_extension_type(Cents())
+    try:
+        assert values(stored) == [1, 2, 3]
+    finally:
+        pa.unregister_extension_type("tests.cents")
+
+
 def test_digest_ignores_bytes_under_nulls_and_the_layout_of_dictionaries() -> None:
     mask = np.array([False, True])
     assert digest(pa.array(np.array([1, 2]), mask=mask)) == digest(pa.array(np.array([1, 3]), mask=mask))
