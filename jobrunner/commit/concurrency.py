@@ -1,5 +1,6 @@
 """Concurrent operations on the many files of one output, so that the latency of a store does not add up."""
 
+import errno
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -19,6 +20,7 @@ def map_concurrently(action: Callable[[T], R], items: Sequence[T], *, serial_max
 
     Up to `serial_max` items are processed by this thread. Otherwise the calls go on after an error, so that a retry has
     little left to do, unless there are very many errors. That of the first item is raised once no call is running.
+    EIO takes precedence, because a retry could hide it: a second fsync may succeed although the data was lost.
     """
     if len(items) <= serial_max:
         return [action(item) for item in items]
@@ -47,5 +49,10 @@ def map_concurrently(action: Callable[[T], R], items: Sequence[T], *, serial_max
         finally:
             is_abandoned.set()  # After an interrupt, the pool would otherwise wait for all items.
     if errors:
-        raise errors[min(errors)]
+        in_order = [errors[number] for number in sorted(errors)]
+        raise next(filter(_is_io_error, in_order), in_order[0])
     return [results[number] for number in range(len(items))]
+
+
+def _is_io_error(error: Exception) -> bool:
+    return isinstance(error, OSError) and error.errno == errno.EIO

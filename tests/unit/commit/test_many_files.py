@@ -9,7 +9,7 @@ import pytest
 
 from jobrunner.commit.concurrency import SERIAL_MAX, map_concurrently
 from jobrunner.commit.directory.disk import PosixDisk
-from jobrunner.errors import CorruptData
+from jobrunner.errors import CommitRefused, CorruptData
 from jobrunner.ids import Token
 from jobrunner.protocol.worker import Winner, Winners
 from tests.support.commit_fixtures import AnyCommit, FaultyDisk, beside, make_commit, prepare, set_up
@@ -65,6 +65,20 @@ def test_each_step_is_concurrent_and_is_finished_after_errors(tmp_path: Path) ->
     assert parts_in(tmp_path / "out") == NAMES
     assert not failing
     assert all(meeting.took_place for meeting in meetings.values())
+
+
+def test_failed_sync_is_not_hidden_by_a_transient_error_of_another_directory(tmp_path: Path) -> None:
+    errors = {"day=0/hour=0": OSError(errno.EAGAIN, "busy"), "day=9/hour=1": OSError(errno.EIO, "lost")}
+
+    def fault(call: str, path: str) -> OSError | None:
+        if call != "sync_directory":
+            return None
+        return errors.pop(path.partition("/final/")[2], None)
+
+    winners = write_partitions(make_commit(tmp_path / "out"))
+    with pytest.raises(CommitRefused, match="lost"):
+        make_commit(tmp_path / "out", disk=FaultyDisk(fault)).publish(winners)
+    assert not (tmp_path / "out").exists()
 
 
 def test_two_publishers_replace_an_output_together_and_hide_its_files(tmp_path: Path) -> None:
