@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_IN_TASK = "JOBRUNNER_IN_TASK"  # An environment variable.
+IN_TASK = "JOBRUNNER_IN_TASK"  # An environment variable, which the programs that a task starts inherit.
 PROGRESS_S = 0.2  # Minimum interval between progress messages to the agent.
 COUNTERS_MAX = 500  # All counters must fit in one message.
 NAME_CHARS_MAX = 200
@@ -408,7 +408,7 @@ def param(name: str, default: object = MISSING) -> object:
 
 
 def _is_child_of_task() -> bool:
-    return _IN_TASK in os.environ
+    return IN_TASK in os.environ
 
 
 @contextmanager
@@ -418,9 +418,9 @@ def running(current: Task) -> Iterator[Task]:
     assert _current is None, "only one attempt may run in a process"
     current.parameters.refuse_read_outside()  # A worker loads the job's functions outside a task.
     _current = current
-    os.putenv(_IN_TASK, "1")  # This bypasses os.environ, so only programs that the task starts see it.
+    os.environ[IN_TASK] = "1"
     try:
         yield current
     finally:
-        os.unsetenv(_IN_TASK)
+        os.environ.pop(IN_TASK, None)
         _current = None

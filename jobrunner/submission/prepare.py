@@ -166,6 +166,7 @@ def prepare(
         plan = with_stored_listing(plan, spools)
     sources = _shown_sources(request)
     built = build_job(request, settings, plan, code, slots=skew_slots, shown_sources=sources, submitted_ms=_now_ms())
+    refuse_read_outside(request.params)  # Planning has called the methods of custom formats.
     _warn_about(request, plan)
     if settings.input.locality and not one_host:
         return _located(built, settings)

@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from jobrunner.errors import SpecError
+from jobrunner.functions.context import IN_TASK
 from jobrunner.resume.task import opened_files
 from jobrunner.runtime import ipc
 from jobrunner.system import portable
@@ -251,6 +252,7 @@ def _base_main(sock: socket.socket, *, one_job: bool) -> None:
     portable.adopt_orphans()
     processes.keep_freed_memory()
     os.environ.update(_ENVIRONMENT)
+    os.environ.pop(IN_TASK, None)  # Whatever started this worker may have been running a task.
     agent: ipc.MessageSocket[ipc.ToForkServer] = ipc.MessageSocket(sock, ipc.ToForkServer)
     with gc_paused():
         _import_numpy()

@@ -1,5 +1,6 @@
 """`counter()` and `param()` outside a task: direct calls work, and a run never uses a default in place of its value."""
 
+import os
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -7,6 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from jobrunner import Job, SpecError, Sum, counter, param
+from jobrunner.formats.inputs import InputFormat, InputSplit
 from jobrunner.spec.params import read_outside
 from jobrunner.testing import run_inline
 
@@ -50,11 +52,30 @@ def test_run_that_sets_a_parameter_read_outside_is_refused(tmp_path):
     assert run_inline(job, ["river"], params={"other": 1}) == [("river", 1)]
 
 
+class Days(InputFormat):
+    def splits(self, urls, context):
+        return [InputSplit(param("day", default="monday"))]
+
+    def read_split(self, split, context):
+        return [split.name]
+
+
+def test_parameter_that_a_format_reads_in_the_submitter_is_refused(tmp_path):
+    by_day = Job(map=str.split, input_format=Days())
+    with pytest.raises(SpecError, match=r"'day'.*test_outside_tasks\.py:\d+"):
+        by_day.run(input="days://all", output=tmp_path / "out", params={"day": "friday"})
+    assert not (tmp_path / "out").exists()
+
+
+@pytest.mark.parametrize("copies_environment", [False, True])
 @pytest.mark.parametrize("call", ["param('length', default=5)", "counter('lines').add()"])
-def test_child_process_of_a_task_is_refused(call):
+def test_child_process_of_a_task_is_refused(call, copies_environment):
     def in_child(line):
         command = [sys.executable, "-c", f"import jobrunner; jobrunner.{call}"]
-        child = subprocess.run(command, capture_output=True, check=False)
+        environment = None
+        if copies_environment:  # As joblib does.
+            environment = dict(os.environ)
+        child = subprocess.run(command, capture_output=True, check=False, env=environment)
         yield child.returncode, child.stderr.decode()
 
     ((status, errors),) = run_inline(Job(map=in_child), ["a"], params={"length": 1})
