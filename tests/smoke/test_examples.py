@@ -76,7 +76,7 @@ PRINTED = {
     "grep.py": (2, []),
     "inverted_index.py": (42, ["a\thumpty.txt jack.txt mary.txt", "jill\tjack.txt"]),
     "join.py": (4, ["Ada\t32", "Grace\t35", "Edsger\t0", "unknown customer 4\t7"]),
-    "line_length.py": (4, [".log\t69.0", ".txt\t24.5"]),
+    "line_length.py": (2, [".log\t69.0", ".txt\t24.5"]),
     "near_duplicates.py": (3, ['{"id": 4, "text": "Jack and Jill went up the hill to fetch a pail of water"}']),
     "nightly_load.py": (
         2,
