@@ -550,7 +550,7 @@ MUTANTS = {
         Mutant(job_evicted_before_workers_are_notified, "keeps blocks", FORGETFUL, first=10),
         Mutant(lost_upstream_output_not_recomputed, "which are gone", CHAINS),
         Mutant(downstream_keeps_stale_results, "from stale output", CHAINS),
-        Mutant(only_first_consumer_needs_output, "which are gone", GRAPHS, first=2),
+        Mutant(only_first_consumer_needs_output, "which are gone", GRAPHS, first=1),
         Mutant(broadcast_edge_is_no_dependency, "from stale output", GRAPHS),
         Mutant(coalesced_task_reads_one_partition, "exactly once", BALANCED),
         Mutant(pieces_divide_both_sides, "exactly once|lacks the headers", BALANCED),
