@@ -1,6 +1,6 @@
 """Compute the average line length for each file extension.
 
-jobrunner run examples/line_length.py examples/data/rhymes examples/data/access
+jobrunner run examples/line_length.py examples/data/rhymes examples/data/links.txt examples/data/access
 
 Map and combine yield (lines, characters), whose sum is associative and commutative. Only reduce divides.
 """
