@@ -16,12 +16,11 @@ from jobrunner.protocol.client import JobState, TransferLeadership
 from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.worker import LeaveCluster
-from jobrunner.testing.local import LocalCluster
+from jobrunner.testing.local import LocalCluster, wait_until
 from tests.faults.crash import counting_jobs
 from tests.faults.fuzz.campaign import REQUESTS, HonestPeers, live_values
 from tests.faults.fuzz.master import FuzzedMaster
 from tests.faults.fuzz.values import ExtremeValues
-from tests.support.api_lock_fakes import wait_for
 from tests.support.crash_cluster import SETTINGS, cluster_for
 
 
@@ -121,7 +120,7 @@ def test_masters_survive_extreme_requests(cluster: LocalCluster, tmp_path: Path)
     for job in cluster.client.jobs():
         cluster.client.job(job.id).kill()
     dismiss_fake_workers(cluster)
-    wait_for(lambda: resume_real_worker(cluster))
+    wait_until(lambda: resume_real_worker(cluster), what="a session of the real worker")
     assert count(cluster, tmp_path, [1], [2]).counters["nanoseconds"] == 3
     assert_no_master_failed(cluster)
 
