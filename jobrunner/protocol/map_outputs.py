@@ -189,6 +189,22 @@ def is_worth_fetching(outputs: MapOutputs, missing: Iterable[int]) -> bool:
     return any(outputs.owners[outputs.owner[number]].place is not Place.MISSING for number in missing)
 
 
+class ExpectedOwners(msgspec.Struct, frozen=True):
+    """The owners of some maps' outputs, according to this version of a stage's locations."""
+
+    stage: StageName
+    version: int
+    sessions: dict[int, SessionId]
+
+
+def moved_outputs(outputs: MapOutputs, expected: ExpectedOwners) -> list[int]:
+    """Return those of the maps that have left their expected owner. Locations that are no newer say nothing."""
+    if outputs.version <= expected.version:
+        return []
+    sessions = expected.sessions.items()
+    return [number for number, session in sessions if outputs.owners[outputs.owner[number]].session != session]
+
+
 def replaced_outputs(before: MapOutputs, after: MapOutputs, numbers: Iterable[int]) -> list[int]:
     """Return those of the maps whose rerun gave other output. A reader must not combine the two tables then."""
     return [number for number in numbers if before.digest[number] != after.digest[number]]

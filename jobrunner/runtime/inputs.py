@@ -28,7 +28,7 @@ from jobrunner.runtime import ipc
 from jobrunner.shuffle.files.runs import Run, StoredRun
 from jobrunner.shuffle.files.stored import StoredRuns
 from jobrunner.shuffle.kernels.columns import plain_columns
-from jobrunner.shuffle.reduce_side.fetch import FetchedRuns, OpenCopy, WaitForOutputs, fetch_runs
+from jobrunner.shuffle.reduce_side.fetch import FetchedRuns, OpenCopy, OutputTracker, fetch_runs
 from jobrunner.shuffle.reduce_side.reduce import pairs_of
 from jobrunner.shuffle.timing import stopwatch
 from jobrunner.spec.file_counts import UNDECODABLE, count_file
@@ -192,12 +192,12 @@ class FetchedInput(msgspec.Struct, frozen=True):
 
 
 def fetch_input(
-    run: ipc.ExecuteAttempt, plan: JobPlan, limits: ShufflePlan, task: Task, wait: WaitForOutputs | None
+    run: ipc.ExecuteAttempt, plan: JobPlan, limits: ShufflePlan, task: Task, tracker: OutputTracker | None
 ) -> FetchedInput:
     """Fetch the map output of all edges of an attempt into memory and its scratch directory.
 
     The returned runs are ordered by edge, then by map task, so values with equal keys have a deterministic order. The
-    runs of broadcast edges go to `task.broadcasts` instead. `wait` is called while some output is lost.
+    runs of broadcast edges go to `task.broadcasts` instead. `tracker` follows output that is lost.
 
     Raises LostOutput, Denied, StorageFailed or OSError.
     """
@@ -219,7 +219,7 @@ def fetch_input(
     size = 0
     for edge, outputs in zip(edges, run.outputs, strict=True):
         fetched = _fetch_edge(
-            run, edge, outputs, limits, task.progress, first_partition, wait=wait, open_copy=open_copy
+            run, edge, outputs, limits, task.progress, first_partition, tracker=tracker, open_copy=open_copy
         )
         digests.append(fetched.input_digest)
         size += fetched.bytes
@@ -246,7 +246,7 @@ def _fetch_edge(
     progress: Callable[[], None],
     first_partition: int,
     *,
-    wait: WaitForOutputs | None,
+    tracker: OutputTracker | None,
     open_copy: OpenCopy | None,
 ) -> FetchedRuns:
     own = first_partition + run.start.attempt.partition
@@ -268,7 +268,7 @@ def _fetch_edge(
         plan=limits,
         scratch=Path(run.scratch),
         progress=progress,
-        wait=wait,
+        tracker=tracker,
         open_copy=open_copy,
     )
 

@@ -4,10 +4,11 @@ A frame is a 4-byte little-endian length followed by a msgpack struct. File desc
 of their frame, so frames and descriptors arrive in the same order.
 
     agent ──► fork server:  AgentHello, StartForkServer, ImportModules, ForkSlot, KillChild, WarnChild
-    agent ──► slot:         ImportModules (spare slots only), CallsGranted, InputLocated
+    agent ──► slot:         ImportModules (spare slots only), CallsGranted, InputLocated, InputMoved
                             and, on a separate socket, ExecuteAttempt
     agent ◄── fork server:  ModulesImported, ImportFailed, ChildForked, ChildExited
-    agent ◄── slot:         ModulesImported, ImportFailed, ProgressMade, InputWanted, CallsWanted, Finished
+    agent ◄── slot:         ModulesImported, ImportFailed, ProgressMade, InputStalled, InputWanted, CallsWanted,
+                            Finished
 
 Both ends always run the same version, because they are forked from the same process.
 """
@@ -24,6 +25,7 @@ from typing import Any, Generic, TypeVar
 import msgspec
 
 from jobrunner.ids import AttemptId, StageName, Token
+from jobrunner.protocol.map_outputs import ExpectedOwners
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import Ended, LossKind, ReserveCalls, Start
 from jobrunner.resume.task.opened_files import Reads
@@ -175,11 +177,24 @@ class InputLocated(IpcMessage, frozen=True):
     outputs: Outputs
 
 
+class InputMoved(IpcMessage, frozen=True):
+    """The response to InputStalled: the maps that have left their expected owner, as far as the agent knows yet."""
+
+    numbers: list[int]
+
+
 # --- slot to agent ---------------------------------------------------------------------------------------------------
 
 
 class ProgressMade(IpcMessage, frozen=True):
     token: Token
+
+
+class InputStalled(IpcMessage, frozen=True):
+    """A worker that the attempt fetches from is silent. The attempt keeps its slot, and repeats this meanwhile."""
+
+    token: Token
+    expected: ExpectedOwners
 
 
 class InputWanted(IpcMessage, frozen=True):
@@ -216,8 +231,8 @@ class Finished(IpcMessage, frozen=True):
 ToForkServer = AgentHello | StartForkServer | ImportModules | ForkSlot | KillChild | WarnChild
 ForkServerRequest = StartForkServer | ForkSlot | ImportModules
 FromForkServer = ModulesImported | ImportFailed | ChildForked | ChildExited
-AttemptEvent = ProgressMade | InputWanted | CallsWanted | Finished
-SlotResponse = CallsGranted | InputLocated
+AttemptEvent = ProgressMade | InputStalled | InputWanted | CallsWanted | Finished
+SlotResponse = CallsGranted | InputLocated | InputMoved
 FromSlot = AttemptEvent | ModulesImported | ImportFailed
 
 encode = msgspec.msgpack.Encoder().encode

@@ -30,7 +30,7 @@ from jobrunner.runtime.user_code import coroutines_awaited
 from jobrunner.shipping.bundle import Bundle, JobFunctions, open_code
 from jobrunner.shipping.loading.importing import import_warnings, importing, serve_modules
 from jobrunner.shipping.loading.process_reuse import may_leave_state
-from jobrunner.shuffle.reduce_side.fetch import WaitForOutputs
+from jobrunner.shuffle.reduce_side.fetch import OutputTracker
 from jobrunner.shuffle.timing import stopwatch
 from jobrunner.storage.blobs import use_blobs
 from jobrunner.storage.filesystem import preload, use_config_dir
@@ -55,15 +55,15 @@ class StageCode(msgspec.Struct, frozen=True):
         self,
         run: ipc.ExecuteAttempt,
         progress: Callable[[], None],
-        wait: WaitForOutputs | None,
+        tracker: OutputTracker | None,
         storage: TaskStorage = FILES,
     ) -> MapDone | OutputDone:
         """Run an attempt. Raises LostOutput and propagates errors from user code and I/O."""
         seed_task(run.start.attempt.task, self.plan.seeds)
         if self.plan.resume is None or storage is not FILES:
-            return self._compute(run, progress, wait, storage)
+            return self._compute(run, progress, tracker, storage)
         try:
-            return run_or_reuse(run, self.plan, progress, partial(self._compute, run, progress, wait))
+            return run_or_reuse(run, self.plan, progress, partial(self._compute, run, progress, tracker))
         finally:
             if not (self.stateful or self.reuse_processes):  # No later task can remember what this one has read.
                 opened_files.observer.forget_tasks()
@@ -72,17 +72,17 @@ class StageCode(msgspec.Struct, frozen=True):
         self,
         run: ipc.ExecuteAttempt,
         progress: Callable[[], None],
-        wait: WaitForOutputs | None,
+        tracker: OutputTracker | None,
         storage: TaskStorage,
     ) -> MapDone | OutputDone:
         done: MapDone | OutputDone
         function_times.begin()
         if run.start.kind is TaskKind.MERGE:
-            done = run_merge(run, self.plan, self.functions, progress, wait)
+            done = run_merge(run, self.plan, self.functions, progress, tracker)
         else:
             run_task = run_reduce if run.start.kind is TaskKind.REDUCE else run_map
             with coroutines_awaited():
-                done = run_task(run, self.plan, self.functions, progress, wait, storage=storage)
+                done = run_task(run, self.plan, self.functions, progress, tracker, storage=storage)
         notes = msgspec.structs.replace(
             done.notes,
             phase_us=stopwatch.spent_us(),

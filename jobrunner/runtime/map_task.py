@@ -30,7 +30,7 @@ from jobrunner.runtime.adapters import InputReader, map_results
 from jobrunner.runtime.inputs import FILES, MapInput, StepOutput, TaskStorage, fetch_input
 from jobrunner.runtime.results import write_results
 from jobrunner.runtime.user_code import UserCodeError, name_function_in_errors
-from jobrunner.shuffle.reduce_side.fetch import WaitForOutputs
+from jobrunner.shuffle.reduce_side.fetch import OutputTracker
 from jobrunner.shuffle.timing import stopwatch
 from jobrunner.spec.error_policy import error_policy
 from jobrunner.spec.notes import AttemptNotes, CallCounts
@@ -44,11 +44,11 @@ def run_map(
     plan: JobPlan,
     code: StageFunctions,
     progress: Callable[[], None],
-    wait: WaitForOutputs | None,
+    tracker: OutputTracker | None,
     *,
     storage: TaskStorage = FILES,
 ) -> MapDone | OutputDone:
-    """Run a map attempt. If it reads the previous step's output, it calls `wait` while some of that is lost.
+    """Run a map attempt. If it reads the previous step's output, `tracker` follows what is lost of that.
 
     Raises LostOutput and propagates errors from user code and I/O.
     """
@@ -59,7 +59,7 @@ def run_map(
     if code.maps and stage.reads_splits:
         code = code.for_source(plan.split(plan.split_of(run.start.attempt)).source)
     try:
-        records, input_digest = _open_input(run, plan, stage, task, wait, storage)
+        records, input_digest = _open_input(run, plan, stage, task, tracker, storage)
         with running(task):
             mapper = MapRunner(records, prepare_map(code), task, name=_name_of_map(code, stage))
             done = write_results(run, plan, code, mapper, input_digest, storage)
@@ -89,14 +89,14 @@ def _open_input(
     plan: JobPlan,
     stage: StagePlan,
     task: Task,
-    wait: WaitForOutputs | None,
+    tracker: OutputTracker | None,
     storage: TaskStorage,
 ) -> tuple[MapInput, int]:
     """Return the attempt's records, and the digest of the map output that it reads."""
     bad = BadRecords(plan.input)
     if not run.outputs:
         return storage.open_split(plan, task, bad), 0
-    fetched = fetch_input(run, plan, stage.shuffle, task, wait)
+    fetched = fetch_input(run, plan, stage.shuffle, task, tracker)
     stopwatch.switch("map")
     if stage.reads_splits:
         records = storage.open_split(plan, task, bad)

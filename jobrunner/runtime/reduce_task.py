@@ -35,7 +35,7 @@ from jobrunner.shuffle.files.merge import merge_all
 from jobrunner.shuffle.files.runs import Run, StoredRun, join_small_runs
 from jobrunner.shuffle.kernels.groups import NO_KEY, Groups
 from jobrunner.shuffle.map_side.writer import write_block
-from jobrunner.shuffle.reduce_side.fetch import WaitForOutputs
+from jobrunner.shuffle.reduce_side.fetch import OutputTracker
 from jobrunner.shuffle.reduce_side.reduce import gives_rows, pairs_of, reduce_partition, reduce_rows
 from jobrunner.shuffle.timing import stopwatch
 from jobrunner.spec.notes import AttemptNotes, empty_tally
@@ -44,11 +44,11 @@ from jobrunner.system.files import empty_directory
 
 
 def _write_side_partition(
-    run: ipc.ExecuteAttempt, plan: JobPlan, task: Task, wait: WaitForOutputs | None, storage: TaskStorage
+    run: ipc.ExecuteAttempt, plan: JobPlan, task: Task, tracker: OutputTracker | None, storage: TaskStorage
 ) -> OutputDone | MapDone:
     """Write the rows that the previous stage has stored for a side stage. Raises BadOutput, LostOutput, OSError."""
     stage = plan.stage(run.start.attempt.stage)
-    fetched = fetch_input(run, plan, stage.shuffle, task, wait)
+    fetched = fetch_input(run, plan, stage.shuffle, task, tracker)
     stopwatch.switch("reduce")
     with open_outputs(plan, run, task, storage) as outputs:
         for rows in merge_all(_watched(fetched.runs, stage.shuffle, task), stage.shuffle, Path(run.scratch), None):
@@ -61,11 +61,11 @@ def run_reduce(
     plan: JobPlan,
     code: StageFunctions,
     progress: Callable[[], None],
-    wait: WaitForOutputs | None,
+    tracker: OutputTracker | None,
     *,
     storage: TaskStorage = FILES,
 ) -> OutputDone | MapDone:
-    """Run a reduce attempt, calling `wait` while some of its input is lost.
+    """Run a reduce attempt. `tracker` follows what is lost of its input.
 
     Raises LostOutput and propagates errors from user code and I/O.
     """
@@ -77,8 +77,8 @@ def run_reduce(
     try:
         if stage.is_side:
             with running(task):  # A custom format may use task() and param().
-                return _write_side_partition(run, plan, task, wait, storage)
-        fetched = fetch_input(run, plan, stage.shuffle, task, wait)
+                return _write_side_partition(run, plan, task, tracker, storage)
+        fetched = fetch_input(run, plan, stage.shuffle, task, tracker)
         failpoint("reduce.fetched")
         stopwatch.switch("reduce")
         with running(task):
@@ -93,7 +93,7 @@ def run_merge(
     plan: JobPlan,
     code: StageFunctions,
     progress: Callable[[], None],
-    wait: WaitForOutputs | None,
+    tracker: OutputTracker | None,
 ) -> MapDone:
     """Merge the rows of a split partition from a range of maps into one block file.
 
@@ -108,7 +108,7 @@ def run_merge(
     stopwatch.begin("fetch")
     limits = plan.stage(run.start.inputs[0].stage).shuffle  # The masters add merge stages, so the plan lacks them.
     try:
-        fetched = fetch_input(run, plan, limits, task, wait)
+        fetched = fetch_input(run, plan, limits, task, tracker)
         failpoint("merge.fetched")
         stopwatch.switch("merge")
         with name_function_in_errors(f"reduce function {function_name(code.reduce)}"):

@@ -17,8 +17,7 @@ def hashes(directory: Path) -> dict[str, str]:
 def test_job_survives_killed_worker_killed_leader_and_zombie(tmp_path: Path) -> None:
     """The README's guarantee: the output is complete, written once, and never modified."""
     text, gate = make_text(tmp_path / "in", lines=60), tmp_path / "gate"
-    settings = SETTINGS | SHORT_LEASES | {"shuffle.fetch_timeout_ms": 1500}  # Reducers retry the paused worker first.
-    with cluster_for(tmp_path, settings, workers=WORKERS, slots=SLOTS) as cluster:
+    with cluster_for(tmp_path, SETTINGS | SHORT_LEASES, workers=WORKERS, slots=SLOTS) as cluster:
         handle = cluster.client.submit(
             slow_reduce,
             input=text.directory,

@@ -6,16 +6,18 @@
 Up to fetch_bytes_max is kept in memory, and the rest spills to the scratch directory. All data is verified against the
 checksum in the block's index, and every index against the digest that the masters recorded.
 
-An unresponsive worker is tried up to fetch_retries_max times without progress. What a worker cannot serve is read from
-the job's checkpoint, if it has one. Otherwise the reducer keeps what it has, reports the rest, and waits for it.
+An unresponsive worker is tried up to fetch_retries_max times without progress, unless the masters give up on it first.
+What a worker cannot serve is read from the job's checkpoint, if it has one. Otherwise the reducer keeps what it has,
+reports the rest, and waits for it.
 """
 
 import random
+import socket
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
+from contextlib import ExitStack, suppress
 from functools import partial
 from operator import itemgetter
 from pathlib import Path
@@ -26,8 +28,8 @@ import pyarrow as pa
 
 from jobrunner.encoding.checksum import crc32
 from jobrunner.errors import CorruptData, Denied, JobrunnerError, StorageFailed
-from jobrunner.ids import AttemptId, JobId, StageName, Token
-from jobrunner.protocol.map_outputs import replaced_outputs
+from jobrunner.ids import AttemptId, JobId, SessionId, StageName, Token
+from jobrunner.protocol.map_outputs import ExpectedOwners, replaced_outputs
 from jobrunner.protocol.worker import LossKind, MapOutputs, Place
 from jobrunner.rpc.tls import Certificates
 from jobrunner.shuffle.files.blocks import (
@@ -93,7 +95,11 @@ class MissingOutputs(msgspec.Struct, frozen=True):
     kind: LossKind
 
 
-WaitForOutputs = Callable[[MissingOutputs], MapOutputs]  # Returns newer locations, once it is worth trying again.
+class OutputTracker(msgspec.Struct, frozen=True):
+    """A reducer's access to newer locations than those that it started with."""
+
+    wait: Callable[[MissingOutputs], MapOutputs]  # Returns them once it is worth trying again.
+    moved: Callable[[ExpectedOwners], list[int]]  # Returns, at once, the maps that are known to have left their owner.
 
 
 class BlockCopy(msgspec.Struct, frozen=True):
@@ -134,6 +140,7 @@ class Fetch(msgspec.Struct):
     cluster_token: str
     certificates: Certificates | None
     progress: Callable[[], None]
+    tracker: OutputTracker | None
     budget: _Budget
     runs: list[MapRuns | None]  # None until a map has been fetched.
     lost: dict[int, Lost] = msgspec.field(default_factory=dict)
@@ -156,7 +163,7 @@ def fetch_runs(
     plan: ShufflePlan,
     scratch: Path,
     progress: Callable[[], None] = lambda: None,
-    wait: WaitForOutputs | None = None,
+    tracker: OutputTracker | None = None,
     open_copy: OpenCopy | None = None,
 ) -> FetchedRuns:
     """Fetch consecutive `partitions` from all map outputs of `stage`, or only from the maps in `numbers`.
@@ -165,7 +172,7 @@ def fetch_runs(
     read. `progress` is called, possibly from other threads, whenever data arrives.
 
     Raises Denied, StorageFailed, OSError from the local disk, and LostOutput: if a rerun has replaced an output with a
-    different one, or if one is missing and there is no `wait`.
+    different one, or if one is missing and there is no `tracker`.
     """
     count = len(outputs.owner)
     if numbers is None:
@@ -180,6 +187,7 @@ def fetch_runs(
         cluster_token=cluster_token,
         certificates=certificates,
         progress=progress,
+        tracker=tracker,
         budget=_Budget(plan.fetch_bytes_max),
         runs=[None] * count,
     )
@@ -191,7 +199,7 @@ def fetch_runs(
         missing = [number for number in missing if fetch.runs[number] is None]
         if not missing:
             break
-        _wait_for_more(fetch, missing, wait)
+        _wait_for_more(fetch, missing)
         if replaced := replaced_outputs(outputs, fetch.outputs, numbers):
             attempts = [fetch.attempt(number) for number in replaced]
             raise LostOutput(attempts, LossKind.MISSING, "their reruns gave different output")
@@ -223,8 +231,8 @@ def _fetch_from_workers(fetch: Fetch, numbers: list[int], own_directory: str, bl
         fetch_remote(fetch, remote)
 
 
-def _wait_for_more(fetch: Fetch, missing: list[int], wait: WaitForOutputs | None) -> None:
-    """Report the outputs that could not be read, and wait for newer locations. Without `wait`, raise LostOutput.
+def _wait_for_more(fetch: Fetch, missing: list[int]) -> None:
+    """Report the outputs that could not be read, and wait for newer locations. Without a tracker, raise LostOutput.
 
     Missing outputs are reported before corrupt ones, and those before unreachable ones.
     """
@@ -232,11 +240,11 @@ def _wait_for_more(fetch: Fetch, missing: list[int], wait: WaitForOutputs | None
     kind = next((kind for kind in LossKind if kind in kinds), LossKind.MISSING)
     numbers = sorted(number for number, lost in fetch.lost.items() if lost.kind is kind)
     attempts = [fetch.attempt(number) for number in numbers]
-    if wait is None and numbers:
+    if fetch.tracker is None and numbers:
         raise LostOutput(attempts, kind, fetch.lost[numbers[0]].message)
-    if wait is None:
+    if fetch.tracker is None:
         raise LostOutput([fetch.attempt(number) for number in missing], kind, "no worker has them")
-    fetch.outputs = wait(MissingOutputs(fetch.stage, missing, attempts, kind))
+    fetch.outputs = fetch.tracker.wait(MissingOutputs(fetch.stage, missing, attempts, kind))
     fetch.lost = {}
 
 
@@ -339,6 +347,7 @@ T = TypeVar("T")
 _STREAMS_MAX = 4  # Workers fetched from concurrently.
 _BACKOFF_S = 0.05
 _BACKOFF_S_MAX = 1.0
+_SILENT_S = 0.5  # After this long without data from a worker, a reducer asks whether it still has its outputs.
 _CONNECT_SHARE = 0.4  # Of shuffle.fetch_timeout_ms. A firewall that drops packets is detected only by this timeout.
 _DAMAGED_MAX = 2  # Checksum mismatches per map. One may be a network error; two indicate a corrupt file.
 
@@ -346,19 +355,31 @@ _DAMAGED_MAX = 2  # Checksum mismatches per map. One may be a network error; two
 def fetch_remote(fetch: Fetch, numbers: dict[int, list[int]]) -> None:
     """Fetch from other workers into `fetch.runs` and `fetch.lost`. Raises Denied.
 
-    `numbers` lists the maps of each owner.
+    `numbers` lists the maps of each owner. Those of an owner that is abandoned end up in neither.
     """
+    sources = [_Source(fetch, owner, numbers[owner]) for owner in _visiting_order(fetch, list(numbers))]
+    with ThreadPoolExecutor(min(_STREAMS_MAX, len(sources)), "fetch") as pool:
+        unfinished = {pool.submit(source.fetch): source for source in sources}
+        try:
+            while unfinished:
+                finished, _ = wait(unfinished, _SILENT_S, FIRST_EXCEPTION)
+                for future in finished:
+                    del unfinished[future]
+                    future.result()
+                _abandon_lost(fetch, list(unfinished.values()))
+        finally:
+            for source in unfinished.values():
+                source.abandon()
 
-    def fetch_from(owner: int) -> None:
-        _Source(fetch, owner).fetch(numbers[owner])
 
-    if len(numbers) == 1:
-        (owner,) = numbers
-        fetch_from(owner)
-    else:
-        with ThreadPoolExecutor(min(_STREAMS_MAX, len(numbers)), "fetch") as pool:
-            owners = _visiting_order(fetch, list(numbers))
-            list(pool.map(fetch_from, owners))  # Reading the results raises the threads' errors.
+def _abandon_lost(fetch: Fetch, sources: list["_Source"]) -> None:
+    """If a worker is silent, abandon those that no longer own the output that they are to send next."""
+    if fetch.tracker is None or not any(source.is_silent for source in sources):
+        return
+    by_next_map = {todo[0]: source for source in sources if (todo := source.todo)}
+    owners = {number: source.session for number, source in by_next_map.items()}
+    for number in fetch.tracker.moved(ExpectedOwners(fetch.stage, fetch.outputs.version, owners)):
+        by_next_map[number].abandon()
 
 
 def _visiting_order(fetch: Fetch, owners: list[int]) -> list[int]:
@@ -375,9 +396,14 @@ def _peer_of(fetch: Fetch, owner: int) -> Peer:
 
 
 class _Source:
-    """A fetcher for all map outputs on one worker, using one connection at a time."""
+    """A fetcher for all map outputs on one worker, using one connection at a time.
 
-    def __init__(self, fetch: Fetch, owner: int) -> None:
+    One thread runs `fetch`. Another may read the public attributes, and call `abandon`.
+    """
+
+    def __init__(self, fetch: Fetch, owner: int, numbers: list[int]) -> None:
+        self.session: SessionId = fetch.outputs.owners[owner].session
+        self.todo = numbers  # Replaced after each request, and never changed in place.
         self._fetch = fetch
         self._peer = _peer_of(fetch, owner)
         self._address = self._peer.address
@@ -385,31 +411,65 @@ class _Source:
         self._spill = fetch.scratch / f"fetch-{owner}.run"
         self._spill_file: BinaryIO | None = None  # Open until the end of the current response.
         self._schemas = b""  # The latest ones in the current response.
+        self._heard_at: float | None = None  # None until it is this worker's turn.
+        self._is_abandoned = False
+        self._socket: socket.socket | None = None  # That of the current request.
+        self._lock = threading.Lock()  # Guards the last two.
 
-    def fetch(self, numbers: list[int]) -> None:
+    @property
+    def is_silent(self) -> bool:
+        return self._heard_at is not None and time.monotonic() - self._heard_at >= _SILENT_S
+
+    def abandon(self) -> None:
+        """Make `fetch` return without blaming the worker. Only the opening of a connection is not interrupted."""
+        with self._lock, suppress(OSError):  # The worker may have reset the connection.
+            self._is_abandoned = True
+            if self._socket is not None:
+                self._socket.shutdown(socket.SHUT_RDWR)
+
+    def fetch(self) -> None:
         """Record the runs of each map, or the reason that its output is lost."""
         import http.client  # Slow to import, and needed only with more than one worker.
 
         tries = 0
         reason = ""
-        todo = numbers
+        self._heard_at = time.monotonic()
         maps_max = min(MAPS_MAX, max(BLOCKS_MAX // len(self._fetch.partitions), 1))
-        while todo:
+        while self.todo and not self._is_abandoned:
             if tries >= self._fetch.limits.fetch_retries_max:
-                for number in todo:
+                for number in self.todo:
                     self._fetch.lost[number] = Lost(LossKind.UNREACHABLE, f"{self._address}: {reason}")
                 return
             if tries:
                 time.sleep(min(_BACKOFF_S * 2 ** (tries - 1), _BACKOFF_S_MAX))
             tries += 1
             try:
-                self._request(todo[:maps_max])
+                self._request(self.todo[:maps_max])
             except (OSError, http.client.HTTPException) as error:
                 reason = f"{type(error).__name__}: {error}"
-            left = [number for number in todo if self._fetch.runs[number] is None and number not in self._fetch.lost]
-            if len(left) < len(todo):
+            finally:
+                self._watch(None)
+            unread = (number for number in self.todo if self._fetch.runs[number] is None)
+            left = [number for number in unread if number not in self._fetch.lost]
+            if len(left) < len(self.todo):
                 tries = 0
-            todo = left
+            self.todo = left
+
+    def _progress(self) -> None:
+        self._heard_at = time.monotonic()
+        self._fetch.progress()
+
+    def _watch(self, connected: socket.socket | None) -> None:
+        """Set the socket that `abandon` shuts down. It gets a duplicate, which has no TLS state and stays open."""
+        with self._lock:
+            if self._socket is not None:
+                self._socket.close()
+                self._socket = None
+            if connected is None:
+                return
+            if self._is_abandoned:
+                raise ConnectionAbortedError
+            self._socket = socket.fromfd(connected.fileno(), connected.family, connected.type)
 
     def _request(self, numbers: list[int]) -> None:
         """Send one request and process the response. Raises OSError, HTTPException."""
@@ -450,6 +510,8 @@ class _Source:
             except TimeoutError:
                 raise
             except OSError:  # The worker may have closed the connection while it was idle, which is no failure.
+                if self._is_abandoned:
+                    raise
                 connection.close()
         connection = self._peer.connect(timeout_s=_CONNECT_SHARE * self._fetch.limits.fetch_timeout_ms / 1000)
         return connection, self._post(connection, body, closing)
@@ -458,6 +520,7 @@ class _Source:
         self, connection: "http.client.HTTPConnection", body: bytes, closing: ExitStack
     ) -> "http.client.HTTPResponse":
         closing.callback(connection.close)
+        self._watch(connection.sock)
         connection.sock.settimeout(self._fetch.limits.fetch_timeout_ms / 1000)
         connection.request("POST", PATH, body, {"Authorization": f"Bearer {self._fetch.cluster_token}"})
         return closing.enter_context(connection.getresponse())
@@ -486,7 +549,7 @@ class _Source:
             if length:
                 runs[partition], received_checksum = self._keep(response, length)
             is_intact = is_intact and received_checksum == checksum
-        fetch.progress()
+        self._progress()
         if digest != fetch.outputs.digest[number]:
             fetch.lost[number] = Lost(LossKind.CORRUPT, f"{self._address}: map {number} is not the recorded output")
         elif is_intact:
@@ -509,7 +572,7 @@ class _Source:
             chunk = data[start : start + CHUNK_BYTES]
             _fill(response, chunk)
             checksum = crc32(chunk, checksum)
-            self._fetch.progress()
+            self._progress()
         return BytesRun(data, self._address, schemas=self._schemas), checksum
 
     def _keep_on_disk(self, response: "http.client.HTTPResponse", length: int) -> tuple[FileRun, int]:
@@ -524,7 +587,7 @@ class _Source:
             _fill(response, chunk)
             checksum = crc32(chunk, checksum)
             _on_disk(self._spill_file.write, chunk)
-            self._fetch.progress()
+            self._progress()
         return FileRun(self._spill, offset, length, schemas=self._schemas), checksum
 
     def _close_spill(self) -> None:

@@ -549,6 +549,9 @@ class Agent:
         if isinstance(message, ipc.ProgressMade):
             self._core.progress(message.token)
             return
+        if isinstance(message, ipc.InputStalled):
+            self._locate_input(slot, message)
+            return
         if isinstance(message, ipc.InputWanted):
             self._wait_for_input(slot, message)
             return
@@ -562,6 +565,12 @@ class Agent:
             self._log_traceback(slot, ended)
             self._keep_for_replay(start)
         self.perform(self._core.ended(ended, message.run_us, spent=message.spent))
+
+    def _locate_input(self, slot: int, stalled: ipc.InputStalled) -> None:
+        start = self._core.running_on(slot)
+        if start is None or start.token != stalled.token:
+            return  # It has been stopped.
+        self._pool.respond(slot, self._input_waits.moved(start.attempt.job, stalled))
 
     def _wait_for_input(self, slot: int, wanted: ipc.InputWanted) -> None:
         start = self._core.running_on(slot)

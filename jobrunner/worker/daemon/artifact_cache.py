@@ -158,6 +158,13 @@ class ArtifactCache:
         async with table.lock:
             return await self._update(table.reader, version)
 
+    def known_map_outputs(self, job: JobId, stage: StageName) -> MapOutputs | None:
+        """Return the locations that the leader sent last, if any."""
+        table = self._tables.get((job, stage))
+        if table is None:
+            return None
+        return table.reader.outputs
+
     def keep_latest(self, job: JobId, stage: StageName, outputs: MapOutputs) -> Outputs:
         """Encode a result of `map_outputs` for slots. It replaces the previous one, which slots may still be given."""
         return self._keep_outputs(("outputs", job, stage, "latest"), outputs)

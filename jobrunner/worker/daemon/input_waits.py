@@ -2,6 +2,8 @@
 
     slot ── InputWanted ──► agent ── ReportLostOutput, GetMapOutputs ──► leader
          ◄─ InputLocated ──   once one of its missing outputs has a place, and it has its slot back
+    slot ── InputStalled ─► agent ── GetMapOutputs ──► leader
+         ◄─ InputMoved ────   at once, from the previous poll
 
 All attempts that read one stage share one request, and the leader responds only with what has changed.
 """
@@ -14,7 +16,7 @@ import msgspec
 
 from jobrunner.errors import JobrunnerError
 from jobrunner.ids import JobId, StageName, Token
-from jobrunner.protocol.map_outputs import is_worth_fetching
+from jobrunner.protocol.map_outputs import is_worth_fetching, moved_outputs
 from jobrunner.runtime import ipc
 from jobrunner.worker.core.actions import Action
 from jobrunner.worker.core.attempts import Attempts
@@ -40,6 +42,7 @@ class InputWaits:
         self._artifacts = artifacts
         self._perform = perform
         self._waits: dict[Token, _Wait] = {}
+        self._stalled: set[tuple[JobId, StageName]] = set()  # The stages to poll once more for stalled attempts.
         self._has_waits = asyncio.Event()
         self._pause_s = _PAUSE_S_MIN
 
@@ -49,6 +52,15 @@ class InputWaits:
         self._has_waits.set()
         self._perform(self._core.wait(wanted.token))
 
+    def moved(self, job: JobId, stalled: ipc.InputStalled) -> ipc.InputMoved:
+        """Respond to a stalled attempt, and update the locations for its next request."""
+        self._stalled.add((job, stalled.expected.stage))
+        self._has_waits.set()
+        outputs = self._artifacts.known_map_outputs(job, stalled.expected.stage)
+        if outputs is None:
+            return ipc.InputMoved([])
+        return ipc.InputMoved(moved_outputs(outputs, stalled.expected))
+
     def take(self, token: Token) -> ipc.InputLocated:
         """End the wait of an attempt that the core resumes, and return the response to its slot."""
         outputs = self._waits.pop(token).outputs
@@ -56,7 +68,7 @@ class InputWaits:
         return ipc.InputLocated(outputs)
 
     async def run(self) -> None:
-        """Poll for ever, but only while an attempt waits. The pauses grow, and shrink again after a quiet second."""
+        """Poll whenever an attempt waits or stalls. The pauses grow, and shrink after a quiet second."""
         loop = asyncio.get_running_loop()
         while True:
             idle_since = loop.time()
@@ -65,13 +77,16 @@ class InputWaits:
                 self._pause_s = _PAUSE_S_MIN
             await asyncio.sleep(self._pause_s)
             self._pause_s = min(2 * self._pause_s, _PAUSE_S_MAX)
-            for job, stage in {(wait.job, wait.wanted.stage) for wait in self._asleep()}:
+            stages = {(wait.job, wait.wanted.stage) for wait in self._asleep()}
+            stages |= {(job, stage) for job, stage in self._stalled if job in self._core.jobs()}
+            self._stalled.clear()
+            for job, stage in stages:
                 try:
                     await self._poll(job, stage)
                 except (JobrunnerError, OSError) as error:  # If the job has ended, the leader stops its attempts.
                     logger.info("%s/%s: cannot update the locations of its output: %s", job, stage, error)
             self._waits = {token: wait for token, wait in self._waits.items() if self._core.is_waiting(token)}
-            if not self._waits:
+            if not self._waits and not self._stalled:
                 self._has_waits.clear()
 
     def _asleep(self) -> list[_Wait]:

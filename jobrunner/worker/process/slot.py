@@ -29,6 +29,7 @@ from jobrunner.functions.reducers import Sum
 from jobrunner.functions.slot_state import reserve_calls_with
 from jobrunner.ids import AttemptId, JobId, StageName, Token, traceparent
 from jobrunner.planner.plan import JobPlan, with_own_split
+from jobrunner.protocol.map_outputs import ExpectedOwners
 from jobrunner.protocol.secret_masking import sanitize
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
@@ -49,7 +50,7 @@ from jobrunner.shuffle.files.blocks import block_path, read_index
 from jobrunner.shuffle.files.runs import FileRun
 from jobrunner.shuffle.kernels.columns import plain_columns
 from jobrunner.shuffle.map_side.writer import MapOutputWriter
-from jobrunner.shuffle.reduce_side.fetch import LostOutput, MissingOutputs
+from jobrunner.shuffle.reduce_side.fetch import LostOutput, MissingOutputs, OutputTracker
 from jobrunner.shuffle.reduce_side.reduce import reduce_rows
 from jobrunner.shuffle.timing import stopwatch
 from jobrunner.spec.plan_values import ShufflePlan
@@ -129,15 +130,25 @@ class SlotProcess:
     def _wait_for_outputs(self, token: Token, missing: MissingOutputs) -> MapOutputs:
         """Lend this slot until it is worth fetching again. Return the current locations of the stage's outputs."""
         began = time.perf_counter()
+        response = self._ask(ipc.InputWanted(token, missing.stage, missing.numbers, missing.lost, missing.kind))
+        assert isinstance(response, ipc.InputLocated), response
+        self._waited_s += time.perf_counter() - began
+        return msgspec.msgpack.decode(response.outputs.read(), type=MapOutputs)
+
+    def _find_moved(self, token: Token, expected: ExpectedOwners) -> list[int]:
+        response = self._ask(ipc.InputStalled(token, expected))
+        assert isinstance(response, ipc.InputMoved), response
+        return response.numbers
+
+    def _ask(self, request: ipc.InputWanted | ipc.InputStalled) -> ipc.SlotResponse:
         with self._asking:
-            self._agent.send(ipc.InputWanted(token, missing.stage, missing.numbers, missing.lost, missing.kind))
+            self._agent.send(request)
             response = self._agent.receive_one()
             while isinstance(response, ipc.CallsGranted):  # For a call that an earlier attempt has cancelled.
                 response = self._agent.receive_one()
         if response is None:
             raise Unavailable("the worker has stopped")
-        self._waited_s += time.perf_counter() - began
-        return msgspec.msgpack.decode(response.outputs.read(), type=MapOutputs)
+        return response
 
     def _execute(self, run: ipc.ExecuteAttempt) -> ipc.Finished:
         self._waited_s = 0.0
@@ -212,7 +223,10 @@ class SlotProcess:
         count_before = 0
         if may_share:
             count_before = _count_threads_and_children()
-        report = stage.run_attempt(run, progress, partial(self._wait_for_outputs, start.token))
+        tracker = OutputTracker(
+            wait=partial(self._wait_for_outputs, start.token), moved=partial(self._find_moved, start.token)
+        )
+        report = stage.run_attempt(run, progress, tracker)
         if may_share and _count_threads_and_children() > count_before:  # The next attempt may belong to another job.
             self._spent = True
         return report

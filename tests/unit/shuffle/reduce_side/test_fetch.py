@@ -19,7 +19,7 @@ from aiohttp import web
 from jobrunner.errors import Denied, StorageFailed
 from jobrunner.functions.reducers import Sum
 from jobrunner.ids import AttemptId, JobId, SessionId, StageName, Token
-from jobrunner.protocol.map_outputs import IN_CHECKPOINT, MISSING
+from jobrunner.protocol.map_outputs import IN_CHECKPOINT, MISSING, ExpectedOwners, moved_outputs
 from jobrunner.protocol.values import Weights
 from jobrunner.protocol.worker import BlockOwner, LossKind, MapOutputs
 from jobrunner.shuffle.files.blocks import ROWS_VERSION, BlocksRequest, PartitionFile, block_path
@@ -30,7 +30,14 @@ from jobrunner.shuffle.map_side.batch_writer import BatchWriter
 from jobrunner.shuffle.map_side.block_server import blocks_handler
 from jobrunner.shuffle.map_side.writer import MapOutputWriter
 from jobrunner.shuffle.reduce_side import connections
-from jobrunner.shuffle.reduce_side.fetch import BlockCopy, FetchedRuns, LostOutput, MissingOutputs, fetch_runs
+from jobrunner.shuffle.reduce_side.fetch import (
+    BlockCopy,
+    FetchedRuns,
+    LostOutput,
+    MissingOutputs,
+    OutputTracker,
+    fetch_runs,
+)
 from jobrunner.shuffle.reduce_side.reduce import reduce_partition
 from jobrunner.spec.plan_values import ShufflePlan
 
@@ -389,7 +396,7 @@ def test_reducer_keeps_its_blocks_while_it_waits_for_the_others(outputs: MapOutp
                 path_of(tmp_path, number).unlink()
             return with_second_owner(outputs, MISSING)
 
-        fetched = fetch(outputs, tmp_path, wait=wait)
+        fetched = fetch(outputs, tmp_path, tracker=OutputTracker(wait, moved=lambda expected: []))
     assert first_values(fetched) == [1, 2, 3, 4] and fetched.input_digest == sum(outputs.digest) % (1 << 64)
     assert waits == [
         MissingOutputs(STAGE, [1, 3], [attempt_of(1), attempt_of(3)], LossKind.UNREACHABLE),
@@ -397,11 +404,64 @@ def test_reducer_keeps_its_blocks_while_it_waits_for_the_others(outputs: MapOutp
     ]
 
 
+@pytest.mark.parametrize("is_lost", [True, False])
+@pytest.mark.parametrize("has_begun", [True, False])
+def test_silent_worker_is_abandoned_only_if_the_masters_have_lost_it(
+    outputs: MapOutputs, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_lost: bool, has_begun: bool
+) -> None:
+    """The worker falls silent before or during its first response. The timeout is longer than any test may take."""
+    monkeypatch.setattr("jobrunner.shuffle.reduce_side.fetch._SILENT_S", 0.01)
+    send = block_server._send
+    inner = blocks_handler(tmp_path / "blocks-1")
+    is_silent = threading.Event()
+    asked: list[ExpectedOwners] = []
+    waits: list[MissingOutputs] = []
+
+    async def fall_silent() -> None:
+        is_silent.set()
+        while not waits and (is_lost or len(asked) < 3):
+            await asyncio.sleep(0.01)
+
+    async def respond(request: web.Request) -> web.StreamResponse:
+        if not has_begun:
+            await fall_silent()
+        return await inner(request)
+
+    async def send_late(*arguments: Any) -> None:
+        await fall_silent()
+        await send(*arguments)
+
+    monkeypatch.setattr(block_server, "_send", send_late)
+    monkeypatch.setattr(block_server, "_READ_BYTES_MAX", 0)  # Stream even these small blocks.
+    with served(respond) as address:
+        outputs = at(outputs, address)
+        newer = msgspec.structs.replace(outputs, version=2)
+        if is_lost:
+            newer = with_second_owner(newer, MISSING)
+
+        def moved(expected: ExpectedOwners) -> list[int]:
+            if not is_silent.is_set():
+                return []
+            asked.append(expected)
+            return moved_outputs(newer, expected)
+
+        def wait(missing: MissingOutputs) -> MapOutputs:
+            waits.append(missing)
+            return outputs
+
+        plan = msgspec.structs.replace(PLAN, fetch_timeout_ms=3_600_000, fetch_retries_max=1)
+        fetched = fetch(outputs, tmp_path, plan=plan, tracker=OutputTracker(wait, moved))
+    assert first_values(fetched) == [1, 2, 3, 4]
+    assert asked[0] == ExpectedOwners(STAGE, 1, {1: SessionId(2)})
+    assert waits == [MissingOutputs(STAGE, [1, 3], [], LossKind.MISSING)] * is_lost
+
+
 def test_reducer_gives_up_if_a_block_that_it_has_is_replaced(outputs: MapOutputs, tmp_path: Path) -> None:
     with served(blocks_handler(tmp_path / "blocks-1")) as address:
         newer = msgspec.structs.replace(at(outputs, address), digest=[7, *outputs.digest[1:]])
+        tracker = OutputTracker(wait=lambda missing: newer, moved=lambda expected: [])
         with pytest.raises(LostOutput, match="different output"):
-            fetch(with_second_owner(outputs, MISSING), tmp_path, wait=lambda missing: newer)
+            fetch(with_second_owner(outputs, MISSING), tmp_path, tracker=tracker)
 
 
 @pytest.mark.parametrize(("is_lost", "bytes_max"), [(True, 1 << 20), (False, 0)])
