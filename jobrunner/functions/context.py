@@ -227,7 +227,7 @@ class Task:
 
     @property
     def stage_tasks(self) -> int:
-        """The number of tasks of the stage. For jobrunner's own functions, like the next three properties."""
+        """The planned number of tasks of the stage. For jobrunner's own functions, like the next three properties."""
         asked.add(TASK_COUNT)
         return int(self.plan.stage(self.stage).tasks)
 

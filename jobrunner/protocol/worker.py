@@ -374,6 +374,7 @@ class Start(Value, tag=True, frozen=True, omit_defaults=True):
     check: int = 0  # The paths to check first, as a bit mask.
     schemas: dict[str, str] = msgspec.field(default_factory=dict)  # Like `schema`, for the rows of other outputs.
     earlier: EarlierAttempt | None = None  # Copy its output if possible, instead of running the task again.
+    stage_tasks: int = 0  # The number of tasks of its stage. After coalescing, it is lower than in the plan.
 
     @property
     def schema_bytes(self) -> int:

@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache
-from itertools import groupby
+from itertools import chain, groupby
 from operator import attrgetter
 
 import msgspec
@@ -253,6 +253,7 @@ class _Matcher:
         if follows_doubt or any(task.record.doubt for tasks in kept.values() for task in tasks):
             self._doubtful.add(stage.name)
         planned = {key for keys in self._earlier_keys.values() for key in keys.get(stage.name, ())}
+        coalesced = self._coalesced_keys(stage.name)
         for partition, key in enumerate(keys):
             if key in planned:
                 reason = UNFINISHED
@@ -272,11 +273,26 @@ class _Matcher:
                 elif not other or result.authors.get(partition) != "":  # The current code's output is preferred.
                     result.reusable[partition] = task
                     result.authors[partition] = other
-            if key not in kept:
+            if key not in kept and key not in coalesced:  # It may have read anything.
                 reads.update(*self._changed.values())
             if partition not in result.reusable:
                 result.reasons[reason] += 1
         return result
+
+    def _coalesced_keys(self, name: str) -> set[str]:
+        """Return the keys of the tasks that a run has planned but not needed, if all its other tasks have records.
+
+        Those records cover the stage's whole input, so they list every value that the stage reads.
+        """
+        finished: dict[tuple[str, int], set[int]] = {}  # The partitions, by run and its number of tasks.
+        for task in chain.from_iterable(self._kept.get(name, {}).values()):
+            record = task.record
+            finished.setdefault((record.run, record.stage_tasks), set()).add(record.report.attempt.partition)
+        keys: set[str] = set()
+        for (run, tasks), partitions in finished.items():
+            if len(partitions) == tasks:
+                keys.update(self._earlier_keys[run][name][tasks:])
+        return keys
 
     def _other_code(self, task: KeptTask, partition: int) -> str:
         """Return the job whose code produced a record or its input, or "" if that code is the current one."""

@@ -70,6 +70,7 @@ class FinishedTask(Record, frozen=True):
     schemas: dict[str, str] = {}  # The schemas that it was given, by output.
     opened: tuple[tuple[str, str], ...] = ()  # The path and version of each file that its functions have opened.
     doubt: str = ""  # Why `opened` is not known, in which case no other run may reuse it.
+    stage_tasks: int = 0  # As in `Start`.
 
     @property
     def files(self) -> tuple[str, ...]:

@@ -104,7 +104,9 @@ class LocalAttempts:
         others = dict(schemas or {})
         token = Token(next(self._tokens))
         schema = others.pop(spec.output, "")
-        start = Start(attempt, token, spec.kind, blob_hash(b""), schema=schema, inputs=edges, schemas=others)
+        start = Start(
+            attempt, token, spec.kind, blob_hash(b""), schema=schema, inputs=edges, schemas=others, stage_tasks=tasks
+        )
         run = ipc.ExecuteAttempt(
             start,
             plan=self.plan_file,

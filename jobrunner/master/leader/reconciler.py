@@ -240,6 +240,7 @@ def _start(state: MasterState, running: AssignedAttempt, *, is_first: bool) -> S
         check=paths_to_check(job, running.kind, running.session, is_first=is_first),
         schemas=job.other_schemas(stage),
         earlier=earlier_attempt(state, job, stage, running.attempt.partition),
+        stage_tasks=stage.spec.tasks,
     )
 
 

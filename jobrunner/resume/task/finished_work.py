@@ -334,7 +334,13 @@ class _Attempt(TaskStorage):
         names = [f"{resume.run}.{done.token}.{number}" for number in range(len(paths))]
         # These notes describe the attempt, not its result.
         notes = replace(done.notes, phase_us={}, phase_bytes={}, functions=(), warnings=(), is_reused=False)
-        in_source = replace(record, run=resume.run, environment=self._environment.id, report=replace(done, notes=notes))
+        in_source = replace(
+            record,
+            run=resume.run,
+            environment=self._environment.id,
+            report=replace(done, notes=notes),
+            stage_tasks=self._start.stage_tasks,
+        )
         if has_block:
             own = replace(in_source, block=names[0], block_bytes=os.path.getsize(self._block), parts=tuple(names[1:]))
         else:

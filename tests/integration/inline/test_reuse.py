@@ -900,15 +900,13 @@ def test_dataset_keeps_the_stages_before_a_fixed_function(project: Project, key:
     def kept(outcome: Outcome) -> list[bool]:
         return [outcome.reused[stage.name] == outcome.tasks[stage.name] for stage in outcome.plan.stages]
 
-    # A task that was coalesced away has no record, so later stages would depend on whether the seeds are kept.
-    settings = {"shuffle.coalesce_bytes": 0}
     project.write("flow.py", "import pickle" + DATASET.replace('key, "number"', f'{key}, "number"'))
-    assert isinstance(project.run(settings).error, NameError)
+    assert isinstance(project.run().error, NameError)
     project.edit("mx(", "max(")
-    assert kept(project.resume(settings))[:3] == [True, True, False]
-    assert all(kept(project.resume(settings)))
+    assert kept(project.resume())[:3] == [True, True, False]
+    assert all(kept(project.resume()))
     project.edit("int(number)", "-int(number)")
-    assert not any(project.resume(settings).reused.values())
+    assert not any(project.resume().reused.values())
 
 
 MODEL = """
