@@ -1,10 +1,11 @@
 """Benchmark of ordinary Python jobs against a one-process script, a hand-written process pool and PySpark's RDDs.
 
-    python -m benchmarks.everyday DATA_DIR [JOB ...] [--events 4000000] [--rounds 3] [--spark PYTHON]
+    python -m benchmarks.everyday DATA_DIR [JOB ...] [--events 4000000] [--rounds 3] [--spark PYTHON] [--base TREE]
 
 All sides call the functions of everyday_jobs.py. Runs alternate, are timed from process start to exit, and must write
 the same lines. jobrunner's time includes a cold start of three masters. The pool has two processes, keeps everything in
-memory, and has no checksums or recovery. The input is generated in DATA_DIR on first use.
+memory, and has no checksums or recovery. The input is generated in DATA_DIR on first use. TREE is a checkout of another
+version of jobrunner, installed in its own `.venv`.
 """
 
 import argparse
@@ -15,6 +16,7 @@ import json
 import multiprocessing
 import os
 import pickle
+import shutil
 import statistics
 import subprocess
 import sys
@@ -123,7 +125,7 @@ def run_spark(work: Workload, source: Path, output: Path) -> None:
     pairs.map(lambda pair: f"{pair[0]}\t{pair[1]}").saveAsTextFile(str(output))
 
 
-SIDES = {"jobrunner": run_jobrunner, "script": run_script, "pool": run_pool, "spark": run_spark}
+SIDES = {"jobrunner": run_jobrunner, "base": run_jobrunner, "script": run_script, "pool": run_pool, "spark": run_spark}
 
 
 def generated(directory: Path, events: int) -> Path:
@@ -140,8 +142,10 @@ def measure(python: str, side: str, name: str, data: Path) -> tuple[float, int]:
     with tempfile.TemporaryDirectory() as directory:
         output = Path(directory, "out")
         command = [python, "-m", "benchmarks.everyday", str(data), name, "--run", side, str(output)]
+        # Another version must not import this tree's package, so all sides start beside a copy of the benchmarks.
+        shutil.copytree(Path(__file__).parent, Path(directory, "benchmarks"))
         started = time.perf_counter()
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        done = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
         seconds = time.perf_counter() - started
         if done.returncode:
             sys.exit(f"{side} failed on {name}: {done.stderr[-2_000:]}")
@@ -153,7 +157,7 @@ def compare(name: str, pythons: dict[str, str], data: Path, rounds: int, slow_ro
     seconds, digests = defaultdict(list), set()
     for number in range(rounds):
         for side, python in pythons.items():
-            if side in ("jobrunner", "pool") or number < slow_rounds:
+            if side in ("jobrunner", "base", "pool") or number < slow_rounds:
                 elapsed, digest = measure(python, side, name, data)
                 seconds[side].append(elapsed)
                 digests.add(digest)
@@ -177,6 +181,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--sides", default="script,pool", help="what to compare jobrunner with (default: %(default)s)")
     parser.add_argument("--spark", metavar="PYTHON", help="also compare with PySpark, using this interpreter")
+    parser.add_argument("--base", type=Path, metavar="TREE", help="also compare with this version of jobrunner")
     parser.add_argument("--slow-rounds", type=int, help="fewer rounds for the script and PySpark")
     parser.add_argument("--run", nargs=2, help=argparse.SUPPRESS)
     options = parser.parse_args()
@@ -185,8 +190,12 @@ def main() -> None:
         SIDES[options.run[0]](work, options.data / work.input, Path(options.run[1]))
         return
     data = generated(options.data, options.events)
-    pythons = dict.fromkeys(["jobrunner", *options.sides.split(",")], sys.executable)
-    pythons |= {"spark": options.spark} if options.spark else {}
+    sides = filter(None, options.sides.split(","))
+    pythons = dict.fromkeys(["jobrunner", *sides], sys.executable)
+    if options.spark:
+        pythons["spark"] = options.spark
+    if options.base:
+        pythons["base"] = str(options.base.resolve() / ".venv/bin/python")
     slow_rounds = options.slow_rounds or options.rounds
     ratios = {name: compare(name, pythons, data, options.rounds, slow_rounds) for name in options.jobs}
     for title, names in (("basic", BASIC), ("rich types", RICH_TYPES)):

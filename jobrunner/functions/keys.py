@@ -452,9 +452,9 @@ def decode_key(data: bytes) -> Any:
 # The functions below produce the same bytes as `encode_key`, for a whole list at once.
 
 
-def encode_keys(keys: Sequence[object], nested: bool = False) -> pa.Array:
-    """Encode a list of keys as a column. Raises UnsupportedKey."""
-    kinds = set(map(type, keys))
+def encode_keys(keys: Sequence[object], nested: bool = False, *, kind: type | None = None) -> pa.Array:
+    """Encode a list of keys as a column. `kind` is the type of all of them, if it is known. Raises UnsupportedKey."""
+    kinds = {kind} if kind else set(map(type, keys))
     if len(kinds) == 1 and len(keys) >= _FEW_KEYS:
         base = _base_type(kinds.pop())
         if base in _LIST_ENCODERS:

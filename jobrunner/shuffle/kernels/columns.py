@@ -155,7 +155,7 @@ def value_column(values: Sequence[Any], kind: type | None = None) -> pa.Array:
         return number_column(np.array(values, np.float64))
     is_short_text = kinds in ({str}, {bytes}) and sum(map(len, values)) <= _ENCODED_LENGTH_MAX
     if is_short_text or kinds == {NoneType}:
-        return encode_keys(values)
+        return encode_keys(values, kind=kinds.pop())
     return _pickle_all(values, are_immutable=kinds <= IMMUTABLE)
 
 

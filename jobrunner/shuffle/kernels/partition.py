@@ -190,11 +190,9 @@ def _row_sums(column: pa.Array) -> Words:
         return _sums_of_one_width(column, int(offsets[0]), width)
     starts, lengths, padded, words = row_words(column)
     sums: Words = (lengths.astype(np.uint64) + np.uint64(1)) * _G
-    short = np.flatnonzero(lengths < 8)
-    if len(short):
-        sums[short] += _weigh(words[starts[short]] & _MASK[lengths[short]], 0)
-    rows = np.flatnonzero((lengths >= 8) & (lengths <= _LONG))
-    offset = 0
+    sums += _weigh(words[starts] & _MASK.take(lengths, mode="clip"), 0)
+    rows = np.flatnonzero((lengths > 8) & (lengths <= _LONG))
+    offset = 8
     while len(rows):
         sums[rows] += _weigh(words[starts[rows] + np.minimum(offset, lengths[rows] - 8)], offset)
         offset += 8
