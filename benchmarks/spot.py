@@ -1,6 +1,6 @@
 """A sort and a skewed join on real workers, while one of them after another is killed and replaced with an empty disk.
 
-    python -m benchmarks.spot --on ray|namespaces [--workers 20] [--sort-mib 4096] [--join-mib 1024] [--kill-every 15]
+    python -m benchmarks.spot --on ray|namespaces [--workers 20] [--sort-mib 4096] [--join-mib 4096] [--kill-every 15]
                               [--only sort|join] [--checkpoint] [--set SECTION.KEY=VALUE ...]
 
 The cluster has three masters, and workers with one slot each. With `ray`, they run on four Ray nodes on this machine.
@@ -290,7 +290,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--on", choices=CLUSTERS, required=True)
     parser.add_argument("--workers", type=int, default=20)
     parser.add_argument("--sort-mib", type=int, default=4096)
-    parser.add_argument("--join-mib", type=int, default=1024, help="size of the left side")
+    parser.add_argument("--join-mib", type=int, default=4096, help="size of the left side")
     parser.add_argument("--kill-every", type=float, default=15, metavar="SECONDS")
     parser.add_argument("--seed", type=int, default=1, help="chooses the workers that are killed")
     parser.add_argument("--timeout", type=float, default=1800, metavar="SECONDS", help="for each job")
