@@ -17,7 +17,7 @@ from jobrunner.functions.rate_limit import CallLimits
 from jobrunner.functions.reducers import BuiltinReducer, Count, Each, First, Max, Min, Sum, refuse_field
 from jobrunner.functions.total_order import TotalOrder
 from jobrunner.graph.builder import GraphBuilder, is_built_in_reducer, label_of
-from jobrunner.graph.limits import check_call_limits, read_resource_request
+from jobrunner.graph.limits import check_call_limits, read_resource_request, read_retry_delay
 from jobrunner.graph.stages import ROLES, FrontEnd, Incremental, JobGraph, Source, Stage, StageFunctions
 from jobrunner.protocol.run_options import RunOptions, Urls, takes_options
 from jobrunner.protocol.values import BAD_RECORDS_NAME, MAIN_OUTPUT, OUTPUT_NAME, OUTPUT_NAMES
@@ -40,7 +40,8 @@ class Step:
     partition:   `partition(key, reducers)` returns the zero-based index of the key's reducer. Pass TotalOrder() to
                  sort the output across all parts.
     sort_values: Pass each key's values to `reduce` in sorted order. The values must have valid key types.
-    concurrency: Calls of an `async def` map function that may be in flight in each task. Defaults to 16.
+    concurrency: Calls of `map` that may be in flight in each task. Defaults to 16 if it is `async def`. Otherwise it
+                 defaults to 1, and concurrent calls run in threads.
     rate_limit:  Calls of `map` per second, in all tasks together, including retries and speculative attempts.
 
     Each function may also be a callable object, or a class with `setup`, `__call__` and `close` methods, all three of
@@ -185,11 +186,12 @@ class Job(FrontEnd):
     on_error:      Action when `map` raises for a record: "fail" fails the job, "skip" counts and skips the record, and
                    "keep" also stores it, for `open_output(url, name="bad_records")`. The job still fails if every call
                    does, or more than the run's `max_error_rate` allows, or else `input.bad_records_max`.
-    retries:       How often a call of `map` that raises is repeated, after pauses that double from 0.05 s up to 10 s.
+    retries:       How often a call of `map` that raises is repeated.
+    retry_delay:   Seconds before the first retry. Each further pause is twice as long, up to 60 s. Defaults to 1.
     reuse_processes: Allow one process to run several tasks of this job even if the functions keep state, such as a
                    model in a `functools.cache`. The output must not depend on which tasks ran earlier in the process.
                    A class with a `setup_slot` method implies this.
-    concurrency:   Calls of an `async def` map function that may be in flight in each task. Defaults to 16.
+    concurrency:   As in `Step`, for all async map functions, or for the job's only map function if none is async.
     rate_limit:    Calls per second in the whole job, including retries and speculative attempts. It limits all async
                    map functions together, or all map functions if none is async. A Step can have its own instead.
 
@@ -213,6 +215,7 @@ class Job(FrontEnd):
     depends_on: Sequence[str | PathLike[str]] = ()
     on_error: BadRecordPolicy = "fail"
     retries: int = 0
+    retry_delay: float | None = None
     cpus: float | None = None
     memory: int | str | None = None
     gpus: int | None = None
@@ -326,7 +329,7 @@ class Job(FrontEnd):
         parents: tuple[str, ...] = ()
         for number, (step, own_maps) in enumerate(zip(steps, maps, strict=True), 1):
             prefix = f"{number}-" if len(steps) > 1 else ""
-            limits = self._limits_of(step, number, has_async=has_async)
+            limits = self._limits_of(step, number, own_maps, has_async=has_async)
             if all(function is own_maps[0] for function in own_maps):
                 functions = StageFunctions(own_maps[0], limits=limits)
             else:
@@ -349,16 +352,24 @@ class Job(FrontEnd):
         builder.write(last, format=main_format)
         return builder.build(expects_pairs=True)
 
-    def _limits_of(self, step: Step, number: int, *, has_async: bool) -> CallLimits | None:
-        """Return the limits on the map function of a step, or None if it has none. Steps are numbered from 1."""
-        concurrency = step.concurrency or self.concurrency or 0
+    def _limits_of(self, step: Step, number: int, maps: Sequence[object], *, has_async: bool) -> CallLimits | None:
+        """Return the limits on the `maps` of a step, or None if it has none. Steps are numbered from 1."""
+        if step.concurrency:
+            in_threads = not any(map(is_async, maps))
+        else:
+            in_threads = bool(self.concurrency) and not has_async
+        limits = CallLimits(
+            concurrency=step.concurrency or self.concurrency or 0,
+            in_threads=in_threads,
+            retry_delay_s=read_retry_delay(self.retry_delay, retries=self.retries),
+        )
         if step.rate_limit is not None:
-            return CallLimits(concurrency, float(step.rate_limit), group=number)
+            return msgspec.structs.replace(limits, rate=float(step.rate_limit), group=number)
         if self.rate_limit is not None:
-            return CallLimits(concurrency, float(self.rate_limit), is_async_only=has_async)
-        if concurrency:
-            return CallLimits(concurrency)
-        return None
+            return msgspec.structs.replace(limits, rate=float(self.rate_limit), is_async_only=has_async)
+        if limits == CallLimits():
+            return None
+        return limits
 
     def _named_outputs(self, taken: Mapping[str, OutputFormat]) -> dict[str, OutputFormat]:
         """Return the `outputs` with their formats resolved. Raises SpecError."""
@@ -402,7 +413,7 @@ class Job(FrontEnd):
         maps = [stage.functions.map for stage in graph.stages if not stage.is_reduce]
         if not any(map(is_fused, maps)):  # Streaming and mrjob get the messages for @whole_split functions.
             self._check_maps(maps)
-        for name in ("concurrency", "rate_limit"):
+        for name in ("concurrency", "rate_limit", "retry_delay"):
             if getattr(self, name) is not None:
                 raise SpecError(f"{name}: given for a whole dataset, allowed: for one call, as in map(fn, {name}=10)")
         if any(map(is_fused, maps)):

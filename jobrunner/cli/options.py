@@ -145,7 +145,7 @@ def _job_overrides(
     gpus: Annotated[int | None, typer.Option("--gpus", metavar="N", help="GPUs per task.  [default: 0]")] = None,
     concurrency: Annotated[
         int | None,
-        typer.Option("--concurrency", metavar="N", help="Calls of an async map in flight per task.  [default: 16]"),
+        typer.Option("--concurrency", metavar="N", help="Calls of map in flight per task.  [default: 16 if async]"),
     ] = None,
     rate_limit: Annotated[
         float | None,

@@ -50,10 +50,10 @@ from jobrunner.formats.tabular.parquet import Compression, Parquet
 from jobrunner.formats.textual.csv import Csv
 from jobrunner.formats.textual.jsonl import JsonLines
 from jobrunner.functions.decorators import is_async, is_batch, takes_split
-from jobrunner.functions.rate_limit import CallLimits
+from jobrunner.functions.rate_limit import RETRY_DELAY_S, CallLimits
 from jobrunner.functions.reducers import BuiltinReducer, Collect, Count, Distinct, First, Mean, Quantile, Reducer, Sum
 from jobrunner.functions.user_function import short_name
-from jobrunner.graph.limits import check_call_limits
+from jobrunner.graph.limits import check_call_limits, read_retry_delay
 from jobrunner.protocol.run_options import CollectOptions, TaskOptions, WriteOptions, takes_options
 from jobrunner.shipping.loop_variables import note_variables
 from jobrunner.spec.error_policy import error_policy, refuse_policy
@@ -140,6 +140,7 @@ class Dataset(Generic[T]):
         rate_limit: float | None = None,
         on_error: BadRecordPolicy = "fail",
         retries: int = 0,
+        retry_delay: float | None = None,
     ) -> "Dataset[U]": ...
     @overload
     def map(
@@ -151,6 +152,7 @@ class Dataset(Generic[T]):
         rate_limit: float | None = None,
         on_error: BadRecordPolicy = "fail",
         retries: int = 0,
+        retry_delay: float | None = None,
     ) -> "Dataset[U]": ...
     @overload
     def map(
@@ -158,9 +160,11 @@ class Dataset(Generic[T]):
         fn: Callable[[T], U],
         *,
         schema: "pa.Schema | None" = None,
+        concurrency: int | None = None,
         rate_limit: float | None = None,
         on_error: BadRecordPolicy = "fail",
         retries: int = 0,
+        retry_delay: float | None = None,
     ) -> "Dataset[U]": ...
     @overload
     def map(
@@ -168,9 +172,11 @@ class Dataset(Generic[T]):
         fn: Callable[[], Callable[[T], U]],
         *,
         schema: "pa.Schema | None" = None,
+        concurrency: int | None = None,
         rate_limit: float | None = None,
         on_error: BadRecordPolicy = "fail",
         retries: int = 0,
+        retry_delay: float | None = None,
     ) -> "Dataset[U]": ...
     def map(
         self,
@@ -181,6 +187,7 @@ class Dataset(Generic[T]):
         rate_limit: float | None = None,
         on_error: BadRecordPolicy = "fail",
         retries: int = 0,
+        retry_delay: float | None = None,
     ) -> "Dataset[Any]":
         """Replace each record by `fn(record)`.
 
@@ -189,10 +196,13 @@ class Dataset(Generic[T]):
         `rate_limit`. With `schema`, the results are rows of that `pyarrow.Schema`, and one that does not fit fails the
         job. Later operations then run on columns, and are checked before the job starts.
 
-        `on_error` and `retries` handle the exceptions of `fn`, here and in `flat_map` and `filter`: see `Job`. Kept
-        records need an output, so `collect`, `count` and the like only skip and count them, unless given `output=`.
+        `on_error`, `retries` and `retry_delay` handle the exceptions of `fn`, here and in `flat_map` and `filter`: see
+        `Job`. Kept records need an output, so `collect`, `count` and the like only skip and count them, unless given
+        `output=`.
         """
-        return self._apply(Map, fn, concurrency, rate_limit, schema=schema, policy=error_policy(on_error, retries))
+        policy = error_policy(on_error, retries)
+        delay_s = read_retry_delay(retry_delay, retries=retries)
+        return self._apply(Map, fn, concurrency, rate_limit, schema=schema, policy=policy, retry_delay_s=delay_s)
 
     @overload
     def flat_map(
@@ -204,6 +214,7 @@ class Dataset(Generic[T]):
         rate_limit: float | None = None,
         on_error: BadRecordPolicy = "fail",
         retries: int = 0,
+        retry_delay: float | None = None,
     ) -> "Dataset[U]": ...
     @overload
     def flat_map(
@@ -215,6 +226,7 @@ class Dataset(Generic[T]):
         rate_limit: float | None = None,
         on_error: BadRecordPolicy = "fail",
         retries: int = 0,
+        retry_delay: float | None = None,
     ) -> "Dataset[U]": ...
     def flat_map(
         self,
@@ -225,9 +237,12 @@ class Dataset(Generic[T]):
         rate_limit: float | None = None,
         on_error: BadRecordPolicy = "fail",
         retries: int = 0,
+        retry_delay: float | None = None,
     ) -> "Dataset[Any]":
         """Replace each record by the records that `fn(record)` yields or returns. None means no records."""
-        return self._apply(FlatMap, fn, concurrency, rate_limit, schema=schema, policy=error_policy(on_error, retries))
+        policy = error_policy(on_error, retries)
+        delay_s = read_retry_delay(retry_delay, retries=retries)
+        return self._apply(FlatMap, fn, concurrency, rate_limit, schema=schema, policy=policy, retry_delay_s=delay_s)
 
     @overload
     def filter(self, fn: Expression) -> "Dataset[T]": ...
@@ -240,6 +255,7 @@ class Dataset(Generic[T]):
         rate_limit: float | None = None,
         on_error: BadRecordPolicy = "fail",
         retries: int = 0,
+        retry_delay: float | None = None,
     ) -> "Dataset[T]": ...
     @overload
     def filter(
@@ -250,6 +266,7 @@ class Dataset(Generic[T]):
         rate_limit: float | None = None,
         on_error: BadRecordPolicy = "fail",
         retries: int = 0,
+        retry_delay: float | None = None,
     ) -> "Dataset[T]": ...
     def filter(
         self,
@@ -259,6 +276,7 @@ class Dataset(Generic[T]):
         rate_limit: float | None = None,
         on_error: BadRecordPolicy = "fail",
         retries: int = 0,
+        retry_delay: float | None = None,
     ) -> "Dataset[T]":
         """Keep the records for which an expression, or `fn(record)`, is true. None does not count as true.
 
@@ -266,8 +284,9 @@ class Dataset(Generic[T]):
         function must not change its record.
         """
         policy = error_policy(on_error, retries)
+        delay_s = read_retry_delay(retry_delay, retries=retries)
         if not isinstance(fn, Expression):
-            return self._apply(Filter, fn, concurrency, rate_limit, policy=policy)
+            return self._apply(Filter, fn, concurrency, rate_limit, policy=policy, retry_delay_s=delay_s)
         refuse_policy(policy, "with an expression, which calls no function for each record")
         check_call_limits(concurrency, rate_limit, [])
         return self._then(Where(fn), "filter", str(fn))
@@ -309,12 +328,18 @@ class Dataset(Generic[T]):
         rate_limit: float | None,
         *,
         schema: "pa.Schema | None" = None,
+        retry_delay_s: float = RETRY_DELAY_S,
         **options: Any,
     ) -> "Dataset[Any]":
         _check_function(kind, fn)
         _check_schema(kind.method, schema)
         check_call_limits(concurrency, rate_limit, [fn])
-        limits = CallLimits(concurrency or 0, float(rate_limit or 0))
+        limits = CallLimits(
+            concurrency=concurrency or 0,
+            rate=float(rate_limit or 0),
+            in_threads=bool(concurrency) and not is_async(fn),
+            retry_delay_s=retry_delay_s,
+        )
         call = called(kind.method, short_name(fn), short_name(fn))
         return Dataset(Narrow(call, (self._node,), kind(fn, limits, **options), schema=schema))
 

@@ -285,10 +285,10 @@ class Apply(Operator, frozen=True):
     def start(self, items: Iterator[Any], closings: list[Iterator[object]]) -> Iterator[object]:
         function = with_limits(prepare_callable(self.function, self.method), self.limits)
         calls = TimedCalls(function.call, function.label, gives_many=self.may_yield)
-        if function.is_async:
+        if function.is_concurrent:
             results = self._apply_async(function, items)
         elif self.policy is not None:
-            guarded = partial(self._apply_guarded, policy=self.policy)
+            guarded = partial(self._apply_guarded, policy=self.policy, limits=function.limits)
             results = chain.from_iterable(starmap(guarded, calls.runs(items)))
         elif self.takes == "batches":
             results = self.apply(calls.call, items)
@@ -319,7 +319,7 @@ class Apply(Operator, frozen=True):
             yield from self.several(method())
 
     def _apply_guarded(
-        self, call: Callable[..., Any], items: Iterator[object], policy: ErrorPolicy
+        self, call: Callable[..., Any], items: Iterator[object], policy: ErrorPolicy, limits: CallLimits
     ) -> Iterator[object]:
         from jobrunner.runtime.guards import Guard  # Lazy: it imports pyarrow.
 
@@ -329,12 +329,13 @@ class Apply(Operator, frozen=True):
                 return map(object_reuse.own_copy, results)
             return results
 
-        return chain.from_iterable(Guard(policy, dropped=self.dropped).each(results_of, items))
+        return chain.from_iterable(Guard(policy, limits, dropped=self.dropped).each(results_of, items))
 
     def _apply_async(self, function: UserFunction, items: Iterator[object]) -> Iterator[object]:
-        from jobrunner.runtime.async_calls import AsyncCalls  # Lazy: asyncio is slow to import.
+        from jobrunner.runtime.async_calls import AsyncCalls, as_async  # Lazy: asyncio is slow to import.
         from jobrunner.runtime.guards import guard_for
 
+        function = as_async(function)
         takes_batches = self.takes == "batches"
         if takes_batches:
             copy = _same
@@ -357,7 +358,7 @@ class Apply(Operator, frozen=True):
             returned=lambda results: map(copy, results),
             yielded=yielded,
             batches=takes_batches,
-            guard=guard_for(self.policy, dropped=self.dropped),
+            guard=guard_for(self.policy, function.limits, dropped=self.dropped),
             blames=not takes_batches,
         )
         for results in calls.run(map(copy, items)):

@@ -23,6 +23,8 @@ MISSES_MAX = 3  # After this many reservations in a row have expired unused, a s
 HORIZON_S = 1.0  # No reservation starts later than this, so a new leader knows when its predecessor's have ended.
 RATE_MIN, RATE_MAX = 1e-5, 1e9  # Calls per second.
 CONCURRENCY_MAX = 10_000
+RETRY_DELAY_S = 1.0  # The default pause before the first retry. Three retries then outlast an outage of five seconds.
+RETRY_DELAY_MAX_S = 60.0  # Each further pause is twice as long, up to this.
 
 
 class CallLimits(msgspec.Struct, frozen=True):
@@ -32,6 +34,8 @@ class CallLimits(msgspec.Struct, frozen=True):
     rate: float = 0.0  # Calls per second in the whole job. 0: unlimited.
     group: int = 0
     is_async_only: bool = False  # The rate limit does not apply to a function that is not async.
+    in_threads: bool = False  # The function is not async, so each of its concurrent calls needs a thread.
+    retry_delay_s: float = RETRY_DELAY_S
 
 
 class Reservation(msgspec.Struct, frozen=True):

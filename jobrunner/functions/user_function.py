@@ -79,8 +79,12 @@ class UserFunction(msgspec.Struct, frozen=True):
     whole: bool = False  # A stage function. Any other is called for each item of its input.
     counted: bool = False
     is_async: bool = False  # `call` returns a coroutine or an async generator. See runtime/async_calls.py.
-    limits: CallLimits = CallLimits()  # Of an async function. Any other `call` waits for the rate limit itself.
+    limits: CallLimits = CallLimits()  # Unless it `is_concurrent`, `call` waits for the rate limit itself.
     label: FunctionLabel | None = None  # The name under which its time is reported. None for jobrunner's own functions.
+
+    @property
+    def is_concurrent(self) -> bool:
+        return self.is_async or self.limits.in_threads
 
     def opening(self) -> Iterable[Any]:
         """Run setup() and return its pairs or tables. Raises BadResult."""
@@ -400,12 +404,14 @@ def with_limits(function: UserFunction, limits: CallLimits | None) -> UserFuncti
     """Return a prepared function that is subject to `limits`."""
     if limits is None:
         return function
-    if function.label and limits.rate and (function.is_async or not limits.is_async_only):
-        label = msgspec.structs.replace(function.label, is_rate_limited=True)
+    function = msgspec.structs.replace(function, limits=limits)
+    is_rate_limited = bool(limits.rate) and (function.is_async or not limits.is_async_only)
+    if function.label:
+        label = msgspec.structs.replace(
+            function.label, is_async=function.is_concurrent, is_rate_limited=is_rate_limited
+        )
         function = msgspec.structs.replace(function, label=label)
-    if function.is_async:
-        return msgspec.structs.replace(function, limits=limits)
-    if not limits.rate or limits.is_async_only:
+    if function.is_concurrent or not is_rate_limited:
         return function
     call = function.call
     limiter = slot_state().limiter(limits)

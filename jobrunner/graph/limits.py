@@ -6,7 +6,7 @@ from decimal import Decimal, InvalidOperation
 
 from jobrunner.errors import SpecError
 from jobrunner.functions.decorators import is_async, takes_split
-from jobrunner.functions.rate_limit import CONCURRENCY_MAX, RATE_MAX, RATE_MIN
+from jobrunner.functions.rate_limit import CONCURRENCY_MAX, RATE_MAX, RATE_MIN, RETRY_DELAY_MAX_S, RETRY_DELAY_S
 from jobrunner.protocol.values import ResourceRequest
 
 CPUS_MAX = 10_000
@@ -74,13 +74,28 @@ def check_call_limits(concurrency: object, rate_limit: object, functions: Sequen
         _check_rate_limit(rate_limit, functions)
 
 
+def read_retry_delay(delay: object, *, retries: int) -> float:
+    """Validate and return the seconds before the first retry. None means the default. Raises SpecError."""
+    if delay is None:
+        return RETRY_DELAY_S
+    if isinstance(delay, bool) or not isinstance(delay, int | float) or not 0 <= delay <= RETRY_DELAY_MAX_S:
+        raise SpecError(f"retry_delay: found {delay!r}, allowed: seconds, from 0 to {RETRY_DELAY_MAX_S:g}")
+    if not retries:
+        raise SpecError(f"retry_delay: found {delay!r}, allowed: only with retries=")
+    return float(delay)
+
+
 def _check_concurrency(concurrency: object, functions: Sequence[object]) -> None:
     if isinstance(concurrency, bool) or not isinstance(concurrency, int) or not 1 <= concurrency <= CONCURRENCY_MAX:
         raise SpecError(f"concurrency: found {concurrency!r}, allowed: an integer from 1 to {CONCURRENCY_MAX}")
-    if not any(is_async(function) and not takes_split(function) for function in functions):
+    if any(is_async(function) and not takes_split(function) for function in functions):
+        return
+    if not functions or any(map(takes_split, functions)):
+        raise SpecError(f"concurrency: found {concurrency}, allowed: only with a function of a record or a batch")
+    if any(function is not functions[0] for function in functions):  # Not all of them may be thread-safe.
         raise SpecError(
-            f"concurrency: found {concurrency}, allowed: only with an `async def` function of a record or a batch; "
-            "it can run blocking code with `await asyncio.to_thread(function, record)`"
+            f"concurrency: found {concurrency} for several functions that are not async, allowed: for one, "
+            "as in Step(map=function, concurrency=8)"
         )
 
 

@@ -97,7 +97,7 @@ def _function_remedy(function: FunctionSeconds) -> str:
     if function.is_async:
         return "Tasks wait for its calls. If the service allows it, raise concurrency."
     if function.role in ("map", "flat_map", "filter", "map_batches"):
-        return "If it waits for a service, make it async. Otherwise make it faster, or use more slots."
+        return "If it waits for a service, set concurrency. Otherwise make it faster, or use more slots."
     return "Make it faster, or use more slots."
 
 

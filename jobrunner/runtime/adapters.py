@@ -124,7 +124,7 @@ def map_results(function: UserFunction, reader: InputReader, policy: ErrorPolicy
 def _parts(function: UserFunction, reader: InputReader, policy: ErrorPolicy | None) -> _Parts:
     watch = ProgressMeter(reader.task.progress).watch
     yield watch(function.opening())
-    if function.is_async:
+    if function.is_concurrent:
         yield from _concurrently(function, reader, policy)
     elif function.whole:
         call = TimedCalls(function.call, function.label, gives_many=True).call
@@ -133,7 +133,7 @@ def _parts(function: UserFunction, reader: InputReader, policy: ErrorPolicy | No
         call = TimedCalls(function.call, function.label, gives_many=function.gives != "tables").call
         yield from (function.items(call(batch)) for batch in reader.read(function.takes))
     elif policy is not None:
-        yield from _each_guarded(function, reader, Guard(policy))
+        yield from _each_guarded(function, reader, Guard(policy, function.limits))
     else:
         yield from _each_record(function, reader)
     reader.leave()
@@ -167,15 +167,16 @@ def _each_guarded(function: UserFunction, reader: InputReader, guard: Guard) -> 
 
 def _concurrently(function: UserFunction, reader: InputReader, policy: ErrorPolicy | None) -> _Parts:
     """Yield the results of async calls in input order, with the cursor at the record of each."""
-    from jobrunner.runtime.async_calls import AsyncCalls  # Lazy: asyncio is slow to import.
+    from jobrunner.runtime.async_calls import AsyncCalls, as_async  # Lazy: asyncio is slow to import.
 
+    function = as_async(function)
     arguments: Iterable[object]
     if function.takes == "records":
         calls = AsyncCalls(
             function,
             returned=lambda result: map(copy_pair_if_mutable, function.items(result)),
             yielded=lambda pair: (copy_pair_if_mutable(pair),),
-            guard=guard_for(policy),
+            guard=guard_for(policy, function.limits),
         )
         arguments = chain.from_iterable(reader.steps())
     else:

@@ -1,4 +1,4 @@
-"""Concurrent calls of an async function, with results in the order of the input.
+"""Concurrent calls of an async function, or of a blocking one in threads, with results in the order of the input.
 
     records ──► window: [finished] [running] [finished] [waiting for a permit] ──► results of the oldest call
 
@@ -14,10 +14,11 @@ import asyncio
 import inspect
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import aclosing
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import aclosing, suppress
 from functools import partial
 from itertools import count
+from types import GeneratorType
 from typing import Any, TypeVar
 
 import msgspec
@@ -270,6 +271,44 @@ class AsyncCalls:
                 else:
                     await asyncio.sleep(min(delay_s, PROGRESS_S))
                 self._task.progress()
+
+
+def as_async(function: UserFunction) -> UserFunction:
+    """Return an async function as it is, and make any other run each call in a thread."""
+    if function.is_async:
+        return function
+
+    async def call(argument: object) -> object:
+        in_thread = asyncio.create_task(asyncio.to_thread(_call_to_end, function.call, argument))
+        try:
+            return await asyncio.shield(in_thread)
+        except asyncio.CancelledError:  # A thread cannot be stopped, and should not outlive close() or its task.
+            with suppress(Exception):
+                await in_thread
+            raise
+
+    return msgspec.structs.replace(function, call=call, is_async=True)
+
+
+def _call_to_end(call: Callable[[object], object], argument: object) -> object:
+    """Call a blocking function. The body of a generator runs here too, because it would block the event loop."""
+    try:
+        result = call(argument)
+    except StopIteration as error:  # A future cannot hold it.
+        raise RuntimeError("the function raised StopIteration") from error
+    if not isinstance(result, GeneratorType):
+        return result
+    items = []
+    try:
+        while True:
+            items.append(own_copy(next(result)))
+    except StopIteration as end:
+        return _replay(items, returned=end.value)
+
+
+def _replay(items: list[object], *, returned: object) -> Generator[object, None, object]:
+    yield from items
+    return returned
 
 
 def _take_all(shared: deque[Item]) -> list[Item]:

@@ -18,11 +18,10 @@ from jobrunner.errors import JobrunnerError
 from jobrunner.formats.bad_records import BadRecords
 from jobrunner.formats.values.object_reuse import own_copy
 from jobrunner.functions.context import PROGRESS_S, AsyncCall, current_call, task
+from jobrunner.functions.rate_limit import RETRY_DELAY_MAX_S, CallLimits
 from jobrunner.runtime.user_code import RecordCursor, original_error, summary
 from jobrunner.spec.error_policy import ErrorPolicy
 
-FIRST_PAUSE_S = 0.05  # Each further pause is twice as long.
-PAUSE_MAX_S = 10.0
 _JITTER = 0.25  # The share by which a pause may be shorter, so that concurrent calls do not return together.
 
 _jitter = random.SystemRandom()  # The global generator belongs to the user's functions, whose results depend on it.
@@ -33,8 +32,9 @@ Results = Callable[[Any], Iterable[Any]]  # Calls the function for a record, per
 class Guard:
     """The policy of one function in one task. `dropped` stands for the results of a record that is skipped."""
 
-    def __init__(self, policy: ErrorPolicy, *, dropped: tuple[object, ...] = ()) -> None:
+    def __init__(self, policy: ErrorPolicy, limits: CallLimits, *, dropped: tuple[object, ...] = ()) -> None:
         self.policy = policy
+        self._first_pause_s = limits.retry_delay_s
         self._dropped = dropped
         self._task = task()
         self._bad: BadRecords = self._task.bad_records
@@ -54,7 +54,7 @@ class Guard:
 
     def pauses(self, tries: int) -> Iterator[float]:
         """Yield the seconds to sleep after `tries` have failed, in pieces, and report progress after each."""
-        left_s = min(PAUSE_MAX_S, FIRST_PAUSE_S * 2 ** (tries - 1)) * _jitter.uniform(1 - _JITTER, 1)
+        left_s = min(RETRY_DELAY_MAX_S, self._first_pause_s * 2 ** (tries - 1)) * _jitter.uniform(1 - _JITTER, 1)
         while left_s > 0:
             yield min(left_s, PROGRESS_S)
             left_s -= PROGRESS_S
@@ -119,10 +119,10 @@ class Guard:
         return results, None
 
 
-def guard_for(policy: ErrorPolicy | None, *, dropped: tuple[object, ...] = ()) -> Guard | None:
+def guard_for(policy: ErrorPolicy | None, limits: CallLimits, *, dropped: tuple[object, ...] = ()) -> Guard | None:
     if policy is None:
         return None
-    return Guard(policy, dropped=dropped)
+    return Guard(policy, limits, dropped=dropped)
 
 
 def _may_be_caused_by_record(error: BaseException) -> bool:

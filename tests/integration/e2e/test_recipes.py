@@ -139,7 +139,7 @@ def test_near_duplicates_are_dropped(tmp_path: Path) -> None:
 
 def test_failed_calls_are_repeated_or_kept(tmp_path: Path) -> None:
     with flaky_service() as (url, requests):
-        read(RECIPES / "flaky-api.md", tmp_path, {"https://api.example.com": url})
+        read(RECIPES / "flaky-api.md", tmp_path, {"https://api.example.com": url, "delay=2": "delay=0.01"})
     paid = pyarrow.parquet.read_table(tmp_path / "paid").sort_by("id")
     assert paid["method"].to_pylist() == [f"card {id}" for id in (1, 2, 3, 5, 6, 7, 8)]
     assert requests[4] >= 6

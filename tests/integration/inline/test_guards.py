@@ -4,6 +4,7 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ import pytest
 import jobrunner as jr
 from jobrunner.formats import bad_records
 from jobrunner.functions.context import Task, running
+from jobrunner.functions.rate_limit import CallLimits
 from jobrunner.ids import AttemptId, StageName, job_id_from_number
 from jobrunner.runtime import guards
 from jobrunner.spec.error_policy import ErrorPolicy
@@ -31,7 +33,6 @@ SCHEMA = pa.schema({"n": "int64"})
 @pytest.fixture(autouse=True)
 def in_empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(guards, "FIRST_PAUSE_S", 1e-6)
 
 
 def kept() -> list[Row]:
@@ -107,7 +108,7 @@ SOURCES: dict[str, Callable[[], jr.Dataset[Row]]] = {
 )
 def test_each_record_is_written_or_kept_once(source: str, method: str, function: type) -> None:
     """The sort follows so that the function's stage is not the last one, and its output is sampled."""
-    rows = getattr(SOURCES[source](), method)(function, on_error="keep", retries=2)
+    rows = getattr(SOURCES[source](), method)(function, on_error="keep", retries=2, retry_delay=0)
     result = rows.sort("n").write_json("out", **HERE)
     assert written() == GOOD
     assert sorted((one["record"]["n"], one["reason"]) for one in kept()) == [
@@ -119,7 +120,7 @@ def test_each_record_is_written_or_kept_once(source: str, method: str, function:
 
 @pytest.mark.parametrize("function", [FlakyGenerator, AsyncFlakyGenerator])
 def test_job_repeats_calls(function: type) -> None:
-    job = jr.Job(map=function, on_error="keep", retries=2, output_format="jsonl")
+    job = jr.Job(map=function, on_error="keep", retries=2, retry_delay=0, output_format="jsonl")
     result = job.run(items=ROWS, output="out", job_id="night 1", **HERE)
     assert result.report.rows_rejected == 2 and {one["job_id"] for one in kept()} == {"night 1"}
     assert (written(), result.counters["tries"]) == (GOOD, TRIES)
@@ -128,11 +129,11 @@ def test_job_repeats_calls(function: type) -> None:
 
 @pytest.mark.parametrize("function", [Flaky, AsyncFlaky])
 def test_last_error_fails_the_job_without_on_error(function: type) -> None:
-    assert jr.from_items(ROWS[:3]).map(function, retries=2).collect(**HERE) == ROWS[:3]
+    assert jr.from_items(ROWS[:3]).map(function, retries=2, retry_delay=0).collect(**HERE) == ROWS[:3]
     with pytest.raises(jr.TaskError, match=r"cannot take 3\n\(the last of 3 tries\)"):
-        jr.from_items(ROWS).map(function, retries=2).collect(**HERE)
+        jr.from_items(ROWS).map(function, retries=2, retry_delay=0).collect(**HERE)
     with pytest.raises(jr.TaskError, match="ConnectionError"):
-        jr.from_items(ROWS).map(function, retries=1).collect(**HERE)
+        jr.from_items(ROWS).map(function, retries=1, retry_delay=0).collect(**HERE)
 
 
 class Noting(Flaky):
@@ -149,7 +150,11 @@ class AsyncNoting(Noting):
 @pytest.mark.parametrize("function", [Noting, AsyncNoting])
 def test_only_last_try_writes_to_named_outputs(function: type) -> None:
     outputs: dict[str, list[Row]] = {}
-    run_inline(jr.Job(map=function, on_error="skip", retries=2, outputs={"seen": "jsonl"}), ROWS, outputs=outputs)
+    run_inline(
+        jr.Job(map=function, on_error="skip", retries=2, retry_delay=0, outputs={"seen": "jsonl"}),
+        ROWS,
+        outputs=outputs,
+    )
     assert outputs == {"seen": ROWS}
 
 
@@ -157,7 +162,6 @@ def test_pauses_grow_up_to_a_limit_and_report_progress(monkeypatch: pytest.Monke
     slept: list[float] = []
     calls: list[float] = []
     reports: list[float] = []
-    monkeypatch.undo()
     monkeypatch.setattr(time, "sleep", slept.append)
 
     def fail(record: object) -> list[object]:
@@ -168,10 +172,27 @@ def test_pauses_grow_up_to_a_limit_and_report_progress(monkeypatch: pytest.Monke
     task = Task(attempt, {}, "", on_progress=lambda: reports.append(sum(slept)), clock=lambda: sum(slept))
     task.bad_records = bad_records.BadRecords(InputPlan(None))
     with running(task):
-        assert list(guards.Guard(ErrorPolicy("skip", 10)).each(fail, ["a"])) == [()]
+        assert list(guards.Guard(ErrorPolicy("skip", 10), CallLimits()).each(fail, ["a"])) == [()]
     for number in range(10):
-        assert 0.74 < (calls[number + 1] - calls[number]) / min(10, 0.05 * 2**number) < 1.01
+        assert 0.74 < (calls[number + 1] - calls[number]) / min(60, 2**number) < 1.01
     assert max(after - before for before, after in zip([0, *reports], [*reports, sum(slept)], strict=True)) < 0.5
+
+
+@pytest.mark.parametrize("concurrency", [None, 2])
+@pytest.mark.parametrize("method", ["job", "map", "flat_map", "filter"])
+def test_retry_delay_is_first_pause(method: str, concurrency: int | None, monkeypatch: pytest.MonkeyPatch) -> None:
+    waited: list[float] = []
+    pauses = guards.Guard.pauses
+    monkeypatch.setattr(guards.Guard, "pauses", lambda guard, tries: waited.append(sum(pauses(guard, tries))) or [])
+    options = {"retries": 2, "retry_delay": 8, "concurrency": concurrency}
+    if method == "job":
+        run = partial(jr.Job(map=check, **options).run, items=[{"n": 3}], output="out")
+    else:
+        run = getattr(jr.from_items([{"n": 3}]), method)(check, **options).count
+    with pytest.raises(jr.TaskError, match="cannot take 3"):
+        run(**HERE)
+    first, second = waited
+    assert 5.9 < first < 8.1 and 11.9 < second < 16.1
 
 
 async def same(row: Row) -> Row:
@@ -288,6 +309,9 @@ def test_collect_keeps_records_only_with_an_output(caplog: pytest.LogCaptureFixt
         (lambda rows: rows.flat_map(check, retries=-1), "retries: found -1"),
         (lambda rows: rows.filter(check, retries=True), "retries: found True"),
         (lambda rows: rows.filter(jr.col("n") > 0, on_error="skip"), "with an expression"),
+        (lambda rows: rows.map(check, retries=1, retry_delay=-1), "retry_delay: found -1"),
+        (lambda rows: rows.filter(check, retry_delay=1), "only with retries"),
+        (lambda rows: jr.Job(map=check, retries=1, retry_delay="1s"), "retry_delay: found '1s'"),
         (lambda rows: rows.to_job(retries=1), "whole dataset"),
         (lambda rows: rows.count(max_error_rate=5), "a share from 0 to 1"),
         (lambda rows: rows.count(max_error_rate=float("nan")), "a share from 0 to 1"),

@@ -111,7 +111,7 @@ def test_combiner_is_suggested_only_where_one_can_be_added(
 @pytest.mark.parametrize(
     ("slowest", "remedy"),
     [
-        (FunctionSeconds("map", "lookup", 3.0), "make it async"),
+        (FunctionSeconds("map", "lookup", 3.0), "set concurrency"),
         (FunctionSeconds("map", "lookup", 3.0, is_async=True), "raise concurrency"),
         (FunctionSeconds("map", "lookup", 3.0, is_async=True, is_rate_limited=True), "rate_limit"),
         (FunctionSeconds("map", "lookup", 0.1, setup_seconds=2.9), "Move it to setup_slot()"),

@@ -140,6 +140,62 @@ def test_blocking_calls_in_threads_reach_the_concurrency() -> None:
     assert run_inline(Job(map=Meet, concurrency=len(NUMBERS)), NUMBERS, mappers=1) == []
 
 
+class Meets:
+    """Its calls return only if all of them are in flight at once."""
+
+    def setup(self) -> None:
+        self.barrier = threading.Barrier(len(NUMBERS), timeout=60)
+
+    def __call__(self, number: int) -> Any:
+        self.barrier.wait()
+        return [(number, number**2)]
+
+
+class MeetsAndYields(Meets):
+    def __call__(self, number: int) -> Any:
+        self.barrier.wait()
+        reused = [number]
+        yield number, reused
+        reused[0] = -1
+        return [(number, reused)]
+
+
+def test_blocking_function_runs_in_threads() -> None:
+    assert run_inline(Job(map=Meets, concurrency=len(NUMBERS)), NUMBERS, mappers=1) == SQUARES
+    rows = jr.from_items(NUMBERS).map(Meets, concurrency=len(NUMBERS), rate_limit=1e6)
+    assert rows.collect(inline=True, mappers=1) == [[pair] for pair in SQUARES]
+
+
+def test_blocking_generator_runs_in_threads() -> None:
+    expected = [(number, [value]) for number in NUMBERS for value in (number, -1)]
+    assert run_inline(Job(steps=[Step(map=MeetsAndYields, concurrency=len(NUMBERS))]), NUMBERS, mappers=1) == expected
+    rows = jr.from_items(NUMBERS).flat_map(MeetsAndYields, concurrency=len(NUMBERS))
+    assert rows.collect(inline=True, mappers=1) == expected
+
+
+def test_blocking_batch_function_runs_in_threads() -> None:
+    def twice(rows: pa.RecordBatch) -> Any:
+        assert threading.current_thread() is not threading.main_thread()
+        yield rows
+        yield rows
+
+    rows = jr.from_arrow(pa.table({"n": [1, 2, 3]})).map_batches(twice, 1, concurrency=2)
+    assert rows.to_arrow(inline=True)["n"].to_pylist() == [1, 1, 2, 2, 3, 3]
+
+
+def test_concurrency_of_a_job_with_an_async_step_starts_no_threads() -> None:
+    def thread_of(pair: tuple[int, int]) -> Any:
+        yield threading.get_ident(), 1
+
+    job = Job(steps=[Step(map=yields), Step(map=thread_of, reduce=Sum())], concurrency=4)
+    assert run_inline(job, NUMBERS) == [(threading.get_ident(), len(NUMBERS))]
+
+
+def test_stop_iteration_in_a_thread_fails_the_job() -> None:
+    with pytest.raises(RuntimeError, match="StopIteration"):
+        run_inline(Job(map=lambda number: next(iter(())), concurrency=2), NUMBERS)
+
+
 @pytest.mark.parametrize("is_slow_step_first", [False, True])
 def test_calls_continue_while_another_function_blocks(tmp_path: Path, is_slow_step_first: bool) -> None:
     """The slow function returns only once a call has noticed that it is running."""
@@ -270,7 +326,8 @@ def test_rate_limit_of_a_job_applies_to_its_async_maps() -> None:
 @pytest.mark.parametrize(
     ("arguments", "word"),
     [
-        ({"map": str.split, "concurrency": 4}, "async def"),
+        ({"map": whole, "concurrency": 4}, "a record or a batch"),
+        ({"steps": [Step(map=str.split), Step(map=list)], "concurrency": 4}, "several functions"),
         ({"map": yields, "concurrency": 0}, "concurrency"),
         ({"map": yields, "concurrency": 1.5}, "concurrency"),
         ({"map": yields, "rate_limit": 0}, "rate_limit"),
