@@ -70,6 +70,15 @@ def is_local_module(name: str) -> bool:
     return spec is not None and _is_local(spec)
 
 
+def has_made_up_name(name: str) -> bool:
+    """Return True if a program has loaded the module's file under another name, as Airflow does with a DAG's file."""
+    spec = _loaded_spec(name)
+    if spec is None or not spec.has_location or spec.origin is None or spec.origin in _job_files:
+        return False
+    file_name = os.path.basename(spec.origin).removesuffix(".py")
+    return file_name not in (name.rpartition(".")[2], "__init__")
+
+
 def imported_names(codes: Iterable[CodeType], package: str) -> Iterator[str]:
     """Yield the names of all modules that this code may import, resolving relative imports against `package`."""
     for code in codes:

@@ -53,7 +53,12 @@ from jobrunner.shipping.loading.fingerprint import (
 from jobrunner.shipping.loading.importing import is_main_guard, parse_module
 from jobrunner.shipping.loading.process_settings import read_settings, read_variables
 from jobrunner.shipping.loading.restore import Place
-from jobrunner.shipping.packing.local_modules import code_of_unimported, imported_names, is_local_module
+from jobrunner.shipping.packing.local_modules import (
+    code_of_unimported,
+    has_made_up_name,
+    imported_names,
+    is_local_module,
+)
 
 READS_ANY_ATTRIBUTE = frozenset(
     {"getattr", "hasattr", "vars", "dir", "__dict__", "attrgetter", "methodcaller", "getmembers"}
@@ -564,6 +569,8 @@ def _is_ordinary_attribute(kind: type, name: str, value: object) -> bool:
 
 def _is_importable(name: str) -> bool:
     """Return whether a worker can import the module without executing the line that submits this job."""
+    if has_made_up_name(name):  # Its top level may work only inside the program that has loaded it.
+        return False
     namespace = vars(sys.modules[name])
     if name != "__main__" and not getattr(namespace["__spec__"], "_initializing", False):
         return True

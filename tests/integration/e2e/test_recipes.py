@@ -252,10 +252,8 @@ def test_airflow_retries_without_duplicates(scheduler_home: Path, monkeypatch: p
     }
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
-    pipeline, dag = (text for _, text in blocks(RECIPES / "airflow.md"))
     Path("dags").mkdir()
-    Path("dags/sales_pipeline.py").write_text(with_kill(pipeline, scheduler_home))
-    Path("dags/daily_sales.py").write_text(dag)
+    Path("dags/daily_sales.py").write_text(with_kill(block("airflow.md", "python"), scheduler_home))
     subprocess.run(["airflow", "db", "migrate"], check=True)
     subprocess.run(["airflow", "dags", "reserialize"], check=True)
     with daemon("airflow", "api-server", "--apps", "execution", "--host", "127.0.0.1", "--port", str(port)):

@@ -1,5 +1,6 @@
 """Selection of the modules that ship with a job, and their import on workers."""
 
+import importlib.util
 import sys
 import traceback
 from collections.abc import Iterator
@@ -39,6 +40,30 @@ def bundle_of(job: str, **files: str) -> Bundle:
 
 def names(bundle: Bundle) -> set[str]:
     return {module.name for module in bundle.modules}
+
+
+@pytest.mark.parametrize(("name", "is_imported"), [("daily", True), ("unusual_prefix_daily", False)])
+def test_file_with_a_made_up_name_is_not_imported(name: str, is_imported: bool, tmp_path: Path) -> None:
+    """Airflow loads a DAG's file in this way, and cannot be imported in a process that one of its tasks starts."""
+    path = tmp_path / "daily.py"
+    path.write_text(
+        "from jobrunner import Job\nopen('imports', 'a').write('x')\nRATE = 2\n"
+        "def make():\n    return Job(map=lambda n: [(n, n * RATE)])\n"
+    )
+    spec = importlib.util.spec_from_file_location(name, path)
+    assert spec is not None and spec.loader is not None
+    module = sys.modules[name] = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    bundle = open_code(pack_job(module.make().graph))
+    del sys.modules[name]
+    serve_modules(bundle)
+    assert bundle.load().stages["map"].map(3) == [(3, 6)]
+    assert Path("imports").read_text() == "x" + "x" * is_imported
+
+
+def test_job_file_is_imported_under_any_name() -> None:
+    Path("daily-job.py").write_text("from jobrunner import Job\njob = Job(map=lambda n: [(n, 1)])\n")
+    assert names(open_code(pack_job(load_target("daily-job.py").job.graph))) == {"jobrunner_target_daily-job"}
 
 
 def test_imports_are_followed_and_installed_modules_are_skipped() -> None:
