@@ -130,14 +130,28 @@ class Counter(msgspec.Struct):
 
 
 class _UnboundCounter(Counter):
-    """A counter that was created outside a task, for example at the top level of a module."""
+    """A counter that was created outside a task, for example at the top level of a module.
+
+    It holds no count itself, because a global that changes would make a resumed job look edited.
+    """
+
+    @property
+    def value(self) -> int:
+        return self._bound().value
+
+    @value.setter
+    def value(self, value: int) -> None:
+        self._bound().value = value
 
     def add(self, amount: int = 1) -> None:
-        amount = self.whole(amount)
+        self._bound().add(amount)
+
+    def _bound(self) -> Counter:
         if _current is not None:
-            _current.counter(self.name).add(amount)
-        elif _is_child_of_task():
+            return _current.counter(self.name)
+        if _is_child_of_task():
             raise OutsideTask(f"counter {self.name!r}: a child process of a task cannot count; return the amount")
+        return _counters_outside.setdefault(self.name, Counter(self.name))
 
 
 class NamedOutput(msgspec.Struct, frozen=True):
@@ -324,6 +338,7 @@ class Task:
 
 
 _current: Task | None = None
+_counters_outside: dict[str, Counter] = {}  # The counts of direct calls, as in a test. No job includes them.
 _files: dict[str, str] = {}  # Paths of the current job's side files, by name.
 
 
@@ -367,7 +382,8 @@ def refute(message: str) -> None:
 def counter(name: str) -> Counter:
     """Return the running attempt's counter `name`, which starts at 0.
 
-    Outside a task, the counter adds to whichever task is running when `add` is called, and otherwise has no effect.
+    Outside a task, it returns a counter that belongs to whichever task is running when it is used. While none is, it
+    counts in this process, so that a test can check its `value`.
     """
     if _current is None:
         return _UnboundCounter(name)

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from jobrunner import Job, SpecError, Sum, counter, param
+from jobrunner import Job, JsonLines, SpecError, Sum, counter, param
 from jobrunner.formats.inputs import InputFormat, InputSplit
 from jobrunner.spec.params import read_outside
 from jobrunner.testing import run_inline
@@ -37,6 +37,23 @@ def test_function_can_be_called_directly():
     assert list(long_words("a river runs")) == [("river", 1)]
 
 
+def test_direct_calls_are_counted():
+    LINES.value = 0
+    counter("short words").value = 0
+    list(long_words("a river runs"))
+    run_inline(job, ["not a direct call"])
+    assert (LINES.value, counter("short words").value) == (1, 2)
+
+
+def test_counter_created_at_import_has_the_value_of_its_task():
+    def numbered(line):
+        LINES.add()
+        yield line, LINES.value
+
+    LINES.add(100)
+    assert run_inline(Job(map=numbered), ["a", "b"], mappers=1) == [("a", 1), ("b", 2)]
+
+
 def test_counter_created_at_import_counts_in_tasks():
     list(long_words("not counted"))
     counted = {}
@@ -64,6 +81,19 @@ def test_parameter_that_a_format_reads_in_the_submitter_is_refused(tmp_path):
     by_day = Job(map=str.split, input_format=Days())
     with pytest.raises(SpecError, match=r"'day'.*test_outside_tasks\.py:\d+"):
         by_day.run(input="days://all", output=tmp_path / "out", params={"day": "friday"})
+    assert not (tmp_path / "out").exists()
+
+
+class ByColumn(JsonLines, frozen=True):
+    def partitioning(self):
+        return [param("column", default="day")]
+
+
+def test_parameter_that_an_output_format_reads_for_the_committer_is_refused(tmp_path):
+    rows = Job(map=lambda row: [row], output_format=ByColumn())
+    read_outside.clear()
+    with pytest.raises(SpecError, match=r"'column'.*test_outside_tasks\.py:\d+"):
+        rows.run(items=[{"day": 1, "shop": 2}], output=tmp_path / "out", params={"column": "shop"}, inline=True)
     assert not (tmp_path / "out").exists()
 
 
