@@ -120,6 +120,7 @@ def test_totals_reach_postgresql(tmp_path: Path) -> None:
 def test_each_shop_keeps_its_two_largest_sales(tmp_path: Path) -> None:
     names = read(RECIPES / "top-n.md", tmp_path)
     assert [row["id"] for row in names["top"].collect(inline=True)] == [1, 7, 5, 8, 6]
+    assert names["top"].schema == names["sales"].schema
 
 
 @pytest.mark.usefixtures("either_way")
