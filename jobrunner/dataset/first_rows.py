@@ -13,7 +13,7 @@ from jobrunner.commit.table.maintenance import find_table
 from jobrunner.dataset.narrowing import Scan, local_context
 from jobrunner.dataset.scans import load_scan, read_head
 from jobrunner.encoding.arrow import text_column
-from jobrunner.errors import CorruptData, SpecError, TaskError
+from jobrunner.errors import CorruptData, JobrunnerError, SpecError, TaskError
 from jobrunner.formats.database.address import is_database_url, parse_address
 from jobrunner.formats.encoding import is_zip
 from jobrunner.formats.inputs import ByteRange, FileInputFormat, InputFormat, open_range, open_split
@@ -34,6 +34,7 @@ _FORMATS = {
 }  # fmt: skip
 _SCANNED_OUTPUTS = ("parquet", "arrow")  # The types of other outputs are in their manifests.
 _FILES_EXAMINED = 20
+_ROWS_EXAMINED = 1_000
 
 
 def first_rows(url: str, count: int, *, format: str | None, settings: Settings) -> pa.Table:
@@ -132,10 +133,27 @@ def _records(url: str, format: InputFormat, settings: Settings) -> Iterator[obje
 
 def _table_of_records(records: Iterable[object], count: int, *, is_pair: bool) -> pa.Table:
     """With `is_pair`, a tuple of two is a key and its value."""
-    rows = [_as_row(record, is_pair=is_pair) for record in islice(records, max(1, count))]
-    names = dict.fromkeys(chain.from_iterable(rows))
-    columns = [_column([row.get(name) for row in rows]) for name in names]
-    return pa.Table.from_arrays(columns, [str(name) for name in names]).slice(0, count)
+    unread = (_as_row(record, is_pair=is_pair) for record in records)
+    rows = list(islice(unread, max(1, count)))
+    values = {name: [row.get(name) for row in rows] for name in dict.fromkeys(chain.from_iterable(rows))}
+    untyped = {name for name, column in values.items() if all(value is None for value in column)}
+    for name, value in _first_values(untyped, unread).items():
+        values[name].append(value)
+    columns = [_column(column).slice(0, min(count, len(rows))) for column in values.values()]
+    return pa.Table.from_arrays(columns, [str(name) for name in values])
+
+
+def _first_values(names: set[object], rows: Iterator[dict[object, object]]) -> dict[object, object]:
+    """Search the rows that follow for a value of each field, which tells its type."""
+    found: dict[object, object] = {}
+    if not names:
+        return found
+    with suppress(JobrunnerError, OSError):  # These rows are not shown, so their faults do not matter.
+        for row in islice(rows, _ROWS_EXAMINED):
+            found |= {name: row[name] for name in names - found.keys() if row.get(name) is not None}
+            if len(found) == len(names):
+                break
+    return found
 
 
 def _as_row(record: object, *, is_pair: bool) -> dict[object, object]:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from jobrunner.api.job import Input
 from jobrunner.dataset.narrowing import Narrowed, Scan, Unreadable
+from jobrunner.errors import SpecError
 from jobrunner.formats.database.format import Database
 from jobrunner.formats.inputs import FileInputFormat, InputFormat, ReadContext
 from jobrunner.formats.registry import input_format, is_table
@@ -32,18 +33,24 @@ __all__ = ["Narrowed", "Scan", "load_scan", "open_scan", "read_head"]
 
 
 def open_scan(
-    source: Input, settings: Settings | Mapping[str, object] | None, *, incremental: Incremental | None = None
+    source: Input,
+    settings: Settings | Mapping[str, object] | None,
+    *,
+    incremental: Incremental | None = None,
+    must_read: bool = False,
 ) -> Scan | None:
     """Return the scan of a source, or None if its columns are unknown. `settings` is the run option of that name.
 
-    With `incremental`, only its files are opened.
+    With `incremental`, only its files are opened. With `must_read`, a source that cannot be read raises SpecError.
     Raises SpecError if the files of the source disagree about the type of a column.
     """
     if is_importing():  # A worker takes the job's stages from the submitter.
         return None
     try:
         return load_scan(source, settings, incremental=incremental)
-    except Unreadable:
+    except Unreadable as error:
+        if must_read:
+            raise SpecError(error.message) from None
         return None
 
 

@@ -29,12 +29,14 @@ DATASET_FIXES = {
     "nlargest": "sort(key, descending=True).limit(count)",
     "order_by": "sort(key)",
     "query": "filter(expression)",
+    "repartition": "reducers=count in a write method",
     "shape": "count() and schema",
     "sort_values": "sort(key)",
     "to_csv": "write_csv(url)",
     "to_parquet": "write_parquet(url)",
     "unique": "distinct()",
     "where": "filter(expression)",
+    "with_column": "with_columns(name=expression)",
 }
 GROUP_FIXES = {
     "apply": "map_groups(function)",

@@ -1,7 +1,7 @@
 """The constants in an expression: checking what the user has passed, and printing it."""
 
 import json
-import re
+from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from uuid import UUID
 
 from jobrunner.expressions.errors import ExpressionError
-from jobrunner.formats.lazy import arrow, pa
+from jobrunner.formats.lazy import arrow, pa, value_texts
 from jobrunner.spec.wording import AMBIGUOUS_FLOAT
 
 if TYPE_CHECKING:
@@ -22,8 +22,6 @@ DIGITS_MAX = 38  # Of a computed decimal.
 
 _PLAIN = frozenset({type(None), bool, int, float, str, bytes, Decimal, date, datetime, time, timedelta})
 _OPTION_KINDS = {str: "a string", int: "an integer", bool: "True or False"}
-_DECIMAL_ALIAS = re.compile(r"decimal(?:128)?\((\d+), ?(\d+)\)")
-_ZONED_ALIAS = re.compile(r"timestamp\[(s|ms|us|ns), ?tz=([^\]]+)\]")  # As a schema prints it.
 _SHOWN_ITEMS = 10
 
 
@@ -43,14 +41,8 @@ def parse_type(method: str, kind: object) -> "pyarrow.DataType":
     if isinstance(kind, str):
         if kind.lower() == "float":
             raise ExpressionError(f"{method}: {AMBIGUOUS_FLOAT}")
-        try:
-            if decimal := _DECIMAL_ALIAS.fullmatch(kind):
-                return pa.decimal128(int(decimal[1]), int(decimal[2]))
-            if zoned := _ZONED_ALIAS.fullmatch(kind):
-                return pa.timestamp(zoned[1], zoned[2])
-            return pa.type_for_alias(kind)
-        except ValueError:
-            pass
+        with suppress(ValueError):
+            return value_texts.named_type(kind)
     allowed = 'a pyarrow type, or an alias such as "int64", "float64", "string", "bool", "date32" or "timestamp[us]"'
     raise ExpressionError(f"{method}: found the type {kind!r:.200}, allowed: {allowed}")
 

@@ -24,6 +24,7 @@ from jobrunner.formats.inputs import FileInputFormat, read_whole, rows_of
 from jobrunner.formats.lazy import compression, object_reuse, pa
 from jobrunner.formats.values.spool import Workspace
 from jobrunner.spec.plan_values import InputFile, OutputPlan
+from jobrunner.spec.wording import DURATION_FIX
 from jobrunner.storage.partition_columns import check_partition_names
 from jobrunner.storage.urls import compression_of, shown_url
 
@@ -313,7 +314,7 @@ def refuse_durations(schema: pa.Schema, format_name: str) -> None:
     """Raise BadOutput if a field has a duration at any depth."""
     for field in schema:
         if _has_duration(field.type):
-            raise BadOutput(f"field {field.name!r}: {format_name} has no type for a timedelta: use its total_seconds()")
+            raise BadOutput(f"field {field.name!r}: {format_name} has no type for a timedelta: {DURATION_FIX}")
 
 
 def _has_duration(kind: pa.DataType) -> bool:

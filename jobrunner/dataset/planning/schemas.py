@@ -31,14 +31,21 @@ class Resolved(msgspec.Struct, frozen=True):
 
 
 def resolve(
-    root: Node, settings: Settings | Mapping[str, object] | None = None, *, opens_sources: bool = True
+    root: Node,
+    settings: Settings | Mapping[str, object] | None = None,
+    *,
+    opens_sources: bool = True,
+    must_read: bool = False,
 ) -> Resolved:
-    """Read the schemas of the sources and derive the others. Raises SpecError for a wrong name or type."""
+    """Read the schemas of the sources and derive the others. Raises SpecError for a wrong name or type.
+
+    A source that cannot be read has no schema, and the submission reports it. With `must_read`, this function does.
+    """
     plan = Resolved(root, schemas={}, scans={})
     for node in topological(root):
         schema = None
         if isinstance(node, Read) and opens_sources:
-            scan = open_scan(node.source, settings, incremental=node.incremental)
+            scan = open_scan(node.source, settings, incremental=node.incremental, must_read=must_read)
             if scan is not None:
                 plan.scans[node] = scan
                 schema = scan.schema

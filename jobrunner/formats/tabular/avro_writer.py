@@ -15,6 +15,7 @@ from jobrunner.formats.inputs import NoRows, rows_of
 from jobrunner.formats.lazy import pa
 from jobrunner.formats.markers import sync_marker
 from jobrunner.formats.outputs import CHUNK_PAIRS, BadOutput, RowWriter
+from jobrunner.spec.wording import DURATION_FIX
 
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _PRIMITIVES = {
@@ -128,7 +129,7 @@ class _Types:
         if scalar := _scalar_type(kind):
             return scalar, None
         if types.is_duration(kind):
-            raise BadOutput(f"field {path!r}: Avro has no type for a timedelta: use its total_seconds()")
+            raise BadOutput(f"field {path!r}: Avro has no type for a timedelta: {DURATION_FIX}")
         raise BadOutput(f"field {path!r}: Avro has no type for {kind}")
 
 

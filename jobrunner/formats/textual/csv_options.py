@@ -116,5 +116,5 @@ def _type_name(column: str, kind: object) -> str:
             return kind
     elif isinstance(kind, pa.DataType):
         return value_texts.type_name(kind)
-    allowed = "a pyarrow type, or an alias such as 'string', 'int64', 'float64' or 'date32'"
+    allowed = "a pyarrow type, or an alias such as 'string', 'int64', 'float64', 'date32' or 'decimal(10, 2)'"
     raise SpecError(f"Csv: found type {kind!r:.100} of column {column!r}, allowed: {allowed}")

@@ -8,6 +8,7 @@ accepts the first two. Whether a text fits a type never depends on the texts aro
 
 import json
 import math
+import re
 from collections.abc import Callable
 from contextlib import suppress
 from decimal import Context, Decimal, Inexact, InvalidOperation
@@ -32,6 +33,8 @@ _INFERRED = (  # The first that fits wins.
 _TRIAL_TEXTS = 64  # Arrow is slow to reject a long column, so a type is first tried on a few texts.
 _ERRORS = (ValueError, ArithmeticError, RecursionError, NoColumn, pa.ArrowException)
 _DECIMAL_DIGITS = {32: 9, 64: 18, 128: 38, 256: 76}  # By the width in bits.
+_DECIMAL_ALIAS = re.compile(r"decimal(?:128)?\((\d+), ?(\d+)\)")
+_ZONED_ALIAS = re.compile(r"timestamp\[(s|ms|us|ns), ?tz=([^\]]+)\]")  # As a schema prints it.
 _ENCODED = "arrow "  # Prefix of the name of a type that has no alias.
 
 # A float holds any 15 digits. Programs print floats with up to 17, which are trusted unless the number is so large that
@@ -117,6 +120,10 @@ def named_type(name: str) -> pa.DataType:
     """Return the type for an alias or a result of `type_name`. Raises ValueError."""
     if name.startswith(_ENCODED):
         return decode_arrow_schema(name.removeprefix(_ENCODED)).field(0).type
+    if decimal := _DECIMAL_ALIAS.fullmatch(name):
+        return pa.decimal128(int(decimal[1]), int(decimal[2]))
+    if zoned := _ZONED_ALIAS.fullmatch(name):
+        return pa.timestamp(zoned[1], zoned[2])
     return pa.type_for_alias(name)
 
 

@@ -36,6 +36,11 @@ def test_format_follows_extension(tmp_path):
     assert head(tmp_path / "a.dat") == [["line"], ["string"], ["n;text"], ["1;a"]]
 
 
+def test_later_rows_give_the_type_of_a_null(tmp_path):
+    (tmp_path / "a.jsonl").write_text('{"note": null, "never": null}\n{"note": "a", "more": 1}\n')
+    assert head(tmp_path / "a.jsonl", "-n", 1) == [["note", "never"], ["string", "null"], ["None", "None"]]
+
+
 @pytest.mark.parametrize("format", ["parquet", "jsonl", "csv"])
 def test_output_has_its_types(tmp_path, format):
     jr.Job(map=lambda n: [("007", n)], output_format=format).run(items=[1], output=tmp_path / "out", inline=True)

@@ -1,6 +1,8 @@
 """The operations in docs/dataframes.md give what pandas and Polars give, and their users' habits get useful errors."""
 
 import re
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 
 import pyarrow as pa
 import pytest
@@ -37,6 +39,11 @@ def test_operation_agrees_with_polars(operation):
         ("ds.aggregate(mean=jr.Mean('k')).schema", 'null_values=["NA"]'),
         ("other.join(ds, on='name').schema", "only 'k', 'v'; name its key with right_on="),
         ("c('v').dt.tz_convert", 'cast("timestamp[us, tz='),
+        ("ds.with_column", "with_columns("),
+        ("ds.repartition", "reducers="),
+        ("jr.read_csv('nothing.csv').schema", "nothing.csv"),
+        ("jr.read_parquet('nothing/').select('a').schema", "nothing"),
+        ("jr.read_delta('nothing').schema", "nothing"),
         ("ds.merge", "join("),
         ("ds.groupby('k').agg", "aggregate("),
         ("ds['v']", 'col("name")'),
@@ -69,3 +76,19 @@ def test_narrow_floats_can_still_be_asked_for(tmp_path):
     (tmp_path / "a.csv").write_text("v,w\n0.5,1\n")
     table = jr.read_csv(tmp_path / "a.csv", types={"v": pa.float32(), "w": "float32"}).to_arrow(inline=True)
     assert table.schema.types == [pa.float32(), pa.float32()]
+
+
+def test_csv_takes_the_type_aliases_of_expressions(tmp_path):
+    (tmp_path / "a.csv").write_text("price,time\n0.5,2026-01-02T03:00:00+01:00\n")
+    types = {"price": "decimal(10, 2)", "time": "timestamp[us, tz=UTC]"}
+    table = jr.read_csv(tmp_path / "a.csv", types=types).to_arrow(inline=True)
+    assert table.schema.types == [pa.decimal128(10, 2), pa.timestamp("us", "UTC")]
+    assert table.to_pylist() == [{"price": Decimal("0.50"), "time": datetime(2026, 1, 2, 2, tzinfo=UTC)}]
+
+
+def test_advice_for_a_duration_works(tmp_path):
+    waits = jr.from_arrow(pa.table({"wait": [timedelta(milliseconds=1500)]}))
+    with pytest.raises(jr.SpecError, match=re.escape("col(name) / timedelta(seconds=1)")):
+        waits.write_parquet(tmp_path / "out", inline=True)
+    waits.with_columns(wait=jr.col("wait") / timedelta(seconds=1)).write_parquet(tmp_path / "out", inline=True)
+    assert list(jr.open_output(tmp_path / "out")) == [{"wait": 1.5}]
