@@ -317,7 +317,7 @@ class Dataset(Generic[T]):
             raise SpecError(f"map_batches: found batch_format={batch_format!r}, allowed: 'arrow', 'pandas' or 'numpy'")
         if batch_format == "pandas":
             _check_pandas("map_batches")
-        options = {"batch_size": batch_size, "batch_format": batch_format, "result_schema": schema}
+        options: dict[str, Any] = {"batch_size": batch_size, "batch_format": batch_format, "result_schema": schema}
         return self._apply(MapBatches, fn, concurrency, rate_limit, schema=schema, **options)
 
     def _apply(

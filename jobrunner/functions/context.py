@@ -135,7 +135,7 @@ class _UnboundCounter(Counter):
     It holds no count itself, because a global that changes would make a resumed job look edited.
     """
 
-    @property
+    @property  # type: ignore[misc]  # It hides the field.
     def value(self) -> int:
         return self._bound().value
 
