@@ -362,6 +362,8 @@ def _assign(state: MasterState, command: Assign) -> Result:
     started = 0
     open_stages: dict[JobId, list[Stage]] = {}  # Cached per job: assigning a task closes no other stage.
     chains: dict[tuple[JobId, StageName, SessionId], Token] = {}  # Possible predecessors within this command.
+    # The leader has counted every placement as load, also those that turn out to be stale.
+    state.assigned.mark_changed(placement.session for placement in command.placements)
     for placement in command.placements:
         target = _find_target(state, placement)
         if target is None:

@@ -1,12 +1,12 @@
 """Follow-up commands, which the leader proposes in the same replication round as the command that enables them."""
 
-from jobrunner.ids import AttemptId, SessionId, StageName, Token
+from jobrunner.ids import AttemptId, SessionId, StageName, Token, job_id_from_number
 from jobrunner.master.state.commands import AnyCommand, Assign, CommitJob, EndAttempts, EndSession, Submit
 from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import StageSpec, SubmitJob
-from jobrunner.protocol.values import EndCause, OutputFile, TaskKind
+from jobrunner.protocol.values import Balancing, EndCause, OutputFile, TaskKind
 from jobrunner.protocol.worker import CommitTaskDone, Failed, MapDone, OutputDone
-from tests.support.fake_cluster import JOB, FakeCluster, cluster, start_job  # noqa: F401 - a fixture
+from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster, cluster, start_job  # noqa: F401 - a fixture
 from tests.support.stage_graphs import shuffle_from
 
 
@@ -91,6 +91,29 @@ def test_mispredicted_follow_up_is_no_op(cluster: FakeCluster) -> None:  # noqa:
     cluster.propose(report)
     cluster.run()
     assert cluster.job == "committed"
+
+
+def test_task_that_was_coalesced_away_takes_no_slot(cluster: FakeCluster) -> None:  # noqa: F811
+    """The follow-up places all planned reduces. The other workers must not seem busy until their next heartbeat."""
+    for number in range(4):
+        cluster.register(number, slots=1)
+    for data in (b"plan", b"code"):
+        cluster.state.blobs.put(blob_hash(data), 0, len(data), data)
+    rule = Balancing(task_bytes_min=100, task_bytes_max=100)
+    stages = [
+        StageSpec(MAP, TaskKind.MAP, 1, final=False),
+        StageSpec(REDUCE, TaskKind.REDUCE, 4, final=True, edges=shuffle_from(MAP), balancing=rule),
+    ]
+    cluster.propose(Submit(SubmitJob(JOB, "wc", "/out", blob_hash(b"plan"), blob_hash(b"code"), stages, 4, 1)))
+    cluster.run_stage("setup")
+    [assign] = propose_with_follow_ups(cluster, done(cluster, "map"))
+    assert isinstance(assign, Assign) and len(assign.placements) == 4
+    cluster.submit(maps=3, reduces=0, job=job_id_from_number(8), output="/other")
+    cluster.listen(0.3)
+    cluster.finish_all("setup")
+    cluster.listen(0.3)
+    assert len(cluster.running("reduce")) == 1
+    assert len(cluster.running("map")) == 3
 
 
 def test_no_follow_ups_before_first_heartbeat(cluster: FakeCluster) -> None:  # noqa: F811
