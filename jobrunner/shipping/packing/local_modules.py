@@ -263,29 +263,32 @@ def _has_packages(directory: str) -> bool:
         return False
 
 
-@lru_cache(maxsize=256)  # Code objects compare by value, so a modified file misses the cache.
-def _instructions(code: CodeType) -> list[tuple[int, Any]]:
-    return [(one.opcode, one.argval) for one in dis.get_instructions(code) if one.opcode != dis.EXTENDED_ARG]
+@lru_cache(maxsize=4 * MODULES_MAX)  # Code objects compare by value, so a modified file misses the cache.
+def _import_statements(code: CodeType) -> list[tuple[int, str, tuple[str, ...]]]:
+    """Return the number of leading dots, the module name and the imported names of each import."""
+    instructions = [one for one in dis.get_instructions(code) if one.opcode != dis.EXTENDED_ARG]
+    statements = []
+    for number, instruction in enumerate(instructions):
+        if instruction.opcode == _IMPORT:
+            level, members = (one.argval for one in instructions[number - 2 : number])
+            statements.append((level, instruction.argval, members or ()))
+    return statements
 
 
 def _imports(code: CodeType, package: str) -> Iterator[tuple[str, tuple[str, ...]]]:
     """Yield (module name, imported names) for each import in a code object."""
     if _IMPORT not in code.co_code[::2]:
         return
-    instructions = _instructions(code)
-    for number, (opcode, name) in enumerate(instructions):
-        if opcode != _IMPORT:
-            continue
-        level, members = (argument for _, argument in instructions[number - 2 : number])
+    for level, name, members in _import_statements(code):
         if not level:
-            yield name, members or ()
+            yield name, members
         elif package:
             above = package.rsplit(".", level - 1)[0]
             absolute = f"{above}.{name}".rstrip(".")  # In `from . import x`, the name is empty.
-            yield absolute, members or ()
+            yield absolute, members
 
 
-@lru_cache(maxsize=256)
+@lru_cache(maxsize=MODULES_MAX)  # Each job visits its modules in the same order, so a smaller cache would never hit.
 def _compiled(source: bytes, file: str) -> Iterable[CodeType]:
     """Return the module's code objects that contain imports."""
     try:
