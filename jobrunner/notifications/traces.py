@@ -7,14 +7,13 @@ The trace id is the job number, so spans from user code join the same trace (see
 OTLP/JSON 1. There are no semantic conventions for batch jobs yet, so attributes are prefixed with `jobrunner.`.
 """
 
-import sys
-from array import array
 from heapq import nlargest
 from itertools import compress
 
 import msgspec
 
 import jobrunner
+from jobrunner.encoding.integers import from_little_endian
 from jobrunner.ids import AttemptId, StageName, job_number, stage_span
 from jobrunner.protocol.client import AttemptInfo
 from jobrunner.protocol.status import JobStatus, TaskColumns
@@ -73,8 +72,8 @@ class TraceBuilder:
         if _DONE not in state:
             return
         self._submitted_ms = parse_rfc3339(page.began_at)
-        began = _numbers(columns.began_ms, "I")
-        ran = _numbers(columns.ran_ms, "I")
+        began = from_little_endian("I", columns.began_ms)
+        ran = from_little_endian("I", columns.ran_ms)
         if state.count(_DONE) == len(state):
             first = min(began)
         else:
@@ -87,7 +86,7 @@ class TraceBuilder:
             slower_than = self._slowest[-1].ran_ms
         slow = [row for row, ms in enumerate(ran) if ms > slower_than and state[row] == _DONE]
         if slow:
-            worker = _numbers(columns.worker, "H")
+            worker = from_little_endian("H", columns.worker)
             runs = [
                 _Run(
                     ran_ms=ran[row],
@@ -215,11 +214,3 @@ def _attribute(key: str, value: object) -> dict[str, object]:
 
 def _nanoseconds(unix_ms: int) -> str:
     return str(unix_ms * 1_000_000)
-
-
-def _numbers(column: bytes, kind: str) -> "array[int]":
-    numbers = array(kind)
-    numbers.frombytes(column)
-    if sys.byteorder == "big":
-        numbers.byteswap()
-    return numbers

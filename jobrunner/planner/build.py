@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from msgspec.structs import asdict, replace
 
+from jobrunner.encoding.integers import divide_up
 from jobrunner.errors import SpecError
 from jobrunner.formats.outputs import OutputFormat
 from jobrunner.formats.registry import manifest_entry, with_schema
@@ -19,7 +20,7 @@ from jobrunner.formats.textual.text import HadoopText, Lines, Text
 from jobrunner.graph.stages import JobGraph
 from jobrunner.ids import Hash, StageName
 from jobrunner.planner.balancing import with_balancing
-from jobrunner.planner.counts import STAGE_TASKS, divide_up
+from jobrunner.planner.counts import STAGE_TASKS
 from jobrunner.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan, blob_hash, encode_plan, group_inputs
 from jobrunner.planner.request import JobRequest
 from jobrunner.planner.splits import Division, Split
@@ -582,7 +583,7 @@ def _split_rule(settings: Settings, plan: JobPlan, slots: int) -> SplitRule | No
         return None
     if not slots:
         return SplitRule(shuffle.split_factor, shuffle.split_bytes_min, shuffle.split_parts_max)
-    factor = max(shuffle.split_factor, -(-(reducers - 1) // (slots - 1)))
+    factor = max(shuffle.split_factor, divide_up(reducers - 1, slots - 1))
     return SplitRule(factor, shuffle.split_bytes_min, min(shuffle.split_parts_max, slots))
 
 

@@ -13,6 +13,7 @@ Free slots only raise the number of tasks.
 
 from collections.abc import Callable
 
+from jobrunner.encoding.integers import divide_up
 from jobrunner.spec.settings import InputSection
 
 SPLITS_PER_SLOT = 4  # Minimum for larger splits, so that the last one is a small fraction of the job's run time.
@@ -65,7 +66,3 @@ def default_reducers(input_bytes: int, *, slots: int, tasks_max: int, earlier: i
         return earlier
     wave = max(1, slots)
     return min(divide_up(least, wave) * wave, tasks_max)
-
-
-def divide_up(dividend: int, divisor: int) -> int:
-    return -(-dividend // divisor)

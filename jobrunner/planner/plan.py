@@ -17,6 +17,7 @@ from operator import sub
 
 import msgspec
 
+from jobrunner.encoding.integers import from_little_endian, little_endian
 from jobrunner.errors import CorruptData, SpecError
 from jobrunner.formats.registry import describe_format
 from jobrunner.ids import AttemptId, Hash, StageName
@@ -91,9 +92,7 @@ class Splits(PlanValue, array_like=True, frozen=True):
 
 def _pack_column(column: "array[int]") -> bytes:
     differences = array("q", map(sub, column, chain((0,), column)))
-    if sys.byteorder == "big":
-        differences.byteswap()
-    return zlib.compress(differences.tobytes(), 1)
+    return zlib.compress(little_endian(differences), 1)
 
 
 @lru_cache(maxsize=4)
@@ -102,9 +101,7 @@ def _columns(splits: Splits) -> "tuple[array[int], array[int], array[int], array
 
 
 def _unpack(packed: bytes) -> "array[int]":
-    differences = array("q", _inflate(packed, bytes_max=sys.maxsize))
-    if sys.byteorder == "big":
-        differences.byteswap()
+    differences = from_little_endian("q", _inflate(packed, bytes_max=sys.maxsize))
     return array("q", accumulate(differences))
 
 

@@ -27,10 +27,11 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
+from jobrunner.encoding.integers import divide_up
 from jobrunner.formats.inputs import SHARED_BYTES_MAX, FileInputFormat, InputFormat, ReadContext, ScanWork
 from jobrunner.formats.registry import is_built_in
 from jobrunner.formats.textual.lines import LineFormat
-from jobrunner.planner.counts import SPLITS_PER_SLOT, divide_up, small_split_bytes, split_bytes_for
+from jobrunner.planner.counts import SPLITS_PER_SLOT, small_split_bytes, split_bytes_for
 from jobrunner.spec.plan_values import FileRange, InputFile
 from jobrunner.spec.settings import InputSection, LimitsSection
 from jobrunner.storage.urls import compression_of

@@ -26,6 +26,7 @@ from operator import attrgetter
 
 import msgspec
 
+from jobrunner.encoding.integers import divide_up
 from jobrunner.ids import StageName
 from jobrunner.protocol.client import Edge, EdgeKind, StageSpec
 from jobrunner.protocol.values import PARTITIONS_MAX, SHOWN_MAX, Balancing, Share, SplitRule, Value, Weights
@@ -134,7 +135,7 @@ class PartitionSizes(msgspec.Struct):
             if not 0 <= partition < partitions:  # The state machine does not rely on the leader's validation.
                 continue
             size = self.bytes[partition]
-            merges = min(rule.parts_max, maps, _divide_up(size, merge_bytes))
+            merges = min(rule.parts_max, maps, divide_up(size, merge_bytes))
             if size < max(rule.bytes_min, rule.factor * usual) or merges < 2:
                 break
             counts[partition] = merges
@@ -162,7 +163,7 @@ def choose_slices(
     estimates = _estimates(sizes, partitions)
     total_bytes = sum(estimates)
     tasks = _task_count(rule, partitions, total_bytes)
-    mean_bytes = max(1, _divide_up(total_bytes, tasks))
+    mean_bytes = max(1, divide_up(total_bytes, tasks))
     hot = _hot_partitions(rule, partitions, sizes, maps, mean_bytes=mean_bytes)
     ranges = max(1, tasks - sum(one.pieces - 1 for one in hot))
 
@@ -206,17 +207,17 @@ def _estimates(sizes: Sequence[PartitionSizes], partitions: int) -> list[int]:
     unreported_bytes = sum(one.total_bytes for one in sizes) - sum(estimates)
     if partitions <= PARTITIONS_MAX or unreported_bytes <= 0:
         return estimates
-    rest = _divide_up(unreported_bytes, partitions)
+    rest = divide_up(unreported_bytes, partitions)
     return [size + rest for size in estimates]
 
 
 def _task_count(rule: Balancing, partitions: int, total_bytes: int) -> int:
     if not rule.coalesces:
         return partitions
-    for_slots = _divide_up(total_bytes, rule.task_bytes_min)
+    for_slots = divide_up(total_bytes, rule.task_bytes_min)
     if rule.slots:
         for_slots = min(for_slots, rule.slots)
-    for_size = _divide_up(total_bytes, rule.task_bytes_max)
+    for_size = divide_up(total_bytes, rule.task_bytes_max)
     return min(partitions, max(1, for_slots, for_size))
 
 
@@ -250,10 +251,6 @@ def _even_starts(sizes: Sequence[int], ranges: int) -> list[int]:
         start = min(end, len(sizes) - (left - 1))
         starts.append(start)
     return starts
-
-
-def _divide_up(size: int, unit: int) -> int:
-    return -(-size // unit)
 
 
 # --- reading slices ---------------------------------------------------------------------------------------------------

@@ -7,13 +7,13 @@ A column is stored as byte planes: the lowest byte of each value, then the next 
 are nearly constant, so a row takes about 11 bytes, 8 of them for its digest.
 """
 
-import sys
 import zlib
 from array import array
 from collections.abc import Iterable
 
 import msgspec
 
+from jobrunner.encoding.integers import from_little_endian, little_endian
 from jobrunner.ids import JobId, SessionId, StageName
 from jobrunner.protocol.worker import BlockOwner, GetMapOutputs, MapOutputs, MapOutputsPart, Place
 
@@ -36,13 +36,6 @@ class EncodedRows(msgspec.Struct, frozen=True, array_like=True):
     token: bytes
     size_bits: bytes  # The bit length of the output's size. The exact size would make a row a quarter larger.
     digest: bytes  # From `little_endian`, since hashes do not compress.
-
-
-def little_endian(column: "array[int]") -> bytes:
-    if sys.byteorder == "big":
-        column = column[:]
-        column.byteswap()
-    return column.tobytes()
 
 
 def pack_column(column: "array[int]") -> bytes:
@@ -72,10 +65,7 @@ def _unpack_column(packed: bytes, count: int) -> list[int]:
 
 
 def _values_of(data: bytes | bytearray) -> list[int]:
-    column = array("Q", data)
-    if sys.byteorder == "big":
-        column.byteswap()
-    return column.tolist()
+    return from_little_endian("Q", data).tolist()
 
 
 def cut_part(data: bytes, checksum: int, offset: int, *, bytes_max: int, is_newest: bool) -> MapOutputsPart:

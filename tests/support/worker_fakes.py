@@ -17,6 +17,7 @@ import msgspec
 from jobrunner.cluster.daemons import load_worker_web
 from jobrunner.commit.directory.paths import hidden_name
 from jobrunner.commit.registry import committer_for
+from jobrunner.encoding.integers import little_endian
 from jobrunner.errors import SessionEnded, Unavailable
 from jobrunner.formats.textual.text import Text
 from jobrunner.graph.stages import StageFunctions
@@ -24,7 +25,7 @@ from jobrunner.ids import AttemptId, Epoch, Hash, JobId, SessionId, StageName, T
 from jobrunner.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan, blob_hash, encode_plan
 from jobrunner.protocol.client import GetJob, JobState, StageSpec
 from jobrunner.protocol.cluster import Draining
-from jobrunner.protocol.map_outputs import EncodedRows, cut_part, little_endian, pack_column, pack_sizes
+from jobrunner.protocol.map_outputs import EncodedRows, cut_part, pack_column, pack_sizes
 from jobrunner.protocol.messages import Ack, message_decoder
 from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import OutputFile, TaskKind

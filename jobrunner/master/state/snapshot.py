@@ -12,14 +12,13 @@ default. Any other change requires a new version, plus code to read the old one.
 """
 
 import struct
-import sys
-from array import array
 from collections import deque
 from typing import Any, cast
 
 import msgspec
 
 from jobrunner.encoding.big_integers import BigIntegerEncoder
+from jobrunner.encoding.integers import from_little_endian, little_endian_view
 from jobrunner.errors import CorruptData, LogTooNew
 from jobrunner.external_locks.table import ExternalLockTable
 from jobrunner.ids import ClientId, Epoch, Hash, JobId, SessionId, StageName, Token
@@ -258,7 +257,7 @@ def _job(job: JobRecord) -> _Job:
 
 
 def _stage(stage: Stage) -> _Stage:
-    columns = [_column_view(getattr(stage, name)) for name in _COLUMNS]
+    columns = [little_endian_view(getattr(stage, name)) for name in _COLUMNS]
     rest: dict[str, Any] = {name: getattr(stage, name) for name in _STAGE_FIELDS}
     return _Stage(
         spec=stage.spec,
@@ -268,14 +267,6 @@ def _stage(stage: Stage) -> _Stage:
         speculative=list(stage.speculative.values()),
         **rest,
     )
-
-
-def _column_view(column: "array[int]") -> memoryview:
-    """Return a zero-copy view of a column. The column cannot grow while the view exists."""
-    if sys.byteorder == "big":
-        column = column[:]
-        column.byteswap()
-    return memoryview(column).cast("B")
 
 
 def _service(service: LockService) -> _Service:
@@ -387,10 +378,8 @@ def _restore_stage(saved: _Stage) -> Stage:
     speculative = {one.attempt.partition: one for one in saved.speculative}
     stage = Stage(saved.spec, state=bytearray(saved.state), running=running, speculative=speculative, **rest)
     for name, data in zip(_COLUMNS, saved.columns, strict=True):
-        column: array[int] = getattr(stage, name)
-        column.frombytes(data)
-        if sys.byteorder == "big":
-            column.byteswap()
+        column = from_little_endian(getattr(stage, name).typecode, data)
+        setattr(stage, name, column)
         fields = RUN_FIELDS if name == "runs" else 1
         if len(column) != len(saved.state) * fields:
             raise ValueError(f"column {name} of {saved.spec.name} has {len(column)} rows, not {len(saved.state)}")

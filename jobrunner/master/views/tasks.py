@@ -4,13 +4,13 @@ The leader serves them on its event loop, and blocking it for long would trigger
 scans a bounded number of tasks and returns a cursor for the next page.
 """
 
-import sys
 from array import array
 from collections.abc import Iterator
 
 import msgspec
 
 from jobrunner.encoding import big_integers
+from jobrunner.encoding.integers import from_little_endian, little_endian
 from jobrunner.errors import Refused, UnknownTask
 from jobrunner.ids import AttemptId, SessionId, StageName, Token
 from jobrunner.locks.sessions import WorkerSession
@@ -39,11 +39,11 @@ def task_columns(state: MasterState, request: GetColumns) -> TaskColumns:
     worker, began_ms, ran_ms, read_kib, written_kib = (runs[field::RUN_FIELDS] for field in range(RUN_FIELDS))
     columns = Columns(
         state=bytes(stage.state[first:last]),
-        began_ms=_little_endian(began_ms),
-        ran_ms=_little_endian(ran_ms),
-        worker=_little_endian(_short(worker)),
-        read_kib=_little_endian(read_kib),
-        written_kib=_little_endian(written_kib),
+        began_ms=little_endian(began_ms),
+        ran_ms=little_endian(ran_ms),
+        worker=little_endian(_short(worker)),
+        read_kib=little_endian(read_kib),
+        written_kib=little_endian(written_kib),
     )
     began_at = rfc3339(job.submitted_ms)
     return TaskColumns(stage=request.stage, offset=first, tasks=stage.spec.tasks, began_at=began_at, columns=columns)
@@ -51,15 +51,8 @@ def task_columns(state: MasterState, request: GetColumns) -> TaskColumns:
 
 def _short(column: "array[int]") -> "array[int]":
     """Truncate each number in the column to its low 16 bits."""
-    halves = array("H", column.tobytes())
-    low = 1 if sys.byteorder == "big" else 0
-    return halves[low::2]
-
-
-def _little_endian(column: "array[int]") -> bytes:
-    if sys.byteorder == "big":
-        column.byteswap()
-    return column.tobytes()
+    halves = from_little_endian("H", little_endian(column))
+    return halves[::2]
 
 
 def attempt_list(state: MasterState, request: GetAttempts, *, bytes_max: int) -> AttemptList:
