@@ -468,6 +468,8 @@ class TablePlanner:
         right = self._shuffled_side(
             right, is_ordered=is_ordered and not node.spec.filters, keeps_unmatched=how == "outer"
         )
+        if node.spec.filters:  # One right row is enough for each key, so none is hot.
+            right = replace(right, table=right.table.then(FoldRows(Grouping(right.keys))))
         left_extras = [key.name for key in left.table.order]
         if is_ordered or how == "outer":
             left_extras += left.keys

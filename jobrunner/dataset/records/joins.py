@@ -5,7 +5,7 @@
 
 In a shuffle join, the right records of a key arrive first. They are buffered, on disk if they are many, and the left
 records stream past them. So memory is bounded even if both sides are large for one key. Records whose key is null come
-last. A semi or anti join needs only the keys of the right side.
+last. A semi or anti join needs only the keys of the right side, and not their repetitions.
 
 Unmatched rows need the other side's field names, and the check for keys that cannot match needs both sides' types.
 Each map task therefore sends a summary to every reduce task, under the key None, which no record has in this shuffle.
@@ -49,6 +49,7 @@ _OTHER = "other"
 _FIELDS_MAX = 10_000
 _DROPPED_FIELDS_MAX = 500
 _CHUNK_BYTES = 64 << 10  # Pickles that are loaded at once.
+_RECENT_KEYS_MAX = 1_024
 _HELD_BYTES_MAX = 2 << 20  # Pickled size of the right records of one key that stay in memory.
 
 
@@ -383,6 +384,23 @@ class _Right(list[object]):
     """A list of one right record. Left records are not wrapped, because the shuffle is fastest with flat values."""
 
 
+class _RecentKeys:
+    """The keys that a task has sent recently. A hot key is nearly always among them."""
+
+    def __init__(self) -> None:
+        self._keys: set[object] = set()
+
+    def add(self, key: object) -> bool:
+        """Add a key, and return whether it is new. Raises UnsupportedKey."""
+        key = _lookup_key(key)
+        if key in self._keys:
+            return False
+        if len(self._keys) == _RECENT_KEYS_MAX:
+            self._keys.clear()
+        self._keys.add(key)
+        return True
+
+
 class JoinSide(Operator, frozen=True):
     """Pairs of a key and a record, followed by the task's summary."""
 
@@ -402,6 +420,7 @@ class JoinSide(Operator, frozen=True):
         is_left = self.is_left
         is_null = _KeyTypes(summary.kinds.update).is_null
         known = summary.fields.keys()
+        recent = _RecentKeys()
         first = list(islice(items, 1))
         if first and type(first[0]) is _Dropped:
             yield None, (is_left, first[0])
@@ -418,7 +437,7 @@ class JoinSide(Operator, frozen=True):
                 key = LastKey.LAST
             if is_left:
                 yield key, record
-            else:
+            elif not self.has_only_keys or recent.add(key):
                 yield key, _Right((record,))
         yield None, (is_left, summary.packed())
 
