@@ -1,6 +1,7 @@
 """Coalesced partitions and divided keys, in this process. Inline runs choose their slices as the masters do."""
 
 import json
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -9,12 +10,15 @@ import pyarrow as pa
 import pytest
 
 import jobrunner as jr
-from tests.support.resumable import Project, project  # noqa: F401 - a fixture
-
-# ruff: noqa: F811
 
 HOT = 17
-ROWS = [{"id": number, "key": HOT if number % 2 else number * 7 % 400} for number in range(6_000)]
+
+
+def numbered_rows(count: int) -> list[dict[str, Any]]:
+    return [{"id": number, "key": HOT if number % 2 else number * 7 % 400} for number in range(count)]
+
+
+ROWS = numbered_rows(2_000)
 OTHERS = [{"key": key, "name": f"n{key}-{copy}"} for key in range(10, 420) for copy in range(1 + (key == HOT))]
 both_kinds = pytest.mark.parametrize("is_typed", [False, True], ids=["python rows", "table"])
 
@@ -30,26 +34,51 @@ def parts_of(dataset: jr.Dataset[Any], output: Path, **options: Any) -> list[lis
     return [list(map(json.loads, path.read_text().splitlines())) for path in sorted(output.glob("part-*"))]
 
 
-def as_set(parts: list[list[dict[str, Any]]]) -> list[str]:
-    return sorted(json.dumps(row) for part in parts for row in part)
+def as_set(parts: list[list[dict[str, Any]]]) -> Counter[frozenset[tuple[str, Any]]]:
+    return Counter(frozenset(row.items()) for part in parts for row in part)
 
 
 # --- hot keys --------------------------------------------------------------------------------------------------------
 
 
+def expected_join(lefts: list[dict[str, Any]], rights: list[dict[str, Any]], how: str) -> list[dict[str, Any]]:
+    by_key = defaultdict(list)
+    for row in rights:
+        by_key[row["key"]].append(row)
+    if how in ("semi", "anti"):
+        return [row for row in lefts if (row["key"] in by_key) == (how == "semi")]
+    rows = [left | right for left in lefts for right in by_key.get(left["key"], [])]
+    nulls = dict.fromkeys([*lefts[0], *rights[0]])
+    if how != "inner":
+        rows += [nulls | row for row in expected_join(lefts, rights, "anti")]
+    if how == "outer":
+        rows += [nulls | row for row in expected_join(rights, lefts, "anti")]
+    return rows
+
+
 @both_kinds
 @pytest.mark.parametrize("how", ["inner", "left", "semi", "anti", "outer"])
 @pytest.mark.parametrize("is_left_hot", [True, False], ids=["left", "right"])
-def test_join_has_the_rows_of_one_task(tmp_path: Path, how: Any, *, is_typed: bool, is_left_hot: bool) -> None:
-    sides = [dataset_of(ROWS, is_typed=is_typed), dataset_of(OTHERS, is_typed=is_typed)]
+def test_join_divides_the_sides_that_it_can(tmp_path: Path, how: Any, *, is_typed: bool, is_left_hot: bool) -> None:
+    sides = [ROWS, OTHERS]
     if not is_left_hot:
         sides.reverse()
-    joined = sides[0].join(sides[1], on="key", how=how, broadcast=False)
-    parts = parts_of(joined, tmp_path / "many", reducers=8, mappers=6)
+    left, right = (dataset_of(rows, is_typed=is_typed) for rows in sides)
+    joined = left.join(right, on="key", how=how, broadcast=False)
+    parts = parts_of(joined, tmp_path / "out", reducers=8, mappers=6)
     assert len(parts) == 8
-    assert as_set(parts) == as_set(parts_of(joined, tmp_path / "one", reducers=1, mappers=2))
+    assert as_set(parts) == as_set([expected_join(*sides, how=how)])
     with_hot_key = sum(any(row["key"] == HOT for row in part) for part in parts)
     assert (with_hot_key > 1) == (how == "inner" or (is_left_hot and how in ("left", "semi")))
+
+
+@both_kinds
+def test_semi_join_shuffles_a_hot_right_key_once_for_each_map(tmp_path: Path, *, is_typed: bool) -> None:
+    left = dataset_of([{"key": HOT}, {"key": 3}], is_typed=is_typed)
+    joined = left.join(dataset_of(ROWS, is_typed=is_typed), on="key", how="semi", broadcast=False)
+    result = joined.write(tmp_path / "out", "jsonl", inline=True, reducers=2, mappers=2)
+    assert list(jr.open_output(tmp_path / "out")) == [{"key": HOT}]
+    assert sum(stage.rows or 0 for stage in result.status.stages) < len(ROWS) / 4
 
 
 def test_piece_knows_the_fields_of_all_maps(tmp_path: Path) -> None:
@@ -72,18 +101,19 @@ def test_piece_knows_the_fields_of_all_maps(tmp_path: Path) -> None:
 @both_kinds
 @pytest.mark.parametrize("descending", [False, True])
 def test_sort_divides_a_key_and_is_stable(tmp_path: Path, *, is_typed: bool, descending: bool) -> None:
-    halves = [dataset_of(rows, is_typed=is_typed) for rows in (ROWS[:2_000], ROWS[2_000:])]
+    rows = numbered_rows(6_000)
+    halves = [dataset_of(half, is_typed=is_typed) for half in (rows[:2_000], rows[2_000:])]
     ordered = halves[0].union(halves[1]).sort("key", descending=descending)
     parts = parts_of(ordered, tmp_path / "out", reducers=16, mappers=2)
-    assert [row for part in parts for row in part] == sorted(ROWS, key=lambda row: row["key"], reverse=descending)
-    assert len(parts) == 16 and max(map(len, parts)) <= 2 * len(ROWS) / 16
+    assert [row for part in parts for row in part] == sorted(rows, key=lambda row: row["key"], reverse=descending)
+    assert len(parts) == 16 and max(map(len, parts)) <= 2 * len(rows) / 16
 
 
 @both_kinds
 def test_function_sees_all_of_its_key(*, is_typed: bool) -> None:
     sizes = dataset_of(ROWS, is_typed=is_typed).groupby("key").map_groups(lambda key, rows: [[key, len(list(rows))]])
     found = sizes.collect(inline=True, reducers=8, mappers=4)
-    assert [size for key, size in found if key == HOT] == [3_000]
+    assert [size for key, size in found if key == HOT] == [1_000]
 
 
 # --- small partitions ------------------------------------------------------------------------------------------------
@@ -94,7 +124,7 @@ def test_late_small_stage_has_one_task(tmp_path: Path, *, is_typed: bool) -> Non
     counts = dataset_of(ROWS, is_typed=is_typed).groupby("key").aggregate(rows=jr.Count())
     twice = counts.groupby("rows").aggregate(keys=jr.Count()).sort("rows")
     assert parts_of(twice, tmp_path / "out", slots=32, mappers=2) == [
-        [{"rows": 15, "keys": 200}, {"rows": 3_000, "keys": 1}]
+        [{"rows": 5, "keys": 200}, {"rows": 1_000, "keys": 1}]
     ]
 
 
@@ -132,53 +162,3 @@ def test_parts_of_several_final_stages_are_consecutive(tmp_path: Path) -> None:
     counts = [jr.from_items(ROWS[:size]).groupby("key").aggregate(rows=jr.Count()) for size in (50, 70)]
     parts_of(counts[0].union(counts[1]), tmp_path / "out", slots=3)
     assert sorted(path.name for path in tmp_path.glob("out/part-*")) == [f"part-0000{n}.jsonl" for n in range(4)]
-
-
-def test_resumed_task_with_another_slice_runs_again(project: Project) -> None:
-    """Task 0 has the same key and the same maps in both runs."""
-    flow = """
-        import jobrunner as jr
-
-        def pairs(line):
-            yield line, 1
-
-        job = jr.Job(map=pairs, reduce=jr.Sum())
-    """
-    project.write("flow.py", flow)
-    project.run({"shuffle.coalesce_bytes": 1_000_000}, slots=4)
-    assert project.resume({"shuffle.coalesce_bytes": 1_000_000}, slots=4).reused == {"map": 4, "reduce": 1}
-    assert project.resume({"shuffle.coalesce_bytes": 1}, slots=4).reused == {"map": 4, "reduce": 0}
-
-
-TWO_SHUFFLES = """
-import jobrunner as jr
-
-def pairs(line):
-    yield line, 1
-
-def by_letter(pair):
-    line, count = pair
-    if line == "c 23":
-        {statement}
-    yield line[0], count
-
-job = jr.Job(steps=[jr.Step(map=pairs, reduce=jr.Sum()), jr.Step(map=by_letter, reduce=jr.Sum())])
-"""
-
-
-@pytest.mark.parametrize("statement", ["pass", "jr.param('unit')"])
-def test_coalesced_stage_depends_on_the_parameters_that_it_reads(project: Project, statement: str) -> None:
-    project.write("flow.py", TWO_SHUFFLES.format(statement=statement))
-    project.run(slots=32, params={"unit": "m"})
-    outcome = project.resume(slots=32, params={"unit": "km"})
-    assert all(outcome.tasks[stage.name] < stage.tasks for stage in outcome.plan.stages[1:])
-    assert outcome.reused["2-reduce"] == (statement == "pass")
-
-
-def test_task_whose_record_is_lost_is_not_taken_for_coalesced(project: Project) -> None:
-    project.write("flow.py", TWO_SHUFFLES.format(statement="jr.param('unit')"))
-    project.run(slots=32, params={"unit": "m"})
-    for journal in project.home.glob("finished/*/*.jsonl"):
-        lines = journal.read_bytes().split(b"\n")
-        journal.write_bytes(b"\n".join(line for line in lines if b'"reads":["parameter' not in line))
-    assert project.resume(slots=32, params={"unit": "km"}).reused["2-reduce"] == 0

@@ -909,6 +909,56 @@ def test_dataset_keeps_the_stages_before_a_fixed_function(project: Project, key:
     assert not any(project.resume().reused.values())
 
 
+def test_resumed_task_with_another_slice_runs_again(project: Project) -> None:
+    """Task 0 has the same key and the same maps in both runs."""
+    flow = """
+        import jobrunner as jr
+
+        def pairs(line):
+            yield line, 1
+
+        job = jr.Job(map=pairs, reduce=jr.Sum())
+    """
+    project.write("flow.py", flow)
+    project.run({"shuffle.coalesce_bytes": 1_000_000}, slots=4)
+    assert project.resume({"shuffle.coalesce_bytes": 1_000_000}, slots=4).reused == {"map": 4, "reduce": 1}
+    assert project.resume({"shuffle.coalesce_bytes": 1}, slots=4).reused == {"map": 4, "reduce": 0}
+
+
+TWO_SHUFFLES = """
+import jobrunner as jr
+
+def pairs(line):
+    yield line, 1
+
+def by_letter(pair):
+    line, count = pair
+    if line == "c 23":
+        {statement}
+    yield line[0], count
+
+job = jr.Job(steps=[jr.Step(map=pairs, reduce=jr.Sum()), jr.Step(map=by_letter, reduce=jr.Sum())])
+"""
+
+
+@pytest.mark.parametrize("statement", ["pass", "jr.param('unit')"])
+def test_coalesced_stage_depends_on_the_parameters_that_it_reads(project: Project, statement: str) -> None:
+    project.write("flow.py", TWO_SHUFFLES.format(statement=statement))
+    project.run(slots=32, params={"unit": "m"})
+    outcome = project.resume(slots=32, params={"unit": "km"})
+    assert all(outcome.tasks[stage.name] < stage.tasks for stage in outcome.plan.stages[1:])
+    assert outcome.reused["2-reduce"] == (statement == "pass")
+
+
+def test_task_whose_record_is_lost_is_not_taken_for_coalesced(project: Project) -> None:
+    project.write("flow.py", TWO_SHUFFLES.format(statement="jr.param('unit')"))
+    project.run(slots=32, params={"unit": "m"})
+    for journal in project.home.glob("finished/*/*.jsonl"):
+        lines = journal.read_bytes().split(b"\n")
+        journal.write_bytes(b"\n".join(line for line in lines if b'"reads":["parameter' not in line))
+    assert project.resume(slots=32, params={"unit": "km"}).reused["2-reduce"] == 0
+
+
 MODEL = """
 import jobrunner as jr
 
