@@ -29,7 +29,7 @@ import msgspec
 from jobrunner.encoding.integers import divide_up
 from jobrunner.ids import StageName
 from jobrunner.protocol.client import Edge, EdgeKind, StageSpec
-from jobrunner.protocol.values import PARTITIONS_MAX, SHOWN_MAX, Balancing, Share, SplitRule, Value, Weights
+from jobrunner.protocol.values import PARTITIONS_MAX, ROW_WORK, SHOWN_MAX, Balancing, Share, SplitRule, Value, Weights
 
 SPLIT_MAX = 16  # Partitions of one stage that get merge tasks.
 # Per stage. `add` prunes the smallest at twice these counts. Until it does, the order of the reports has no effect.
@@ -62,10 +62,11 @@ class PartitionSizes(msgspec.Struct):
     rows: dict[int, int] = msgspec.field(default_factory=dict)
     keys: dict[str, int] = msgspec.field(default_factory=dict)  # Row count per key.
     total_bytes: int = 0
+    total_rows: int = 0
     usual: int | None = None  # The result of `usual_bytes`, saved before `keep_largest` discards its inputs.
 
-    def add(self, weights: Weights, file_bytes: int) -> None:
-        """Add the sizes reported by one map task, whose block file has `file_bytes`."""
+    def add(self, weights: Weights, *, file_bytes: int, file_rows: int) -> None:
+        """Add the sizes reported by one map task."""
         sizes = self.bytes
         rows = self.rows
         listed_bytes = 0
@@ -75,8 +76,10 @@ class PartitionSizes(msgspec.Struct):
             listed_bytes += one.bytes
         if len(weights.partitions) < PARTITIONS_MAX:  # It lists all that have rows, so the rest is the file's index.
             self.total_bytes += listed_bytes
+            self.total_rows += sum(one.rows for one in weights.partitions)
         else:
             self.total_bytes += file_bytes
+            self.total_rows += file_rows
         for key in weights.keys:
             self.keys[key.key] = self.keys.get(key.key, 0) + key.rows
         if len(sizes) > 2 * _PARTITIONS_SUMMED:
@@ -87,8 +90,10 @@ class PartitionSizes(msgspec.Struct):
     @classmethod
     def combine(cls, parents: Sequence["PartitionSizes"]) -> "PartitionSizes":
         """Return the sums over the stages that shuffle into one reduce stage."""
-        total = cls(total_bytes=sum(one.total_bytes for one in parents))
+        total = cls()
         for one in parents:
+            total.total_bytes += one.total_bytes
+            total.total_rows += one.total_rows
             for partition, size in one.bytes.items():
                 total.bytes[partition] = total.bytes.get(partition, 0) + size
                 total.rows[partition] = total.rows.get(partition, 0) + one.rows[partition]
@@ -98,6 +103,12 @@ class PartitionSizes(msgspec.Struct):
         if usual:
             total.usual = sum(usual)
         return total
+
+    def as_work(self) -> "PartitionSizes":
+        """Return the sizes with ROW_WORK added for each row."""
+        work = {partition: size + ROW_WORK * self.rows[partition] for partition, size in self.bytes.items()}
+        total = self.total_bytes + ROW_WORK * self.total_rows
+        return PartitionSizes(bytes=work, rows=self.rows, total_bytes=total, total_rows=self.total_rows)
 
     def _prune(self, count: int) -> None:
         self.bytes = {partition: self.bytes[partition] for partition in self.largest(count)}
@@ -160,11 +171,11 @@ def choose_slices(
 
     `sizes` and `maps`, the number of parent tasks, are by edge. There are never more slices than partitions.
     """
-    estimates = _estimates(sizes, partitions)
-    total_bytes = sum(estimates)
-    tasks = _task_count(rule, partitions, total_bytes)
-    mean_bytes = max(1, divide_up(total_bytes, tasks))
-    hot = _hot_partitions(rule, partitions, sizes, maps, mean_bytes=mean_bytes)
+    tasks = _task_count(rule, partitions, sum(_estimates(sizes, partitions)))
+    work = [one.as_work() for one in sizes]
+    estimates = _estimates(work, partitions)
+    mean_bytes = max(1, divide_up(sum(estimates), tasks))
+    hot = _hot_partitions(rule, partitions, work, maps, mean_bytes=mean_bytes)
     ranges = max(1, tasks - sum(one.pieces - 1 for one in hot))
 
     used = [partition for partition, size in enumerate(estimates) if size]

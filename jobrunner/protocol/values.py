@@ -189,6 +189,7 @@ class WorkerLoad(Value, frozen=True):
     load: float = 0.0  # One-minute load average.
 
 
+ROW_WORK = 32  # A row is as much work as this many bytes, besides its own. Those of a hot key may compress to nothing.
 PARTITIONS_MAX = 32  # Partitions reported per attempt, largest first. Totals are exact up to this many reducers.
 KEYS_MAX = 16
 SHOWN_MAX = 10  # Partitions and keys that `status` shows.
@@ -210,7 +211,7 @@ class KeyWeight(Value, array_like=True, frozen=True):
 
 
 class Weights(Value, frozen=True):
-    """The largest partitions and keys of one map attempt, in descending order."""
+    """The heaviest partitions and keys of one map attempt, in descending order."""
 
     partitions: tuple[PartitionWeight, ...] = ()
     keys: tuple[KeyWeight, ...] = ()
@@ -253,6 +254,6 @@ class Share(Value, frozen=True, omit_defaults=True):
 
 
 def heaviest_partitions(lengths: list[int], rows: list[int]) -> tuple[PartitionWeight, ...]:
-    """Return the largest non-empty partitions of one map output."""
-    order = sorted((p for p in range(len(rows)) if rows[p]), key=lambda p: (-lengths[p], p))
+    """Return the non-empty partitions of one map output that are the most work to read."""
+    order = sorted((p for p in range(len(rows)) if rows[p]), key=lambda p: -(lengths[p] + ROW_WORK * rows[p]))
     return tuple(PartitionWeight(p, lengths[p], rows[p]) for p in order[:PARTITIONS_MAX])

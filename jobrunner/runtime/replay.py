@@ -140,7 +140,7 @@ class LocalAttempts:
             for edge, tasks, of_edge in zip(spec.edges, maps, sizes, strict=True):
                 for done in self._finish(spec.name, edge.source, range(tasks)).values():
                     if edge.kind is EdgeKind.SHUFFLE and done.weights is not None:
-                        of_edge.add(done.weights, done.bytes)
+                        of_edge.add(done.weights, file_bytes=done.bytes, file_rows=done.rows)
             self._slices[spec.name] = choose_slices(spec.balancing, spec.tasks, sizes, maps)
         return self._slices[spec.name]
 

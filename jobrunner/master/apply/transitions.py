@@ -380,7 +380,7 @@ def _record_output(
         _count(state, job, stage, owner, item)
         if item.weights is not None and _is_partitioned(job, stage):
             stage.sizes = stage.sizes or PartitionSizes()
-            stage.sizes.add(item.weights, item.bytes)
+            stage.sizes.add(item.weights, file_bytes=item.bytes, file_rows=item.rows)
     _check_tally(state, job, stage, item)
     if stage.is_recorded and not job.ended:
         job.balance_readers(stage)

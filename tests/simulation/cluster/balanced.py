@@ -59,7 +59,7 @@ def weights_of(attempt: AttemptId, partitions: int) -> Weights:
         if partition == hot and attempt.stage != "right":
             size += 40
         if size:
-            sizes.append(PartitionWeight(partition, size, 1))
+            sizes.append(PartitionWeight(partition, size, size))
     return Weights(tuple(sizes))
 
 

@@ -19,7 +19,7 @@ def summed(sizes: list[int], maps: int = 1, index_bytes: int = 0) -> PartitionSi
     """Return the sums for maps that each write partitions of these sizes."""
     sums = PartitionSizes()
     for _ in range(maps):
-        sums.add(Weights(heaviest_partitions(sizes, sizes)), sum(sizes) + index_bytes)
+        sums.add(Weights(heaviest_partitions(sizes, sizes)), file_bytes=sum(sizes) + index_bytes, file_rows=sum(sizes))
     return sums
 
 
@@ -65,6 +65,19 @@ def test_hot_side_is_divided_and_number_of_tasks_stays(partitions: int, side: in
     assert {slices[task].edges for task in tasks_reading(slices, 7)} == {(side,)}
     read = [sum(hot[one.first : one.end]) / one.pieces for one in slices]
     assert max(read) <= 2 * sum(read) / partitions
+
+
+@pytest.mark.parametrize("partitions", [32, 200])
+def test_hot_key_is_divided_although_its_rows_compress_to_nothing(partitions: int) -> None:
+    rows = [10] * partitions
+    rows[-1] += 10 * partitions
+    weights = Weights(heaviest_partitions([100] * partitions, rows))
+    sums = PartitionSizes()
+    for _ in range(200):
+        sums.add(weights, file_bytes=100 * partitions, file_rows=sum(rows))
+    slices = choose_slices(JOIN, partitions, [sums, PartitionSizes()], [200, 1])
+    read = [sum(rows[one.first : one.end]) / one.pieces for one in slices]
+    assert len(read) == partitions and max(read) <= 2 * sum(rows) / partitions
 
 
 def test_replicated_side_is_not_divided() -> None:

@@ -112,7 +112,7 @@ def test_task_that_was_coalesced_away_takes_no_slot(cluster: FakeCluster) -> Non
     cluster.listen(0.3)
     cluster.finish_all("setup")
     cluster.listen(0.3)
-    assert len(cluster.running("reduce")) == 1
+    assert [start.stage_tasks for _, start in cluster.running("reduce")] == [1]
     assert len(cluster.running("map")) == 3
 
 

@@ -285,7 +285,8 @@ def test_split_job_survives_snapshot_restore(cluster: Splitting) -> None:
 def test_split_depends_only_on_sizes(sizes: list[int], maps: int, found: dict[int, int]) -> None:
     """Each part costs a task and an extra read, so small ones are not worthwhile."""
     sums = PartitionSizes()
-    sums.add(Weights(tuple(PartitionWeight(p, size, 1) for p, size in enumerate(sizes))), sum(sizes))
+    weights = Weights(tuple(PartitionWeight(p, size, 1) for p, size in enumerate(sizes)))
+    sums.add(weights, file_bytes=sum(sizes), file_rows=len(sizes))
     assert sums.skewed(SplitRule(3, 300, 4), partitions=len(sizes), maps=maps) == found
 
 
@@ -297,7 +298,7 @@ def test_size_statistics_are_bounded_and_keep_largest() -> None:
         weights = Weights(
             (PartitionWeight(1_000_000, 1_000, 9), *sizes), (KeyWeight("'hot'", 50), KeyWeight(f"{number}", 1))
         )
-        sums.add(weights, 2_000)
+        sums.add(weights, file_bytes=2_000, file_rows=40)
     assert len(sums.bytes) <= 32_768 and len(sums.keys) <= 128
     assert sums.bytes[1_000_000] == 2_000_000 and sums.keys["'hot'"] == 100_000
     assert max(sums.bytes, key=lambda partition: sums.bytes[partition]) == 1_000_000
