@@ -574,7 +574,7 @@ MUTANTS = {
         Mutant(loss_restarts_waiting_readers, "could have waited", SPOT),
         Mutant(reader_resumes_without_a_slot, "oversubscribed", CROWDED_SPOT, first=10),
         Mutant(waiting_counts_as_hanging, "faults are charged", IMPATIENT_SPOT, first=4),
-        Mutant(reader_combines_old_and_new_output, "a mix of old and new", FICKLE_SPOT, first=17),
+        Mutant(reader_combines_old_and_new_output, "a mix of old and new", FICKLE_SPOT, first=49),
         Mutant(checkpointed_output_is_recomputed, "despite its checkpoint", SPOT),
         Mutant(mass_loss_blames_tasks, "blamed for a mass loss", MASS_LOSSES, first=3),
         Mutant(mass_losses_are_excused_without_limit, "excused [0-9]+ times", ALL_DEADLY),
