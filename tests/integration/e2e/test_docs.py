@@ -14,6 +14,7 @@ pytestmark = pytest.mark.timeout(900)  # A page has up to 30 commands, and the m
 @pytest.mark.parametrize(
     "page", [page for page in PAGES if page not in [*FIRST_PAGES, *SERVER_PAGES, *RECIPES]], ids=lambda page: page.name
 )
+@pytest.mark.usefixtures("either_way")
 def test_documented_examples_run(page: Path, tmp_path: Path) -> None:
     read(page, tmp_path)
 

@@ -25,7 +25,6 @@ import pytest
 from deltalake import DeltaTable
 from PIL import Image
 
-from jobrunner import Job
 from jobrunner.cluster.directory import free_ports
 from jobrunner.testing.local import wait_until
 from tests.support.documentation import ROOT, blocks, clone, read
@@ -53,15 +52,6 @@ def write_and_die(*arguments, write=jobrunner.Dataset.write_delta, **options):
 
 jobrunner.Dataset.write_delta = write_and_die
 """
-
-
-@pytest.fixture(params=["inline", pytest.param("cluster", marks=pytest.mark.extended)])
-def either_way(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Run a recipe's jobs in this process, or each on its own cluster, which costs two CPU seconds."""
-    monkeypatch.chdir(tmp_path)
-    if request.param == "inline":
-        run = Job.run
-        monkeypatch.setattr(Job, "run", lambda job, **options: run(job, **options | {"inline": True}))
 
 
 def block(name: str, language: str) -> str:
