@@ -75,10 +75,12 @@ def _in_parts(compiler: Compiler, plan: Resolved, parts: int | None, *, is_colle
     """Return the final branches, whose tasks each write one part of the output."""
     is_small = parts is None and compiler.root in plan.schemas and compiler.estimates.is_small(compiler.root)
     branches = compiler.final_branches(in_one_task=is_collected or is_small or parts == 1)
-    if not parts or all(branch.has_task_per_reducer for branch in branches):
+    if not parts:
         return branches
-    if len(branches) == 1 and branches[0].has_one_task and parts == 1:
-        return branches
+    if len(branches) == 1:
+        (branch,) = branches
+        if branch.has_task_per_reducer or (branch.has_one_task and parts == 1):
+            return branches
     return [compiler.stages.gather(compiler.stages.few(branches), tasks=int(parts == 1))]
 
 

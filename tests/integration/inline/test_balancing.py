@@ -158,6 +158,15 @@ def test_number_of_parts(tmp_path: Path, given: dict[str, Any], options: dict[st
     assert sorted(line for lines in texts for line in lines) == sorted(f"{word}\t2" for word in words)
 
 
+@both_kinds
+@pytest.mark.parametrize("reducers", [1, 3])
+def test_reducers_fixes_the_parts_of_a_union_of_shuffles(tmp_path: Path, reducers: int, *, is_typed: bool) -> None:
+    first, second = (dataset_of(rows, is_typed=is_typed).sort("id", descending=True) for rows in (ROWS[:5], ROWS[5:9]))
+    parts = parts_of(first.union(second), tmp_path / "out", reducers=reducers, mappers=1)
+    assert len(parts) == reducers
+    assert [row["id"] for part in parts for row in part] == [4, 3, 2, 1, 0, 8, 7, 6, 5]
+
+
 def test_parts_of_several_final_stages_are_consecutive(tmp_path: Path) -> None:
     counts = [jr.from_items(ROWS[:size]).groupby("key").aggregate(rows=jr.Count()) for size in (50, 70)]
     parts_of(counts[0].union(counts[1]), tmp_path / "out", slots=3)
