@@ -483,6 +483,10 @@ class Attempts:
         """Return the jobs that have an attempt on this worker."""
         return {attempt.start.attempt.job for attempt in self._attempts.values()}
 
+    def requests(self) -> set[GetMapOutputs | GetWinners]:
+        """Return the requests whose responses the attempts on this worker need."""
+        return {request for attempt in self._attempts.values() for request in requests_of(attempt.start)}
+
     def is_killing(self, job: JobId) -> bool:
         """Return whether a slot that last worked for this job has been told to exit, and may still be running."""
         return any(slot.is_dying and slot.job == job for slot in self._slots.values())

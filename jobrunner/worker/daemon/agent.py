@@ -157,7 +157,9 @@ class Agent:
             config=config, core=self._core, masters=self._masters, server=self._server, totals=self._totals
         )
         self._web_handler = self._server.frontend = LazyHandler(self._load_web, parts)
-        self._artifacts = ArtifactCache(self._directory, self._masters, self._settings, config.cluster_dir)
+        self._artifacts = ArtifactCache(
+            self._directory, self._masters, self._settings, config.cluster_dir, in_use=self._core.requests
+        )
         self._input_waits = InputWaits(self._core, self._artifacts, self.perform)
         jobs_max = self._settings.limits.jobs_kept_max + self._settings.limits.jobs_running_max
         self._janitor = Janitor(

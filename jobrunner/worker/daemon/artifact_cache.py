@@ -11,7 +11,7 @@ Small artifacts are piggybacked on the instruction instead.
 import asyncio
 import contextlib
 import os
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
 from typing import Any, TypeVar
 
@@ -64,7 +64,17 @@ class ArtifactCache:
     Methods raise MasterClient's errors, OSError on disk failure, and CorruptData.
     """
 
-    def __init__(self, directory: Directory, masters: MasterClient, settings: Settings, cluster_dir: str) -> None:
+    def __init__(
+        self,
+        directory: Directory,
+        masters: MasterClient,
+        settings: Settings,
+        cluster_dir: str,
+        *,
+        in_use: Callable[[], Iterable[GetMapOutputs | GetWinners]],
+    ) -> None:
+        """`in_use` returns the requests of the worker's attempts, whose responses must stay."""
+        self._in_use = in_use
         self._cluster_dir = cluster_dir
         self._directory = directory
         self._masters = masters
@@ -167,7 +177,7 @@ class ArtifactCache:
 
     def keep_latest(self, job: JobId, stage: StageName, outputs: MapOutputs) -> Outputs:
         """Encode a result of `map_outputs` for slots. It replaces the previous one, which slots may still be given."""
-        return self._keep_outputs(("outputs", job, stage, "latest"), outputs)
+        return keep_outputs(self._directory, job, f"outputs-{stage}-latest", outputs)
 
     def keep_piggyback(self, message: Instruct) -> None:
         """Cache the artifacts piggybacked on an instruction. After a disk error, they are fetched later."""
@@ -264,7 +274,20 @@ class ArtifactCache:
 
     def _keep_outputs(self, key: Key, outputs: msgspec.Struct) -> Outputs:
         kind, job, *rest = key
+        if kind == "outputs":
+            self._evict_older(key)
         return keep_outputs(self._directory, JobId(job), "-".join((kind, *rest)), outputs)
+
+    def _evict_older(self, key: Key) -> None:
+        """Drop the older versions of a stage's locations that no attempt needs. Each loss makes new versions."""
+        older = {other for other in self._outputs if other[:-1] == key[:-1] and int(other[-1]) < int(key[-1])}
+        if not older:
+            return
+        for other in older.difference(map(_key_of, self._in_use())):
+            evicted = self._outputs.pop(other)
+            if evicted.file:
+                with contextlib.suppress(OSError):  # It is deleted with the job at the latest.
+                    os.unlink(evicted.file)
 
     async def _once(self, kept: dict[Key, T], key: Key, fetch: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Return an artifact, coalescing concurrent fetches. If the fetch fails, all waiters get the error."""

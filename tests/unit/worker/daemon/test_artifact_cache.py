@@ -1,0 +1,37 @@
+"""The worker's cache of artifacts."""
+
+import os
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from jobrunner.ids import AttemptId, Hash, JobId, SessionId, StageName, Token
+from jobrunner.protocol.values import TaskKind
+from jobrunner.protocol.worker import EdgeInput, MapDone, Start
+from jobrunner.spec.settings import Settings
+from jobrunner.worker.core.attempts import requests_of
+from jobrunner.worker.daemon.artifact_cache import ArtifactCache
+from jobrunner.worker.directory import open_directory
+
+JOB = JobId("j-" + "0" * 26)
+
+
+def reader_of(stage: str, version: int) -> Start:
+    attempt = AttemptId(JOB, StageName("reduce"), 0, 0)
+    return Start(attempt, Token(2), TaskKind.REDUCE, Hash("plan"), inputs=(EdgeInput(StageName(stage), version),))
+
+
+def test_old_locations_stay_only_while_an_attempt_needs_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("jobrunner.worker.directory.OUTPUTS_BYTES_MAX", 0)  # Every table gets a file.
+    directory = open_directory(str(tmp_path), "cluster")
+    os.close(directory.lock)
+    queued = reader_of("map", 3)
+    cache = ArtifactCache(directory, Mock(), Settings(), str(tmp_path), in_use=lambda: requests_of(queued))
+    done = MapDone(AttemptId(JOB, StageName("map"), 0, 0), Token(1), 7, 1, 10, {})
+    readers = [reader_of("other", 1), *(reader_of("map", version) for version in range(1, 13))]
+    for reader in readers:
+        cache.keep_source(reader, done, SessionId(1), "host:1")
+    kept = [reader for reader in readers if cache.cached_outputs(reader) is not None]
+    assert kept == [reader_of("other", 1), queued, reader_of("map", 12)]
+    assert sorted(os.listdir(tmp_path / "responses" / JOB)) == ["outputs-map-12", "outputs-map-3", "outputs-other-1"]
