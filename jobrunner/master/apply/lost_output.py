@@ -19,10 +19,11 @@ A task may itself crash its worker, so each unannounced worker loss counts again
 After two losses a task runs in isolation, and at `losses_max` it fails the job.
 
 A loss does not count if it is part of a mass loss: within MASS_LOSS_MS, two more workers were lost that were not
-running that task. If every task crashes its worker, that looks the same, so a task is excused only `losses_max` times.
+running that task. These are its witnesses. Tasks that crash their workers would be witnesses for each other, so a task
+that has been interrupted `losses_max` times is a suspect, and a worker that was running one is no witness.
 """
 
-from collections.abc import Collection, Container, Iterator, Sequence
+from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
@@ -38,10 +39,12 @@ from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import BlockOffer, EarlierAttempt, LossKind, MapDone
 
 _NAMED_MAX = 10  # Maximum number of workers listed in a message.
-_ANNOUNCED_MAX = 100  # From this attempt on, SIGTERM counts as a loss: the task may trigger it, as under earlyoom.
+# From this attempt on, every loss counts. The task may trigger SIGTERM, as under earlyoom, and in a cluster that loses
+# workers all the time, there are always witnesses.
+EXCUSED_ATTEMPTS_MAX = 100
 _WAITING_MAX = 512  # Limit on queued attempts that a lost worker may have started without reporting it.
 MASS_LOSS_MS = 10_000
-_MASS_LOSS_OTHERS = 2
+_WITNESSES_MIN = 2
 
 # --- changed output ---------------------------------------------------------------------------------------------------
 
@@ -97,12 +100,12 @@ def worker_lost(state: MasterState, session: WorkerSession, reason: str, *, is_a
     worker = f"worker {session.name} ({session.address})"
     state.event_log.add(state.at_ms, worker, "lost", reason)
     attempts = list(state.assigned.by_session.get(session.id, {}).values())
-    is_announced = is_announced and all(one.attempt.attempt < _ANNOUNCED_MAX for one in attempts)
+    is_announced = is_announced and all(one.attempt.attempt < EXCUSED_ATTEMPTS_MAX for one in attempts)
     culprit = None
     if not is_announced and not state.sessions.is_draining(session):
         culprit = _count_loss(state, session, attempts)
     else:
-        excuse_mass_loss(state, ())
+        excuse_mass_loss(state, (), is_witness=not _has_suspect(state, attempts))
     # Drop chained attempts first; otherwise they would be revoked along with their predecessor.
     for running in reversed(attempts):
         cause = f"worker {session.name} was lost: {reason}"
@@ -142,14 +145,16 @@ def _rerun_outputs_at(state: MasterState, job: JobRecord, session: SessionId) ->
 
 
 def _count_loss(state: MasterState, session: WorkerSession, attempts: list[AssignedAttempt]) -> AttemptId | None:
-    """Count a worker loss against its tasks. Return the culprit if there is a single suspect at its loss limit."""
+    """Count a worker loss against its tasks. Return the culprit if a task ran alone and is at its loss limit."""
     waiting = state.assigned.waiting.get(session.id, ())
     # This includes chained attempts, because they report late.
     ran = {one.token: one for one in attempts if one.token not in waiting or one.is_borrowing}
     borrowers = [one for one in ran.values() if one.is_borrowing]
     if len(borrowers) == 1 and borrowers[0].size.slots == session.slots:  # All the others were waiting.
         ran = {borrowers[0].token: borrowers[0]}
-    loss = WorkerLoss(session.directory, f"worker {session.name} on {session.host.hostname}", state.at_ms)
+    is_witness = not _has_suspect(state, ran.values())
+    worker = f"worker {session.name} on {session.host.hostname}"
+    loss = WorkerLoss(directory=session.directory, worker=worker, at_ms=state.at_ms, is_witness=is_witness)
     queued = [one for one in attempts if one.token not in ran]
     for one in (*ran.values(), *queued[:_WAITING_MAX]):
         task = one.attempt
@@ -157,11 +162,11 @@ def _count_loss(state: MasterState, session: WorkerSession, attempts: list[Assig
         losses = job.losses.setdefault(task.stage, {}).setdefault(task.partition, [])
         if one.token in ran:
             _add_loss(losses, loss, losses_max=job.submit.rules.losses_max)
-    excuse_mass_loss(state, ran.values())
-    suspects = [one for one in ran.values() if one.kind not in COMMIT_KINDS] or list(ran.values())
-    if len(suspects) != 1:
+    excuse_mass_loss(state, ran.values(), is_witness=is_witness)
+    candidates = [one for one in ran.values() if one.kind not in COMMIT_KINDS] or list(ran.values())
+    if len(candidates) != 1:
         return None
-    task = suspects[0].attempt
+    task = candidates[0].attempt
     job = state.jobs[task.job]
     stage = job.stage(task.stage)
     assert stage is not None
@@ -170,44 +175,54 @@ def _count_loss(state: MasterState, session: WorkerSession, attempts: list[Assig
     return None
 
 
+def _has_suspect(state: MasterState, attempts: Iterable[AssignedAttempt]) -> bool:
+    for one in attempts:
+        job = state.jobs[one.attempt.job]
+        losses = job.losses.get(one.attempt.stage, {}).get(one.attempt.partition, ())
+        if len(losses) >= job.submit.rules.losses_max:
+            return True
+    return False
+
+
 def _add_loss(losses: list[WorkerLoss], loss: WorkerLoss, *, losses_max: int) -> None:
-    """Append a loss, and keep only the latest `losses_max` of those that count."""
-    losses.append(loss)
-    counted = [one for one in losses if not one.is_excused]
-    if len(counted) > losses_max:
-        losses.remove(counted[0])
+    """Append a loss. Keep those that made the task a suspect, and as many of the later ones that count."""
+    later = [one for one in losses[losses_max:] if not one.is_excused]
+    later.append(loss)
+    losses[losses_max:] = later[-losses_max:]
 
 
-def excuse_mass_loss(state: MasterState, interrupted: Collection[AssignedAttempt]) -> None:
-    """Excuse the recent losses that have turned out to be part of a mass loss.
+def excuse_mass_loss(state: MasterState, interrupted: Collection[AssignedAttempt], *, is_witness: bool) -> None:
+    """After the loss of a worker, excuse the recent losses that have turned out to be part of a mass loss.
 
-    The first workers of a mass loss look like single losses, so their tasks are judged again after each further one.
+    The first workers of a mass loss look like single losses, so their tasks are judged again after each new witness.
     """
+    if is_witness:
+        state.event_log.add_witness(state.at_ms)
     since_ms = state.at_ms - MASS_LOSS_MS
+    witnesses = state.event_log.count_witnesses(since_ms=since_ms)
+    if witnesses < _WITNESSES_MIN:
+        return
     for job in state.active.values():
-        if not job.losses:
-            continue
-        losses_max = job.submit.rules.losses_max
-        decisive = 2 * losses_max + _MASS_LOSS_OTHERS  # With so many, no task can have been running at all but one.
-        lost = state.event_log.count_losses(since_ms=since_ms, count_max=decisive + 1)
-        if lost <= _MASS_LOSS_OTHERS:
-            continue
-        if lost <= decisive:
-            tasks = [losses for of_stage in job.losses.values() for losses in of_stage.values()]
+        decisive = job.submit.rules.losses_max + _WITNESSES_MIN  # No task has run on more than `losses_max` of them.
+        if is_witness and witnesses <= decisive:
+            tasks = [(name, partition) for name, of_stage in job.losses.items() for partition in of_stage]
         else:  # The earlier ones have been judged, and a scan for each of thousands of workers would take too long.
             own = (one.attempt for one in interrupted if one.attempt.job == job.submit.job)
-            tasks = [job.losses[attempt.stage][attempt.partition] for attempt in own]
-        for losses in tasks:
-            recent = [position for position, loss in enumerate(losses) if loss.at_ms >= since_ms]
-            if lost - len(recent) >= _MASS_LOSS_OTHERS:
-                _excuse(losses, recent, count_max=losses_max)
+            tasks = [(attempt.stage, attempt.partition) for attempt in own]
+        for name, partition in tasks:
+            stage = job.stage(name)
+            assert stage is not None
+            if stage.last_attempt[partition] < EXCUSED_ATTEMPTS_MAX:
+                _excuse(job.losses[name][partition], witnesses=witnesses, since_ms=since_ms)
 
 
-def _excuse(losses: list[WorkerLoss], positions: list[int], *, count_max: int) -> None:
-    left = count_max - sum(loss.is_excused for loss in losses)
-    counted = [position for position in positions if not losses[position].is_excused]
-    for position in counted[:left]:
-        losses[position] = replace(losses[position], is_excused=True)
+def _excuse(losses: list[WorkerLoss], *, witnesses: int, since_ms: int) -> None:
+    """Excuse a task's recent losses, if enough of the recent witnesses were not running it."""
+    recent = [position for position, loss in enumerate(losses) if loss.at_ms >= since_ms]
+    own = sum(losses[position].is_witness for position in recent)
+    if witnesses - own >= _WITNESSES_MIN:
+        for position in recent:
+            losses[position] = replace(losses[position], is_excused=True)
 
 
 def _fail_culprit(state: MasterState, attempt: AttemptId) -> None:

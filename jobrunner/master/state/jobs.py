@@ -231,6 +231,7 @@ class WorkerLoss(msgspec.Struct, frozen=True, array_like=True):
     directory: str
     worker: str  # Display name.
     at_ms: int
+    is_witness: bool  # The worker ran no suspect: see apply/lost_output.py.
     is_excused: bool = False  # It was part of a mass loss, and does not count against the task.
 
 

@@ -44,6 +44,7 @@ class EventLog(msgspec.Struct):
 
     events: list[ClusterEvent] = msgspec.field(default_factory=list)
     count: int = 0  # Total number of events added.
+    witnesses_ms: list[int] = msgspec.field(default_factory=list)  # Times of losses: see apply/lost_output.py.
 
     def add(self, at_ms: int, who: str, what: str, cause: str = "") -> None:
         self.count += 1
@@ -53,15 +54,13 @@ class EventLog(msgspec.Struct):
             ClusterEvent(number=self.count, at_ms=at_ms, who=who, what=what, cause=cause[:_CAUSE_CHARS_MAX])
         )
 
-    def count_losses(self, *, since_ms: int, count_max: int) -> int:
-        """Count the workers lost since this time, up to `count_max`."""
-        count = 0
-        for event in reversed(self.events):
-            if event.at_ms < since_ms or count == count_max:
-                break
-            if event.what == "lost":
-                count += 1
-        return count
+    def add_witness(self, at_ms: int) -> None:
+        if len(self.witnesses_ms) >= KEPT_MAX:
+            del self.witnesses_ms[0]
+        self.witnesses_ms.append(at_ms)
+
+    def count_witnesses(self, *, since_ms: int) -> int:
+        return sum(at_ms >= since_ms for at_ms in self.witnesses_ms)
 
     def losses(self) -> dict[str, str]:
         """Return the cause of each worker's most recent loss, by display name."""

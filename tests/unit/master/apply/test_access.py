@@ -546,6 +546,27 @@ def test_mass_losses_blame_no_task(workers: int) -> None:
     assert not any(cluster.record.losses_of(maps, partition) for partition in range(maps.spec.tasks))
 
 
+@pytest.mark.parametrize("maps", [1, 2])
+def test_mass_losses_with_innocent_workers_are_excused_again_and_again(maps: int) -> None:
+    """Two workers are always idle, so the maps cannot be the cause."""
+    cluster = Hosts(maps + 2, slots=1)
+    cluster.begin(maps=maps, reduces=0, losses_max=3)
+    stage = cluster.record.stages[MAP]
+    for _ in range(20):
+        replace_all_workers(cluster, but=is_map)
+        assert not any(cluster.record.losses_of(stage, partition) for partition in range(maps))
+    assert stage.ends[EndCause.LOST_WORKER] == 20 * maps
+    assert all(len(losses) <= 6 for losses in cluster.record.losses[MAP].values())
+
+
+def test_task_that_crashes_its_worker_amid_mass_losses_eventually_fails_job() -> None:
+    cluster = Hosts(3, slots=1)
+    cluster.begin(maps=1, reduces=0, losses_max=3)
+    for _ in range(104):
+        replace_all_workers(cluster, but=is_map)
+    assert cluster.status.error is not None and cluster.status.error.kind == "lost_worker"
+
+
 def test_stage_whose_every_task_crashes_its_worker_still_fails() -> None:
     cluster = Hosts(4)
     cluster.begin(maps=8, reduces=0, losses_max=3)
