@@ -7,12 +7,16 @@ next random number, which changes if the number of draws does.
 """
 
 import logging
+import math
+import os
 import sys
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
 from hashlib import sha256
 from random import Random
+
+import pytest
 
 from tests.simulation.cluster.history import state_bytes
 from tests.simulation.cluster.world import HOSTS_BOUND_US, ControlWorld
@@ -64,6 +68,20 @@ def play_hosts(seed: int) -> ControlWorld:
 def play_notifications(seed: int) -> ControlWorld:
     """Simulate a cluster that delivers job notifications at least once."""
     return play_control(seed, notices=True)
+
+
+def with_seeds(*, usual: int, extended: int, divisor: int = 1) -> pytest.MarkDecorator:
+    """Give a test its `seeds`: a few, and more in an extended case. JOBRUNNER_SEEDS / `divisor` replaces both."""
+    first = int(os.environ.get("JOBRUNNER_SEED", "1"))
+
+    def case(count: int, *marks: pytest.MarkDecorator) -> object:
+        timeout = pytest.mark.timeout(300 + 20 * count)
+        return pytest.param(range(first, first + count), id=str(count), marks=[timeout, *marks])
+
+    if "JOBRUNNER_SEEDS" in os.environ:
+        count = math.ceil(int(os.environ["JOBRUNNER_SEEDS"]) / divisor)
+        return pytest.mark.parametrize("seeds", [case(count)])
+    return pytest.mark.parametrize("seeds", [case(usual), case(extended, pytest.mark.extended)])
 
 
 def play_seeds(play: Callable[[int], ConsensusWorld], seeds: range) -> Counter[str]:

@@ -27,6 +27,7 @@ class ControlFaults(Faults):
     worker_crashes: float = 0.0
     mass_crashes: float = 0.0  # All workers crash at once.
     fetch_crashes: float = 0.0  # Fraction of fetches during which another worker with some of the input crashes.
+    worker_stops: float = 0.0  # A worker gets SIGTERM, drains, and leaves.
     worker_pauses: float = 0.0
     worker_cuts: float = 0.0  # Partition a worker from all masters, but not from workers, for longer than its lease.
     worker_joins: float = 0.0
@@ -76,7 +77,7 @@ class ControlFaults(Faults):
             corruption=some(0.02), refusals=some(0.3), write_crashes=some(0.02), failed_syncs=some(0.004),
             damage=some(1), user_crashes=some(1), user_pauses=some(2), forces=some(1.5), clock_jumps=some(1),
             drift=some(0.04), slow=some(0.25), fickle=some(0.8), worker_cuts=some(0.5), half_open=some(0.6),
-            changes=some(6), mass_crashes=some(0.2), fetch_crashes=some(0.1),
+            changes=some(6), mass_crashes=some(0.2), fetch_crashes=some(0.1), worker_stops=some(1),
         )  # fmt: skip
 
     def some(self, rng: Random, always: tuple[str, ...] = ()) -> "ControlFaults":

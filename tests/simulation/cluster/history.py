@@ -129,7 +129,7 @@ class ControlHistory:
         self._outputs: dict[TaskId, int] = {}  # Token of each accepted map output.
         self._refused: set[int] = set()  # Tokens of results that workers were instructed to delete.
         self._late: list[OutputDone] = []
-        self._losses = LossHistory(world)
+        self.losses = LossHistory(world)
         self._mixed: set[int] = set()  # Tokens of attempts that read other blocks than their input digest says.
 
     # --- masters -----------------------------------------------------------------------------------------------------
@@ -140,7 +140,7 @@ class ControlHistory:
         self._late = []
         if newest:
             self._world.lock_history.before(master.state)
-            self._losses.before(master.state, command)
+            self.losses.before(master.state, command)
         if newest and isinstance(command, EndAttempts | EndSession):
             self._mark_races(master.state, command)
         if newest and isinstance(command, EndSession) and _has_followers(master.state, command.session):
@@ -183,7 +183,7 @@ class ControlHistory:
             self._world.note(f"{index}: {type(entry.command).__name__} -> {text[:200]}")
             self._check(state, f"entry {index} {entry.command}"[:500])
             self._check_queue(state)
-            self._losses.applied(state, entry)
+            self.losses.applied(state, entry)
             self._world.lock_history.applied(state, entry.command, result)
             self._mark(state)
 

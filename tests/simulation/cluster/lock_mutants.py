@@ -259,9 +259,9 @@ def lock_delay_skipped(patch: Patch) -> None:
 LOCK_MUTANTS = {
     one.apply.__name__: one
     for one in (
-        Mutant(snapshot_without_responses, profile=MASTERS, first=3),
-        Mutant(snapshot_without_sessions, profile=MASTERS, first=3),
-        Mutant(token_counter_falls_on_restore, profile=MASTERS, first=3),
+        Mutant(snapshot_without_responses, profile=MASTERS, first=4),
+        Mutant(snapshot_without_sessions, profile=MASTERS, first=4),
+        Mutant(token_counter_falls_on_restore, profile=MASTERS, first=4),
         Mutant(request_applied_twice, "applied again|its retry returned", MASTERS, first=2),
         Mutant(dead_client_stays_queued, profile=CROWD),
         Mutant(wait_queue_is_lifo, "were served, but the wait queue was", CROWD),
@@ -269,11 +269,11 @@ LOCK_MUTANTS = {
         Mutant(new_leader_gives_clients_no_full_lease, "of uptime, but the lease is", MASTERS),
         Mutant(writer_beside_readers, profile=USERS, first=2),
         Mutant(grant_keeps_its_old_token, "token", MASTERS, first=9),
-        Mutant(read_without_barrier, "reads revision", READERS),
-        Mutant(keepalive_without_quorum, "both hold|after", DEPOSED),
-        Mutant(lease_measured_from_response, "both hold|after", SLOW, first=7),
+        Mutant(read_without_barrier, "reads revision", READERS, first=4),
+        Mutant(keepalive_without_quorum, "both hold|after", DEPOSED, first=5),
+        Mutant(lease_measured_from_response, "both hold|after", SLOW, first=4),
         Mutant(
-            snapshot_reverses_wait_queue, "state diverged|snapshot diverged|were served|result diverged", LINE, first=4
+            snapshot_reverses_wait_queue, "state diverged|snapshot diverged|were served|result diverged", LINE, first=8
         ),
         Mutant(lock_delay_skipped, "before its delay has expired", USERS, first=14),
     )

@@ -1,20 +1,37 @@
-"""Invariants of worker losses: they cost only what was lost, and a mass loss blames no task."""
+"""Invariants of worker losses: they cost only what was lost, readers learn of them, and no innocent task is blamed."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from jobrunner.ids import JobId, SessionId, TaskId
-from jobrunner.master.apply.lost_output import MASS_LOSS_MS
-from jobrunner.master.state.commands import AnyCommand, Assign, CommandEntry, DropAttempts
+import msgspec
+
+from jobrunner.ids import JobId, SessionId, StageName, TaskId
+from jobrunner.master.apply.lost_output import EXCUSED_ATTEMPTS_MAX, MASS_LOSS_MS
+from jobrunner.master.state.commands import AnyCommand, Assign, CommandEntry, DropAttempts, LeaveSession
+from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
+from jobrunner.master.state.tasks import Stage, TaskState
 from jobrunner.protocol.client import Keeping
 from jobrunner.protocol.values import EndCause
+from jobrunner.protocol.worker import MapOutputs, Place
 from tests.simulation.consensus.history import Broken
 
 if TYPE_CHECKING:
     from tests.simulation.cluster.world import ControlWorld
+
+
+Location = tuple[SessionId, int] | None  # The worker and the token of an output. None: no worker has it.
+
+
+class _Loss(msgspec.Struct, frozen=True):
+    """A lost worker. A suspect is a task that has been interrupted `losses_max` times."""
+
+    at_ms: int
+    tasks: set[TaskId]  # Including queued ones.
+    had_suspect: bool  # Even if that was only queued.
+    ran_suspect: bool  # Certainly.
 
 
 class LossHistory:
@@ -22,14 +39,18 @@ class LossHistory:
 
     def __init__(self, world: ControlWorld) -> None:
         self._world = world
-        self._tasks: dict[SessionId, set[TaskId]] = {}  # This field and the next are as of before the entry.
+        self._if_lost: dict[SessionId, _Loss] = {}  # This field and the next two are as of before the entry.
         self._done: dict[JobId, int] = {}
+        self._counted = 0
         self._drained: set[SessionId] = set()  # Sessions that have ever been draining.
-        self._losses: list[tuple[int, set[TaskId]]] = []  # The time of each loss, and the tasks of that worker.
+        self._losses: list[_Loss] = []
+        self._needed: set[SessionId] = set()  # Sessions that a job has needed ever since they began to drain.
+        self._locations: dict[tuple[JobId, StageName, int], dict[int, Location]] = {}  # By version, then by task.
 
     def before(self, state: MasterState, command: AnyCommand) -> None:
-        self._tasks = {id: {one.attempt.task for one in held.values()} for id, held in state.attempts.items()}
+        self._if_lost = {id: _loss_of(state, id) for id in state.attempts}
         self._done = {id: _finished_tasks(job) for id, job in state.active.items()}
+        self._counted = _counted_losses(state)
         self._drained.update(id for id, session in state.sessions.live.items() if state.sessions.is_draining(session))
         if isinstance(command, DropAttempts) and command.cause is EndCause.LOST_INPUT:
             for running in filter(None, map(state.assigned.by_token.get, command.tokens)):
@@ -39,30 +60,69 @@ class LossHistory:
     def applied(self, state: MasterState, entry: CommandEntry) -> None:
         if isinstance(entry.command, Assign):
             self._mark(state, entry.command)
-        ended = [tasks for id, tasks in self._tasks.items() if id not in state.sessions.live]
+        self._record_locations(state)
+        self._record_needs(state)
+        if isinstance(entry.command, LeaveSession) and _counted_losses(state) > self._counted:
+            raise Broken(f"a task is blamed for the announced loss of session {entry.command.session}")
+        ended = [loss for id, loss in self._if_lost.items() if id not in state.sessions.live]
         if not ended:
             return
-        self._losses += [(entry.at_ms, tasks) for tasks in ended]
+        self._losses += [msgspec.structs.replace(loss, at_ms=entry.at_ms) for loss in ended]
         for id, job in state.active.items():
             has_checkpoint = job.submit.keeps is Keeping.CHECKPOINT and not job.exclusions.unreachable
             if has_checkpoint and _finished_tasks(job) < self._done[id]:
                 raise Broken(f"{id} lost finished tasks with a worker, despite its checkpoint")
-            self._check_blame(job, since_ms=entry.at_ms - MASS_LOSS_MS)
+            self._check_versions(state, job)
+            if self._world.has_steady_clocks:
+                self._check_blame(job, now_ms=entry.at_ms)
 
-    def _check_blame(self, job: JobRecord, *, since_ms: int) -> None:
-        losses_max = job.submit.rules.losses_max
-        recent = [tasks for at_ms, tasks in self._losses if at_ms >= since_ms]
+    def located(self, job: JobId, stage: StageName, outputs: MapOutputs) -> None:
+        """Check a worker's copy of a stage's locations. A worker may have been lost since that version began."""
+        for partition, location in self._locations.get((job, stage, outputs.version), {}).items():
+            owner = outputs.owners[outputs.owner[partition]]
+            if owner.place is Place.WORKER and (owner.session, outputs.token[partition]) != location:
+                raise Broken(f"{job}/{stage}/{partition}: stale location in version {outputs.version}")
+
+    def drained(self, session: SessionId) -> None:
+        """Check the leader's response that a stopping worker may leave."""
+        if session in self._needed:
+            raise Broken(f"session {session} is told that it has drained, although a job needs it")
+
+    def _record_locations(self, state: MasterState) -> None:
+        for id, job in state.active.items():
+            for name, stage in job.stages.items():
+                key = (id, name, stage.version)
+                if key not in self._locations:
+                    self._locations[key] = _needed_locations(state, job, stage)
+
+    def _check_versions(self, state: MasterState, job: JobRecord) -> None:
+        """Check that a loss starts a new version. Otherwise workers would keep their copies."""
+        for name, stage in job.stages.items():
+            known = self._locations[job.submit.job, name, stage.version]
+            for partition, location in _needed_locations(state, job, stage).items():
+                if known.get(partition, location) != location:
+                    raise Broken(f"{job.submit.job}/{name}/{partition}: stale location in version {stage.version}")
+
+    def _record_needs(self, state: MasterState) -> None:
+        draining = {id for id, session in state.sessions.live.items() if state.sessions.is_draining(session)}
+        self._needed |= draining - self._drained
+        self._needed = {id for id in self._needed & draining if _is_needed(state, id)}
+
+    def _check_blame(self, job: JobRecord, *, now_ms: int) -> None:
+        since_ms = now_ms - MASS_LOSS_MS
+        recent = [loss for loss in self._losses if loss.at_ms >= since_ms]
         for name, of_stage in job.losses.items():
+            stage = job.stage(name)
+            assert stage is not None
             for partition, losses in of_stage.items():
                 task = TaskId(job.submit.job, name, partition)
-                excused = sum(loss.is_excused for loss in losses)
-                if excused > losses_max:
-                    raise Broken(f"{task} was excused {excused} times")
-                if excused:
+                if any(loss.is_excused and loss.at_ms == now_ms for loss in losses):
                     self._world.mark("loss excused")
+                    if sum(not loss.ran_suspect for loss in recent) < 2:
+                        raise Broken(f"{task} is excused only by suspects")
                 is_blamed = any(not loss.is_excused and loss.at_ms >= since_ms for loss in losses)
-                is_mass_loss = sum(task not in tasks for tasks in recent) >= 2 and self._world.has_steady_clocks
-                if is_blamed and is_mass_loss and excused < losses_max:
+                witnesses = sum(task not in loss.tasks and not loss.had_suspect for loss in recent)
+                if is_blamed and witnesses >= 2 and stage.last_attempt[partition] < EXCUSED_ATTEMPTS_MAX:
                     raise Broken(f"{task} is blamed for a mass loss")
 
     def _mark(self, state: MasterState, command: Assign) -> None:
@@ -71,10 +131,59 @@ class LossHistory:
             if job is None or placement.stage not in job.stages or placement.is_chained:
                 continue
             stage = job.stages[placement.stage]
-            if placement.partition in stage.running and placement.is_borrowing:
-                self._world.mark("slot borrowed")
             if placement.partition in stage.running and not job.inputs_complete(stage):
                 self._world.mark("reader assigned while maps rerun")
+
+
+def _loss_of(state: MasterState, session: SessionId) -> _Loss:
+    """Describe the loss of a worker, as it would be now."""
+    held = state.attempts[session].values()
+    suspects = {one.token for one in held if _is_suspect(state.jobs[one.attempt.job], one.attempt.task)}
+    running = suspects.difference(state.assigned.waiting.get(session, ()))
+    return _Loss(
+        at_ms=state.at_ms,
+        tasks={one.attempt.task for one in held},
+        had_suspect=bool(suspects),
+        ran_suspect=bool(running) and not any(one.is_borrowing for one in held),
+    )
+
+
+def _is_suspect(job: JobRecord, task: TaskId) -> bool:
+    return len(job.losses.get(task.stage, {}).get(task.partition, ())) >= job.submit.rules.losses_max
+
+
+def _counted_losses(state: MasterState) -> int:
+    of_tasks = (losses for job in state.active.values() for stage in job.losses.values() for losses in stage.values())
+    return sum(not loss.is_excused for losses in of_tasks for loss in losses)
+
+
+def _needed_locations(state: MasterState, job: JobRecord, stage: Stage) -> dict[int, Location]:
+    if job.phase != JobPhase.RUNNING or stage.spec.final:
+        return {}
+    needed = job.needed_outputs(stage.spec.name, list(range(len(stage.state))))
+    return {partition: _location(state, stage, partition) for partition in needed}
+
+
+def _location(state: MasterState, stage: Stage, partition: int) -> Location:
+    owner = SessionId(stage.owner[partition])
+    if stage.state_of(partition) == TaskState.DONE and owner in state.sessions.live:
+        return owner, stage.done_token[partition]
+    return None
+
+
+def _is_needed(state: MasterState, session: SessionId) -> bool:
+    """Return whether a worker has attempts, or the only copy of output that another worker could read."""
+    if state.attempts[session]:
+        return True
+    if state.sessions.all_drain() and not state.assigned.by_token:
+        return False
+    running = [job for job in state.active.values() if job.phase == JobPhase.RUNNING]
+    return any(
+        job.needed_outputs(name, stage.outputs_at(session))
+        for job in running
+        if job.submit.keeps is not Keeping.CHECKPOINT
+        for name, stage in job.stages.items()
+    )
 
 
 def _finished_tasks(job: JobRecord) -> int:

@@ -29,6 +29,7 @@ from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import AssignedAttempt, Stage, TaskEvent, TaskState
+from jobrunner.master.views import jobs as job_views
 from jobrunner.protocol import balancing, map_outputs
 from jobrunner.protocol.client import EdgeKind
 from jobrunner.protocol.values import EndCause, Share, TaskKind
@@ -150,6 +151,7 @@ CROWDED_SPOT = replace(
     play_ms=3_000,
 )
 MASS_LOSSES = replace(SPOT, faults=ControlFaults(mass_crashes=2, slow=0.5))
+SCALE_DOWN = replace(SPOT, faults=ControlFaults(worker_stops=4, slow=0.2))
 
 
 @dataclass(frozen=True)
@@ -479,13 +481,38 @@ def checkpointed_output_is_recomputed(patch: Patch) -> None:
 
 def mass_loss_blames_tasks(patch: Patch) -> None:
     """After two mass losses, each task gets a whole worker."""
-    patch.setattr(lost_output, "excuse_mass_loss", lambda state, interrupted: None)
+    patch.setattr(lost_output, "excuse_mass_loss", lambda state, interrupted, is_witness: None)
 
 
-def mass_losses_are_excused_without_limit(patch: Patch) -> None:
-    """Tasks that kill their workers excuse each other for ever."""
-    right = lost_output._excuse
-    patch.setattr(lost_output, "_excuse", lambda losses, positions, count_max: right(losses, positions, count_max=999))
+def suspects_are_witnesses(patch: Patch) -> None:
+    """Tasks that kill their workers excuse each other again and again."""
+    patch.setattr(lost_output, "_has_suspect", lambda state, attempts: False)
+
+
+def stopped_worker_counts_as_crashed(patch: Patch) -> None:
+    """Tasks that outlast the grace period are blamed for a scale-down."""
+    right = lost_output.worker_lost
+
+    def worker_lost(state: MasterState, session: WorkerSession, reason: str, **options: bool) -> None:
+        state.sessions.drain(session, on=False, reason="")
+        right(state, session, reason)
+
+    patch.setattr(lost_output, "worker_lost", worker_lost)
+
+
+def drain_ignores_map_output(patch: Patch) -> None:
+    """A worker leaves as soon as it is idle, and its output is recomputed."""
+    patch.setattr(job_views, "outputs_needed", lambda state, session: 0)
+
+
+def copy_of_locations_ignores_changes(patch: Patch) -> None:
+    """A worker's cached locations get the new version, but keep the old rows."""
+    patch.setattr(map_outputs, "_patched", lambda column, partitions, values: column)
+
+
+def fallback_to_checkpoint_is_no_change(patch: Patch) -> None:
+    """Cached locations still name the lost worker, so every reader waits for that to time out."""
+    patch.setattr(lost_output, "_fall_back_to_checkpoint", lambda job, session: None)
 
 
 def coalesced_task_reads_one_partition(patch: Patch) -> None:
@@ -535,28 +562,28 @@ MUTANTS = {
         Mutant(
             winner_removed_with_session,
             "had a winner|without all partitions|lost their winners|sealed partitions hold",
-            first=5,
+            first=3,
         ),
-        Mutant(token_counter_rewinds, "token"),
+        Mutant(token_counter_rewinds, "token", first=4),
         Mutant(state_depends_on_the_process),
-        Mutant(new_leader_gives_no_full_lease, "of uptime, but the lease is"),
-        Mutant(leader_pause_counts_against_leases, "of uptime, but the lease is", STOPS, first=2),
-        Mutant(lost_workers_attempts_are_charged, "faults are charged"),
-        Mutant(orphaned_chained_attempt_stays, "runs too early", SMALL),
+        Mutant(new_leader_gives_no_full_lease, "of uptime, but the lease is", first=2),
+        Mutant(leader_pause_counts_against_leases, "of uptime, but the lease is", STOPS, first=9),
+        Mutant(lost_workers_attempts_are_charged, "faults are charged", first=2),
+        Mutant(orphaned_chained_attempt_stays, "runs too early", SMALL, first=9),
         Mutant(task_reopens_despite_speculative_attempt, "running .* attempts", SLOW, first=7),
-        Mutant(second_winner, "was won by token|sealed partitions hold", SILENT, first=6),
+        Mutant(second_winner, "was won by token|sealed partitions hold", SILENT, first=2),
         Mutant(seal_ignores_input_digest, "different map outputs|from stale output", STALE, first=16),
         Mutant(worker_forgets_its_result_with_its_session, "are gone", SILENT, first=2),
-        Mutant(job_evicted_before_workers_are_notified, "keeps blocks", FORGETFUL, first=10),
-        Mutant(lost_upstream_output_not_recomputed, "which are gone", CHAINS),
-        Mutant(downstream_keeps_stale_results, "from stale output", CHAINS),
-        Mutant(only_first_consumer_needs_output, "which are gone", GRAPHS, first=1),
+        Mutant(job_evicted_before_workers_are_notified, "keeps blocks", FORGETFUL, first=16),
+        Mutant(lost_upstream_output_not_recomputed, "which are gone", CHAINS, first=5),
+        Mutant(downstream_keeps_stale_results, "from stale output", CHAINS, first=5),
+        Mutant(only_first_consumer_needs_output, "which are gone", GRAPHS, first=3),
         Mutant(broadcast_edge_is_no_dependency, "from stale output", GRAPHS),
         Mutant(coalesced_task_reads_one_partition, "exactly once", BALANCED),
-        Mutant(pieces_divide_both_sides, "exactly once|lacks the headers", BALANCED),
+        Mutant(pieces_divide_both_sides, "exactly once|lacks the headers", BALANCED, first=2),
         Mutant(piece_reads_only_its_own_headers, "lacks the headers", BALANCED),
         Mutant(followers_keep_their_number_of_tasks, "", BALANCED),
-        Mutant(merges_read_only_the_skewed_partition, "exactly once", BALANCED),
+        Mutant(merges_read_only_the_skewed_partition, "exactly once", BALANCED, first=5),
         Mutant(slices_are_chosen_again_after_a_rerun, "exactly once", BALANCED, first=3),
         Mutant(whole_queue_is_set_up, "set up ahead of their turn", MORNING),
         Mutant(publication_needs_no_lock, "published without its lock", GUARDED, first=12),
@@ -567,17 +594,21 @@ MUTANTS = {
             first=4,
         ),
         Mutant(all_workers_see_the_same_files, "faults are charged|no such fault", MOUNTS),
-        Mutant(all_workers_reach_each_other, "without faults, still unfinished", LINKS),
-        Mutant(no_task_is_blamed_for_a_lost_worker, "without faults, still unfinished", DEADLY),
+        Mutant(all_workers_reach_each_other, "without faults, still unfinished", LINKS, first=8),
+        Mutant(no_task_is_blamed_for_a_lost_worker, "without faults, still unfinished", DEADLY, first=2),
         Mutant(waiting_readers_keep_their_slots, "without faults, still unfinished", SPOT, first=9),
         Mutant(waiting_readers_keep_their_gpus, "without faults, still unfinished", SPOT, first=23),
-        Mutant(loss_restarts_waiting_readers, "could have waited", SPOT),
+        Mutant(loss_restarts_waiting_readers, "could have waited", SPOT, first=2),
         Mutant(reader_resumes_without_a_slot, "oversubscribed", CROWDED_SPOT, first=10),
         Mutant(waiting_counts_as_hanging, "faults are charged", IMPATIENT_SPOT, first=4),
         Mutant(reader_combines_old_and_new_output, "a mix of old and new", FICKLE_SPOT, first=49),
-        Mutant(checkpointed_output_is_recomputed, "despite its checkpoint", SPOT),
-        Mutant(mass_loss_blames_tasks, "blamed for a mass loss", MASS_LOSSES, first=3),
-        Mutant(mass_losses_are_excused_without_limit, "excused [0-9]+ times", ALL_DEADLY),
+        Mutant(checkpointed_output_is_recomputed, "despite its checkpoint", SPOT, first=2),
+        Mutant(mass_loss_blames_tasks, "blamed for a mass loss", MASS_LOSSES, first=5),
+        Mutant(suspects_are_witnesses, "excused only by suspects", ALL_DEADLY),
+        Mutant(stopped_worker_counts_as_crashed, "blamed for the announced loss", SCALE_DOWN),
+        Mutant(drain_ignores_map_output, "although a job needs it", SCALE_DOWN, first=2),
+        Mutant(copy_of_locations_ignores_changes, "stale location", SPOT, first=3),
+        Mutant(fallback_to_checkpoint_is_no_change, "stale location", SPOT, first=2),
     )
 }
 

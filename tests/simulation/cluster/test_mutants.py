@@ -17,7 +17,18 @@ from tests.simulation.cluster.world import ControlWorld
 
 SEEDS = 30
 ALL = {**MUTANTS, **LOCK_MUTANTS}
-DISTINCT_RUNS = {(id(mutant.profile), mutant.first): mutant for mutant in ALL.values()}.values()
+
+
+def control_runs() -> Iterator[object]:
+    """Yield a mutant for each run, marked as extended unless an unrelated fault could pass for a detection."""
+    by_run: dict[tuple[int, int], list[Mutant]] = {}
+    for mutant in ALL.values():
+        by_run.setdefault((id(mutant.profile), mutant.first), []).append(mutant)
+    for mutants in by_run.values():
+        if any(not mutant.expected or "unfinished" in mutant.expected for mutant in mutants):
+            yield mutants[0]
+        else:
+            yield pytest.param(mutants[0], marks=pytest.mark.extended)
 
 
 @pytest.fixture(autouse=True)
@@ -27,7 +38,7 @@ def _quiet() -> Iterator[None]:
     logging.disable(logging.NOTSET)
 
 
-@pytest.mark.parametrize("mutant", DISTINCT_RUNS, ids=lambda mutant: mutant.apply.__name__)
+@pytest.mark.parametrize("mutant", list(control_runs()), ids=lambda mutant: mutant.apply.__name__)
 def test_unmutated_system_passes_detecting_seed(mutant: Mutant) -> None:
     """Otherwise detecting the mutant would prove nothing."""
     assert finding(mutant.first, mutant.profile) is None

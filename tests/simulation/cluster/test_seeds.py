@@ -1,13 +1,14 @@
 """Simulated runs of the control plane: safety after every event under faults, then liveness once they stop."""
 
-import os
+from tests.simulation.traces import (
+    play_control,
+    play_control_on_paxos,
+    play_hosts,
+    play_notifications,
+    play_seeds,
+    with_seeds,
+)
 
-import pytest
-
-from tests.simulation.traces import play_control, play_control_on_paxos, play_hosts, play_notifications, play_seeds
-
-FIRST = int(os.environ.get("JOBRUNNER_SEED", "1"))
-SEEDS = int(os.environ.get("JOBRUNNER_SEEDS", "60"))
 ALL_SEEDS = 60  # Minimum number of seeds over which the rare events below are counted.
 RARE = (
     "message lost",
@@ -25,6 +26,8 @@ RARE = (
     "worker crash",
     "worker disk wiped",
     "worker joined",
+    "worker left: drained",
+    "worker left: out of time",
     "worker paused past its lease",
     "lease expired",
     "leader changed during a commit",
@@ -33,7 +36,6 @@ RARE = (
     "output left for the next step",
     "lost output of a later step recomputed",
     "reader resumed with its blocks",
-    "slot borrowed",
     "reader assigned while maps rerun",
     "block read from a checkpoint",
     "loss excused",
@@ -77,19 +79,19 @@ RARE = (
 )
 
 
-@pytest.mark.timeout(300 + 20 * SEEDS)
-def test_random_runs_keep_invariants_and_every_job_ends() -> None:
+@with_seeds(usual=20, extended=ALL_SEEDS)
+def test_random_runs_keep_invariants_and_every_job_ends(seeds: range) -> None:
     """Explore interleavings of message loss, crashes and pauses."""
-    marks = play_seeds(play_control, range(FIRST, FIRST + SEEDS))
-    if SEEDS >= ALL_SEEDS:
+    marks = play_seeds(play_control, seeds)
+    if len(seeds) >= ALL_SEEDS:
         rare = {what: marks[what] for what in RARE if marks[what] < 2}
-        assert not rare, f"rarely covered in {SEEDS} seeds: {rare}"
+        assert not rare, f"rarely covered in {len(seeds)} seeds: {rare}"
 
 
-@pytest.mark.timeout(300 + 20 * SEEDS)
-def test_control_plane_keeps_the_same_invariants_on_paxos() -> None:
-    marks = play_seeds(play_control_on_paxos, range(FIRST, FIRST + -(-SEEDS // 5)))
-    if SEEDS >= ALL_SEEDS:
+@with_seeds(usual=4, extended=12, divisor=5)
+def test_control_plane_keeps_the_same_invariants_on_paxos(seeds: range) -> None:
+    marks = play_seeds(play_control_on_paxos, seeds)
+    if len(seeds) >= 12:
         assert marks["job committed"] and marks["committed without a majority"] and marks["log copied from a voter"]
 
 
@@ -103,13 +105,16 @@ RARE_ON_HOSTS = (
 )
 
 
-@pytest.mark.timeout(300 + 20 * SEEDS)
-def test_jobs_on_separate_hosts_end_and_lose_no_output() -> None:
-    marks = play_seeds(play_hosts, range(FIRST, FIRST + -(-SEEDS // 3)))
-    if SEEDS >= ALL_SEEDS:
+@with_seeds(usual=5, extended=20, divisor=3)
+def test_jobs_on_separate_hosts_end_and_lose_no_output(seeds: range) -> None:
+    marks = play_seeds(play_hosts, seeds)
+    if len(seeds) >= 20:
         assert not [what for what in RARE_ON_HOSTS if not marks[what]]
 
 
-def test_sinks_are_notified_of_every_job_end_despite_failovers() -> None:
+@with_seeds(usual=3, extended=8, divisor=8)
+def test_sinks_are_notified_of_every_job_end_despite_failovers(seeds: range) -> None:
     """A leader may fail between a sink's response and the log entry. Delivery must be at least once."""
-    assert play_seeds(play_notifications, range(FIRST, FIRST + 8))["notification sent twice"]
+    marks = play_seeds(play_notifications, seeds)
+    if len(seeds) >= 8:
+        assert marks["notification sent twice"]

@@ -16,16 +16,19 @@ import msgspec
 
 from jobrunner.errors import JobEnded, JobrunnerError, SessionEnded, UnknownJob
 from jobrunner.ids import AttemptId, Hash, JobId, SlotOwner, StageName, Token
+from jobrunner.protocol.cluster import Draining
 from jobrunner.protocol.map_outputs import MapOutputsReader, is_worth_fetching
 from jobrunner.protocol.messages import LeaderChanged
 from jobrunner.protocol.values import Capacity, EndCause, HostInfo, TaskKind
 from jobrunner.protocol.worker import (
     BlockOffer,
     BlockOwner,
+    DrainSession,
     Failed,
     GetMapOutputs,
     GetWinners,
     Instruct,
+    LeaveCluster,
     LossKind,
     MapOutputs,
     MapOutputsPart,
@@ -133,6 +136,7 @@ class SimWorker(Actor):
         self._beats = 0  # Generation of the current heartbeat loop; 0 if there is none.
         self._lines = 0
         self.woke_us = -1
+        self.is_stopping = False
         self.world.note(f"{self.name} starts")
         self._tick()
         self._register()
@@ -150,6 +154,41 @@ class SimWorker(Actor):
             for token in [token for token in self.blocks if self.world.rng.random() < 0.3]:
                 del self.blocks[token]
         self.world.note(f"{self.name} crashes")
+
+    def terminate(self, *, grace_us: int, exited: Callable[[], None]) -> None:
+        """Drain until no job needs this worker or the time is up. Then leave the cluster and exit."""
+        if self.is_stopping or not self.core.session:
+            return
+        self.is_stopping = True
+        session = self.core.session
+        ttl_us = self.world.cluster_settings.session.ttl_ms * MS
+        is_leaving = False
+
+        def exit_process(_: object) -> None:
+            self.crash(power=False)
+            exited()
+
+        def leave(why: str) -> None:
+            nonlocal is_leaving
+            if not is_leaving:
+                is_leaving = True
+                self.world.mark(f"worker left: {why}")
+                self.caller.ask(LeaveCluster(session), exit_process, exit_process, for_us=ttl_us)
+
+        def poll() -> None:
+            if not is_leaving:
+                self.caller.ask(DrainSession(session), answered, lambda error: leave("no leader"), for_us=ttl_us)
+
+        def answered(left: msgspec.Struct) -> None:
+            assert isinstance(left, Draining), left
+            if left.drained:
+                self.world.control.losses.drained(session)
+                leave("drained")
+            else:
+                self.later(RETRY_US, poll)
+
+        self.later(grace_us, lambda: leave("out of time"))
+        poll()
 
     def wake(self) -> None:
         self.woke_us = self.world.now_us
@@ -431,6 +470,7 @@ class SimWorker(Actor):
                 reader = self._readers[question.job, question.stage]
                 if reader.add(answer):
                     assert reader.outputs is not None
+                    self.world.control.losses.located(question.job, question.stage, reader.outputs)
                     self._answers[question] = reader.outputs
             self._prepare(start)
 
@@ -502,7 +542,12 @@ class SimWorker(Actor):
                 again()
                 return
             reader = self._readers[job, wanted.stage]
-            if reader.add(answer) and reader.outputs and is_worth_fetching(reader.outputs, wanted.missing):
+            if not reader.add(answer):
+                again()
+                return
+            assert reader.outputs is not None
+            self.world.control.losses.located(job, wanted.stage, reader.outputs)
+            if is_worth_fetching(reader.outputs, wanted.missing):
                 self._located[wanted.token] = reader.outputs
                 self.perform(self.core.wake(wanted.token))
             else:

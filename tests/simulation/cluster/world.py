@@ -186,6 +186,7 @@ class ControlWorld(ConsensusWorld):
         actions: list[tuple[float, Callable[[], None]]] = [
             (faults.worker_crashes, self._crash_worker),
             (faults.mass_crashes, self._crash_all_workers),
+            (faults.worker_stops, self._stop_worker),
             (faults.worker_pauses, self._pause_worker),
             (faults.worker_cuts, self._cut_worker),
             (faults.worker_joins, self._join_worker),
@@ -262,8 +263,24 @@ class ControlWorld(ConsensusWorld):
         if self.rng.random() < 0.5:
             for master in self.awake():
                 master.probe(directory)  # type: ignore[attr-defined]
+        self._restart_later(worker)
+
+    def _restart_later(self, worker: SimWorker) -> None:
         life = worker.life
         self.at(self.rng.randint(1, 1_000 * MS), lambda: worker.start() if worker.life == life else None)
+
+    def _stop_worker(self) -> None:
+        """Send a worker SIGTERM. Its machine is then replaced."""
+        awake = [worker for worker in self.workers.values() if worker.running and worker.paused_since is None]
+        if not awake:
+            return
+        worker = self.rng.choice(awake)
+
+        def replace_machine() -> None:
+            worker.lose_disk()
+            self._restart_later(worker)
+
+        worker.terminate(grace_us=self.rng.choice((50, 2_000)) * MS, exited=replace_machine)
 
     def _unmount(self) -> None:
         self.hosts.unmount(self.rng.choice(list(self.workers)), self.rng.randint(MS, 1_500 * MS))
@@ -440,7 +457,9 @@ class ControlWorld(ConsensusWorld):
         ]  # fmt: skip
         for worker in self.workers.values():
             held = worker.core.held()
-            if held or worker.core.reports(1) or not worker.core.session:
+            if worker.is_stopping:
+                waits.append(f"{worker.name} is stopping")
+            elif held or worker.core.reports(1) or not worker.core.session:
                 waits.append(f"{worker.name} holds {held} in session {worker.core.session}")
             elif any(slot.run for slot in worker.slots.values()):
                 waits.append(f"{worker.name} runs orphaned attempts")

@@ -9,15 +9,15 @@ import pytest
 
 from tests.simulation.consensus.mutation_report import INVARIANTS, MUTANTS, PLAYS, Mutant, finding
 from tests.simulation.consensus.scenarios import Play
-from tests.simulation.consensus.variants import RAFT
 
 SEEDS = 20
 UNCHANGED_SEEDS = 8
+DISTINCT_RUNS = {(one.play, one.first, id(one.variant)): one for one in MUTANTS.values()}.values()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("play", PLAYS)
 def test_unmodified_engine_passes_mutant_scenarios(play: Play) -> None:
-    """Otherwise detecting the mutants would prove nothing."""
     assert {seed: text for seed in range(1, UNCHANGED_SEEDS + 1) if (text := finding(play, seed))} == {}
 
 
@@ -31,10 +31,9 @@ def test_mutant_is_detected(mutant: Mutant, monkeypatch: pytest.MonkeyPatch) -> 
     assert re.search(mutant.pattern, found), found
 
 
-@pytest.mark.parametrize(
-    "mutant", [one for one in MUTANTS.values() if one.variant != RAFT], ids=lambda one: one.install.__name__
-)
-def test_unmodified_paxos_passes_the_seed_that_detects_a_mutant(mutant: Mutant) -> None:
+@pytest.mark.parametrize("mutant", DISTINCT_RUNS, ids=lambda one: one.install.__name__)
+def test_unmodified_engine_passes_the_seed_that_detects_a_mutant(mutant: Mutant) -> None:
+    """Otherwise detecting the mutant would prove nothing."""
     assert finding(mutant.play, mutant.first, mutant.variant) is None
 
 

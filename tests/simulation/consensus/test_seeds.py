@@ -1,6 +1,5 @@
 """Randomized simulations: safety after every event under faults, then liveness once the faults stop."""
 
-import os
 from collections import Counter
 
 import pytest
@@ -8,11 +7,7 @@ import pytest
 from tests.simulation.consensus.mutation_report import PAXOS_PLAYS
 from tests.simulation.consensus.scenarios import Play
 from tests.simulation.consensus.variants import draw_paxos
-from tests.simulation.traces import play_paxos, play_raft, play_seeds
-
-FIRST = int(os.environ.get("JOBRUNNER_SEED", "1"))
-SEEDS = int(os.environ.get("JOBRUNNER_SEEDS", "100"))
-
+from tests.simulation.traces import play_paxos, play_raft, play_seeds, with_seeds
 
 EXPECTED = (
     "message lost", "message duplicated", "message delayed", "links cut", "links cut one way",
@@ -26,11 +21,11 @@ EXPECTED = (
 ONCE = "configuration rolled back"  # Rare here. `play_overlapping_changes` triggers it reliably.
 
 
-@pytest.mark.timeout(300 + 5 * SEEDS)
-def test_raft_runs_are_safe_and_make_progress() -> None:
+@with_seeds(usual=40, extended=100)
+def test_raft_runs_are_safe_and_make_progress(seeds: range) -> None:
     """Finds event orderings that the unit tests miss."""
-    marks = play_seeds(play_raft, range(FIRST, FIRST + SEEDS))
-    if SEEDS >= 100:
+    marks = play_seeds(play_raft, seeds)
+    if len(seeds) >= 100:
         assert not {what: marks[what] for what in EXPECTED if marks[what] < 5}, "some events were rarely covered"
         assert marks[ONCE], ONCE
 
@@ -42,11 +37,11 @@ EXPECTED_OF_PAXOS = (
 )  # fmt: skip
 
 
-@pytest.mark.timeout(300 + 5 * SEEDS)
-def test_paxos_runs_are_safe_and_make_progress() -> None:
+@with_seeds(usual=40, extended=100)
+def test_paxos_runs_are_safe_and_make_progress(seeds: range) -> None:
     """Half of the seeds use flexible quorums."""
-    marks = play_seeds(play_paxos, range(FIRST, FIRST + SEEDS))
-    if SEEDS >= 100:
+    marks = play_seeds(play_paxos, seeds)
+    if len(seeds) >= 100:
         assert not [what for what in (*EXPECTED, *EXPECTED_OF_PAXOS) if not marks[what]], "some events were not covered"
 
 
@@ -64,13 +59,13 @@ PURPOSES = {
 }
 
 
-@pytest.mark.timeout(300 + 5 * SEEDS)
+@with_seeds(usual=1, extended=4, divisor=25)
 @pytest.mark.parametrize("play", PAXOS_PLAYS)
-def test_paxos_passes_directed_scenarios(play: Play) -> None:
+def test_paxos_passes_directed_scenarios(play: Play, seeds: range) -> None:
     """Raft's turn is in test_mutants.py."""
     marks: Counter[str] = Counter()
-    for seed in range(FIRST, FIRST + max(SEEDS // 25, 1)):
+    for seed in seeds:
         print(f"seed {seed}: {draw_paxos(seed)}")  # Shown on a failure.
         marks += play(seed, draw_paxos(seed)).marks
-    if SEEDS >= 100 and FIRST == 1:  # A few other seeds might not cover everything.
+    if len(seeds) >= 4 and seeds.start == 1:  # A few other seeds might not cover everything.
         assert not [what for what in PURPOSES.get(play.__name__, ()) if not marks[what]]
