@@ -31,7 +31,7 @@ from jobrunner.protocol.host import ui_address
 from jobrunner.protocol.secret_masking import sanitize
 from jobrunner.spec.load import override_worker, read_settings
 from jobrunner.spec.settings import Settings
-from jobrunner.system.gc_freezing import short_collections
+from jobrunner.system.gc_freezing import with_short_collections
 from jobrunner.system.gc_pause import gc_paused
 from jobrunner.system.hash_seed import has_hash_seed
 from jobrunner.system.own_directory import check_own_directory, run_in_own_directory
@@ -105,8 +105,7 @@ def serve_master_of(directory: ClusterDir, master_id: int, address: BindAddress,
     )
     file = config.directory / MEMBER_FILE
     try:
-        with short_collections():
-            status = run_loop(run_in_own_directory(serving, file, config.member))
+        status = run_loop(with_short_collections(run_in_own_directory(serving, file, config.member)))
         if status:  # Report a deleted directory if that was the cause.
             check_own_directory(str(file), config.member)
         return status

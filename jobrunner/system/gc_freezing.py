@@ -1,11 +1,15 @@
 """Short garbage collection pauses in a daemon with millions of long-lived objects."""
 
+import asyncio
 import gc
 import sys
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable
+from typing import TypeVar
 
+T = TypeVar("T")
+
+_CHECK_S = 0.5
 _OLDEST = 2  # The generation of a full collection.
 
 
@@ -16,11 +20,23 @@ class SurvivorFreezer:
     has grown by `growth_max` memory blocks, of about 100 bytes each.
     """
 
-    def __init__(self, *, slow_s: float = 0.015, growth_max: int = 3_000_000) -> None:
+    def __init__(self, *, slow_s: float = 0.015, growth_max: int = 3_000_000, interval_s: float = 1.0) -> None:
         self._slow_s = slow_s
         self._growth_max = growth_max
+        self._interval_s = interval_s
+        self._due_s = time.process_time() + interval_s
         self._began_s = 0.0
         self._blocks: int | None = None  # The size of the process at the first freeze. None: nothing is frozen.
+
+    def collect_if_due(self) -> None:
+        """Run a full collection if the process has used `interval_s` of CPU time since the last call that did.
+
+        Python waits until more objects have been allocated than freed. While each new attempt replaces an old one, that
+        hardly happens, and the one collection that eventually does would visit all of them.
+        """
+        if time.process_time() >= self._due_s:
+            gc.collect()
+            self._due_s = time.process_time() + self._interval_s
 
     def __call__(self, phase: str, info: dict[str, int]) -> None:
         if info["generation"] != _OLDEST:
@@ -36,12 +52,19 @@ class SurvivorFreezer:
                 self._blocks = sys.getallocatedblocks()
 
 
-@contextmanager
-def short_collections() -> Iterator[None]:
-    """Install a SurvivorFreezer."""
+async def with_short_collections(work: Awaitable[T]) -> T:
+    """Await `work` while a SurvivorFreezer is installed."""
     freezer = SurvivorFreezer()
     gc.callbacks.append(freezer)
+    collecting = asyncio.create_task(_collect_regularly(freezer))
     try:
-        yield
+        return await work
     finally:
+        collecting.cancel()
         gc.callbacks.remove(freezer)
+
+
+async def _collect_regularly(freezer: SurvivorFreezer) -> None:
+    while True:
+        await asyncio.sleep(_CHECK_S)
+        freezer.collect_if_due()
