@@ -125,6 +125,9 @@ class _Restorer(Fingerprinter):
         for module in snapshot.modules:
             if module.is_importable:
                 self._modules[module.name] = _import(module.name)
+        for module in snapshot.modules:
+            if not module.is_importable:  # One of those imports may have replaced it, by loading its file.
+                self._modules[module.name] = sys.modules.get(module.name, self._modules[module.name])
         for name in snapshot.submodules:
             with contextlib.suppress(ImportError):  # The name may refer to an attribute instead of a submodule.
                 importlib.import_module(name)

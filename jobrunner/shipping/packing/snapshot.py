@@ -16,7 +16,7 @@ import os
 import re
 import sys
 import zlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from enum import Enum, EnumType
 from functools import lru_cache
 from types import (
@@ -569,9 +569,9 @@ def _is_ordinary_attribute(kind: type, name: str, value: object) -> bool:
 
 def _is_importable(name: str) -> bool:
     """Return whether a worker can import the module without executing the line that submits this job."""
-    if has_made_up_name(name):  # Its top level may work only inside the program that has loaded it.
-        return False
     namespace = vars(sys.modules[name])
+    if has_made_up_name(name) and any(frame.f_globals is namespace for frame in _running_frames()):
+        return False  # Its top level may work only inside the program that has loaded it and called it.
     if name != "__main__" and not getattr(namespace["__spec__"], "_initializing", False):
         return True
     file = namespace.get("__file__")
@@ -579,13 +579,19 @@ def _is_importable(name: str) -> bool:
         guards = _guarded_lines("".join(linecache.getlines(file)))
     else:
         guards = []
+    for frame in _running_frames():
+        if frame.f_globals is namespace and frame.f_code.co_name == "<module>":
+            return frame.f_code.co_filename == file and any(frame.f_lineno in lines for lines in guards)
+    return bool(guards)
+
+
+def _running_frames() -> Iterator[FrameType]:
+    """Yield the frames of all threads."""
     for innermost in sys._current_frames().values():
         frame: FrameType | None = innermost
         while frame is not None:
-            if frame.f_globals is namespace and frame.f_code.co_name == "<module>":
-                return frame.f_code.co_filename == file and any(frame.f_lineno in lines for lines in guards)
+            yield frame
             frame = frame.f_back
-    return bool(guards)
 
 
 @lru_cache(maxsize=8)

@@ -48,17 +48,39 @@ def test_file_with_a_made_up_name_is_not_imported(name: str, is_imported: bool, 
     path = tmp_path / "daily.py"
     path.write_text(
         "from jobrunner import Job\nopen('imports', 'a').write('x')\nRATE = 2\n"
-        "def make():\n    return Job(map=lambda n: [(n, n * RATE)])\n"
+        "def submit(pack):\n    return pack(Job(map=lambda n: [(n, n * RATE)]).graph)\n"
     )
     spec = importlib.util.spec_from_file_location(name, path)
     assert spec is not None and spec.loader is not None
     module = sys.modules[name] = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
-    bundle = open_code(pack_job(module.make().graph))
+    bundle = open_code(module.submit(pack_job))
     del sys.modules[name]
     serve_modules(bundle)
     assert bundle.load().stages["map"].map(3) == [(3, 6)]
     assert Path("imports").read_text() == "x" + "x" * is_imported
+
+
+@pytest.mark.parametrize("is_submitter", [False, True])
+def test_file_that_the_job_loads_by_its_path_exists_once(is_submitter: bool, tmp_path: Path) -> None:
+    (tmp_path / "rules_v2.py").write_text("RATE = 2\ndef scale(n): return n * RATE\ndef call(f, x): return f(x)\n")
+    (tmp_path / "loader.py").write_text(
+        "import importlib.util, sys\nfrom jobrunner import Job\n"
+        f"spec = importlib.util.spec_from_file_location('rules', {str(tmp_path / 'rules_v2.py')!r})\n"
+        "rules = sys.modules['rules'] = importlib.util.module_from_spec(spec)\nspec.loader.exec_module(rules)\n"
+        "scale = rules.scale\ndef work(n):\n    import rules as again\n    return [(scale(n), again.RATE)]\n"
+        "job = Job(map=work)\n"
+    )
+    sys.path.insert(0, str(tmp_path))
+    loader = importlib.import_module("loader")
+    loader.rules.RATE = 5
+    if is_submitter:
+        bundle = open_code(loader.rules.call(pack_job, loader.job.graph))
+    else:
+        bundle = open_code(pack_job(loader.job.graph))
+    del sys.modules["loader"], sys.modules["rules"]
+    serve_modules(bundle)
+    assert bundle.load().stages["map"].map(1) == [(5, 5)]
 
 
 def test_job_file_is_imported_under_any_name() -> None:
