@@ -355,12 +355,13 @@ class Job(FrontEnd):
     def _limits_of(self, step: Step, number: int, maps: Sequence[object], *, has_async: bool) -> CallLimits | None:
         """Return the limits on the `maps` of a step, or None if it has none. Steps are numbered from 1."""
         if step.concurrency:
-            in_threads = not any(map(is_async, maps))
+            are_blocking = not any(map(is_async, maps))
         else:
-            in_threads = bool(self.concurrency) and not has_async
+            are_blocking = not has_async
+        concurrency = step.concurrency or self.concurrency or 0
         limits = CallLimits(
-            concurrency=step.concurrency or self.concurrency or 0,
-            in_threads=in_threads,
+            concurrency=concurrency,
+            in_threads=are_blocking and concurrency > 1,
             retry_delay_s=read_retry_delay(self.retry_delay, retries=self.retries),
         )
         if step.rate_limit is not None:

@@ -337,7 +337,7 @@ class Dataset(Generic[T]):
         limits = CallLimits(
             concurrency=concurrency or 0,
             rate=float(rate_limit or 0),
-            in_threads=bool(concurrency) and not is_async(fn),
+            in_threads=(concurrency or 1) > 1 and not is_async(fn),
             retry_delay_s=retry_delay_s,
         )
         call = called(kind.method, short_name(fn), short_name(fn))

@@ -311,7 +311,7 @@ class Apply(Operator, frozen=True):
         return records_of(result, self.method)
 
     def awaited(self, record: object, result: object) -> Iterable[object]:
-        """Return the items for the result of an async call."""
+        """Return the items for the result of a concurrent call."""
         return self.several(result)
 
     def _results_of(self, method: Callable[[], object] | None) -> Iterator[object]:
@@ -332,10 +332,9 @@ class Apply(Operator, frozen=True):
         return chain.from_iterable(Guard(policy, limits, dropped=self.dropped).each(results_of, items))
 
     def _apply_async(self, function: UserFunction, items: Iterator[object]) -> Iterator[object]:
-        from jobrunner.runtime.async_calls import AsyncCalls, as_async  # Lazy: asyncio is slow to import.
+        from jobrunner.runtime.async_calls import AsyncCalls  # Lazy: asyncio is slow to import.
         from jobrunner.runtime.guards import guard_for
 
-        function = as_async(function)
         takes_batches = self.takes == "batches"
         if takes_batches:
             copy = _same
@@ -345,13 +344,18 @@ class Apply(Operator, frozen=True):
         async def call(record: object) -> Iterable[object]:
             return self.awaited(record, await function.call(record))
 
+        def call_blocking(record: object) -> Iterable[object]:
+            return self.awaited(record, function.call(record))
+
         def yielded(item: object) -> Iterable[object]:
             if takes_batches:
                 return self.several(item)
             return (copy(item),)
 
         called = function
-        if not inspect.isasyncgenfunction(function.call):
+        if not function.is_async:
+            called = msgspec.structs.replace(function, call=call_blocking)
+        elif not inspect.isasyncgenfunction(function.call):
             called = msgspec.structs.replace(function, call=call)
         calls = AsyncCalls(
             called,

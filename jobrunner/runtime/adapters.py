@@ -167,9 +167,8 @@ def _each_guarded(function: UserFunction, reader: InputReader, guard: Guard) -> 
 
 def _concurrently(function: UserFunction, reader: InputReader, policy: ErrorPolicy | None) -> _Parts:
     """Yield the results of async calls in input order, with the cursor at the record of each."""
-    from jobrunner.runtime.async_calls import AsyncCalls, as_async  # Lazy: asyncio is slow to import.
+    from jobrunner.runtime.async_calls import AsyncCalls  # Lazy: asyncio is slow to import.
 
-    function = as_async(function)
     arguments: Iterable[object]
     if function.takes == "records":
         calls = AsyncCalls(
@@ -180,8 +179,21 @@ def _concurrently(function: UserFunction, reader: InputReader, policy: ErrorPoli
         )
         arguments = chain.from_iterable(reader.steps())
     else:
-        calls = AsyncCalls(function, returned=function.items, yielded=function.items, batches=True)
+
+        def own_items(result: object) -> Iterable[Any]:
+            return map(_copy_if_table, function.items(result))
+
+        calls = AsyncCalls(function, returned=own_items, yielded=own_items, batches=True)
         arguments = reader.read(function.takes)
     if function.whole:
         arguments = [reader.read(function.takes)]
     return calls.run(arguments)
+
+
+def _copy_if_table(item: object) -> object:
+    """A table may share the memory of a numpy array, which a later call overwrites while the table waits."""
+    if isinstance(item, pa.RecordBatch):
+        return pa.RecordBatch.from_arrays([pa.concat_arrays([column]) for column in item.columns], schema=item.schema)
+    if isinstance(item, pa.Table):
+        return pa.Table.from_batches(map(_copy_if_table, item.to_batches()), item.schema)
+    return item

@@ -14,11 +14,10 @@ import asyncio
 import inspect
 import threading
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import aclosing, suppress
 from functools import partial
 from itertools import count
-from types import GeneratorType
 from typing import Any, TypeVar
 
 import msgspec
@@ -51,9 +50,9 @@ class _Call(msgspec.Struct, eq=False):
 
 
 class AsyncCalls:
-    """The calls of one async function in one task.
+    """The concurrent calls of one function in one task.
 
-    returned: Converts the result of a coroutine to items that user code can no longer modify.
+    returned: Converts the result of a call to items that user code can no longer modify.
     yielded:  Does the same for each item of an async generator.
     batches:  The arguments are large, so no more of them are held than there are calls in flight.
     guard:    Repeats or skips failed calls. The items of a call are then held until it has succeeded.
@@ -71,6 +70,7 @@ class AsyncCalls:
         blames: bool = False,
     ) -> None:
         self._function = function.call
+        self._is_blocking = not function.is_async
         self._timer = FunctionTimer(function.label)  # Calls overlap, so it measures how long they hold up the task.
         self._returned = returned
         self._yielded = yielded
@@ -215,6 +215,13 @@ class AsyncCalls:
     async def _try(self, call: _Call, argument: object) -> None:
         if self._limiter is not None:
             await self._take_permit(self._limiter)
+        if self._is_blocking:
+            call.items.extend(await self._call_in_thread(argument))
+        else:
+            await self._call_in_loop(call, argument)
+        self._task.progress()
+
+    async def _call_in_loop(self, call: _Call, argument: object) -> None:
         result = self._function(argument)
         if inspect.isasyncgen(result):
             async with aclosing(result):
@@ -222,7 +229,15 @@ class AsyncCalls:
                     await self._add(call, item)
         else:
             call.items.extend(self._returned(await result))
-        self._task.progress()
+
+    async def _call_in_thread(self, argument: object) -> list[Any]:
+        in_thread = asyncio.create_task(asyncio.to_thread(self._call_to_end, argument))
+        try:
+            return await asyncio.shield(in_thread)
+        except asyncio.CancelledError:  # A thread cannot be stopped, and should not outlive close() or its task.
+            with suppress(Exception):
+                await in_thread
+            raise
 
     async def _try_repeatedly(self, call: _Call, argument: object, guard: Guard) -> None:
         for tries in count(1):
@@ -272,43 +287,18 @@ class AsyncCalls:
                     await asyncio.sleep(min(delay_s, PROGRESS_S))
                 self._task.progress()
 
+    # --- in the thread of a blocking call ---
 
-def as_async(function: UserFunction) -> UserFunction:
-    """Return an async function as it is, and make any other run each call in a thread."""
-    if function.is_async:
-        return function
-
-    async def call(argument: object) -> object:
-        in_thread = asyncio.create_task(asyncio.to_thread(_call_to_end, function.call, argument))
+    def _call_to_end(self, argument: object) -> list[Any]:
+        """Return the items of a call. A lazy result may block too, and this thread's next call may reuse a buffer."""
+        items = []
         try:
-            return await asyncio.shield(in_thread)
-        except asyncio.CancelledError:  # A thread cannot be stopped, and should not outlive close() or its task.
-            with suppress(Exception):
-                await in_thread
-            raise
-
-    return msgspec.structs.replace(function, call=call, is_async=True)
-
-
-def _call_to_end(call: Callable[[object], object], argument: object) -> object:
-    """Call a blocking function. The body of a generator runs here too, because it would block the event loop."""
-    try:
-        result = call(argument)
-    except StopIteration as error:  # A future cannot hold it.
-        raise RuntimeError("the function raised StopIteration") from error
-    if not isinstance(result, GeneratorType):
-        return result
-    items = []
-    try:
-        while True:
-            items.append(own_copy(next(result)))
-    except StopIteration as end:
-        return _replay(items, returned=end.value)
-
-
-def _replay(items: list[object], *, returned: object) -> Generator[object, None, object]:
-    yield from items
-    return returned
+            for item in self._returned(self._function(argument)):
+                items.append(item)
+                self._task.progress()
+        except StopIteration as error:  # A future cannot hold it.
+            raise RuntimeError("the function raised StopIteration") from error
+        return items
 
 
 def _take_all(shared: deque[Item]) -> list[Item]:

@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pyarrow as pa
 import pytest
 
@@ -181,6 +182,44 @@ def test_blocking_batch_function_runs_in_threads() -> None:
 
     rows = jr.from_arrow(pa.table({"n": [1, 2, 3]})).map_batches(twice, 1, concurrency=2)
     assert rows.to_arrow(inline=True)["n"].to_pylist() == [1, 1, 2, 2, 3, 3]
+
+
+def test_result_is_copied_by_the_thread_of_its_call() -> None:
+    """A function may have a buffer for each thread, which the thread's next call overwrites."""
+
+    class Noted:
+        """Its copy is True if the thread that created it has made that copy."""
+
+        def __init__(self) -> None:
+            self.thread = threading.get_ident()
+
+        def __reduce__(self) -> Any:
+            return bool, (self.thread == threading.get_ident(),)
+
+    rows = jr.from_items(NUMBERS).map(lambda number: Noted(), concurrency=4)
+    assert rows.collect(inline=True) == [True] * len(NUMBERS)
+    pairs = run_inline(Job(map=lambda number: [(number, Noted())], concurrency=4), NUMBERS)
+    assert pairs == [(number, True) for number in NUMBERS]
+
+
+@pytest.mark.parametrize("make", [pa.table, pa.record_batch])
+def test_concurrent_batch_function_may_reuse_an_array(make: Callable[..., object]) -> None:
+    @batch
+    async def refills(rows: pa.RecordBatch) -> Any:
+        array = np.ones(1, np.int64)
+        asyncio.get_running_loop().call_soon(array.fill, -1)  # As the next call would.
+        return make({"key": array, "value": array})
+
+    assert run_inline(Job(map=refills), ["a"]) == [(1, 1)]
+
+
+def test_concurrency_of_one_starts_no_threads() -> None:
+    def thread_of(number: int) -> Any:
+        yield number, threading.get_ident()
+
+    expected = [(1, threading.get_ident())]
+    assert run_inline(Job(map=thread_of, concurrency=1), [1]) == expected
+    assert jr.from_items([1]).flat_map(thread_of, concurrency=1).collect(inline=True) == expected
 
 
 def test_concurrency_of_a_job_with_an_async_step_starts_no_threads() -> None:
