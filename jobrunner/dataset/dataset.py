@@ -387,8 +387,13 @@ class Dataset(Generic[T]):
 
     # --- with a shuffle ----------------------------------------------------------------------------------------------
 
-    def groupby(self, key: KeyOf[T]) -> "GroupedDataset[T]":
-        """Group the records by a key, for `aggregate` or `map_groups`. None is a key like any other."""
+    def groupby(self, key: KeyOf[T], *more: str | Expression) -> "GroupedDataset[T]":
+        """Group the records by a key, for `aggregate` or `map_groups`. None is a key like any other.
+
+        `groupby("a", "b")` means `groupby(["a", "b"])`.
+        """
+        if more:
+            return GroupedDataset(self._node, parse_key("groupby", [key, *more]))
         return GroupedDataset(self._node, parse_key("groupby", key))
 
     def aggregate(self, /, **reducers: Reducer) -> "Dataset[Row]":

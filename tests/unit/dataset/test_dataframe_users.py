@@ -92,3 +92,11 @@ def test_advice_for_a_duration_works(tmp_path):
         waits.write_parquet(tmp_path / "out", inline=True)
     waits.with_columns(wait=jr.col("wait") / timedelta(seconds=1)).write_parquet(tmp_path / "out", inline=True)
     assert list(jr.open_output(tmp_path / "out")) == [{"wait": 1.5}]
+
+
+def test_groupby_takes_several_fields() -> None:
+    rows = jr.from_items([{"a": 1, "b": 1}, {"a": 1, "b": 2}, {"a": 1, "b": 2}])
+    counts = rows.groupby("a", "b").aggregate(n=jr.Count())
+    assert counts.collect(inline=True) == [{"a": 1, "b": 1, "n": 1}, {"a": 1, "b": 2, "n": 2}]
+    with pytest.raises(jr.SpecError, match="groupby: found"):
+        rows.groupby(len, "b")
