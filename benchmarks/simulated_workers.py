@@ -73,7 +73,7 @@ class Load(msgspec.Struct, frozen=True):
     stretch: int  # The factor by which all intervals and timeouts are longer than their defaults.
     idle_s: float  # How long idle load is measured.
     lose_every_s: float  # 0: no worker is lost.
-    limit_s: float  # The longest time that the reduce stage may take.
+    limit_s: float  # The longest time that the locations, and then the reduce stage, may take.
     seed: int
 
 
@@ -439,8 +439,9 @@ class Run:
         await asyncio.sleep(seconds)
         return [cpu_s / (time.monotonic() - began) for cpu_s in await self._measure()]
 
-    async def _until(self, is_true: Callable[[], bool]) -> None:
-        while not is_true():
+    async def _until(self, is_true: Callable[[], bool], limit_s: float = NO_TIMEOUT_S) -> None:
+        deadline = time.monotonic() + limit_s
+        while not is_true() and time.monotonic() < deadline:
             await asyncio.sleep(0.05)
 
     async def _until_done(self, stage: int, tasks: int, limit_s: float = NO_TIMEOUT_S) -> int:
@@ -520,7 +521,8 @@ class Run:
         self.figures["leader's CPU per map, ms"] = 1000 * (first_cpu_s + other_cpu_s) / load.maps
         began = time.monotonic()
         self.may_finish_maps.set()
-        await self._until(lambda: len(self.located) >= min(load.reduces, load.workers * load.slots))
+        await self._until(lambda: len(self.located) >= min(load.reduces, load.workers * load.slots), load.limit_s)
+        self.figures["reduces with locations"] = len(self.located)
         cpu_s = await self._measure("start of the reduces")
         elapsed_s = time.monotonic() - began
         self.figures["leader's CPU for locations, s"] = cpu_s[0] - idle_cores[0] * elapsed_s
