@@ -461,9 +461,14 @@ class Dataset(Generic[T]):
         return Dataset(Joined(call, (self._node, other._node), spec, broadcast))
 
     @explains_keywords
-    def distinct(self, key: KeyOf[T] | None = None) -> "Dataset[T]":
-        """Keep the first record for each key, or by default one of each set of equal records."""
-        if key is None:
+    def distinct(self, key: KeyOf[T] | None = None, *more: str | Expression) -> "Dataset[T]":
+        """Keep the first record for each key, or by default one of each set of equal records.
+
+        `distinct("a", "b")` means `distinct(["a", "b"])`.
+        """
+        if more:
+            parsed = parse_key("distinct", [key, *more])
+        elif key is None:
             parsed = _whole_record("distinct")
         else:
             parsed = parse_key("distinct", key)

@@ -66,7 +66,8 @@ def no_attribute(owner: object, name: str, fixes: dict[str, str]) -> AttributeEr
 
 def explains_keywords(function: Callable[Parameters, Result]) -> Callable[Parameters, Result]:
     """Make the TypeError for an unknown keyword argument name the right one."""
-    known = [name for name in inspect.signature(function).parameters if name != "self"]
+    parameters = inspect.signature(function).parameters.values()
+    known = [one.name for one in parameters if one.name != "self" and one.kind is not one.VAR_POSITIONAL]
 
     @functools.wraps(function)
     def checked(*arguments: Parameters.args, **keywords: Parameters.kwargs) -> Result:

@@ -100,3 +100,11 @@ def test_groupby_takes_several_fields() -> None:
     assert counts.collect(inline=True) == [{"a": 1, "b": 1, "n": 1}, {"a": 1, "b": 2, "n": 2}]
     with pytest.raises(jr.SpecError, match="groupby: found"):
         rows.groupby(len, "b")
+
+
+def test_distinct_takes_several_fields() -> None:
+    rows = [{"a": 1, "b": 1, "c": 0}, {"a": 1, "b": 2, "c": 1}, {"a": 1, "b": 2, "c": 2}]
+    assert jr.from_items(rows).distinct("a", "b").collect(inline=True) == rows[:2]
+    for first in (None, len):
+        with pytest.raises(jr.SpecError, match="distinct: found"):
+            jr.from_items(rows).distinct(first, "b")
