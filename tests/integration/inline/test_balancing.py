@@ -167,6 +167,16 @@ def test_reducers_fixes_the_parts_of_a_union_of_shuffles(tmp_path: Path, reducer
     assert [row["id"] for part in parts for row in part] == [4, 3, 2, 1, 0, 8, 7, 6, 5]
 
 
+def test_job_of_a_dataset_warns_of_another_number_of_parts(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    ordered = jr.from_items(ROWS[:5]).sort("id")
+    ordered.to_job("jsonl").run(output=tmp_path / "sorted", inline=True, reducers=2, mappers=1)
+    parts_of(ordered.limit(3), tmp_path / "written", reducers=2, mappers=1)
+    ordered.take(3, inline=True, reducers=2, mappers=1)
+    assert "reducers" not in caplog.text
+    ordered.limit(3).to_job("jsonl").run(output=tmp_path / "first", inline=True, reducers=2, mappers=1)
+    assert "reducers: 2 parts requested, but the job writes 1" in caplog.text
+
+
 def test_parts_of_several_final_stages_are_consecutive(tmp_path: Path) -> None:
     counts = [jr.from_items(ROWS[:size]).groupby("key").aggregate(rows=jr.Count()) for size in (50, 70)]
     parts_of(counts[0].union(counts[1]), tmp_path / "out", slots=3)
