@@ -440,7 +440,7 @@ def test_silent_worker_is_abandoned_only_if_the_masters_have_lost_it(
             newer = with_second_owner(newer, MISSING)
 
         def moved(expected: ExpectedOwners) -> list[int]:
-            if not is_silent.is_set():
+            if waits or not is_silent.is_set():  # After the wait, the outputs are on this worker again.
                 return []
             asked.append(expected)
             return moved_outputs(newer, expected)
