@@ -34,7 +34,7 @@ _WORKERS = 3
 _ROUNDS = 3
 _EVENTS = 2_000_000
 _EVERYDAY = {"sessions": "Sessions of each user", "daily-sales": "Sales by day, from CSV"}
-_TABLES = {"comments": "A Python function on a column", "sort": "Sort of 6 million rows", "q3": "TPC-H query 3"}
+_TABLES = {"comments": "Python on a column", "sort": "Sort of 6 million rows", "q3": "TPC-H query 3"}
 _SIDES = {"script": "One-process script", "pool": "Process pool", "spark": "PySpark", "duckdb": "DuckDB"}
 _BLUE, _GREEN, _RED, _GRAY = "#2f6fba", "#2e8b57", "#c8372d", "#a9b0b8"
 
