@@ -89,15 +89,19 @@ class Reading(msgspec.Struct, frozen=True):
 
 
 class Probe:
-    """Measures the event loop of a master, and prints a Reading on SIGUSR1."""
+    """Measures the event loop of a master, and prints a Reading on SIGUSR1.
 
-    def __init__(self, server: MasterServer) -> None:
+    The timer that finds stalls is optional, because its wake-ups would count as load of an idle master.
+    """
+
+    def __init__(self, server: MasterServer, *, finds_stalls: bool) -> None:
         self._server = server
         self._loop = asyncio.get_running_loop()
         self._stall_s = 0.0
         self._cpu_s = time.process_time()
         self._loop.add_signal_handler(signal.SIGUSR1, self._print)
-        self._on_timer(time.thread_time())
+        if finds_stalls:
+            self._on_timer(time.thread_time())
         self._print()
 
     def _on_timer(self, before_s: float) -> None:
@@ -114,19 +118,20 @@ class Probe:
         self._stall_s = 0.0
 
 
-def run_probed_master(directory: Path, number: int) -> int:
+def run_probed_master(directory: Path, number: int, *, mode: str) -> int:
     start = MasterServer.start
 
     async def start_with_probe(server: MasterServer, *arguments: Any) -> str:
         address = await start(server, *arguments)
-        Probe(server)
+        Probe(server, finds_stalls=mode == "job")
         return address
 
     MasterServer.start = start_with_probe
     return run_master(directory / "cluster.toml", number, init=True, join=False)
 
 
-def start_masters(directory: Path, stretch: int) -> list[subprocess.Popen[bytes]]:
+def start_masters(directory: Path, load: Load) -> list[subprocess.Popen[bytes]]:
+    stretch = load.stretch
     defaults = Settings()
     options = [f"--set=session.heartbeats_per_s_max={defaults.session.heartbeats_per_s_max // stretch}"]
     for section, names in STRETCHED.items():
@@ -138,7 +143,7 @@ def start_masters(directory: Path, stretch: int) -> list[subprocess.Popen[bytes]
     masters = []
     for number in range(3):
         with open(directory / f"master-{number}.log", "w") as log:
-            command = [sys.executable, "-P", sys.argv[0], "master", str(directory), str(number)]
+            command = [sys.executable, "-P", sys.argv[0], "master", str(directory), str(number), load.mode]
             masters.append(subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log))
     return masters
 
@@ -572,7 +577,7 @@ def run_load(directory: Path, load: Load) -> None:
     raise_descriptor_limit()
     gc.set_threshold(200_000, 100, 100)  # Otherwise collections take most of this process's time.
     logging.disable(logging.WARNING)
-    masters = start_masters(directory, load.stretch)
+    masters = start_masters(directory, load)
 
     async def run() -> None:
         one = Run(directory, load, masters)
@@ -588,10 +593,11 @@ def run_load(directory: Path, load: Load) -> None:
 
 
 def main() -> None:
-    role, directory, argument = sys.argv[1:]
+    role, directory, *arguments = sys.argv[1:]
     if role == "master":
-        sys.exit(run_probed_master(Path(directory), int(argument)))
-    run_load(Path(directory), msgspec.json.decode(argument, type=Load))
+        number, mode = arguments
+        sys.exit(run_probed_master(Path(directory), int(number), mode=mode))
+    run_load(Path(directory), msgspec.json.decode(arguments[0], type=Load))
 
 
 if __name__ == "__main__":
