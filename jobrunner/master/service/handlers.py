@@ -116,6 +116,7 @@ from jobrunner.protocol.worker import (
 from jobrunner.rpc.connection import Connection
 
 _ENVELOPE_BYTES = 1_024  # Size of a response, excluding the job status in it.
+_HEARTBEAT_BATCHES = 80  # In each interval of a large cluster: one every 50 ms for 2,000 workers.
 
 
 class Master(StateAccess, Protocol):
@@ -228,11 +229,18 @@ class Requests:
     async def _heartbeat(self, message: WorkerHeartbeat) -> WorkerHeartbeatAck:
         controller = self._master.leading()
         await self._check_session(message.session)
-        controller.on_heartbeat(message, self._master.now())
+        now = self._master.now()
+        controller.on_heartbeat(message, now)
+        times = self._master.settings.session
+        heartbeat_ms = heartbeat_ms_of(times, len(self._master.state.sessions.live))
+        if heartbeat_ms > times.heartbeat_ms:  # In a large cluster, heartbeats share a tick and a barrier.
+            batch_s = heartbeat_ms / 1000 / _HEARTBEAT_BATCHES
+            await asyncio.sleep(batch_s - now % batch_s)
+            if self._master.leading() is not controller:
+                raise NotLeader("this master was elected again after the heartbeat had arrived", leader="")
         self._master.wake()
         # A deposed leader must not acknowledge, so that the worker looks for the new leader.
         await self._master.barrier()
-        heartbeat_ms = heartbeat_ms_of(self._master.settings.session, len(self._master.state.sessions.live))
         return WorkerHeartbeatAck(controller.epoch, heartbeat_ms)
 
     async def _drain_session(self, message: DrainSession) -> Draining:
