@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from jobrunner.cluster.local import cluster_down, masters_of
-from jobrunner.errors import JobrunnerError, Refused
+from jobrunner.errors import JobrunnerError
 from jobrunner.master.group.backup import decode_backup, state_of
 from jobrunner.protocol.client import JobState, TransferLeadership
 from jobrunner.protocol.messages import Ack
@@ -97,30 +97,30 @@ async def send_extreme_requests(cluster: LocalCluster, *, rounds: int) -> int:
     return answered
 
 
-def dismiss_fake_workers(cluster: LocalCluster) -> None:
-    """End the sessions that the fuzzer opened. A task assigned to one of them would wait until its lease expires."""
+def keep_only_the_real_worker(cluster: LocalCluster) -> bool:
+    """End the fuzzer's sessions and undo its drain. Return False until there is nothing left to undo.
+
+    A task assigned to a fake worker would wait until its lease expires. If the fuzzer has ended the real worker's
+    session, that worker registers again, under another number if a fake one has taken its own.
+    """
     state = state_of(decode_backup(cluster.client.backup(), "backup"), "backup")
     (real,) = cluster.workers
+    is_restored = bool(state.sessions.live)
     for session in state.sessions.live.values():
-        if session.pid != real.pid:
+        if (session.pid, session.address) != (real.pid, real.address):
             cluster.client.connection.call(LeaveCluster(session.id), Ack)
-
-
-def resume_real_worker(cluster: LocalCluster) -> bool:
-    """Undo a fuzzed drain. Return False while the worker registers again, after the fuzzer has ended its session."""
-    try:
-        cluster.client.drain_worker(cluster.workers[0].id, on=False)
-    except Refused:
-        return False
-    return True
+            is_restored = False
+        elif state.sessions.is_draining(session):
+            cluster.client.drain_worker(session.name, on=False)
+            is_restored = False
+    return is_restored
 
 
 def test_masters_survive_extreme_requests(cluster: LocalCluster, tmp_path: Path) -> None:
     assert asyncio.run(send_extreme_requests(cluster, rounds=30)) > 30
     for job in cluster.client.jobs():
         cluster.client.job(job.id).kill()
-    dismiss_fake_workers(cluster)
-    wait_until(lambda: resume_real_worker(cluster), what="a session of the real worker")
+    wait_until(lambda: keep_only_the_real_worker(cluster), what="a session of the real worker")
     assert count(cluster, tmp_path, [1], [2]).counters["nanoseconds"] == 3
     assert_no_master_failed(cluster)
 
