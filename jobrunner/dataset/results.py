@@ -7,6 +7,7 @@ submitter reads and deletes.
 from __future__ import annotations
 
 import base64
+import dataclasses
 import json
 import os
 import sys
@@ -15,6 +16,8 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from html import escape
 from typing import TYPE_CHECKING, Any, TypeVar
+
+import msgspec
 
 from jobrunner.api.job import Job
 from jobrunner.dataset.incremental import Writing, is_incremental
@@ -74,6 +77,17 @@ def writing_job(plan: Resolved, format: OutputFormat | str, **options: Any) -> C
     if type(resolved) in (Text, Lines):
         sink = "lines"
     return compile_job(plan, sink, resolved, **options)
+
+
+def job_of(node: Node, format: OutputFormat | str, arguments: Mapping[str, object]) -> Job:
+    """Return the job that writes the records of a node, for a run whose options are not known yet."""
+
+    def writing(parts: int | None) -> Job:
+        return Writing(node, None, partial(writing_job, format=format, parts=parts, **arguments)).job
+
+    job = writing(None)
+    graph = msgspec.structs.replace(job.graph, in_parts=lambda parts: writing(parts).graph)
+    return dataclasses.replace(job, _given_graph=graph)
 
 
 def _resolved(node: Node, options: WriteOptions, group: type) -> Resolved:

@@ -174,6 +174,8 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     # Of a dataset, whose stages depend on its files: compiles it again for the new files of incremental sources. It
     # takes the graph with those files, the run's output and its settings.
     replan: "Callable[[JobGraph, str, Settings], JobGraph] | None" = None
+    # Of `Dataset.to_job`: compiles the dataset again to write as many parts as the run's option `reducers` asks for.
+    in_parts: "Callable[[int], JobGraph] | None" = None
 
     @property
     def sources(self) -> tuple[Source, ...]:

@@ -30,7 +30,7 @@ from jobrunner.formats.values.items import ITEMS_URL, Items
 from jobrunner.functions.random_numbers import draw_seeds
 from jobrunner.functions.total_order import cut_points
 from jobrunner.graph.stages import FrontEnd, Incremental, JobGraph, Source
-from jobrunner.ids import StageName, new_job_id
+from jobrunner.ids import new_job_id
 from jobrunner.planner.request import JobRequest, job_settings
 from jobrunner.planner.splits import Division, SplitRequest, plan_splits, read_context
 from jobrunner.planner.workloads import workloads_of
@@ -74,7 +74,13 @@ def make_request(job: FrontEnd, *, command: str | None = None, **given: Unpack[S
         raise SpecError(f"job: found {job!r}, allowed: a Job, as Job(map=...)")
     options = resolve_options(SubmitOptions, given)
     refuse_read_outside(options["params"] or ())
-    graph = _with_incremental(_with_given_input(job.graph, options), options)
+    graph = job.graph
+    if options["reducers"] and graph.in_parts is not None:
+        compiled = graph.in_parts(options["reducers"])
+        graph = msgspec.structs.replace(graph, stages=compiled.stages, schemas=compiled.schemas, replan=compiled.replan)
+        if not graph.has_reduce:  # A single task writes the one part.
+            options["reducers"] = None
+    graph = _with_incremental(_with_given_input(graph, options), options)
     graph = msgspec.structs.replace(graph, max_error_rate=options["max_error_rate"])
     if "if_exists" in given and is_table(graph.output_format):
         allowed = "none with a table, whose format has a mode, as in Delta(mode='overwrite')"
@@ -495,24 +501,8 @@ def _warn_about(request: JobRequest, plan: "JobPlan") -> None:
     mappers = request.options["mappers"]
     if mappers and 2 * len(plan.splits) <= mappers:
         logger.warning("mappers: %d requested, but the input can only be divided into %d", mappers, len(plan.splits))
-    _warn_about_parts(request, plan)
     if plan.output.not_promised:
         logger.warning("output %s: %s", shown_url(plan.output.url), "; ".join(plan.output.not_promised))
-
-
-def _warn_about_parts(request: JobRequest, plan: "JobPlan") -> None:
-    """Warn if the job of `Dataset.to_job`, which was compiled without `reducers`, writes another number of parts."""
-    graph = request.graph
-    format = graph.output_format
-    reducers = request.options["reducers"]
-    if not reducers or graph.replan is None or request.is_printed:
-        return
-    if is_table(format) or is_database(format) or format.partitioning():
-        return
-    parts = sum(plan.stage(StageName(stage.name)).tasks for stage in graph.stages if stage.output == MAIN_OUTPUT)
-    if parts != reducers:
-        fix = "pass reducers= to a write method of the dataset instead of using to_job()"
-        logger.warning("reducers: %d parts requested, but the job writes %d; %s", reducers, parts, fix)
 
 
 def _located(built: "BuiltJob", settings: Settings) -> "BuiltJob":

@@ -167,14 +167,21 @@ def test_reducers_fixes_the_parts_of_a_union_of_shuffles(tmp_path: Path, reducer
     assert [row["id"] for part in parts for row in part] == [4, 3, 2, 1, 0, 8, 7, 6, 5]
 
 
-def test_job_of_a_dataset_warns_of_another_number_of_parts(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    ordered = jr.from_items(ROWS[:5]).sort("id")
-    ordered.to_job("jsonl").run(output=tmp_path / "sorted", inline=True, reducers=2, mappers=1)
-    parts_of(ordered.limit(3), tmp_path / "written", reducers=2, mappers=1)
-    ordered.take(3, inline=True, reducers=2, mappers=1)
-    assert "reducers" not in caplog.text
-    ordered.limit(3).to_job("jsonl").run(output=tmp_path / "first", inline=True, reducers=2, mappers=1)
-    assert "reducers: 2 parts requested, but the job writes 1" in caplog.text
+@pytest.mark.parametrize("reducers", [1, 3])
+@pytest.mark.parametrize("ending", ["map", "sort", "limit", "union"])
+def test_reducers_fixes_the_parts_of_the_job_of_a_dataset(tmp_path: Path, ending: str, reducers: int) -> None:
+    rows = jr.from_items(ROWS[:5])
+    ordered = rows.sort("id", descending=True)
+    dataset, ids = {
+        "map": (rows, [0, 1, 2, 3, 4]),
+        "sort": (ordered, [4, 3, 2, 1, 0]),
+        "limit": (ordered.limit(3), [4, 3, 2]),
+        "union": (ordered.union(ordered), [4, 3, 2, 1, 0] * 2),
+    }[ending]
+    result = dataset.to_job("jsonl", name="mine").run(output=tmp_path / "out", inline=True, reducers=reducers)
+    assert len(list((tmp_path / "out").glob("part-*"))) == reducers
+    assert [json.loads(line)["id"] for line in result.results()] == ids
+    assert result.status.name == "mine"
 
 
 def test_parts_of_several_final_stages_are_consecutive(tmp_path: Path) -> None:
