@@ -25,7 +25,7 @@ Result = TypeVar("Result")
 
 _SAMPLE_SIZE = 4
 _FREE_MEASUREMENTS = 256  # The initial budget, so that a small task is timed completely.
-_NS_PER_MEASUREMENT = 200_000  # The budget grows by one in this time. A measurement takes under a microsecond.
+_NS_PER_MEASUREMENT = 2_000_000  # The budget grows by one in this time. With cold caches, one takes microseconds.
 
 
 class _Total(msgspec.Struct):

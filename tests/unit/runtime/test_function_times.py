@@ -173,20 +173,20 @@ def consume(calls: TimedCalls, count: int, *, gives_many: bool = False) -> int:
 
 def test_cheap_calls_are_estimated_from_few_readings_of_the_clock() -> None:
     readings = fake_time.readings()
-    assert consume(TimedCalls(lambda _: spend(1e-6), LABEL, gives_many=False), 100_000) == 100_000
-    assert fake_time.readings() - readings < 6_000
-    assert function_times.notes()[0].us == pytest.approx(100_000, rel=0.02)
+    assert consume(TimedCalls(lambda _: spend(1e-5), LABEL, gives_many=False), 100_000) == 100_000
+    assert fake_time.readings() - readings < 3_000
+    assert function_times.notes()[0].us == pytest.approx(1_000_000, rel=0.02)
 
 
 def test_long_generator_is_sampled_too() -> None:
     def many(_: object) -> Iterator[None]:
         for _ in range(100_000):
-            yield spend(1e-6)
+            yield spend(1e-5)
 
     readings = fake_time.readings()
     assert consume(TimedCalls(many, LABEL, gives_many=True), 1, gives_many=True) == 100_000
-    assert fake_time.readings() - readings < 6_000
-    assert function_times.notes()[0].us == pytest.approx(100_000, rel=0.02)
+    assert fake_time.readings() - readings < 3_000
+    assert function_times.notes()[0].us == pytest.approx(1_000_000, rel=0.02)
 
 
 def test_rare_slow_calls_are_all_timed() -> None:
