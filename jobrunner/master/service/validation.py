@@ -113,6 +113,7 @@ def _check_job(job: SubmitJob) -> None:
     if job.key is not None:
         _check_key(job.key)
     if job.report is None:
+        _check_range("length of the output", len(job.output), 1, URL_CHARS_MAX)  # "" would overlap every path.
         _check_range("number of stages", len(job.stages), 1, STAGES_MAX)
         check_stages(job.stages)
     else:

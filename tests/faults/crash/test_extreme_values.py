@@ -11,7 +11,9 @@ import pytest
 
 from jobrunner.cluster.local import cluster_down, masters_of
 from jobrunner.errors import JobrunnerError
+from jobrunner.ids import SessionId
 from jobrunner.master.group.backup import decode_backup, state_of
+from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.protocol.client import JobState, TransferLeadership
 from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.status import JobStatus
@@ -97,15 +99,20 @@ async def send_extreme_requests(cluster: LocalCluster, *, rounds: int) -> int:
     return answered
 
 
-def keep_only_the_real_worker(cluster: LocalCluster) -> bool:
-    """End the fuzzer's sessions and undo its drain. Return False until there is nothing left to undo.
+def undo_fuzzing(cluster: LocalCluster) -> bool:
+    """End the fuzzer's jobs and sessions, and undo its drain. Return False until there is nothing left to undo.
 
     A task assigned to a fake worker would wait until its lease expires. If the fuzzer has ended the real worker's
     session, that worker registers again, under another number if a fake one has taken its own.
     """
+    # This write commits after the requests that the fuzzer has stopped waiting for.
+    cluster.client.connection.call(LeaveCluster(SessionId(0)), Ack)
     state = state_of(decode_backup(cluster.client.backup(), "backup"), "backup")
     (real,) = cluster.workers
-    is_restored = bool(state.sessions.live)
+    running = [id for id, job in state.jobs.items() if job.phase in (JobPhase.QUEUED, JobPhase.RUNNING)]
+    is_restored = bool(state.sessions.live) and not running
+    for job in running:
+        cluster.client.job(job).kill()
     for session in state.sessions.live.values():
         if (session.pid, session.address) != (real.pid, real.address):
             cluster.client.connection.call(LeaveCluster(session.id), Ack)
@@ -118,9 +125,7 @@ def keep_only_the_real_worker(cluster: LocalCluster) -> bool:
 
 def test_masters_survive_extreme_requests(cluster: LocalCluster, tmp_path: Path) -> None:
     assert asyncio.run(send_extreme_requests(cluster, rounds=30)) > 30
-    for job in cluster.client.jobs():
-        cluster.client.job(job.id).kill()
-    wait_until(lambda: keep_only_the_real_worker(cluster), what="a session of the real worker")
+    wait_until(lambda: undo_fuzzing(cluster), what="the end of the fuzzer's jobs and sessions")
     assert count(cluster, tmp_path, [1], [2]).counters["nanoseconds"] == 3
     assert_no_master_failed(cluster)
 

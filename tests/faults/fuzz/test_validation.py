@@ -132,6 +132,7 @@ class Scene(FuzzedMaster):
         ({"job": "nonsense"}, "job: found 'nonsense'"),
         ({"resources": ResourceRequest(gpus=-1)}, "resources.gpus: found -1"),
         ({"stages": []}, "number of stages: found 0"),
+        ({"output": ""}, "length of the output: found 0"),
         ({"stages": [StageSpec(CLEANUP, TaskKind.MAP, 1, True)]}, "stage: found cleanup"),
         ({"stages": [StageSpec(MAP, TaskKind.MERGE, 1, True)]}, "found kind merge"),
     ],
