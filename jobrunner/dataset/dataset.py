@@ -2,6 +2,7 @@
 
 import inspect
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from importlib.util import find_spec
 from os import PathLike
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar, Unpack, get_args, overload
@@ -10,6 +11,7 @@ from msgspec.structs import replace
 
 from jobrunner.api.job import Job
 from jobrunner.dataset import results
+from jobrunner.dataset.incremental import Writing
 from jobrunner.dataset.keys import Key, parse_key
 from jobrunner.dataset.operators import Apply, BatchFormat, Filter, FlatMap, Map, MapBatches, Operator, Ungroup
 from jobrunner.dataset.plan import (
@@ -543,7 +545,7 @@ class Dataset(Generic[T]):
 
         `options` are arguments of `Job`, such as `name`, `files`, `requirements`, `memory` and `gpus`.
         """
-        return results.job_of(self._node, output_format, options)
+        return Writing(self._node, None, partial(results.writing_job, format=output_format, **options)).job
 
     # --- running the job ---------------------------------------------------------------------------------------------
 

@@ -7,7 +7,9 @@ compiled at first without opening a source, and again by the submission (`submis
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from copy import copy
 from dataclasses import replace as replace_input
+from typing import Protocol
 
 from msgspec.structs import replace
 
@@ -27,21 +29,41 @@ def is_incremental(root: Node) -> bool:
     return any(isinstance(node, Read) and node.source.incremental for node in topological(root))
 
 
+class Compile(Protocol):
+    def __call__(self, plan: Resolved, *, parts: int | None) -> Compiled: ...
+
+
 class Writing:
-    """The job that writes a dataset. `compiled` is the result of the last compilation. Raises SpecError."""
+    """The job that writes a dataset. `compiled` is the result of the last compilation. Raises SpecError.
+
+    Without `parts`, a run of the job can still ask for a number of them.
+    """
 
     def __init__(
-        self, root: Node, settings: Settings | Mapping[str, object] | None, compile: Callable[[Resolved], Compiled]
+        self, root: Node, settings: Settings | Mapping[str, object] | None, compile: Compile, parts: int | None = None
     ) -> None:
         self._root = root
         self._compile = compile
         if is_incremental(root):
-            plan = resolve(_with_reads(root, _without_files), settings, opens_sources=False)
+            self._plan = resolve(_with_reads(root, _without_files), settings, opens_sources=False)
         else:
-            plan = resolve(root, settings)
-        self.compiled = compile(plan)
+            self._plan = resolve(root, settings)
+        self._make_job(parts)
+
+    def _make_job(self, parts: int | None) -> None:
+        self._parts = parts
+        self.compiled = self._compile(self._plan, parts=parts)
         job = self.compiled.job
-        self.job: Job = replace_input(job, _given_graph=replace(job.graph, replan=self._replan))
+        graph = replace(job.graph, replan=self._replan)
+        if parts is None:
+            graph = replace(graph, in_parts=self._in_parts)
+        self.job: Job = replace_input(job, _given_graph=graph)
+
+    def _in_parts(self, parts: int) -> JobGraph:
+        """Compile the same plan again, so that the job still expects the columns that its sources had at first."""
+        other = copy(self)
+        other._make_job(parts)
+        return other.job.graph
 
     def _replan(self, graph: JobGraph, output: str, settings: Settings) -> JobGraph:
         by_origin = {id(source.origin): source for source in graph.sources}
@@ -58,7 +80,7 @@ class Writing:
         root = _with_reads(self._root, with_files)
         _refuse_limits(root)
         root = with_table_types(root, output, format)
-        self.compiled = self._compile(resolve(root, settings))
+        self.compiled = self._compile(resolve(root, settings), parts=self._parts)
         return self.compiled.job.graph
 
 

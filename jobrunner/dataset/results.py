@@ -7,7 +7,6 @@ submitter reads and deletes.
 from __future__ import annotations
 
 import base64
-import dataclasses
 import json
 import os
 import sys
@@ -16,8 +15,6 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from html import escape
 from typing import TYPE_CHECKING, Any, TypeVar
-
-import msgspec
 
 from jobrunner.api.job import Job
 from jobrunner.dataset.incremental import Writing, is_incremental
@@ -79,17 +76,6 @@ def writing_job(plan: Resolved, format: OutputFormat | str, **options: Any) -> C
     return compile_job(plan, sink, resolved, **options)
 
 
-def job_of(node: Node, format: OutputFormat | str, arguments: Mapping[str, object]) -> Job:
-    """Return the job that writes the records of a node, for a run whose options are not known yet."""
-
-    def writing(parts: int | None) -> Job:
-        return Writing(node, None, partial(writing_job, format=format, parts=parts, **arguments)).job
-
-    job = writing(None)
-    graph = msgspec.structs.replace(job.graph, in_parts=lambda parts: writing(parts).graph)
-    return dataclasses.replace(job, _given_graph=graph)
-
-
 def _resolved(node: Node, options: WriteOptions, group: type) -> Resolved:
     check_names(group, options)
     return resolve(node, options.get("settings"))
@@ -113,8 +99,9 @@ class Runs:
         with _expecting_run(options):
             check_names(WriteOptions, options)
             of_job = select_options(TaskOptions, options)
-            compile = partial(writing_job, format=format, parts=options.get("reducers"), **of_job)
-            writing = Writing(self._written_node(url, format), options.get("settings"), compile)
+            compile = partial(writing_job, format=format, **of_job)
+            node = self._written_node(url, format)
+            writing = Writing(node, options.get("settings"), compile, parts=options.get("reducers"))
             result = _run(writing.job, {**options, "output": url})
             self._remember(writing.compiled, result)
             return result

@@ -174,8 +174,16 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     # Of a dataset, whose stages depend on its files: compiles it again for the new files of incremental sources. It
     # takes the graph with those files, the run's output and its settings.
     replan: "Callable[[JobGraph, str, Settings], JobGraph] | None" = None
-    # Of `Dataset.to_job`: compiles the dataset again to write as many parts as the run's option `reducers` asks for.
-    in_parts: "Callable[[int], JobGraph] | None" = None
+    in_parts: "Callable[[int], JobGraph] | None" = None  # Of a dataset. See `with_reducers`.
+
+    def with_reducers(self, reducers: int | None) -> "JobGraph":
+        """Return the graph for a run with this option. A dataset may need other stages to write as many parts."""
+        if not reducers or self.in_parts is None:
+            return msgspec.structs.replace(self, in_parts=None)
+        other = self.in_parts(reducers)
+        return msgspec.structs.replace(
+            self, stages=other.stages, schemas=other.schemas, replan=other.replan, in_parts=None
+        )
 
     @property
     def sources(self) -> tuple[Source, ...]:

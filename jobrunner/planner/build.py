@@ -137,6 +137,7 @@ def build_plan(
         sources=tuple(sources),
         brings_files=bool(graph.files or graph.archives or graph.requirements or large_blobs or graph.keeps_processes),
         large_blobs=large_blobs,
+        given_reducers=request.options["reducers"],
         seeds=code.seeds,
         output=replace(outputs[MAIN_OUTPUT], formats=entries, new_files=request.new_files, key=request.key),
         outputs=outputs if len(outputs) > 1 else {},

@@ -259,6 +259,7 @@ class JobPlan(CommitPlan, frozen=True):
     # The large blobs that tasks read, by name. A worker stores them next to the plan.
     large_blobs: dict[str, Hash] = msgspec.field(default_factory=dict)
     split_limits: tuple[tuple[int, int], ...] = ()  # (split, how many of its records are read), for a trial run.
+    given_reducers: int | None = None  # The option of the run, on which the stages of a dataset depend.
     seeds: tuple[int, ...] = ()  # Seeds for the global random number generators.
     # The outputs by name, each a subdirectory of `output` with its own format. Empty if the job has only one.
     outputs: dict[str, OutputPlan] = msgspec.field(default_factory=dict)

@@ -74,12 +74,7 @@ def make_request(job: FrontEnd, *, command: str | None = None, **given: Unpack[S
         raise SpecError(f"job: found {job!r}, allowed: a Job, as Job(map=...)")
     options = resolve_options(SubmitOptions, given)
     refuse_read_outside(options["params"] or ())
-    graph = job.graph
-    if options["reducers"] and graph.in_parts is not None:
-        compiled = graph.in_parts(options["reducers"])
-        graph = msgspec.structs.replace(graph, stages=compiled.stages, schemas=compiled.schemas, replan=compiled.replan)
-        if not graph.has_reduce:  # A single task writes the one part.
-            options["reducers"] = None
+    graph = job.graph.with_reducers(options["reducers"])
     graph = _with_incremental(_with_given_input(graph, options), options)
     graph = msgspec.structs.replace(graph, max_error_rate=options["max_error_rate"])
     if "if_exists" in given and is_table(graph.output_format):
@@ -252,7 +247,8 @@ def _check_reducers(graph: JobGraph, reducers: int | None) -> None:
         raise SpecError(f"reducers: found {reducers}, allowed: {allowed}")
     if graph.has_reduce and not reducers:
         raise SpecError("reducers: found 0, allowed: at least 1, because the job has a reduce function")
-    if reducers and not graph.has_reduce:
+    is_dataset = graph.replan is not None  # It has the stages for as many parts, which may be one map task.
+    if reducers and not graph.has_reduce and not is_dataset:
         raise SpecError(f"reducers: found {reducers}, allowed: none, because the job has no reduce function")
 
 

@@ -128,6 +128,14 @@ def test_typo_in_reducer_is_replayed_and_resumed_with_the_printed_commands(home:
     assert list(home.cache.iterdir()) == []
 
 
+def test_corrected_dataset_is_replayed_with_the_stages_for_its_reducers(home: Home) -> None:
+    program = 'import jobrunner as jr\njob = jr.read_text("in").map(lambda line: {"n": itn(line)}).to_job("jsonl")\n'
+    (home.path / "job.py").write_text(program)
+    _, err = home.run("run", "job.py", "--output", "results/out", "--masters", 1, "--reducers", 3, status=1)
+    home.edit("itn(", "int(")
+    assert "succeeded" in home.run(*command_in(err, "to replay it locally: "), "--code", "job.py")[1]
+
+
 MODEL = """
 import jobrunner as jr
 

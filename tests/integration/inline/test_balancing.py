@@ -7,9 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
+from jobrunner.testing import run_inline
 
 HOT = 17
 
@@ -182,6 +184,26 @@ def test_reducers_fixes_the_parts_of_the_job_of_a_dataset(tmp_path: Path, ending
     assert len(list((tmp_path / "out").glob("part-*"))) == reducers
     assert [json.loads(line)["id"] for line in result.results()] == ids
     assert result.status.name == "mine"
+
+
+def test_reducers_does_not_open_the_sources_of_a_job_again(tmp_path: Path) -> None:
+    source = tmp_path / "in.parquet"
+    table = pa.table({"n": pa.array([2, 1], pa.int32())})
+    pq.write_table(table, source)
+    job = jr.read_parquet(source).to_job("parquet")
+    moved = source.rename(tmp_path / "moved.parquet")
+    job.run(input=moved, output=tmp_path / "moved", inline=True, reducers=2)
+    assert pq.read_table(tmp_path / "moved").equals(table)
+    pq.write_table(pa.table({"n": ["b", "a"]}), source)
+    with pytest.raises(jr.SpecError, match="make the job again"):
+        job.run(output=tmp_path / "changed", inline=True, reducers=2)
+
+
+@pytest.mark.parametrize("reducers", [None, 1, 3])
+def test_run_inline_runs_the_stages_for_its_reducers(tmp_path: Path, reducers: int | None) -> None:
+    numbers = jr.read_text(tmp_path / "unread").map(lambda line: {"n": int(line)})
+    job = numbers.sort("n").limit(2).to_job("jsonl")
+    assert run_inline(job, ["3", "1", "2"], reducers=reducers) == [{"n": 1}, {"n": 2}]
 
 
 def test_parts_of_several_final_stages_are_consecutive(tmp_path: Path) -> None:
