@@ -9,7 +9,7 @@ from typing import TypeVar
 
 T = TypeVar("T")
 
-_CHECK_S = 0.5
+_CHECK_S = 0.25
 _OLDEST = 2  # The generation of a full collection.
 
 
@@ -20,7 +20,7 @@ class SurvivorFreezer:
     has grown by `growth_max` memory blocks, of about 100 bytes each.
     """
 
-    def __init__(self, *, slow_s: float = 0.015, growth_max: int = 3_000_000, interval_s: float = 1.0) -> None:
+    def __init__(self, *, slow_s: float = 0.015, growth_max: int = 3_000_000, interval_s: float = 0.5) -> None:
         self._slow_s = slow_s
         self._growth_max = growth_max
         self._interval_s = interval_s

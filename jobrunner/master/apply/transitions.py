@@ -161,7 +161,8 @@ def assign(
     size = size_at(task_resource_request(job, stage, partition, state.assigned.shapes), state.sessions.live[session])
     if size is None or not access.allows(job, stage, partition, session):
         return Token(0)
-    attempt = AttemptId(placement.job, placement.stage, partition, stage.next_attempt(partition))
+    # Unlike the names in the placement, these are shared by all attempts, which saves a snapshot many cache misses.
+    attempt = AttemptId(job.submit.job, stage.spec.name, partition, stage.next_attempt(partition))
     running = stage.assign(attempt, state.locks.next_token(), session, size, at_ms=state.at_ms, after=after)
     running.is_borrowing = placement.is_borrowing
     stage.note_begun(partition, state.at_ms - job.submitted_ms, state.sessions.live[session].name)

@@ -83,8 +83,8 @@ TRANSITIONS: dict[tuple[TaskState, TaskEvent], TaskState] = {
 }
 
 
-class AssignedAttempt(msgspec.Struct):
-    """An attempt that is queued or running on a worker."""
+class AssignedAttempt(msgspec.Struct, array_like=True, gc=False):
+    """An attempt that is queued or running on a worker. A large cluster has so many that they dominate a snapshot."""
 
     attempt: AttemptId
     token: Token
