@@ -27,9 +27,8 @@ class BigIntegerEncoder:
         except OverflowError:
             return self._encoder.encode(self._with_text(value))
 
-    def append(self, value: object, buffer: bytearray) -> None:
-        """Append the encoding of `value` to `buffer`."""
-        offset = len(buffer)
+    def encode_into(self, value: object, buffer: bytearray, offset: int) -> None:
+        """Replace the content of `buffer` from `offset` on with the encoding of `value`."""
         try:
             self._encoder.encode_into(value, buffer, offset)
         except OverflowError:

@@ -1,4 +1,4 @@
-"""Suspension of garbage collection during imports. This module is imported first at startup, so keep it small."""
+"""Suspension of garbage collection. This module is imported first at startup, so keep it small."""
 
 import gc
 from collections.abc import Iterator
@@ -6,8 +6,8 @@ from contextlib import contextmanager
 
 
 @contextmanager
-def gc_paused() -> Iterator[None]:
-    """Disable garbage collection, and exempt all existing objects from it afterwards.
+def gc_paused(*, freezes: bool = True) -> Iterator[None]:
+    """Disable garbage collection. With `freezes`, exempt all existing objects from it afterwards.
 
     Nearly all objects created by imports survive, so traversing them would waste time and copy the pages of a fork.
     """
@@ -16,6 +16,7 @@ def gc_paused() -> Iterator[None]:
     try:
         yield
     finally:
-        gc.freeze()
+        if freezes:
+            gc.freeze()
         if was_enabled:
             gc.enable()

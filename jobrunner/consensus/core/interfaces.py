@@ -21,7 +21,10 @@ class Machine(Protocol):
         ...
 
     def snapshot(self) -> bytes | bytearray:
-        """Serialize the state as of the last applied entry. Later state changes must not affect the result."""
+        """Serialize the state as of the last applied entry. Later state changes must not affect the result.
+
+        The next call may overwrite it. That call comes only after the result has been saved.
+        """
         ...
 
     def restore(self, data: bytes | bytearray) -> None:

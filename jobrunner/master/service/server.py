@@ -85,6 +85,7 @@ from jobrunner.rpc.transfer import PATH as LARGE_BLOBS_PATH
 from jobrunner.rpc.turns import Rounds, TurnQuota
 from jobrunner.spec.settings_file import dump_toml
 from jobrunner.system.clock import SystemClock
+from jobrunner.system.gc_pause import gc_paused
 from jobrunner.system.portable import process_alive
 
 # --- failpoints: where a test can kill or pause the leader after a job's key commands --------------------------------
@@ -175,6 +176,7 @@ class MasterServer:
         self.settings = config.settings
         self.state = MasterState()
         self._snapshots = SnapshotEncoder()
+        self._snapshot_buffer = bytearray()  # The driver has saved each snapshot before it asks for the next.
         self.stopped: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
         self._config = config
         self._clock = SystemClock()
@@ -378,7 +380,8 @@ class MasterServer:
         return result
 
     def snapshot(self) -> bytes | bytearray:
-        return self._snapshots.encode(self.state)
+        with gc_paused(freezes=False):  # A collection would traverse the encoder's temporary lists of all attempts.
+            return self._snapshots.encode(self.state, self._snapshot_buffer)
 
     def restore(self, data: bytes | bytearray) -> None:
         self.state = decode_state(data)
@@ -676,7 +679,7 @@ class MasterServer:
             slots=config.slots,
             settings=dump_toml(self.settings),
         )
-        backup = Backup(about, self.snapshot())
+        backup = Backup(about, self._snapshots.encode(self.state))
         return await self._loop.run_in_executor(None, encode_backup, backup)
 
     def _own_info(self) -> MasterInfo:

@@ -165,15 +165,18 @@ class SnapshotEncoder:
         # Entries include the record itself, because a dropped job can be resubmitted under the same id.
         self._unchanging: dict[JobId, tuple[JobRecord, bytes]] = {}
 
-    def encode(self, state: MasterState) -> bytearray:
-        """Encode the state into a buffer that shares no memory with it.
+    def encode(self, state: MasterState, buffer: bytearray | None = None) -> bytearray:
+        """Encode the state into `buffer` or a new one, which shares no memory with the state.
 
-        This blocks the event loop, so data is written directly to the buffer without intermediate copies.
+        This blocks the event loop, so data is written directly to the buffer without intermediate copies. Page faults
+        can double the time for a new buffer.
         """
         self._unchanging = {id: known for id, known in self._unchanging.items() if state.jobs.get(id) is known[0]}
-        encoded = bytearray(_HEAD.pack(_MAGIC, VERSION, state.level))
-        _encoder.append(self._state(state), encoded)
-        return encoded
+        if buffer is None:
+            buffer = bytearray()
+        buffer[: _HEAD.size] = _HEAD.pack(_MAGIC, VERSION, state.level)
+        _encoder.encode_into(self._state(state), buffer, _HEAD.size)
+        return buffer
 
     def _state(self, state: MasterState) -> _State:
         sessions = state.sessions

@@ -30,5 +30,5 @@ def test_64_bit_integers_keep_native_encoding() -> None:
 
 def test_append_preserves_existing_buffer_contents() -> None:
     buffer = bytearray(b"head")
-    BigIntegerEncoder().append(["x" * 100, 2**70], buffer)
+    BigIntegerEncoder().encode_into(["x" * 100, 2**70], buffer, len(buffer))
     assert buffer == b"head" + encode(["x" * 100, 2**70])

@@ -18,3 +18,12 @@ def test_snapshot_is_independent_of_later_state_changes() -> None:
         column.append(7)
     assert data == before != encoder.encode(state)
     assert encode_state(decode_state(before)) == before
+
+
+def test_reused_buffer_holds_only_the_latest_snapshot() -> None:
+    encoder = SnapshotEncoder()
+    buffer = bytearray()
+    for tasks in (5, 500, 50):
+        state = state_with_tasks(tasks)
+        assert encoder.encode(state, buffer) is buffer
+        assert buffer == encode_state(state)
