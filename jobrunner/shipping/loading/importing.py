@@ -9,7 +9,6 @@ example because it needs the submitter's files or command line, fails the job wi
 
 import ast
 import contextlib
-import gc
 import linecache
 import os
 import stat
@@ -29,6 +28,7 @@ from jobrunner.functions.random_numbers import importing_in_task
 from jobrunner.shipping.bundle import Bundle, ModuleSource
 from jobrunner.shipping.loading import audit
 from jobrunner.spec.notes import TEXT_CHARS_MAX
+from jobrunner.system.gc_pause import gc_paused
 
 OWN_DIRECTORY = os.path.dirname(os.path.abspath(jobrunner.__file__)) + os.sep
 _STANDARD = os.path.dirname(os.path.abspath(os.__file__)) + os.sep
@@ -226,14 +226,8 @@ def _may_change_files(statement: ast.stmt) -> bool:
 
 def parse_module(source: str | bytes, path: str = "<unknown>") -> ast.Module:
     """Like `ast.parse`, which in Python 3.11.5 to 3.11.7 fails if a finalizer lets another thread parse meanwhile."""
-    with _parsing.setdefault(os.getpid(), threading.Lock()):
-        was_enabled = gc.isenabled()
-        gc.disable()
-        try:
-            return ast.parse(source, path)
-        finally:
-            if was_enabled:
-                gc.enable()
+    with _parsing.setdefault(os.getpid(), threading.Lock()), gc_paused(freezes=False):
+        return ast.parse(source, path)
 
 
 def is_main_guard(statement: ast.stmt) -> bool:

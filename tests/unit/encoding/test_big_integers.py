@@ -28,7 +28,7 @@ def test_64_bit_integers_keep_native_encoding() -> None:
     assert encode([sums, 2**64]) == msgspec.msgpack.encode([sums, str(2**64)])
 
 
-def test_append_preserves_existing_buffer_contents() -> None:
+def test_encode_into_preserves_existing_buffer_contents() -> None:
     buffer = bytearray(b"head")
     BigIntegerEncoder().encode_into(["x" * 100, 2**70], buffer, len(buffer))
     assert buffer == b"head" + encode(["x" * 100, 2**70])
