@@ -184,7 +184,7 @@ class AssignmentIndex:
         self.shapes: dict[WorkerShape, int] = {}  # Number of live workers of each shape.
         self.gpus: dict[SessionId, int] = {}  # GPUs assigned to attempts.
         self.waiting: dict[SessionId, OrderedDict[int, SubmitJob]] = {}  # Queued attempts, by token.
-        self.set_ups: dict[JobId, None] = {}  # Jobs whose setup is assigned.
+        self.set_ups: dict[JobId, int] = {}  # Assigned setup attempts of each job, including speculative ones.
         self.by_session: dict[SessionId, dict[int, AssignedAttempt]] = {}  # By token, in assignment order.
         self.by_token: dict[int, AssignedAttempt] = {}
         self.tasks: dict[SessionId, int] = {}  # Slots needed by running and queued attempts, excluding chained ones.
@@ -227,7 +227,7 @@ class AssignmentIndex:
         self.changed[session] = None
         if running.kind in COMMIT_KINDS:
             if running.kind == TaskKind.SETUP:
-                self.set_ups[submit.job] = None
+                self.set_ups[submit.job] = self.set_ups.get(submit.job, 0) + 1
         elif not self.follows(running):
             self._take_slots(running, submit)
 
@@ -253,7 +253,7 @@ class AssignmentIndex:
         successors = self.successors(running)
         self.by_token.pop(running.token, None)
         if running.kind == TaskKind.SETUP:
-            self.set_ups.pop(submit.job, None)
+            _decrease(self.set_ups, submit.job, 1)
         if self.by_session.get(session, {}).pop(running.token, None) is None:
             return
         self.changed[session] = None
