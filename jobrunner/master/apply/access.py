@@ -145,14 +145,29 @@ def open_requirements(job: JobRecord) -> Iterator[tuple[Stage, Requirement]]:
         yield stage, requirement(job, stage, 0)
     if job.phase not in (JobPhase.QUEUED, JobPhase.RUNNING):
         return
+    moving = _stages_to_move(job)
     for name, stage in job.stages.items():
-        must_move = any(id in stage.outputs for id in job.exclusions.unreachable) and job.output_needed(name)
+        must_move = name in moving
         bounds = [0]
         while bounds[-1] < stage.spec.tasks and (must_move or not stage.complete):
             bounds.append(same_requirement_until(job, stage, bounds[-1]))
         for first, last in pairwise(bounds):
             if must_move or stage.state.count(TaskState.DONE, first, last) < last - first:
                 yield stage, requirement(job, stage, first)
+
+
+def _stages_to_move(job: JobRecord) -> set[StageName]:
+    """Return the stages with output on an unreachable worker that some task will read.
+
+    That includes the input of tasks that run only because their own output moves. Otherwise a move could begin that no
+    worker can complete, be undone, and begin again forever.
+    """
+    moving = set[StageName]()
+    for name, stage in reversed(job.stages.items()):
+        is_unreachable = any(id in stage.outputs for id in job.exclusions.unreachable)
+        if is_unreachable and any(not one.complete or one.spec.name in moving for one in job.readers(name)):
+            moving.add(name)
+    return moving
 
 
 def eligible_workers(state: MasterState, job: JobRecord, stage: Stage, needed: Requirement) -> Iterator[SessionId]:
