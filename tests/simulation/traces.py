@@ -18,6 +18,7 @@ from random import Random
 
 import pytest
 
+from tests.simulation.cluster.faults import ControlFaults, Load
 from tests.simulation.cluster.history import state_bytes
 from tests.simulation.cluster.world import HOSTS_BOUND_US, ControlWorld
 from tests.simulation.consensus.faults import Faults
@@ -65,6 +66,43 @@ def play_hosts(seed: int) -> ControlWorld:
     return world
 
 
+def play_restores(seed: int) -> ControlWorld:
+    """Simulate a short burst of jobs on failing workers. One master leaves most of the time to shadow.py."""
+    rng = Random(f"restores {seed}")
+    has_hosts = rng.random() < 0.1
+    faults = ControlFaults(
+        worker_crashes=6,
+        mass_crashes=1,
+        fetch_crashes=0.2,
+        worker_stops=3,
+        worker_pauses=2,
+        wipes=0.5,
+        kills=1,
+        failures=0.1,
+        corruption=0.05,
+        refusals=0.2,
+        slow=0.1,
+        fickle=0.3,
+        user_crashes=2,
+        clock_jumps=1,
+    ).some(rng, always=("worker_crashes",))
+    if has_hosts:
+        faults = faults.with_hosts(rng)
+    load = replace(
+        Load.draw(rng),
+        jobs=(1, 3),
+        users=rng.choice(((0, 0), (0, 0), (0, 2))),
+        balanced=rng.random() < 0.1,
+    )
+    if load.balanced:
+        load = replace(load, maps=(4,), reduces=(5,))
+    world = ControlWorld(seed, faults=faults, load=load, members=1, snapshots=False, hosts=has_hosts)
+    world.play_all(500 * MS)
+    world.finish(HOSTS_BOUND_US)
+    world.marks["shadow restored"] = world.control.replica.restores
+    return world
+
+
 def play_notifications(seed: int) -> ControlWorld:
     """Simulate a cluster that delivers job notifications at least once."""
     return play_control(seed, notices=True)
@@ -84,7 +122,7 @@ def with_seeds(*, usual: int, extended: int, divisor: int = 1) -> pytest.MarkDec
     return pytest.mark.parametrize("seeds", [case(usual), case(extended, pytest.mark.extended)])
 
 
-def play_seeds(play: Callable[[int], ConsensusWorld], seeds: range) -> Counter[str]:
+def play_seeds(play: Callable[[int], ConsensusWorld], seeds: range, *, file: str = "") -> Counter[str]:
     """Run each seed and return the total event counts. A failure reports its seed and how to reproduce it."""
     marks: Counter[str] = Counter()
     logging.disable(logging.WARNING)  # Stores log a warning for every torn record that they repair.
@@ -92,8 +130,8 @@ def play_seeds(play: Callable[[int], ConsensusWorld], seeds: range) -> Counter[s
         for seed in seeds:
             marks.update(play(seed).marks)
     except Exception as error:
-        file = f"tests/simulation/{'consensus' if play in (play_raft, play_paxos) else 'cluster'}/test_seeds.py"
-        again = f"JOBRUNNER_SEED={seed} JOBRUNNER_SEEDS=1 pytest {file}"
+        file = file or f"{'consensus' if play in (play_raft, play_paxos) else 'cluster'}/test_seeds.py"
+        again = f"JOBRUNNER_SEED={seed} JOBRUNNER_SEEDS=1 pytest tests/simulation/{file}"
         raise AssertionError(f"seed {seed}: {type(error).__name__}: {error}\nreproduce with: {again}") from error
     finally:
         logging.disable(logging.NOTSET)

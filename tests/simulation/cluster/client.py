@@ -66,6 +66,8 @@ class SimJob:
 
     def hosts(self, partition: int) -> list[DataHost]:
         """Return a split's hosts: none, two that may have no worker, or one that is private to worker 0."""
+        if crc32(b"located" + self.id.encode()) % 3:  # Most jobs have no hosts at all.
+            return []
         number = crc32(f"hosts {self.id}/{partition}".encode())
         replicas = [DataHost(f"w{number // 3 % 6}"), DataHost(f"w{number // 18 % 6}")]
         return ([], replicas, [DataHost("w0", is_private=True)])[number % 3]
@@ -98,6 +100,13 @@ class SimJob:
     @property
     def has_checkpoint(self) -> bool:
         return crc32(b"checkpoint" + self.id.encode()) % 5 == 0
+
+    @property
+    def keeps(self) -> Keeping | None:
+        """With WORKERS, a draining worker hands its output over. Simulated attempts recompute it instead of copying."""
+        if self.has_checkpoint:
+            return Keeping.CHECKPOINT
+        return (None, Keeping.WORKERS)[crc32(b"keeps" + self.id.encode()) % 2]
 
     @property
     def chained(self) -> int:
@@ -171,7 +180,7 @@ class SimJob:
             self.id, "sim", self.output, blob_hash(self.plan), blob_hash(CODE), self.stages, self.failures_max,
             submitted_ms, attempts_kept_max=self.maps + 4, split=SplitRule(2, 1, 3) if self.split else None,
             resources=self.resources, rules=HostRules(inputs, losses_max=5, access_timeout_ms=2_500),
-            keeps=Keeping.CHECKPOINT if self.has_checkpoint else None, **self.sharing,
+            keeps=self.keeps, **self.sharing,
         )  # fmt: skip
         for position, blob in enumerate(map(self.locations, self.stages)):
             submit = submit.located(blob_hash(blob), position) if blob else submit

@@ -22,6 +22,7 @@ from jobrunner.master.state.commands import (
     DropAttempts,
     EndAttempts,
     EndSession,
+    encode_entry,
 )
 from jobrunner.master.state.job_lifecycle import JobPhase, is_cleaned_up
 from jobrunner.master.state.jobs import JobRecord
@@ -35,6 +36,7 @@ from jobrunner.protocol.values import CHARGED, EndCause, TaskKind
 from jobrunner.protocol.worker import Ended, Failed, OutputDone, Start, Verdict, combine_digests
 from tests.simulation.cluster.balanced import check_blocks
 from tests.simulation.cluster.loss_history import LossHistory
+from tests.simulation.cluster.shadow import ShadowedReplica
 from tests.simulation.consensus.history import Broken
 from tests.support.master_invariants import check_state
 
@@ -104,8 +106,9 @@ _encoder = msgspec.msgpack.Encoder(enc_hook=_plain)
 
 
 class ControlHistory:
-    def __init__(self, world: ControlWorld) -> None:
+    def __init__(self, world: ControlWorld, seed: int) -> None:
         self._world = world
+        self.replica = ShadowedReplica(seed)
         self.comparing = True  # False: rely on the masters' own corruption check.
         self._encoded: dict[int, bytes] = {}  # Snapshots, by index.
         self._states: dict[int, bytes] = {}  # By entry index.
@@ -185,6 +188,7 @@ class ControlHistory:
             self._check_queue(state)
             self.losses.applied(state, entry)
             self._world.lock_history.applied(state, entry.command, result)
+            self.replica.apply(encode_entry(entry))
             self._mark(state)
 
     def encoded(self, master: Master, index: int, data: bytes) -> None:

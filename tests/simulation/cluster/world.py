@@ -54,7 +54,7 @@ class ControlWorld(ConsensusWorld):
     ) -> None:  # fmt: skip
         """With `hosts`, workers run on separate hosts, with multi-host faults unless `faults` is given."""
         draw = Random(f"control {seed}")
-        self.control = ControlHistory(self)
+        self.control = ControlHistory(self, seed)
         self.outputs = DiskOutputs(self, 0.25) if hosts else Outputs(self.control.newest.get, self.mark)
         self.lock_history = LockHistory(self)
         self.cluster_settings = replace(cluster, queues=QUEUES) if cluster else draw_settings(draw)
