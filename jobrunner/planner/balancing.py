@@ -8,9 +8,8 @@ from jobrunner.functions.decorators import takes_headers, user_functions
 from jobrunner.graph.builder import is_built_in_reducer
 from jobrunner.graph.stages import JobGraph, Stage
 from jobrunner.planner.plan import StagePlan
-from jobrunner.protocol.client import EDGES_MAX, is_chain, may_have_fewer_tasks, with_followers
+from jobrunner.protocol.client import EDGES_MAX, may_have_fewer_tasks, with_followers
 from jobrunner.protocol.values import Balancing
-from jobrunner.protocol.worker import CHAINED_MAX
 from jobrunner.spec.settings import ShuffleSection
 
 _EXPANSION = 8  # Rows may take this many times more memory than in a block file, and a coalesced task should not spill.
@@ -44,9 +43,6 @@ def _coalescing(
     bytes_max = max(bytes_min, plan.shuffle.buffer_bytes_max // _EXPANSION)
     if not any(_calls_user(stages[name]) for name in with_followers(plans, plan.name)):
         return Balancing(task_bytes_min=bytes_min, task_bytes_max=bytes_max, slots=slots)
-    is_tiny = is_chain(plans) and plans[-1] is plan and all(other.tasks == 1 for other in plans[:-1])
-    if is_tiny and plan.tasks <= min(slots, CHAINED_MAX):  # Waiting for the sizes costs more than its empty tasks.
-        return Balancing()
     # The size of the input says nothing about the time that a user's function needs for it.
     return Balancing(task_bytes_min=1, task_bytes_max=bytes_max, slots=slots)
 

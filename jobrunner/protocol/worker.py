@@ -330,8 +330,6 @@ class CallsReserved(Message, frozen=True):
 
 # --- master to agent (pushed) ----------------------------------------------------------------------------------------
 
-CHAINED_MAX = 16  # Attempts that may be chained to one attempt. Their tokens directly follow its token.
-
 
 class EdgeInput(Value, frozen=True, array_like=True):
     """The map output that an attempt reads over one edge."""
@@ -370,7 +368,6 @@ class Start(Value, tag=True, frozen=True, omit_defaults=True):
     inputs: tuple[EdgeInput, ...] = ()  # The map output that it reads, in the order of its stage's edges.
     schema: str = ""  # Tables only: the schema of the tables already sealed.
     size: AttemptSize = AttemptSize()
-    after: Token = Token(0)  # Start once the attempt with this token succeeds on this worker; drop otherwise.
     check: int = 0  # The paths to check first, as a bit mask.
     schemas: dict[str, str] = msgspec.field(default_factory=dict)  # Like `schema`, for the rows of other outputs.
     earlier: EarlierAttempt | None = None  # Copy its output if possible, instead of running the task again.
@@ -416,12 +413,7 @@ class Instruct(Message, frozen=True):
     sequence: int
     items: list[Instruction]
     void: int = 0  # Instructions up to this sequence number are void if they have not arrived yet.
-    wants_heartbeat: bool = (
-        False  # Requests an immediate heartbeat, because the leader needs the list of held attempts.
-    )
-    blobs: tuple[bytes, ...] = ()  # Small blobs that these attempts need, piggybacked to save a round trip.
-    # Piggybacked responses to the first requests that these attempts would send.
-    responses: dict[Token, MapOutputsPart | Winners] = msgspec.field(default_factory=dict)
+    wants_heartbeat: bool = False  # At once, because the leader needs the list of held attempts.
 
 
 AgentMessage = (

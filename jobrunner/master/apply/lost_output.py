@@ -106,8 +106,7 @@ def worker_lost(state: MasterState, session: WorkerSession, reason: str, *, is_a
         culprit = _count_loss(state, session, attempts)
     else:
         excuse_mass_loss(state, (), is_witness=not _has_suspect(state, attempts))
-    # Drop chained attempts first; otherwise they would be revoked along with their predecessor.
-    for running in reversed(attempts):
+    for running in attempts:
         cause = f"worker {session.name} was lost: {reason}"
         state.drop_attempt(running, EndCause.LOST_WORKER, cause, number=session.name)
     state.assigned.end_session(session.id)
@@ -147,7 +146,6 @@ def _rerun_outputs_at(state: MasterState, job: JobRecord, session: SessionId) ->
 def _count_loss(state: MasterState, session: WorkerSession, attempts: list[AssignedAttempt]) -> AttemptId | None:
     """Count a worker loss against its tasks. Return the culprit if a task ran alone and is at its loss limit."""
     waiting = state.assigned.waiting.get(session.id, ())
-    # This includes chained attempts, because they report late.
     ran = {one.token: one for one in attempts if one.token not in waiting or one.is_borrowing}
     borrowers = [one for one in ran.values() if one.is_borrowing]
     if len(borrowers) == 1 and borrowers[0].size.slots == session.slots:  # All the others were waiting.
@@ -305,7 +303,7 @@ def evacuate_unreachable(state: MasterState, job: JobRecord) -> None:
     for id in job.exclusions.unreachable:
         worker = state.describe_worker(id)
         reason = f"it {access.unreachable_row(job, id).reason}"
-        for running in reversed(list(state.assigned.by_session[id].values())):
+        for running in list(state.assigned.by_session[id].values()):
             if running.attempt.job != job.submit.job:
                 continue
             stage = job.stages.get(running.attempt.stage)

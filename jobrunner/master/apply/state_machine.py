@@ -13,7 +13,7 @@ from traceback import walk_tb
 from typing import Any
 
 from jobrunner.errors import JobrunnerError, NotLeader, OutputBusy, Refused, SessionEnded, SpecError, Unavailable
-from jobrunner.ids import JobId, SessionId, StageName, Token
+from jobrunner.ids import JobId, SessionId
 from jobrunner.locks.sessions import WorkerSession
 from jobrunner.master.apply import access, lost_output, transitions
 from jobrunner.master.apply.external_locks import add_lock, mark_locks_in_doubt, record_external_lock, stop_publication
@@ -61,9 +61,8 @@ from jobrunner.master.state.jobs import KILL_ERROR, JobRecord
 from jobrunner.master.state.model import AssignmentIndex, MasterState
 from jobrunner.master.state.snapshot import index_attempts
 from jobrunner.master.state.tasks import Stage, TaskState, check_stages
-from jobrunner.protocol.client import JobError, JobState, OutputTotals, SubmitJob, is_chain
+from jobrunner.protocol.client import JobError, JobState, OutputTotals, SubmitJob
 from jobrunner.protocol.locks import OUTPUT_PREFIX
-from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import Verdict
 
 # --- fault containment ------------------------------------------------------------------------------------------------
@@ -143,7 +142,6 @@ def _discard_tasks(state: MasterState, job: JobRecord) -> None:
 # --- state machine ---------------------------------------------------------------------------------------------------
 
 Result = object | JobrunnerError
-_SETUP = StageName(TaskKind.SETUP.value)
 
 
 def apply_entry(state: MasterState, entry: CommandEntry) -> Result:
@@ -361,7 +359,6 @@ def _assign(state: MasterState, command: Assign) -> Result:
     """Start the placed attempts and return how many were started."""
     started = 0
     open_stages: dict[JobId, list[Stage]] = {}  # Cached per job: assigning a task closes no other stage.
-    chains: dict[tuple[JobId, StageName, SessionId], Token] = {}  # Possible predecessors within this command.
     # The leader has counted every placement as load, also those that turn out to be stale.
     state.assigned.mark_changed(placement.session for placement in command.placements)
     for placement in command.placements:
@@ -369,27 +366,15 @@ def _assign(state: MasterState, command: Assign) -> Result:
         if target is None:
             continue
         job, stage = target
-        after = Token(0)
-        if placement.is_chained and is_chain(job.submit.stages):
-            if stage.spec.edges:
-                predecessor = stage.spec.edges[0].source
-            else:
-                predecessor = _SETUP
-            after = chains.get((placement.job, predecessor, placement.session), Token(0))
         if placement.job not in open_stages:
             open_stages[placement.job] = job.open_stages()
         if stage.state_of(placement.partition) != TaskState.OPEN or placement.partition in job.held_back(stage):
             continue
-        if not after and stage not in open_stages[placement.job]:
+        if stage not in open_stages[placement.job]:
             continue
         with Containment(state, placement.job):
-            token = transitions.assign(state, job, stage, placement, after=after)
-        # A chain must start with a setup; only then are its tokens consecutive.
-        is_in_chain = after or placement.stage == _SETUP
-        if stage.spec.tasks == 1 and token and is_in_chain:
-            chains[placement.job, stage.spec.name, placement.session] = token
-        if token:
-            started += 1
+            if transitions.assign(state, job, stage, placement):
+                started += 1
     return started
 
 

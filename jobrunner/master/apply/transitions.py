@@ -149,10 +149,8 @@ _COMMIT_EVENTS = {
 }
 
 
-def assign(
-    state: MasterState, job: JobRecord, stage: Stage, placement: Placement, *, after: Token = Token(0), cause: str = ""
-) -> Token:
-    """Start a task's next attempt on a live worker, chained to the attempt `after` if given.
+def assign(state: MasterState, job: JobRecord, stage: Stage, placement: Placement, *, cause: str = "") -> Token:
+    """Start a task's next attempt on a live worker.
 
     Return its token, or 0 if the task does not fit on that worker or is excluded from it.
     """
@@ -163,7 +161,7 @@ def assign(
         return Token(0)
     # Unlike the names in the placement, these are shared by all attempts, which saves a snapshot many cache misses.
     attempt = AttemptId(job.submit.job, stage.spec.name, partition, stage.next_attempt(partition))
-    running = stage.assign(attempt, state.locks.next_token(), session, size, at_ms=state.at_ms, after=after)
+    running = stage.assign(attempt, state.locks.next_token(), session, size, at_ms=state.at_ms)
     running.is_borrowing = placement.is_borrowing
     stage.note_begun(partition, state.at_ms - job.submitted_ms, state.sessions.live[session].name)
     state.assigned.add(running, job.submit)

@@ -5,7 +5,7 @@ new leader therefore does not need to know what its predecessor sent. Controller
 durable must go through the log as a command.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from itertools import chain, islice
 
 import msgspec
@@ -31,7 +31,6 @@ from jobrunner.master.state.commands import (
     CommitJob,
     DropAttempts,
     DropBlobs,
-    EndAttempts,
     EndSession,
     ForgetJobs,
     ForgetWorkers,
@@ -41,111 +40,14 @@ from jobrunner.master.state.commands import (
     RecordEvent,
     SetSinks,
     Speculate,
-    Submit,
 )
-from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import AssignmentIndex, MasterState
 from jobrunner.master.state.tasks import COMMIT_KINDS, Stage
-from jobrunner.protocol.values import CHARGED, EndCause, TaskKind, WorkerLoad
+from jobrunner.protocol.values import CHARGED, EndCause, WorkerLoad
 from jobrunner.protocol.worker import CommitTaskDone, Ended, Failed, Instruct, MapDone, OutputDone, WorkerHeartbeat
 from jobrunner.spec.settings import NotificationEvent, Settings
 from jobrunner.system.clock import update_median
-
-# --- follow-up commands -----------------------------------------------------------------------------------------------
-# Follow-ups are the commands that are predicted to be due once a given command has been applied:
-#
-#     Submit ──► Assign setup (and, for a tiny job, all its tasks)
-#     setup done ──► Assign maps       last map ──► Assign reduces
-#     last seal ──► CommitJob, Assign publish      published ──► Assign cleanup
-#
-# Proposing them immediately after the command saves the job one round of log replication. A mispredicted command is a
-# no-op, and the next tick proposes whatever is missing.
-
-FollowUp = tuple[str, AnyCommand]  # The key matches that of the controller's equivalent proposal.
-
-
-def follow_up_commands(
-    state: MasterState,
-    command: AnyCommand,
-    worker: Callable[[], SessionId],
-    new_placer: Callable[[], Placer],
-    *,
-    set_ups: int,
-    may_assign: bool,
-) -> Iterator[FollowUp]:
-    """Yield the follow-ups of `command` in proposal order.
-
-    `worker` chooses the worker for a commit task. `set_ups` is the number of pending setup proposals. `may_assign` is
-    true if no pending proposal assigns tasks.
-    """
-    if isinstance(command, Submit):
-        placer = new_placer()
-        if command.job.job not in state.jobs and not command.job.lock_service and placer.may_begin(set_ups):
-            placer.place_set_up(command.job, worker())
-            yield f"{TaskKind.SETUP} {command.job.job}", Assign(placer.placements)
-    elif isinstance(command, EndAttempts):
-        placer = None
-        set_up: set[JobId] = set()
-        for job, stage in _completed_stages(state, command):
-            if stage.spec.kind == TaskKind.SETUP and job.phase == JobPhase.QUEUED:
-                set_up.add(job.submit.job)
-            runs = job.phase == JobPhase.RUNNING or job.submit.job in set_up
-            if runs and stage.spec.final and all(other.complete or other is stage for other in job.final_stages()):
-                yield f"commit {job.submit.job}", CommitJob(job.submit.job)
-                yield _commit_task(job.submit.job, TaskKind.PUBLISH, worker())
-            elif stage.spec.kind == TaskKind.PUBLISH:
-                yield _commit_task(job.submit.job, TaskKind.CLEANUP, worker())
-            if may_assign:
-                placer = placer or new_placer()
-                if opened := _stages_opened_by(job, stage):
-                    slots = 0
-                    if stage.spec.kind not in COMMIT_KINDS:
-                        slots = _count_ending(command, job, stage)
-                    placer.open_stages(job, opened, slots)
-        if placer is not None and placer.place_all():  # Other jobs get the remaining capacity.
-            yield "assign", Assign(placer.placements)
-
-
-def _commit_task(job: JobId, kind: TaskKind, session: SessionId) -> FollowUp:
-    return f"{kind} {job}", Assign([Placement(job, StageName(kind), 0, session)])
-
-
-def _completed_stages(state: MasterState, command: EndAttempts) -> Iterator[tuple[JobRecord, Stage]]:
-    """Yield the stages that will be complete when `command` is applied."""
-    counts: dict[tuple[JobId, StageName], int] = {}
-    for item in command.items:
-        if not isinstance(item, Failed):
-            key = (item.attempt.job, item.attempt.stage)
-            counts[key] = counts.get(key, 0) + 1
-    for (id, name), count in counts.items():
-        job = state.active.get(id)
-        if job is None:
-            continue
-        stage = job.stage(name)
-        if stage is not None and not stage.complete and stage.done + count >= stage.spec.tasks:
-            yield job, stage
-
-
-def _count_ending(command: EndAttempts, job: JobRecord, stage: Stage) -> int:
-    """Count the running attempts of a stage that a report ends."""
-    running = {one.token for one in stage.attempts() if one.session == command.session}
-    return sum(item.token in running for item in command.items)
-
-
-def _stages_opened_by(job: JobRecord, stage: Stage) -> list[Stage]:
-    """Return the stages that become runnable when `stage` completes."""
-    if stage.spec.kind == TaskKind.SETUP:
-        if job.phase != JobPhase.QUEUED:
-            return []
-        return [first for first in job.stages.values() if not first.spec.edges and first.open_count]
-    if job.phase != JobPhase.RUNNING:
-        return []
-    readers = job.readers(stage.spec.name)
-    return [one for one in readers if all(parent is stage or parent.complete for parent in job.parents(one))]
-
-
-# --- controller ------------------------------------------------------------------------------------------------------
 
 LONG_MS = 50.0  # Longer attempts are not prefetched, because another worker may have a free slot sooner.
 PREFETCH_MS = 200.0  # Amount of work to prefetch. It must last until reports are batched and applied.
@@ -385,14 +287,14 @@ class Controller:
             self._lending.update(state, id, worker.waiting)
         return instructs
 
-    def _update_capacity(self, state: MasterState, id: SessionId, ending: int = 0) -> None:
-        """Update a worker's load, excluding the `ending` slots that are about to be released."""
+    def _update_capacity(self, state: MasterState, id: SessionId) -> None:
+        """Update a worker's load, or stop scheduling on a worker that is draining or avoided."""
         session = state.sessions.live[id]
         is_avoided = self.health.is_avoided(id) and any(other != id for other in self._capacity.slots_of)
         if state.sessions.is_draining(session) or is_avoided:
             self._capacity.remove(id)
         else:
-            self._capacity.update(id, session.slots, state.assigned.tasks[id] - ending)
+            self._capacity.update(id, session.slots, state.assigned.tasks[id])
 
     def _revoke(self, state: MasterState, drops: Drops) -> Iterator[Proposal]:
         for (cause, reason), tokens in drops.items():
@@ -486,8 +388,6 @@ class Controller:
             return False
         if next is not None and next.submit.job == running.attempt.job:
             return False
-        if state.assigned.follows(running):
-            return False
         task = running.attempt
         if next is None and state.jobs[task.job].exclusions.has_any:
             return False  # The free slots may be on workers that the job cannot use.
@@ -505,36 +405,6 @@ class Controller:
             now=now,
             placements_max=self._limits.placements_max,
         )
-
-    def _placer_after(self, state: MasterState, command: AnyCommand, now: float) -> Placer:
-        """Return a Placer that assumes `command` has been applied."""
-        for id in state.assigned.changed:  # Changed since the last tick.
-            if id in self._capacity.slots_of:
-                self._update_capacity(state, id)
-        if isinstance(command, EndAttempts) and command.session in self._capacity.slots_of:
-            running = {item.token: state.assigned.by_token.get(item.token) for item in command.items}
-            ending = sum(one.size.slots for one in running.values() if one and one.kind not in COMMIT_KINDS)
-            self._update_capacity(state, command.session, ending)
-            self._changed[command.session] = None  # Recompute the load in case the command fails.
-        self._watch.update(state)
-        return self._placer(state, now)
-
-    def follow_ups(self, state: MasterState, command: AnyCommand, now: float) -> list[Proposal]:
-        """Return the proposals to submit immediately after `command`."""
-        self._track_sessions(state, now)  # Sessions may have ended since the last tick.
-        if not self._capacity.slots_of:
-            return []
-        due = follow_up_commands(
-            state,
-            command,
-            worker=lambda: min(self._capacity.slots_of, key=lambda id: len(state.assigned.by_session.get(id, ()))),
-            new_placer=lambda: self._placer_after(state, command, now),
-            set_ups=sum(key.startswith(TaskKind.SETUP) for key in self._proposed),
-            may_assign=self._may_assign,
-        )
-        proposals = [Proposal(key, follow_up) for key, follow_up in due if key not in self._proposed]
-        self._proposed.update(proposal.key for proposal in proposals)
-        return proposals
 
     def _prefetch_depth(self, job: JobRecord, stage: Stage) -> int:
         """Return a stage's prefetch depth per slot: about PREFETCH_MS of work if attempts are short, otherwise 0.

@@ -20,7 +20,7 @@ from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import AssignedAttempt
 from jobrunner.protocol.client import EdgeKind, JobState
-from jobrunner.protocol.values import EndCause, TaskKind
+from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import (
     EdgeInput,
     Ended,
@@ -44,7 +44,6 @@ NOT_HELD = (EndCause.UNSTARTED, "the worker does not hold it")
 
 _START_BYTES = 256  # Size of a Start without its schema.
 RESEND_HEARTBEATS = 2  # Instructions are resent after this many heartbeats without an acknowledgement.
-PREDECESSOR_MS_MAX = 200  # Chained attempts are reclaimed once their predecessor has run this long.
 STUCK_HEARTBEATS = 2  # An attempt that stays queued for this many heartbeats may move to another worker.
 
 
@@ -131,18 +130,8 @@ class WorkerReconciler(msgspec.Struct):
                 sent = self.sent.get(token)
                 if sent is not None and sent <= self.received:
                     drops.setdefault(NOT_HELD, []).append(token)
-            elif state.assigned.follows(running):
-                self.waited.pop(token, None)  # It is waiting for its predecessor, not for a slot.
-                if self._has_slow_predecessor(state, running):
-                    self.reclaim(token)
             elif held.waits and _must_not_wait(state, running):
                 drops.setdefault((EndCause.LOST_INPUT, "map output was lost"), []).append(token)
-
-    def _has_slow_predecessor(self, state: MasterState, running: AssignedAttempt) -> bool:
-        """A slow setup does not count, because no other worker could start the job's tasks any sooner."""
-        held = self.held.get(running.after)
-        is_slow = held is not None and held.run_ms > PREDECESSOR_MS_MAX
-        return is_slow and state.assigned.by_token[running.after].kind is not TaskKind.SETUP
 
     def instruct(self, state: MasterState, session: SessionId, epoch: Epoch, items_max: int) -> Instruct | None:
         """Return the next instruction, or None if the worker is up to date.
@@ -236,7 +225,6 @@ def _start(state: MasterState, running: AssignedAttempt, *, is_first: bool) -> S
         inputs=inputs,
         schema=job.schema_of(stage),
         size=running.size,
-        after=running.after if state.assigned.follows(running) else Token(0),
         check=paths_to_check(job, running.kind, running.session, is_first=is_first),
         schemas=job.other_schemas(stage),
         earlier=earlier_attempt(state, job, stage, running.attempt.partition),

@@ -46,7 +46,7 @@ class JobWatch:
     def __init__(self) -> None:
         self._versions: dict[JobId, int] = {}
         self._numbers: dict[JobId, int] = {}
-        self.newest = 0  # The highest job number so far.
+        self._newest = 0  # The highest job number so far.
         self.open: dict[JobId, OpenJob] = {}
         self.fresh: dict[JobId, None] = {}  # Jobs that have never had a task assigned.
         self.sealed: dict[JobId, None] = {}  # Jobs that are ready to commit.
@@ -72,8 +72,8 @@ class JobWatch:
 
     def _index(self, id: JobId, job: JobRecord) -> None:
         if id not in self._numbers:
-            self.newest += 1
-            self._numbers[id] = self.newest
+            self._newest += 1
+            self._numbers[id] = self._newest
         stages = job.open_stages()
         if job.phase != JobPhase.RUNNING:
             if stages:

@@ -291,8 +291,7 @@ class VictimSearch:
         assigned = self._state.assigned
         if id not in self._running:
             attempts = (one for stage in self._state.jobs[id].stages.values() for one in stage.attempts())
-            begun = (one for one in attempts if not assigned.follows(one))
-            running = [one for one in begun if one.token not in assigned.waiting.get(one.session, ())]
+            running = [one for one in attempts if one.token not in assigned.waiting.get(one.session, ())]
             running.sort(key=lambda one: -one.token)
             if id in self._memory.spared_jobs:
                 running = running[:-1]

@@ -16,7 +16,7 @@ The record of where tasks have failed is not replicated, so a new leader may ret
 
 from collections.abc import Callable, Container
 from heapq import heapify, heapreplace
-from itertools import islice, takewhile
+from itertools import islice
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -40,53 +40,10 @@ from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState, setup_queue_of
 from jobrunner.master.state.resources import fits_any, needs_extra_resources
 from jobrunner.master.state.tasks import Stage
-from jobrunner.protocol.client import SubmitJob, is_chain
-from jobrunner.protocol.values import ResourceRequest, TaskKind
-from jobrunner.protocol.worker import CHAINED_MAX
+from jobrunner.protocol.values import TaskKind
 
 if TYPE_CHECKING:
     from jobrunner.master.scheduling.locality import DataLocalMaps
-
-# --- chains -----------------------------------------------------------------------------------------------------------
-# A chain consists of all attempts of a tiny job, assigned to one worker at once:
-#
-#     setup ──► map ──► reduces          Each attempt is chained to its predecessor.
-#
-# A chained attempt starts as soon as its worker has the predecessor's result. The worker does not wait for the masters
-# in between and reports several results together, which saves a tiny job most of its rounds of log replication.
-#
-# A chained attempt needs no slot until it starts. If its predecessor ends without a result, it is revoked without being
-# charged (see `MasterState.end_running`). It is reclaimed if a task before it runs long, since keeping the remaining
-# tasks on that worker no longer pays off.
-
-# This many reduces may queue at one worker, plus one if no other worker has a free slot. Beyond that, each needs its
-# own free slot.
-_FEW_REDUCES = 3
-
-
-def is_tiny(job: SubmitJob, free_slots: int, *, others_are_free: bool) -> bool:
-    """Return whether a job's tasks can run as one chain on a worker. Each task must take a single slot."""
-    if not is_chain(job.stages):  # A chained attempt waits for exactly one other.
-        return False
-    tasks = [spec.tasks for spec in job.stages]
-    few = _FEW_REDUCES
-    if not others_are_free:
-        few += 1
-    reduces_max = min(max(few, free_slots), CHAINED_MAX)
-    has_single_maps = tasks[0] == 1 and set(tasks[:-1]) <= {1}
-    return has_single_maps and tasks[-1] <= reduces_max and job.resources == ResourceRequest()
-
-
-def chained_after(set_up: Placement, job: SubmitJob) -> list[Placement]:
-    """Return the placements that follow the setup in a tiny job's chain. It ends where the tasks depend on the data."""
-    return [
-        Placement(job.job, spec.name, partition, set_up.session, is_chained=True)
-        for spec in takewhile(lambda spec: spec.balancing is None, job.stages)
-        for partition in range(spec.tasks)
-    ]
-
-
-# --- scheduler -------------------------------------------------------------------------------------------------------
 
 TASKS_MAX = 10_000  # Failed tasks tracked per job. A job with more will fail anyway.
 _BACKOFF_S = 0.1
@@ -213,7 +170,6 @@ class Placer:
         self._sized: dict[JobId, bool] = {}  # Cached results of `_needs_extra_resources`.
         self._tasks: dict[JobId, OpenTasks] = {}
         self._data_local: dict[tuple[JobId, StageName], DataLocalMaps] = {}
-        self._opened: dict[JobId, OpenJob] = {}
         self._commit_places: list[tuple[int, SessionId]] = []  # A heap of workers by attempt count.
         self._with_short: set[SessionId] = set()  # Workers for which `_has_short_attempt` is known to be true.
         self._placements_seen = 0  # Placements already scanned by `_has_short_attempt`.
@@ -226,34 +182,18 @@ class Placer:
         for job, stage in self._watch.commit_tasks.values():
             if len(self.placements) < self._max and not self._is_paused(job, stage.spec.name):
                 self._place_commit_task(job, stage)
-        if self._watch.open or self._opened:
+        if self._watch.open:
             self._place_tasks()
         self._begin_jobs()
         return self.placements
 
     # --- tasks that need a slot --------------------------------------------------------------------------------------
 
-    def open_stages(self, job: JobRecord, stages: list[Stage], slots: int) -> None:
-        """Treat these stages as open, as they will be once the preceding command is applied.
-
-        The job keeps the `slots` that the command frees, so that a short job does not have to wait twice.
-        """
-        id = job.submit.job
-        known = self._watch.open.get(id)
-        if known:
-            number = known.number
-        else:
-            number = self._watch.newest + 1 + len(self._opened)
-        self._opened[id] = OpenJob(number, job, stages)
-        tasks = self._tasks[id] = OpenTasks(job, stages)
-        while slots > 0 and not self._needs_extra_resources(job) and self._place(job, tasks, 0, slots):
-            slots -= 1
-
     def _place_tasks(self) -> None:
         """Allocate free slots in fair-share order, then prefetch short attempts in the same order."""
         if self._capacity.held and self._serve_held():
             return  # Continue in the next tick, when these slots count toward shares and limits.
-        jobs = list((self._watch.open | self._opened).values())
+        jobs = list(self._watch.open.values())
         full = not (self._capacity.free or self._state.assigned.waiting or self._memory.rules.preempt_s)
         if full and not any(self._prefetch_depth(one.job, one.stages[0]) for one in jobs):
             return  # All slots are running long attempts.
@@ -493,47 +433,15 @@ class Placer:
         order = FairOrder(waiting, counts, self._memory, slots=slots, now=self._now, once=True)
         while allowance > 0 and (first := order.first()) is not None:
             assert first.job is not None
-            job = first.job.job
-            # Chained attempts report late, which would hide the task that was running if a worker is lost again.
-            if self._place_commit_task(job, first.job.stages[0]) and not job.losses:
-                self._place_chained(job.submit)
+            self._place_commit_task(first.job.job, first.job.stages[0])
             allowance -= 1
             order.give()
-
-    def place_set_up(self, job: SubmitJob, session: SessionId) -> None:
-        """Place the setup of a job that may not be in the state yet."""
-        self.placements.append(Placement(job.job, _SETUP, 0, session))
-        self._place_chained(job)
-
-    def _place_chained(self, job: SubmitJob) -> None:
-        """Chain a tiny job's tasks to the setup just placed, if no other job needs the slot.
-
-        A job or queue that could exceed its slot limit gets its slots in fair-share order instead.
-        """
-        if any(spec.locations for spec in job.stages) and self._locator.hosts(self._state).has_several:
-            return  # The map should run on the host that stores its input.
-        set_up = self.placements[-1]
-        capacity = self._capacity
-        is_capped = 0 < job.slots_max < job.stages[-1].tasks or self._memory.rules.of(job.queue).share_max < 1
-        is_free = set_up.session in capacity.free and set_up.session not in capacity.held
-        if not is_free or is_capped or self._watch.open:
-            return
-        slots = capacity.slots_of[set_up.session]
-        used = capacity.free[set_up.session]
-        if is_tiny(job, slots - used, others_are_free=len(capacity.free) > 1):
-            self.placements += chained_after(set_up, job)
-            capacity.update(set_up.session, slots, used + 1)
 
     def _may_set_up(self, job: JobRecord) -> bool:
         is_begun = job.submit.job in self._state.assigned.set_ups
         if is_begun or job.lacks_lock or self._is_paused(job, _SETUP):
             return False
         return not self._capacity.slots_of.keys() <= barred_workers(job, job.commit_stages[_SETUP], 0)
-
-    def may_begin(self, proposed: int) -> bool:
-        """Return whether a new job can be set up immediately. `proposed` counts setups not yet in the state."""
-        waiting = len(self._state.queued) - len(self._state.assigned.set_ups)
-        return waiting + proposed < self._capacity_for_jobs()
 
     def _capacity_for_jobs(self) -> int:
         """Return how many more jobs may be set up now."""
@@ -547,8 +455,8 @@ class Placer:
         failed = self._failures.of(job.submit.job, stage, 0)
         return failed is not None and failed.pause_until > self._now
 
-    def _place_commit_task(self, job: JobRecord, stage: Stage) -> bool:
-        """Place a commit task on the least loaded eligible worker. Return False if there is none."""
+    def _place_commit_task(self, job: JobRecord, stage: Stage) -> None:
+        """Place a commit task on the least loaded eligible worker, if there is one."""
         failed = self._failures.of(job.submit.job, stage.spec.name, 0)
         by_session = self._state.assigned.by_session
         if not self._commit_places:
@@ -560,12 +468,11 @@ class Placer:
             near = self._workers_near_input(job)
             others = [(id not in near, load, id) for load, id in self._commit_places if not refuses(id)]
             if not others:
-                return False
+                return
             _, _, chosen = min(others)
         else:
             heapreplace(self._commit_places, (load + 1, chosen))
         self.placements.append(Placement(job.submit.job, stage.spec.name, 0, chosen))
-        return True
 
     def _workers_near_input(self, job: JobRecord) -> set[SessionId]:
         """Return the workers on the hosts of the job's first split, which may have access when others do not."""

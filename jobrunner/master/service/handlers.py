@@ -1,4 +1,4 @@
-"""Handlers for worker and client requests, piggybacking of small data, and the relay for doctor checks.
+"""Handlers for worker and client requests, and the relay for doctor checks.
 
 A paused or partitioned leader may have been deposed without knowing it, so reads wait for the read barrier, in which a
 quorum confirms its leadership. Reads with `stale` skip the barrier, and any master serves them.
@@ -6,23 +6,20 @@ quorum confirms its leadership. Reads with `stale` skip the barrier, and any mas
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Protocol
 
 import msgspec
 
-from jobrunner.encoding import big_integers
-from jobrunner.errors import JobEnded, JobrunnerError, NotLeader, Refused, SessionEnded, Unavailable
-from jobrunner.ids import Hash, JobId, SessionId, Token
+from jobrunner.errors import JobEnded, JobrunnerError, NotLeader, Refused, SessionEnded
+from jobrunner.ids import Hash, JobId, SessionId
 from jobrunner.locks.sessions import STOPPING
 from jobrunner.master.group.membership import GroupMembership
-from jobrunner.master.leader.controller import Controller, Proposal
 from jobrunner.master.leader.leases import heartbeat_ms_of
 from jobrunner.master.leader.reconciler import WorkerReconciler
 from jobrunner.master.service.lock_handlers import LockRequests, StateAccess
 from jobrunner.master.service.validation import validate, validate_result, without_invalid_weights
 from jobrunner.master.state.commands import (
-    AnyCommand,
     DrainWorkers,
     EndAttempts,
     ForgetWorkers,
@@ -36,11 +33,10 @@ from jobrunner.master.state.commands import (
     RegisterSession,
     Submit,
 )
-from jobrunner.master.state.model import MasterState
 from jobrunner.master.views import jobs as views
 from jobrunner.master.views import tasks
 from jobrunner.master.views.jobs import ChangeLog
-from jobrunner.master.views.map_outputs import PART_BYTES, MapOutputsCache, small_table
+from jobrunner.master.views.map_outputs import PART_BYTES, MapOutputsCache
 from jobrunner.master.views.wait_reasons import with_throttling, without_quorum
 from jobrunner.protocol.client import (
     AttemptList,
@@ -90,13 +86,12 @@ from jobrunner.protocol.status import (
     MemberInfo,
     TaskColumns,
 )
-from jobrunner.protocol.values import DEFAULT_QUEUE, TaskKind
+from jobrunner.protocol.values import DEFAULT_QUEUE
 from jobrunner.protocol.worker import (
     CallsReserved,
     DrainSession,
     GetMapOutputs,
     GetWinners,
-    Instruct,
     LeaveCluster,
     LossKind,
     MapOutputsPart,
@@ -108,7 +103,6 @@ from jobrunner.protocol.worker import (
     Reported,
     ReportLostOutput,
     ReserveCalls,
-    Start,
     Winners,
     WorkerHeartbeat,
     WorkerHeartbeatAck,
@@ -121,10 +115,6 @@ _HEARTBEAT_BATCHES = 80  # In each interval of a large cluster: one every 50 ms 
 
 class Master(StateAccess, Protocol):
     """The interface of the master process that request handlers use."""
-
-    async def propose(self, command: AnyCommand, then: Sequence[Proposal] = ()) -> Any:
-        """Propose `command`, followed by `then` in the same replication round. Wait only for `command`."""
-        ...
 
     @property
     def membership(self) -> GroupMembership: ...
@@ -272,7 +262,7 @@ class Requests:
         controller = self._master.leading()
         jobs = self._master.state.jobs
         items = [validate_result(jobs.get(one.attempt.job), one) for one in message.items]
-        verdicts = await self._propose_with_follow_ups(controller, EndAttempts(message.session, items))
+        verdicts = await self._master.propose(EndAttempts(message.session, items))
         controller.reported(message.session, message.items, message.run_us, self._master.now())
         return Reported(verdicts)
 
@@ -356,7 +346,7 @@ class Requests:
             raise Refused(f"a blob of {total_bytes} bytes: limits.job_bytes_max is {limits.job_bytes_max}")
 
     async def _submit(self, message: SubmitJob, blobs: dict[Hash, bytes]) -> Submitted:
-        controller = self._master.leading()
+        self._master.leading()
         limits = self._master.settings.limits
         for data in blobs.values():
             self._check_blob(len(data), data)
@@ -366,7 +356,7 @@ class Requests:
         for spec in message.stages:
             if spec.tasks > limits.tasks_max:
                 raise Refused(f"stage {spec.name} has {spec.tasks} tasks: limits.tasks_max is {limits.tasks_max}")
-        if message.report is not None:  # It needs no slot, lock or follow-up.
+        if message.report is not None:  # It needs no slot or lock.
             return Submitted(message.job, await self._master.propose(Submit(message)))
         if message.job not in self._master.state.jobs:
             self._check_new(message)
@@ -383,7 +373,7 @@ class Requests:
             check_external_lock(lock_service, message.output)
             message = msgspec.structs.replace(message, lock_service=lock_service)
         command = PutAndSubmit(message, blobs) if blobs else Submit(message)
-        existing: bool = await self._propose_with_follow_ups(controller, command)
+        existing: bool = await self._master.propose(command)
         return Submitted(message.job, existing)
 
     def _check_new(self, message: SubmitJob) -> None:
@@ -397,11 +387,6 @@ class Requests:
             raise Refused(f"job {message.job}: {text}")
         if len(state.active) >= settings.limits.jobs_running_max:
             raise Refused(f"{len(state.active)} jobs are already running: limits.jobs_running_max")
-
-    async def _propose_with_follow_ups(self, controller: Controller, command: AnyCommand) -> Any:
-        """Propose `command` together with the commands that are expected to follow it."""
-        then = controller.follow_ups(self._master.state, command, self._master.now())
-        return await self._master.propose(command, then)
 
     async def _kill(self, message: KillJob) -> JobStatus:
         self._master.leading()
@@ -530,66 +515,6 @@ class Requests:
 
     async def _transfer(self, message: TransferLeadership) -> Transferred:
         return Transferred(await self._master.transfer(message.master))
-
-
-# --- piggybacking ----------------------------------------------------------------------------------------------------
-# An instruction can carry the small data that the worker would request next: the plan and code of a new job, the map
-# outputs of a reduce, or the winners to publish. This saves small jobs several round trips.
-#
-# It is only an optimization: workers request whatever is missing. Like any response, the data may be stale. A result
-# computed from stale input is rejected because of its digest.
-
-_ITEMS_MAX = 16  # For larger instructions, the round trips are negligible.
-_RESPONSE_BYTES = 4_096
-
-
-def piggyback_data(state: MasterState, instruct: Instruct, *, bytes_max: int) -> Instruct:
-    """Return `instruct` with up to `bytes_max` of data that its attempts need."""
-    if len(instruct.items) > _ITEMS_MAX:
-        return instruct
-    blobs: list[bytes] = []
-    responses: dict[Token, MapOutputsPart | Winners] = {}
-    seen = set()
-    budget = bytes_max - sum(item.schema_bytes for item in instruct.items if isinstance(item, Start))
-    for start in instruct.items:
-        if not isinstance(start, Start):
-            continue
-        if start.kind is TaskKind.SETUP:
-            submit = state.jobs[start.attempt.job].submit
-            found = [blob for blob in map(state.blobs.get, (submit.plan, submit.code)) if blob is not None]
-            size = sum(map(len, found))
-            if size <= budget:
-                blobs += found
-                budget -= size
-            continue
-        versions = tuple((edge.stage, edge.version) for edge in start.inputs)
-        request = (start.attempt.job, start.kind is TaskKind.PUBLISH, versions)
-        if request not in seen and budget >= _RESPONSE_BYTES:
-            seen.add(request)
-            response = _first_response(state, start)
-            if response is not None:
-                responses[start.token] = response
-                budget -= _RESPONSE_BYTES
-    if blobs or responses:
-        return msgspec.structs.replace(instruct, blobs=tuple(blobs), responses=responses)
-    return instruct
-
-
-def _first_response(state: MasterState, start: Start) -> MapOutputsPart | Winners | None:
-    """Return the response to the attempt's first request, if it is small."""
-    job = start.attempt.job
-    try:
-        if len(start.inputs) == 1:  # An instruction carries at most one response for each attempt.
-            (edge,) = start.inputs
-            return small_table(state, GetMapOutputs(job, edge.stage, edge.version), bytes_max=_RESPONSE_BYTES)
-        if start.kind is TaskKind.PUBLISH:
-            winners = views.winners(state, job, bytes_max=_RESPONSE_BYTES)
-            if winners.more or len(big_integers.encode(winners)) > 2 * _RESPONSE_BYTES:
-                return None
-            return winners
-    except (Refused, Unavailable):  # The worker gets the same error from its own request.
-        pass
-    return None
 
 
 # --- doctor ----------------------------------------------------------------------------------------------------------

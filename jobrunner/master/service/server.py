@@ -9,7 +9,7 @@ import math
 import os
 import random
 import signal
-from collections.abc import Coroutine, Sequence
+from collections.abc import Coroutine
 from functools import partial
 from socket import socket
 from typing import Any
@@ -38,7 +38,7 @@ from jobrunner.master.leader.controller import GAP_S, Controller, LeaderLimits, 
 from jobrunner.master.leader.leases import beacon_ms_of, heartbeat_ms_of
 from jobrunner.master.scheduling.fair_share import sharing_rules
 from jobrunner.master.service.clones import CloneWatch
-from jobrunner.master.service.handlers import Requests, piggyback_data, relay_check
+from jobrunner.master.service.handlers import Requests, relay_check
 from jobrunner.master.service.integrations import LockHolders, send_notifications
 from jobrunner.master.service.large_blobs import LargeBlobs
 from jobrunner.master.service.lock_handlers import begin
@@ -537,7 +537,7 @@ class MasterServer:
         if connection is None:
             return
         try:
-            connection.push(piggyback_data(self.state, instruct, bytes_max=self.settings.limits.frame_bytes_max // 8))
+            connection.push(instruct)
         except SpecError as error:  # The frame is too large. Only schemas are unbounded in size.
             starts = [item for item in instruct.items if isinstance(item, Start)]
             start = max(starts, key=lambda item: item.schema_bytes)
@@ -554,12 +554,9 @@ class MasterServer:
 
         self._driver.submit(self._entry(proposal.command), done)
 
-    async def propose(self, command: AnyCommand, then: Sequence[Proposal] = ()) -> Any:
-        controller = self.leading()
+    async def propose(self, command: AnyCommand) -> Any:
         future = self._loop.create_future()
         self._driver.submit(self._entry(command), complete_future(future))
-        for proposal in then:
-            self._propose_for(controller, proposal)
         return await future
 
     def _entry(self, command: AnyCommand) -> bytes:

@@ -90,8 +90,6 @@ class Placement(msgspec.Struct, frozen=True, array_like=True):
     stage: StageName
     partition: int
     session: SessionId
-    # The same command assigns its predecessor to the same worker. See scheduling/scheduler.py.
-    is_chained: bool = False
     is_borrowing: bool = False  # It takes the slots of attempts that wait. See scheduling/lending.py.
 
 

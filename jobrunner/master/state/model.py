@@ -25,8 +25,7 @@ from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, Stage, T
 from jobrunner.notifications.outbox import NotificationOutbox
 from jobrunner.protocol.client import AttemptInfo, ClusterEvent, JobError, JobState, SubmitJob
 from jobrunner.protocol.locks import OUTPUT_PREFIX
-from jobrunner.protocol.values import CHARGED, Capacity, EndCause, Priority, TaskKind
-from jobrunner.protocol.worker import CHAINED_MAX
+from jobrunner.protocol.values import Capacity, EndCause, Priority, TaskKind
 
 if TYPE_CHECKING:
     from jobrunner.protocol.locations import SplitLocations
@@ -174,6 +173,9 @@ class AssignmentIndex:
 
     A worker starts attempts in assignment order. The earliest hold its slots and the rest are queued, even if they
     would fit, so that a multi-slot attempt is not starved. Commit tasks need no slot.
+
+    A snapshot has only `by_session`. Anything else that a command reads must follow from that alone, whatever attempts
+    came and went before. Only `by_session` and each queue in `waiting` are rebuilt in their original order.
     """
 
     def __init__(self) -> None:
@@ -187,7 +189,7 @@ class AssignmentIndex:
         self.set_ups: dict[JobId, int] = {}  # Assigned setup attempts of each job, including speculative ones.
         self.by_session: dict[SessionId, dict[int, AssignedAttempt]] = {}  # By token, in assignment order.
         self.by_token: dict[int, AssignedAttempt] = {}
-        self.tasks: dict[SessionId, int] = {}  # Slots needed by running and queued attempts, excluding chained ones.
+        self.tasks: dict[SessionId, int] = {}  # Slots needed by running and queued attempts.
         # Cleaned-up jobs whose data the worker may still have.
         self.forgettable: dict[SessionId, dict[JobId, None]] = {}
         # Sessions to reconcile in the controller's next tick, which clears this set.
@@ -228,7 +230,7 @@ class AssignmentIndex:
         if running.kind in COMMIT_KINDS:
             if running.kind == TaskKind.SETUP:
                 self.set_ups[submit.job] = self.set_ups.get(submit.job, 0) + 1
-        elif not self.follows(running):
+        else:
             self._take_slots(running, submit)
 
     def _take_slots(self, running: AssignedAttempt, submit: SubmitJob) -> None:
@@ -240,8 +242,6 @@ class AssignmentIndex:
         if slots > self._free[session] or self.waiting.get(session):
             waiting = self.waiting.get(session) or self.waiting.setdefault(session, OrderedDict())
             waiting[running.token] = submit
-            if running.after:  # A chained attempt inherits its predecessor's turn.
-                waiting.move_to_end(running.token, last=False)
         else:
             self._free[session] -= slots
             self.slots.add(submit, slots)
@@ -249,19 +249,14 @@ class AssignmentIndex:
     def remove(self, running: AssignedAttempt, submit: SubmitJob) -> None:
         """Remove an ended attempt. Its session may already have ended."""
         session = running.session
-        was_chained = self.follows(running)
-        successors = self.successors(running)
         self.by_token.pop(running.token, None)
         if running.kind == TaskKind.SETUP:
             _decrease(self.set_ups, submit.job, 1)
         if self.by_session.get(session, {}).pop(running.token, None) is None:
             return
         self.changed[session] = None
-        for successor in successors:
-            if successor.kind not in COMMIT_KINDS:
-                self._take_slots(successor, submit)
         waiting = self.waiting.get(session)
-        if running.kind not in COMMIT_KINDS and not was_chained:
+        if running.kind not in COMMIT_KINDS:
             slots = running.size.slots
             self.tasks[session] -= slots
             if running.size.gpus:
@@ -288,17 +283,6 @@ class AssignmentIndex:
 
     def shape_of(self, session: SessionId) -> WorkerShape:
         return self._shape_of[session]
-
-    def follows(self, running: AssignedAttempt) -> bool:
-        """Return whether an attempt is waiting for its predecessor in a chain."""
-        return running.after in self.by_token
-
-    def successors(self, running: AssignedAttempt) -> list[AssignedAttempt]:
-        """Return the attempts chained to this one. Their tokens immediately follow its own."""
-        if running.attempt.partition:
-            return []  # Only a single-task stage can be a predecessor in a chain.
-        next_ones = (self.by_token.get(running.token + distance) for distance in range(1, CHAINED_MAX + 1))
-        return [one for one in next_ones if one is not None and one.after == running.token]
 
     def mark_changed(self, sessions: Iterable[SessionId]) -> None:
         """Schedule these sessions for reconciliation in the next tick."""
@@ -447,21 +431,12 @@ class MasterState:
     # --- attempts ----------------------------------------------------------------------------------------------------
 
     def end_running(self, job: JobRecord, stage: Stage, running: AssignedAttempt, cause: EndCause) -> None:
-        """End an attempt without a result and revoke the attempts chained to it.
-
-        The task is reopened unless it has another running attempt.
-        """
-        successors = self.assigned.successors(running)
+        """End an attempt without a result. The task is reopened unless it has another running attempt."""
         stage.end_running(running, cause)
         self.assigned.remove(running, job.submit)
         if running.attempt.partition not in stage.running:
             stage.move(running.attempt.partition, TaskEvent.ENDED)
         job.version += 1
-        # After any other end, the worker may have had a result and started the successors.
-        had_no_result = cause in CHARGED or cause in (EndCause.NO_ACCESS, EndCause.UNSTARTED)
-        for successor in successors:
-            reason = f"it was chained after {running.attempt}, which has no result"
-            self.drop_attempt(successor, EndCause.UNSTARTED if had_no_result else EndCause.PREEMPTED, reason)
 
     def drop_attempt(
         self, running: AssignedAttempt, cause: EndCause, reason: str, *, number: int | None = None

@@ -92,8 +92,6 @@ class AssignedAttempt(msgspec.Struct, array_like=True, gc=False):
     kind: TaskKind
     size: AttemptSize = AttemptSize()
     at_ms: int = 0  # When it was assigned.
-    # Its predecessor in a chain, which it waits for while that attempt is assigned. See scheduling/scheduler.py.
-    after: Token = Token(0)
     is_borrowing: bool = False  # It may run although it counts as queued. See scheduling/lending.py.
 
 
@@ -261,7 +259,6 @@ class Stage(msgspec.Struct):
         size: AttemptSize = AttemptSize(),
         *,
         at_ms: int = 0,
-        after: Token = Token(0),
     ) -> AssignedAttempt:
         """Start an attempt, speculative if the task is running. Its number must be `next_attempt(partition)`."""
         partition = attempt.partition
@@ -272,7 +269,7 @@ class Stage(msgspec.Struct):
         self.last_attempt[partition] = attempt.attempt
         self.last_token[partition] = token
         assigned = AssignedAttempt(
-            attempt=attempt, token=token, session=session, kind=self.spec.kind, size=size, at_ms=at_ms, after=after
+            attempt=attempt, token=token, session=session, kind=self.spec.kind, size=size, at_ms=at_ms
         )
         if partition in self.running:
             self.speculative[partition] = assigned

@@ -64,7 +64,7 @@ from jobrunner.protocol.status import (
 )
 from jobrunner.protocol.tally import JobNotes
 from jobrunner.protocol.values import SHOWN_MAX, EndCause, ResourceRequest, WorkerLoad
-from jobrunner.protocol.worker import CHAINED_MAX, Winner, Winners
+from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.system.clock import rfc3339
 
 # --- remaining time --------------------------------------------------------------------------------------------------
@@ -227,11 +227,8 @@ def _stage_status(state: MasterState, job: JobRecord, stage: Stage) -> StageStat
         **stage.ends,
     }
     attempts["started"] -= attempts.pop(EndCause.UNSTARTED, 0)
-    running = len(stage.running)
-    if stage.spec.tasks <= CHAINED_MAX:
-        running -= sum(map(state.assigned.follows, stage.running.values()))
     status = base_stage_status(job.submit, stage.spec, job.tally, done=stage.done)
-    return replace(status, running=running, attempts=attempts, run_s=_quartiles(stage.run_times))
+    return replace(status, running=len(stage.running), attempts=attempts, run_s=_quartiles(stage.run_times))
 
 
 def _quartiles(run_times: Sequence[int]) -> Quartiles | None:
@@ -370,10 +367,7 @@ def _job_activity(state: MasterState, job: JobRecord) -> str:
 
 
 def _describe_assigned(state: MasterState, assigned: AssignedAttempt) -> str:
-    text = f"attempt {assigned.attempt.attempt} is assigned to {state.describe_worker(assigned.session)}"
-    if state.assigned.follows(assigned):
-        text += f", chained after {state.assigned.by_token[assigned.after].attempt}"
-    return text
+    return f"attempt {assigned.attempt.attempt} is assigned to {state.describe_worker(assigned.session)}"
 
 
 def _task_activity(state: MasterState, job: JobRecord, task: TaskId) -> str:
@@ -481,13 +475,9 @@ def stopping(state: MasterState, session: SessionId) -> Draining:
 
 
 def _attempts_in_slots(state: MasterState, session: WorkerSession) -> int:
-    """Count the worker's attempts that occupy a slot, excluding queued and chained ones."""
+    """Count the worker's attempts that occupy a slot, excluding queued ones."""
     waiting = state.assigned.waiting.get(session.id, ())
-    count = 0
-    for one in state.attempts[session.id].values():
-        if one.token not in waiting and not (one.after and state.assigned.follows(one)):
-            count += 1
-    return count
+    return len(state.attempts[session.id]) - len(waiting)
 
 
 def worker_page(

@@ -110,18 +110,6 @@ class MapOutputsCache:
         return encoded
 
 
-def small_table(state: MasterState, request: GetMapOutputs, *, bytes_max: int) -> MapOutputsPart | None:
-    """Return a stage's whole table, or None if it exceeds `bytes_max`. Raises like MapOutputsCache.part."""
-    job = state.job(request.job)
-    stage = _stage_of(state, job, request)
-    if stage.spec.tasks * _ROW_BYTES > bytes_max:
-        return None
-    whole = _encode_whole(state, job, stage)
-    if len(whole.data) > bytes_max:
-        return None
-    return cut_part(whole.data, whole.checksum, 0, bytes_max=len(whole.data), is_newest=True)
-
-
 def _stage_of(state: MasterState, job: JobRecord, request: GetMapOutputs) -> Stage:
     name = f"{request.job}/{request.stage}"
     stage = job.stages.get(request.stage)

@@ -173,8 +173,7 @@ def _is_importing(state: MasterState, job: JobRecord, workers: Mapping[SessionId
         return False
     running = (one for stage in job.stages.values() for one in stage.running.values())
     waiting = state.assigned.waiting
-    begun = (one for one in islice(running, _SCANNED_MAX) if not state.assigned.follows(one))
-    in_slots = [one for one in begun if one.token not in waiting.get(one.session, ())]
+    in_slots = [one for one in islice(running, _SCANNED_MAX) if one.token not in waiting.get(one.session, ())]
     held = [workers[one.session].held.get(one.token) for one in in_slots if one.session in workers]
     return bool(held) and all(one is not None and not one.running for one in held)
 

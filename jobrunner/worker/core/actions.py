@@ -3,14 +3,13 @@
 import msgspec
 
 from jobrunner.ids import JobId, SlotOwner, Token
-from jobrunner.protocol.worker import Ended, MapDone, Start, Verdict
+from jobrunner.protocol.worker import Ended, Start, Verdict
 
 
 class Prepare(msgspec.Struct, frozen=True):
     """Fetch the attempt's artifacts and import its job's modules. Then call `prepared`, or `ended` on failure."""
 
     start: Start
-    source: MapDone | None = None  # The attempt's only input, if its predecessor just produced it locally.
 
 
 class Unprepare(msgspec.Struct, frozen=True):

@@ -3,7 +3,6 @@
     Start ─► PREPARING ─► READY ──────────────► RUNNING ─► ENDED ─verdict─► forgotten
                             └─► PREFETCHED ─────┘
     While a RUNNING attempt waits for lost input, it keeps its process, but other attempts may use its slot.
-    A chained attempt waits before PREPARING until its predecessor has a result.
     Stop, Forget and session expiry withdraw an unfinished attempt without reporting it. So does Reclaim, but only
     if the attempt has not started.
 
@@ -14,14 +13,12 @@ Each slot has one owner: a job, or all tiny jobs with the same code. Commit task
 loaded worker can still commit.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from heapq import heappop, heappush
 
 from jobrunner.ids import AttemptId, Epoch, Hash, JobId, SessionId, SlotOwner, Token
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
-    BlockOwner,
-    CommitTaskDone,
     Ended,
     Failed,
     Forget,
@@ -30,7 +27,6 @@ from jobrunner.protocol.worker import (
     HeldAttempt,
     Instruct,
     MapDone,
-    MapOutputs,
     OutputDone,
     Reclaim,
     Start,
@@ -65,79 +61,9 @@ from jobrunner.worker.core.slots import (
     shortest_queue,
 )
 
-# --- chained attempts ------------------------------------------------------------------------------------------------
-# A chained attempt starts when its predecessor has a result on this worker. Masters assign tiny jobs as chains.
-#
-# If the predecessor finishes without a result, the chained attempt is dropped without a report, because the masters
-# revoke it by the same rule.
-
 BATCH_DELAY_S = 0.025  # Batching delay for reports while the slots are busy.
-CHAIN_DELAY_S = 0.2  # Maximum delay for reports while the rest of their chain is still running.
-
-
-def chained_after(attempts: Mapping[Token, LocalAttempt], before: LocalAttempt | None) -> list[LocalAttempt]:
-    """Return the attempts chained directly after `before`, whether or not they have started."""
-    if before is None:
-        return []
-    return [attempts[token] for token in before.successors if token in attempts]
-
-
-def has_unfinished_successor(attempts: Mapping[Token, LocalAttempt], token: Token) -> bool:
-    """Return whether any attempt chained after this one, directly or transitively, is unfinished."""
-    successors = chained_after(attempts, attempts.get(token))
-    return any(
-        one.phase is not Phase.ENDED or has_unfinished_successor(attempts, one.start.token) for one in successors
-    )
-
-
-def delay_of(attempts: Mapping[Token, LocalAttempt], ended: Iterable[Token]) -> float:
-    """Return how many seconds the reports of these attempts may be delayed.
-
-    Reports wait for the end of their chain. If jobs share slots here, a cleanup report may be batched with those of the
-    next tiny job. Otherwise it is sent immediately, because `jobrunner run` is waiting for it.
-    """
-    delay_s = 0.0
-    for token in ended:
-        start = attempts[token].start
-        is_chain_running = has_unfinished_successor(attempts, token)
-        if start.after and not is_chain_running:
-            is_chain_running = has_unfinished_successor(attempts, start.after)
-        if is_chain_running:
-            delay_s = CHAIN_DELAY_S
-        elif start.kind is TaskKind.CLEANUP and attempts[token].owner != start.attempt.job:
-            delay_s = max(delay_s, BATCH_DELAY_S)
-        else:
-            return 0.0
-    return delay_s
-
-
-def has_result(report: Ended) -> bool:
-    """Return whether this report allows chained attempts to start."""
-    if isinstance(report, CommitTaskDone):
-        return report.outcome == "done"
-    return not isinstance(report, Failed)
-
-
-def prepare(attempt: LocalAttempt, before: LocalAttempt | None) -> Prepare:
-    """Start preparing an attempt, passing along its predecessor's map output, if any."""
-    attempt.phase = Phase.PREPARING
-    if before is not None and isinstance(before.report, MapDone):
-        return Prepare(attempt.start, before.report)
-    return Prepare(attempt.start)
-
-
-def outputs_here(start: Start, done: MapDone, owner: BlockOwner) -> MapOutputs:
-    """Build the MapOutputs that a master would return for `start`, whose only input is the local output `done`."""
-    version = start.inputs[0].version
-    return MapOutputs(
-        version=version,
-        owners=[owner],
-        owner=[0],
-        attempt=[done.attempt.attempt],
-        token=[done.token],
-        digest=[done.digest],
-        bytes=[done.bytes],
-    )
+GAP_S = 1.0  # A longer gap between ticks means that this process was suspended. It does not count toward timeouts.
+USER_KINDS = frozenset({TaskKind.MAP, TaskKind.MERGE, TaskKind.REDUCE})
 
 
 def requests_of(start: Start) -> list[GetMapOutputs | GetWinners]:
@@ -145,12 +71,6 @@ def requests_of(start: Start) -> list[GetMapOutputs | GetWinners]:
     if start.kind is TaskKind.PUBLISH:
         return [GetWinners(start.attempt.job)]
     return [GetMapOutputs(start.attempt.job, edge.stage, edge.version) for edge in start.inputs]
-
-
-# --- attempts --------------------------------------------------------------------------------------------------------
-
-GAP_S = 1.0  # A longer gap between ticks means that this process was suspended. It does not count toward timeouts.
-USER_KINDS = frozenset({TaskKind.MAP, TaskKind.MERGE, TaskKind.REDUCE})
 
 
 class Attempts:
@@ -339,10 +259,7 @@ class Attempts:
         self._prefetch.record(attempt.start, run_us)
         if spent:
             self._prefetch.disable(attempt.start)
-        begun = self._end(attempt, report)
-        if begun and attempt.start.kind in USER_KINDS:
-            return actions + begun  # Chained attempts get the slot ahead of other jobs.
-        actions += begun
+        self._end(attempt, report)
         if slot is not None and 2 * len(slot.queue) > self._prefetch.waiting_max(attempt.start):
             return actions  # The queue is still long enough. Refilling it less often batches the sends.
         return actions + self._fill_slots()
@@ -449,10 +366,9 @@ class Attempts:
     def report_delay_s(self) -> float:
         """The batching delay for pending reports. Batching matters because each Report becomes a log entry."""
         waiting = len(self._ready[True]) + sum(slot.waiting for slot in self._slots.values())
-        delay_s = delay_of(self._attempts, self._ended)
         if waiting >= self.slots_max:
-            return max(BATCH_DELAY_S, delay_s)
-        return delay_s
+            return BATCH_DELAY_S
+        return 0.0
 
     def running_on(self, number: int) -> Start | None:
         """Return the attempt that a slot is running, if any."""
@@ -505,40 +421,23 @@ class Attempts:
         if start.token <= self.token_peak:
             return [Refuse(f"{start.attempt}: token {start.token} is not above {self.token_peak}")]
         self.token_peak = start.token
-        before = self._attempts.get(start.after)
-        has_failed = before is not None and before.report is not None and not has_result(before.report)
-        if start.after and (before is None or has_failed):
-            return [Refuse(f"{start.attempt}: its predecessor has no result on this worker")]
-        attempt = self._attempts[start.token] = LocalAttempt(start)
-        if before is not None:
-            before.successors += (start.token,)
-            if before.report is None:
-                attempt.phase = Phase.CHAINED
-                return []
-        return [prepare(attempt, before)]
+        self._attempts[start.token] = LocalAttempt(start)
+        return [Prepare(start)]
 
     def _make_ready(self, attempt: LocalAttempt) -> None:
         attempt.phase = Phase.READY
         attempt.slot = 0
         heappush(self._ready[attempt.start.kind in USER_KINDS], (attempt.start.token, attempt.start.token))
 
-    def _end(self, attempt: LocalAttempt, report: Ended) -> list[Action]:
-        """Store the report until its verdict arrives, and prepare or drop the chained attempts."""
+    def _end(self, attempt: LocalAttempt, report: Ended) -> None:
+        """Store the report until its verdict arrives."""
         attempt.phase = Phase.ENDED
         attempt.report = report
         self._ended.add(attempt.start.token)
-        successors = chained_after(self._attempts, attempt)
-        if has_result(report):
-            return [prepare(one, attempt) for one in successors]
-        for one in successors:
-            self._drop(one.start.token)
-        return []
 
     def _drop(self, token: Token) -> None:
         self._ended.discard(token)
-        for one in chained_after(self._attempts, self._attempts.pop(token, None)):
-            if one.phase is Phase.CHAINED:
-                self._drop(one.start.token)
+        self._attempts.pop(token, None)
 
     def _withdraw(self, token: Token, why: str) -> list[Action]:
         """Drop an attempt without a report. A finished attempt is kept, because it may be the winner."""

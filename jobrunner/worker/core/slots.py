@@ -19,7 +19,7 @@ from jobrunner.ids import Hash, JobId, SlotOwner, StageName, Token
 from jobrunner.planner.plan import JobPlan
 from jobrunner.protocol.client import is_chain
 from jobrunner.protocol.values import AttemptSize, EndCause, TaskKind
-from jobrunner.protocol.worker import CHAINED_MAX, Ended, HeldAttempt, Start
+from jobrunner.protocol.worker import Ended, HeldAttempt, Start
 from jobrunner.system.clock import update_median
 
 QUEUE_US = 10_000  # Maximum queued work per slot: enough for several iterations of the agent's event loop.
@@ -33,7 +33,6 @@ JobStage = tuple[JobId, StageName]
 
 
 class Phase(StrEnum):
-    CHAINED = "chained"  # Waiting for its predecessor's result.
     PREPARING = "preparing"
     READY = "ready"
     PREFETCHED = "prefetched"  # Queued at a slot that is running another attempt.
@@ -55,7 +54,6 @@ class LocalAttempt(msgspec.Struct):
     is_woken: bool = False  # It waits only for its slot.
     report: Ended | None = None
     run_us: int = 0
-    successors: tuple[Token, ...] = ()  # Attempts chained after this one. Some may have been dropped.
     withdrawn: str = ""  # Reason for the withdrawal, while it is unknown whether the attempt has started.
     is_reclaimed: bool = False  # Drop it if its slot has not started it.
 
@@ -281,13 +279,14 @@ def is_held_back(slots: Mapping[int, Slot], attempt: LocalAttempt, *, slots_max:
 # Each job normally has its own slots. Tiny jobs with the same code share slots, because such jobs often run back to
 # back and process startup would dominate their run time. As within one job, only stateless slots are reused.
 
+_TINY_TASKS_MAX = 16  # In each stage.
 _UNUSED_S = 5.0  # Idle timeout for shared slots.
 
 
 def is_tiny(plan: JobPlan) -> bool:
-    """Return whether a job has one map and few enough reduces to be assigned as a single chain."""
+    """Return whether a job has one map and few enough reduces to run in a single slot."""
     tasks = [stage.tasks for stage in plan.stages]
-    return tasks[0] == 1 and max(tasks) <= CHAINED_MAX and is_chain(plan.stages)
+    return tasks[0] == 1 and max(tasks) <= _TINY_TASKS_MAX and is_chain(plan.stages)
 
 
 class SlotOwners:

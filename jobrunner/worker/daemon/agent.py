@@ -326,10 +326,7 @@ class Agent:
     def _instruct(self, message: Instruct) -> None:
         if any(isinstance(item, Start) for item in message.items):
             failpoint("worker.assigned")
-        decided = self._core.instruct(message)
-        if any(isinstance(action, actions.Prepare) for action in decided):
-            self._artifacts.keep_piggyback(message)
-        self.perform(decided)
+        self.perform(self._core.instruct(message))
         if message.wants_heartbeat:
             self._session.send_heartbeat()
 
@@ -362,9 +359,7 @@ class Agent:
 
     def _perform(self, action: actions.Action) -> None:
         match action:
-            case actions.Prepare(start, source):
-                if source is not None:
-                    self._artifacts.keep_source(start, source, self._core.session, self.address)
+            case actions.Prepare(start):
                 self._prepare(start)
             case actions.Unprepare(token):
                 if token in self._preparing:

@@ -1,11 +1,9 @@
 """A cache of the artifacts that attempts need. Each artifact is fetched once for all attempts.
 
-    plan, code           ── GET /blobs/<hash> from a master ──► a file, verified against its hash
-    large blobs          ── GET /blobs/<job>/<hash>, streamed ──► the same
-    a task's own split   ── a call to any master ──► a file that its slot reads
-    MapOutputs, Winners  ── a call to the leader ──► a file that slots read, or inline in their message
-
-Small artifacts are piggybacked on the instruction instead.
+plan, code           ── GET /blobs/<hash> from a master ──► a file, verified against its hash
+large blobs          ── GET /blobs/<job>/<hash>, streamed ──► the same
+a task's own split   ── a call to any master ──► a file that its slot reads
+MapOutputs, Winners  ── a call to the leader ──► a file that slots read, or inline in their message
 """
 
 import asyncio
@@ -18,18 +16,15 @@ from typing import Any, TypeVar
 import msgspec
 
 from jobrunner.errors import JobrunnerError, Refused, Unavailable
-from jobrunner.ids import Hash, JobId, SessionId, StageName
-from jobrunner.planner.plan import JobPlan, blob_hash, decode_plan
+from jobrunner.ids import Hash, JobId, StageName
+from jobrunner.planner.plan import JobPlan, decode_plan
 from jobrunner.protocol.map_outputs import MapOutputsReader
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import (
     BlobRecord,
-    BlockOwner,
     GetBlobRecord,
     GetMapOutputs,
     GetWinners,
-    Instruct,
-    MapDone,
     MapOutputs,
     MapOutputsPart,
     Start,
@@ -41,7 +36,7 @@ from jobrunner.runtime.ipc import Outputs
 from jobrunner.spec.settings import Settings
 from jobrunner.storage.record_files import verified_record
 from jobrunner.system.files import make_directories, write_atomically
-from jobrunner.worker.core.attempts import outputs_here, requests_of
+from jobrunner.worker.core.attempts import requests_of
 from jobrunner.worker.directory import Directory, blob_file, keep_blob, keep_outputs, load_blob, split_file
 
 T = TypeVar("T")
@@ -179,26 +174,6 @@ class ArtifactCache:
         """Encode a result of `map_outputs` for slots. It replaces the previous one, which slots may still be given."""
         return keep_outputs(self._directory, job, f"outputs-{stage}-latest", outputs)
 
-    def keep_piggyback(self, message: Instruct) -> None:
-        """Cache the artifacts piggybacked on an instruction. After a disk error, they are fetched later."""
-        with contextlib.suppress(OSError):
-            for blob in message.blobs:
-                name = blob_hash(blob)
-                if ("blob", name) not in self._files:
-                    self._files[("blob", name)] = keep_blob(self._directory, name, blob)
-            for start in message.items:
-                if isinstance(start, Start) and start.token in message.responses:
-                    for key in map(_key_of, requests_of(start)[:1]):
-                        response = _piggybacked(start, message.responses[start.token])
-                        self._outputs[key] = self._keep_outputs(key, response)
-
-    def keep_source(self, start: Start, done: MapDone, session: SessionId, address: str) -> None:
-        """Cache the location of an attempt's locally produced input. After a disk error, it is fetched later."""
-        owner = BlockOwner(session, self._directory.uuid, address)
-        for key in map(_key_of, requests_of(start)[:1]):
-            with contextlib.suppress(OSError):
-                self._outputs[key] = self._keep_outputs(key, outputs_here(start, done, owner))
-
     def plan_of(self, job: JobId) -> JobPlan | None:
         return next((plan for plan in self._plans.values() if plan.job == job), None)
 
@@ -211,7 +186,7 @@ class ArtifactCache:
         dropped = self._large.pop(job, set())
         for plan in [plan for plan, kept in self._plans.items() if kept.job == job]:
             dropped |= {plan, self._plans.pop(plan).code}
-        if running <= self.jobs():  # All needed blobs are known, so the rest were piggybacked but never used.
+        if running <= self.jobs():  # All needed blobs are known, so the rest were fetched for withdrawn attempts.
             dropped |= {Hash(name) for _, name in self._files}
         used = set(self._plans) | {kept.code for kept in self._plans.values()}
         used.update(*self._large.values())
@@ -339,12 +314,3 @@ def _key_of(request: GetMapOutputs | GetWinners) -> Key:
     if isinstance(request, GetWinners):
         return ("winners", request.job)
     return ("outputs", request.job, request.stage, str(request.version))
-
-
-def _piggybacked(start: Start, response: MapOutputsPart | Winners) -> MapOutputs | Winners:
-    if isinstance(response, Winners):
-        return response
-    reader = MapOutputsReader(start.attempt.job, start.inputs[0].stage)
-    reader.add(response)
-    assert reader.outputs is not None, "only a whole table is piggybacked"
-    return reader.outputs

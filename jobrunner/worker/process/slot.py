@@ -234,7 +234,7 @@ class SlotProcess:
     def _check_access(self, start: Start, plan: JobPlan) -> Failed | None:
         """Check the requested paths, unless this slot has just done so.
 
-        Masters stop requesting a check once it has passed, but they assign all attempts of a tiny job before that.
+        Masters stop requesting a check once it has passed, but they may queue many attempts before that.
         """
         wanted = (start.attempt.job, start.check)
         now = time.monotonic()
