@@ -68,8 +68,6 @@ NAMES: dict[str, str] = {
     "map.block.temp": "slot: block file written under its temporary name",
     "map.block.after": "slot: block file renamed into place, not yet reported",
     "map.reported": "worker: notified that its map output was accepted",
-    "merge.start": "slot: a merge attempt starts on part of a split partition",
-    "merge.fetched": "slot: all merge input is fetched, nothing is written",
     "reduce.start": "slot: a reduce attempt starts",
     "reduce.fetched": "slot: all input is fetched, no user code has run",
     "worker.registered": "worker: registered with the masters",

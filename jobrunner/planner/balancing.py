@@ -27,8 +27,7 @@ def with_balancing(
         if stage is not None and plan.tasks > 1:
             if may_coalesce and stage.may_coalesce and section.coalesce_bytes:
                 rule = _coalescing(plan, plans, stages, bytes_min=section.coalesce_bytes, slots=slots)
-            if section.split_factor:
-                rule = _with_sides(rule, stage, edges=len(plan.edges))
+            rule = _with_sides(rule, stage, edges=len(plan.edges))
         if rule.coalesces or rule.sides:
             plan = replace(plan, balancing=rule)
         balanced.append(plan)

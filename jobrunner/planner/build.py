@@ -29,7 +29,7 @@ from jobrunner.protocol.client import Edge, EdgeKind, HostRules, Keeping, LargeB
 from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.secret_masking import mask_params
 from jobrunner.protocol.status import limit_note
-from jobrunner.protocol.values import DEFAULT_QUEUE, MAIN_OUTPUT, Priority, SplitRule, TaskKind
+from jobrunner.protocol.values import DEFAULT_QUEUE, MAIN_OUTPUT, Priority, TaskKind
 from jobrunner.spec.plan_values import (
     DataHost,
     Extent,
@@ -300,7 +300,6 @@ def _stage_specs(
             edges=tuple(edges),
             first_split=first_split,
             output=stage.output or MAIN_OUTPUT,
-            is_foldable=stage.has_builtin_reducer and len(stage.parents) == 1,
         )
     check_graph(list(specs.values()))
     for name in regrouped:
@@ -509,7 +508,6 @@ def build_job(
         submitted_ms=submitted_ms,
         user=request.user,
         not_promised=not_promised,
-        split=_split_rule(settings, plan, slots),
         bad_records_max=plan.input.count_max,
         max_error_rate=plan.input.max_error_rate,
         params=mask_params({name: str(value) for name, value in request.params.items()}),
@@ -570,22 +568,6 @@ def _speculative_max(settings: Settings, tasks: int) -> int:
     if not percent:
         return 0
     return max(_SPECULATIVE_MIN, tasks * percent // 100)
-
-
-def _split_rule(settings: Settings, plan: JobPlan, slots: int) -> SplitRule | None:
-    """Return the rule for splitting skewed partitions, or None to disable splitting.
-
-    Splitting costs an extra pass over the partition, so it pays off only if one slot would still be reducing it after
-    the other slots have finished. There is no benefit in having more parts than slots.
-    """
-    shuffle = settings.shuffle
-    reducers = max((stage.tasks for stage in plan.stages if stage.is_foldable), default=0)
-    if not reducers or not shuffle.split_factor or slots == 1:
-        return None
-    if not slots:
-        return SplitRule(shuffle.split_factor, shuffle.split_bytes_min, shuffle.split_parts_max)
-    factor = max(shuffle.split_factor, divide_up(reducers - 1, slots - 1))
-    return SplitRule(factor, shuffle.split_bytes_min, min(shuffle.split_parts_max, slots))
 
 
 def logged_bytes_max(limits: LimitsSection) -> int:

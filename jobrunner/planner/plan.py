@@ -322,7 +322,7 @@ class JobPlan(CommitPlan, frozen=True):
         )
 
     def find_stage(self, name: StageName) -> StagePlan | None:
-        """Return a stage, or None for the merge and commit stages that the masters add."""
+        """Return a stage, or None for the commit stages that the masters add."""
         return next((stage for stage in self.stages if stage.name == name), None)
 
     def stage(self, name: StageName) -> StagePlan:

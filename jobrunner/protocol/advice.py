@@ -133,8 +133,7 @@ def _skewed_partition(status: JobStatus, timeline: Timeline) -> _Finding | None:
     if largest.bytes < SKEW_FACTOR * max(1, skew.median_bytes) or time_share < 0.2:
         return None
     (stage,) = (one for one in status.stages if one.name == skew.stage)
-    has_merges = any(one.kind is TaskKind.MERGE for one in status.stages)
-    if stage.tasks == 1 or (largest.parts and not has_merges):  # It was too small to divide, or a join has divided it.
+    if stage.tasks == 1 or largest.parts:  # It was too small to divide, or a join has divided it.
         return None
     others_bytes = skew.median_bytes * max(0, stage.tasks - len(skew.partitions))
     share = largest.bytes / (others_bytes + sum(one.bytes for one in skew.partitions))

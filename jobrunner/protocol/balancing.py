@@ -11,7 +11,7 @@ range of maps.
               └───────────┴───────────────┴───────────┘
 
 A key is divided only if its function allows that. In a join, the tasks divide one side, and each reads all of the
-other. For a built-in reducer, the pieces are the tasks of a merge stage, whose results one reduce task folds again.
+other.
 
 Any slices give the same rows, so the sizes may be estimates. The masters and inline runs use the same functions.
 
@@ -29,9 +29,8 @@ import msgspec
 from jobrunner.encoding.integers import divide_up
 from jobrunner.ids import StageName
 from jobrunner.protocol.client import Edge, EdgeKind, StageSpec
-from jobrunner.protocol.values import PARTITIONS_MAX, ROW_WORK, SHOWN_MAX, Balancing, Share, SplitRule, Value, Weights
+from jobrunner.protocol.values import PARTITIONS_MAX, ROW_WORK, SHOWN_MAX, Balancing, Share, Value, Weights
 
-SPLIT_MAX = 16  # Partitions of one stage that get merge tasks.
 # Per stage. `add` prunes the smallest at twice these counts. Until it does, the order of the reports has no effect.
 _PARTITIONS_SUMMED = 16_384
 _KEYS_KEPT = 64
@@ -136,21 +135,6 @@ class PartitionSizes(msgspec.Struct):
         if middle < 0:
             return rest
         return known[middle] + rest
-
-    def skewed(self, rule: SplitRule, *, partitions: int, maps: int) -> dict[int, int]:
-        """Return the number of merge tasks for each partition to split, largest first."""
-        usual = self.usual_bytes(partitions)
-        merge_bytes = max(1, usual, rule.bytes_min // rule.factor)
-        counts = {}
-        for partition in self.largest(SPLIT_MAX):
-            if not 0 <= partition < partitions:  # The state machine does not rely on the leader's validation.
-                continue
-            size = self.bytes[partition]
-            merges = min(rule.parts_max, maps, divide_up(size, merge_bytes))
-            if size < max(rule.bytes_min, rule.factor * usual) or merges < 2:
-                break
-            counts[partition] = merges
-        return counts
 
     def largest(self, count: int = _PARTITIONS_KEPT) -> list[int]:
         """Return up to `count` of the known partitions, largest first."""

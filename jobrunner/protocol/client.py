@@ -22,7 +22,6 @@ from jobrunner.protocol.values import (
     Positive,
     Priority,
     ResourceRequest,
-    SplitRule,
     TaskKind,
     Value,
 )
@@ -78,14 +77,13 @@ class StageSpec(Value, frozen=True, omit_defaults=True):
     """A node of a job's stage graph. Attempts of a `final` stage write output files; all others write block files."""
 
     name: StageName
-    kind: TaskKind  # MAP or REDUCE. The masters add stages of kind MERGE.
+    kind: TaskKind  # MAP or REDUCE.
     tasks: Positive
     final: bool
     edges: tuple[Edge, ...] = ()  # The incoming ones.
     locations: Hash = Hash("")  # The blob with the hosts of the stage's input splits.
     first_split: Natural = 0  # Task N reads split `first_split + N` of the job, if the stage reads splits.
     output: str = MAIN_OUTPUT  # The output that a final stage writes.
-    is_foldable: bool = False  # Skewed partitions may be split.
     is_side: bool = False  # It runs no function, and writes the rows that its parent has stored for it.
     balancing: Balancing | None = None  # None: task N of a reduce stage reads partition N.
 
@@ -101,15 +99,12 @@ class _Linked(Protocol):
     @property
     def name(self) -> StageName: ...
     @property
-    def kind(self) -> TaskKind: ...
-    @property
     def edges(self) -> tuple[Edge, ...]: ...
 
 
 def is_chain(stages: Sequence[_Linked]) -> bool:
     """Return whether each stage after the first reads only the one before it, and not by a broadcast."""
-    declared = [stage for stage in stages if stage.kind is not TaskKind.MERGE]
-    for before, stage in pairwise(declared):
+    for before, stage in pairwise(stages):
         if stage.edges not in ((Edge(before.name, EdgeKind.SHUFFLE),), (Edge(before.name, EdgeKind.ONE_TO_ONE),)):
             return False
     return True
@@ -177,7 +172,7 @@ def _check_balancing(stage: StageSpec, rule: Balancing, stages: Sequence[StageSp
     shuffled = {position for position, edge in enumerate(stage.edges) if edge.kind == EdgeKind.SHUFFLE}
     positions = [position for side in rule.sides for position in side]
     are_sides_valid = all(rule.sides) and shuffled.issuperset(positions) and len(set(positions)) == len(positions)
-    if not shuffled or stage.is_side or not are_sides_valid or (rule.sides and stage.is_foldable):
+    if not shuffled or stage.is_side or not are_sides_valid:
         raise SpecError(f"stage {stage.name}: found a rule for balancing that does not fit its edges")
     if rule.coalesces and not may_have_fewer_tasks(stages, stage.name):
         raise SpecError(f"stage {stage.name}: found coalescing, but other stages depend on its number of tasks")
@@ -239,7 +234,6 @@ class SubmitJob(Message, frozen=True):
     user: str = ""
     attempts_kept_max: Positive = 1000
     not_promised: tuple[str, ...] = ()  # Guarantees that the output store lacks. For display only.
-    split: SplitRule | None = None  # None: skewed partitions are not split.
     bad_records_max: int = 0  # The job fails above this limit. 0: unlimited.
     # For display only, with secrets masked. User functions read their parameters from the plan.
     params: dict[str, str] = msgspec.field(default_factory=dict)
@@ -247,7 +241,7 @@ class SubmitJob(Message, frozen=True):
     queue: str = DEFAULT_QUEUE
     priority: Priority = Priority.NORMAL
     slots_max: Natural = 0  # Limit on concurrent slots. 0: unlimited.
-    resources: ResourceRequest = ResourceRequest()  # Applies to each map, merge and reduce task.
+    resources: ResourceRequest = ResourceRequest()  # Applies to each map and reduce task.
     speculative_max: Natural = 10  # Limit on speculative attempts.
     sources: tuple[str, ...] = ()  # The first SOURCES_MAX inputs as given, with secrets masked. For display only.
     lock_service: str = ""  # Lock service for the output's external lock. "": use the masters' setting.

@@ -188,7 +188,7 @@ class JobTally(msgspec.Struct, array_like=True):
         return JobNotes(*(dict(sorted(by_name.items())) for by_name in fields))
 
     def phases(self, kinds: Mapping[str, TaskKind]) -> dict[str, dict[str, PhaseTotals]]:
-        """Return the totals by task kind and phase of the stages in `kinds`. A failed job may have lost its merges."""
+        """Return the totals by task kind and phase of the stages in `kinds`."""
         by_kind: dict[str, list[StageTally]] = {}
         for name, stage in self.stages.items():
             if name in kinds and (stage.phase_us or stage.phase_bytes):

@@ -22,11 +22,10 @@ class Message(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag=True,
 
 
 class TaskKind(StrEnum):
-    """The kind of work that an attempt does. All kinds but map, merge and reduce are commit tasks."""
+    """The kind of work that an attempt does. All kinds but map and reduce are commit tasks."""
 
     SETUP = "setup"
     MAP = "map"
-    MERGE = "merge"  # Pre-aggregates part of a skewed partition into a block file.
     REDUCE = "reduce"
     PUBLISH = "publish"
     RETRACT = "retract"
@@ -215,14 +214,6 @@ class Weights(Value, frozen=True):
 
     partitions: tuple[PartitionWeight, ...] = ()
     keys: tuple[KeyWeight, ...] = ()
-
-
-class SplitRule(Value, frozen=True):
-    """Thresholds for splitting a partition: at least `bytes_min`, and `factor` times the median size."""
-
-    factor: Positive
-    bytes_min: Positive
-    parts_max: Positive
 
 
 class Balancing(Value, frozen=True, omit_defaults=True):

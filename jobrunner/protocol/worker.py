@@ -86,7 +86,7 @@ class LeaveCluster(Message, frozen=True):
 
 
 class MapDone(Value, tag=True, frozen=True):
-    """A map or merge attempt has finished, and its block file is on this worker's disk.
+    """An attempt of a non-final stage has finished, and its block file is on this worker's disk.
 
     The file is not synced, because it can be recomputed.
     """

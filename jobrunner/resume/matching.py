@@ -226,9 +226,9 @@ class _Matcher:
         self._kept: dict[str, dict[str, list[KeptTask]]] = {}  # By stage and key.
         for earlier, task in history.known_tasks():
             attempt = task.record.report.attempt
-            if keys := self._earlier_keys[earlier.run].get(attempt.stage):  # The masters add merge stages.
-                by_key = self._kept.setdefault(attempt.stage, {})
-                by_key.setdefault(keys[attempt.partition], []).append(task)
+            key = self._earlier_keys[earlier.run][attempt.stage][attempt.partition]
+            by_key = self._kept.setdefault(attempt.stage, {})
+            by_key.setdefault(key, []).append(task)
         reports = (task.record.report for _, task in history.known_tasks())
         self._keeping = {report.attempt.stage for report in reports if KEPT in report.counters}
         self._reads: dict[str, set[str]] = {}  # The values that each stage or its ancestors may have read.

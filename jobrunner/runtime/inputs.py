@@ -204,8 +204,7 @@ def fetch_input(
     edges = run.start.inputs
     if len(edges) > 1:
         limits = msgspec.structs.replace(limits, fetch_bytes_max=limits.fetch_bytes_max // len(edges))
-    stage = plan.find_stage(run.start.attempt.stage)
-    is_side = stage is not None and stage.is_side
+    is_side = plan.stage(run.start.attempt.stage).is_side
     first_partition = 0
     if is_side:
         parent = plan.stage(edges[0].stage)
@@ -223,8 +222,7 @@ def fetch_input(
         )
         digests.append(fetched.input_digest)
         size += fetched.bytes
-        source = plan.find_stage(edge.stage)
-        has_batches = source is not None and source.batch_partitions > 0 and not is_side
+        has_batches = plan.stage(edge.stage).batch_partitions > 0 and not is_side
         if edge.is_broadcast and has_batches:
             task.broadcasts[edge.stage] = partial(_refuse_pairs, edge.stage)
             task.stored_broadcasts[edge.stage] = StoredRuns(fetched.runs, task.progress)

@@ -25,7 +25,7 @@ from jobrunner.resume.task.finished_work import environment_of, run_or_reuse
 from jobrunner.runtime import ipc
 from jobrunner.runtime.inputs import FILES, TaskStorage
 from jobrunner.runtime.map_task import run_map
-from jobrunner.runtime.reduce_task import run_merge, run_reduce
+from jobrunner.runtime.reduce_task import run_reduce
 from jobrunner.runtime.user_code import coroutines_awaited
 from jobrunner.shipping.bundle import Bundle, JobFunctions, open_code
 from jobrunner.shipping.loading.importing import import_warnings, importing, serve_modules
@@ -75,14 +75,10 @@ class StageCode(msgspec.Struct, frozen=True):
         tracker: OutputTracker | None,
         storage: TaskStorage,
     ) -> MapDone | OutputDone:
-        done: MapDone | OutputDone
         function_times.begin()
-        if run.start.kind is TaskKind.MERGE:
-            done = run_merge(run, self.plan, self.functions, progress, tracker)
-        else:
-            run_task = run_reduce if run.start.kind is TaskKind.REDUCE else run_map
-            with coroutines_awaited():
-                done = run_task(run, self.plan, self.functions, progress, tracker, storage=storage)
+        run_task = run_reduce if run.start.kind is TaskKind.REDUCE else run_map
+        with coroutines_awaited():
+            done = run_task(run, self.plan, self.functions, progress, tracker, storage=storage)
         notes = msgspec.structs.replace(
             done.notes,
             phase_us=stopwatch.spent_us(),

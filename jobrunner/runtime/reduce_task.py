@@ -1,7 +1,6 @@
-"""Execution of reduce attempts, and of merge attempts for split partitions.
+"""Execution of reduce attempts.
 
-    map outputs ─► fetch ─► merge ─┬─► stage function ─► write_results
-                                   └─► fold ─► block file   (part of a split partition)
+    map outputs ─► fetch ─► merge ─► stage function ─► write_results
 
 All input is fetched before user code runs, so lost map output is detected before any work is wasted.
 """
@@ -21,7 +20,7 @@ from jobrunner.formats.outputs import BadOutput
 from jobrunner.functions.context import Task, running
 from jobrunner.functions.decorators import Gives, gives_of, takes_of, takes_split
 from jobrunner.functions.keys import UnsupportedKey
-from jobrunner.functions.reducers import BadValue, BuiltinReducer
+from jobrunner.functions.reducers import BadValue
 from jobrunner.functions.user_function import BadPair, function_name, prepare_function
 from jobrunner.graph.stages import StageFunctions
 from jobrunner.planner.plan import JobPlan, StagePlan
@@ -29,12 +28,11 @@ from jobrunner.protocol.worker import MapDone, OutputDone
 from jobrunner.runtime import ipc
 from jobrunner.runtime.inputs import FILES, FetchedInput, TaskStorage, fetch_input
 from jobrunner.runtime.outputs import open_outputs
-from jobrunner.runtime.results import block_of, block_report, write_results
+from jobrunner.runtime.results import write_results
 from jobrunner.runtime.user_code import StepTimer, name_function_in_errors, raised_by_user
 from jobrunner.shuffle.files.merge import merge_all
 from jobrunner.shuffle.files.runs import Run, StoredRun, join_small_runs
 from jobrunner.shuffle.kernels.groups import NO_KEY, Groups
-from jobrunner.shuffle.map_side.writer import write_block
 from jobrunner.shuffle.reduce_side.fetch import OutputTracker
 from jobrunner.shuffle.reduce_side.reduce import gives_rows, pairs_of, reduce_partition, reduce_rows
 from jobrunner.shuffle.timing import stopwatch
@@ -84,38 +82,6 @@ def run_reduce(
         with running(task):
             reducer = ReduceRunner(fetched, code.reduce, stage, task, scratch)
             return write_results(run, plan, code, reducer, fetched.input_digest, storage)
-    finally:
-        empty_directory(run.scratch)
-
-
-def run_merge(
-    run: ipc.ExecuteAttempt,
-    plan: JobPlan,
-    code: StageFunctions,
-    progress: Callable[[], None],
-    tracker: OutputTracker | None,
-) -> MapDone:
-    """Merge the rows of a split partition from a range of maps into one block file.
-
-    Only partitions with built-in reducers are split, because their partial results can be folded again, in map order.
-    """
-    failpoint("merge.start")
-    attempt = run.start.attempt
-    token = run.start.token
-    scratch = Path(run.scratch)
-    task = Task(attempt, plan.params, str(scratch / "user"), on_progress=progress)
-    assert isinstance(code.reduce, BuiltinReducer)
-    stopwatch.begin("fetch")
-    limits = plan.stage(run.start.inputs[0].stage).shuffle  # The masters add merge stages, so the plan lacks them.
-    try:
-        fetched = fetch_input(run, plan, limits, task, tracker)
-        failpoint("merge.fetched")
-        stopwatch.switch("merge")
-        with name_function_in_errors(f"reduce function {function_name(code.reduce)}"):
-            batches = merge_all(_watched(fetched.runs, limits, task), limits, scratch, code.reduce)
-            path = Path(block_of(run))
-            summary = write_block(path, batches, limits, attempt, token, fetched.input_digest)
-        return block_report(run, summary, fetched.input_digest, empty_tally)
     finally:
         empty_directory(run.scratch)
 

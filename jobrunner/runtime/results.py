@@ -89,16 +89,16 @@ def write_results(
         summary = _store(run, plan, code, runner, input_digest)
     stopwatch.moved("reduce" if is_reduce else "write", summary.bytes)
     has_weights = summary is not NO_ROWS and (not is_reduce or stage.batch_partitions > 0)
-    return block_report(run, summary, input_digest, runner.tally, has_weights=has_weights)
+    return _block_report(run, summary, input_digest, runner.tally, has_weights=has_weights)
 
 
-def block_report(
+def _block_report(
     run: ipc.ExecuteAttempt,
     summary: BlockSummary,
     input_digest: int,
     tally: TallyFunction,
     *,
-    has_weights: bool = False,
+    has_weights: bool,
 ) -> MapDone:
     """Return the report of an attempt that has written a block file, or NO_ROWS."""
     counters, notes = tally()
@@ -115,7 +115,7 @@ def block_report(
     )
 
 
-def block_of(run: ipc.ExecuteAttempt) -> str:
+def _block_of(run: ipc.ExecuteAttempt) -> str:
     """Return the path of the attempt's block file."""
     return block_file(run.directory + "/blocks", run.start.attempt, run.start.token)
 
@@ -171,7 +171,7 @@ def _add_pairs(writer: MapOutputWriter, runner: Runner, results: Iterator[Any]) 
 def _batch_writer(run: ipc.ExecuteAttempt, stage: StagePlan, task: Task) -> BatchWriter:
     return BatchWriter(
         scratch_dir=Path(run.scratch),
-        path=Path(block_of(run)),
+        path=Path(_block_of(run)),
         attempt=run.start.attempt,
         token=run.start.token,
         partitions=stage.batch_partitions,
@@ -191,7 +191,7 @@ def _pair_writer(run: ipc.ExecuteAttempt, stage: StagePlan, code: StageFunctions
         cuts = sampled_cuts(stage.output_partitions)
     return MapOutputWriter(
         scratch_dir=scratch,
-        path=block_of(run),
+        path=_block_of(run),
         attempt=run.start.attempt,
         token=run.start.token,
         reducers=stage.output_partitions,
@@ -213,7 +213,7 @@ def _store_sorted(run: ipc.ExecuteAttempt, stage: StagePlan, runner: Runner, inp
             runner.written += len(rows)
             yield rows
 
-    path = Path(block_of(run))
+    path = Path(_block_of(run))
     with runner.locate_errors():
         return write_block(
             path, counted(), stage.shuffle, run.start.attempt, run.start.token, input_digest, runner.tally

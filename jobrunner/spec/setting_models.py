@@ -212,18 +212,6 @@ class ShuffleSection(Section):
         description="without reducers=, a reduce stage that calls no function of yours gets at most one task for this "
         "many bytes in block files; 0: partitions are never coalesced",
     )
-    split_factor: int = Field(
-        default=3,
-        ge=0,
-        description="with a built-in reducer, split partitions that are this many times the median size; 0: split "
-        "none, not even in a join",
-    )
-    split_bytes_min: int = Field(
-        default=33_554_432, ge=1, description="a built-in reducer's partition with fewer bytes is never split"
-    )
-    split_parts_max: int = Field(
-        default=8, ge=2, description="maximum number of parts of a built-in reducer's partition"
-    )
 
 
 class InputSection(Section):

@@ -78,9 +78,6 @@ class ShuffleSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     fetch_timeout_ms: int = 10_000
     compression: Literal["auto", "lz4", "zstd", "none"] = "auto"
     coalesce_bytes: int = 262_144
-    split_factor: int = 3
-    split_bytes_min: int = 33_554_432
-    split_parts_max: int = 8
 
 
 class InputSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -300,9 +297,6 @@ DESCRIPTIONS = {  # The comments in cluster.toml.
     "shuffle.fetch_timeout_ms": "time without data from a block server before a fetch is retried: an integer, at least 100 (ms)",
     "shuffle.compression": "block file compression; auto: none if all workers share one machine and the files fit in its memory, else lz4: one of auto, lz4, zstd, none",
     "shuffle.coalesce_bytes": "without reducers=, a reduce stage that calls no function of yours gets at most one task for this many bytes in block files; 0: partitions are never coalesced: an integer, at least 0 (bytes)",
-    "shuffle.split_factor": "with a built-in reducer, split partitions that are this many times the median size; 0: split none, not even in a join: an integer, at least 0",
-    "shuffle.split_bytes_min": "a built-in reducer's partition with fewer bytes is never split: an integer, at least 1 (bytes)",
-    "shuffle.split_parts_max": "maximum number of parts of a built-in reducer's partition: an integer, at least 2",
     "input.split_bytes": "input split size; small files are combined; if unset, splits grow for input above 128 GiB, and up to 4 times for batch functions with a built-in reducer, provided that 4 remain per slot: an integer, at least 1 (bytes)",
     "input.split_files_max": "small files combined into one split: an integer, at least 1",
     "input.locality": "prefer to run maps on the hosts that store their input: true or false",

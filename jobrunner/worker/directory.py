@@ -187,7 +187,7 @@ def split_file(directory: Directory, attempt: AttemptId) -> str:
 def delete_attempt(directory: Directory, start: Start, plan: JobPlan | None) -> None:
     """Delete the files of a discarded attempt. Anything it writes later is deleted when the job finishes."""
     attempt = start.attempt
-    if start.kind in (TaskKind.MAP, TaskKind.MERGE, TaskKind.REDUCE):
+    if start.kind in (TaskKind.MAP, TaskKind.REDUCE):
         with contextlib.suppress(OSError):
             block_path(Path(directory.below("blocks")), attempt, start.token).unlink(missing_ok=True)
     if plan is not None and plan.find_stage(attempt.stage) is not None:

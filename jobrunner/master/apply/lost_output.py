@@ -1,6 +1,6 @@
 """Rules that rerun tasks whose output was lost and decide whether downstream tasks can continue.
 
-Map output is stored on one worker's disk until all partitions that depend on it are sealed, and so is merge output.
+Map output is stored on one worker's disk until all partitions that depend on it are sealed.
 `accept_output` decides what happens when a task produces output:
 
     new output               sealed partitions depend on it    result
@@ -8,12 +8,9 @@ Map output is stored on one worker's disk until all partitions that depend on it
     first, or identical      yes or no                         Readers continue.
     different                no                                All dependent tasks restart.
     different                yes                               The job fails: a user function is not deterministic.
-    different, from a merge  yes or no                         The reduce task that reads it restarts.
 
 Meanwhile, readers keep what they have fetched and wait for the rest (see scheduling/lending.py). If the job has
 a checkpoint, they read lost output from there, and it is recomputed only if they report that copy as lost too.
-
-A merge never invalidates a sealed partition, because the underlying map output is unchanged.
 
 A task may itself crash its worker, so each unannounced worker loss counts against the tasks that were running there.
 After two losses a task runs in isolation, and at `losses_max` it fails the job.
@@ -33,7 +30,7 @@ from jobrunner.master.apply import access
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord, WorkerLoss
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, Stage, TaskEvent, TaskState, merges_name
+from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, Stage, TaskEvent, TaskState
 from jobrunner.protocol.client import EdgeKind, JobError, Keeping
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import BlockOffer, EarlierAttempt, LossKind, MapDone
@@ -54,9 +51,6 @@ def accept_output(state: MasterState, job: JobRecord, stage: Stage, output: MapD
     partition = output.attempt.partition
     if not stage.done_token[partition] or stage.digest[partition] == output.digest:
         return True
-    if stage.spec.kind == TaskKind.MERGE:
-        _restart_reduce_of(state, job, stage, partition)
-        return True
     dependents = job.dependents(stage.spec.name)
     if any(dependent.done for dependent in dependents if dependent.spec.final):
         _fail_not_deterministic(state, job, stage, output.attempt)
@@ -64,14 +58,6 @@ def accept_output(state: MasterState, job: JobRecord, stage: Stage, output: MapD
     for dependent in dependents:
         _restart_all(state, job, dependent, f"a {stage.spec.kind} produced different output when rerun")
     return True
-
-
-def _restart_reduce_of(state: MasterState, job: JobRecord, merges: Stage, merge: int) -> None:
-    reduces = job.reduces_of(merges.spec.name)
-    assert reduces is not None
-    partition = reduces.reader_of(merge)
-    for running in reduces.attempts_of(partition):
-        state.drop_attempt(running, EndCause.LOST_INPUT, "a merge produced different output when rerun")
 
 
 def _fail_not_deterministic(state: MasterState, job: JobRecord, stage: Stage, attempt: AttemptId) -> None:
@@ -330,8 +316,6 @@ def movable_outputs(state: MasterState, session: SessionId) -> Iterator[tuple[Jo
         for stage in job.stages.values():
             needed = job.needed_outputs(stage.spec.name, stage.outputs_at(session))
             parents = job.parents(stage)
-            if (merges := job.stages.get(merges_name(stage.spec.name))) is not None:
-                parents.append(merges)
             if needed and all(stays(owner) for parent in parents for owner in parent.outputs):
                 yield job, stage, needed
 
@@ -394,12 +378,6 @@ def rerun_inputs(state: MasterState, job: JobRecord, stage: Stage, partitions: S
     """Recompute any input of reopened tasks that was lost while no task needed it."""
     if job.submit.keeps is Keeping.CHECKPOINT:  # Readers find it there.
         return
-    if stage.spec.kind == TaskKind.MERGE:  # Merge input stays needed until the reduces finish.
-        return
-    for partition in partitions:
-        if partition in stage.splits:
-            first, merges = stage.splits[partition]
-            _rerun_lost(state, job, job.stages[merges_name(stage.spec.name)], range(first, first + merges))
     for edge in stage.spec.edges:
         source = job.stages[edge.source]
         if edge.kind == EdgeKind.ONE_TO_ONE:

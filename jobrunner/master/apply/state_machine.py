@@ -368,9 +368,7 @@ def _assign(state: MasterState, command: Assign) -> Result:
         job, stage = target
         if placement.job not in open_stages:
             open_stages[placement.job] = job.open_stages()
-        if stage.state_of(placement.partition) != TaskState.OPEN or placement.partition in job.held_back(stage):
-            continue
-        if stage not in open_stages[placement.job]:
+        if stage.state_of(placement.partition) != TaskState.OPEN or stage not in open_stages[placement.job]:
             continue
         with Containment(state, placement.job):
             if transitions.assign(state, job, stage, placement):

@@ -169,7 +169,6 @@ def _head(job: JobRecord) -> object:
             list(stage.ends.items()),
             stage.is_balanced,
             stage.slices,
-            list(stage.splits.items()),
             list(stage.outputs.items()),
             _sums(stage),
         )

@@ -366,7 +366,7 @@ class FittingWorkers:
         stage = next((one for one in job.open_stages() if one.spec.name == task.stage), None)
         if stage is None or stage.state_of(task.partition) != TaskState.OPEN:
             return None
-        if task.partition in job.held_back(stage) or id in barred_workers(job, stage, task.partition):
+        if id in barred_workers(job, stage, task.partition):
             return None
         return self.resource_request_of(job, stage, task.partition)
 

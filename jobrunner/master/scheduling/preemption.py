@@ -100,7 +100,7 @@ class VictimSearch:
                 self._weights[path] = weight
                 self._members.setdefault(path[:-1], []).append(path)
         self._count(job, self._state.assigned.slots.jobs.get(submit.job, 0))
-        self._open[submit.job] = sum(job.assignable(stage) for stage in job.open_stages())
+        self._open[submit.job] = sum(stage.open_count for stage in job.open_stages())
 
     def below_share(self) -> list[JobId]:
         """Return the jobs that need a slot and have a stronger claim than a current holder."""

@@ -190,7 +190,7 @@ class StragglerFinder:
 def _relative_size(job: JobRecord, stage: Stage, partition: int) -> float:
     """Return a partition's size relative to the average if it is known to be large, otherwise 1.0."""
     sizes = job.partition_sizes(stage)
-    if sizes is None or partition in stage.splits:
+    if sizes is None:
         return 1.0
     own = stage.slice_of(partition)
     size = sum(sizes.bytes.get(number, 0) for number in range(own.first, own.end))

@@ -1,6 +1,6 @@
 """The replicated state of one job: its stages, worker exclusions, counters, errors and event history."""
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 
 import msgspec
@@ -17,8 +17,8 @@ from jobrunner.master.state.job_lifecycle import (
     next_phase,
     public_state,
 )
-from jobrunner.master.state.tasks import COMMIT_KINDS, Stage, TaskState, merges_name, reduces_name
-from jobrunner.protocol.balancing import PartitionSizes, Slice, choose_slices, divided, shares_of, tasks_reading
+from jobrunner.master.state.tasks import COMMIT_KINDS, Stage, TaskState
+from jobrunner.protocol.balancing import PartitionSizes, choose_slices, shares_of, tasks_reading
 from jobrunner.protocol.client import (
     NO_TASK,
     AttemptInfo,
@@ -33,7 +33,7 @@ from jobrunner.protocol.client import (
 )
 from jobrunner.protocol.run_report import RunReport
 from jobrunner.protocol.tally import JobTally
-from jobrunner.protocol.values import Balancing, OutputFile, Share, SplitRule, TaskKind
+from jobrunner.protocol.values import Balancing, OutputFile, Share, TaskKind
 from jobrunner.protocol.worker import Denial, combine_digests
 from jobrunner.spec.column_types import is_row_schema
 
@@ -383,9 +383,7 @@ class JobRecord(msgspec.Struct):
         return [self.stages[edge.source] for edge in stage.spec.edges]
 
     def edges_from(self, name: StageName) -> list[tuple[Stage, EdgeKind]]:
-        """Return the consumer and kind of each edge from a stage. Merges and reduces both read the map output."""
-        if reduces := self.reduces_of(name):
-            return [(reduces, EdgeKind.SHUFFLE)]
+        """Return the consumer and kind of each edge from a stage."""
         return [(one, edge.kind) for one in self.stages.values() for edge in one.spec.edges if edge.source == name]
 
     def readers(self, name: StageName) -> list[Stage]:
@@ -400,18 +398,8 @@ class JobRecord(msgspec.Struct):
                 depends[other] = None
         return [self.stages[other] for other in depends if other != name]
 
-    def reduces_of(self, merges: StageName) -> Stage | None:
-        """Return the reduce stage that reads a merge stage, or None if `merges` is not a merge stage."""
-        stage = self.stages.get(merges)
-        if stage and stage.spec.kind == TaskKind.MERGE:
-            return self.stages[reduces_name(merges)]
-        return None
-
     def output_needed(self, name: StageName) -> bool:
         """Return whether an unfinished task may still read this stage's output."""
-        reduces = self.reduces_of(name)
-        if reduces is not None:
-            return any(reduces.state_of(partition) != TaskState.DONE for partition in reduces.splits)
         return bool(self._unfinished_edges(name))
 
     def _unfinished_edges(self, name: StageName) -> list[tuple[Stage, EdgeKind]]:
@@ -442,15 +430,8 @@ class JobRecord(msgspec.Struct):
 
     def inputs_of(self, stage: Stage, partition: int) -> list[TaskInput]:
         """Return the map output that a task reads, in order."""
-        inputs = []
-        for edge, share in shares_of(stage.spec, stage.slices, partition, self._tasks_of):
-            if edge.kind == EdgeKind.SHUFFLE and partition in stage.splits:
-                first, count = stage.splits[partition]
-                merges = self.stages[merges_name(stage.spec.name)]
-                inputs.append(TaskInput(merges, edge.kind, Share(0, first, first + count)))
-            else:
-                inputs.append(TaskInput(self.stages[edge.source], edge.kind, share))
-        return inputs
+        shares = shares_of(stage.spec, stage.slices, partition, self._tasks_of)
+        return [TaskInput(self.stages[edge.source], edge.kind, share) for edge, share in shares]
 
     def _tasks_of(self, name: StageName) -> int:
         return self.stages[name].spec.tasks
@@ -478,11 +459,8 @@ class JobRecord(msgspec.Struct):
             if reduces.is_balanced or not parents or not all(parent.is_recorded for parent in parents):
                 continue
             reduces.is_balanced = True
-            if not reduces.started:  # The attempts of a chain are assigned before their input exists.
-                if reduces.spec.balancing is not None:
-                    self._choose_slices(reduces, reduces.spec.balancing)
-                if self.submit.split is not None and reduces.spec.is_foldable and len(parents) == 1:
-                    self._add_merges(reduces, parents[0], self.submit.split)
+            if reduces.spec.balancing is not None:
+                self._choose_slices(reduces, reduces.spec.balancing)
             for parent in parents:
                 readers = [one for one in self.readers(parent.spec.name) if one.spec.kind == TaskKind.REDUCE]
                 if parent.sizes is not None and all(one.is_balanced for one in readers):
@@ -490,8 +468,6 @@ class JobRecord(msgspec.Struct):
 
     def _choose_slices(self, reduces: Stage, rule: Balancing) -> None:
         names = with_followers(self.submit.stages, reduces.spec.name)
-        if any(self.stages[name].started for name in names):
-            return
         parents = self.parents(reduces)
         sizes = []
         for edge, parent in zip(reduces.spec.edges, parents, strict=True):
@@ -504,29 +480,6 @@ class JobRecord(msgspec.Struct):
             for name in names:
                 stage = self.stages[name]
                 stage.spec = msgspec.structs.replace(stage.spec, tasks=len(reduces.slices))
-
-    def _add_merges(self, reduces: Stage, maps: Stage, rule: SplitRule) -> None:
-        """Add a merge stage for the tasks with a skewed partition, if there are any."""
-        if maps.sizes is None:
-            return
-        slices = list[Slice]()
-        for partition, count in maps.sizes.skewed(rule, partitions=reduces.partitions, maps=maps.spec.tasks).items():
-            (task,) = tasks_reading(reduces.slices, partition)
-            if task not in reduces.splits:
-                reduces.splits[task] = (len(slices), count)
-                whole = reduces.slice_of(task)
-                slices += divided(whole.first, whole.end, edges=(0,), pieces=count)
-        if not slices:
-            return
-        name = merges_name(reduces.spec.name)
-        edges = tuple(edge for edge in reduces.spec.edges if edge.kind == EdgeKind.SHUFFLE)
-        merges = Stage(StageSpec(name, TaskKind.MERGE, len(slices), final=False, edges=edges), slices=slices)
-        before = list(self.stages.items())
-        self.stages.clear()
-        for other, stage in before:
-            if stage is reduces:  # Merges come first, because the reduces wait for them.
-                self.stages[name] = merges
-            self.stages[other] = stage
 
     # --- tasks to assign ---------------------------------------------------------------------------------------------
 
@@ -543,12 +496,6 @@ class JobRecord(msgspec.Struct):
             return self.inputs_complete(stage)
         return all(one.complete or (one.is_recorded and not one.open_count) for one in self.parents(stage))
 
-    def held_back(self, stage: Stage) -> Collection[int]:
-        """Return the split partitions of a stage that are still waiting for their merges."""
-        if stage.splits and not self.stages[merges_name(stage.spec.name)].complete:
-            return stage.splits
-        return ()
-
     def open_stages(self) -> list[Stage]:
         """Return the stages with assignable tasks, maps before reduces. If a commit task is due, return only that."""
         due = commit_task_due(self.phase)
@@ -561,23 +508,17 @@ class JobRecord(msgspec.Struct):
             return [stage]
         if self.phase != JobPhase.RUNNING:
             return []
-        return [stage for stage in self.stages.values() if self.may_start(stage) and self.assignable(stage) > 0]
-
-    def assignable(self, stage: Stage) -> int:
-        """Count the tasks that could be assigned now, in a stage that may start."""
-        held = self.held_back(stage)
-        return stage.open_count - sum(stage.state_of(partition) == TaskState.OPEN for partition in held)
+        return [stage for stage in self.stages.values() if self.may_start(stage) and stage.open_count]
 
     def next_tasks(self, stage: Stage, count: int) -> list[int]:
         """Return up to `count` tasks to start next, largest partition first where sizes are known."""
-        held = self.held_back(stage)
         sizes = self.partition_sizes(stage)
         if sizes is None or count <= 0:
-            return stage.next_open(count, held)
+            return stage.next_open(count)
         partitions = [partition for partition in sizes.largest() if 0 <= partition < stage.partitions]
         known = dict.fromkeys(task for partition in partitions for task in tasks_reading(stage.slices, partition))
-        large = [task for task in known if task not in held and stage.state_of(task) == TaskState.OPEN][:count]
-        return large + stage.next_open(count - len(large), {*held, *large})
+        large = [task for task in known if stage.state_of(task) == TaskState.OPEN][:count]
+        return large + stage.next_open(count - len(large), set(large))
 
     # --- totals, errors and history ----------------------------------------------------------------------------------
 

@@ -44,7 +44,7 @@ _MAGIC = b"JRSTATE\0"
 _HEAD = struct.Struct("<8sHH")
 _COLUMNS = ("last_attempt", "last_token", "done_attempt", "done_token", "owner", "digest", "bytes", "runs")
 _STAGE_FIELDS = ("earlier", "reopened", "faults", "corruptions", "ends", "started", "speculative_started", "done",
-                 "digest_sum", "recorded", "version", "sizes", "splits", "memory", "outputs", "run_times",
+                 "digest_sum", "recorded", "version", "sizes", "memory", "outputs", "run_times",
                  "run_ms", "is_balanced", "slices")  # fmt: skip
 
 
@@ -70,7 +70,6 @@ class _Stage(_Part, frozen=True):
     recorded: int
     version: int
     sizes: PartitionSizes | None
-    splits: dict[int, tuple[int, int]]
     memory: dict[int, int]
     outputs: dict[SessionId, int]
     run_times: list[int]

@@ -24,32 +24,10 @@ from itertools import islice
 import msgspec
 
 from jobrunner.errors import SpecError
-from jobrunner.ids import AttemptId, SessionId, StageName, Token
+from jobrunner.ids import AttemptId, SessionId, Token
 from jobrunner.protocol.balancing import PartitionSizes, Slice
 from jobrunner.protocol.client import StageSpec, check_graph
 from jobrunner.protocol.values import AttemptSize, EndCause, TaskKind
-
-# --- merge stages -----------------------------------------------------------------------------------------------------
-# Once all maps are done, a skewed partition of a built-in reducer is split. Each merge task folds the output of some
-# maps into one block, and the reduce task reads those blocks instead of the map output:
-#
-#     map 0..3 ─► merge 0 ─┐
-#     map 4..7 ─► merge 1 ─┴► reduce 5         all other reduces: map 0..7 ─► reduce
-
-_MERGES = "-parts"
-
-
-def merges_name(reduces: StageName) -> StageName:
-    """Return the name of a reduce stage's merge stage."""
-    return StageName(reduces + _MERGES)
-
-
-def reduces_name(merges: StageName) -> StageName:
-    """Return the name of the reduce stage that reads a merge stage."""
-    return StageName(merges.removesuffix(_MERGES))
-
-
-# --- tasks -----------------------------------------------------------------------------------------------------------
 
 _STAGE_NAME = re.compile(r"[A-Za-z0-9_.-]{1,32}")
 DIGEST_MASK = (1 << 64) - 1
@@ -154,10 +132,8 @@ class Stage(msgspec.Struct):
     recorded: int = 0  # Tasks with a recorded digest. Their output may be lost.
     version: int = 0  # Incremented whenever a task's output or its place changes. See `note_change`.
     sizes: PartitionSizes | None = None  # Only in a map stage with reducers, once a map has reported sizes.
-    is_balanced: bool = False  # Only in a reduce stage: `slices`, `splits` and `spec.tasks` are final.
+    is_balanced: bool = False  # Only in a reduce stage: `slices` and `spec.tasks` are final.
     slices: list[Slice] = msgspec.field(default_factory=list)  # The input of each task. Empty: its own partition.
-    # Only in a reduce stage: the first merge task and the number of merge tasks of each task that reads merges.
-    splits: dict[int, tuple[int, int]] = msgspec.field(default_factory=dict)
     # Increased memory request, in bytes, of tasks that ran out of memory.
     memory: dict[int, int] = msgspec.field(default_factory=dict)
     outputs: dict[SessionId, int] = msgspec.field(default_factory=dict)  # Number of outputs stored on each worker.
@@ -429,13 +405,6 @@ class Stage(msgspec.Struct):
             return self.slices[task]
         return Slice(task, task + 1)
 
-    def reader_of(self, merge: int) -> int:
-        """Return the reduce task that reads a merge task."""
-        for task, (first, merges) in self.splits.items():
-            if first <= merge < first + merges:
-                return task
-        raise AssertionError(f"{self.spec.name} has no merge {merge}")
-
 
 def _ascending(heap: list[int]) -> Iterator[int]:
     """Yield the items of a heap in order, without changing the heap. Each item costs O(log n)."""
@@ -452,10 +421,9 @@ def _ascending(heap: list[int]) -> Iterator[int]:
 
 def check_stages(stages: Sequence[StageSpec]) -> None:
     """Raise SpecError unless the masters can schedule these stages. Changing the rules needs a new log level."""
-    reserved = {*COMMIT_KINDS, *(merges_name(spec.name) for spec in stages)}
     for spec in stages:
         if not _STAGE_NAME.fullmatch(spec.name):
             raise SpecError(f"stage: found {spec.name[:100]!r}, allowed: up to 32 letters, digits, and _ . -")
-        if spec.name in reserved:
+        if spec.name in COMMIT_KINDS:
             raise SpecError(f"stage: found {spec.name}, allowed: names that the masters do not use themselves")
     check_graph(stages)

@@ -254,7 +254,7 @@ def _skew(job: JobRecord) -> JobSkew | None:
 
 def _shown_partition(stage: Stage, sizes: PartitionSizes, partition: int) -> ShownPartition:
     tasks = tasks_reading(stage.slices, partition)
-    _, parts = stage.splits.get(tasks.start, (0, 0))
+    parts = 0
     if len(tasks) > 1:
         parts = len(tasks)
     return ShownPartition(partition, bytes=sizes.bytes[partition], rows=sizes.rows[partition], parts=parts)
@@ -384,8 +384,6 @@ def _task_activity(state: MasterState, job: JobRecord, task: TaskId) -> str:
     if not job.may_start(stage):
         maps = next(parent for parent in job.parents(stage) if not parent.complete)
         return f"waiting for all of {maps.spec.name}: {maps.done} of {maps.spec.tasks} are done"
-    if task.partition in job.held_back(stage):
-        return "split: waiting for its merges"
     if stage not in job.open_stages():
         return f"not schedulable: the job is {job.state}"
     if state.sessions.live:

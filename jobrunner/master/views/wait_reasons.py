@@ -180,7 +180,7 @@ def _is_importing(state: MasterState, job: JobRecord, workers: Mapping[SessionId
 
 def _wants_slots(job: JobRecord) -> bool:
     """Return whether the job has runnable or assigned tasks."""
-    return any(stage.running or (job.may_start(stage) and job.assignable(stage)) for stage in job.stages.values())
+    return any(stage.running or (job.may_start(stage) and stage.open_count) for stage in job.stages.values())
 
 
 def _slot_of(job: JobRecord) -> str:
@@ -251,15 +251,9 @@ def _progress(job: JobRecord, wanted: str, workers: Mapping[SessionId, WorkerRec
         if stage.speculative:
             text += f" ({len(stage.speculative)} of them slow, with a speculative attempt)"
         text += _lost_input(job, stage, workers)
-        if not may_start:
-            parts.append(text)
-            continue
-        waiting = job.assignable(stage)
-        if waiting:
-            text += f", {waiting} waiting for {wanted}"
+        if may_start and stage.open_count:
+            text += f", {stage.open_count} waiting for {wanted}"
             if job.submit.slots_max:
                 text += f" (at most {job.submit.slots_max} at once)"
-        if stage.open_count > waiting:
-            text += f", {stage.open_count - waiting} waiting for merges"
         parts.append(text)
     return "; ".join(parts) or "all partitions are sealed: commit"

@@ -66,7 +66,7 @@ _PLAN_IGNORED = {
     "listing", "own_split",
 }  # fmt: skip
 _STAGE_IGNORED = {
-    "name", "tasks", "locations", "first_split", "is_foldable", "shuffle", "first_partition",
+    "name", "tasks", "locations", "first_split", "shuffle", "first_partition",
     "first_part", "balancing",
 }  # fmt: skip
 _INPUT_IGNORED = {

@@ -108,13 +108,11 @@ class _Attempt(TaskStorage):
         self._environment = environment_of(resume.variables)
         self._writers: list[tuple[str, OutputWriter]] = []  # Of its output files, each with the name of its output.
         self._files: dict[str, str | _Copy] = {}  # The local path or the copy of each output file, by name.
-        self._side_partitions = 0
+        stage = plan.stage(run.start.attempt.stage)
+        self._side_partitions = stage.side_partitions
         self._schemas = dict(run.start.schemas)
-        stage = plan.find_stage(run.start.attempt.stage)
-        if stage is not None:
-            self._side_partitions = stage.side_partitions
-            if run.start.schema:
-                self._schemas[stage.output] = run.start.schema
+        if run.start.schema:
+            self._schemas[stage.output] = run.start.schema
 
     def finish(self, compute: Callable[[TaskStorage], Done]) -> Done:
         stage = self._start.attempt.stage

@@ -145,9 +145,8 @@ const flow = (job, now) => facts([
 
 // Whether each stage reads only the one before it, so that the order of the rows shows the edges.
 function isChain(job) {
-  const declared = job.stages.filter((stage) => stage.kind !== "merge");
   const reads = ({ edges }, before) => edges.length === 1 && edges[0].source === before.name && edges[0].kind !== "broadcast";
-  return declared.slice(1).every((stage, at) => reads(stage, declared[at]));
+  return job.stages.slice(1).every((stage, at) => reads(stage, job.stages[at]));
 }
 
 // A stage's edges and output.

@@ -63,7 +63,7 @@ from jobrunner.worker.core.slots import (
 
 BATCH_DELAY_S = 0.025  # Batching delay for reports while the slots are busy.
 GAP_S = 1.0  # A longer gap between ticks means that this process was suspended. It does not count toward timeouts.
-USER_KINDS = frozenset({TaskKind.MAP, TaskKind.MERGE, TaskKind.REDUCE})
+USER_KINDS = frozenset({TaskKind.MAP, TaskKind.REDUCE})
 
 
 def requests_of(start: Start) -> list[GetMapOutputs | GetWinners]:

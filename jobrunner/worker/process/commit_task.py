@@ -133,11 +133,7 @@ def explain_failure(start: Start, plan: JobPlan, error: BaseException) -> tuple[
     if isinstance(error, OSError) and error.filename:
         suspects = [file for file in files if inputs[file].url.endswith(str(error.filename))] or files
     checks = [_input_check(path_of_file(plan.input_paths, file), inputs[file]) for file in suspects[:1]]
-    if spec:
-        writes = spec.final
-    else:
-        writes = start.kind is not TaskKind.MERGE
-    if writes:
+    if spec is None or spec.final:
         checks.append(_output_check(plan, thorough=True))
     return _run_checks(checks, plan)
 

@@ -209,12 +209,8 @@ class SlotProcess:
         self._plan = self._code.plan
         if refusal := self._check_access(start, self._plan):
             return refusal
-        if start.kind is TaskKind.MERGE:
-            stage = self._stages[start.inputs[0].stage]
-            self._spent = False  # A merge runs no user code.
-        else:
-            stage = self._stages[start.attempt.stage]
-            self._spent = stage.stateful
+        stage = self._stages[start.attempt.stage]
+        self._spent = stage.stateful
         if run.split:
             with open(run.split, "rb") as file:
                 self._plan = with_own_split(stage.plan, file.read())
