@@ -483,13 +483,12 @@ def build_job(
     plan: JobPlan,
     code: Code,
     *,
-    slots: int,
     shown_sources: tuple[str, ...],
     submitted_ms: int,
 ) -> BuiltJob:
     """Encode a plan, and build the command that submits it. Raise SpecError if the job is too large.
 
-    `slots` is the cluster's slot count, or 0 if unknown. `shown_sources` appear in `status`, so they have no secrets.
+    `shown_sources` appear in `status`, so they have no secrets.
     """
     options = request.options
     plan_blob = encode_plan(plan)
@@ -533,13 +532,6 @@ def build_job(
         graph=request.graph,
         spools=code.spools,
     )
-
-
-def may_split_partitions(graph: JobGraph, division: Division) -> bool:
-    """Return whether a skewed partition could be split. Only then does `build_job` use the slot count."""
-    is_one_range = len(division.files) == 1 and sum(map(len, division.splits)) <= 1
-    has_one_map = is_one_range and division.bytes <= division.section.split_bytes
-    return not has_one_map and any(stage.has_builtin_reducer for stage in graph.stages)
 
 
 def _keeps(plan: JobPlan) -> Keeping | None:

@@ -122,7 +122,7 @@ def prepare(
 
     Raises SpecError, for example for missing inputs (reported together), an existing output or an unpicklable function.
     """
-    from jobrunner.planner.build import Code, Shuffling, build_job, build_plan, may_split_partitions
+    from jobrunner.planner.build import Code, Shuffling, build_job, build_plan
     from jobrunner.storage.filesystem import use_config_dir
 
     settings = job_settings(request.graph, settings)
@@ -154,10 +154,6 @@ def prepare(
     shuffling = Shuffling(reducers=reducers, cuts=cuts, host_bytes=_machine_bytes() if one_host else 0)
     if graph.has_reduce and not request.options["reducers"]:
         shuffling = msgspec.structs.replace(shuffling, slots=planned_slots())
-    # The plan records whether the slot count was needed, so ask for it first.
-    skew_slots = 0
-    if may_split_partitions(graph, division):
-        skew_slots = planned_slots()
 
     code = Code(bundle=bundle, spools=spools, seeds=draw_seeds())
     plan = resumption.complete(build_plan(request, settings, target, division, code, shuffling))
@@ -166,7 +162,7 @@ def prepare(
 
         plan = with_stored_listing(plan, spools)
     sources = _shown_sources(request)
-    built = build_job(request, settings, plan, code, slots=skew_slots, shown_sources=sources, submitted_ms=_now_ms())
+    built = build_job(request, settings, plan, code, shown_sources=sources, submitted_ms=_now_ms())
     refuse_read_outside(request.params)  # Planning has called the methods of custom formats.
     _warn_about(request, plan)
     if settings.input.locality and not one_host:

@@ -110,7 +110,7 @@ class FakeCluster:
     def waits(self, start: Start) -> bool:
         """Return whether an attempt waits for lost input. Those in `ready` have fetched all of it."""
         running = self.state.assigned.by_token.get(start.token)
-        if running is None or self.state.assigned.follows(running) or not start.inputs or start.token in self.ready:
+        if running is None or not start.inputs or start.token in self.ready:
             return False
         job = self.state.jobs[start.attempt.job]
         return job.input_lost(job.stages[start.attempt.stage], start.attempt.partition)

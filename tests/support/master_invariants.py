@@ -80,13 +80,13 @@ def _sessions(state: MasterState) -> Iterator[str]:
 
 
 def _slots(state: MasterState) -> Iterator[str]:
-    """Check that each attempt holds its slots, is waiting for them, or is chained to another attempt."""
+    """Check that each attempt holds its slots or is waiting for them."""
     submits: list[SubmitJob] = []  # The job of each slot in use.
     for id, attempts in state.attempts.items():
         waiting: Mapping[int, SubmitJob] = state.assigned.waiting.get(id, {})
         free = state.sessions.live[id].slots
         for one in attempts.values():
-            if one.kind not in COMMIT_KINDS and one.token not in waiting and not state.assigned.follows(one):
+            if one.kind not in COMMIT_KINDS and one.token not in waiting:
                 free -= one.size.slots
                 submits += [state.jobs[one.attempt.job].submit] * one.size.slots
         if free < 0 or (waiting and attempts[next(iter(waiting))].size.slots <= free):
@@ -170,7 +170,7 @@ def _job(state: MasterState, job: JobRecord) -> Iterator[str]:
         yield f"{id}: {job.phase} with running attempts"
     for stage in job.stages.values():
         for running in stage.attempts():
-            yield from _order(state, job, stage, running)
+            yield from _order(job, stage, running)
     yield from _waits(state, job)
     yield from _exclusions(state, job)
 
@@ -190,15 +190,11 @@ def _exclusions(state: MasterState, job: JobRecord) -> Iterator[str]:
             yield f"{id}/{name}: losses are counted against finished tasks"
 
 
-def _order(state: MasterState, job: JobRecord, stage: Stage, running: AssignedAttempt) -> Iterator[str]:
-    """Check that an attempt's input exists, or that it is chained to the attempt that produces it."""
-    before = state.assigned.by_token.get(running.after)
+def _order(job: JobRecord, stage: Stage, running: AssignedAttempt) -> Iterator[str]:
+    """Check that an attempt's input exists."""
     inputs = job.inputs_of(stage, running.attempt.partition)
-    if before is not None:
-        if before.session != running.session or running not in state.assigned.successors(before):
-            yield f"{running.attempt} is chained to {before.attempt}, which is on another worker"
-    elif job.phase == JobPhase.QUEUED or not all(one.source.recorded for one in inputs):
-        yield f"{running.attempt} runs too early, and is not chained to another attempt"
+    if job.phase == JobPhase.QUEUED or not all(one.source.recorded for one in inputs):
+        yield f"{running.attempt} runs too early"
 
 
 def _waits(state: MasterState, job: JobRecord) -> Iterator[str]:

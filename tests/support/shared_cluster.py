@@ -51,11 +51,6 @@ class SharedCluster(FakeCluster):
         for placement in command.placements:
             if placement.stage != MAP:
                 continue
-            if placement.is_chained:  # It gets a free slot along with its setup, since no other job wants the slot.
-                queue = self.state.jobs[placement.job].submit.queue
-                assert not any(wants.values()), f"{placement.job} was scheduled out of turn"
-                assert self.rules.of(queue).share_max == 1, f"{queue} exceeds its slot limit"
-                continue
             able = []
             for job in (job for job, count in wants.items() if count):
                 submit = self.state.jobs[job].submit

@@ -13,7 +13,7 @@ def stage(name: str, tasks: int, *edges: tuple[str, EdgeKind], output: str = "",
     return StageSpec(
         StageName(name), TaskKind.REDUCE if is_reduce else TaskKind.MAP, tasks, final=bool(output),
         edges=tuple(Edge(StageName(source), kind) for source, kind in edges), first_split=first_split,
-        output=output or MAIN_OUTPUT, is_foldable=is_reduce,
+        output=output or MAIN_OUTPUT,
     )  # fmt: skip
 
 

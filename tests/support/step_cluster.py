@@ -5,28 +5,28 @@ from jobrunner.master.state.commands import EndSession, PutChunk, Submit
 from jobrunner.master.state.tasks import DIGEST_MASK, Stage
 from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import StageSpec, SubmitJob
-from jobrunner.protocol.values import OutputFile, Share, SplitRule, TaskKind
+from jobrunner.protocol.values import OutputFile, Share, TaskKind
 from jobrunner.protocol.worker import MapDone, OutputDone, Start, Verdict, combine_digests
 from tests.support.fake_cluster import JOB, FakeCluster
 from tests.support.stage_graphs import one_to_one_from, shuffle_from
 
 STAGES = [
     StageSpec(StageName("1-map"), TaskKind.MAP, 4, False),
-    StageSpec(StageName("1-reduce"), TaskKind.REDUCE, 2, False, shuffle_from("1-map"), is_foldable=True),
+    StageSpec(StageName("1-reduce"), TaskKind.REDUCE, 2, False, shuffle_from("1-map")),
     StageSpec(StageName("2-map"), TaskKind.MAP, 2, False, one_to_one_from("1-reduce")),
-    StageSpec(StageName("2-reduce"), TaskKind.REDUCE, 2, True, shuffle_from("2-map"), is_foldable=True),
+    StageSpec(StageName("2-reduce"), TaskKind.REDUCE, 2, True, shuffle_from("2-map")),
 ]
 
 
 class Chain(FakeCluster):
     """Two workers with a slot for every task. A task's output digest is derived from its input."""
 
-    def __init__(self, stages: list[StageSpec] = STAGES, split: SplitRule | None = None) -> None:
+    def __init__(self, stages: list[StageSpec] = STAGES) -> None:
         super().__init__()
         self.sessions = [self.register(number, slots=4) for number in range(2)]
         for data in (b"plan", b"code"):
             self.propose(PutChunk(blob_hash(data), 0, len(data), data))
-        submit = SubmitJob(JOB, "top", "/out", blob_hash(b"plan"), blob_hash(b"code"), stages, 4, 1, split=split)
+        submit = SubmitJob(JOB, "top", "/out", blob_hash(b"plan"), blob_hash(b"code"), stages, 4, 1)
         self.propose(Submit(submit))
         self.run_stage("setup")
 

@@ -161,7 +161,7 @@ class FakeJob:
     def start(self, token: int, kind: TaskKind, partition: int = 0, *, attempt: int = 0, version: int = 0) -> Start:
         stage = StageName(kind.value)
         name = AttemptId(self.id, stage, partition, attempt)
-        inputs = (EdgeInput(StageName("map"), version),) if kind in (TaskKind.MERGE, TaskKind.REDUCE) else ()
+        inputs = (EdgeInput(StageName("map"), version),) if kind is TaskKind.REDUCE else ()
         return Start(name, Token(token), kind, blob_hash(self.encoded), inputs)
 
 
@@ -186,7 +186,6 @@ class FakeMaster:
         self.has_left = False
         self.keep = True  # The response to offered blocks.
         self.mute = False  # Respond to everything with Unavailable.
-        self.piggybacks = False
         self.asked: list[str] = []  # Requests for blobs, map outputs and winners.
         self.heartbeat_ms = 50
         self.session = 100
@@ -219,22 +218,8 @@ class FakeMaster:
             list(items),
             wants_heartbeat=wants_heartbeat,
         )
-        if self.piggybacks:
-            message = self._piggyback(message)
         for connection in self._connections:
             connection.push(message)
-
-    def _piggyback(self, message: Instruct) -> Instruct:
-        """Piggyback everything that the worker would otherwise request."""
-        responses: dict[Token, MapOutputsPart | Winners] = {}
-        for item in message.items:
-            if isinstance(item, Start) and item.inputs:
-                responses[item.token] = self._map_outputs(
-                    GetMapOutputs(item.attempt.job, item.inputs[0].stage, item.inputs[0].version)
-                )
-            elif isinstance(item, Start) and item.kind is TaskKind.PUBLISH:
-                responses[item.token] = self._winners(GetWinners(item.attempt.job))
-        return msgspec.structs.replace(message, blobs=tuple(self.blobs.values()), responses=responses)
 
     async def do(self, job: FakeJob, kind: TaskKind, partition: int = 0, **options: int) -> Ended:
         """Run one attempt and wait for it to finish."""

@@ -424,6 +424,6 @@ def check_stages(stages: Sequence[StageSpec]) -> None:
     for spec in stages:
         if not _STAGE_NAME.fullmatch(spec.name):
             raise SpecError(f"stage: found {spec.name[:100]!r}, allowed: up to 32 letters, digits, and _ . -")
-        if spec.name in COMMIT_KINDS:
+        if str(spec.name) in COMMIT_KINDS:
             raise SpecError(f"stage: found {spec.name}, allowed: names that the masters do not use themselves")
     check_graph(stages)

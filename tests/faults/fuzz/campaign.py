@@ -56,7 +56,6 @@ from jobrunner.protocol.values import (
     KeyWeight,
     OutputFile,
     PartitionWeight,
-    SplitRule,
     TaskKind,
     Weights,
     WorkerLoad,
@@ -111,7 +110,7 @@ class HonestPeers:
     def next(self) -> msgspec.Struct:
         state, rng = self._master.state, self._rng
         self._count += 1
-        attempts = [one for one in state.assigned.by_token.values() if not state.assigned.follows(one)]
+        attempts = list(state.assigned.by_token.values())
         if len(state.sessions.live) < _WORKERS or rng.random() < 0.02:
             return self._register()
         if rng.random() < (0.3 if len(state.active) < _JOBS else 0.02):
@@ -147,7 +146,6 @@ class HonestPeers:
         id, blobs = job_id_from_number(self._count), {blob_hash(data): data for data in (b"plan", b"code", located)}
         rules = client.HostRules((InputPath("/a", 0, 0, 1), InputPath("s3://b", 1, 0, 3)), rng.choice((2, 8)), 0, 0)
         job = client.SubmitJob(id, "job", f"/out/{id}", blob_hash(b"plan"), blob_hash(b"code"), stages, 3, 1, "user",
-                               split=SplitRule(2, 1, 4) if letters == "mr" or is_graph else None,
                                rules=rules)  # fmt: skip
         return client.SubmitWithBlobs(job.located(blob_hash(located)) if rng.random() < 0.3 else job, blobs)
 

@@ -121,9 +121,8 @@ class FuzzedMaster:
     def leading(self) -> Controller:
         return self.controller
 
-    async def propose(self, command: AnyCommand, then: Sequence[Proposal] = ()) -> Any:
+    async def propose(self, command: AnyCommand) -> Any:
         result = self.apply(command)
-        self._settle(then)
         if isinstance(result, JobrunnerError):
             raise result
         return result

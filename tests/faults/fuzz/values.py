@@ -32,7 +32,7 @@ TEXTS = (
     "", " ", "a", "0", "-1", "²", "9" * 5000, "\0", "\n", "/", "..", "a/b", "map/-1", "map/" + "9" * 5000, "%s{0}%(",
     "[", "*" * 50 + "x", "[z-a]", '"\\', "\ud800", "\udcff", "\U0010ffff" * 300, "é" * 1_024,
     "x" * 70_000, "x" * 700_000,
-    "setup", "publish", "cleanup", "map-parts", "reduce-parts", "done", "refused", "withdrawn", "published",
+    "setup", "publish", "cleanup", "done", "refused", "withdrawn", "published",
     "jobrunner.omitted", "input.records", "input.bad_records",
     "output:/out", "j-", "j-" + "z" * 26, "0" * 32, "[::1", "host:99999", "127.0.0.1:1",
     "etcd://127.0.0.1:1/x", "s3://", "http://[",

@@ -522,21 +522,18 @@ def test_paginated_responses_are_joined(tmp_path: Path, fork_server: ForkServerH
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("piggybacks", [True, False])
-def test_piggybacked_artifacts_are_not_fetched(tmp_path: Path, fork_server: ForkServerHandle, piggybacks: bool) -> None:
-    """A tiny job would spend more time on round trips than on its own work."""
+def test_each_artifact_is_fetched_once(tmp_path: Path, fork_server: ForkServerHandle) -> None:
 
     async def main() -> None:
         async with Cluster(tmp_path, fork_server) as cluster:
             master = cluster.master
-            master.piggybacks = piggybacks
             job = cluster.job(StageFunctions(words, Sum()), ["b a\na\n"])
             await master.do(job, TaskKind.SETUP)
             await master.do(job, TaskKind.MAP)
             assert sealed_text(job, await master.do(job, TaskKind.REDUCE, version=1)) == "a\t2\nb\t1\n"
             assert isinstance(await master.do(job, TaskKind.PUBLISH), CommitTaskDone)
             assert (job.output / "part-00000.txt").read_text() == "a\t2\nb\t1\n"
-            assert master.asked == ([] if piggybacks else ["blob", "blob", "GetMapOutputs", "GetWinners"])
+            assert master.asked == ["blob", "blob", "GetMapOutputs", "GetWinners"]
 
     asyncio.run(main())
 

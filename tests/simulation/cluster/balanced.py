@@ -30,7 +30,7 @@ def skewed_join(splits: int, reduces: int) -> list[StageSpec]:
         stage("left", splits - 2),
         stage("more", 1, first_split=splits - 2),
         stage("right", 1, first_split=splits - 1),
-        replace(join, is_foldable=False, balancing=rule),
+        replace(join, balancing=rule),
     ]
 
 
@@ -40,7 +40,7 @@ def coalesced_steps(splits: int, reduces: int) -> list[StageSpec]:
     return [
         stage("left", splits - 1),
         stage("right", 1, first_split=splits - 1),
-        replace(join, is_foldable=False, balancing=replace(_COALESCING, sides=((0,),))),
+        replace(join, balancing=replace(_COALESCING, sides=((0,),))),
         stage("copy", reduces, ("join", ONE_TO_ONE)),
         replace(stage("sums", reduces, ("copy", SHUFFLE)), balancing=replace(_COALESCING, task_bytes_min=100)),
         stage("write", reduces, ("sums", ONE_TO_ONE), output="main"),
@@ -81,8 +81,6 @@ def check_blocks(state: MasterState, job: JobRecord, starts: Mapping[int, Start]
             marks.add("partitions coalesced")
         if any(one.pieces > 1 for one in table.slices):
             marks.add("join split")
-        if any(table.slice_of(task).end > table.slice_of(task).first + 1 for task in table.splits):
-            marks.add("coalesced partitions merged")
         if table.slices and any(parent.earlier for parent in job.parents(table)):
             marks.add("parent of a balanced stage rerun")
     return marks
@@ -118,7 +116,7 @@ class _Reading:
         return list(product([name], range(self._job.stages[name].spec.tasks), partitions))
 
     def _blocks_of(self, table: Stage, task: int) -> list[Block]:
-        """Return the blocks that a task's accepted attempt has read, itself or through merges."""
+        """Return the blocks that a task's accepted attempt has read."""
         token = table.done_token[task]
         if table.spec.final:
             token = self._state.locks.winners[self._job.submit.job, table.spec.name][task].token
@@ -127,10 +125,7 @@ class _Reading:
             source = self._job.stages[edge.stage]
             share = edge.share or Share(task, 0, source.spec.tasks)
             maps = range(share.first, share.last)
-            if self._job.reduces_of(edge.stage) is None:
-                blocks += product([edge.stage], maps, range(share.reducer, share.reducer + share.partitions))
-            else:
-                blocks += [block for merge in maps for block in self._blocks_of(source, merge)]
+            blocks += product([edge.stage], maps, range(share.reducer, share.reducer + share.partitions))
         return blocks
 
 

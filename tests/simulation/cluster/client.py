@@ -33,7 +33,7 @@ from jobrunner.protocol.client import (
 from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.messages import LeaderChanged
 from jobrunner.protocol.status import JobStatus
-from jobrunner.protocol.values import InputPath, Priority, ResourceRequest, SplitRule, TaskKind
+from jobrunner.protocol.values import InputPath, Priority, ResourceRequest, TaskKind
 from jobrunner.spec.plan_values import DataHost
 from tests.simulation.cluster.balanced import BALANCED_GRAPHS
 from tests.simulation.cluster.faults import QUEUES
@@ -122,7 +122,7 @@ class SimJob:
         if not self.chained:
             return [
                 StageSpec(MAP, TaskKind.MAP, self.maps, final=False),
-                StageSpec(REDUCE, TaskKind.REDUCE, self.reduces, final=True, edges=shuffle_from(MAP), is_foldable=True),
+                StageSpec(REDUCE, TaskKind.REDUCE, self.reduces, final=True, edges=shuffle_from(MAP)),
             ]
         names = CHAIN[: self.chained]
         kinds = (TaskKind.MAP, TaskKind.REDUCE, TaskKind.MAP, TaskKind.REDUCE)
@@ -135,7 +135,7 @@ class SimJob:
         return f'["str","{types[partition % 3]}"]' if is_table else ""
 
     def stage(self, name: StageName) -> StageSpec | None:
-        """Return a submitted stage, or None for a merge or commit stage."""
+        """Return a submitted stage, or None for a commit stage."""
         return next((spec for spec in self.stages if spec.name == name), None)
 
     def output_partition(self, task: AttemptId | TaskId) -> int:
@@ -178,7 +178,7 @@ class SimJob:
         inputs = tuple(InputPath(f"/in{number}", number, number, number + 1) for number in range(self.maps))
         submit = SubmitJob(
             self.id, "sim", self.output, blob_hash(self.plan), blob_hash(CODE), self.stages, self.failures_max,
-            submitted_ms, attempts_kept_max=self.maps + 4, split=SplitRule(2, 1, 3) if self.split else None,
+            submitted_ms, attempts_kept_max=self.maps + 4,
             resources=self.resources, rules=HostRules(inputs, losses_max=5, access_timeout_ms=2_500),
             keeps=self.keeps, **self.sharing,
         )  # fmt: skip

@@ -125,7 +125,7 @@ class Load:
         return replace(drawn, **BUSY) if rng.random() < 0.05 else drawn  # type: ignore[arg-type]
 
 
-TINY = {"maps": (1,), "reduces": (0, 1, 2, 3)}  # Each job can be assigned as a single chain.
+TINY = {"maps": (1,), "reduces": (0, 1, 2, 3)}
 BUSY = {"jobs": (40, 40), "maps": (1, 2), "reduces": (0, 1), "outputs": 1_000}  # More concurrent jobs than are set up.
 
 

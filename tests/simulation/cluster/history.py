@@ -57,12 +57,8 @@ def state_bytes(state: MasterState) -> bytes:
     return _encoder.encode(_Parts(state))
 
 
-def _has_followers(state: MasterState, session: SessionId) -> bool:
-    return any(map(state.assigned.follows, state.attempts.get(session, {}).values()))
-
-
 def _recorded_input(job: JobRecord, stage: Stage, partition: int, start: Start) -> int:
-    """Return the digest of a task's recorded input, independently of the masters. Simulated merges preserve sums."""
+    """Return the digest of a task's recorded input, independently of the masters."""
     if stage.spec.balancing is not None and stage.spec.balancing.sides:  # `check_blocks` checks the shares.
         digests = []
         for edge in start.inputs:
@@ -146,8 +142,6 @@ class ControlHistory:
             self.losses.before(master.state, command)
         if newest and isinstance(command, EndAttempts | EndSession):
             self._mark_races(master.state, command)
-        if newest and isinstance(command, EndSession) and _has_followers(master.state, command.session):
-            self._world.mark("worker lost during a chain")
         if newest and isinstance(command, DropAttempts) and "below its share" in command.reason:
             for _ in master.state.assigned.by_token.keys() & command.tokens:
                 self._world.mark("attempt preempted")
@@ -208,8 +202,6 @@ class ControlHistory:
         self._world.mark("new leader")
         if any(job.phase in (JobPhase.COMMITTING, JobPhase.RETRACTING) for job in master.state.jobs.values()):
             self._world.mark("leader changed during a commit")
-        if any(_has_followers(master.state, session) for session in master.state.sessions.live):
-            self._world.mark("leader changed during a chain")
 
     def silent(self, master: str, who: str, heard_us: int, ttl_ms: int) -> None:
         """Check a leader's decision to expire a session."""
@@ -310,7 +302,7 @@ class ControlHistory:
     def _check_chain(self, job: JobRecord) -> None:
         """Check that each step's recorded output derives from the recorded output of the preceding steps."""
         for table in job.stages.values():
-            if table.spec.final or not table.spec.edges or table.spec.kind == TaskKind.MERGE:
+            if table.spec.final or not table.spec.edges:
                 continue
             for partition in range(len(table.state)):
                 if not table.done_token[partition]:
@@ -399,14 +391,12 @@ class ControlHistory:
         for id, job in state.active.items():
             if any(EndCause.UNSTARTED in stage.ends for stage in job.stages.values()):
                 self._world.mark("unstarted attempt revoked")
-            if any("it was chained after" in one.message for one in job.unsuccessful):
-                self._world.mark("chained attempt revoked")
             for name, table in job.stages.items():
                 for partition in range(0 if table.spec.final else len(table.state)):
                     task, token = TaskId(id, name, partition), table.done_token[partition]
                     if token and self._outputs.setdefault(task, token) != token:
                         self._outputs[task] = token
-                        if sum(one.spec.kind != TaskKind.MERGE for one in job.readers(name)) > 1:
+                        if len(job.readers(name)) > 1:
                             self._world.mark("lost output of a shared parent recomputed")
                         self._world.mark(
                             "lost output of a later step recomputed"

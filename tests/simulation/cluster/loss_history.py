@@ -128,7 +128,7 @@ class LossHistory:
     def _mark(self, state: MasterState, command: Assign) -> None:
         for placement in command.placements:
             job = state.active.get(placement.job)
-            if job is None or placement.stage not in job.stages or placement.is_chained:
+            if job is None or placement.stage not in job.stages:
                 continue
             stage = job.stages[placement.stage]
             if placement.partition in stage.running and not job.inputs_complete(stage):

@@ -6,7 +6,7 @@ proposal's result in a later step, or `Unknown` if leadership is lost first. All
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Generator, Sequence
+from collections.abc import Callable, Coroutine, Generator
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -109,19 +109,12 @@ class MasterStub:
     def wall_ms(self) -> int:
         return self._master.world.wall_ms(self._master.name)
 
-    async def propose(self, command: AnyCommand, then: Sequence[Proposal] = ()) -> Any:
-        leader = self._master.leading_now()
+    async def propose(self, command: AnyCommand) -> Any:
         if isinstance(command, PutAndSubmit) and command.job.job in self._master.world.control.newest:
             # Resubmitting an evicted job runs it again (see limits.jobs_kept_max), but the history cannot check two
             # runs of one id. Without blobs, such a request is refused: see the client's _put_again.
             command = Submit(command.job)
-        try:
-            pending = self._master.enter(self._master.world.external_lock.protect(command))
-        finally:  # As in the real master, follow-ups are proposed even if the log rejects the command.
-            for proposal in then:
-                self._master.world.mark("proposed ahead")
-                self._master._propose_for(leader, proposal)
-        return await pending
+        return await self._master.enter(self._master.world.external_lock.protect(command))
 
     async def barrier(self) -> None:
         await self._master.barrier()

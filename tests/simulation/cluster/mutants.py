@@ -27,11 +27,11 @@ from jobrunner.master.scheduling.scheduler import Placer
 from jobrunner.master.state import jobs
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
-from jobrunner.master.state.model import MasterState
+from jobrunner.master.state.model import AssignmentIndex, MasterState
 from jobrunner.master.state.tasks import AssignedAttempt, Stage, TaskEvent, TaskState
 from jobrunner.master.views import jobs as job_views
 from jobrunner.protocol import balancing, map_outputs
-from jobrunner.protocol.client import EdgeKind
+from jobrunner.protocol.client import EdgeKind, SubmitJob
 from jobrunner.protocol.values import EndCause, Share, TaskKind
 from jobrunner.protocol.worker import OutputDone, Verdict
 from jobrunner.spec.settings import LimitsSection, SessionSection, Settings, WorkerSection
@@ -39,7 +39,7 @@ from jobrunner.worker.core import attempts
 from jobrunner.worker.core.actions import Action
 from jobrunner.worker.core.attempts import Attempts
 from jobrunner.worker.core.slots import SlotChoice
-from tests.simulation.cluster.faults import BUSY, TINY, ControlFaults, Load
+from tests.simulation.cluster.faults import BUSY, ControlFaults, Load
 from tests.simulation.cluster.world import ControlWorld
 from tests.simulation.consensus.world import MS
 
@@ -115,11 +115,10 @@ SLOW = Profile(
     Settings(session=SessionSection(ttl_ms=400, heartbeat_ms=50), worker=WorkerSection(queue_max=0)), members=1,
     play_ms=8_000,
 )  # fmt: skip
-# Tiny jobs, which are assigned as one chain.
-SMALL = Profile(
-    ControlFaults(failures=0.3, worker_crashes=1),
-    Load(jobs=(10, 10), users=(0, 0), **TINY), ("failures",),  # type: ignore[arg-type]
-    members=1,
+# Short attempts, which are queued at their workers.
+QUEUED = Profile(
+    ControlFaults(worker_crashes=2), Load(jobs=(2, 2), maps=(30,), reduces=(2,), users=(0, 0)),
+    cluster=Settings(session=SessionSection(ttl_ms=400, heartbeat_ms=50)), members=1, play_ms=500, swarm=False,
 )  # fmt: skip
 # Jobs that compete for outputs.
 GUARDED = Profile(ControlFaults(worker_crashes=1), Load(jobs=(8, 8), users=(0, 0), guarded=1.0), members=1)
@@ -181,15 +180,26 @@ def finding(seed: int, profile: Profile) -> str | None:
     return None
 
 
-def orphaned_chained_attempt_stays(patch: Patch) -> None:
-    """A chained attempt stays assigned after its predecessor failed and its worker dropped it."""
-    right = MasterState.drop_attempt
+def attempt_jumps_the_queue(patch: Patch) -> None:
+    """A snapshot does not restore that order, so a restarted master blames other tasks for the loss of the worker."""
+    right = AssignmentIndex._take_slots
 
-    def drop_attempt(state: MasterState, running: AssignedAttempt, cause: EndCause, reason: str, **more: int) -> None:
-        if not reason.startswith("it was chained after"):
-            right(state, running, cause, reason, **more)
+    def take_slots(self: AssignmentIndex, running: AssignedAttempt, submit: SubmitJob) -> None:
+        right(self, running, submit)
+        if running.token in self.waiting.get(running.session, ()):
+            self.waiting[running.session].move_to_end(running.token, last=False)
 
-    patch.setattr(MasterState, "drop_attempt", drop_attempt)
+    patch.setattr(AssignmentIndex, "_take_slots", take_slots)
+
+
+def command_reads_order_of_index(patch: Patch) -> None:
+    """A restored master has the same jobs in `begun`, but in another order."""
+    right = lost_output.worker_lost
+
+    def worker_lost(state: MasterState, session: WorkerSession, reason: str, **options: bool) -> None:
+        right(state, session, f"{reason} during {', '.join(state.begun)}", **options)
+
+    patch.setattr(lost_output, "worker_lost", worker_lost)
 
 
 def _without(claims: PackedWinners, partition: int) -> PackedWinners:
@@ -538,11 +548,6 @@ def followers_keep_their_number_of_tasks(patch: Patch) -> None:
     patch.setattr(jobs, "with_followers", lambda stages, name: [name])
 
 
-def merges_read_only_the_skewed_partition(patch: Patch) -> None:
-    """The partitions that were coalesced with it are dropped."""
-    patch.setattr(jobs, "divided", lambda first, end, **rest: balancing.divided(first, first + 1, **rest))
-
-
 def slices_are_chosen_again_after_a_rerun(patch: Patch) -> None:
     """Finished tasks have read other slices than the remaining ones assume."""
     right = JobRecord.balance_readers
@@ -569,7 +574,8 @@ MUTANTS = {
         Mutant(new_leader_gives_no_full_lease, "of uptime, but the lease is", first=2),
         Mutant(leader_pause_counts_against_leases, "of uptime, but the lease is", STOPS, first=9),
         Mutant(lost_workers_attempts_are_charged, "faults are charged", first=2),
-        Mutant(orphaned_chained_attempt_stays, "runs too early", SMALL, first=9),
+        Mutant(attempt_jumps_the_queue, "the restored replica", QUEUED),
+        Mutant(command_reads_order_of_index, "the restored replica diverged", QUEUED),
         Mutant(task_reopens_despite_speculative_attempt, "running .* attempts", SLOW, first=7),
         Mutant(second_winner, "was won by token|sealed partitions hold", SILENT, first=2),
         Mutant(seal_ignores_input_digest, "different map outputs|from stale output", STALE, first=16),
@@ -583,7 +589,6 @@ MUTANTS = {
         Mutant(pieces_divide_both_sides, "exactly once|lacks the headers", BALANCED, first=2),
         Mutant(piece_reads_only_its_own_headers, "lacks the headers", BALANCED),
         Mutant(followers_keep_their_number_of_tasks, "", BALANCED),
-        Mutant(merges_read_only_the_skewed_partition, "exactly once", BALANCED, first=5),
         Mutant(slices_are_chosen_again_after_a_rerun, "exactly once", BALANCED, first=3),
         Mutant(whole_queue_is_set_up, "set up ahead of their turn", MORNING),
         Mutant(publication_needs_no_lock, "published without its lock", GUARDED, first=12),

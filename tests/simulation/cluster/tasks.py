@@ -57,7 +57,7 @@ class Run:
         self._life = worker.life
         self.token = start.token
         self.stage = (start.attempt.job, start.attempt.stage)
-        self.is_step = start.kind not in (TaskKind.MAP, TaskKind.MERGE, TaskKind.REDUCE)
+        self.is_step = start.kind not in (TaskKind.MAP, TaskKind.REDUCE)
 
     def begin(self) -> None:
         kind, attempt = self._start.kind, self._start.attempt
@@ -156,7 +156,7 @@ class Run:
         self._slot.run, self._slot.failed = None, True
         self._say(lambda: self._worker.slot_exits(self._slot.number, cause))
 
-    # --- map, merge and reduce ---------------------------------------------------------------------------------------
+    # --- map and reduce ----------------------------------------------------------------------------------------------
 
     def _map(self, input_digest: int = 0) -> None:
         start, world, job = self._start, self._world, self._world.job(self._start.attempt.job)
@@ -179,15 +179,6 @@ class Run:
         if job.is_balanced:
             weights = weights_of(start.attempt, job.reduces)
         self._ended(MapDone(start.attempt, start.token, digest, rows, size, {"maps": 1}, weights=weights))
-
-    def _merge(self, input_digest: int) -> None:
-        """Finish a merge. Its digest is the sum of its inputs', so merged and unmerged reduce input compare equal."""
-        start = self._start
-        self._world.mark("part of a partition merged")
-        self._worker.blocks[start.token] = BlockOffer(
-            start.attempt, start.token, input_digest, 1, 10, input_digest=input_digest
-        )
-        self._ended(MapDone(start.attempt, start.token, input_digest, 1, 10, {}, input_digest))
 
     def _leave(self, input_digest: int) -> None:
         """Write the output that the next step reads."""
@@ -216,10 +207,8 @@ class Run:
             self._read(list(self._maps))
             return
         stage = self._world.job(start.attempt.job).stage(start.attempt.stage)
-        if stage is None:
-            done = self._merge
-        else:
-            done = self._map if stage.reads_splits else self._seal if stage.final else self._leave
+        assert stage is not None
+        done = self._map if stage.reads_splits else self._seal if stage.final else self._leave
         self._after(self._world.task_us() // 2, lambda: done(combine_digests(self._digests)))
 
     def _read(self, maps: list[int]) -> None:

@@ -120,16 +120,6 @@ class TeamDay:
         self._wake()
         return result
 
-    def _propose(self, command: AnyCommand) -> object:
-        """Propose a command with its follow-ups, as the request handlers do."""
-        then = self.leader.follow_ups(self.state, command, self.now)
-        try:
-            return self._apply(command)
-        finally:
-            for proposal in then:
-                self._apply(proposal.command)
-                self.leader.settled(proposal.key)
-
     def _wake(self) -> None:
         if not self._awake:
             self._awake = True
@@ -222,7 +212,7 @@ class TeamDay:
         del worker.held[start.token]
         worker.running.discard(start.token)
         try:
-            self._propose(EndAttempts(session, [item]))
+            self._apply(EndAttempts(session, [item]))
         except SessionEnded:
             return
         run_us = 0 if isinstance(item, CommitTaskDone) else int(seconds * 1e6)
@@ -248,7 +238,7 @@ class TeamDay:
             queue=("default", "etl", "web")[user % 3], priority=rng.choice([*Priority, Priority.NORMAL]),
             slots_max=rng.choice((0, 0, 0, 0, 4)),
         )  # fmt: skip
-        self._propose(Submit(submit))
+        self._apply(Submit(submit))
         if number % 20 == 0:
             self._at(self.now + 60, lambda: self._prioritize(job))
 

@@ -7,7 +7,7 @@ from tests.simulation.cluster.world import ControlWorld
 from tests.simulation.consensus.world import MS
 
 SEEDS = range(1, 4)
-RARE = ("partitions coalesced", "join split", "coalesced partitions merged", "parent of a balanced stage rerun")
+RARE = ("partitions coalesced", "join split", "parent of a balanced stage rerun")
 
 
 def test_each_block_is_read_exactly_once_through_losses() -> None:

@@ -22,7 +22,6 @@ from jobrunner.protocol.messages import LeaderChanged
 from jobrunner.protocol.values import Capacity, EndCause, HostInfo, TaskKind
 from jobrunner.protocol.worker import (
     BlockOffer,
-    BlockOwner,
     DrainSession,
     Failed,
     GetMapOutputs,
@@ -46,7 +45,7 @@ from jobrunner.protocol.worker import (
 from jobrunner.runtime.ipc import InputWanted
 from jobrunner.worker.core import actions as todo
 from jobrunner.worker.core import attempts as core
-from jobrunner.worker.core.attempts import outputs_here, requests_of
+from jobrunner.worker.core.attempts import requests_of
 from jobrunner.worker.core.slots import PrefetchPolicy
 from tests.simulation.cluster.client import GIB
 from tests.simulation.cluster.network import Actor, Caller
@@ -390,13 +389,8 @@ class SimWorker(Actor):
 
     def _perform(self, action: todo.Action) -> None:
         match action:
-            case todo.Prepare(start, source):
+            case todo.Prepare(start):
                 self.world.control.started(self.name, start)
-                if source is not None:
-                    owner = BlockOwner(self.core.session, self.directory, self.name)
-                    self._answers[requests_of(start)[0]] = outputs_here(start, source, owner)
-                if start.after:
-                    self.world.mark("chained attempt started")
                 self.later(self.world.rng.randint(0, 5 * MS), lambda: self._prepare(start))
             case todo.StartSlot(number, _):
                 self.slots[number] = Slot(number)
@@ -490,10 +484,8 @@ class SimWorker(Actor):
         return self._readers.setdefault(key, MapOutputsReader(*key)).request(question.version)
 
     def _delete(self, start: Start) -> None:
-        if start.kind in (TaskKind.MAP, TaskKind.MERGE):
+        if start.kind is TaskKind.MAP:
             self.blocks.pop(start.token, None)
-        if start.kind is TaskKind.MERGE:
-            return
         partition = self.world.job(start.attempt.job).output_partition(start.attempt)
         self.world.outputs.at(self.name).delete(
             msgspec.structs.replace(start.attempt, partition=partition), start.token

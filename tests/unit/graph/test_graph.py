@@ -97,7 +97,6 @@ def test_each_reading_stage_has_its_own_splits_paths_and_locations(tmp_path: Pat
     built = with_locations(built, extents, bytes_max=1 << 20)
     located = {one.name: decode_locations(built.blobs[one.locations]) for one in built.submit.stages if one.locations}
     assert {name: hosts.of(1)[0].name for name, hosts in located.items()} == {"sales": "host1", "rates": "host5"}
-    assert [stage.name for stage in built.submit.stages if stage.is_foldable] == ["totals"]
 
 
 def test_chain_is_recognized_by_its_shape(tmp_path: Path) -> None:

@@ -3,14 +3,14 @@
 import msgspec
 import pytest
 
-from jobrunner import Job, Step, Sum
+from jobrunner import Job, Step
 from jobrunner.errors import SpecError
 from jobrunner.formats.registry import load_format
 from jobrunner.ids import job_id_from_number
 from jobrunner.planner.build import BuiltJob, Code, Shuffling, build_job, build_plan
 from jobrunner.planner.plan import blob_hash, decode_plan
 from jobrunner.protocol.client import StageSpec
-from jobrunner.protocol.values import SplitRule, TaskKind
+from jobrunner.protocol.values import TaskKind
 from jobrunner.spec.load import load_settings
 from jobrunner.spec.plan_values import InputFile, OutputTarget
 from jobrunner.spec.settings import AttemptSection, InputSection, LimitsSection, Settings, ShuffleSection
@@ -28,11 +28,8 @@ def built(
     sizes: tuple[int, ...] = (250, 0),
     settings: Settings | None = None,
     steps: tuple[Step, ...] = (),
-    foldable: bool = False,
-    slots: int = 0,
 ) -> BuiltJob:
-    reduce = Sum() if foldable else max
-    job = Job(steps=steps or [Step(map=len, reduce=reduce if reducers else None)], name="n")
+    job = Job(steps=steps or [Step(map=len, reduce=max if reducers else None)], name="n")
     params = {"b": "2", "a": "1"}
     request = make_request(job, input="in", output="out", params=params, user="u")
     request = msgspec.structs.replace(request, job=job_id_from_number(9))
@@ -40,7 +37,7 @@ def built(
     settings = settings or Settings(input=InputSection(split_bytes=100))
     division = division_of(files, settings.input)
     plan = build_plan(request, settings, OutputTarget("/data/out"), division, Code(code), Shuffling(reducers))
-    return build_job(request, settings, plan, Code(code), slots=slots, shown_sources=(), submitted_ms=5)
+    return build_job(request, settings, plan, Code(code), shown_sources=(), submitted_ms=5)
 
 
 def test_stages_are_named_map_and_reduce() -> None:
@@ -116,15 +113,6 @@ def test_too_many_tasks_are_rejected_naming_setting() -> None:
 
 
 @pytest.mark.parametrize(
-    ("slots", "rule"),
-    [(0, SplitRule(3, 33_554_432, 8)), (1, None), (2, SplitRule(7, 33_554_432, 2)), (100, SplitRule(3, 33_554_432, 8))],
-)
-def test_partition_is_split_only_if_slots_would_idle(slots: int, rule: SplitRule | None) -> None:
-    """With two slots and eight reducers, a partition of four times the typical size takes no longer than the rest."""
-    assert built(reducers=8, foldable=True, slots=slots).submit.split == rule
-
-
-@pytest.mark.parametrize(
     ("attempt_bytes", "buffer_bytes"), [(0, 64 << 20), (4 << 30, 64 << 20), (256 << 20, 24 << 20), (1 << 20, 65_536)]
 )
 def test_buffers_fit_in_attempt_memory(attempt_bytes: int, buffer_bytes: int) -> None:
@@ -137,7 +125,7 @@ def test_buffers_fit_in_attempt_memory(attempt_bytes: int, buffer_bytes: int) ->
 def test_tasks_receive_whole_settings_sections() -> None:
     """A new setting reaches tasks without a change to the planner."""
     sets = ["attempt.failures_max=9", "input.errors=strict", "output.retry_ms=7", "storage.config_dir=/c"]
-    settings = load_settings(sets=[*sets, "shuffle.compression=zstd", "shuffle.split_factor=5"], environ={})
+    settings = load_settings(sets=[*sets, "shuffle.compression=zstd", "shuffle.coalesce_bytes=5"], environ={})
     job = built(settings=settings)
     plan = decode_plan(job.blobs[job.submit.plan])
     parts = plan.attempt, plan.input, plan.output_settings, plan.stages[0].shuffle, plan.storage

@@ -19,16 +19,15 @@ import pytest
 from jobrunner import Collect, Count, Distinct, Each, First, Max, Mean, Min, Sum, TopK, batch, whole_split
 from jobrunner.formats.textual.text import Text, TextWriter
 from jobrunner.functions.keys import encode_key
-from jobrunner.functions.reducers import BuiltinReducer
 from jobrunner.functions.total_order import cut_points
 from jobrunner.graph.stages import StageFunctions
 from jobrunner.ids import AttemptId, Hash, JobId, SessionId, StageName, Token
 from jobrunner.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan
-from jobrunner.protocol.values import Share, TaskKind
+from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import BlockOwner, EdgeInput, MapDone, MapOutputs, Start
 from jobrunner.runtime import ipc
 from jobrunner.runtime.map_task import run_map
-from jobrunner.runtime.reduce_task import run_merge, run_reduce
+from jobrunner.runtime.reduce_task import run_reduce
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan, OutputPlan, ShufflePlan
 from jobrunner.spec.settings import OutputSection
 from tests.support.shuffle_pipeline import key_order, model
@@ -121,13 +120,13 @@ class Case:
         )  # fmt: skip
 
     def run(self) -> None:
-        """Run all tasks, splitting some partitions of built-in reducers."""
+        """Run all tasks."""
         plan, code = self.plan(), StageFunctions(self.form(), self.reduce)
 
         def attempt(function: Any, kind: TaskKind, number: int, reads: str = "", **how: Any) -> Any:
             self._token += 1
             id = AttemptId(JobId("j-x"), StageName(kind.name.lower()), number, 0)
-            inputs = (EdgeInput(StageName(reads), share=how.get("share")),) if reads else ()
+            inputs = (EdgeInput(StageName(reads)),) if reads else ()
             start = Start(id, Token(self._token), kind, Hash(""), inputs)
             directory, scratch = str(self.home), str(self.home / "scratch")
             run = ipc.ExecuteAttempt(
@@ -145,15 +144,7 @@ class Case:
         count = len(self.lines)
         maps = answer([attempt(run_map, TaskKind.MAP, number) for number in range(count)])
         for reducer in range(self.reducers):
-            reads, share, outputs = "map", None, maps
-            if isinstance(self.reduce, BuiltinReducer) and self.chance.random() < 0.4:
-                halves = [Share(reducer, 0, count // 2), Share(reducer, count // 2, count)]
-                merged = [
-                    attempt(run_merge, TaskKind.MERGE, at, "map", share=half, outputs=maps)
-                    for at, half in enumerate(halves)
-                ]
-                reads, share, outputs = "merge", Share(0, 0, 2), answer(merged)
-            attempt(run_reduce, TaskKind.REDUCE, reducer, reads, share=share, outputs=outputs)
+            attempt(run_reduce, TaskKind.REDUCE, reducer, "map", outputs=maps)
 
     def expected(self) -> list[bytes]:
         """Return the expected output lines in key order."""

@@ -101,7 +101,7 @@ class Hosts(FakeCluster):
         for session in [one for one in self.held if one in self.state.sessions.live]:
             for start in list(self.held[session].values()):
                 running = self.state.assigned.by_token.get(start.token)
-                if running is not None and not self.state.assigned.follows(running) and not but(start):
+                if running is not None and not but(start):
                     self._end(session, start)
         assert encode_state(decode_state(encode_state(self.state))) == encode_state(self.state)
 

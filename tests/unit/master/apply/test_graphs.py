@@ -5,8 +5,7 @@ from msgspec.structs import replace
 
 from jobrunner.errors import SpecError
 from jobrunner.protocol.client import StageSpec, check_graph
-from jobrunner.protocol.values import PartitionWeight, SplitRule, Weights
-from jobrunner.protocol.worker import MapDone, Verdict
+from jobrunner.protocol.worker import Verdict
 from tests.support.fake_cluster import JOB
 from tests.support.stage_graphs import BROADCAST, ONE_TO_ONE, SHUFFLE, diamond, stage, two_outputs
 from tests.support.step_cluster import Chain
@@ -68,15 +67,3 @@ def test_shared_parent_is_recomputed_for_its_unfinished_consumer_only() -> None:
     cluster.end("side")
     assert cluster.state.jobs[JOB].all_sealed()
     assert (cluster.table("sums").started, cluster.table("shares").started) == (2, 2)
-
-
-def test_only_foldable_consumer_of_skewed_shuffle_is_split() -> None:
-    stages = [replace(one, is_foldable=one.name == "sums") for one in two_outputs(4, 2)]
-    cluster = Chain(stages, split=SplitRule(2, 1, 2))
-    cluster.tick()
-    cluster.tick()
-    for session, start in cluster.running("source"):
-        done = cluster.result(start)
-        assert isinstance(done, MapDone)
-        cluster.report(session, replace(done, weights=Weights((PartitionWeight(0, 10, 1),))))
-    assert list(cluster.state.jobs[JOB].stages) == ["source", "sums-parts", "sums", "side", "shares"]

@@ -10,13 +10,11 @@ from jobrunner.master.group.backup import TOKEN_MAX
 from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.leader.leases import Leases, heartbeat_ms_of
 from jobrunner.master.scheduling.scheduler import JOBS_AHEAD, FailureTracker
-from jobrunner.master.state.commands import EndAttempts
 from jobrunner.master.state.tasks import Stage, TaskState
 from jobrunner.master.views.jobs import job_status, waiting_for, worker_page
 from jobrunner.protocol.client import StageSpec
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
-    CommitTaskDone,
     Failed,
     Forget,
     HeldAttempt,
@@ -317,8 +315,10 @@ def test_finished_commit_task_frees_no_slot(cluster: FakeCluster) -> None:  # no
     cluster.tick()
     cluster.tick()
     assert len(cluster.running("map")) == 1
-    done = EndAttempts(session, [CommitTaskDone(second.attempt, second.token, "done")])
-    assert cluster.leader.follow_ups(cluster.state, done, cluster.now) == []
+    cluster.finish(session, second)
+    cluster.tick()
+    cluster.tick()
+    assert len(cluster.running("map")) == 1
 
 
 def test_new_job_is_not_queued_behind_other_job_while_worker_is_idle(cluster: FakeCluster) -> None:  # noqa: F811
@@ -329,12 +329,8 @@ def test_new_job_is_not_queued_behind_other_job_while_worker_is_idle(cluster: Fa
         cluster.tick()
         cluster.tick(beats=False)
     for session, start in cluster.running("setup"):  # Both reports arrive between two ticks.
-        report = EndAttempts(session, [CommitTaskDone(start.attempt, start.token, "done")])
-        then = cluster.leader.follow_ups(cluster.state, report, cluster.now)
-        cluster.propose(report)
-        for proposal in then:
-            cluster.propose(proposal.command)
-            cluster.leader.settled(proposal.key)
+        cluster.finish(session, start)
+    cluster.tick()
     assert [len(cluster.state.attempts[session]) for session in sessions] == [1, 1]
 
 

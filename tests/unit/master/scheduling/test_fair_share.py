@@ -7,11 +7,11 @@ from hypothesis import strategies as st
 from jobrunner.ids import Epoch
 from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.scheduling.fair_share import QueueRule, SharingRules, sharing_rules
-from jobrunner.master.state.commands import EndAttempts, Kill, Prioritize
+from jobrunner.master.state.commands import Kill, Prioritize
 from jobrunner.protocol.values import Priority
-from jobrunner.protocol.worker import HeldAttempt, MapDone, WorkerHeartbeat
+from jobrunner.protocol.worker import HeldAttempt, WorkerHeartbeat
 from jobrunner.spec.settings import QueueSection, Settings
-from tests.support.fake_cluster import JOB, MAP
+from tests.support.fake_cluster import MAP
 from tests.support.shared_cluster import RULES, SharedCluster
 
 JOBS = st.lists(
@@ -216,21 +216,6 @@ def test_preemption_is_disabled_by_default() -> None:
         cluster.settle()
         cluster.now += 1000.0
     assert cluster.state.jobs[web].stages[MAP].ends == {}
-
-
-def test_job_keeps_its_slot_from_maps_to_reduces() -> None:
-    """A short job would otherwise wait twice for other jobs' tasks to finish."""
-    cluster = SharedCluster()
-    cluster.register(0, slots=1)
-    cluster.submit(maps=1, reduces=1)
-    cluster.settle()
-    others = [cluster.add(number, 1, user="ann") for number in (1, 2)]
-    cluster.settle()
-    ((session, start),) = cluster.running("map")
-    report = EndAttempts(session, [MapDone(start.attempt, start.token, 7, 1, 1, {})])
-    for command in (report, *(one.command for one in cluster.leader.follow_ups(cluster.state, report, cluster.now))):
-        cluster.propose(command)
-    assert cluster.slots_of(JOB, *others) == [1, 0, 0]
 
 
 @pytest.mark.parametrize(("maps", "counts"), [(100, [9, 9, 1, 1]), (21, [5, 5, 5, 5])])

@@ -107,7 +107,7 @@ def test_nearly_all_maps_are_local_across_windows_and_leader_changes(
 
 
 def test_single_map_runs_on_its_host_and_elsewhere_after_failure() -> None:
-    """A chain would run it wherever the job was set up, and a broken host would use up all its retries."""
+    """Otherwise a broken host would use up all its retries."""
     cluster = Hosts(4, 1)
     cluster.begin([[DataHost("files", "10.0.0.1")]])
     assert cluster.settle() == {0: cluster.workers[1]}

@@ -80,7 +80,7 @@ VALUES: dict[Any, Any] = {
 
 @pytest.mark.parametrize("reducer", VALUES, ids=lambda reducer: type(reducer).__name__)
 def test_partition_reduced_in_parts_matches_whole(reducer: Any, tmp_path: Path) -> None:
-    """Splitting a partition must not change the output's values, order or digests."""
+    """An intermediate pass of a merge must not change the output's values, order or digests."""
     value = VALUES[reducer]
     maps = [[(f"k{(n * 3 + m) % 40}", value(n + m)) for n in range(200)] for m in range(5)]
     paths = [write(tmp_path, pairs, number=m, combine=reducer)[0] for m, pairs in enumerate(maps)]
@@ -88,7 +88,7 @@ def test_partition_reduced_in_parts_matches_whole(reducer: Any, tmp_path: Path) 
     whole = list(reduce_partition(runs, reducer, PLAN, tmp_path))
     parts = []
     for number, share in enumerate((range(2), range(2, 5))):
-        attempt = AttemptId(JobId("j-x"), StageName("reduce-parts"), number, 0)
+        attempt = AttemptId(JobId("j-x"), StageName("reduce"), number, 0)
         for path in (tmp_path / f"{number}.jrb", tmp_path / f"{number}-again.jrb"):
             batches = merge_all([runs[m] for m in share], PLAN, tmp_path, reducer)
             summary = write_block(path, batches, PLAN, attempt, Token(3), 77)
@@ -103,7 +103,7 @@ def test_partition_reduced_in_parts_matches_whole(reducer: Any, tmp_path: Path) 
 
 def test_empty_part_writes_no_file(tmp_path: Path) -> None:
     """As with maps, readers skip outputs of 0 bytes."""
-    attempt = AttemptId(JobId("j-x"), StageName("reduce-parts"), 0, 0)
+    attempt = AttemptId(JobId("j-x"), StageName("reduce"), 0, 0)
     summary = write_block(tmp_path / "none.jrb", iter(()), PLAN, attempt, Token(3), 5)
     assert (summary.bytes, summary.digest) == (0, 0)
     assert list(tmp_path.iterdir()) == []

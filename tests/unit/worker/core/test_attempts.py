@@ -1,6 +1,5 @@
 """The agent's core, tested without processes or a clock: instructions and results in, actions out."""
 
-import msgspec
 import pytest
 
 from jobrunner.ids import Epoch, Hash, SessionId
@@ -371,12 +370,8 @@ def test_reports_are_limited_and_oldest_first() -> None:
 def test_every_event_is_safe_in_every_phase(phase: Phase, event: str) -> None:
     """Messages can cross in flight, so the core must handle any order."""
     worker, item = Worker(slots=1), start(1)
-    if phase is Phase.CHAINED:
-        before = start(1)
-        item = msgspec.structs.replace(start(2), after=before.token)
-        worker.instruct(before)
     worker.instruct(item)
-    if phase not in (Phase.PREPARING, Phase.CHAINED):
+    if phase is not Phase.PREPARING:
         quick, blocker = start(2), start(3)
         if phase is Phase.PREFETCHED:
             worker.run(quick)
