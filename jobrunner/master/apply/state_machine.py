@@ -9,7 +9,6 @@ effect of a bug to the job that triggered it.
 import logging
 from collections.abc import Callable
 from copy import copy
-from traceback import walk_tb
 from typing import Any
 
 from jobrunner.errors import JobrunnerError, NotLeader, OutputBusy, Refused, SessionEnded, SpecError, Unavailable
@@ -76,7 +75,7 @@ from jobrunner.protocol.worker import Verdict
 # The master still stops in these cases:
 #
 # - The exception is machine-dependent, such as MemoryError. Other masters may have applied the entry.
-# - It comes from the assignment index. A master that restored a snapshot has rebuilt that index and might not raise.
+# - It interrupted an update of the assignment index. A master that has rebuilt that index might not raise.
 # - The job's output may have been published, so reporting the job as failed could be wrong.
 #
 # A contained exception is part of its entry's outcome, so a fix that avoids the exception needs a new log level.
@@ -107,7 +106,7 @@ class Containment:
         if not isinstance(error, Exception) or isinstance(error, _NOT_CONTAINED):
             return
         job = self._state.active.get(self._id)
-        if job is None or job.phase not in _UNPUBLISHED or _comes_from_index(error):
+        if job is None or job.phase not in _UNPUBLISHED or self._state.assigned.is_updating:
             return
         logger.error("%s fails because of a bug in the masters", self._id, exc_info=error)
         _discard_tasks(self._state, job)
@@ -115,10 +114,6 @@ class Containment:
         message = "this job triggered a bug in the masters; please report it with the traceback from their logs"
         self._state.fail_job(job, JobError(INTERNAL_ERROR, message))
         raise Unavailable(f"job {self._id} failed because of a bug in the masters; retry the request")
-
-
-def _comes_from_index(error: Exception) -> bool:
-    return any(isinstance(frame.f_locals.get("self"), AssignmentIndex) for frame, _ in walk_tb(error.__traceback__))
 
 
 def _discard_tasks(state: MasterState, job: JobRecord) -> None:

@@ -195,6 +195,7 @@ class AssignmentIndex:
         # Sessions to reconcile in the controller's next tick, which clears this set.
         self.changed: dict[SessionId, None] = {}
         self.sessions_version = 0  # Incremented whenever a session starts or ends.
+        self.is_updating = False  # Stays set if `add` or `remove` raises. See `Containment`.
 
     def begin_session(self, session: SessionId, slots: int, capacity: Capacity) -> None:
         self.by_session[session] = {}
@@ -223,15 +224,16 @@ class AssignmentIndex:
 
     def add(self, running: AssignedAttempt, submit: SubmitJob) -> None:
         """Add an attempt of the job described by `submit`."""
+        self.is_updating = True
         session = running.session
         self.by_session[session][running.token] = running
         self.by_token[running.token] = running
         self.changed[session] = None
-        if running.kind in COMMIT_KINDS:
-            if running.kind == TaskKind.SETUP:
-                self.set_ups[submit.job] = self.set_ups.get(submit.job, 0) + 1
-        else:
+        if running.kind == TaskKind.SETUP:
+            self.set_ups[submit.job] = self.set_ups.get(submit.job, 0) + 1
+        elif running.kind not in COMMIT_KINDS:
             self._take_slots(running, submit)
+        self.is_updating = False
 
     def _take_slots(self, running: AssignedAttempt, submit: SubmitJob) -> None:
         session = running.session
@@ -247,24 +249,28 @@ class AssignmentIndex:
             self.slots.add(submit, slots)
 
     def remove(self, running: AssignedAttempt, submit: SubmitJob) -> None:
-        """Remove an ended attempt. Its session may already have ended."""
-        session = running.session
-        self.by_token.pop(running.token, None)
+        """Remove an ended attempt."""
+        self.is_updating = True
+        del self.by_session[running.session][running.token]
+        del self.by_token[running.token]
+        self.changed[running.session] = None
         if running.kind == TaskKind.SETUP:
             _decrease(self.set_ups, submit.job, 1)
-        if self.by_session.get(session, {}).pop(running.token, None) is None:
-            return
-        self.changed[session] = None
+        elif running.kind not in COMMIT_KINDS:
+            self._release_slots(running, submit)
+        self.is_updating = False
+
+    def _release_slots(self, running: AssignedAttempt, submit: SubmitJob) -> None:
+        session = running.session
+        slots = running.size.slots
+        self.tasks[session] -= slots
+        if running.size.gpus:
+            _decrease(self.gpus, session, running.size.gpus)
         waiting = self.waiting.get(session)
-        if running.kind not in COMMIT_KINDS:
-            slots = running.size.slots
-            self.tasks[session] -= slots
-            if running.size.gpus:
-                _decrease(self.gpus, session, running.size.gpus)
-            had_slots = not waiting or waiting.pop(running.token, None) is None
-            if had_slots and not (waiting and self._hand_over_slots(waiting, submit, slots)):
-                self._free[session] += slots
-                self.slots.remove(submit, slots)
+        had_slots = not waiting or waiting.pop(running.token, None) is None
+        if had_slots and not (waiting and self._hand_over_slots(waiting, submit, slots)):
+            self._free[session] += slots
+            self.slots.remove(submit, slots)
         while waiting and (free := self._free[session]):
             slots = self.by_token[next(iter(waiting))].size.slots
             if slots > free:
