@@ -5,11 +5,14 @@ import os
 import re
 import subprocess
 import sys
+from collections.abc import Iterator
 from graphlib import TopologicalSorter
 from importlib.metadata import version
 from pathlib import Path
 
 import pytest
+
+from jobrunner.system.gc_pause import gc_paused
 
 ROOT = Path(__file__).parents[2]
 SOURCES = sorted((ROOT / "jobrunner").rglob("*.py"))
@@ -30,52 +33,70 @@ LINUX_ALLOWED = {
 }
 
 
-@pytest.mark.parametrize("path", SOURCES, ids=lambda path: str(path.relative_to(ROOT)))
-def test_module_has_docstring_and_short_functions(path: Path) -> None:
-    tree = ast.parse(path.read_text())
-    name = str(path.relative_to(ROOT / "jobrunner"))
-    page = ast.get_docstring(tree)
-    assert page, f"{name} has no docstring"
-    assert path.name != "__init__.py" or len(page.splitlines()) <= PAGE_LINES_MAX, f"{name}: the docstring is too long"
-    assert not FORBIDDEN_NAMES.match(path.stem), f"{name}: the module name is too generic"
-    for node in ast.walk(tree):
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+Modules = dict[str, list[ast.AST]]
+
+
+@pytest.fixture(scope="module")
+def modules() -> Iterator[Modules]:
+    """The nodes of each module, its root first, by path within the package."""
+    with gc_paused():  # Each collection would traverse a million nodes.
+        trees = {str(path.relative_to(ROOT / "jobrunner")): ast.parse(path.read_text()) for path in SOURCES}
+        yield {name: list(ast.walk(tree)) for name, tree in trees.items()}
+
+
+def style_problems(path: Path, nodes: list[ast.AST]) -> Iterator[str]:
+    assert isinstance(nodes[0], ast.Module)
+    page = ast.get_docstring(nodes[0])
+    if not page:
+        yield "it has no docstring"
+    elif path.name == "__init__.py" and len(page.splitlines()) > PAGE_LINES_MAX:
+        yield "its docstring is too long"
+    if FORBIDDEN_NAMES.match(path.stem):
+        yield "its name is too generic"
+    for node in nodes:
+        if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)):
             lines = (node.end_lineno or 0) - node.lineno + 1
-            assert lines <= FUNCTION_LINES_MAX, f"{name}: {node.name} has {lines} lines"
+            if lines > FUNCTION_LINES_MAX:
+                yield f"{node.name} has {lines} lines"
 
 
-@pytest.mark.parametrize("path", SOURCES, ids=lambda path: str(path.relative_to(ROOT)))
-def test_value_classes_are_structs(path: Path) -> None:
+def test_modules_have_docstrings_and_short_functions(modules: Modules) -> None:
+    assert not [f"{name}: {text}" for name, nodes in modules.items() for text in style_problems(Path(name), nodes)]
+
+
+def test_value_classes_are_structs(modules: Modules) -> None:
     """Defining a frozen dataclass takes 1 ms, 30 times as long as a msgspec.Struct, so 100 add a sixth to a cold start.
 
     The exceptions are classes that users copy with dataclasses.replace, and classes that hide a field.
     """
-    if path.match("graph/definition.py") or path.match("api/job.py") or path.match("client/handle.py"):
-        return
-    for node in ast.walk(ast.parse(path.read_text())):
-        if isinstance(node, ast.ClassDef) and any("dataclass" in ast.unparse(each) for each in node.decorator_list):
-            assert re.search(r"field\(.*(repr|init)=False", ast.unparse(node)), (
-                f"{node.name} should be a msgspec.Struct"
-            )
+    dataclasses = []
+    for name in sorted(modules.keys() - {"graph/definition.py", "api/job.py", "client/handle.py"}):
+        for node in (node for node in modules[name] if isinstance(node, ast.ClassDef)):
+            is_dataclass = any("dataclass" in ast.unparse(each) for each in node.decorator_list)
+            if is_dataclass and not re.search(r"field\(.*(repr|init)=False", ast.unparse(node)):
+                dataclasses.append(f"{name}: {node.name}")
+    assert not dataclasses
 
 
-def test_package_has_no_import_cycle() -> None:
+def test_package_has_no_import_cycle(modules: Modules) -> None:
     """Imports inside functions and for type checkers count too."""
-    paths = {".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path for path in SOURCES}
+    paths = {
+        ".".join(Path("jobrunner", name).with_suffix("").parts).removesuffix(".__init__"): name for name in modules
+    }
     del paths["jobrunner"]  # It only re-exports names, lazily.
     imports: dict[str, set[str]] = {module: set() for module in paths}
     for module, path in paths.items():
-        for node in ast.walk(ast.parse(path.read_text())):
+        for node in modules[path]:
             if isinstance(node, ast.ImportFrom):
                 names = (f"{node.module}.{alias.name}" for alias in node.names)
                 imports[module] |= {name if name in paths else str(node.module) for name in names}
     TopologicalSorter(imports).prepare()  # Raises CycleError, which lists the modules.
 
 
-def linux_uses(source: str) -> set[str]:
+def linux_uses(nodes: list[ast.AST]) -> set[str]:
     """Return the attributes, imports and strings of a module that need Linux."""
     found = set()
-    for node in ast.walk(ast.parse(source)):
+    for node in nodes:
         for field in ("attr", "module", "name" if isinstance(node, ast.alias) else "value"):
             word = getattr(node, field, None)
             if isinstance(word, str) and (LINUX_NAMES.fullmatch(word) or LINUX_PATHS.match(word)):
@@ -83,8 +104,8 @@ def linux_uses(source: str) -> set[str]:
     return found
 
 
-def test_only_system_module_needs_linux() -> None:
-    uses = {str(path.relative_to(ROOT / "jobrunner")): linux_uses(path.read_text()) for path in SOURCES}
+def test_only_system_module_needs_linux(modules: Modules) -> None:
+    uses = {name: linux_uses(nodes) for name, nodes in modules.items()}
     assert {"/proc/", "prctl", "waitid", "pidfd_open", "ctypes", "fork", "linux"} <= uses.pop("system/portable.py")
     assert {name: words for name, words in uses.items() if words} == LINUX_ALLOWED
 

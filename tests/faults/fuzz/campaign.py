@@ -141,7 +141,7 @@ class HonestPeers:
             kind, tasks = (TaskKind.MAP, tasks) if letter == "m" else (TaskKind.REDUCE, 3)
             chain.append((kind + "2" * (number > 1 or letters[:number] == "m" == letter), kind, tasks))
         stages = chain_of(*chain)
-        if is_graph := rng.random() < 0.3:
+        if rng.random() < 0.3:
             stages = rng.choice(list(GRAPHS.values()))(3, 3)
         id, blobs = job_id_from_number(self._count), {blob_hash(data): data for data in (b"plan", b"code", located)}
         rules = client.HostRules((InputPath("/a", 0, 0, 1), InputPath("s3://b", 1, 0, 3)), rng.choice((2, 8)), 0, 0)

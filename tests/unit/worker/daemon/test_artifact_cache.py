@@ -1,14 +1,15 @@
 """The worker's cache of artifacts."""
 
+import asyncio
 import os
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from jobrunner.ids import AttemptId, Hash, JobId, SessionId, StageName, Token
 from jobrunner.protocol.values import TaskKind
-from jobrunner.protocol.worker import EdgeInput, MapDone, Start
+from jobrunner.protocol.worker import BlockOwner, EdgeInput, MapOutputs, Start
 from jobrunner.spec.settings import Settings
 from jobrunner.worker.core.attempts import requests_of
 from jobrunner.worker.daemon.artifact_cache import ArtifactCache
@@ -28,10 +29,11 @@ def test_old_locations_stay_only_while_an_attempt_needs_them(tmp_path: Path, mon
     os.close(directory.lock)
     queued = reader_of("map", 3)
     cache = ArtifactCache(directory, Mock(), Settings(), str(tmp_path), in_use=lambda: requests_of(queued))
-    done = MapDone(AttemptId(JOB, StageName("map"), 0, 0), Token(1), 7, 1, 10, {})
+    table = MapOutputs(12, [BlockOwner(SessionId(1), "d", "host:1")], [0], [0], [Token(1)], [7], [10])
+    monkeypatch.setattr(cache, "_update", AsyncMock(return_value=table))
     readers = [reader_of("other", 1), *(reader_of("map", version) for version in range(1, 13))]
     for reader in readers:
-        cache.keep_source(reader, done, SessionId(1), "host:1")
+        asyncio.run(cache.outputs(reader))
     kept = [reader for reader in readers if cache.cached_outputs(reader) is not None]
     assert kept == [reader_of("other", 1), queued, reader_of("map", 12)]
     assert sorted(os.listdir(tmp_path / "responses" / JOB)) == ["outputs-map-12", "outputs-map-3", "outputs-other-1"]
