@@ -370,7 +370,7 @@ class Start(Value, tag=True, frozen=True, omit_defaults=True):
     size: AttemptSize = AttemptSize()
     check: int = 0  # The paths to check first, as a bit mask.
     schemas: dict[str, str] = msgspec.field(default_factory=dict)  # Like `schema`, for the rows of other outputs.
-    earlier: EarlierAttempt | None = None  # Copy its output if possible, instead of running the task again.
+    earlier: EarlierAttempt | None = None  # Only copy its output, or fail with LOST_INPUT. There are no `inputs`.
     stage_tasks: int = 0  # The number of tasks of its stage. After coalescing, it is lower than in the plan.
 
     @property

@@ -205,14 +205,17 @@ def _waits(state: MasterState, job: JobRecord) -> Iterator[str]:
         yield f"{job.submit.job}: {job.phase} but no task is running or assignable"
     needs_workers = job.phase == JobPhase.RUNNING and job.submit.keeps is not Keeping.CHECKPOINT
     for stage in job.stages.values() if needs_workers else ():
-        for edge in () if stage.complete else stage.spec.edges:
+        for partition in stage.moving:
+            if stage.state_of(partition) == TaskState.DONE or stage.owner[partition] not in state.sessions.live:
+                yield f"{job.submit.job}/{stage.spec.name}: output {partition} moves, but cannot be copied"
+        for edge in () if stage.done + len(stage.moving) == stage.spec.tasks else stage.spec.edges:
             maps = job.stages[edge.source]
             gone = [
                 partition
                 for partition in range(len(maps.state))
                 if maps.state_of(partition) == TaskState.DONE
                 and maps.owner[partition] not in state.sessions.live
-                and (edge.kind != EdgeKind.ONE_TO_ONE or stage.state_of(partition) != TaskState.DONE)
+                and (edge.kind != EdgeKind.ONE_TO_ONE or stage.needs_input(partition))
             ]
             if gone:
                 yield f"{job.submit.job}/{stage.spec.name}: needs outputs {gone} of {maps.spec.name}, which are gone"

@@ -122,6 +122,10 @@ def _fall_back_to_checkpoint(job: JobRecord, session: SessionId) -> None:
 def _rerun_outputs_at(state: MasterState, job: JobRecord, session: SessionId) -> Iterator[tuple[Stage, int]]:
     """Reopen the tasks whose output is on this worker and still needed. Yield each stage with its count."""
     for stage in job.stages.values():
+        for partition in stage.recorded_at(session):
+            if partition in stage.moving:
+                _cancel_move(state, job, stage, partition)
+    for stage in job.stages.values():
         if not stage.spec.final and job.output_needed(stage.spec.name):
             lost = job.needed_outputs(stage.spec.name, stage.outputs_at(session))
             _rerun(state, job, stage, lost)
@@ -301,42 +305,50 @@ def evacuate_unreachable(state: MasterState, job: JobRecord) -> None:
 
 
 def movable_outputs(state: MasterState, session: SessionId) -> Iterator[tuple[JobRecord, Stage, list[int]]]:
-    """Yield the needed outputs that a draining worker can hand over. Those in a checkpoint need not move.
-
-    A copying attempt is scheduled like any other, so its own input must stay available, and any worker must do.
-    """
-    sessions = state.sessions
-
-    def stays(owner: SessionId) -> bool:
-        return owner == session or (owner in sessions.live and not sessions.is_draining(sessions.live[owner]))
-
+    """Yield the needed outputs that a draining worker can hand over. Those in a checkpoint need not move."""
     for job in state.active.values():
-        if job.submit.keeps is not Keeping.WORKERS or job.phase != JobPhase.RUNNING or job.exclusions.has_any:
+        if job.submit.keeps is not Keeping.WORKERS or job.phase != JobPhase.RUNNING or not _has_heir(state, job):
             continue
         for stage in job.stages.values():
-            needed = job.needed_outputs(stage.spec.name, stage.outputs_at(session))
-            parents = job.parents(stage)
-            if needed and all(stays(owner) for parent in parents for owner in parent.outputs):
+            if needed := job.needed_outputs(stage.spec.name, stage.outputs_at(session)):
                 yield job, stage, needed
+
+
+def _has_heir(state: MasterState, job: JobRecord) -> bool:
+    """Return whether a worker stays that may run any task of the job, as a copy is scheduled like its task."""
+    excluded = {*job.exclusions.denied, *job.exclusions.cut_off, *job.exclusions.unreachable}
+    sessions = state.sessions
+    return any(one.id not in excluded and not sessions.is_draining(one) for one in sessions.live.values())
 
 
 def hand_over(state: MasterState, session: SessionId) -> None:
     """Reopen the tasks whose output is on a draining worker. Their next attempts copy it: see `earlier_attempt`."""
     for job, stage, partitions in movable_outputs(state, session):
-        _rerun(state, job, stage, partitions, what="output moving")
+        _reopen(state, job, stage, partitions, what="output moving")
+        stage.moving.update(dict.fromkeys(partitions))
         cause = f"{len(partitions)} outputs of {stage.spec.name} are copied to other workers"
         job.add_event(state.at_ms, "worker draining", cause=cause, worker=state.describe_worker(session))
 
 
-def earlier_attempt(state: MasterState, job: JobRecord, stage: Stage, partition: int) -> EarlierAttempt | None:
-    """Return the attempt whose output a reopened task can copy from its worker."""
-    if not job.submit.keeps or stage.spec.final or not stage.done_token[partition]:
+def earlier_attempt(state: MasterState, stage: Stage, partition: int) -> EarlierAttempt | None:
+    """Return the attempt whose output a moving task copies, or None for any other task."""
+    if partition not in stage.moving:
         return None
-    owner = state.sessions.live.get(SessionId(stage.owner[partition]))
-    token = Token(stage.done_token[partition])
-    if owner is not None and owner.id not in job.exclusions.unreachable and partition not in stage.corruptions:
-        return EarlierAttempt(token, owner.address)
-    return None
+    address = state.address_of(SessionId(stage.owner[partition]))
+    return EarlierAttempt(Token(stage.done_token[partition]), address)
+
+
+def copy_failed(state: MasterState, job: JobRecord, stage: Stage, partition: int) -> None:
+    """Recompute the output of a moving task, if it is still needed."""
+    _cancel_move(state, job, stage, partition)
+    _rerun(state, job, stage, job.needed_outputs(stage.spec.name, [partition]))
+
+
+def _cancel_move(state: MasterState, job: JobRecord, stage: Stage, partition: int) -> None:
+    for running in stage.attempts_of(partition):
+        state.drop_attempt(running, EndCause.LOST_INPUT, "the output that it was to copy is lost")
+    stage.cancel_move(partition)
+    job.version += 1
 
 
 def _is_lost_too_often(state: MasterState, job: JobRecord, stage: Stage, attempt: AttemptId, kind: LossKind) -> bool:
@@ -362,16 +374,20 @@ def _list_attempts(lost: list[AttemptId]) -> str:
     return f"{shown} and {len(lost) - 3} more"
 
 
-def _rerun(state: MasterState, job: JobRecord, stage: Stage, partitions: list[int], what: str = "output lost") -> None:
+def _rerun(state: MasterState, job: JobRecord, stage: Stage, partitions: list[int]) -> None:
     """Reopen finished tasks whose output was lost."""
+    if partitions:
+        _reopen(state, job, stage, partitions, what="output lost")
+        rerun_inputs(state, job, stage, partitions)
+
+
+def _reopen(state: MasterState, job: JobRecord, stage: Stage, partitions: list[int], *, what: str) -> None:
     for partition in partitions:
         stage.move(partition, TaskEvent.OUTPUT_LOST)
         stage.note_change(partition)
         kept_max = job.submit.attempts_kept_max
         job.history.add_of_task(stage.spec.name, partition, state.at_ms, what, kept_max=kept_max)
-    if partitions:
-        job.version += len(partitions)
-        rerun_inputs(state, job, stage, partitions)
+    job.version += len(partitions)
 
 
 def rerun_inputs(state: MasterState, job: JobRecord, stage: Stage, partitions: Sequence[int]) -> None:

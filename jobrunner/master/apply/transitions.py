@@ -460,6 +460,8 @@ def _fail_attempt(state: MasterState, job: JobRecord, stage: Stage, reporter: Se
     if access.deny(state, job, stage, item.attempt, session, item.denials):
         lost_output.evacuate_unreachable(state, job)
         return Verdict.ACCEPTED
+    if item.cause == EndCause.LOST_INPUT and partition in stage.moving:
+        lost_output.copy_failed(state, job, stage, partition)
     if item.cause not in CHARGED:
         return Verdict.ACCEPTED
     if item.cause == EndCause.MEMORY and grow_memory(job, stage, running, session, state.assigned.shapes):

@@ -34,7 +34,7 @@ from jobrunner.master.state.tasks import Stage
 
 PART_ROWS = 2048  # Encoding them takes about a millisecond.
 _COLUMNS = ("state", "last_attempt", "last_token", "done_attempt", "done_token", "owner", "digest", "bytes")
-_BY_PARTITION = ("running", "earlier", "faults", "corruptions")
+_BY_PARTITION = ("running", "earlier", "faults", "corruptions", "moving")
 # Cost of one item of each kind, where a row of a stage costs 1.
 _REST_COST = 256
 _JOB_COST = 64

@@ -216,6 +216,7 @@ def _start(state: MasterState, running: AssignedAttempt, *, is_first: bool) -> S
     inputs = tuple(
         EdgeInput(one.source.spec.name, one.source.version, one.share, one.kind == EdgeKind.BROADCAST)
         for one in job.inputs_of(stage, running.attempt.partition)
+        if stage.needs_input(running.attempt.partition)
     )
     return Start(
         attempt=running.attempt,
@@ -227,7 +228,7 @@ def _start(state: MasterState, running: AssignedAttempt, *, is_first: bool) -> S
         size=running.size,
         check=paths_to_check(job, running.kind, running.session, is_first=is_first),
         schemas=job.other_schemas(stage),
-        earlier=earlier_attempt(state, job, stage, running.attempt.partition),
+        earlier=earlier_attempt(state, stage, running.attempt.partition),
         stage_tasks=stage.spec.tasks,
     )
 

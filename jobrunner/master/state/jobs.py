@@ -403,8 +403,8 @@ class JobRecord(msgspec.Struct):
         return bool(self._unfinished_edges(name))
 
     def _unfinished_edges(self, name: StageName) -> list[tuple[Stage, EdgeKind]]:
-        """Return the edges from a stage whose consumers have unfinished tasks."""
-        return [(stage, kind) for stage, kind in self.edges_from(name) if not stage.complete]
+        """Return the edges from a stage whose consumers have tasks that need input."""
+        return [(one, kind) for one, kind in self.edges_from(name) if one.done + len(one.moving) < one.spec.tasks]
 
     def needed_outputs(self, name: StageName, partitions: Iterable[int]) -> list[int]:
         """Filter a stage's partitions to those whose output an unfinished task may still read."""
@@ -413,7 +413,7 @@ class JobRecord(msgspec.Struct):
         edges = self._unfinished_edges(name)
         if any(kind != EdgeKind.ONE_TO_ONE for _, kind in edges):
             return list(partitions)
-        return [p for p in partitions if any(stage.state_of(p) != TaskState.DONE for stage, _ in edges)]
+        return [p for p in partitions if any(stage.needs_input(p) for stage, _ in edges)]
 
     def input_lost(self, stage: Stage, partition: int) -> bool:
         """Return whether part of this task's input was lost and is being recomputed."""

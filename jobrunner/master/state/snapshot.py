@@ -45,7 +45,7 @@ _HEAD = struct.Struct("<8sHH")
 _COLUMNS = ("last_attempt", "last_token", "done_attempt", "done_token", "owner", "digest", "bytes", "runs")
 _STAGE_FIELDS = ("earlier", "reopened", "faults", "corruptions", "ends", "started", "speculative_started", "done",
                  "digest_sum", "recorded", "version", "sizes", "memory", "outputs", "run_times",
-                 "run_ms", "is_balanced", "slices")  # fmt: skip
+                 "run_ms", "is_balanced", "slices", "moving")  # fmt: skip
 
 
 class _Part(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -76,6 +76,7 @@ class _Stage(_Part, frozen=True):
     run_ms: int
     is_balanced: bool
     slices: list[Slice]
+    moving: dict[int, None]
 
 
 class _Job(_Part, frozen=True):

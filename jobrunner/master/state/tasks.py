@@ -140,6 +140,8 @@ class Stage(msgspec.Struct):
     # Histogram of finished attempts' run times: bucket N covers [2^(N-1), 2^N) ms.
     run_times: list[int] = msgspec.field(default_factory=list)
     run_ms: int = 0  # Sum of their run times.
+    # Tasks that were reopened only to copy their output from a draining worker. They need no input.
+    moving: dict[int, None] = msgspec.field(default_factory=dict)
     index: OutputIndex = msgspec.field(default_factory=OutputIndex)
 
     @property
@@ -199,6 +201,7 @@ class Stage(msgspec.Struct):
         self.state[partition] = after
         if after == TaskState.DONE:
             self.done += 1
+            self.moving.pop(partition, None)
         if before == TaskState.DONE:
             self.done -= 1
         if event == TaskEvent.OUTPUT_LOST and self.owner[partition]:
@@ -379,10 +382,20 @@ class Stage(msgspec.Struct):
         if self.state[partition] == TaskState.DONE:
             self.move(partition, TaskEvent.OUTPUT_LOST)
         self.digest_sum = (self.digest_sum - self.digest[partition]) & DIGEST_MASK
+        self.moving.pop(partition, None)
         self.recorded -= 1
         self.done_token[partition] = 0
         self.digest[partition] = 0
         self.note_change(partition)
+
+    def cancel_move(self, partition: int) -> None:
+        """Finish a moving task that has no attempt, and leave its output with its old owner."""
+        self.move(partition, TaskEvent.FINISHED)
+        self._count_output(SessionId(self.owner[partition]), 1)
+        self.note_change(partition)
+
+    def needs_input(self, partition: int) -> bool:
+        return self.state_of(partition) != TaskState.DONE and partition not in self.moving
 
     def outputs_at(self, session: SessionId) -> list[int]:
         """Return the tasks whose output is stored on this worker, in order."""

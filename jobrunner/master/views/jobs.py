@@ -31,6 +31,7 @@ from jobrunner.protocol.advice import advise
 from jobrunner.protocol.balancing import PartitionSizes, tasks_reading
 from jobrunner.protocol.client import (
     NO_TASK,
+    EdgeKind,
     GetClusterEvents,
     GetHistory,
     HistoryEvent,
@@ -442,10 +443,11 @@ def outputs_needed(state: MasterState, session: SessionId) -> int:
         if job.submit.keeps is Keeping.CHECKPOINT:
             continue
         for stage in job.stages.values():
-            if stage.spec.final or not job.output_needed(stage.spec.name):
+            name = stage.spec.name
+            if not job.output_needed(name):
                 continue
-            if job.submit.keeps and not stage.complete:  # Some may have been reopened to be copied.
-                count += len(stage.recorded_at(session))
+            if stage.moving or any(kind == EdgeKind.ONE_TO_ONE for _, kind in job.edges_from(name)):
+                count += len(job.needed_outputs(name, stage.recorded_at(session)))
             else:
                 count += stage.outputs.get(session, 0)
     return count

@@ -1,7 +1,7 @@
 """An attempt's use of finished work: copy a matching result instead of running, and keep its own result.
 
-    the attempt that the masters name ─┬─► verify, copy ─┬─► link into the local store ─► upload to the checkpoint
-    the record that the plan names ────┘   or else run ──┘
+    the attempt that the masters name ─► verify and copy, or fail ─┬─► link into the local store, and
+    the record that the plan names ────► verify and copy, or run ──┘   upload to the checkpoint
 
 A copy is reported like any other result, so its counters and files count exactly once.
 """
@@ -30,7 +30,7 @@ from jobrunner.functions.pickling import order_classes
 from jobrunner.functions.random_numbers import drawn_generators
 from jobrunner.planner.plan import JobPlan
 from jobrunner.protocol.values import OutputFile
-from jobrunner.protocol.worker import EarlierAttempt, MapDone, MapOutputs, OutputDone, Start
+from jobrunner.protocol.worker import EarlierAttempt, LossKind, MapDone, MapOutputs, OutputDone, Start
 from jobrunner.resume import records, retention
 from jobrunner.resume.records import Environment, FinishedTask, digest, encode_records
 from jobrunner.resume.stores import WORKER, Store, checkpoint_store, file_chunks, open_store
@@ -38,6 +38,7 @@ from jobrunner.resume.task import opened_files
 from jobrunner.runtime import ipc
 from jobrunner.runtime.inputs import TaskStorage
 from jobrunner.shuffle.files.blocks import adopt_block, block_file
+from jobrunner.shuffle.reduce_side.fetch import LostOutput
 from jobrunner.spec import params
 from jobrunner.spec.column_types import is_row_schema, merge_schemas
 from jobrunner.spec.notes import TEXT_CHARS_MAX
@@ -64,8 +65,8 @@ def run_or_reuse(
 ) -> Done:
     """Return a copy of the task's finished work, or else the result of `compute`, and keep it.
 
-    Raises the errors of `compute`, and StorageFailed if the checkpoint is inaccessible. Errors of the local store are
-    ignored.
+    Raises the errors of `compute`, LostOutput if the output of a draining worker cannot be copied, and StorageFailed if
+    the checkpoint is inaccessible. Errors of the local store are ignored.
     """
     assert plan.resume is not None
     attempt = _Attempt(run, plan, progress)
@@ -115,11 +116,13 @@ class _Attempt(TaskStorage):
             self._schemas[stage.output] = run.start.schema
 
     def finish(self, compute: Callable[[TaskStorage], Done]) -> Done:
+        if self._start.earlier is not None:
+            return self._take_over(self._start.earlier)
         stage = self._start.attempt.stage
         rerun_reason = ""
-        for find in self._sources():
+        if location := self._resume.record_of(self._start.attempt):
             try:
-                store, record = find()
+                store, record = self._earlier_run(*location)
                 done = self._copy(store, record)
             except _NotReusable as reason:
                 rerun_reason = str(reason)[:TEXT_CHARS_MAX]
@@ -155,25 +158,22 @@ class _Attempt(TaskStorage):
 
     # --- finding a record ---
 
-    def _sources(self) -> Iterator[Callable[[], tuple[Store, FinishedTask]]]:
-        """Yield a function for each place where the task's work may be. They raise _NotReusable."""
-        earlier = self._start.earlier
-        attempt = self._start.attempt
-        if earlier is not None:
-            yield lambda: self._earlier_attempt(earlier)
-        if location := self._resume.record_of(attempt):
-            yield lambda: self._earlier_run(*location)
-
     def _open(self, url: str) -> Store:
         return open_store(url, self._run.cluster_token, self._run.certificates, key=self._resume.checkpoint_key)
 
-    def _earlier_attempt(self, earlier: EarlierAttempt) -> tuple[Store, FinishedTask]:
+    def _take_over(self, earlier: EarlierAttempt) -> Done:
+        """Copy the output of a draining worker. The task's input may be gone, so the masters decide on a rerun."""
         store = self._open(WORKER + earlier.address)
-        with self._reading(store):
-            record = store.find(self._resume.lineage, self._resume.run, earlier.token)
-        if record is None:
-            raise _NotReusable("their output was deleted")
-        return store, record
+        try:
+            with self._reading(store):
+                record = store.find(self._resume.lineage, self._resume.run, earlier.token)
+            if record is None:
+                raise _NotReusable("their output was deleted")
+            done = self._copy(store, record)
+        except _NotReusable as reason:
+            raise LostOutput([self._start.attempt], LossKind.MISSING, str(reason)) from None
+        self._keep(replace(record, report=done), store)
+        return done
 
     def _earlier_run(self, journal: int, offset: int, length: int) -> tuple[Store, FinishedTask]:
         resume = self._resume
@@ -194,11 +194,19 @@ class _Attempt(TaskStorage):
                 if len(resume.reusable[stage]) > _NAMING_TASKS_MAX:
                     raise _NotReusable("a file that the code opens changed")
                 raise _NotReusable(f"the file {path!r} changed")
+        if record.input != self._input():
+            raise _NotReusable("a task that they read produced different output")
         return store, record
 
     @contextlib.contextmanager
     def _reading(self, store: Store) -> Iterator[None]:
-        """Convert the errors of a store. Only an inaccessible checkpoint fails the attempt."""
+        """Convert the errors of a store. Only an inaccessible checkpoint fails the attempt.
+
+        A timeout leaves a mark among the job's scratch directories, or each of its tasks would wait in turn.
+        """
+        silent_mark = Path(self._run.scratch).with_name(f"silent-{digest(store.url)}")
+        if silent_mark.exists():
+            raise _NotReusable(f"{store} could not be read")
         try:
             yield
         except FileNotFoundError:
@@ -208,6 +216,8 @@ class _Attempt(TaskStorage):
         except OSError as error:
             if self._is_checkpoint(store):
                 raise StorageFailed(f"cannot read the checkpoint: {error}") from None
+            if isinstance(error, TimeoutError) or error.errno == errno.EHOSTUNREACH:
+                make_directories(silent_mark, levels=2)
             raise _NotReusable(f"{store} could not be read") from None
 
     def _is_checkpoint(self, store: Store) -> bool:
@@ -239,8 +249,6 @@ class _Attempt(TaskStorage):
         """Make a record's files the output of this attempt, and return its report. Raises _NotReusable."""
         start = self._start
         report = record.report
-        if record.input != self._input():
-            raise _NotReusable("a task that they read produced different output")
         params_read = {name: is_read for name, is_read in report.notes.params_read.items() if name in self._plan.params}
         notes = replace(report.notes, params_read=params_read, is_reused=True)
         report = replace(report, attempt=start.attempt, token=start.token, notes=notes)
