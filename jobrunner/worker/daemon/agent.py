@@ -85,7 +85,7 @@ _TICK_S = 0.1
 _COMMIT_TIMEOUT_S = 600.0  # Minimum for commit tasks, since attempt.timeout_ms is meant for user code.
 _RETRY_S = 0.5  # Delay between artifact fetch retries.
 _EXIT_WAIT_S = 30.0  # A killed slot takes longer to exit only if it is stuck on a dead mount.
-_REFUSALS_MAX = 60  # Maximum rejected fetches. Unavailable is not counted: without masters the session expires anyway.
+_REFUSALS_MAX = 60  # Maximum rejected fetches. For Unavailable, see MasterSession.may_retry.
 _EARLY_MAX = 64  # Instructions buffered for a session that is about to start. The leader resends dropped ones.
 _LAST_TASKS = (TaskKind.PUBLISH, TaskKind.RETRACT, TaskKind.CLEANUP)  # No user code of the job runs after these.
 _IDLE_MAX = 4  # Maximum number of idle jobs that may keep their processes.
@@ -160,7 +160,6 @@ class Agent:
         self._artifacts = ArtifactCache(
             self._directory, self._masters, self._settings, config.cluster_dir, in_use=self._core.requests
         )
-        self._input_waits = InputWaits(self._core, self._artifacts, self.perform)
         jobs_max = self._settings.limits.jobs_kept_max + self._settings.limits.jobs_running_max
         self._janitor = Janitor(
             config.cluster_dir,
@@ -189,6 +188,9 @@ class Agent:
             hello=hello,
             settings=self._settings,
             check_directory=self._directory.check,
+        )
+        self._input_waits = InputWaits(
+            self._core, self._artifacts, perform=self.perform, may_retry=self._session.may_retry
         )
         logger.info("worker-%d serves at %s (bound to %s), %d slots", config.name, self.address, bound, config.slots)
         self._spawn(self._keep_session())
@@ -422,6 +424,7 @@ class Agent:
     async def _fetch_artifacts(self, start: Start) -> None:
         """Fetch the attempt's artifacts, retrying transient errors. Other errors fail the attempt."""
         refusals = 0
+        failing_since = 0.0
         while True:
             try:
                 plan = await self._artifacts.plan(start.attempt.job, start.plan)
@@ -440,7 +443,8 @@ class Agent:
             except (Unavailable, CorruptData, Refused) as error:  # Another master may have an intact copy.
                 if not isinstance(error, Unavailable):
                     refusals += 1
-                if refusals > _REFUSALS_MAX:
+                failing_since = failing_since or time.monotonic()
+                if refusals > _REFUSALS_MAX or not self._session.may_retry(failing_since):
                     return self._fail(start, EndCause.STORAGE, f"cannot fetch the attempt's artifacts: {error}")
                 logger.warning("%s: retrying fetch: %s", start.attempt, error)
                 await asyncio.sleep(_RETRY_S)
@@ -575,7 +579,7 @@ class Agent:
             return  # It has been stopped.
         if wanted.lost:
             self._session.report_lost(start.attempt, wanted.lost, wanted.kind)
-        self._input_waits.add(start.attempt.job, wanted)
+        self._input_waits.add(start.attempt, wanted)
         if not wanted.lost or wanted.kind is not LossKind.UNREACHABLE:
             self._session.send_heartbeat()  # Maps are being rerun, and the leader may need this slot for them.
 

@@ -10,13 +10,16 @@ All attempts that read one stage share one request, and the leader responds only
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable
 
 import msgspec
 
-from jobrunner.errors import JobrunnerError
-from jobrunner.ids import JobId, StageName, Token
+from jobrunner.errors import JobrunnerError, Unavailable
+from jobrunner.ids import AttemptId, JobId, StageName, Token
 from jobrunner.protocol.map_outputs import is_worth_fetching, moved_outputs
+from jobrunner.protocol.values import EndCause
+from jobrunner.protocol.worker import Failed
 from jobrunner.runtime import ipc
 from jobrunner.worker.core.actions import Action
 from jobrunner.worker.core.attempts import Attempts
@@ -29,15 +32,24 @@ _PAUSE_S_MAX = 1.0
 
 
 class _Wait(msgspec.Struct):
-    job: JobId
+    attempt: AttemptId
     wanted: ipc.InputWanted
+    polled_at: float  # The last response of the leader, or the start of the wait.
     outputs: ipc.Outputs | None = None  # Set when the attempt is woken.
 
 
 class InputWaits:
     """The waiting attempts of one worker. `run` must be running."""
 
-    def __init__(self, core: Attempts, artifacts: ArtifactCache, perform: Callable[[list[Action]], None]) -> None:
+    def __init__(
+        self,
+        core: Attempts,
+        artifacts: ArtifactCache,
+        *,
+        perform: Callable[[list[Action]], None],
+        may_retry: Callable[[float], bool],
+    ) -> None:
+        self._may_retry = may_retry
         self._core = core
         self._artifacts = artifacts
         self._perform = perform
@@ -46,9 +58,9 @@ class InputWaits:
         self._has_waits = asyncio.Event()
         self._pause_s = _PAUSE_S_MIN
 
-    def add(self, job: JobId, wanted: ipc.InputWanted) -> None:
+    def add(self, attempt: AttemptId, wanted: ipc.InputWanted) -> None:
         """Let an attempt wait, and lend its slot."""
-        self._waits[wanted.token] = _Wait(job, wanted)
+        self._waits[wanted.token] = _Wait(attempt, wanted, polled_at=time.monotonic())
         self._has_waits.set()
         self._perform(self._core.wait(wanted.token))
 
@@ -77,14 +89,14 @@ class InputWaits:
                 self._pause_s = _PAUSE_S_MIN
             await asyncio.sleep(self._pause_s)
             self._pause_s = min(2 * self._pause_s, _PAUSE_S_MAX)
-            stages = {(wait.job, wait.wanted.stage) for wait in self._asleep()}
+            stages = {(wait.attempt.job, wait.wanted.stage) for wait in self._asleep()}
             stages |= {(job, stage) for job, stage in self._stalled if job in self._core.jobs()}
             self._stalled.clear()
             for job, stage in stages:
                 try:
                     await self._poll(job, stage)
-                except (JobrunnerError, OSError) as error:  # If the job has ended, the leader stops its attempts.
-                    logger.info("%s/%s: cannot update the locations of its output: %s", job, stage, error)
+                except (JobrunnerError, OSError) as error:
+                    self._poll_failed(job, stage, error)
             self._waits = {token: wait for token, wait in self._waits.items() if self._core.is_waiting(token)}
             if not self._waits and not self._stalled:
                 self._has_waits.clear()
@@ -92,9 +104,23 @@ class InputWaits:
     def _asleep(self) -> list[_Wait]:
         return [wait for token, wait in self._waits.items() if wait.outputs is None and self._core.is_waiting(token)]
 
+    def _asleep_on(self, job: JobId, stage: StageName) -> list[_Wait]:
+        return [wait for wait in self._asleep() if (wait.attempt.job, wait.wanted.stage) == (job, stage)]
+
+    def _poll_failed(self, job: JobId, stage: StageName, error: Exception) -> None:
+        """Fail the waiting attempts unless the error may pass, because nothing else would end them."""
+        message = f"cannot update the locations of the output of {stage}: {error}"
+        logger.info("%s: %s", job, message)
+        for wait in self._asleep_on(job, stage):
+            if not isinstance(error, Unavailable) or not self._may_retry(wait.polled_at):
+                failed = Failed(wait.attempt, wait.wanted.token, EndCause.STORAGE, message)
+                self._perform(self._core.ended(failed))
+
     async def _poll(self, job: JobId, stage: StageName) -> None:
         outputs = await self._artifacts.map_outputs(job, stage)
-        of_stage = [wait for wait in self._asleep() if (wait.job, wait.wanted.stage) == (job, stage)]
+        of_stage = self._asleep_on(job, stage)
+        for wait in of_stage:
+            wait.polled_at = time.monotonic()
         woken = [wait for wait in of_stage if is_worth_fetching(outputs, wait.wanted.missing)]
         if not woken:
             return

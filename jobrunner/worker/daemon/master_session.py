@@ -10,6 +10,7 @@ import contextlib
 import logging
 import os
 import shutil
+import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Protocol, TypeVar
@@ -53,6 +54,7 @@ from jobrunner.worker.resources import tree_bytes
 logger = logging.getLogger(__name__)
 
 _RETRY_S = 0.2
+_UNAVAILABLE_S_MAX = 600.0
 _CLEAN_UP_POLL_S = 1.0
 _DRAIN_POLL_S = 0.05  # Doubles up to the heartbeat interval.
 _REPORT_COUNT_MAX = 2_000
@@ -117,6 +119,7 @@ class MasterSession:
         self._leave_s = settings.probe_timeout_s / 3  # Two round trips, since the connection is open.
         self._ttl_s = settings.session.ttl_ms / 1000
         self._is_drained = False
+        self._leaderless_at = 0.0  # When a heartbeat last failed.
         self._heartbeat_s = settings.session.heartbeat_ms / 1000
         self._heartbeat_due = asyncio.Event()
         self._report_due = asyncio.Event()
@@ -124,6 +127,13 @@ class MasterSession:
         self._batching_since = 0.0
         self._lost: deque[tuple[AttemptId, list[AttemptId], LossKind]] = deque()
         self.load: WorkerLoad | None = None  # Sent with the next heartbeat.
+
+    def may_retry(self, since: float) -> bool:
+        """Return whether to repeat an attempt's request that has been Unavailable since this monotonic time.
+
+        Attempts outlast any outage of the masters, so only the time since the last outage is limited.
+        """
+        return time.monotonic() - max(since, self._leaderless_at) < _UNAVAILABLE_S_MAX
 
     def send_heartbeat(self) -> None:
         """Send a heartbeat immediately, after a leader change or at the leader's request."""
@@ -210,6 +220,7 @@ class MasterSession:
                 raise
             except (Unavailable, Refused) as error:
                 logger.debug("heartbeat: %s", error)
+                self._leaderless_at = time.monotonic()
             else:
                 assert isinstance(response, WorkerHeartbeatAck), response
                 core.leader(response.epoch)
