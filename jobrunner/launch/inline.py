@@ -140,7 +140,7 @@ class LocalJob:
             own = {file.output: "" for file in done.files if file.records}
             own |= {file.output: file.schema for file in done.files if file.schema}
             if any(schema != schemas.get(output, "") for output, schema in own.items()):
-                self.tally.add_rerun(run_and_seal(msgspec.structs.replace(attempt, attempt=1)))
+                self.tally.add(run_and_seal(msgspec.structs.replace(attempt, attempt=1)), is_rerun=True)
                 self._check_bad_records(plan)
 
     def _check_bad_records(self, plan: JobPlan) -> None:

@@ -7,26 +7,35 @@ union. Once all these stages are complete, a suspicion that stands fails the job
 The share of a function's calls that have failed is judged at the same time, because a function in the branches of a
 union runs in parallel stages.
 
+A task that runs again may count differently, so a *ledger* remembers what each task has added until the job ends.
+
 The tally is replicated state, so it depends only on the order of the reports.
 """
 
+import struct
 from collections.abc import Container, Iterable, Iterator, Mapping
 
 import msgspec
 from msgspec.structs import replace
 
+from jobrunner.encoding import big_integers
+from jobrunner.ids import AttemptId
 from jobrunner.protocol.values import TaskKind, Value
 from jobrunner.protocol.worker import BlockOffer, MapDone, OutputDone
 from jobrunner.spec.file_counts import (
-    BAD_RECORDS,
     JOB_FILES_MAX,
-    KEPT,
     UNREADABLE,
     count_file,
     too_many_bad_records,
     too_many_failures,
 )
 from jobrunner.spec.notes import AttemptNotes, CallCounts, FunctionTime, add_counts
+
+LEDGER_BYTES_MAX = 64 << 20
+_PLACE = struct.Struct("<II")  # The start and end of a ledger entry.
+_NOT_REPLACED = (
+    "the job has too many counters to keep for each task, so tasks that ran again count as in an earlier run"
+)
 
 
 class PhaseTotals(Value, frozen=True):
@@ -68,16 +77,8 @@ class StageTally(msgspec.Struct, array_like=True):
     refuted: dict[str, None] = {}  # An ordered set.
     functions: dict[str, FunctionTime] = {}  # By role and name.
 
-    def add(self, report: MapDone | OutputDone | BlockOffer) -> None:
-        if isinstance(report, OutputDone):
-            self.rows += sum(file.records for file in report.files)
-            self.bytes += sum(file.bytes for file in report.files)
-        else:
-            self.rows += report.rows
-            self.bytes += report.bytes
-        self.input_rows += report.counters.get("input.records", 0)
-        self.input_bytes += report.counters.get("input.bytes", 0)
-        notes = report.notes
+    def add_first_run(self, notes: AttemptNotes) -> None:
+        """Add the notes that describe an attempt rather than its output."""
         add_counts(self.phase_us, notes.phase_us)
         add_counts(self.phase_bytes, notes.phase_bytes)
         for function in notes.functions:
@@ -86,6 +87,8 @@ class StageTally(msgspec.Struct, array_like=True):
             self.reused += 1
         if notes.rerun_reason:
             add_counts(self.reruns, {notes.rerun_reason: 1})
+
+    def add_suspicions(self, notes: AttemptNotes) -> None:
         for message, detail in notes.suspected.items():
             # With the greatest detail, the error does not depend on which task finishes first.
             self.suspected[message] = max(detail, self.suspected.get(message, ""))
@@ -103,75 +106,145 @@ class StageTally(msgspec.Struct, array_like=True):
         return timings + len(self.reruns) + len(self.suspected) + len(self.refuted)
 
 
+class _TaskCounts(msgspec.Struct, frozen=True, array_like=True):
+    """The counts of one task. Counters and functions are given by their numbers in the ledger."""
+
+    rows: int
+    bytes: int
+    counters: dict[int, int]
+    records: dict[int, int]  # This and the next are those of CallCounts.
+    failed: dict[int, int]
+    bad_records: dict[str, int]
+    undecodable_lines: dict[str, int]
+
+
+class Ledger(msgspec.Struct, array_like=True):
+    """The counts of each finished task. They are packed, because a job may have a million tasks."""
+
+    names: list[str] = []
+    numbers: dict[str, int] = {}  # The position of each name.
+    entries: bytearray = bytearray()  # Encoded _TaskCounts.
+    places: dict[str, bytearray] = {}  # By stage, a _PLACE for each partition.
+
+    def counts_of(self, report: MapDone | OutputDone | BlockOffer) -> _TaskCounts:
+        if isinstance(report, OutputDone):
+            rows = sum(file.records for file in report.files)
+            size = sum(file.bytes for file in report.files)
+        else:
+            rows = report.rows
+            size = report.bytes
+        notes = report.notes
+        for name in (*report.counters, *notes.calls):
+            if name not in self.numbers:
+                self.numbers[name] = len(self.names)
+                self.names.append(name)
+        return _TaskCounts(
+            rows=rows,
+            bytes=size,
+            counters={self.numbers[name]: count for name, count in report.counters.items()},
+            records={self.numbers[name]: calls.records for name, calls in notes.calls.items()},
+            failed={self.numbers[name]: calls.failed for name, calls in notes.calls.items()},
+            bad_records=notes.bad_records,
+            undecodable_lines=notes.undecodable_lines,
+        )
+
+    def write(self, task: AttemptId, counts: _TaskCounts) -> None:
+        """Replace the entry of a task, with an empty one if the ledger is full."""
+        start = len(self.entries)
+        if start < LEDGER_BYTES_MAX:
+            self.entries += big_integers.encode(counts)
+        places = self.places.setdefault(task.stage, bytearray())
+        offset = task.partition * _PLACE.size
+        places += bytes(max(0, offset + _PLACE.size - len(places)))
+        _PLACE.pack_into(places, offset, start, len(self.entries))
+
+    def read(self, task: AttemptId) -> _TaskCounts | None:
+        start, end = _PLACE.unpack_from(self.places[task.stage], task.partition * _PLACE.size)
+        if start == end:
+            return None
+        return msgspec.msgpack.decode(self.entries[start:end], type=_TaskCounts, strict=False)
+
+
 class JobTally(msgspec.Struct, array_like=True):
-    """The sums over the finished tasks of a job. Each task must be added only once."""
+    """The sums over the finished tasks of a job."""
 
     counters: dict[str, int] = {}
     notes: JobNotes = msgspec.field(default_factory=JobNotes)
     stages: dict[str, StageTally] = {}  # Only stages with a finished task.
     calls: dict[str, CallCounts] = {}  # By function.
-    # By stage and partition, the calls of each task in which any have failed. A rerun of the task replaces them.
-    failing_tasks: dict[str, dict[int, dict[str, CallCounts]]] = {}
+    failing: dict[str, dict[str, None]] = {}  # By stage, the functions that have failed there.
+    ledger: Ledger = msgspec.field(default_factory=Ledger)
 
-    def add(self, report: MapDone | OutputDone | BlockOffer) -> bool:
-        """Add a finished task. Return whether the tally has new names, and so may have outgrown a limit."""
+    def add(self, report: MapDone | OutputDone | BlockOffer, *, is_rerun: bool = False) -> bool:
+        """Add a finished task, or replace its counts if it was added before.
+
+        Return whether the tally has new names, and so may have outgrown a limit.
+        """
         stage = self.stages.get(report.attempt.stage)
         if stage is None:
             stage = self.stages[report.attempt.stage] = StageTally()
         names = self._count_names() + stage.count_names()
-        add_counts(self.counters, report.counters)
-        self._add_notes(report.notes)
-        self._add_calls(report)
-        stage.add(report)
+        if not is_rerun:
+            stage.add_first_run(report.notes)
+        elif earlier := self.ledger.read(report.attempt):
+            self._add_counts(stage, earlier, sign=-1)
+        else:
+            add_counts(self.notes.warnings, {_NOT_REPLACED: 1})
+            return False
+        counts = self.ledger.counts_of(report)
+        self.ledger.write(report.attempt, counts)
+        self._add_counts(stage, counts, sign=1)
+        self._add_notes(report.attempt.stage, report.notes, is_rerun=is_rerun)
+        stage.add_suspicions(report.notes)
         return self._count_names() + stage.count_names() > names
 
-    def add_rerun(self, report: MapDone | OutputDone | BlockOffer) -> None:
-        """Replace the failed calls of a task that was added before. A call of a service may fail in only one run."""
-        earlier = self.failing_tasks.get(report.attempt.stage, {}).pop(report.attempt.partition, {})
-        for function, counts in earlier.items():
-            self.calls[function].records -= counts.records
-            self.calls[function].failed -= counts.failed
-            self._count_bad_records(counts, sign=-1)
-        for function, counts in report.notes.calls.items():
-            if not earlier and function in self.calls:  # The earlier run has counted the same records.
-                self.calls[function].records -= counts.records
-            self._count_bad_records(counts, sign=1)
-        self._add_calls(report)
+    def without_ledger(self) -> "JobTally":
+        return replace(self, ledger=Ledger())
 
-    def _count_bad_records(self, counts: CallCounts, *, sign: int) -> None:
-        if counts.failed:
-            add_counts(self.counters, {BAD_RECORDS: sign * counts.failed})
-        if counts.failed and counts.are_kept:
-            add_counts(self.counters, {KEPT: sign * counts.failed})
+    def _add_counts(self, stage: StageTally, counts: _TaskCounts, *, sign: int) -> None:
+        """Add a task's counts, or take them back if `sign` is -1."""
+        names = self.ledger.names
+        counters = {names[number]: sign * count for number, count in counts.counters.items()}
+        add_counts(self.counters, counters)
+        if sign < 0:
+            for name in counters:
+                if not self.counters[name]:
+                    del self.counters[name]
+        stage.rows += sign * counts.rows
+        stage.bytes += sign * counts.bytes
+        stage.input_rows += counters.get("input.records", 0)
+        stage.input_bytes += counters.get("input.bytes", 0)
+        for number, records in counts.records.items():
+            total = self.calls.setdefault(names[number], CallCounts())
+            total.records += sign * records
+            total.failed += sign * counts.failed[number]
+            if not total.failed:
+                total.reason = ""
+        _count_files(self.notes.bad_records, counts.bad_records, sign=sign)
+        _count_files(self.notes.undecodable_lines, counts.undecodable_lines, sign=sign)
 
-    def _add_calls(self, report: MapDone | OutputDone | BlockOffer) -> None:
-        for function, counts in report.notes.calls.items():
-            total = self.calls.setdefault(function, CallCounts())
-            total.records += counts.records
-            total.failed += counts.failed
+    def _add_notes(self, stage: str, notes: AttemptNotes, *, is_rerun: bool) -> None:
+        for function, counts in notes.calls.items():
+            total = self.calls[function]
             total.reason = max(total.reason, counts.reason)  # It must not depend on which task finishes first.
             total.are_kept |= counts.are_kept
             if counts.failed:
-                self.failing_tasks.setdefault(report.attempt.stage, {})[report.attempt.partition] = report.notes.calls
-
-    def _add_notes(self, notes: AttemptNotes) -> None:
+                self.failing.setdefault(stage, {})[function] = None
         totals = self.notes
-        for warning in notes.warnings:
-            add_counts(totals.warnings, {warning: 1})
         for name, is_read in notes.params_read.items():
             totals.params_read[name] = is_read or totals.params_read.get(name, False)
+        for warning in notes.warnings:
+            if not is_rerun or warning not in totals.warnings:
+                add_counts(totals.warnings, {warning: 1})
         for name in notes.params_unset:
-            add_counts(totals.params_unset, {name: 1})
-        for file, count in notes.bad_records.items():
-            count_file(totals.bad_records, file, count, files_max=JOB_FILES_MAX)
-        for file, count in notes.undecodable_lines.items():
-            count_file(totals.undecodable_lines, file, count, files_max=JOB_FILES_MAX)
+            if not is_rerun or name not in totals.params_unset:
+                add_counts(totals.params_unset, {name: 1})
 
     def _count_names(self) -> int:
         """Count the names that have no limit of their own, as those of files do."""
         notes = self.notes
         in_notes = len(notes.warnings) + len(notes.params_read) + len(notes.params_unset)
-        return len(self.counters) + len(self.calls) + in_notes
+        return len(self.ledger.names) + len(self.calls) + in_notes
 
     def of_stage(self, name: str) -> StageTally:
         return self.stages.get(name) or StageTally()
@@ -220,9 +293,8 @@ class JobTally(msgspec.Struct, array_like=True):
 
         Once the whole job is complete, the rate also applies to the records that could not be parsed.
         """
-        for stage, _ in _settled(list(self.failing_tasks), parents, complete):
-            functions = {function for calls in self.failing_tasks[stage].values() for function in calls}
-            for function in sorted(functions):
+        for stage, _ in _settled(list(self.failing), parents, complete):
+            for function in sorted(self.failing[stage]):
                 if message := too_many_failures(function, self.calls[function], max_error_rate):
                     return message
         if max_error_rate is None or not all(stage in complete for stage in parents):
@@ -230,6 +302,13 @@ class JobTally(msgspec.Struct, array_like=True):
         unread = self.counters.get(UNREADABLE, 0)
         parsing = CallCounts(records=unread + self.counters.get("input.records", 0), failed=unread)
         return too_many_failures("parsing the input", parsing, max_error_rate)
+
+
+def _count_files(totals: dict[str, int], by_file: Mapping[str, int], *, sign: int) -> None:
+    for file, count in by_file.items():
+        count_file(totals, file, sign * count, files_max=JOB_FILES_MAX)
+        if file in totals and totals[file] <= 0:
+            del totals[file]
 
 
 def _settled(

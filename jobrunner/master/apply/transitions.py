@@ -10,8 +10,6 @@ This module also unifies the schemas of output tables and limits the size of a j
 import json
 from collections.abc import Sequence
 
-from msgspec.structs import replace
-
 from jobrunner.encoding import big_integers
 from jobrunner.ids import AttemptId, SessionId, StageName, TaskId, Token
 from jobrunner.locks.table import SealedOutput
@@ -126,7 +124,7 @@ COUNTER_BYTES_MAX = 500_000
 
 def counters_error(tally: JobTally) -> str:
     """Return an error message if the counters and notes exceed the size limit, otherwise ""."""
-    size = len(big_integers.encode(replace(tally, failing_tasks={})))  # No message contains those.
+    size = len(big_integers.encode(tally.without_ledger()))
     if size <= COUNTER_BYTES_MAX:
         return ""
     last = next(reversed(tally.counters), "")
@@ -262,22 +260,25 @@ def _seal(state: MasterState, job: JobRecord, stage: Stage, reporter: SessionId,
         read=item.read_bytes,
         written=job.written.bytes - before,
     )
-    if job.is_counted:
-        job.tally.add_rerun(item)
-    else:
-        _count(state, job, stage, reporter, item)
+    _count(state, job, stage, reporter, item, is_rerun=job.is_counted)
     _check_tally(state, job, stage, item)
     return Verdict.WON
 
 
 def _count(
-    state: MasterState, job: JobRecord, stage: Stage, worker: SessionId, item: MapDone | BlockOffer | OutputDone
+    state: MasterState,
+    job: JobRecord,
+    stage: Stage,
+    worker: SessionId,
+    item: MapDone | BlockOffer | OutputDone,
+    *,
+    is_rerun: bool,
 ) -> None:
     """Add a task to the job's tally."""
-    has_grown = job.tally.add(item)
+    has_grown = job.tally.add(item, is_rerun=is_rerun)
     if has_grown and (text := counters_error(job.tally)):
         state.fail_job(job, JobError("counters", text, str(item.attempt.task)))
-    if stage.spec.locations:
+    if stage.spec.locations and not is_rerun:
         from jobrunner.master.apply.map_locality import count_locality  # Not needed on single-host clusters.
 
         count_locality(state, job, stage, item.attempt.partition, worker)
@@ -373,13 +374,10 @@ def _record_output(
         partition, attempt=item.attempt.attempt, token=item.token, owner=owner, digest=item.digest, bytes=item.bytes
     )
     job.workers_used[owner] = None
-    if is_counted:
-        job.tally.add_rerun(item)
-    else:
-        _count(state, job, stage, owner, item)
-        if item.weights is not None and _is_partitioned(job, stage):
-            stage.sizes = stage.sizes or PartitionSizes()
-            stage.sizes.add(item.weights, file_bytes=item.bytes, file_rows=item.rows)
+    _count(state, job, stage, owner, item, is_rerun=is_counted)
+    if not is_counted and item.weights is not None and _is_partitioned(job, stage):
+        stage.sizes = stage.sizes or PartitionSizes()
+        stage.sizes.add(item.weights, file_bytes=item.bytes, file_rows=item.rows)
     _check_tally(state, job, stage, item)
     if stage.is_recorded and not job.ended:
         job.balance_readers(stage)

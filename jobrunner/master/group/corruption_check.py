@@ -175,7 +175,7 @@ def _head(job: JobRecord) -> object:
         for stage in job.all_stages()
     ]
     return (
-        job.submit.job, job.submit.output, job.submit.plan, job.submit.code, job.phase, job.tally,
+        job.submit.job, job.submit.output, job.submit.plan, job.submit.code, job.phase, job.tally.without_ledger(),
         job.error, job.finished_ms, job.cleanup_error, list(job.workers_used), job.version, counts,
         job.history.count,
     )  # fmt: skip

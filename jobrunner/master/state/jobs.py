@@ -282,7 +282,7 @@ class JobRecord(msgspec.Struct):
     # For each output with tables, the narrowest schema that holds the values of all its sealed tables.
     schemas: dict[str, str] = msgspec.field(default_factory=dict)
     has_mixed_schemas: bool = False  # Some sealed table has a narrower schema than its output.
-    is_counted: bool = False  # All partitions were sealed once, so the counters of rewritten ones are ignored.
+    is_counted: bool = False  # All partitions were sealed once, so any further result is that of a rerun.
     submitted_ms: int = 0  # On the masters' clock. `submit` has the client's timestamp.
     unsuccessful_count: int = 0  # Total number of attempts added to `unsuccessful`.
     written: OutputTotals = OutputTotals()  # Totals over all sealed partitions.

@@ -589,6 +589,7 @@ class MasterState:
                     maps.sizes.keep_shown(stage.partitions)
         self.external_locks.finish(job.submit.job)
         job.losses = {}
+        job.tally = job.tally.without_ledger()
         job.exclusions = job.exclusions.trimmed()
         self.assigned.job_cleaned_up(job.submit.job, job.workers_used)
         in_use = self.blobs_in_use()

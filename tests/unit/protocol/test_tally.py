@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import msgspec
+import pytest
 
 from jobrunner import Job
 from jobrunner.ids import AttemptId, StageName, Token, job_id_from_number
@@ -97,7 +98,33 @@ def test_rerun_replaces_failed_calls_of_its_task() -> None:
     tally.add(calls("map", 1, failed=3))
     for partition, failed, total in [(0, 10, 13), (1, 0, 10), (1, 10, 20)]:
         assert tally.failed_calls_error({"map": []}, {"map"}, None) == ""
-        tally.add_rerun(calls("map", partition, failed=failed))
+        tally.add(calls("map", partition, failed=failed), is_rerun=True)
         assert tally.calls["f"] == CallCounts(records=20, failed=total, are_kept=True)
         assert tally.counters == {BAD_RECORDS: total, KEPT: total}
     assert "no call succeeded" in tally.failed_calls_error({"map": []}, {"map"}, None)
+
+
+def test_rerun_leaves_no_trace_of_the_discarded_counts() -> None:
+    failing = {"f": CallCounts(records=7, failed=1, reason="gone")}
+    discarded = report("map", {"found": 2**64 - 1, "input.records": 7}, 5, bad_records={"a": 1}, calls=failing)
+    other = report("map", {"input.records": 1}, 2, undecodable_lines={"a": 1})
+    used = report("map", {"failed": -3}, 5, bad_records={"b": 2}, calls={"f": CallCounts(4)}, warnings=("late",))
+    tally, expected = JobTally(), JobTally()
+    tally.add(msgspec.structs.replace(discarded, rows=9, bytes=99))
+    tally.add(other)
+    for _ in range(2):
+        tally = msgspec.msgpack.decode(msgspec.msgpack.encode(tally), type=JobTally)
+        tally.add(used, is_rerun=True)
+    expected.add(other)
+    expected.add(used)
+    for field in ("counters", "notes", "stages", "calls"):
+        assert getattr(tally, field) == getattr(expected, field)
+
+
+def test_rerun_beyond_the_ledger_gives_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("jobrunner.protocol.tally.LEDGER_BYTES_MAX", 0)
+    tally = JobTally()
+    tally.add(report(counters={"n": 1}))
+    tally.add(report(counters={"n": 2}), is_rerun=True)
+    (warning,) = tally.notes.warnings
+    assert tally.counters == {"n": 1} and "too many counters" in warning
