@@ -13,6 +13,10 @@ same order, which also identifies those that cannot be imported by name, such as
 
 Most values are flat: small containers, dataclasses or named tuples whose items are immutable. A shallow snapshot then
 captures the value (see `Layout`), and snapshots are pickled together like immutable values.
+
+A memo also records whether two equal strings are one object. If tasks share a process with the user's caches, that
+depends on the earlier tasks, and a rerun would get another digest. Such jobs pickle immutable objects *by value*, which
+is slower.
 """
 
 import copyreg
@@ -23,11 +27,12 @@ import sys
 from collections.abc import Callable, Sequence
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
+from enum import Enum
 from functools import cache, partial
 from importlib import import_module
 from inspect import getattr_static, isdatadescriptor
 from operator import attrgetter, methodcaller
-from types import MemberDescriptorType, SimpleNamespace
+from types import BuiltinFunctionType, FunctionType, MemberDescriptorType, SimpleNamespace
 from typing import Any, NamedTuple, NoReturn
 from zoneinfo import ZoneInfo
 
@@ -47,6 +52,13 @@ Reduction = str | tuple[object, ...]  # The result of `__reduce__`.
 _shared: list[Any] = list(_COMMON)  # Pickles refer to these objects by index.
 _registered: list[type] = []
 _order: tuple[Sequence[int], int] = (), 0
+_is_by_value = False
+
+
+def pickle_by_value(*, is_on: bool) -> None:
+    """Choose whether this process's rows are independent of the identity of immutable objects."""
+    global _is_by_value
+    _is_by_value = is_on
 
 
 def register_classes(classes: Sequence[type]) -> None:
@@ -280,12 +292,18 @@ class RowPickler:
     def __init__(self) -> None:
         self._written: list[bytes] = []
         self._memo = _initial_memo()
-        self._pickler = pickle.Pickler(SimpleNamespace(write=self._written.append), 3, fix_imports=False)
+        self._file = SimpleNamespace(write=self._written.append)
+        self._pickler = pickle.Pickler(self._file, 3, fix_imports=False)
         self._pickler.dispatch_table = _dispatch_table()
 
     def dump(self, value: object) -> bytes:
         """Return the row for a snapshot of a value."""
         pickler = self._pickler
+        if _is_by_value:  # In fast mode, a pickler keeps the addresses of frozensets, and mistakes them for cycles.
+            pickler = _TreePickler(self._file, 3, fix_imports=False)
+            pickler.dispatch_table = self._pickler.dispatch_table
+            pickler.fast = True
+            pickler.seen = {}
         written = self._written
         pickler.memo = self._memo
         try:
@@ -375,12 +393,40 @@ def _interval(months: int, days: int, nanoseconds: int) -> object:
     return import_module("pyarrow").MonthDayNano((months, days, nanoseconds))
 
 
+@cache
+def _is_immutable(kind: type) -> bool:
+    """Return whether it makes no difference if equal instances are one object. Their items may still be mutable."""
+    if issubclass(kind, tuple | frozenset | tzinfo | Enum | type | FunctionType | BuiltinFunctionType | None):
+        return True
+    package = kind.__module__.partition(".")[0]
+    is_known = package in sys.stdlib_module_names or package in ("numpy", "pandas")
+    return is_known and kind.__hash__ not in (None, object.__hash__)
+
+
+class _TreePickler(pickle.Pickler):
+    """A pickler for fast mode, which has no memo. It raises ValueError if a mutable object occurs twice."""
+
+    seen: dict[int, object]  # It keeps temporary objects alive, so that their ids stay unique.
+
+    def persistent_id(self, value: Any) -> None:
+        kind: Any = type(value)
+        if kind is str or kind is float or kind is int or _is_immutable(kind):
+            return
+        if id(value) not in self.seen:
+            self.seen[id(value)] = value
+        elif hasattr(kind, "__dataclass_params__") and kind.__dataclass_params__.frozen:
+            self.seen.pop(id(getattr(value, "__dict__", None)), None)  # Its state is about to occur again.
+        else:
+            raise ValueError("a mutable object is shared")
+
+
 class _Nested:
-    """A pickle inside a row, for a value that needs the latest protocol or a class that is not in the memo."""
+    """A pickle inside a row, for a value that needs the latest protocol, a memo, or a class that is not in it."""
 
     def __init__(self, value: object) -> None:
         self._file = io.BytesIO()
-        pickler = _NumberingPickler(self._file, 5)
+        pickler_class = _GraphPickler if _is_by_value else _NumberingPickler
+        pickler = pickler_class(self._file, 5)
         pickler.dispatch_table = _dispatch_table()
         try:
             pickler.dump(value)
@@ -403,3 +449,13 @@ class _NumberingPickler(pickle.Pickler):
         if isinstance(value, type) and value in _shared:
             return _shared_object, (_shared.index(value),)
         return NotImplemented
+
+
+class _GraphPickler(pickle._Pickler):
+    """A pickler whose memo has only mutable objects. The C implementation has no hook for that."""
+
+    reducer_override = _NumberingPickler.reducer_override
+
+    def memoize(self, value: Any) -> None:
+        if not _is_immutable(value.__class__):
+            super().memoize(value)  # type: ignore[misc]

@@ -14,6 +14,7 @@ import msgspec
 
 from jobrunner.formats.registry import load_format, require_extras
 from jobrunner.functions.decorators import PAIR_TABLES, gives_of
+from jobrunner.functions.pickling import pickle_by_value
 from jobrunner.functions.random_numbers import seed_task
 from jobrunner.functions.timing import function_times
 from jobrunner.graph.stages import StageFunctions
@@ -60,6 +61,7 @@ class StageCode(msgspec.Struct, frozen=True):
     ) -> MapDone | OutputDone:
         """Run an attempt. Raises LostOutput and propagates errors from user code and I/O."""
         seed_task(run.start.attempt.task, self.plan.seeds)
+        pickle_by_value(is_on=self.reuse_processes)
         if self.plan.resume is None or storage is not FILES:
             return self._compute(run, progress, tracker, storage)
         try:
