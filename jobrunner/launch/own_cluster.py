@@ -153,7 +153,7 @@ def _send_and_follow(cluster: "JobCluster", built: "BuiltJob", on_status: OnStat
                 handle.kill(reason)
 
         cluster.on_crash_loop(abort)
-        status = _follow(handle, on_status, has_workers=lambda: has_workers)
+        status = follow_to_clean_up(handle, on_status, has_workers=lambda: has_workers)
         if settings.notify:
             _wait_for_notifications(handle)
         return status
@@ -181,7 +181,7 @@ def _is_resumable(cluster: "JobCluster", built: "BuiltJob") -> bool:
     return keeps is Keeping.CHECKPOINT or (keeps is Keeping.WORKERS and cluster.keeps_finished_work)
 
 
-def _follow(handle: JobHandle, on_status: OnStatus | None, has_workers: Callable[[], bool]) -> JobStatus:
+def follow_to_clean_up(handle: JobHandle, on_status: OnStatus | None, has_workers: Callable[[], bool]) -> JobStatus:
     """Wait for the job to finish, and for its cleanup if `has_workers()`, since cleanup runs on a worker."""
     try:
         status = wait_for_end(handle, on_status)

@@ -62,7 +62,9 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
 def run_job(launch: Launch, progress: Progress) -> Outcome:
     """Run a job until it has committed, failed or been killed.
 
-    Ctrl-C kills the job and stops its cluster, except on a running cluster, where it only ends the wait.
+    Ctrl-C kills the job and stops its cluster, but on a running cluster it only ends the wait, unless the output is
+    temporary.
+
     Raises SpecError if the job or the options are invalid, and Unavailable or Unknown if no master responds.
     """
     options = resolve_options(LaunchOptions, launch.options)
@@ -150,10 +152,14 @@ def _check_combination(launch: Launch) -> None:
 
 def _run_on_cluster(client: "Client", launch: Launch, progress: Progress) -> Outcome:
     from jobrunner.client.submit import submit
+    from jobrunner.cluster.run_directory import is_temporary_output
+    from jobrunner.launch.own_cluster import follow_to_clean_up
 
     request = launch.load_job()
     handle = submit(client, request)
     with progress(Started(request)) as on_status:
+        if is_temporary_output(request.output):  # The caller deletes it next, so no task of the job may be left.
+            follow_to_clean_up(handle, on_status, has_workers=lambda: True)
         outcome = follow_on_cluster(handle, on_status, cluster_options=client.connection.options)
     return msgspec.structs.replace(outcome, output_format=request.graph.output_format)
 
