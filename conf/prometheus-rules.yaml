@@ -4,7 +4,8 @@ groups:
   - name: jobrunner
     rules:
       - alert: JobrunnerNoLeader
-        expr: sum by (cluster) (jobrunner_master_is_leader) < 1
+        # Masters without a leader refuse access tokens, so their own metrics may be absent.
+        expr: count by (cluster) (up{master!=""}) unless on (cluster) jobrunner_master_is_leader == 1
         for: 10s
         labels: {severity: critical}
         annotations:

@@ -22,10 +22,11 @@ that, the member sends, applies and serves nothing.
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from jobrunner.consensus.core.engine import Engine, members_of, status_of
+from jobrunner.consensus.core.engine import Engine, current_commit, members_of, status_of
 from jobrunner.consensus.core.interfaces import (
     ConsensusSettings,
     ConsensusStatus,
@@ -275,6 +276,10 @@ class Driver:
         self._running = False
         self._cycle_due = False
         self._counted_until = 0.0  # Clock time up to which the engine has been advanced.
+        self._current_at = -math.inf  # All that was committed by this time is applied.
+        self._goal_index = 0  # The group's commit index at the time `_goal_at`.
+        self._goal_at = -math.inf
+        self._doubts_until = -math.inf
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due = 0.0
         self._proposals = PendingProposals(self._engine)
@@ -420,6 +425,24 @@ class Driver:
 
     def status(self) -> ConsensusStatus:
         return status_of(self._engine)
+
+    def stale_s(self) -> float:
+        """Return the time since this member's state was last current, or infinity if it has never been."""
+        self._handle(self._note_current, is_due=lambda: False)
+        return self._clock.now() - self._current_at
+
+    def _note_current(self) -> None:
+        """A busy member may always be a little behind, so note when the commit index was one that it has applied."""
+        now = self._clock.now()
+        applied = self._engine.applied_index
+        if applied >= self._goal_index:
+            self._current_at = self._goal_at
+            commit = current_commit(self._engine)
+            if commit is not None and now >= self._doubts_until:
+                self._goal_index = commit
+                self._goal_at = now
+                if applied >= commit:
+                    self._current_at = now
 
     def acknowledged_by(self, member: MemberId) -> tuple[int, int]:
         """See `MemberState.acknowledged_by`."""
@@ -622,6 +645,9 @@ class Driver:
             self._counted_until = self._clock.now()
             logger.warning("the process was paused or blocked for %d ms", elapsed_ms)
             self._engine.skip_gap(elapsed_ms)
+            doubt_ms = 2 * self._settings.election_ms
+            if elapsed_ms > doubt_ms:  # The engine needs this long to notice that its leader or quorum has gone.
+                self._doubts_until = self._clock.now() + doubt_ms / 1000
         elif elapsed_ms > 0:
             self._counted_until += elapsed_ms / 1000
             self._engine.advance(elapsed_ms)
@@ -644,6 +670,7 @@ class Driver:
         self._timer = None
         if self._running:
             self._handle(self._engine.tick)
+            self._note_current()
 
     # --- storage ---
 

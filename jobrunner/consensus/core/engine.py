@@ -413,6 +413,18 @@ def status_of(engine: Engine) -> ConsensusStatus:
     )
 
 
+def current_commit(engine: Engine) -> int | None:
+    """Return the group's commit index, or None unless this member leads or hears from a leader."""
+    role = engine.role
+    has_leader = isinstance(role, Leader)
+    if isinstance(role, Follower) and role.leader is not None:
+        has_leader = engine.now_ms - role.heard_ms < engine.settings.election_ms
+    # A new leader knows what is committed only once an entry of its own term is.
+    if not has_leader or engine.log.term_at(engine.commit_index) != engine.term:
+        return None
+    return engine.applied_index + _behind(engine)
+
+
 def _behind(engine: Engine) -> int:
     leader_commit = 0
     if isinstance(engine.role, Follower):

@@ -121,7 +121,7 @@ class Authorizer:
     """The host, origin and credential checks for requests.
 
     `host_names` are the names, with or without a port, by which browsers may reach this process. `generation` returns a
-    user's token generation.
+    user's token generation, or raises Unavailable if it cannot tell.
     """
 
     def __init__(
@@ -208,7 +208,7 @@ AUTHORIZER = web.RequestKey("authorizer", Authorizer)  # Set for a request once 
 
 
 async def check_again(request: web.Request) -> None:
-    """Raise Denied if a request's token or cookie has expired or been revoked since the request began."""
+    """Raise Denied if a request's token or cookie has expired or been revoked since it began, or Unavailable."""
     authorizer = request.get(AUTHORIZER)
     if authorizer is not None and await authorizer.caller(request.headers, request.cookies) == ANONYMOUS:
         raise Denied("this session has expired or was revoked")

@@ -17,7 +17,7 @@ from pathlib import Path
 import msgspec
 from aiohttp import web
 
-from jobrunner.errors import Denied, SpecError
+from jobrunner.errors import Denied, SpecError, Unavailable
 from jobrunner.protocol.host import ui_address
 from jobrunner.rpc.address import join_address
 from jobrunner.rpc.http import http_logger
@@ -73,6 +73,9 @@ class FrontEnd:
             response = refuse(403, error)
         except SpecError as error:
             response = refuse(400, error)
+        except Unavailable as error:
+            response = refuse(503, error)
+            response.headers["Retry-After"] = "1"
         if not response.prepared:  # An event stream has already sent its headers.
             for name, value in HEADERS.items():
                 response.headers.setdefault(name, value)
@@ -126,7 +129,7 @@ def problem(status: int, kind: str, detail: str) -> web.Response:
     return web.Response(status=status, body=msgspec.json.encode(body), content_type="application/problem+json")
 
 
-def refuse(status: int, error: Denied | SpecError) -> web.Response:
+def refuse(status: int, error: Denied | SpecError | Unavailable) -> web.Response:
     response = problem(status, type(error).__name__, str(error))
     if status == 401:
         response.headers["WWW-Authenticate"] = "Bearer"

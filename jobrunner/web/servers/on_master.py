@@ -17,6 +17,7 @@ from jobrunner.web.monitoring.metrics import METRICS, metrics_response
 from jobrunner.web.servers.frontend import FrontEnd, HealthCheck, SharedUiServer
 
 _BEHIND_MAX = 10_000  # Maximum number of unapplied entries for a master to be ready.
+_STALE_S_MAX = 10.0
 
 
 class MasterSource:
@@ -115,10 +116,19 @@ class MasterWebHandler:
         return await self._app.handle(request, caller)
 
     async def _generation(self, user: str) -> int:
-        """Return the generation of a user's tokens from this master's local state."""
+        """Return the generation of a user's tokens from this master's local state. Raises Unavailable."""
+        is_personal = bool(user)  # A cookie from the cluster token has no user, and cannot be revoked.
+        if is_personal and self._is_stale():
+            raise Unavailable(
+                "this master is out of touch with a leader and may have missed a revocation, so it accepts no "
+                "personal token: ask another master, or use the cluster token"
+            )
         keys = self._parts.master.state.service.keys
         found = keys.read(generation_key(user), exact=True, after="", bytes_max=1024).items
         return found[0].modified if found else 0
+
+    def _is_stale(self) -> bool:
+        return self._parts.driver.stale_s() >= _STALE_S_MAX
 
     def _health(self) -> list[HealthCheck]:
         status = self._parts.driver.status()
@@ -126,7 +136,7 @@ class MasterWebHandler:
         return [
             HealthCheck("event loop", ok=True, critical=True),  # Implied by handling this request.
             HealthCheck("disk", ok=not status.disk_hangs, critical=True),
-            HealthCheck("leader", ok=status.leader is not None),
+            HealthCheck("leader", ok=status.leader is not None and not self._is_stale()),
             HealthCheck("log", ok=status.behind <= _BEHIND_MAX),
             HealthCheck("shipped data", ok=not self._parts.master.has_backlog()),
             HealthCheck("voter", ok=is_voter),

@@ -4,6 +4,7 @@ import json
 import re
 import shutil
 import subprocess
+import time
 import urllib.parse
 import urllib.request
 from collections.abc import Iterator
@@ -16,6 +17,7 @@ from jobrunner import Job, Sum
 from jobrunner.cluster.directory import free_ports
 from jobrunner.testing import LocalCluster
 from jobrunner.testing.local import wait_until
+from jobrunner.web.access.authorization import Grant, GrantKind, Signer, WebRole
 
 CONF = Path(__file__).parents[3] / "conf"
 RULES, DASHBOARD = CONF / "prometheus-rules.yaml", CONF / "grafana-dashboard.json"
@@ -32,7 +34,8 @@ class Server:
 
     def __init__(self, cluster: LocalCluster, directory: Path) -> None:
         token = directory / "token"
-        token.write_text(cluster.cluster.token)
+        grant = Grant(GrantKind.TOKEN, WebRole.VIEW, "prometheus", 0, int(time.time()) + 3600)
+        token.write_text(Signer(cluster.cluster.token).sign(grant))
         authorization = f"authorization: {{credentials_file: {token}}}"
         url = f"http://{cluster.masters[1].address}/api/v1/targets"
         config = directory / "prometheus.yml"
@@ -113,6 +116,7 @@ def test_prometheus_discovers_all_processes_and_has_data_for_alerts_and_panels(t
         assert {one["health"] for group in prometheus.ask("rules")["groups"] for one in group["rules"]} == {"ok"}
         cluster.kill_master(0)
         cluster.kill_master(1)
+        wait_until(lambda: not prometheus.query("jobrunner_master_is_leader"), what="the refusal of the token")
         wait_until(lambda: alerts(prometheus) == {"JobrunnerNoLeader"}, what="the alert")
 
 

@@ -3,11 +3,14 @@
 import http.client
 import re
 import time
+import urllib.request
 import uuid
 from contextlib import closing
+from typing import Any
 
 import pytest
 
+from jobrunner.testing.local import LocalCluster, wait_until
 from jobrunner.web.access.authorization import Grant, GrantKind, Signer, WebRole, generation_key
 from jobrunner.web.api.rest import TABLE
 from tests.integration.web.web_cluster import WebCluster
@@ -76,3 +79,45 @@ def test_event_stream_ends_when_its_token_or_cookie_is_revoked(cluster: WebClust
         assert stream.status == 200
         cluster.cluster.client.kv.put(generation_key(user), "revoked")
         assert b"reset" in stream.read()  # It returns only at the end of the stream.
+
+
+def signed(cluster: LocalCluster, kind: GrantKind, user: str) -> str:
+    return Signer(cluster.cluster.token).sign(Grant(kind, WebRole.VIEW, user, 0, int(time.time()) + 3600))
+
+
+def test_master_without_leader_refuses_personal_credentials() -> None:
+    """It may have missed a revocation, also while it was down."""
+    with LocalCluster(masters=3, workers=0) as cluster:
+        address = cluster.masters[2].address
+        name = f"jobrunner-{cluster.cluster.cluster_id[:8]}"
+        token = {"Authorization": f"Bearer {signed(cluster, GrantKind.TOKEN, 'ann')}"}
+        cookie = {"Cookie": f"{name}={signed(cluster, GrantKind.COOKIE, 'ann')}"}
+
+        def get(path: str, headers: dict[str, str]) -> Any:
+            return urllib.request.urlopen(urllib.request.Request(f"http://{address}/{path}", None, headers), timeout=60)
+
+        def status(path: str, headers: dict[str, str]) -> int:
+            try:
+                get(path, headers).close()
+            except OSError as error:
+                return getattr(error, "code", 0)
+            return 200
+
+        def check_refusal() -> None:
+            for path in ("metrics", "api/v1/jobs", "login"):
+                assert status(path, token) == status(path, cookie) == 503
+                assert status(path, {"Authorization": f"Bearer {cluster.cluster.token}"}) == 200
+                assert status(path, {"Cookie": f"{name}={signed(cluster, GrantKind.COOKIE, '')}"}) == 200
+
+        wait_until(lambda: status("metrics", token) == 200, what="a current master")
+        with get("api/v1/events", token) as stream:
+            paused = cluster.pause(cluster.masters[0]) + cluster.pause(cluster.masters[1])
+            stream.read()  # It returns only at the end of the stream.
+        check_refusal()
+        cluster.kill_master(2)
+        wait_until(lambda: not cluster.masters[2].alive, what="the exit")
+        cluster.start_missing(wait=False)
+        wait_until(lambda: status("livez", {}) == 200, what="the restart")
+        check_refusal()
+        cluster.resume(paused)
+        wait_until(lambda: status("metrics", token) == 200, what="a leader")
