@@ -34,6 +34,10 @@ class Chain(FakeCluster):
         return self.state.jobs[JOB].stages[StageName(stage)]
 
     def result(self, start: Start, other: int = 0) -> MapDone | OutputDone:
+        if start.earlier is not None:
+            table, task = self.table(start.attempt.stage), start.attempt.partition
+            read_before = self.state.jobs[JOB].input_digest(table, task) or 0
+            return MapDone(start.attempt, start.token, table.digest[task], 1, 10, {}, read_before)
         digests = []
         for edge in start.inputs:
             read = self.table(edge.stage)

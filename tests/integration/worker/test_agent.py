@@ -12,7 +12,7 @@ import pytest
 
 import jobrunner.worker.process.slot  # noqa: F401 - imported before the fork, so that fork servers start quickly
 from jobrunner.commit.directory.paths import staging_paths
-from jobrunner.errors import SpecError
+from jobrunner.errors import SpecError, Unavailable
 from jobrunner.functions.context import counter, param, task
 from jobrunner.functions.reducers import Count, Each, Sum
 from jobrunner.graph.stages import StageFunctions
@@ -705,6 +705,36 @@ def test_reducer_reports_unreachable_output_and_waits_for_it(tmp_path: Path, for
             assert isinstance(report, OutputDone)
             lost = master.lost[0]
             assert (lost.reader, lost.lost, lost.kind) == (report.attempt, [done.attempt], LossKind.UNREACHABLE)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("method", "error"),
+    [
+        ("keep_latest", OSError(28, "no space")),
+        ("map_outputs", Unavailable("bug")),
+        ("outputs", Unavailable("bug")),
+    ],
+)
+def test_reducer_fails_if_it_cannot_get_locations(
+    tmp_path: Path, fork_server: ForkServerHandle, monkeypatch: pytest.MonkeyPatch, method: str, error: Exception
+) -> None:
+    """An attempt has no timeout while it is prepared or waits."""
+
+    def fail(*arguments: object) -> None:
+        raise error
+
+    async def main() -> None:
+        async with Cluster(tmp_path, fork_server) as cluster:
+            job = cluster.job(StageFunctions(words, Sum()), ["a\n"])
+            await cluster.master.do(job, TaskKind.SETUP)
+            await cluster.master.do(job, TaskKind.MAP)
+            cluster.master.lost_owner = BlockOwner(SessionId(1), "f" * 32, "127.0.0.1:1")
+            monkeypatch.setattr(f"jobrunner.worker.daemon.artifact_cache.ArtifactCache.{method}", fail)
+            monkeypatch.setattr("jobrunner.worker.daemon.master_session._UNAVAILABLE_S_MAX", 0)
+            report = await cluster.master.do(job, TaskKind.REDUCE, version=1)
+            assert isinstance(report, Failed) and report.cause is EndCause.STORAGE and str(error) in report.message
 
     asyncio.run(main())
 

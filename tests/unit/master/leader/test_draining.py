@@ -1,6 +1,9 @@
 """Draining workers get no new attempts, and are reported as idle once no job needs them."""
 
+from random import Random
+
 import msgspec
+import pytest
 
 from jobrunner.ids import SessionId, Token
 from jobrunner.locks.sessions import STOPPING
@@ -8,10 +11,13 @@ from jobrunner.master.group.corruption_check import PART_ROWS, START, encode_par
 from jobrunner.master.state.commands import DrainWorkers, EndSession, ForgetWorkers
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.views.jobs import draining, stopping, waiting_for, worker_page
-from jobrunner.protocol.client import JobState, Keeping
+from jobrunner.protocol.client import JobState, Keeping, StageSpec
 from jobrunner.protocol.cluster import Draining
+from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import EarlierAttempt
 from tests.support.fake_cluster import JOB, MAP, FakeCluster, finish_maps, start_job
+from tests.support.stage_graphs import GRAPHS
+from tests.support.step_cluster import STAGES, Chain
 
 
 def drain(cluster: FakeCluster, session: SessionId, *, on: bool = True) -> None:
@@ -187,3 +193,90 @@ def test_worker_with_checkpointed_output_may_leave_at_once() -> None:
     cluster.listen(1)
     assert maps.complete and not cluster.running("map"), "readers find the output in the checkpoint"
     assert maps.version > version
+
+
+def keeping_chain(stages: list[StageSpec] = STAGES) -> Chain:
+    chain = Chain(stages)
+    job = chain.state.jobs[JOB]
+    job.submit = msgspec.structs.replace(job.submit, keeps=Keeping.WORKERS)
+    return chain
+
+
+def begin_hand_over(chain: Chain, worker: int) -> None:
+    chain.propose(DrainWorkers([chain.sessions[worker]], True, STOPPING))
+    for _ in range(4):
+        chain.now += 0.3
+        chain.tick()
+
+
+def in_second_hand_over() -> Chain:
+    """Return a job in its last stage. One worker has left with early output, and the other is leaving."""
+    chain = keeping_chain()
+    for stage in ("1-map", "1-reduce", "2-map"):
+        chain.end(stage)
+    begin_hand_over(chain, 0)
+    chain.end("2-map")
+    chain.lose(0)
+    begin_hand_over(chain, 1)
+    assert [(bool(start.earlier), start.inputs) for _, start in chain.running("2-map")] == [(True, ())] * 2
+    return chain
+
+
+def test_workers_leave_in_turn_without_any_rerun() -> None:
+    chain = in_second_hand_over()
+    chain.end("2-map")
+    assert draining(chain.state, [chain.sessions[1]]).drained
+    chain.lose(1)
+    chain.end("2-reduce")
+    assert chain.table("2-reduce").complete
+    assert (chain.started()["1-map"], chain.started()["1-reduce"]) == (4, 2)
+
+
+def test_copies_from_a_lost_worker_are_stopped() -> None:
+    chain = in_second_hand_over()
+    chain.lose(1)
+    chain.tick()
+    assert not chain.running("2-map")
+    assert not chain.table("1-map").done
+
+
+def test_task_whose_copy_fails_runs_again_with_its_input() -> None:
+    chain = in_second_hand_over()
+    for session, start in chain.running("2-map"):
+        chain.fail(session, start, EndCause.LOST_INPUT)
+    assert not chain.table("2-map").moving and not chain.table("2-map").faults
+    assert not chain.table("1-map").complete
+
+
+@pytest.mark.parametrize("has_faults", [False, True])
+@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(n, marks=pytest.mark.extended) for n in range(4, 200))])
+def test_job_ends_while_workers_keep_leaving(seed: int, has_faults: bool) -> None:
+    """Without faults, no task is computed twice."""
+    rng = Random(seed)
+    stages = [STAGES, *(graph(4, 3) for graph in GRAPHS.values())][seed % 4]
+    chain = keeping_chain(stages)
+    chain.sessions.append(chain.register(2, slots=1))
+    computed = []
+    for step in range(500):
+        chain.now += 0.3
+        chain.tick()
+        worker = rng.randrange(3)
+        is_unlucky = has_faults and step < 60 and rng.random() < 0.2
+        left = draining(chain.state, [chain.sessions[worker]])
+        if left.drained or (is_unlucky and left.draining and rng.random() < 0.5):
+            chain.lose(worker)
+        elif step < 60 and len(chain.state.sessions.draining) < 2 and rng.random() < 0.4:
+            chain.propose(DrainWorkers([chain.sessions[worker]], True, STOPPING))
+        held = [one for spec in stages for one in chain.running(spec.name) if not chain.waits(one[1])]
+        if ready := [one for one in held if one[1].token in chain.state.assigned.by_token]:
+            session, start = rng.choice(ready)
+            if start.earlier and is_unlucky:
+                chain.fail(session, start, EndCause.LOST_INPUT)
+                continue
+            chain.report(session, chain.result(chain.held[session].pop(start.token)))
+            if not start.earlier:
+                computed.append(start.attempt.task)
+        if chain.state.jobs[JOB].all_sealed():
+            break
+    assert chain.state.jobs[JOB].all_sealed()
+    assert has_faults or len(computed) == len(set(computed))
