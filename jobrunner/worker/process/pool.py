@@ -154,6 +154,8 @@ class Pool:
             return
         if loaded.own_slot is not None:
             self._base.send(ipc.KillChild(loaded.own_slot.child))
+            # The slot's exit can no longer be traced to this import.
+            self._fail_import(loaded, ImportFailure(EndCause.PREEMPTED, "the import was stopped", ""))
         server = loaded.fork_server
         if server is not None and server.state is ForkServerState.IMPORTING:
             self._base.send(ipc.KillChild(server.child))
