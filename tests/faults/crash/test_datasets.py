@@ -113,6 +113,9 @@ def test_resume_reuses_the_stages_before_a_corrected_function(tmp_path: Path) ->
         corrected = ordered.map(lambda record: (Added(record.number), record))
         assert corrected.collect(cluster=cluster.directory, resume=True) == [(Added(n), Kept(n)) for n in range(4)]
         assert cluster.client.job(cluster.client.jobs()[0].id).status().stages[0].reused == 2
+        twice = jr.from_items(["town"]).map(lambda name: [name, name])
+        [[first, second]] = twice.collect(cluster=cluster.directory, reuse_processes=True)
+        assert first == second and first is not second, "with reused processes, strings are pickled by value"
         for job in cluster.client.jobs():  # Their temporary outputs must outlast their cleanup.
             cleanups = [one.state for one in cluster.client.job(job.id).attempts() if one.kind == "cleanup"]
             assert cleanups == ["done"]

@@ -18,7 +18,7 @@ import pytest
 
 from jobrunner import Job, read_text
 from jobrunner.errors import CorruptData, SpecError
-from jobrunner.resume.stores import checkpoint_store, scope_of
+from jobrunner.resume.stores import DirectoryStore, checkpoint_store, scope_of
 from jobrunner.resume.submitter.stage_fingerprint import JobFingerprinter
 from jobrunner.resume.task import opened_files
 from jobrunner.shipping.packing.side_files import directory_of
@@ -70,6 +70,20 @@ def test_fixed_reducer_keeps_map_output_and_its_counters(project: Project, caplo
     assert "map: 4 of 4 tasks can be reused" in caplog.text
     assert "2 must run because the reduce function changed" in caplog.text
     assert project.resume().reused == {"map": 4, "reduce": 2}
+
+
+def test_only_one_task_waits_for_a_silent_store(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+    fail_in_reduce(project)
+    asked = []
+
+    class SilentStore(DirectoryStore):
+        def read(self, name: str, start: int = 0, length: int | None = None) -> bytes:
+            asked.append(name)
+            raise TimeoutError
+
+    monkeypatch.setattr("jobrunner.resume.task.finished_work.open_store", lambda url, *_, key: SilentStore(url))
+    assert project.resume().reused == NO_MAPS
+    assert len(asked) == 1
 
 
 def test_nothing_is_reused_unless_asked_for_by_same_user(project: Project, caplog: pytest.LogCaptureFixture) -> None:

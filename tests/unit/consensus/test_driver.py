@@ -268,3 +268,21 @@ def test_stop_fails_pending_proposals(protocol: type[Engine], tmp_path: Path) ->
         assert all(isinstance(outcome, Unavailable) or outcome == place for place, outcome in enumerate(outcomes, 1))
 
     play(protocol, tmp_path, 1, body)
+
+
+def test_paused_member_is_stale_until_it_hears_from_the_group(
+    protocol: type[Engine], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """When it wakes, it still believes in the old leader."""
+
+    async def body(group: Group) -> None:
+        drivers = group.drivers.values()
+        await until(lambda: all(driver.stale_s() < 100 for driver in drivers))
+        group.cut |= set(group.drivers)
+        now = SystemClock.now
+        monkeypatch.setattr(SystemClock, "now", staticmethod(lambda: now() + 100))
+        assert all(driver.stale_s() >= 100 for driver in drivers)
+        group.cut.clear()
+        await until(lambda: all(driver.stale_s() < 100 for driver in drivers))
+
+    play(protocol, tmp_path, 3, body)

@@ -219,6 +219,8 @@ def in_second_hand_over() -> Chain:
     chain.lose(0)
     begin_hand_over(chain, 1)
     assert [(bool(start.earlier), start.inputs) for _, start in chain.running("2-map")] == [(True, ())] * 2
+    chain.state = decode_state(encode_state(chain.state))
+    chain.new_leader()
     return chain
 
 
