@@ -68,6 +68,8 @@ class Run:
             return
         if world.hosts.is_deadly(attempt):
             self._after(world.task_us(), self._kill_worker)
+        elif self._start.earlier is not None:
+            self._after(world.task_us(), self._copy)
         elif kind is TaskKind.MAP and not self._start.inputs:
             self._after(world.task_us(is_map=True), self._map)
         elif not self.is_step:
@@ -179,6 +181,19 @@ class Run:
         if job.is_balanced:
             weights = weights_of(start.attempt, job.reduces)
         self._ended(MapDone(start.attempt, start.token, digest, rows, size, {"maps": 1}, weights=weights))
+
+    def _copy(self) -> None:
+        """Take over the output of a draining worker."""
+        attempt, earlier, world = self._start.attempt, self._start.earlier, self._world
+        assert earlier is not None
+        source = world.workers[earlier.address]
+        block = source.blocks.get(earlier.token)
+        if block is None or not world.reaches(self._worker, source) or world.rng.random() < world.faults.corruption:
+            self._ended(Failed(attempt, self.token, EndCause.LOST_INPUT, "the output cannot be copied"))
+            return
+        world.mark("output handed over")
+        self._worker.blocks[self.token] = msgspec.structs.replace(block, attempt=attempt, token=self.token)
+        self._ended(MapDone(attempt, self.token, block.digest, block.rows, block.bytes, {}, block.input_digest))
 
     def _leave(self, input_digest: int) -> None:
         """Write the output that the next step reads."""
