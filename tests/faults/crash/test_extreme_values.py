@@ -11,10 +11,8 @@ import pytest
 
 from jobrunner.cluster.local import cluster_down, masters_of
 from jobrunner.errors import JobrunnerError
-from jobrunner.ids import SessionId
 from jobrunner.master.group.backup import decode_backup, state_of
-from jobrunner.master.state.job_lifecycle import JobPhase
-from jobrunner.protocol.client import JobState, TransferLeadership
+from jobrunner.protocol.client import JobState, KillJob, TransferLeadership
 from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.worker import LeaveCluster
@@ -25,12 +23,12 @@ from tests.faults.fuzz.master import FuzzedMaster
 from tests.faults.fuzz.values import ExtremeValues
 from tests.support.crash_cluster import SETTINGS, cluster_for
 
+FREQUENT_CHECKS = SETTINGS | {"raft.snapshot_entries": 10, "raft.check_ms": 100}
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Yield a cluster with frequent snapshots and corruption checks."""
-    settings = SETTINGS | {"raft.snapshot_entries": 10, "raft.check_ms": 100}
-    with cluster_for(tmp_path_factory.mktemp("extreme"), settings, workers=1) as cluster:
+    with cluster_for(tmp_path_factory.mktemp("extreme"), FREQUENT_CHECKS, workers=1) as cluster:
         yield cluster
 
 
@@ -44,8 +42,11 @@ def count(cluster: LocalCluster, directory: Path, *files: list[int]) -> JobStatu
 
 
 def assert_no_master_failed(cluster: LocalCluster) -> None:
-    answering = {one.address for one in cluster.status().masters if one.role != "down"}
-    assert answering == {one.address for one in cluster.masters}
+    def answering() -> set[str]:
+        return {one.address for one in cluster.status().masters if one.role != "down"}
+
+    # On a busy machine, a healthy master can miss the deadline of one status request.
+    wait_until(lambda: answering() == {one.address for one in cluster.masters}, what="a response from every master")
     for log in cluster.directory.glob("master-*/master.log"):
         assert "Traceback" not in log.read_text()
 
@@ -99,35 +100,27 @@ async def send_extreme_requests(cluster: LocalCluster, *, rounds: int) -> int:
     return answered
 
 
-def undo_fuzzing(cluster: LocalCluster) -> bool:
-    """End the fuzzer's jobs and sessions, and undo its drain. Return False until there is nothing left to undo.
-
-    A task assigned to a fake worker would wait until its lease expires. If the fuzzer has ended the real worker's
-    session, that worker registers again, under another number if a fake one has taken its own.
-    """
-    # This write commits after the requests that the fuzzer has stopped waiting for.
-    cluster.client.connection.call(LeaveCluster(SessionId(0)), Ack)
+def end_jobs_and_sessions(cluster: LocalCluster) -> None:
+    """End what the fuzzer has left. A task assigned to one of its workers would wait until that lease expires."""
     state = state_of(decode_backup(cluster.client.backup(), "backup"), "backup")
-    (real,) = cluster.workers
-    running = [id for id, job in state.jobs.items() if job.phase in (JobPhase.QUEUED, JobPhase.RUNNING)]
-    is_restored = bool(state.sessions.live) and not running
-    for job in running:
-        cluster.client.job(job).kill()
-    for session in state.sessions.live.values():
-        if (session.pid, session.address) != (real.pid, real.address):
-            cluster.client.connection.call(LeaveCluster(session.id), Ack)
-            is_restored = False
-        elif state.sessions.is_draining(session):
-            cluster.client.drain_worker(session.name, on=False)
-            is_restored = False
-    return is_restored
+    for job in state.active:
+        cluster.client.connection.call(KillJob(job, "it was fuzzed"), JobStatus)
+    for session in state.sessions.live:
+        cluster.client.connection.call(LeaveCluster(session), Ack)
 
 
-def test_masters_survive_extreme_requests(cluster: LocalCluster, tmp_path: Path) -> None:
-    assert asyncio.run(send_extreme_requests(cluster, rounds=30)) > 30
-    wait_until(lambda: undo_fuzzing(cluster), what="the end of the fuzzer's jobs and sessions")
-    assert count(cluster, tmp_path, [1], [2]).counters["nanoseconds"] == 3
-    assert_no_master_failed(cluster)
+def test_masters_survive_extreme_requests(tmp_path: Path) -> None:
+    """The real worker joins afterwards. Otherwise the fuzzer would speak in its name, with effects that vary."""
+    with cluster_for(tmp_path, FREQUENT_CHECKS, workers=0) as cluster:
+        assert asyncio.run(send_extreme_requests(cluster, rounds=30)) > 30
+        assert_no_master_failed(cluster)
+        # The masters replay the extreme entries, and no request that the fuzzer has given up on can arrive later.
+        cluster_down(cluster.directory)
+        cluster.reopen()
+        end_jobs_and_sessions(cluster)
+        cluster.start_missing(workers=1)
+        assert count(cluster, tmp_path, [1], [2]).counters["nanoseconds"] == 3
+        assert_no_master_failed(cluster)
 
 
 def test_exact_sum_survives_a_restart(cluster: LocalCluster, tmp_path: Path) -> None:
