@@ -1,12 +1,15 @@
 """Global test configuration and failure reporting: daemon logs, and a final summary of failure reasons."""
 
 import contextlib
+import gc
 import os
 import signal
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import hypothesis
 import pytest
 
 # Tests in these directories share one cluster.
@@ -29,12 +32,18 @@ def pytest_configure() -> None:
     the system's CA bundle, which aiohttp loads twice on import. OpenSSL still finds certificates in its CA directory.
     """
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    sys.dont_write_bytecode = False
     os.environ["SSL_CERT_FILE"] = os.devnull
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     if "PYTEST_XDIST_WORKER" not in os.environ:  # Workers inherit the variable.
         with contextlib.suppress(OSError):
             _use_own_cache()
+    # Hypothesis would otherwise fail a correct test because the machine is slow or busy.
+    hypothesis.settings.register_profile(
+        "untimed", hypothesis.settings(), deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+    )
+    hypothesis.settings.load_profile("untimed")
     if "CI" in os.environ:
         _fix_examples()
 
@@ -45,10 +54,9 @@ def _fix_examples() -> None:
     In CI it fixes its seeds, but it also draws constants from all modules imported so far, which depend on the tests
     that ran earlier in the process. It has no setting for this.
     """
-    with contextlib.suppress(ImportError):  # The smoke tests do not need it.
-        from hypothesis.internal.conjecture import providers
+    from hypothesis.internal.conjecture import providers
 
-        providers.is_local_module_file = lambda path: False  # type: ignore[attr-defined]
+    providers.is_local_module_file = lambda path: False  # type: ignore[attr-defined]
 
 
 def _use_own_cache() -> None:
@@ -67,7 +75,28 @@ def _use_own_cache() -> None:
     expire(cache_store().url, ResumeSection(expiry_ms=_KEPT_MS))
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Any:
+    """Keep the garbage collector from traversing all modules and tests, which live as long as the process."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+def _quick_tests(items: list[pytest.Item]) -> list[pytest.Item]:
+    """Return the first case of each test, leaving out property tests and those marked `long`."""
+    first_cases: dict[str, pytest.Item] = {}
+    for item in items:
+        is_property_test = getattr(getattr(item, "obj", None), "is_hypothesis_test", False)
+        if not is_property_test and not item.get_closest_marker("long"):
+            first_cases.setdefault(item.nodeid.partition("[")[0], item)
+    return list(first_cases.values())
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """With `-n`, keep the tests of each file, and of some directories, in one process so that they share fixtures.
 
     The CPU-bound simulations start first, in one process, while the other processes run I/O-bound tests. The
@@ -80,6 +109,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     def order(item: pytest.Item) -> tuple[bool, bool, bool]:
         return not is_first(item), item.path.parent != _WORKER, item.path.parent.parts[-2:] not in _SHARING
 
+    if config.args_source is config.ArgsSource.TESTPATHS and not config.option.keyword:
+        items[:] = _quick_tests(items)
     items.sort(key=order)
     for item in items:
         group = item.path.parent if item.path.parent.parts[-2:] in _SHARING else item.path

@@ -39,7 +39,7 @@ def read(path: Path, shape: Any, cuts: list[int] | None = None) -> tuple[list[An
     return records, rows
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=30)
 @given(st.integers(0, 40), st.lists(st.integers(0, 400), max_size=4))
 def test_fixed_length_records_are_read_once(
     tmp_path_factory: pytest.TempPathFactory, count: int, cuts: list[int]
@@ -62,7 +62,7 @@ def test_file_with_partial_record_is_rejected(tmp_path: Path) -> None:
         read(tmp_path / "x", Records(5))
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=30)
 @given(st.lists(st.integers(0, 99), max_size=12), st.lists(st.integers(0, 400), max_size=4))
 def test_csv_rows_are_read_once(tmp_path_factory: pytest.TempPathFactory, numbers: list[int], cuts: list[int]) -> None:
     """Only the first line has the column names, and a split may start anywhere."""
@@ -91,7 +91,7 @@ def rows_of(text: str) -> list[list[str]] | None:
     return rows
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=200)
 @given(
     st.lists(st.sampled_from(["a", ",", ",", '"', '"b,"', '"\n"', "\r", "\r\n", "\n", "é"]), max_size=20),
     st.lists(st.integers(0, 400), max_size=3),
@@ -307,7 +307,7 @@ def test_error_names_pair_that_does_not_fit_format(shape: Any, pair: Any) -> Non
 texts = st.text(st.sampled_from("ab\t\n\\é"), max_size=3)
 
 
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=50)
 @given(
     st.sampled_from([Text(), Lines(), Records(4)]),
     st.lists(st.tuples(texts | st.just("ab"), texts | st.just("cd")), min_size=1, max_size=4),

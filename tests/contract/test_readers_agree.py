@@ -114,7 +114,7 @@ def same_in_all_ways(path: Path, shape: InputFormat, cuts: list[int]) -> list[An
     return records
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=30)
 @given(st.lists(st.dictionaries(st.sampled_from(NAMES), json_values, max_size=3), max_size=8), borders)
 def test_json_lines_readers_agree(
     tmp_path_factory: pytest.TempPathFactory, rows: list[dict[str, Any]], cuts: list[int]
@@ -126,7 +126,7 @@ def test_json_lines_readers_agree(
     assert exactly(same_in_all_ways(path, JsonLines(), cuts)) == exactly(rows)
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=30)
 @given(st.data(), borders)
 def test_parquet_readers_agree(tmp_path_factory: pytest.TempPathFactory, data: st.DataObject, cuts: list[int]) -> None:
     """Covers types that Python lacks, or has only with pandas."""
@@ -143,7 +143,7 @@ def test_parquet_readers_agree(tmp_path_factory: pytest.TempPathFactory, data: s
     assert [[record[name] for record in records] for name in table.schema.names] == columns
 
 
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=50)
 @given(
     st.integers(1, 3).flatmap(lambda width: st.lists(st.lists(texts, min_size=width, max_size=width), max_size=8)),
     borders,

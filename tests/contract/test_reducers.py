@@ -71,13 +71,13 @@ def check(maps: list[Pairs], reducers: int, reducer: Any, plain: Callable[[list[
     assert_output(outputs, {key: plain(values) for key, values in model(maps).items()})
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=30)
 @given(maps=some(numbers), reducers=st.integers(1, 4))
 def check_means(maps: list[Pairs], reducers: int) -> None:
     check(maps, reducers, Mean(), mean)
 
 
-@settings(max_examples=20, deadline=None)
+@settings(max_examples=20)
 @given(maps=some(halves | st.integers(-9, 9)))
 def check_mixed_means(maps: list[Pairs]) -> None:
     check(maps, 2, Mean(), mean)
@@ -90,7 +90,7 @@ def test_mean_uses_exact_sum() -> None:
     check_mixed_means()
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=30)
 @given(maps=some(zeros | numbers | keys), reducers=st.integers(1, 4))
 def check_distinct(maps: list[Pairs], reducers: int) -> None:
     check(maps, reducers, Distinct(), distinct)
@@ -102,7 +102,7 @@ def test_distinct_compares_values_like_keys() -> None:
     check_distinct()
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=30)
 @given(maps=some(numbers | halves), reducers=st.integers(1, 4))
 def check_top(maps: list[Pairs], reducers: int) -> None:
     check(maps, reducers, TopK(3), top)
@@ -114,7 +114,7 @@ def test_top_k_matches_stable_sort() -> None:
     check_top()
 
 
-@settings(max_examples=20, deadline=None)
+@settings(max_examples=20)
 @given(maps=some(zeros | numbers | st.lists(st.integers(), max_size=2)), reducers=st.integers(1, 4))
 def check_first(maps: list[Pairs], reducers: int) -> None:
     check(maps, reducers, First(), lambda values: values[0])
@@ -171,7 +171,7 @@ class Score:
 scores = st.sampled_from([math.nan, Decimal("NaN"), 1, 1.0, 2.5, Decimal(3)])
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=40)
 @given(maps=some(scores), wrap=st.sampled_from([lambda n: n, lambda n: (n, "a"), lambda n: ("a", [n]), Score]))
 def check_nans(maps: list[Pairs], wrap: Callable[[Any], Any]) -> None:
     def skipping(choose: Callable[[list[Any]], Any], otherwise: Callable[[list[Any]], Any]) -> Any:
@@ -251,7 +251,7 @@ def test_top_k_rejects_invalid_count(count: Any) -> None:
 one_key = st.lists(st.lists(st.tuples(st.just("k"), keys), min_size=20, max_size=60), max_size=3)
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=40)
 @given(pairs=st.lists(st.tuples(zeros | keys, zeros | keys), min_size=1, max_size=30), start=st.integers(0, 5))
 def test_composite_key_sorts_by_key_then_value_and_round_trips(pairs: Pairs, start: int) -> None:
     """Mistaking a zero byte in a key for the terminator would produce keys that were never emitted."""
@@ -262,7 +262,7 @@ def test_composite_key_sorts_by_key_then_value_and_round_trips(pairs: Pairs, sta
     assert key_prefixes(column.slice(start)).to_pylist() == first.to_pylist()[start:]
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=30)
 @given(
     maps=some(zeros | keys) | some(numbers) | some(st.tuples(scores, halves)) | one_key,
     reducers=st.integers(1, 4),
@@ -295,7 +295,7 @@ def test_times_at_clock_change_sort_by_instant_if_zones_are_mixed(night: datetim
         assert repr(run([pairs], 1, collect, sort_values=True)[0]) == repr([[("k", expected), ("l", expected)]])
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=30)
 @given(maps=some(numbers))
 def check_each(maps: list[Pairs]) -> None:
     with TemporaryDirectory() as name:

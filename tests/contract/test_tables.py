@@ -80,13 +80,13 @@ def both(made: list[pa.Table], reduce: Any, **how: Any) -> None:
     assert repr(fast) == repr(slow)
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=60)
 @given(made=tables(numeric), reducer=st.sampled_from([Sum(), Count(), Min(), Max(), Mean(), First(), TopK(2)]))
 def check_numbers(made: list[pa.Table], reducer: BuiltinReducer) -> None:
     both(made, reducer)
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=30)
 @given(made=tables(columns), sort_values=st.booleans())
 def check_anything(made: list[pa.Table], sort_values: bool) -> None:
     both(made, Collect(), sort_values=sort_values)
@@ -100,7 +100,7 @@ def test_tables_and_pairs_produce_same_output() -> None:
     check_anything()
 
 
-@settings(max_examples=80, deadline=None)
+@settings(max_examples=80)
 @given(made=tables(numeric))
 def test_column_encoding_matches_value_encoding(made: list[pa.Table]) -> None:
     for file_range in made[0].select(["key"]).to_batches():
@@ -116,7 +116,7 @@ bare = st.tuples(
 )
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=60)
 @given(st.lists(bare, min_size=1, max_size=5))
 def test_fixed_width_rows_concatenate_with_any_others(shapes: list[tuple[Any, Any, int]]) -> None:
     """They are encoded on concatenation, and the result must not depend on their neighbors."""
@@ -183,7 +183,7 @@ def readers(path: Path, ranges: list[FileRange], errors: str = "replace") -> tup
     return record_lists(plan, files, ranges, {}), record_batches(plan, files, ranges, {})
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=60)
 @given(
     data=(st.binary(max_size=60) | st.text("ab\n\r é", max_size=60).map(str.encode)).map(b"--".__add__),
     cut=st.integers(0, 60),

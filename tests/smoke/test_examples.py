@@ -6,13 +6,11 @@ import re
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from jobrunner.testing import LocalCluster
-from tests.support.crash_cluster import LONG_LEASES
 from tests.support.documentation import Shell, clone
 
 ROOT = Path(__file__).parents[2]
@@ -91,12 +89,6 @@ PRINTED = {
 }
 
 
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster(masters=1, workers=1, settings=LONG_LEASES) as made:
-        yield made
-
-
 @pytest.mark.parametrize("example", sorted((ROOT / "examples").glob("*.py")), ids=lambda example: example.name)
 def test_commands_in_example_header_work(
     example: Path, cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -105,7 +97,7 @@ def test_commands_in_example_header_work(
     if example.name == "avro_format.py":
         pytest.importorskip("fastavro")
     if example.name == "nightly_load.py":
-        pytest.importorskip("deltalake")
+        pytest.importorskip("pyarrow", minversion="27")
     if example.name == "embeddings.py":
         pytest.skip("it downloads a model: see tests/integration/e2e/test_expensive_functions.py")
     monkeypatch.setenv("JOBRUNNER_CLUSTER", ",".join(cluster.client.addresses))

@@ -241,19 +241,19 @@ def lock_histories(draw: st.DrawFn) -> list[Operation]:
     return history
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=150)
 @given(key_histories())
 def test_key_verdict_matches_brute_force(history: list[Operation]) -> None:
     assert is_linearizable(KeyModel(), history) == every_order(KeyModel(), history)
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=150)
 @given(lock_histories())
 def test_lock_verdict_matches_brute_force(history: list[Operation]) -> None:
     assert is_linearizable(LockModel(), history) == every_order(LockModel(), history)
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=100)
 @given(key_histories())
 def test_counterexample_is_failing_subset_of_history(history: list[Operation]) -> None:
     if is_linearizable(KeyModel(), history):

@@ -69,7 +69,7 @@ some_ints = st.lists(st.lists(st.tuples(keys, ints), max_size=40) | ones, max_si
 anything = keys | st.lists(keys, max_size=2) | st.tuples(ints, st.sets(ints, max_size=1)) | st.binary(max_size=2)
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=30)
 @given(
     maps=st.lists(st.lists(st.tuples(keys, anything), max_size=40), max_size=4) | some_ints, reducers=st.integers(1, 5)
 )
@@ -87,7 +87,7 @@ def test_values_reach_reducer_in_emission_order() -> None:
     check_collect()
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=30)
 @given(maps=some_ints, reducers=st.integers(1, 5), reducer=st.sampled_from([Sum(), Min(), Max(), Count()]))
 def check_ready(maps: list[Pairs], reducers: int, reducer: BuiltinReducer) -> None:
     outputs, _ = run(maps, reducers, reducer, reducer)
@@ -112,7 +112,7 @@ def test_builtin_reducers_match_python() -> None:
     check_ready()
 
 
-@settings(max_examples=20, deadline=None)
+@settings(max_examples=20)
 @given(maps=some_ints, reducers=st.integers(1, 3))
 def check_user_combine(maps: list[Pairs], reducers: int) -> None:
     def total(key: Any, values: Iterator[Any]) -> Iterator[tuple[Any, Any]]:
@@ -122,7 +122,7 @@ def check_user_combine(maps: list[Pairs], reducers: int) -> None:
     assert_output(outputs, {key: sum(values) for key, values in model(maps).items()})
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=30)
 @given(
     maps=st.lists(st.lists(st.tuples(keys, anything), max_size=40), max_size=3), words=st.text("ab\x06", max_size=60)
 )
@@ -191,7 +191,7 @@ def test_attributes_of_a_number_are_kept_as_yielded() -> None:
     assert [value.number for value in values] == list(range(20))
 
 
-@settings(max_examples=20, deadline=None)
+@settings(max_examples=20)
 @given(maps=st.lists(st.lists(keys.filter(lambda key: not isinstance(key, tuple)), max_size=40), max_size=3))
 def check_bare(maps: list[list[Any]]) -> None:
     outputs, _ = run(maps, 2, Count(), Count(), bare=True)

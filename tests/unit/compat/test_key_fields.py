@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from jobrunner.compat.key_fields import Shuffling, parse_key_parts
 from jobrunner.compat.lines import Fields, resized, split_lines, whole_lines
 
-FEW = settings(max_examples=40, deadline=None)
+FEW = settings(max_examples=40)
 LINES = st.lists(st.lists(st.sampled_from([b"a", b":", b"\0", b"\xff"]), max_size=7).map(b"".join), min_size=1)
 NUMBERS = st.tuples(
     st.sampled_from(["", "-", "00", "-0"]),

@@ -150,7 +150,7 @@ def test_exceeding_bad_record_limit_fails(tmp_path: Path) -> None:
 
 
 @given(st.lists(st.sampled_from(["1,a", "2,é", '3,"x,y"', "4", "5,a,b", "", '"6",z']), max_size=30), st.data())
-@settings(max_examples=75, deadline=None)
+@settings(max_examples=75)
 def test_skipping_is_independent_of_splits(
     tmp_path_factory: pytest.TempPathFactory, lines: list[str], data: st.DataObject
 ) -> None:

@@ -60,7 +60,7 @@ def read(
     return records
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=60)
 @given(
     st.sampled_from(sorted(MARKS)),
     st.lists(st.text(st.sampled_from("a\r\néл中\ufeff😀"), max_size=6), max_size=6),

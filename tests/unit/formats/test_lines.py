@@ -48,7 +48,7 @@ def expected(data: bytes) -> list[bytes]:
     return ended + ([parts[-1]] if parts[-1] else [])
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=200)
 @given(
     st.lists(st.sampled_from([b"a", b"bcd", b"\n", b"\r\n", b"\r", b"\xff", "é\u2028\x0b\x85".encode()]), max_size=30),
     st.lists(st.integers(0, 60), max_size=4),

@@ -36,7 +36,7 @@ from jobrunner.testing import run_inline
 keys = st.lists(st.binary(max_size=3), max_size=30)
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=100)
 @given(keys, keys, st.integers(1, 6), st.booleans())
 def test_keys_are_partitioned_by_range(sample: list[bytes], given_keys: list[bytes], reducers: int, both: bool) -> None:
     """A key on the wrong side of a cut point is out of order in the output."""
@@ -56,7 +56,7 @@ def by_line(lines: pa.RecordBatch) -> pa.RecordBatch:
     return pa.record_batch({"key": lines.column("line"), "value": pa.nulls(len(lines))})
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=30)
 @given(st.lists(st.text("ab", max_size=3), max_size=30))
 def test_output_is_totally_ordered(lines: list[str]) -> None:
     """Duplicate lines are kept, since nothing is reduced."""

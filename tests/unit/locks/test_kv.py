@@ -231,7 +231,7 @@ REQUESTS = st.tuples(
 )
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=150)
 @given(st.lists(st.one_of(REQUESTS, st.just(None)), max_size=12))
 def test_store_matches_dict_model_and_changes_replay_to_it(requests: list[object]) -> None:
     """Compare values and revisions with a dict model. Replaying all changes must yield the same keys."""

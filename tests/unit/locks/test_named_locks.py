@@ -301,7 +301,7 @@ class LockMachine(RuleBasedStateMachine):
         self.look()
 
 
-LockMachine.TestCase.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
+LockMachine.TestCase.settings = settings(max_examples=60, stateful_step_count=40)
 TestLockMachine = LockMachine.TestCase
 
 

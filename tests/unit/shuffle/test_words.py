@@ -19,7 +19,7 @@ lines = st.lists(
 )
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=100)
 @given(lines)
 def test_counts_match_str_split(given_lines: list[str]) -> None:
     """Missing a whitespace character that str.split() recognizes would merge two words."""
@@ -27,7 +27,7 @@ def test_counts_match_str_split(given_lines: list[str]) -> None:
     assert dict(run_inline(Job(map=count_words(), reduce=Sum()), given_lines)) == expected
 
 
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=25)
 @given(lines)
 def test_counts_do_not_depend_on_flush_frequency(given_lines: list[str]) -> None:
     """Counts are emitted in parts to bound memory, and a lost or duplicated part would go unnoticed."""
@@ -50,7 +50,7 @@ def test_words_around_8_bytes_are_distinguished() -> None:
         assert dict(run_inline(Job(map=count_words(), reduce=Sum()), zeros)) == expected
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=100)
 @given(st.lists(st.none() | lines.map("\n".join)), st.sampled_from([pa.string(), pa.large_string(), pa.string_view()]))
 def test_split_words_matches_str_split(texts: list[str | None], kind: pa.DataType) -> None:
     """All strings are split at once, so words must not merge across strings or break at chunk boundaries."""

@@ -86,7 +86,7 @@ def test_compressed_file_is_never_split() -> None:
     ]  # fmt: skip
 
 
-@settings(deadline=None, max_examples=30)
+@settings(max_examples=30)
 @given(st.lists(st.text(st.sampled_from("ab\té"), max_size=30), max_size=40), st.sampled_from([".gz", ".zst"]))
 def test_compressed_output_round_trips_and_is_deterministic(words: list[str], suffix: str) -> None:
     """A rerun must write the same bytes, although gzip headers often contain a timestamp."""

@@ -254,7 +254,7 @@ def play(before: str, if_exists: IfExists, actions: list[tuple[str, int, int]]) 
         shutil.rmtree(directory)
 
 
-@settings(max_examples=EXAMPLES, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=EXAMPLES, suppress_health_check=list(HealthCheck))
 @example("old", "replace", [("start", 0, 1)] * 2 + [("step", 2, 25), ("step", 3, 25), ("break", 0, 1)])
 @given(
     st.sampled_from(["old", "nothing", "empty"]), st.sampled_from(["error", "replace"]), st.lists(ACTIONS, max_size=60)
@@ -266,7 +266,7 @@ def test_reader_sees_old_then_nothing_then_new_under_pauses_and_crashes(
     play(before, if_exists, actions)
 
 
-@settings(max_examples=EXAMPLES, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=EXAMPLES, suppress_health_check=list(HealthCheck))
 @given(st.sampled_from(["old", "nothing"]), st.lists(DISTURBED, max_size=60))
 def test_foreign_files_at_output_are_never_modified(before: str, actions: list[tuple[str, int, int]]) -> None:
     """Other programs and clusters do not honor this cluster's path lock."""

@@ -21,7 +21,7 @@ JOBS = st.lists(
 )  # fmt: skip
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=40)
 @given(JOBS, st.lists(st.integers(1, 4), min_size=1, max_size=3), st.randoms(use_true_random=False))
 def test_free_slot_goes_to_claimant_furthest_below_its_share(jobs: list, workers: list[int], rng) -> None:  # type: ignore[no-untyped-def,type-arg]
     """This is the fairness guarantee. Every job must also finish."""

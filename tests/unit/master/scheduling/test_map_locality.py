@@ -64,7 +64,7 @@ class Hosts(FakeCluster):
             self.leader.reported(worker, [Failed(start.attempt, start.token, cause, "")], 10**6, self.now)
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=40)
 @given(
     st.lists(st.integers(1, 3), min_size=1, max_size=4),
     st.lists(st.lists(st.lists(st.sampled_from(HOSTS), max_size=3), min_size=2, max_size=8), min_size=1, max_size=3),

@@ -138,7 +138,7 @@ JOBS = st.fixed_dictionaries({
 })  # fmt: skip
 
 
-@settings(max_examples=20, deadline=None, derandomize=True)
+@settings(max_examples=20, derandomize=True)
 @given(st.lists(JOBS, min_size=2, max_size=5), st.lists(st.integers(1, 5), min_size=1, max_size=3))
 def test_preemption_converges(jobs: list[dict[str, Any]], workers: list[int]) -> None:
     """Jobs that keep preempting each other would never finish."""
@@ -150,7 +150,7 @@ def test_preemption_converges(jobs: list[dict[str, Any]], workers: list[int]) ->
     assert cluster.preempted(*ids) == preempted
 
 
-@settings(max_examples=20, deadline=None, derandomize=True)
+@settings(max_examples=20, derandomize=True)
 @given(st.lists(JOBS, min_size=2, max_size=4), st.booleans())
 @example([{"user": "a", "priority": Priority.LOW, "resources": ResourceRequest(3_000)}, {"user": "a"}], True)
 @example([{"user": "a"}, {"user": "a", "resources": GPU}, {"user": "a", "queue": "etl", "resources": GPU}], False)

@@ -147,7 +147,7 @@ def test_no_worker_is_reserved_for_gpus_used_by_same_job(slots_max: int) -> None
 JOBS = st.lists(st.tuples(st.sampled_from(["web", "web", "etl"]), st.integers(1, 6)), min_size=2, max_size=5)
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=30)
 @given(JOBS, st.randoms(use_true_random=False))
 def test_queue_stays_within_limit_and_every_task_runs(jobs: list[tuple[str, int]], rng: Random) -> None:
     cluster = PreemptingCluster(6, 6, 2, 2, preempt_s=0)

@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 import pyarrow as pa
 import pytest
-from hypothesis import example, given, settings
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from jobrunner.functions.keys import encode_key, encode_keys
@@ -43,7 +43,6 @@ def small(keys: Any) -> Any:
         return count_rows(keys)
 
 
-@settings(deadline=None)
 @given(lists | mixed)
 def test_keys_are_counted_exactly(keys: list[Any]) -> None:
     """Truncating a key at 8 bytes, or confusing padding with a real zero byte, would change it."""
@@ -51,7 +50,6 @@ def test_keys_are_counted_exactly(keys: list[Any]) -> None:
     assert counted(small(column)) == Counter(column.to_pylist())
 
 
-@settings(deadline=None)
 @given(st.lists(plain.map(str.encode)), st.integers(0, 5), st.integers(0, 5))
 @example([b"", b"", b"", b"a", b""], 4, 0)  # Only empty keys, in a slice after unrelated data.
 def test_raw_strings_and_column_slices_are_counted_exactly(keys: list[bytes], start: int, end: int) -> None:
@@ -60,7 +58,6 @@ def test_raw_strings_and_column_slices_are_counted_exactly(keys: list[bytes], st
     assert counted(small(column)) == Counter(column.to_pylist())
 
 
-@settings(deadline=None)
 @given(st.lists(st.lists(texts) | st.lists(plain) | st.lists(texts.map(str.encode)) | st.lists(st.integers(0, 3))))
 def test_keys_across_tables_are_counted_exactly(tables: list[list[Any]]) -> None:
     """Counts accumulate across tables and are emitted in parts, and short strings may be mixed with long ones."""
@@ -88,7 +85,6 @@ def test_identical_keys_are_counted(keys: list[str]) -> None:
     assert counted(small(encode_keys(keys))) == Counter(encode_keys(keys).to_pylist())
 
 
-@settings(deadline=None)
 @given(st.lists(plain, min_size=1), st.sampled_from([1, 0, -3, 255, 1 << 40, 1 << 61, (1 << 63) - 1, -(1 << 63)]))
 def test_sum_of_constant_equals_constant_times_count(keys: list[str], number: int) -> None:
     """The product must not overflow 64 bits."""

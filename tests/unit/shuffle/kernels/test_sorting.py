@@ -28,7 +28,7 @@ def expected(column: list[bytes]) -> list[int]:
     return sorted(range(len(column)), key=lambda row: column[row])
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=200)
 @given(st.lists(keys, max_size=40), st.integers(0, 5))
 def test_keys_are_sorted_bytewise(column: list[bytes], skipped: int) -> None:
     """A reducer that encounters a key twice emits two results for it."""
@@ -36,7 +36,7 @@ def test_keys_are_sorted_bytewise(column: list[bytes], skipped: int) -> None:
     assert sort_order(sliced).tolist() == expected(column)
 
 
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=50)
 @given(st.lists(st.binary(min_size=9, max_size=19), min_size=12, max_size=40, unique=True), st.data())
 def test_few_ties_among_many_keys_are_resolved(column: list[bytes], data: st.DataObject) -> None:
     """Ties in the first eight bytes are rare in real data, so this path needs its own test."""
@@ -45,7 +45,7 @@ def test_few_ties_among_many_keys_are_resolved(column: list[bytes], data: st.Dat
     assert sort_order(pa.array(column, pa.binary())).tolist() == expected(column)
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=150)
 @given(
     st.lists(st.lists(parts, min_size=2, max_size=8).map(b"".join), min_size=2, max_size=30),
     st.sampled_from([1, 8, 1 << 40]),
@@ -70,7 +70,7 @@ def test_values_move_with_their_keys(count: int) -> None:
     assert [(row["key"], row["value"]) for row in chunks] == both
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=30)
 @given(st.lists(st.binary(min_size=3, max_size=3) | st.binary(max_size=4), max_size=40), st.integers(1, 7))
 def test_gather_matches_for_fixed_and_variable_width_rows(keys: list[bytes], start: int) -> None:
     """Fixed-width rows are gathered as a matrix, which must respect the slice offset."""
@@ -82,7 +82,7 @@ def test_gather_matches_for_fixed_and_variable_width_rows(keys: list[bytes], sta
         assert sort_rows(rows).column("key").to_pylist() == sorted(some[start:])
 
 
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=50)
 @given(st.lists(st.integers(0, 1 << 64) | st.integers(0, 5), min_size=2, max_size=60), st.integers(1, 400))
 def test_words_differing_only_in_low_bits_are_ordered(numbers: list[int], copies: int) -> None:
     """If words span the full range, their low bits are dropped to make room for the row number."""
