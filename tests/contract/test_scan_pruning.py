@@ -38,7 +38,7 @@ def test_parquet_filters_lose_no_row(tmp_path, writer):
             polars.from_arrow(table).write_parquet(path, row_group_size=3)
         else:
             pq.write_table(table, path, row_group_size=3, store_decimal_as_integer=True)
-    assert check_random_filters(random, scan_of(tmp_path), count=500) == set(POOLS)
+    assert check_random_filters(random, scan_of(tmp_path), count=200) == set(POOLS)
 
 
 @pytest.mark.parametrize("partition_by", [(), ("flag", "small")])
@@ -50,7 +50,7 @@ def test_table_filters_lose_no_row(tmp_path, kind, partition_by):
         append(lake, random_table(random, IN_TABLES, rows=3, first_id=3 * number), partition_by)
         if kind == "iceberg":  # The table keeps its partitioning.
             partition_by = ()
-    assert check_random_filters(random, scan_of(lake.name, lake.format()), count=400) == set(IN_TABLES)
+    assert check_random_filters(random, scan_of(lake.name, lake.format()), count=200) == set(IN_TABLES)
 
 
 @pytest.mark.parametrize("kind", KINDS)

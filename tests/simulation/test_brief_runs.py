@@ -18,6 +18,7 @@ FIRST = 2001  # tests/simulation uses seeds starting at 1.
 @pytest.mark.parametrize(
     ("play", "seeds"), [(play_raft, 200), (play_paxos, 30), (play_control, 10)], ids=["raft", "paxos", "control"]
 )
+@pytest.mark.extended
 def test_invariants_hold_under_random_faults(play: Callable[[int], ConsensusWorld], seeds: int) -> None:
     """Despite lost messages, disk failures, crashes and clock jumps, the state stays correct and every job finishes."""
     play_seeds(play, range(FIRST, FIRST + seeds))

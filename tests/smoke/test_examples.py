@@ -90,6 +90,7 @@ PRINTED = {
 
 
 @pytest.mark.parametrize("example", sorted((ROOT / "examples").glob("*.py")), ids=lambda example: example.name)
+@pytest.mark.long
 def test_commands_in_example_header_work(
     example: Path, cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

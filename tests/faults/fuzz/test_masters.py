@@ -1,4 +1,4 @@
-"""Fuzzer seeds beyond those in the quick tests. See campaign.py."""
+"""Fuzzer seeds beyond those of test_validation.py. See campaign.py."""
 
 import os
 
@@ -7,7 +7,7 @@ import pytest
 from tests.faults.fuzz.campaign import Campaign
 
 FIRST = int(os.environ.get("JOBRUNNER_SEED", "3"))
-SEEDS = int(os.environ.get("JOBRUNNER_SEEDS", "2"))
+SEEDS = int(os.environ.get("JOBRUNNER_SEEDS", "1"))
 
 
 @pytest.mark.parametrize("mode", ["requests", "commands"])

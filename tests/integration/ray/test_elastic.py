@@ -45,6 +45,7 @@ def test_workers_scale_up_with_queue_and_down_when_idle(elastic: RayCluster) -> 
     )  # fmt: skip
 
 
+@pytest.mark.extended
 def test_masters_share_nodes_if_others_are_too_small(nodes: Nodes, tmp_path: Path) -> None:
     """Ray has four nodes, but its head has no CPUs. Counting it would make `up` wait for a node for each master."""
     cluster = RayCluster(tmp_path, nodes.address, masters=5, workers=0, settings={})
@@ -66,6 +67,7 @@ def first_ray(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]
     shutil.rmtree(temporary, ignore_errors=True)
 
 
+@pytest.mark.extended
 def test_cluster_up_starts_ray_for_a_new_user(tmp_path: Path, first_ray: Path) -> None:
     cluster = RayCluster(tmp_path, "", masters=1, workers=1, settings={})
     try:

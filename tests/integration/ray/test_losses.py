@@ -76,6 +76,7 @@ def test_cluster_recovers_from_deleted_node_directory(cluster: RayCluster) -> No
     cluster.submit().check()
 
 
+@pytest.mark.extended
 def test_worker_restarts_if_another_actor_restores_deleted_node_directory(cluster: RayCluster) -> None:
     """The files that a node's actors share are back by the time this actor sees its worker exit."""
     worker = cluster.actor("worker-1")
@@ -128,6 +129,7 @@ def test_master_that_outlives_its_node_is_fenced(cluster: RayCluster, nodes: Nod
     cluster.submit().check()
 
 
+@pytest.mark.extended
 def test_worker_finds_masters_that_its_node_has_never_seen(cluster: RayCluster, nodes: Nodes) -> None:
     """On spot machines, a node may outlive all the masters in its copy of cluster.json. Here, that node is the head."""
     first = ClusterDir.read(cluster.home / "first")

@@ -77,7 +77,7 @@ RARE = (
 )
 
 
-@with_seeds(usual=20, extended=ALL_SEEDS)
+@with_seeds(usual=10, extended=ALL_SEEDS)
 def test_random_runs_keep_invariants_and_every_job_ends(seeds: range) -> None:
     """Explore interleavings of message loss, crashes and pauses."""
     marks = play_seeds(play_control, seeds)

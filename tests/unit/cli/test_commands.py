@@ -166,6 +166,7 @@ def test_cluster_error_prints_one_line_and_sets_exit_status(
     assert out == "" and len(err.splitlines()) == 1 and err.startswith(f"jobrunner: {error}")
 
 
+@pytest.mark.long
 def test_invalid_arguments_print_one_line_and_submit_nothing(masters: FakeMasters) -> None:
     """The exit status is 2, and the message gives the key, the value and the allowed values."""
     good = ["submit", "wordcount.py", "in.txt", "--output", "out"]

@@ -45,6 +45,7 @@ def first_digits(lines: pa.RecordBatch) -> pa.RecordBatch:
     return pa.record_batch({"key": pc.utf8_slice_codeunits(lines.column("line"), 0, 6), "value": pa.nulls(len(lines))})
 
 
+@pytest.mark.long
 def test_submitter_samples_enough_of_sorted_input(tmp_path: Path) -> None:
     keys = np.arange(100_000, 160_000)
     (tmp_path / "in").write_text("".join(f"{key:<100}\n" for key in keys.tolist()))

@@ -1,5 +1,6 @@
 """Input splits cover every byte exactly once, in order and within the size limits."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -50,6 +51,7 @@ def test_every_byte_is_in_exactly_one_range_in_order(sizes: list[int], split: in
     assert all(splits)
 
 
+@pytest.mark.long
 def test_plan_with_million_splits_is_small() -> None:
     """The plan must fit within the masters' job size limit, and ten copies within a worker's memory."""
     splits = Splits.pack(sized_splits([2_000_000], split_bytes=2, files_max=10))

@@ -250,6 +250,7 @@ def test_environment_and_decimal_context_are_restored() -> None:
 
 
 @pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.long
 def test_state_that_a_refused_or_failed_run_left_is_not_shipped(fails: bool, tmp_path: Path) -> None:
     """After a notebook's preview of this job, a real run would drop the previewed records as duplicates."""
     seen: set[int] = set()

@@ -109,6 +109,7 @@ def test_imports_with_extended_args_are_found() -> None:
     assert names(found) == {"the_job", "large", "pair", "pair.second"}
 
 
+@pytest.mark.long
 def test_dynamic_import_ships_all_loaded_modules() -> None:
     """Plugins are loaded by name and appear in no import statement."""
     found = bundle_of(
