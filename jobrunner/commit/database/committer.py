@@ -63,6 +63,7 @@ class DatabaseCommitter(OutputCommitter):
         columns = None
         if is_created(address):
             with opened(address, table, f"write to {table}") as session:
+                session.check_replication()
                 columns = session.columns()
                 if columns is not None:
                     session.check_writable(deletes=mode == "overwrite")

@@ -1,9 +1,15 @@
-"""PostgreSQL's sessions and staging."""
+"""PostgreSQL's sessions and staging.
+
+No process waits for a connection while it holds another, because a pool such as PgBouncer may have only one left. A
+connection can do nothing else during a COPY, so rows pass through a temporary file into the staging, and out of it.
+"""
 
 import contextlib
 import errno
 import hashlib
+import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager
 from typing import Any
 
 import psycopg
@@ -14,7 +20,7 @@ from jobrunner.errors import SpecError
 from jobrunner.failpoints import failpoint
 from jobrunner.formats.database import postgresql
 from jobrunner.formats.database.address import Address, DatabaseError, TableName
-from jobrunner.formats.database.writing.parts import Block, Column
+from jobrunner.formats.database.writing.parts import Block, Column, read_blocks
 from jobrunner.ids import JobId
 
 _CHUNK_BYTES = 1 << 22
@@ -50,12 +56,29 @@ SELECT relkind IN ('r', 'p'), row_security_active(oid), has_any_column_privilege
     has_table_privilege(oid, 'DELETE')
 FROM pg_class WHERE oid = to_regclass($1)"""
 # A DELETE also reaches partitions and the tables that inherit.
-_CASCADING = """
+_FAMILY = """
 WITH RECURSIVE family AS (
     SELECT to_regclass($1)::oid AS member UNION SELECT inhrelid FROM pg_inherits JOIN family ON inhparent = member
-)
+)"""
+_CASCADING = f"""{_FAMILY}
 SELECT conrelid::regclass::text FROM pg_constraint JOIN family ON confrelid = member
 WHERE conrelid <> to_regclass($1) AND confdeltype NOT IN ('a', 'r')"""
+# A partition may be published under the name of an ancestor.
+_WITHOUT_IDENTITY = f"""{_FAMILY}
+SELECT member::regclass::text, pubname
+FROM family JOIN pg_class own ON own.oid = member, pg_publication JOIN pg_publication_tables USING (pubname)
+WHERE pubdelete AND relkind = 'r' AND relreplident <> 'f' AND pg_get_replica_identity_index(member) IS NULL
+    AND (schemaname, tablename) IN (
+        SELECT nspname, relname FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+        WHERE c.oid IN (SELECT member UNION SELECT relid FROM pg_partition_ancestors(member)))
+LIMIT 1"""
+_PUBLICATIONS_OF_ALL = "SELECT pubname FROM pg_publication WHERE puballtables"
+_PUBLICATIONS_OF_SCHEMA = """
+SELECT pubname FROM pg_publication_namespace JOIN pg_publication p ON p.oid = pnpubid
+    JOIN pg_namespace n ON n.oid = pnnspid
+WHERE nspname = $1"""
+_SCHEMA_PUBLICATIONS_VERSION = 150_000
+_SUBSCRIBERS = "SELECT slot_name FROM pg_replication_slots WHERE database = current_database() AND plugin = 'pgoutput'"
 _END_STALLED = """
 SELECT pg_terminate_backend(pid) FROM pg_stat_activity
 WHERE datname = current_database() AND usename = session_user AND application_name = $1 AND wait_event_type = 'Client'
@@ -109,11 +132,15 @@ class PostgresSession(Session):
         query = "SELECT tablename FROM pg_tables WHERE schemaname = $1 AND starts_with(tablename, $2)"
         return {name.removeprefix(_STAGING) for (name,) in self.execute(query, self.table.schema, _STAGING)}
 
+    def staging(self, job: JobId) -> "TableStaging":
+        return TableStaging(self.table.schema, job, lambda: contextlib.nullcontext(self))
+
     def schemas_with_jobs(self) -> list[str]:
         return [schema for (schema,) in self.execute(_SCHEMAS, JOBS)]
 
     def create_jobs(self) -> None:
         if self.table.schema not in self.schemas_with_jobs():
+            self.check_replication()
             # In one message, so that a paused client cannot hold up the jobs of other tables.
             with contextlib.suppress(*_LOST_RACE):
                 self.connection.execute(self.statement(CREATE_JOBS).encode())
@@ -138,6 +165,32 @@ class PostgresSession(Session):
             raise SpecError(f"the role lacks the privilege DELETE on {self.table}")
         if deletes and (others := self.execute(_CASCADING, self.table.sql)):
             raise self.cascade_error(others[0][0])
+        if deletes and (unidentified := self.execute(_WITHOUT_IDENTITY, self.table.sql)):
+            [(member, publication)] = unidentified
+            raise SpecError(
+                f"{self.table} cannot be overwritten, because the publication {publication} needs a replica identity "
+                f"to delete rows; add a primary key, or run: ALTER TABLE {member} REPLICA IDENTITY FULL;"
+            )
+
+    def check_replication(self) -> None:
+        publications = self.execute(_PUBLICATIONS_OF_ALL)
+        if self.connection.info.server_version >= _SCHEMA_PUBLICATIONS_VERSION:
+            publications += self.execute(_PUBLICATIONS_OF_SCHEMA, self.table.schema)
+        if not publications:
+            return
+        harm = f"the publication {publications[0][0]} would include it, which stops every subscriber that lacks it"
+        refresh = "then run ALTER SUBSCRIPTION name REFRESH PUBLICATION on each subscriber"
+        if self.table.schema not in self.schemas_with_jobs():
+            create = self.statement(" ".join(CREATE_JOBS.split()))
+            raise SpecError(
+                f"cannot create {JOBS}, the record of committed jobs: {harm}; run this on each subscriber and then on "
+                f"the publisher: {create}; {refresh}"
+            )
+        if not self.exists(self.table) and self.execute(_SUBSCRIBERS):
+            raise SpecError(
+                f"cannot create {self.table}: {harm}; create it on each subscriber and on the publisher, {refresh}, "
+                "and set mode to append or overwrite"
+            )
 
     def lock(self, *, excludes_writers: bool) -> None:
         if self.exists(self.table):
@@ -145,10 +198,13 @@ class PostgresSession(Session):
             self.run(f"LOCK TABLE {self.table.sql} IN {mode} MODE")
 
     def create(self, columns: Sequence[Column]) -> None:
+        self.check_replication()
         try:
             self.run(f"CREATE TABLE {self.table.sql} ({definition(columns)})")
         except _LOST_RACE as error:
             raise DatabaseError(f"cannot create {self.table}: its name is in use", is_transient=True) from error
+        # Otherwise a table without a key refuses DELETE once it is published.
+        self.execute("ALTER TABLE {table} REPLICA IDENTITY FULL")
 
     def has_rows(self) -> bool:
         [(may_select,)] = self.execute("SELECT has_any_column_privilege($1, 'SELECT')", self.table.sql)
@@ -157,10 +213,13 @@ class PostgresSession(Session):
     def insert(self, columns: Sequence[Column], blocks: Iterable[Block]) -> None:
         # One statement, because foreign keys and triggers act at the end of each.
         statement = f"COPY {self.table.sql} ({names(columns)}) FROM STDIN (FORMAT csv)"
-        with self.connection.cursor().copy(statement.encode()) as copy:
+        with contextlib.closing(_Spool()) as spool:
             for block in blocks:
-                copy.write(block.data)
-                failpoint("database.publish.inserting")
+                block.write_to(spool.write)
+            with self.connection.cursor().copy(statement.encode()) as copy:
+                for block in read_blocks(spool.drain()):
+                    copy.write(block.data)
+                    failpoint("database.publish.inserting")
 
     def end_stalled(self) -> None:
         self.execute(_END_STALLED, self._name, self._wait_s)
@@ -169,17 +228,15 @@ class PostgresSession(Session):
 class TableStaging:
     """An unlogged table with the chunks of each part. Each call connects, so that tasks hold no idle connections."""
 
-    def __init__(self, address: Address, table: TableName, job: JobId, *, wait_s: float) -> None:
-        self._address = address
-        self._table = table
-        self._wait_s = wait_s
-        self._name = TableName(table.schema, _STAGING + job)
+    def __init__(self, schema: str, job: JobId, connect: Callable[[], AbstractContextManager[PostgresSession]]) -> None:
+        self._connect = connect
+        self._name = TableName(schema, _STAGING + job)
         self._sql = self._name.sql
         self.place = str(self._name)
 
     @contextlib.contextmanager
     def _session(self) -> Iterator[PostgresSession]:
-        with contextlib.closing(PostgresSession(self._address, self._table, wait_s=self._wait_s)) as session:
+        with self._connect() as session:
             try:
                 yield session
             except psycopg.errors.UndefinedTable as error:
@@ -234,23 +291,39 @@ class TableStaging:
             session.run(f"DROP TABLE IF EXISTS {self._sql}")
 
 
-class _ChunkSink:
-    def __init__(self, put: Callable[[int, bytes], object]) -> None:
-        self._put = put
-        self._position = 0
-        self._held = bytearray()
+class _Spool:
+    """Bytes that wait for a connection, in a temporary file unless they are few."""
+
+    def __init__(self) -> None:
+        self._file = tempfile.SpooledTemporaryFile(_CHUNK_BYTES)  # noqa: SIM115
 
     def write(self, data: memoryview) -> None:
-        for start in range(0, len(data), _CHUNK_BYTES):
-            self._held += data[start : start + _CHUNK_BYTES]
-            if len(self._held) >= _CHUNK_BYTES:
-                self.sync()
+        try:
+            self._file.write(data)
+        except OSError as error:
+            fix = "free some space, or set TMPDIR to another directory"
+            raise OSError(error.errno, f"{error.strerror}; {fix}", tempfile.gettempdir()) from error
 
-    def sync(self) -> None:
-        if self._held:
-            self._put(self._position + 1, bytes(self._held))
-            self._position += 1
-            self._held = bytearray()
+    def drain(self) -> Iterator[bytes]:
+        self._file.seek(0)
+        while chunk := self._file.read(_CHUNK_BYTES):
+            yield chunk
+        self._file.seek(0)
+        self._file.truncate(0)
 
     def close(self) -> None:
-        pass
+        self._file.close()
+
+
+class _ChunkSink(_Spool):
+    """A part that is sent at the end of its task, which until then may be reading through the same pool."""
+
+    def __init__(self, put: Callable[[int, bytes], object]) -> None:
+        super().__init__()
+        self._put = put
+        self._position = 0
+
+    def sync(self) -> None:
+        for chunk in self.drain():
+            self._position += 1
+            self._put(self._position, chunk)

@@ -61,9 +61,9 @@ def open_staging(address: Address, table: TableName, job: JobId, *, wait_s: floa
         from jobrunner.commit.database.sqlite import DirectoryStaging
 
         return DirectoryStaging(address, job)
-    from jobrunner.commit.database.postgresql import TableStaging
+    from jobrunner.commit.database.postgresql import PostgresSession, TableStaging
 
-    return TableStaging(address, table, job, wait_s=wait_s)
+    return TableStaging(table.schema, job, lambda: contextlib.closing(PostgresSession(address, table, wait_s=wait_s)))
 
 
 @contextlib.contextmanager
@@ -225,12 +225,13 @@ class DatabaseJob:
 
     def _write(self, session: Session, target: Target, winners: Sequence[Winner], commit: Commit) -> None:
         parts = [winner for winner in winners if winner.files]
-        sizes = self.staging().sizes()
+        staging = session.staging(self.job)
+        sizes = staging.sizes()
         for winner in parts:
             if sizes.get(winner.token) != winner.files[0].bytes:
                 raise self._loss(winner)
         with_rows = [winner for winner in parts if winner.files[0].records]
-        columns = self._columns_of(with_rows or parts)
+        columns = self._columns_of(staging, with_rows or parts)
         session.lock(excludes_writers=target.mode == "overwrite")
         found = session.columns()
         self._record(session, commit, is_new_table=found is None)
@@ -244,7 +245,7 @@ class DatabaseJob:
                 if session.has_rows():
                     raise self._refusal("a trigger or a rule has kept rows from DELETE; append, or disable it")
         if with_rows:
-            session.insert(columns, (block for winner in with_rows for block in self._blocks(winner, columns)))
+            session.insert(columns, (block for winner in with_rows for block in self._blocks(staging, winner, columns)))
 
     def _record(self, session: Session, commit: Commit, *, is_new_table: bool) -> None:
         """Store the commit in the job's row. The unique index excludes a concurrent job with the same key."""
@@ -275,14 +276,14 @@ class DatabaseJob:
             if types.get(column.name) != column.type:
                 raise self._refusal(f"the column {column.name!r} changed while the job ran; run the job again")
 
-    def _columns_of(self, parts: Sequence[Winner]) -> tuple[Column, ...]:
+    def _columns_of(self, staging: Staging, parts: Sequence[Winner]) -> tuple[Column, ...]:
         """Return the columns of the widest part. The masters have made those with rows agree."""
         if not parts:
             return ()
         widest = max(parts, key=lambda winner: len(winner.files[0].schema))
-        return next(self._blocks(widest, None)).columns
+        return next(self._blocks(staging, widest, None)).columns
 
-    def _blocks(self, winner: Winner, columns: tuple[Column, ...] | None) -> Iterator[Block]:
+    def _blocks(self, staging: Staging, winner: Winner, columns: tuple[Column, ...] | None) -> Iterator[Block]:
         """Yield the blocks of a part, and then check their rows and checksum against the attempt's report."""
         [file] = winner.files
         checksum = 0
@@ -290,7 +291,7 @@ class DatabaseJob:
 
         def chunks() -> Iterator[bytes]:
             nonlocal checksum
-            for chunk in self.staging().chunks(winner.token):
+            for chunk in staging.chunks(winner.token):
                 checksum = crc32(chunk, checksum)
                 yield chunk
 

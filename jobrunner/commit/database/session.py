@@ -9,6 +9,7 @@ from jobrunner.commit.directory.disk import SinkLike
 from jobrunner.errors import SpecError
 from jobrunner.formats.database.address import TableName, quoted
 from jobrunner.formats.database.writing.parts import Block, Column
+from jobrunner.ids import JobId
 
 JOBS = "_jobrunner_jobs"
 OWN_PREFIX = "_jobrunner_"
@@ -80,6 +81,10 @@ class Session(ABC):
         """Return the ids of the jobs that have staging for any table of the schema."""
 
     @abstractmethod
+    def staging(self, job: JobId) -> Staging:
+        """Return a job's staging on this connection. A pool may have no second one until this one is free."""
+
+    @abstractmethod
     def schemas_with_jobs(self) -> list[str]:
         """Return the schemas that have a bookkeeping table."""
 
@@ -94,6 +99,10 @@ class Session(ABC):
     @abstractmethod
     def check_writable(self, *, deletes: bool) -> None:
         """Raise SpecError unless rows can be added to the existing table, and deleted without changing other tables."""
+
+    @abstractmethod
+    def check_replication(self) -> None:
+        """Raise SpecError if the table or the bookkeeping table is missing, and creating it could stop a replica."""
 
     @abstractmethod
     def lock(self, *, excludes_writers: bool) -> None:

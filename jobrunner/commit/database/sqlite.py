@@ -30,7 +30,7 @@ WHERE other.type = 'table' AND key."table" = $1 COLLATE NOCASE AND other.name <>
 class SqliteSession(Session):
     def __init__(self, address: Address, table: TableName, *, wait_s: float, may_create: bool) -> None:
         super().__init__(table)
-        self._path = address.path
+        self._address = address
         self._connection = sqlite.connect(address, mode="rwc" if may_create else "rw")
         self._connection.execute(f"PRAGMA busy_timeout = {round(wait_s * 1000)}")
         self._connection.execute("PRAGMA foreign_keys = ON")
@@ -52,8 +52,11 @@ class SqliteSession(Session):
         return ""
 
     def staged_jobs(self) -> set[str]:
-        directory, prefix = os.path.split(self._path + _INFIX)
+        directory, prefix = os.path.split(self._address.path + _INFIX)
         return {name.removeprefix(prefix) for name in os.listdir(directory) if name.startswith(prefix)}
+
+    def staging(self, job: JobId) -> "DirectoryStaging":
+        return DirectoryStaging(self._address, job)
 
     def schemas_with_jobs(self) -> list[str]:
         return ["" for _ in self.execute(_KIND, JOBS)]
@@ -73,6 +76,9 @@ class SqliteSession(Session):
             raise SpecError(f"{self.table} is a view; name a table")
         if deletes and (others := self.execute(_CASCADING, self.table.name)):
             raise self.cascade_error(others[0][0])
+
+    def check_replication(self) -> None:
+        pass
 
     def lock(self, *, excludes_writers: bool) -> None:
         pass

@@ -9,6 +9,7 @@ from decimal import Decimal
 from functools import partial
 
 import pyarrow as pa
+from psycopg.pq import TransactionStatus
 
 from jobrunner.formats.database.address import Address, Relation
 from jobrunner.formats.database.postgresql import Connection, connect
@@ -75,6 +76,8 @@ def open_source(address: Address, relation: Relation) -> Iterator[Source]:
     with closing(connect(address)) as connection:
         connection.execute(_BEGIN)
         yield _PostgresqlSource(relation, connection)
+        if connection.info.transaction_status == TransactionStatus.INTRANS:
+            connection.rollback()  # A pool discards the server's connection if a client leaves in a transaction.
 
 
 class _PostgresqlSource(Source):

@@ -1,7 +1,7 @@
 """The table that a job writes, and the layout of its parts: a sequence of blocks, each preceded by its length."""
 
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import BinaryIO, Literal
 
 import msgspec
@@ -46,12 +46,15 @@ class Block(msgspec.Struct, frozen=True, array_like=True):
         """CSV for PostgreSQL, and for SQLite the values of each column in MessagePack."""
         return memoryview(pa.decompress(self.compressed, self.bytes, _CODEC)).cast("B")
 
+    def write_to(self, write: Callable[[memoryview], object]) -> None:
+        encoded = msgspec.msgpack.encode(self)
+        write(memoryview(_LENGTH.pack(len(encoded))))
+        write(memoryview(encoded))
+
 
 def write_block(stream: BinaryIO, columns: tuple[Column, ...], rows: int, data: memoryview) -> None:
     compressed = memoryview(pa.compress(data, _CODEC))
-    encoded = msgspec.msgpack.encode(Block(columns, rows, data.nbytes, compressed))
-    stream.write(_LENGTH.pack(len(encoded)))
-    stream.write(encoded)
+    Block(columns, rows, data.nbytes, compressed).write_to(stream.write)
 
 
 def read_blocks(chunks: Iterable[bytes]) -> Iterator[Block]:
