@@ -9,15 +9,16 @@ import contextlib
 from jobrunner.commit.directory.paths import SUCCESS
 from jobrunner.commit.manifest import decode_manifest
 from jobrunner.errors import CorruptData, SpecError
-from jobrunner.storage.filesystem import open_input
+from jobrunner.storage.filesystem import ABSENT, open_input
 from jobrunner.storage.listing import is_hidden, list_names
 from jobrunner.storage.urls import shown_url
 
+_NO_OUTPUT = (*ABSENT, IsADirectoryError, PermissionError, CorruptData)  # Permissions may cover only the new output.
 _TABLE_FIX = 'write to the table itself, as with {}(mode="append"), or choose a directory outside it'
 
 
 def refuse_nested(output: str) -> None:
-    """Raise SpecError if an ancestor of this canonical URL is an output or a table. Unreadable ancestors pass."""
+    """Raise SpecError if an ancestor of this canonical URL is an output or a table. Raises OSError."""
     above, _, child = output.rpartition("/")
     while above and not above.endswith("/"):
         if owner := _describe_output(above) or _describe_table(above, child):
@@ -26,17 +27,16 @@ def refuse_nested(output: str) -> None:
 
 
 def _describe_output(url: str) -> str:
-    with contextlib.suppress(OSError, CorruptData), open_input(f"{url}/{SUCCESS}") as file:
+    with contextlib.suppress(*_NO_OUTPUT), open_input(f"{url}/{SUCCESS}") as file:
         return f"the output of {decode_manifest(file.read(), where=url).job}; choose a directory outside it"
     return ""
 
 
 def _describe_table(url: str, child: str) -> str:
-    with contextlib.suppress(OSError):
-        if not is_hidden(child) and list_names(f"{url}/_delta_log"):  # A vacuum skips hidden directories.
-            return f"a Delta table; {_TABLE_FIX.format('Delta')}"
-        # An unrelated directory named metadata may be large, so it is listed only beside what could be a table's data.
-        is_data = child == "data" or "=" in child
-        if is_data and any(name.endswith(".metadata.json") for name in list_names(f"{url}/metadata")):
-            return f"an Iceberg table; {_TABLE_FIX.format('Iceberg')}"
+    if not is_hidden(child) and list_names(f"{url}/_delta_log"):  # A vacuum skips hidden directories.
+        return f"a Delta table; {_TABLE_FIX.format('Delta')}"
+    # An unrelated directory named metadata may be large, so it is listed only beside what could be a table's data.
+    is_data = child == "data" or "=" in child
+    if is_data and any(name.endswith(".metadata.json") for name in list_names(f"{url}/metadata")):
+        return f"an Iceberg table; {_TABLE_FIX.format('Iceberg')}"
     return ""

@@ -113,7 +113,7 @@ class Dataset(Generic[T]):
         It reads footers, table logs or a sample of CSV, but runs no job and none of your functions. Raises SpecError
         if those cannot be read, or if an operation has a wrong name or type.
         """
-        return resolve(self._node, must_read=True).schemas.get(self._node)
+        return resolve(self._node, tolerated=()).schemas.get(self._node)
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("a task cannot use a Dataset; join() it, or use the list that its collect() returns")

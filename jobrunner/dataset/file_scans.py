@@ -11,7 +11,15 @@ import pyarrow as pa
 from msgspec.structs import replace
 
 from jobrunner.api.job import Input
-from jobrunner.dataset.narrowing import CONSTANT_BYTES, Narrowed, Scan, Unreadable, local_context, refuse_other_columns
+from jobrunner.dataset.narrowing import (
+    CONSTANT_BYTES,
+    Narrowed,
+    NoData,
+    Scan,
+    Unreadable,
+    local_context,
+    refuse_other_columns,
+)
 from jobrunner.dataset.pruning import may_match, value_type
 from jobrunner.encoding.arrow import text_column
 from jobrunner.errors import BadInput, CorruptData, JobrunnerError, SpecError
@@ -73,17 +81,17 @@ def has_rows(format: Csv, files: Sequence[InputFile], section: InputSection) -> 
     readers = (open_range(untyped, ByteRange(file, 0, abs(file.bytes), strict)) for file in files if file.bytes)
     try:
         return any(any(reader) for reader in readers)
-    except (JobrunnerError, OSError):  # The job reports it.
+    except JobrunnerError:  # The job reports it.
         return True
 
 
 def _declared_schema(urls: Sequence[str]) -> pa.Schema | None:
     """Return the columns of outputs that have no parts, if their manifests record them."""
-    from jobrunner.commit.reader import open_output
+    from jobrunner.commit.reader import NoOutput, open_output
 
     schemas = []
     for url in urls:
-        with suppress(SpecError, CorruptData):
+        with suppress(NoOutput, CorruptData):
             output = open_output(url)
             entry = output.manifest.format_of(output.name)
             if entry is None:
@@ -106,7 +114,7 @@ def _open_listed(
         stored = format.table_schema(files, context)
     except (BadInput, BadCompression) as error:
         raise Unreadable(f"input: {error.message}") from error
-    except OSError as error:  # Workers may have permissions that this client lacks.
+    except OSError as error:
         raise Unreadable(shown_url(f"input: {error}")) from error
     if stored is None:
         return None
@@ -142,7 +150,7 @@ class _FileScan(Scan):
         self._context = context
         self._stored = plain_schema(stored)
         if not self._files and not self._stored.names:
-            raise Unreadable(f"input: {shown_url(urls[0])} has no data")
+            raise NoData(f"input: {shown_url(urls[0])} has no data")
         names = dict.fromkeys(name for file in self._files for name in format.partition_columns(file))
         own = set(self._stored.names)
         self._partitions = {name: self._partition_values(name) for name in names if name not in own}
@@ -229,7 +237,7 @@ class _FileScan(Scan):
         stored = pa.schema([field for field in schema if field.name not in self._partitions])
         try:
             size = self._stored_size(chosen, stored)
-        except (BadInput, BadCompression, OSError):
+        except (BadInput, BadCompression):
             return None
         if size is None:
             return None

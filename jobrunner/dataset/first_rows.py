@@ -8,10 +8,10 @@ from itertools import chain, islice
 import pyarrow as pa
 
 from jobrunner.api.job import Input
-from jobrunner.commit.reader import Output, open_output
+from jobrunner.commit.reader import NoOutput, Output, open_output
 from jobrunner.commit.table.maintenance import find_table
 from jobrunner.dataset.narrowing import Scan, local_context
-from jobrunner.dataset.scans import load_scan, read_head
+from jobrunner.dataset.scans import open_scan, read_head
 from jobrunner.encoding.arrow import text_column
 from jobrunner.errors import CorruptData, JobrunnerError, SpecError, TaskError
 from jobrunner.formats.database.address import is_database_url, parse_address
@@ -50,7 +50,7 @@ def first_rows(url: str, count: int, *, format: str | None, settings: Settings) 
                 return _table_of_output(output, count)
             format = _detect_format(url, output)
         resolved = input_format(format)
-        scan = load_scan(Input(url, resolved), settings)
+        scan = open_scan(Input(url, resolved), settings)
         if scan is None:
             return _table_of_records(_records(url, resolved, settings), count, is_pair=False)
         return _table_of_scan(scan, count)
@@ -65,7 +65,7 @@ def _output_at(url: str) -> Output | None:
         return None
     try:
         return open_output(url)
-    except (SpecError, CorruptData):  # Spark writes a _SUCCESS too. The check of the input reports any real problem.
+    except (NoOutput, CorruptData):  # Spark writes a _SUCCESS too. The check of the input reports any real problem.
         return None
 
 

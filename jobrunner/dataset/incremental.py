@@ -2,6 +2,7 @@
 
 Which files are new depends on the output, and so do the columns, the joins and all other stages. The job is therefore
 compiled at first without opening a source, and again by the submission (`submission/incremental.py`).
+A dataset with a source that cannot be read at first is compiled again in the same way.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from jobrunner.api.job import Job
+from jobrunner.dataset.narrowing import Unreadable
 from jobrunner.dataset.plan import Limit, Node, Read, Shuffle, topological
 from jobrunner.dataset.planning.compiler import Compiled
 from jobrunner.dataset.planning.schemas import Resolved, resolve
@@ -47,7 +49,8 @@ class Writing:
         if is_incremental(root):
             self._plan = resolve(_with_reads(root, _without_files), settings, opens_sources=False)
         else:
-            self._plan = resolve(root, settings)
+            # The run may have other input, or need none because its job_id is committed.
+            self._plan = resolve(root, settings, tolerated=Unreadable)
         self._make_job(parts)
 
     def _make_job(self, parts: int | None) -> None:
@@ -67,21 +70,24 @@ class Writing:
 
     def _replan(self, graph: JobGraph, output: str, settings: Settings) -> JobGraph:
         by_origin = {id(source.origin): source for source in graph.sources}
+        has_same_sources = all(id(source.origin) in by_origin for source in self.job.graph.sources)
+        if not graph.is_incremental and not (self._plan.unread and has_same_sources):
+            return graph
 
         def with_files(node: Read) -> Read:
             source = by_origin.get(id(node.source))
-            if source is None or source.incremental is None:
+            if source is None or (source.incremental is None and node not in self._plan.unread):
                 return node
-            incremental = _without_bare_headers(node, source.incremental, settings)
+            incremental = source.incremental and _without_bare_headers(node, source.incremental, settings)
             return replace(node, source=replace_input(node.source, urls=source.urls), incremental=incremental)
 
-        format = graph.output_format
-        assert isinstance(format, LakehouseFormat)
         root = _with_reads(self._root, with_files)
         _refuse_limits(root)
-        root = with_table_types(root, output, format)
+        if isinstance(graph.output_format, LakehouseFormat) and graph.is_incremental:
+            root = with_table_types(root, output, graph.output_format)
         self.compiled = self._compile(resolve(root, settings), parts=self._parts)
-        return self.compiled.job.graph
+        compiled = self.compiled.job.graph
+        return replace(graph, stages=compiled.stages, schemas=compiled.schemas)
 
 
 def _with_reads(root: Node, change: Callable[[Read], Read]) -> Node:

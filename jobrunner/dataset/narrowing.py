@@ -20,7 +20,11 @@ CONSTANT_BYTES = 32  # The size in memory that is assumed for a value that its f
 
 
 class Unreadable(SpecError):
-    """A source has no schema because of a problem that a submission or a task reports too, if it has to."""
+    """The columns of a source cannot be read. Without them its values have other types, so no job may run."""
+
+
+class NoData(Unreadable):
+    """A source has no columns because it has no rows. A job may run."""
 
 
 class Narrowed:

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from jobrunner.api.job import Job
 from jobrunner.dataset.incremental import Writing, is_incremental
+from jobrunner.dataset.narrowing import Unreadable
 from jobrunner.dataset.operators import Fused, dict_rows
 from jobrunner.dataset.plan import Limit, Node, is_plain, topological
 from jobrunner.dataset.planning.compiler import Compiled, Compiler, Sink, compile_job
@@ -43,6 +44,7 @@ from jobrunner.protocol.run_options import (
     select_options,
 )
 from jobrunner.runtime.user_code import describe_failure
+from jobrunner.storage.filesystem import storage_errors
 from jobrunner.submission.exclusive import exclusive
 
 if TYPE_CHECKING:
@@ -190,7 +192,8 @@ class Runs:
 
     def explain(self) -> str:
         if self._last is None:
-            return Explanation("\n".join(_stage_lines(writing_job(resolve(self._node), "arrow"), None)))
+            plan = resolve(self._node, tolerated=Unreadable)
+            return Explanation("\n".join(_stage_lines(writing_job(plan, "arrow"), None)))
         compiled, result = self._last
         advice = [f"advice: {one}" for one in result.status.advice]
         return Explanation("\n".join([f"job {result.id}", *_stage_lines(compiled, result), *advice]))
@@ -208,6 +211,7 @@ def _is_scan(node: Limit) -> bool:
     return node.before is None and all(map(is_plain, between))
 
 
+@storage_errors("input")
 def _scan_here(plan: Resolved) -> pa.Table:
     """Compute a limit of a plain scan in this process. It reads no further than it must."""
     limit = plan.root

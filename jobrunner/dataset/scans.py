@@ -13,8 +13,7 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
 from jobrunner.api.job import Input
-from jobrunner.dataset.narrowing import Narrowed, Scan, Unreadable
-from jobrunner.errors import SpecError
+from jobrunner.dataset.narrowing import Narrowed, Scan
 from jobrunner.formats.database.format import Database
 from jobrunner.formats.inputs import FileInputFormat, InputFormat, ReadContext
 from jobrunner.formats.registry import input_format, is_table
@@ -29,35 +28,19 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
 
-__all__ = ["Narrowed", "Scan", "load_scan", "open_scan", "read_head"]
+__all__ = ["Narrowed", "Scan", "open_scan", "read_head"]
 
 
 def open_scan(
-    source: Input,
-    settings: Settings | Mapping[str, object] | None,
-    *,
-    incremental: Incremental | None = None,
-    must_read: bool = False,
+    source: Input, settings: Settings | Mapping[str, object] | None, *, incremental: Incremental | None = None
 ) -> Scan | None:
-    """Return the scan of a source, or None if its columns are unknown. `settings` is the run option of that name.
+    """Return the scan of a source, or None if its format has no known columns. `settings` is the run option.
 
-    With `incremental`, only its files are opened. With `must_read`, a source that cannot be read raises SpecError.
-    Raises SpecError if the files of the source disagree about the type of a column.
+    With `incremental`, only its files are opened. Raises Unreadable, and SpecError if the files of the source disagree
+    about the type of a column.
     """
     if is_importing():  # A worker takes the job's stages from the submitter.
         return None
-    try:
-        return load_scan(source, settings, incremental=incremental)
-    except Unreadable as error:
-        if must_read:
-            raise SpecError(error.message) from None
-        return None
-
-
-def load_scan(
-    source: Input, settings: Settings | Mapping[str, object] | None, *, incremental: Incremental | None = None
-) -> Scan | None:
-    """Like `open_scan`, but raise Unreadable, which tells why a source has no schema after all."""
     format = input_format(source.format)
     if not (is_table(format) or type(format) is Database or _may_know_columns(format)):
         return None

@@ -107,7 +107,7 @@ class _Table:
         return narrowed
 
     def footers(self, files: Sequence[ScanFile]) -> list[Footer | None]:
-        """Return None for a footer that cannot be read, which the file's task reports."""
+        """Return None for a footer that is damaged, missing or forbidden, which the file's task reports."""
         sizes = {file.url: file.bytes for file in self.scan.files}
         unread = [InputFile(file.url, sizes[file.url], -1) for file in files if file.url not in self._footers]
         self._footers.update(zip((file.url for file in unread), map_files(_read_footer, unread), strict=True))
@@ -150,7 +150,7 @@ class _Table:
 def _read_footer(file: InputFile) -> Footer | None:
     try:
         return Footer(file.url, file.bytes)
-    except (BadInput, OSError):
+    except (BadInput, FileNotFoundError, PermissionError):
         return None
 
 

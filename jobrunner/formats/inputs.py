@@ -420,7 +420,7 @@ def _read_heads(
     def head(file: InputFile) -> bytes | None:
         try:
             return read_head(file.url, format.head_bytes)
-        except OSError:  # Workers may have permissions that this client lacks.
+        except PermissionError:  # Workers may have permissions that this client lacks.
             return None
 
     return zip(wanted, map_files(head, [files[number] for number in wanted]), strict=True)

@@ -171,8 +171,8 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     recipe: str = ""  # The calls that make up a dataset. Unlike its stages, they do not depend on the input.
     # Settings that a front end derives from its own options, as {"section.key": value}. They override all others.
     settings: Mapping[str, object] = {}
-    # Of a dataset, whose stages depend on its files: compiles it again for the new files of incremental sources. It
-    # takes the graph with those files, the run's output and its settings.
+    # Of a dataset, whose stages depend on its files: compiles it again for the new files of incremental sources, or
+    # for sources that could not be read before. It takes the run's graph, output and settings.
     replan: "Callable[[JobGraph, str, Settings], JobGraph] | None" = None
     in_parts: "Callable[[int], JobGraph] | None" = None  # Of a dataset. See `with_reducers`.
 

@@ -19,6 +19,7 @@ import msgspec
 
 from jobrunner.client.submit import sentinel
 from jobrunner.commit.committer import OutputCommitter, retract_job
+from jobrunner.commit.directory.disk import RetryPolicy
 from jobrunner.commit.manifest import record_of, report_of
 from jobrunner.commit.registry import committer_for
 from jobrunner.errors import CommitRefused, Fatal, SpecError, StorageFailed
@@ -174,14 +175,16 @@ def run_in_process(request: JobRequest, settings: Settings, *, slots: int) -> Jo
         built = prepare(request, settings, slots=lambda: slots, one_host=True)  # The same tasks as a real run.
     local = LocalJob(built.graph, snapshot_of(built.graph), built.blobs[built.plan.code])
     committer = committer_for(built.plan)
+    # On a cluster, the masters repeat a step that raises OSError.
+    retry = RetryPolicy(settings.output.publish_attempts_max, settings.output.retry_ms)
     with sentinel(built.plan):
         try:
-            committer.set_up()
+            retry.run_unrefusable(committer.set_up, what="set up", url=built.plan.output.url)
             error = _run_tasks(local, built.plan, settings)
         except BaseException:
             committer.clean_up()
             raise
-    end = error or _publish(committer, local, built.plan)
+    end = error or _publish(committer, local, built.plan, retry)
     try:
         committer.clean_up()
     except StorageFailed as failure:  # As on a cluster, this does not change the job's outcome.
@@ -227,7 +230,7 @@ def _run_tasks(local: LocalJob, plan: JobPlan, settings: Settings) -> JobError |
     return None
 
 
-def _publish(committer: OutputCommitter, local: LocalJob, plan: JobPlan) -> RunReport | JobError:
+def _publish(committer: OutputCommitter, local: LocalJob, plan: JobPlan, retry: RetryPolicy) -> RunReport | JobError:
     """Publish the output. If this is interrupted, the staged files stay for `jobrunner recover`."""
     winners = [
         Winner(plan.output_partition(done.attempt), done.attempt.attempt, done.token, done.files)
@@ -235,7 +238,7 @@ def _publish(committer: OutputCommitter, local: LocalJob, plan: JobPlan) -> RunR
     ]
     decided = Winners(winners, local.tally.sorted_counters())
     try:
-        return committer.publish(decided)
+        return retry.run(lambda: committer.publish(decided), what="publish", url=plan.output.url)
     except CommitRefused as error:
         outcome, report = retract_job(committer, plan)
         if outcome == "published":

@@ -1,7 +1,7 @@
 """Byte-level access to local files, object stores and HDFS. `formats` converts the bytes to records.
 
     urls                  URL parsing, canonicalization and secret masking
-    listing               input listing
+    listing, globs        input listing
     filesystem            opening inputs, locally or through fsspec
     http_files            reading from web servers
     compression           streaming codecs

@@ -14,6 +14,7 @@ from jobrunner.storage.filesystem import open_filesystem
 from jobrunner.storage.object_store import UNKNOWN_REQUEST, GenericStore, Kind, ObjectStore, Staged, create_or_read
 from jobrunner.storage.urls import scheme_of
 
+_REFUSALS = 2  # Servers refuse a second release with all kinds of errors, but a single one may be an accident.
 _OTHER_VERSION = {"multipart": '"0123456789abcdef0123456789abcdef"', "move": "1", "manifest": ""}
 
 
@@ -109,8 +110,11 @@ def _test_release(store: ObjectStore, path: str) -> bool:
             store.release(sink.staged)
         released = store.head(path)
         store.delete(path)
-        with contextlib.suppress(OSError):
-            store.release(sink.staged)
+        for _ in range(_REFUSALS):
+            with contextlib.suppress(OSError):
+                with contextlib.suppress(FileNotFoundError):
+                    store.release(sink.staged)
+                break
         if released is None or released.metadata.get("jr-job") != "probe":
             return False
         return store.head(path) is None

@@ -13,9 +13,9 @@ import logging
 import os
 import stat
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, BinaryIO, cast
 
@@ -23,6 +23,7 @@ from jobrunner.errors import SpecError
 from jobrunner.extras import install_command
 from jobrunner.spec.plan_values import UNSIZED, InputFile
 from jobrunner.storage.blobs import hash_of_blob, is_blob_name, open_blob
+from jobrunner.storage.object_store import to_os_error
 from jobrunner.storage.urls import is_http, is_local, local_path, plain_url, scheme_of, server_of, shown_url
 from jobrunner.system.portable import REMOTE_IO_ERROR
 
@@ -35,6 +36,7 @@ _COPY_BYTES = 1 << 20
 _SFTP = ("sftp", "ssh")
 _HDFS = ("hdfs", "viewfs")
 FILE_SERVERS = ("ftp", *_SFTP)
+ABSENT = (FileNotFoundError, NotADirectoryError)  # Unlike other errors, these tell something about the path.
 
 # These loggers print tracebacks of errors that are raised anyway.
 _SILENCED_LOGGERS = ("adlfs", "aiobotocore", "botocore", "fsspec", "gcsfs", "s3fs")
@@ -178,14 +180,49 @@ def open_input(url: str, *, range_bytes: int = RANGE_BYTES) -> BinaryIO:
     return cast(BinaryIO, RangedFile(filesystem, path, file.bytes, range_bytes=range_bytes, file_server=file_server))
 
 
-def has_ranges(url: str) -> bool:
-    """Return False for a file on a web server that ignores range requests."""
-    if not is_http(url):
-        return True
+@contextmanager
+def storage_errors(subject: str) -> Iterator[None]:
+    """Convert an OSError to a SpecError, which refuses the run."""
     try:
-        return bool(file_info(*open_filesystem(url))["has_ranges"])
-    except OSError:  # Reading the whole file works with any server.
+        yield
+    except OSError as error:
+        raise SpecError(shown_url(f"{subject}: {error}")) from error
+
+
+def exists(url: str) -> bool:
+    """Return True for any file, directory or link. Raises OSError where `os.path` and fsspec would return False."""
+    try:
+        if is_local(url):
+            os.lstat(local_path(url))
+        else:
+            file_info(*open_filesystem(url))
+    except OSError as error:
+        if isinstance(error, ABSENT) or error.errno in (errno.ELOOP, errno.ENAMETOOLONG):
+            return False
+        raise
+    return True
+
+
+def is_directory(url: str) -> bool:
+    """Like `exists`, for a directory or a link to one."""
+    try:
+        if is_local(url):
+            return stat.S_ISDIR(os.stat(local_path(url)).st_mode)
+        info = file_info(*open_filesystem(url))
+    except ABSENT:
         return False
+    return bool(info["type"] == "directory" or info.get("is_index"))
+
+
+def raise_unless_absent(error: OSError) -> None:
+    """The `onerror` for `os.walk`, which otherwise skips the directories that it fails to list."""
+    if not isinstance(error, ABSENT):
+        raise error
+
+
+def has_ranges(url: str) -> bool:
+    """Return False for a file on a web server that ignores range requests. Raises OSError."""
+    return not is_http(url) or bool(file_info(*open_filesystem(url))["has_ranges"])
 
 
 def read_head(url: str, size: int) -> bytes:
@@ -197,7 +234,7 @@ def read_head(url: str, size: int) -> bytes:
     try:
         return read_range(filesystem, path, start=0, end=size)[:size]
     except Exception as error:  # Each library has its own exception types.
-        raise _io_error(error, path) from error
+        raise to_os_error(error, shown_url(path)) from error
 
 
 def read_range(filesystem: AbstractFileSystem, path: str, *, start: int, end: int) -> bytes:
@@ -228,11 +265,6 @@ def _fetched(filesystem: AbstractFileSystem, path: str, size: int) -> BinaryIO:
         file.seek(0)
         on_error.pop_all()
     return cast(BinaryIO, file.detach())
-
-
-def _io_error(error: Exception, path: str) -> OSError:
-    """Convert a client library's own exception to an error that is retried."""
-    return OSError(errno.EIO, shown_url(f"{type(error).__name__}: {error}"), path)
 
 
 def truncated_download(path: str, *, received: int, size: int) -> OSError:
@@ -280,10 +312,10 @@ def file_info(filesystem: AbstractFileSystem, path: str) -> dict[str, Any]:
         return http_files.info(filesystem, path)
     try:
         return cast("dict[str, Any]", filesystem.info(path))
-    except OSError:
+    except ABSENT:
         raise
     except Exception as error:  # Each library has its own exception types. A retry may succeed.
-        raise _io_error(error, path) from error
+        raise to_os_error(error, path) from error
 
 
 def _how_to_install(scheme: str, error: ImportError) -> str:
@@ -301,9 +333,9 @@ def _mtime_ns(moment: object) -> int:
         except ValueError:
             return -1
     if isinstance(moment, datetime):
-        return int(moment.timestamp() * 1_000_000) * 1_000
+        moment = moment.timestamp()
     if isinstance(moment, int | float):
-        return int(moment * 1_000_000_000)
+        return int(moment * 1_000_000) * 1_000
     return -1
 
 
@@ -421,7 +453,5 @@ class RangedFile(io.RawIOBase):
             if self._file_server:
                 self._filesystem, _ = open_filesystem(self._file_server)
             return read_range(self._filesystem, self._path, start=start, end=end)
-        except OSError:
-            raise
         except Exception as error:  # Each library has its own exception types.
-            raise _io_error(error, self._path) from error
+            raise to_os_error(error, shown_url(self._path)) from error

@@ -237,6 +237,8 @@ def probe_renames(tree: Tree, directory: str) -> RenameResult:
         if rename_and_check(tree, f"{top}/a", f"{top}/c") is not RenameResult.DONE:
             return RenameResult.NOTHING
         result = rename_and_check(tree, f"{top}/c", f"{top}/b")
+        if result is RenameResult.OCCUPIED:  # A request that has failed looks the same.
+            result = rename_and_check(tree, f"{top}/c", f"{top}/b")
         if tree.list(f"{top}/b") == ["y"]:
             return result
         return RenameResult.DONE

@@ -15,20 +15,31 @@ from __future__ import annotations
 
 import glob
 import os
-import re
 import stat
 import sys
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from jobrunner.errors import SpecError
 from jobrunner.spec.plan_values import UNSIZED, InputFile
-from jobrunner.storage.filesystem import FILE_SERVERS, file_info, is_file_server, open_filesystem, stat_info, stat_input
+from jobrunner.storage.filesystem import (
+    FILE_SERVERS,
+    exists,
+    file_info,
+    is_directory,
+    is_file_server,
+    open_filesystem,
+    raise_unless_absent,
+    stat_info,
+    stat_input,
+)
+from jobrunner.storage.globs import Info, expand_local, expand_remote
+from jobrunner.storage.object_store import find_files, to_os_error
 from jobrunner.storage.partition_columns import file_columns, path_columns
 from jobrunner.storage.urls import (
     canonical_url,
@@ -49,10 +60,9 @@ _SUCCESS = "_SUCCESS"
 _ALL_HIDDEN = "all its files have names that begin with _ or ."
 _PROBLEMS_SHOWN = 20
 _REQUESTS_MAX = 16  # Concurrent requests per listing.
+_HTTP_DENIED = (401, 403)
 _OBJECT_STORES = ("s3", "gs", "abfs", "oss")
 _ON_SERVERS = ("hdfs", "webhdfs", *FILE_SERVERS)  # fsspec omits the server from paths on these stores.
-
-_Info = dict[str, Any]  # An entry of a listing by fsspec. Its keys vary by store.
 
 
 class InputDirectory(msgspec.Struct, frozen=True):
@@ -142,7 +152,7 @@ def list_inputs(
             notes.directories += more.directories
             notes.missing |= more.missing
     refuse_inputs(notes.problems)
-    named = (InputDirectory(os.path.realpath(path), named=frozenset(names)) for path, names in notes.named.items())
+    named = (InputDirectory(path, named=frozenset(names)) for path, names in notes.named.items())
     if as_records:
         distinct = tuple({file.link or file.url: file for file in files}.values())
     else:
@@ -161,7 +171,9 @@ def list_names(url: str) -> list[str]:
     except (FileNotFoundError, NotADirectoryError, PermissionError):
         return []
     except Exception as error:  # Each library has its own exception types.
-        raise OSError(shown_url(f"{type(error).__name__}: {error}")) from error
+        if getattr(error, "status", None) in _HTTP_DENIED:
+            return []
+        raise to_os_error(error, shown_url(url)) from error
 
 
 def _distinct(files: Iterable[InputFile]) -> tuple[InputFile, ...]:
@@ -213,20 +225,30 @@ def _local(text: str, notes: _Notes) -> Iterator[InputFile]:
     if not path:
         notes.problems.append("'' is not a valid path")
         return
-    if os.path.lexists(path) or not glob.has_magic(path):
-        directory, name = os.path.split(path)
-        if not is_hidden(name) and os.path.isfile(path):
-            notes.named.setdefault(directory, set()).add(name)
-        yield from _named(path, notes)
-        return
-    matches = sorted(match for match in glob.iglob(path, recursive=True) if _wanted(match, path))
-    if not matches:
-        notes.note_empty(f"{text}: nothing matches")
-    notes.directories += _searched(
-        path, matches, lambda pattern: glob.iglob(f"{pattern}/", recursive=True), os.path.realpath
-    )
-    for match in matches:
-        yield from _named(match, notes)
+    try:
+        if glob.has_magic(path) and not exists(path):
+            expand = partial(expand_local, is_wanted=partial(_wanted, pattern=path))
+            matches = expand(path)
+            if not matches:
+                notes.note_empty(f"{text}: nothing matches")
+            notes.directories += _searched(path, matches, lambda pattern: expand(f"{pattern}/"), _real_path)
+        else:
+            matches = [path]
+            directory, name = os.path.split(path)
+            if not is_hidden(name) and exists(path) and not is_directory(path):
+                notes.named.setdefault(_real_path(directory), set()).add(name)
+        for match in matches:
+            yield from _named(match, notes)
+    except OSError as error:
+        notes.problems.append(f"{error.filename or path}: {error.strerror}")
+
+
+def _real_path(path: str) -> str:
+    """Resolve links. By default, `realpath` keeps a link after any error, which would give its file a second name."""
+    try:
+        return os.path.realpath(path, strict=True)
+    except FileNotFoundError:
+        return os.path.realpath(path)
 
 
 def _searched(
@@ -249,7 +271,7 @@ def _searched(
     if parent == top:
         last = {parent}
     else:
-        last = {path.rstrip("/") for path in expand(parent) if _wanted(path, pattern)}
+        last = {path.rstrip("/") for path in expand(parent)}
         if parent.endswith("**") and os.path.dirname(parent) == top:  # ** also matches zero directories.
             last.add(top)
     return [
@@ -270,7 +292,7 @@ def _wanted(match: str, pattern: str) -> bool:
 
 def _named(path: str, notes: _Notes) -> Iterator[InputFile]:
     """Yield an explicitly named file, or all files below a directory."""
-    real = os.path.realpath(path)
+    real = _real_path(path)
     problems = notes.problems
     link = real
     if path != real:
@@ -280,9 +302,6 @@ def _named(path: str, notes: _Notes) -> Iterator[InputFile]:
     except FileNotFoundError as error:
         notes.note_missing(real, f"{path}: {error.strerror}")
         return
-    except OSError as error:
-        problems.append(f"{path}: {error.strerror}")
-        return
     if stat.S_ISDIR(status.st_mode):
         is_empty = True
         before = len(problems)
@@ -290,7 +309,8 @@ def _named(path: str, notes: _Notes) -> Iterator[InputFile]:
             is_empty = False
             yield file
         if is_empty and len(problems) == before:
-            names = [os.path.relpath(os.path.join(top, name), real) for top, _, some in os.walk(real) for name in some]
+            tree = os.walk(real, onerror=raise_unless_absent)
+            names = [os.path.relpath(os.path.join(top, name), real) for top, _, some in tree for name in some]
             _refuse_hidden(names, path, notes)
     else:
         yield from _file(real, link, status, notes)
@@ -326,11 +346,8 @@ def _file(real: str, link: str, status: os.stat_result, notes: _Notes) -> Iterat
 
 def _has_bytes(path: str) -> bool:
     """Return True if a file has content despite a reported size of 0, as in /proc and on some mounts."""
-    try:
-        with open(path, "rb", buffering=0) as file:
-            return bool(file.read(1))
-    except OSError:
-        return False
+    with open(path, "rb", buffering=0) as file:
+        return bool(file.read(1))
 
 
 def _below(directory: str, link: str, above: set[tuple[int, int]], notes: _Notes) -> Iterator[InputFile]:
@@ -354,7 +371,7 @@ def _below(directory: str, link: str, above: set[tuple[int, int]], notes: _Notes
             problems.append(f"{entry.path}: {error.strerror}")
             continue
         if entry.is_symlink():
-            real = os.path.realpath(entry.path)
+            real = _real_path(entry.path)
         else:
             real = entry.path
         if not stat.S_ISDIR(status.st_mode):
@@ -367,11 +384,8 @@ def _below(directory: str, link: str, above: set[tuple[int, int]], notes: _Notes
 
 def _path_order(entry: os.DirEntry[str]) -> str:
     """Return a sort key. A slash after the name of a directory keeps the whole tree in path order."""
-    try:
-        if entry.is_dir():
-            return entry.name + "/"
-    except OSError:
-        pass
+    if entry.is_dir():
+        return entry.name + "/"
     return entry.name
 
 
@@ -388,10 +402,8 @@ def _remote(
             return server_of(url) + path
         return str(filesystem.unstrip_protocol(path))
 
-    def expand(pattern: str) -> dict[str, _Info]:
-        if scheme_of(url) == "s3":
-            pattern = _without_directory_prefix(filesystem, pattern)
-        return dict(filesystem.glob(pattern, detail=True))
+    def expand(pattern: str) -> dict[str, Info]:
+        return expand_remote(url, pattern, partial(_wanted, pattern=path))
 
     def expand_directories(pattern: str) -> list[str]:
         return [path for path, info in expand(pattern).items() if info["type"] == "directory"]
@@ -400,13 +412,16 @@ def _remote(
         refuse_password(url, "input")
         filesystem, path = open_filesystem(url)
         roots = [path]
-        if glob.has_magic(path) and not filesystem.exists(path):
-            roots = sorted(match for match in expand(path) if _wanted(match, path))
+        if glob.has_magic(path) and not exists(url):
+            roots = sorted(expand(path))
             if not roots:
                 notes.note_empty(f"{shown}: nothing matches")
                 return [], notes
             notes.directories += _searched(path, roots, expand_directories, url_of)
         files, directories = _list_below(filesystem, roots, enough, url)
+        if not files:
+            names = [name.rpartition("/")[2] for root in roots for name in find_files(filesystem, root)]
+            _refuse_hidden(names, shown, notes)
     except SpecError as error:
         return [], _Notes([error.message.removeprefix("input: ")])
     except FileNotFoundError:
@@ -416,9 +431,6 @@ def _remote(
     except Exception as error:  # Each library has its own exception types, which all mean that it cannot be read.
         return [], _Notes([shown_url(f"{shown}: {type(error).__name__}: {error}")])
     notes.directories += (InputDirectory(url_of(path), names, "*") for path, names in directories.items())
-    if not files:
-        names = [name.rpartition("/")[2] for root in roots for name in filesystem.find(root)]
-        _refuse_hidden(names, shown, notes)
     if as_records:
         files = {name: info for name, info in files.items() if not _is_folder_marker(info)}
     return [stat_info(info, url_of(name)) for name, info in sorted(files.items())], notes
@@ -435,29 +447,12 @@ def _is_in_bucket(url: str) -> bool:
         return True
 
 
-def _is_folder_marker(info: _Info) -> bool:
+def _is_folder_marker(info: Info) -> bool:
     """Return True for an empty object that stands for a directory, as web consoles and Hadoop create them."""
     return info.get("size") == 0 and info["name"].endswith(("/", "_$folder$"))
 
 
-def _without_directory_prefix(filesystem: AbstractFileSystem, pattern: str) -> str:
-    """Return an equivalent pattern whose literal prefix is not a directory: in/log[s]* for in/logs*.
-
-    s3fs lists keys by that prefix. If a page ends inside a directory of that name, some servers omit all keys after the
-    directory; see findings/seaweedfs_listings_lose_keys.sh.
-    """
-    prefix = re.split(r"[*?\[]", pattern)[0]
-    rest = pattern.removeprefix(prefix)
-    try:
-        while "/" in prefix and prefix[-1] not in "/!" and filesystem.isdir(prefix):  # In brackets, ! would negate.
-            rest = f"[{prefix[-1]}]{rest}"
-            prefix = prefix[:-1]
-    except PermissionError:  # The user's permissions may cover this prefix but not a shorter one.
-        return pattern
-    return prefix + rest
-
-
-def _list_on_file_server(filesystem: AbstractFileSystem, path: str) -> list[_Info]:
+def _list_on_file_server(filesystem: AbstractFileSystem, path: str) -> list[Info]:
     """Emulate `ls` on FTP and SFTP servers, which list only directories and do not follow links."""
     entries = [filesystem.info(path or "/")]
     hidden = []
@@ -473,7 +468,7 @@ def _list_on_file_server(filesystem: AbstractFileSystem, path: str) -> list[_Inf
     return entries + hidden
 
 
-def _list_on_web_server(filesystem: AbstractFileSystem, url: str) -> list[_Info]:
+def _list_on_web_server(filesystem: AbstractFileSystem, url: str) -> list[Info]:
     """Emulate `ls` on a web server. fsspec would treat every URL as an index page and list its links."""
     info = file_info(filesystem, url)
     links = []
@@ -485,25 +480,28 @@ def _list_on_web_server(filesystem: AbstractFileSystem, url: str) -> list[_Info]
     return [{**link, "name": link["name"].replace("%3D", "=")} for link in links if "/?" not in link["name"]]
 
 
-def _list_on_s3(filesystem: AbstractFileSystem, roots: frozenset[str], path: str) -> list[_Info]:
+def _list_on_s3(filesystem: AbstractFileSystem, roots: frozenset[str], path: str) -> list[Info]:
     """Call `ls`. Some servers, such as SeaweedFS, still show a prefix after its objects were deleted."""
     try:
         return list(filesystem.ls(path, detail=True))
     except FileNotFoundError:
-        if path in roots:
+        if path not in roots:
+            return []
+        info = filesystem.info(path)  # s3fs also reports a file as missing if it fails to list its directory.
+        if info["type"] == "directory":
             raise
-        return []
+        return [info]
 
 
 def _list_below(
     filesystem: AbstractFileSystem, roots: Sequence[str], enough: int, url: str
-) -> tuple[dict[str, _Info], dict[str, list[str]]]:
+) -> tuple[dict[str, Info], dict[str, list[str]]]:
     """Return the non-hidden files at or below the roots, and all names in each directory.
 
     Directories at the same depth are listed concurrently. The listing may stop once it has `enough` files. Raises
     FileNotFoundError if a root does not exist.
     """
-    files: dict[str, _Info] = {}
+    files: dict[str, Info] = {}
     directories: dict[str, list[str]] = {}
     on_file_server = is_file_server(url)
     level = [root.rstrip("/") for root in roots]
@@ -522,18 +520,18 @@ def _list_below(
             for directory, entries in zip(level, pool.map(ls, level), strict=True):
                 for info in entries:
                     name = info["name"].rstrip("/")
-                    is_directory = info["type"] == "directory"
+                    is_file = info["type"] != "directory"
                     if name == directory:  # A root that is a file lists itself.
-                        if not is_directory:
+                        if is_file:
                             files[name] = info
                         continue
                     base_name = name.rpartition("/")[2]
                     directories.setdefault(directory, []).append(base_name)
                     if is_hidden(base_name):
                         continue
-                    if is_directory:
-                        below.append(name)
-                    else:
+                    if is_file:
                         files[name] = info
+                    else:
+                        below.append(name)
             level = below
     return files, directories

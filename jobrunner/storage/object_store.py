@@ -155,8 +155,24 @@ def to_os_error(error: BaseException, path: str) -> Exception:
     if isinstance(error, PermissionError) or "redential" in type(error).__name__:
         return PermissionError(errno.EACCES, text, path)
     if isinstance(error, OSError) and error.errno is not None:
-        return OSError(error.errno, text, path)
+        return OSError(error.errno, text.removeprefix(f"[Errno {error.errno}] "), path)
     return OSError(REMOTE_IO_ERROR, f"{type(error).__name__}: {text}", path)
+
+
+def find_files(filesystem: AbstractFileSystem, path: str) -> list[str]:
+    """Return the paths of all files below a directory. Propagates the client library's errors."""
+    if filesystem.async_impl:  # An object store, which lists all keys with a prefix at once.
+        return list(filesystem.find(path))
+    files = []
+    directories = [path]
+    for directory in directories:  # Also visits what this loop appends. fsspec's own walk would hide errors.
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+            for info in filesystem.ls(directory, detail=True):
+                if info["type"] != "directory":
+                    files.append(info["name"])
+                elif info["name"].strip("/") != directory.strip("/"):
+                    directories.append(info["name"])
+    return files
 
 
 class FsspecSink:
@@ -269,7 +285,7 @@ class GenericStore:
     def list_files(self, prefix: str) -> list[str]:
         try:
             self.filesystem.invalidate_cache()
-            names = self.filesystem.find(prefix)
+            names = find_files(self.filesystem, prefix)
         except FileNotFoundError:
             return []
         except Exception as error:

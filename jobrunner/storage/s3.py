@@ -17,6 +17,7 @@ from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any, cast
 
 from jobrunner.storage.object_store import UNKNOWN_REQUEST, Head, Kind, Sink, Staged, to_os_error
+from jobrunner.system.portable import REMOTE_IO_ERROR
 
 if TYPE_CHECKING:
     from s3fs import S3FileSystem
@@ -26,6 +27,8 @@ _PARTS_IN_FLIGHT = 3  # Per file. Each part is held in memory.
 _PARTS_PER_SIZE = 1_000  # The part size grows after this many parts, because an upload is limited to 10,000.
 _ABSENT = frozenset({404})
 _REFUSED = frozenset({409, 412})  # 409: a concurrent conditional request for the same path won.
+# s3fs gives these the errno of an unsupported request, for which a weaker commit protocol would be chosen.
+_DAMAGED_REQUEST = frozenset({"400", "BadDigest", "IncompleteBody", "InvalidToken", "TokenRefreshRequired"})
 
 
 class S3Store:
@@ -54,6 +57,8 @@ class S3Store:
                 raise FileNotFoundError(errno.ENOENT, "no such object or upload", path) from error
             if status_of(error) in _REFUSED:
                 raise FileExistsError(errno.EEXIST, "precondition failed", path) from error
+            if _response_of(error).get("Error", {}).get("Code") in _DAMAGED_REQUEST:
+                raise OSError(REMOTE_IO_ERROR, str(error.__cause__), path) from error
             raise to_os_error(error, path) from error
 
     def read(self, path: str) -> tuple[bytes, str]:
@@ -234,10 +239,14 @@ class Upload:
 
 def status_of(error: BaseException) -> int:
     """Return the HTTP status of a failed request, or 0 if there was no response."""
+    return int(_response_of(error).get("ResponseMetadata", {}).get("HTTPStatusCode") or 0)
+
+
+def _response_of(error: BaseException) -> dict[str, Any]:
     cause: BaseException | None = error
     while cause is not None:
         response = getattr(cause, "response", None)
         if isinstance(response, dict):
-            return int(response.get("ResponseMetadata", {}).get("HTTPStatusCode") or 0)
+            return response
         cause = cause.__cause__
-    return 0
+    return {}

@@ -119,8 +119,7 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
 
     graph = graph.with_sources(with_files)
     if graph.replan is not None:
-        compiled = graph.replan(graph, request.output, settings)
-        graph = replace(graph, stages=compiled.stages, schemas=compiled.schemas)
+        graph = graph.replan(graph, request.output, settings)
     if snapshot is None and format.row_schema() is None and not any(map(_has_data, graph.sources)):
         raise _nothing_new(request, snapshot)  # A new table needs columns, so these files wait for the first rows.
     urls = tuple(parse_urls("input", source.urls) for source in graph.sources)

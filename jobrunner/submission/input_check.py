@@ -29,7 +29,15 @@ from jobrunner.ids import JOB_ID_PATTERN
 from jobrunner.protocol.values import OUTPUT_NAME
 from jobrunner.spec.plan_values import UNSIZED, InputFile
 from jobrunner.storage.blobs import Spools
-from jobrunner.storage.filesystem import has_ranges, is_file_server, open_input, read_exactly, stat_input
+from jobrunner.storage.filesystem import (
+    ABSENT,
+    has_ranges,
+    is_file_server,
+    open_input,
+    read_exactly,
+    stat_input,
+    storage_errors,
+)
 from jobrunner.storage.listing import InputDirectory, Listing, is_hidden, list_names, refuse_inputs
 from jobrunner.storage.partition_columns import partition_types
 from jobrunner.storage.urls import is_http, is_local, shown_url
@@ -67,7 +75,7 @@ class StoredFiles:
                     return None
                 stream.seek(0)
                 return codec, estimate_text_bytes(stream, file.bytes, codec)
-        except Exception:  # Each store has its own exceptions. Workers may have permissions that this client lacks.
+        except PermissionError:  # Workers may have permissions that this client lacks.
             return None
 
 
@@ -266,7 +274,7 @@ class _Checker:
     def check(self, directory: InputDirectory) -> tuple[list[_Finding], list[InputFile]]:
         """Return a directory's problems, and the parts that only its manifest lists."""
         kept: list[InputFile] = []
-        try:
+        with storage_errors(f"input: {directory.url} could not be checked"):
             names = self._names(directory.url)
             markers = {str(match.lastgroup): match[0] for match in map(_MARKER.fullmatch, names) if match}
             findings = list[_Finding]()
@@ -279,8 +287,6 @@ class _Checker:
                 findings += self._output(directory, names, kept)
             elif directory.has_input and any("=" in name for name in names):
                 self._find_partition_types(directory.url, is_root="success" in markers)
-        except OSError as error:
-            findings = [_Finding(shown_url(f"{directory.url} could not be checked: {error}"), is_certain=False)]
         if directory.named:  # The user has chosen these files one by one.
             findings = [replace(finding, is_certain=False) for finding in findings]
         return findings, kept
@@ -356,13 +362,15 @@ class _Checker:
     def _find_partition_types(self, url: str, *, is_root: bool) -> None:
         """Look for the manifest of a directory of partitions: its own, or its parent's if it is a named output."""
         parent, _, name = url.rpartition("/")
+        tolerated: list[type[Exception]] = [*ABSENT, CorruptData]
         if is_root:
             root = url
         elif OUTPUT_NAME.fullmatch(name) and not parent.endswith("/") and not is_http(url):
             root = parent
+            tolerated.append(PermissionError)  # Permissions may cover only the input.
         else:
             return
-        with contextlib.suppress(OSError, CorruptData), open_input(f"{root}/{SUCCESS}") as file:
+        with contextlib.suppress(*tolerated), open_input(f"{root}/{SUCCESS}") as file:
             self._note_partition_types(root, decode_manifest(file.read(), where=root))
 
     def _note_partition_types(self, url: str, manifest: Manifest) -> None:

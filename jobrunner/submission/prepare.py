@@ -44,6 +44,7 @@ from jobrunner.spec.params import refuse_read_outside
 from jobrunner.spec.settings import Settings
 from jobrunner.spec.wording import shown_value
 from jobrunner.storage.blobs import Spools
+from jobrunner.storage.filesystem import ABSENT, open_input, storage_errors, use_config_dir
 from jobrunner.storage.urls import canonical_url, refuse_ray_working_directory, shown_url
 from jobrunner.submission.exclusive import exclusive
 from jobrunner.submission.pipes import pipe_name, store_pipe
@@ -107,6 +108,7 @@ def make_request(job: FrontEnd, *, command: str | None = None, **given: Unpack[S
 
 
 @exclusive()
+@storage_errors("cannot plan the job")
 def prepare(
     request: JobRequest,
     settings: Settings,
@@ -123,13 +125,12 @@ def prepare(
     Raises SpecError, for example for missing inputs (reported together), an existing output or an unpicklable function.
     """
     from jobrunner.planner.build import Code, Shuffling, build_job, build_plan
-    from jobrunner.storage.filesystem import use_config_dir
 
     settings = job_settings(request.graph, settings)
     use_config_dir(settings.storage.config_dir)
     require_extras([*(format.underlying for _, format in request.sources()), *request.graph.outputs.values()])
 
-    request = _with_new_files(request, settings)
+    request = _with_final_stages(request, settings)
     graph = request.graph
     target = _check_output(request, settings)
     resumption = _resumption(request, target.url, settings, kept)
@@ -268,7 +269,6 @@ def choose_output(request: JobRequest, settings: Settings) -> "tuple[type[Output
     from jobrunner.commit.committer import OutputRequest
     from jobrunner.commit.registry import DATABASE, TABLE, choose_committer, committer_named
     from jobrunner.formats.database.address import is_database_url
-    from jobrunner.storage.filesystem import use_config_dir
 
     graph = request.graph
     use_config_dir(settings.storage.config_dir)
@@ -342,14 +342,13 @@ def _check_partitioning(graph: JobGraph, url: str) -> None:
     """Refuse to replace partitions that the job cannot write again. The publisher checks their values."""
     from jobrunner.commit.directory.paths import SUCCESS
     from jobrunner.commit.manifest import decode_manifest, describe_dropped, partitions_of
-    from jobrunner.storage.filesystem import open_input
     from jobrunner.storage.partition_columns import path_columns
 
     try:
         with open_input(f"{url}/{SUCCESS}") as file:
             manifest = decode_manifest(file.read(), where=url)
         old = partitions_of((part.output, part.name) for part in manifest.files)
-    except (OSError, JobrunnerError):  # There is no output, or not one of a committer that writes a manifest.
+    except (*ABSENT, JobrunnerError):  # There is no output, or not one of a committer that writes a manifest.
         return
     formats = {**graph.outputs, **graph.named_outputs}
     columns = {name: list(format.partitioning()) for name, format in formats.items()}
@@ -385,13 +384,17 @@ def _resumption(
 # --- the input --------------------------------------------------------------------------------------------------------
 
 
-def _with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
-    """Choose the files of incremental sources."""
-    if not request.graph.is_incremental:
-        return request
-    from jobrunner.submission.incremental import with_new_files
+def _with_final_stages(request: JobRequest, settings: Settings) -> JobRequest:
+    """Choose the files of incremental sources, and compile a dataset whose sources could not be read before."""
+    graph = request.graph
+    if graph.is_incremental:
+        from jobrunner.submission.incremental import with_new_files
 
-    return with_new_files(request, settings)
+        return with_new_files(request, settings)
+    if graph.replan is None:
+        return request
+    graph = graph.replan(graph, request.output, settings)
+    return msgspec.structs.replace(request, graph=graph, input=tuple(map(_urls_of, graph.sources)))
 
 
 def _divide_input(request: JobRequest, settings: Settings, slots: Callable[[], int], spools: Spools) -> Division:

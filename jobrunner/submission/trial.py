@@ -18,13 +18,13 @@ from jobrunner.storage.urls import shown_url
 
 def check_trial_output(request: JobRequest, target: OutputTarget) -> None:
     """Raise SpecError if a trial would replace the result of a full run."""
-    from jobrunner.commit.reader import open_output
+    from jobrunner.commit.reader import NoOutput, open_output
 
     if request.options["if_exists"] == "error":  # Also for a table, whose committer lets a trial only create one.
         return
     try:
         is_trial = bool(open_output(target.url).manifest.limit)
-    except SpecError:  # There is nothing to replace.
+    except NoOutput:
         return
     if not is_trial:
         raise SpecError(

@@ -5,7 +5,7 @@ import operator
 import pyarrow as pa
 
 import jobrunner as jr
-from jobrunner.dataset.scans import load_scan
+from jobrunner.dataset.scans import open_scan
 from jobrunner.expressions.evaluate import Evaluator
 from jobrunner.formats.inputs import ReadContext
 from tests.support.scans import table_of
@@ -15,7 +15,7 @@ _COMPARISONS = (operator.eq, operator.ne, operator.lt, operator.le, operator.gt,
 
 def scan_of(url, **options):
     format = jr.Database(url, **options)
-    return load_scan(jr.Input(format.own_urls, format), None)
+    return open_scan(jr.Input(format.own_urls, format), None)
 
 
 def read_here(url, **options):

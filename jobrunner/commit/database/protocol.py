@@ -31,6 +31,7 @@ from jobrunner.ids import JobId
 from jobrunner.protocol.run_report import Commit
 from jobrunner.protocol.worker import Winner
 from jobrunner.spec.settings import OutputSection
+from jobrunner.storage.filesystem import exists
 
 T = TypeVar("T")
 State = Literal["running", "committed", "aborted"]
@@ -75,7 +76,7 @@ def opened(address: Address, table: TableName, action: str) -> Iterator[Session]
 
 def is_created(address: Address) -> bool:
     """Return False for a SQLite file that does not exist yet."""
-    return address.kind != "sqlite" or os.path.exists(address.path)
+    return address.kind != "sqlite" or exists(address.path)
 
 
 def resolve_table(address: Address, table: TableName) -> TableName:

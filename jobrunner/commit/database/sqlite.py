@@ -17,6 +17,7 @@ from jobrunner.formats.database import sqlite
 from jobrunner.formats.database.address import Address, TableName
 from jobrunner.formats.database.writing.parts import Block, Column
 from jobrunner.ids import JobId
+from jobrunner.storage.filesystem import is_directory
 
 _CHUNK_BYTES = 1 << 20
 _INFIX = "-jobrunner-"
@@ -107,7 +108,7 @@ class DirectoryStaging:
             os.mkdir(self.place)
 
     def exists(self) -> bool:
-        return os.path.isdir(self.place)
+        return is_directory(self.place)
 
     def open_new(self, token: int, send: Send) -> SinkLike:
         return cast(SinkLike, send(lambda: PosixDisk().open_new(f"{self.place}/{token}")))

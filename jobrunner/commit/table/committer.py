@@ -30,6 +30,7 @@ from jobrunner.protocol.run_report import Commit, RunOutcome, RunReport
 from jobrunner.protocol.values import MAIN_OUTPUT, RESERVED_OUTPUTS, OutputFile
 from jobrunner.protocol.worker import Winners
 from jobrunner.spec.plan_values import CommitPlan, OutputTarget
+from jobrunner.storage.filesystem import exists
 from jobrunner.storage.urls import is_local, shown_url
 
 if TYPE_CHECKING:
@@ -316,11 +317,11 @@ def _check_location(address: Address, location: str, request: OutputRequest, *, 
     if is_local(location):
         from jobrunner.commit.directory.checks import check_placement
 
-        if is_new or not os.path.lexists(location):  # With write.metadata.path, only data files create it.
+        if is_new or not exists(location):  # With write.metadata.path, only data files create it.
             check_placement(location, request.inputs)
         elif not os.access(location, os.W_OK | os.X_OK):
             raise SpecError(f"output: no permission to write in {location}")
-        if is_new and os.path.lexists(location):
+        if is_new and exists(location):
             names = sorted(os.listdir(location))
     else:
         from jobrunner.commit.object_store.checks import probe_location

@@ -8,6 +8,7 @@ from typing import Protocol, TypeVar
 
 from jobrunner.commit.directory.disk import PosixDisk, SinkLike
 from jobrunner.storage.capabilities import open_store
+from jobrunner.storage.filesystem import raise_unless_absent
 from jobrunner.storage.object_store import ManifestStore, create_or_read
 from jobrunner.storage.urls import is_local
 from jobrunner.system.files import write_atomically
@@ -110,7 +111,7 @@ class _LocalDirectory:
 
     def files(self, directory: str) -> list[str]:
         self._refuse_links(directory)
-        found = os.walk(f"{self.url}/{directory}", onerror=_raise_unless_missing)
+        found = os.walk(f"{self.url}/{directory}", onerror=raise_unless_absent)
         return sorted(f"{root}/{name}".removeprefix(f"{self.url}/") for root, _, names in found for name in names)
 
     def names(self, directory: str) -> list[str]:
@@ -154,11 +155,6 @@ def _parents(path: str) -> Iterable[str]:
     while path:
         path = os.path.dirname(path)
         yield path
-
-
-def _raise_unless_missing(error: OSError) -> None:
-    if not isinstance(error, FileNotFoundError | NotADirectoryError):
-        raise error
 
 
 class _StoreDirectory:

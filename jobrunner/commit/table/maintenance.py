@@ -4,7 +4,6 @@ The sentinels and manifests there name the catalog and the identifier of an Iceb
 """
 
 import contextlib
-import os
 import re
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, cast
@@ -44,9 +43,8 @@ from jobrunner.ids import JOB_ID_PATTERN, JobId
 from jobrunner.protocol.run_report import Commit, RunOutcome, RunReport
 from jobrunner.spec.job_key import text_of
 from jobrunner.spec.settings import OutputSection
-from jobrunner.storage.filesystem import open_filesystem, stat_input
-from jobrunner.storage.object_store import to_os_error
-from jobrunner.storage.urls import canonical_url, is_local, shown_url
+from jobrunner.storage.filesystem import exists, is_directory, stat_input
+from jobrunner.storage.urls import canonical_url, shown_url
 
 if TYPE_CHECKING:
     import pyarrow.dataset as ds
@@ -60,7 +58,7 @@ _LAST_JOB_DIRECTORY = re.compile(r"/(j-\w{26})/(?!.*/j-\w{26}/)")
 
 def find_table(url: str) -> Address | None:
     """Return the table in a directory, or the one with this identifier in the default catalog. Raises OSError."""
-    if is_identifier(url) and not os.path.lexists(url):
+    if is_identifier(url) and not exists(url):
         with contextlib.suppress(SpecError):
             address = Iceberg().address(url)
             with table_errors("read", address):
@@ -69,9 +67,9 @@ def find_table(url: str) -> Address | None:
                 return address
         return None
     url = canonical_url(url)
-    if _is_directory(f"{url}/_delta_log"):
+    if is_directory(f"{url}/_delta_log"):
         return Address("delta", url)
-    if not _is_directory(f"{url}/{STAGING.rpartition('/')[0]}"):
+    if not is_directory(f"{url}/{STAGING.rpartition('/')[0]}"):
         return None
     directory = open_directory(url)
     sentinels = (path for path in directory.files(STAGING) if path.endswith("/SUBMITTED"))
@@ -89,22 +87,12 @@ def _submitted_address(directory: TableDirectory, sentinel: str) -> Address | No
     return trusted_address(address, f"{directory.url}/{sentinel}")
 
 
-def _is_directory(url: str) -> bool:
-    if is_local(url):
-        return os.path.isdir(url)
-    filesystem, path = open_filesystem(url)
-    try:
-        return bool(filesystem.isdir(path))
-    except Exception as error:  # Each library has its own exception types.
-        raise to_os_error(error, path) from error
-
-
 def location_of(url: str, format: object = None) -> str:
     """Return the directory of the table that the user calls `url`. With `format`, it need not exist yet."""
     table_format = _table_format(format)
     if not is_identifier(url):
         return canonical_url(url)
-    is_path = table_format.kind == "delta" if table_format else os.path.lexists(url)
+    is_path = table_format.kind == "delta" if table_format else exists(url)
     if is_path:
         return canonical_url(url)
     address = (table_format or Iceberg()).address(url)

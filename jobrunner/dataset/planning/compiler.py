@@ -20,6 +20,7 @@ from jobrunner.dataset.scans import Narrowed
 from jobrunner.formats.outputs import OutputFormat
 from jobrunner.formats.registry import output_format
 from jobrunner.shipping.loop_variables import check_loop_variables
+from jobrunner.storage.filesystem import storage_errors
 
 if TYPE_CHECKING:
     from jobrunner.dataset.planning.on_tables import Table, TablePlanner
@@ -34,6 +35,7 @@ class Compiled(msgspec.Struct, frozen=True):
     notes: Mapping[str, Sequence[str]]  # For each stage, the lines that `explain` adds.
 
 
+@storage_errors("input")
 def compile_job(
     plan: Resolved,
     sink: Sink,

@@ -18,7 +18,6 @@ from jobrunner.dataset.records.columns import Compute, Drop, Explode, Rename
 from jobrunner.dataset.records.grouping import ByOrder, ByValue
 from jobrunner.dataset.records.joins import JoinSpec
 from jobrunner.dataset.scans import Narrowed
-from jobrunner.errors import JobrunnerError
 from jobrunner.expressions.tree import Column
 from jobrunner.formats.inputs import FileInputFormat
 from jobrunner.formats.lazy import pa
@@ -172,15 +171,18 @@ def _is_selection(node: Node) -> bool:
 
 def local_files(source: Input | Source, incremental: Incremental | None) -> Sequence[InputFile]:
     """List the files of a source. Return none unless all are local, or while a worker imports the job's file."""
-    from jobrunner.storage.listing import list_sources
+    from jobrunner.storage.listing import list_inputs
 
-    with suppress(JobrunnerError, OSError):
-        urls = parse_urls("input", source.urls)
-        are_files = all(is_local(url) and not pipe_name(url) for url in urls)
-        if are_files and incremental is not None:
-            return incremental.files
-        if isinstance(source.format, FileInputFormat) and are_files and not is_importing():
-            return list_sources([urls]).files
+    if not isinstance(source.format, FileInputFormat):
+        return ()
+    urls = parse_urls("input", source.urls)
+    are_files = all(is_local(url) and not pipe_name(url) for url in urls)
+    if are_files and incremental is not None:
+        return incremental.files
+    if are_files and not is_importing():
+        listing = list_inputs(urls, may_be_empty=True)
+        if not listing.missing:
+            return listing.files
     return ()
 
 
@@ -197,10 +199,7 @@ def _has_few_lines(node: Node) -> bool:
     if size > RECORD_BYTES_MAX:
         return False
     largest = max(files, key=lambda file: file.bytes)
-    try:
-        head = read_head(largest.url, _HEAD_BYTES)
-    except OSError:
-        return False
+    head = read_head(largest.url, _HEAD_BYTES)
     head_lines = max(head.count(b"\n"), head.count(b"\r"))
     return size * head_lines <= RECORDS_MAX * len(head)
 
@@ -262,7 +261,7 @@ def _first_fields(node: Read) -> Sequence[object]:
     for file in local_files(node.source, node.incremental):
         if file.bytes <= 0 or compression_of(file.url):
             continue
-        with suppress(OSError, ValueError, LookupError):
+        with suppress(ValueError, LookupError):
             line = read_head(file.url, _HEAD_BYTES).splitlines()[0]
             row = json.loads(line.decode(format.encoding or "utf-8-sig"))
             if not isinstance(row, dict):

@@ -7,10 +7,12 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from jobrunner.dataset.narrowing import NoData, Unreadable
 from jobrunner.dataset.plan import HIDDEN, Node, Read, topological
 from jobrunner.dataset.scans import Scan, open_scan
 from jobrunner.errors import SpecError
 from jobrunner.spec.settings import Settings
+from jobrunner.storage.filesystem import storage_errors
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -22,6 +24,7 @@ class Resolved(msgspec.Struct, frozen=True):
     root: Node
     schemas: dict[Node, pa.Schema]  # Of the nodes that have one.
     scans: dict[Node, Scan]  # Of the sources that have one.
+    unread: list[Node] = []  # The sources that may have one when they can be read.
 
     def input_schemas(self, node: Node) -> list[pa.Schema] | None:
         """Return the schemas of a node's inputs, or None unless all have one."""
@@ -30,22 +33,27 @@ class Resolved(msgspec.Struct, frozen=True):
         return None
 
 
+@storage_errors("input")
 def resolve(
     root: Node,
     settings: Settings | Mapping[str, object] | None = None,
     *,
     opens_sources: bool = True,
-    must_read: bool = False,
+    tolerated: type[Unreadable] | tuple[()] = NoData,
 ) -> Resolved:
     """Read the schemas of the sources and derive the others. Raises SpecError for a wrong name or type.
 
-    A source that cannot be read has no schema, and the submission reports it. With `must_read`, this function does.
+    A source that cannot be read raises Unreadable. If that error is `tolerated`, the source has no schema instead.
     """
     plan = Resolved(root, schemas={}, scans={})
     for node in topological(root):
         schema = None
         if isinstance(node, Read) and opens_sources:
-            scan = open_scan(node.source, settings, incremental=node.incremental, must_read=must_read)
+            try:
+                scan = open_scan(node.source, settings, incremental=node.incremental)
+            except tolerated:
+                plan.unread.append(node)
+                continue
             if scan is not None:
                 plan.scans[node] = scan
                 schema = scan.schema

@@ -72,6 +72,7 @@ from jobrunner.formats.lakehouse.table import (
 )
 from jobrunner.formats.tabular.value_ranges import ValueRange, has_bounds
 from jobrunner.ids import JobId
+from jobrunner.storage.filesystem import exists
 from jobrunner.storage.listing import list_names
 from jobrunner.storage.urls import canonical_url, is_local, shown_url
 
@@ -172,7 +173,7 @@ class IcebergCatalog(Table):
 
     def _has_catalog(self) -> bool:
         """Return False for a SQLite catalog that does not exist yet, which connecting would create."""
-        return not self.address.catalog_file or os.path.lexists(self.address.catalog_file)
+        return not self.address.catalog_file or exists(self.address.catalog_file)
 
     def load(self, version: int | None = None) -> Snapshot | None:
         if not self._has_catalog():

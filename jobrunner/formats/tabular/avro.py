@@ -73,6 +73,16 @@ class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
     def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> RecordReader:
         return AvroReader(stream, byte_range, self, wanted)
 
+    def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
+        from jobrunner.formats.tabular.avro_types import NoArrowType
+
+        try:
+            return super().table_schema(files, context)
+        except BadInput as error:
+            if isinstance(error.__cause__, NoArrowType):  # Python values can hold such records.
+                return None
+            raise
+
     def file_schema(self, stream: BinaryIO, file: InputFile) -> pa.Schema:
         return AvroReader(stream, ByteRange(file, 0, file.bytes, ReadContext()), self).schema()
 

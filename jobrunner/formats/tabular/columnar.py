@@ -143,7 +143,7 @@ class ColumnFormat(SeekingFormat):
                             list(self.read(stream, ByteRange(file, file.bytes, file.bytes, context)))
                 except BadInput as error:
                     yield error.message
-                except OSError:  # Workers may have permissions that this client lacks.
+                except PermissionError:  # Workers may have permissions that this client lacks.
                     continue
 
     def _has_seam(self, file: InputFile) -> bool:

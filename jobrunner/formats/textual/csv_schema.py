@@ -46,7 +46,7 @@ def check_columns(options: CsvOptions, files: Sequence[InputFile], context: Read
     for file in sample:
         try:
             names = _names_of(options, context, file)
-        except (OSError, TaskError):  # The task that reads the file reports this.
+        except (PermissionError, TaskError):  # The task that reads the file reports this.
             return
         if names:
             found |= dict.fromkeys([*names, *file_columns(file)])
@@ -68,10 +68,7 @@ def refuse_inference(options: CsvOptions, files: Sequence[InputFile], context: R
         raise SpecError(f"input: {error.message}") from error
     except OSError as error:
         raise SpecError(shown_url(f"input: cannot infer the types: {error}; pass infer_types=False")) from error
-    raise SpecError(
-        "Csv: types are inferred only for read_csv, from files that exist when its job is made; "
-        "pass infer_types=False, and declare them with types="
-    )
+    raise SpecError("Csv: types are inferred only for read_csv; pass infer_types=False, and declare them with types=")
 
 
 def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:

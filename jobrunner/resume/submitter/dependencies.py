@@ -10,7 +10,8 @@ from jobrunner.graph.stages import JobGraph
 from jobrunner.resume.records import digest
 from jobrunner.resume.task.opened_files import file_version
 from jobrunner.shipping.packing.side_files import directory_of
-from jobrunner.storage.filesystem import open_filesystem, stat_info, stat_input
+from jobrunner.storage.filesystem import exists, is_directory, open_filesystem, stat_info, stat_input
+from jobrunner.storage.globs import expand_local, expand_remote
 from jobrunner.storage.urls import is_http, is_local, local_path, shown_url
 
 
@@ -38,10 +39,12 @@ def dependency_versions(job: JobGraph) -> dict[str, str]:
 def _local_versions(pattern: str, home: str | None) -> Iterator[tuple[bytes, str]]:
     """Yield the path and version of each file. A relative path may start here or in `home`. Raises OSError."""
     for base in ("", home or ""):
-        if os.path.exists(os.path.join(base, pattern)):
+        if exists(os.path.join(base, pattern)):
             matches = [pattern]
         else:
-            matches = glob.glob(pattern, root_dir=base or None, recursive=True, include_hidden=True)
+            matches = expand_local(os.path.join(glob.escape(base), pattern))
+            if not os.path.isabs(pattern):
+                matches = [match.removeprefix(os.path.join(base, "")) for match in matches]
         for match in matches:
             top = os.path.join(base, match)
             for path in _tree(top, ancestors=frozenset()):
@@ -54,7 +57,7 @@ def _tree(path: str, ancestors: frozenset[str]) -> Iterator[str]:
     """Yield a path and everything below it, following links unless they form a cycle."""
     yield path
     real = os.path.realpath(path)
-    if os.path.isdir(path) and real not in ancestors:
+    if is_directory(path) and real not in ancestors:
         for name in os.listdir(path):
             if name != "__pycache__":  # Tasks write it.
                 yield from _tree(os.path.join(path, name), ancestors | {real})
@@ -73,13 +76,13 @@ def _remote_versions(url: str) -> Iterator[tuple[bytes, str]]:
     else:
         filesystem, path = open_filesystem(url)
         filesystem.invalidate_cache()
-        found: dict[str, dict[str, object]] = {}
-        matches = [path]
         if glob.has_magic(path):
-            matches = filesystem.glob(path)
-        for match in matches:
-            found |= filesystem.find(match, detail=True)
-        files = {name: stat_info(info, url) for name, info in found.items()}
+            found = expand_remote(url, path)
+        else:
+            found = {path: filesystem.info(path)} if exists(url) else {}
+        for directory in [name for name, info in found.items() if info["type"] == "directory"]:
+            found |= expand_remote(url, f"{glob.escape(directory)}/**")
+        files = {name: stat_info(info, url) for name, info in found.items() if info["type"] != "directory"}
     for name, file in files.items():
         if file.etag or file.mtime_ns > 0:
             yield name.encode(), f"{file.bytes} {file.etag or file.mtime_ns}"

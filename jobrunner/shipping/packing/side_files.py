@@ -15,6 +15,7 @@ from jobrunner.extras import NOT_ON_PYPI, is_jobrunner
 from jobrunner.graph.stages import JobGraph
 from jobrunner.shipping.bundle import Requirements, SideFile
 from jobrunner.storage.blobs import CHUNK_BYTES, Spools
+from jobrunner.storage.filesystem import raise_unless_absent
 
 _PACKAGE = Path(os.path.abspath(__file__)).parents[2]
 _ARCHIVES = (".zip", ".jar", ".tar", ".tgz", ".tar.gz", ".tar.bz2", ".tar.xz")
@@ -114,7 +115,7 @@ def _tree(path: str, name: str) -> Iterator[tuple[str, str]]:
     if not os.path.isdir(path):
         yield path, name
         return
-    for directory, _, files in os.walk(path):
+    for directory, _, files in os.walk(path, onerror=raise_unless_absent):
         inner = os.path.normpath(os.path.join(name, os.path.relpath(directory, path)))
         yield from ((os.path.join(directory, file), os.path.join(inner, file)) for file in sorted(files))
 

@@ -13,6 +13,7 @@ import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
+from jobrunner.dataset.narrowing import Unreadable
 from jobrunner.dataset.scans import open_scan, read_head
 from jobrunner.errors import BadInput, SpecError
 from jobrunner.formats.tabular.widening import conform, plain_type
@@ -143,15 +144,19 @@ class Doubled(jr.Parquet, frozen=True):
         return [{"y": 1}]
 
 
-def test_problems_are_left_to_submission(tmp_path):
+def test_unreadable_source_differs_from_one_without_a_schema(tmp_path):
     write(tmp_path, "good/a.parquet", x=[1])
     write(tmp_path, "cut/a.parquet", x=[1])
     os.truncate(tmp_path / "cut/a.parquet", 40)
     write(tmp_path, "unfinished/a.parquet", x=[1])
     (tmp_path / "unfinished/_temporary").mkdir()
     for name in ("missing", "cut", "unfinished"):
-        assert scan_of(tmp_path / name) is None, name
-    for format in (jr.Parquet(columns=["y"]), Doubled(), "text", "jsonl", "arrow"):
+        with pytest.raises(Unreadable, match=name):
+            scan_of(tmp_path / name)
+    for format in (jr.Parquet(columns=["y"]), "arrow"):
+        with pytest.raises(Unreadable):
+            scan_of(tmp_path / "good", format)
+    for format in (Doubled(), "text", "jsonl"):
         assert scan_of(tmp_path / "good", format) is None, format
 
 
@@ -315,11 +320,13 @@ def test_repeated_long_values_come_in_small_batches(tmp_path, monkeypatch):
     assert max(batch.nbytes for batch in table.to_batches()) <= 220_000
 
 
-def test_read_csv_infers_types_or_refuses(tmp_path):
+def test_read_csv_infers_types_also_from_files_that_appear_later(tmp_path):
     path = tmp_path / "a.csv"
-    early = jr.read_csv(path).to_job("jsonl")
+    early = jr.read_csv(path, null_values=["NA"]).to_job("jsonl")
+    elsewhere = jr.read_csv(tmp_path / "never", null_values=["NA"]).to_job("jsonl")
     path.write_text("n,zip\n10,007\nNA,8\n")
     rows = jr.read_csv(path, null_values=["NA"]).collect(inline=True)
     assert rows == [{"n": 10, "zip": "007"}, {"n": None, "zip": "8"}]
-    with pytest.raises(SpecError, match="files that exist when its job is made"):
-        early.run(output=tmp_path / "out", inline=True)
+    early.run(output=tmp_path / "out", inline=True)
+    elsewhere.run(input=path, output=tmp_path / "other", inline=True)
+    assert list(jr.open_output(tmp_path / "out")) == list(jr.open_output(tmp_path / "other")) == rows
