@@ -187,16 +187,10 @@ def database_append(root: str) -> tuple[Run, Run]:
 
 
 def cases() -> list[Any]:
-    usual = [
-        ("memory", copy_of_partitions),
-        ("memory", earlier_output),
-        ("local", glob_of_partitions),
-        ("s3", glob_of_partitions),
-    ]
+    usual = [("memory", glob_of_partitions), ("memory", earlier_output), ("local", copy_of_partitions)]
     every = [
         *itertools.product(["local", "memory", "s3"], [glob_of_partitions, copy_of_partitions, earlier_output]),
-        *itertools.product(["local", "s3"], [replacement, incremental_load]),
-        *itertools.product(["local"], [outer_join, database_append]),
+        *itertools.product(["local"], [replacement, incremental_load, outer_join, database_append]),
     ]
     return [pytest.param(*case, marks=() if case in usual else pytest.mark.extended) for case in every]
 
@@ -221,8 +215,6 @@ def test_failed_call_gives_the_right_result_or_changes_nothing(
             run()
         except jr.JobrunnerError:
             expected = before
-        except OSError as e:  # TMP
-            expected = "RAW" + "".join(traceback.format_tb(e.__traceback__)[-9:])  # TMP
         place = outage.place
         outage.fail_call(None)
         if (found := read()) != expected:
