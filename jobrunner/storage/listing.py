@@ -28,6 +28,7 @@ import msgspec
 from jobrunner.errors import SpecError
 from jobrunner.spec.plan_values import UNSIZED, InputFile
 from jobrunner.storage.filesystem import (
+    ABSENT,
     FILE_SERVERS,
     exists,
     file_info,
@@ -39,7 +40,7 @@ from jobrunner.storage.filesystem import (
     stat_input,
 )
 from jobrunner.storage.globs import Info, expand_local, expand_remote
-from jobrunner.storage.object_store import find_files, to_os_error
+from jobrunner.storage.object_store import find_files, is_denial, to_os_error
 from jobrunner.storage.partition_columns import file_columns, path_columns
 from jobrunner.storage.urls import (
     canonical_url,
@@ -60,7 +61,6 @@ _SUCCESS = "_SUCCESS"
 _ALL_HIDDEN = "all its files have names that begin with _ or ."
 _PROBLEMS_SHOWN = 20
 _REQUESTS_MAX = 16  # Concurrent requests per listing.
-_HTTP_DENIED = (401, 403)
 _OBJECT_STORES = ("s3", "gs", "abfs", "oss")
 _ON_SERVERS = ("hdfs", "webhdfs", *FILE_SERVERS)  # fsspec omits the server from paths on these stores.
 
@@ -152,7 +152,7 @@ def list_inputs(
             notes.directories += more.directories
             notes.missing |= more.missing
     refuse_inputs(notes.problems)
-    named = (InputDirectory(path, named=frozenset(names)) for path, names in notes.named.items())
+    named = (InputDirectory(_real_path(path), named=frozenset(names)) for path, names in notes.named.items())
     if as_records:
         distinct = tuple({file.link or file.url: file for file in files}.values())
     else:
@@ -168,10 +168,8 @@ def list_names(url: str) -> list[str]:
         filesystem, path = open_filesystem(url)
         paths = [entry["name"].rstrip("/") for entry in filesystem.ls(path, detail=True)]
         return [one.rpartition("/")[2] for one in paths if one != path.rstrip("/")]
-    except (FileNotFoundError, NotADirectoryError, PermissionError):
-        return []
     except Exception as error:  # Each library has its own exception types.
-        if getattr(error, "status", None) in _HTTP_DENIED:
+        if isinstance(error, ABSENT) or is_denial(error):
             return []
         raise to_os_error(error, shown_url(url)) from error
 
@@ -236,7 +234,7 @@ def _local(text: str, notes: _Notes) -> Iterator[InputFile]:
             matches = [path]
             directory, name = os.path.split(path)
             if not is_hidden(name) and exists(path) and not is_directory(path):
-                notes.named.setdefault(_real_path(directory), set()).add(name)
+                notes.named.setdefault(directory, set()).add(name)
         for match in matches:
             yield from _named(match, notes)
     except OSError as error:

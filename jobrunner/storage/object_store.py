@@ -143,6 +143,12 @@ class ObjectStore(Protocol):
         ...
 
 
+def is_denial(error: BaseException) -> bool:
+    """Return True for a lack of permission. aiohttp and Azure report it by a status, and gcsfs only by a text."""
+    status = getattr(error, "status", None) or getattr(error, "status_code", None)
+    return isinstance(error, PermissionError) or status in (401, 403) or str(error).startswith("Forbidden")
+
+
 def to_os_error(error: BaseException, path: str) -> Exception:
     """Convert a client library's error to an OSError whose errno indicates whether a retry may succeed."""
     if isinstance(error, JobrunnerError):
@@ -152,7 +158,7 @@ def to_os_error(error: BaseException, path: str) -> Exception:
         return FileNotFoundError(errno.ENOENT, text, path)
     if isinstance(error, FileExistsError):
         return FileExistsError(errno.EEXIST, text, path)
-    if isinstance(error, PermissionError) or "redential" in type(error).__name__:
+    if is_denial(error) or "redential" in type(error).__name__:
         return PermissionError(errno.EACCES, text, path)
     if isinstance(error, OSError) and error.errno is not None:
         return OSError(error.errno, text.removeprefix(f"[Errno {error.errno}] "), path)

@@ -4,11 +4,13 @@ import os
 from pathlib import Path
 
 import pytest
+from fsspec.implementations.memory import MemoryFileSystem
 
 from jobrunner.commit.directory import checks
 from jobrunner.commit.directory.checks import canonical_output, check_output
 from jobrunner.commit.directory.disk import PosixDisk, RetryPolicy
 from jobrunner.commit.manifest import encode_record, make_record
+from jobrunner.commit.nesting import refuse_nested
 from jobrunner.commit.reader import verify_output
 from jobrunner.commit.recovery import RecoveryOutcome, recover
 from jobrunner.errors import CorruptData, SpecError
@@ -244,3 +246,16 @@ def test_recover_stops_at_corrupt_record(tmp_path: Path) -> None:
     (stage / "COMMIT.json").write_bytes(record.replace(b"0000000001", b"0000000002"))
     with pytest.raises(CorruptData, match="belongs to j-"):
         recover(str(output), retry=RETRY)
+
+
+@pytest.mark.parametrize("call", ["info", "ls"])
+def test_ancestor_may_be_forbidden_but_not_failing(call: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*arguments: object, **options: object) -> None:
+        raise error
+
+    monkeypatch.setattr(MemoryFileSystem, call, fail)
+    error = OSError("Forbidden: b/lake/o")  # As gcsfs raises it.
+    refuse_nested("memory://lake/team/out")
+    error = OSError("Slow down")
+    with pytest.raises(OSError, match="Slow down"):
+        refuse_nested("memory://lake/team/out")
