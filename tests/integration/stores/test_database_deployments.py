@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import psycopg
 import pytest
 
 import jobrunner as jr
@@ -103,11 +104,24 @@ def test_overwrite_without_replica_identity_is_refused_before_the_job(db: Db, sc
     run_job(db.plan(3, "overwrite"), parts=1)
 
 
-@pytest.mark.parametrize("mode", ["transaction", pytest.param("session", marks=pytest.mark.extended)])
-def test_job_reads_and_writes_through_a_pool_of_one(db: Db, server: Postgres, mode: str) -> None:
-    """The table has several batches, so the task writes its first chunks while it still reads."""
+def test_attempt_needs_no_connection_while_its_task_reads(db: Db, server: Postgres) -> None:
+    with server.pooled(db.url, mode="transaction") as url:
+        committer = DatabaseCommitter(Db(url).plan())
+        committer.write_sentinel()
+        with committer.open_attempt(0, 0, 100) as attempt:
+            with psycopg.connect(url) as reader:
+                reader.execute("SELECT 1")
+                attempt.create("part-00000.blocks").write(bytes(5 << 20))
+            assert [file.bytes for file in attempt.seal()] == [5 << 20]
+
+
+@pytest.mark.parametrize(
+    ("mode", "rows"), [("transaction", 2), pytest.param("session", 300, marks=pytest.mark.extended)]
+)
+def test_job_reads_and_writes_through_a_pool_of_one(db: Db, server: Postgres, mode: str, rows: int) -> None:
+    """With many rows, the task starts to write while it still reads."""
     text = "SELECT string_agg(md5(n::text), '') FROM generate_series(1, 8000) n"
-    db.run(f"CREATE VIEW source AS SELECT id, ({text}) AS body FROM generate_series(1, 64) id")
+    db.run(f"CREATE VIEW source AS SELECT id, ({text}) AS body FROM generate_series(1, {rows}) id")
     with server.pooled(db.url, mode=mode) as url:
         source = jr.read_database(url, table="source", partition_on="id")
         options = {"inline": True, "mappers": 1, "settings": {"output.publish_attempts_max": 1}}
@@ -116,4 +130,4 @@ def test_job_reads_and_writes_through_a_pool_of_one(db: Db, server: Postgres, mo
         source.limit(1).write_database(url, "first", **options)
         source.write_database(url, "trial", limit=1, **options)
         assert Db(url).location().leftovers() == []
-    assert db.run("SELECT count(*), min(octet_length(body)) FROM t") == [(64, 256_000)]
+    assert db.run("SELECT count(*), min(octet_length(body)) FROM t") == [(rows, 256_000)]
