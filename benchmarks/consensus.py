@@ -30,7 +30,7 @@ from benchmarks import tiny
 from jobrunner.spec.settings import Settings
 from jobrunner.testing.local import wait_until
 from tests.faults.linearizability.world import SETTINGS, world
-from tests.support.protocols import FLEXIBLE, PAXOS, RAFT
+from tests.support.clusters.protocols import FLEXIBLE, PAXOS, RAFT
 
 ROUND_TRIP_S = 0.040
 NEAR, FAR = (0, 1), (2, 3, 4)

@@ -19,7 +19,7 @@ from pathlib import Path
 import duckdb
 import psycopg
 
-from tests.support import hadoop
+from tests.support.programs import hadoop
 from tests.support.stores.catalogs import POSTGRES_DRIVER
 from tests.support.stores.postgres import Postgres, postgres
 

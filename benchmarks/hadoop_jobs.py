@@ -22,7 +22,7 @@ import time
 from itertools import accumulate
 from pathlib import Path
 
-from tests.support import hadoop
+from tests.support.programs import hadoop
 
 CPUS = os.cpu_count() or 1
 SCRIPTS = {

@@ -118,7 +118,7 @@ SIDES = {"merge": run_merge, "rewrite": run_rewrite, "spark": run_spark}
 
 
 def _spark_settings() -> dict[str, str]:
-    from tests.support.spark import table_settings
+    from tests.support.programs.spark import table_settings
 
     cpus = str(len(os.sched_getaffinity(0)))
     return {

@@ -23,7 +23,7 @@ from jobrunner.master.views import jobs
 from jobrunner.protocol.client import GetAttempts, GetClusterEvents, GetColumns, GetHistory, GetJob, ListJobs
 from jobrunner.protocol.worker import GetMapOutputs
 from jobrunner.spec.settings import Settings
-from tests.support.large_jobs import LARGE_JOB, MAPS, REDUCES, large_state
+from tests.support.masters.large_jobs import LARGE_JOB, MAPS, REDUCES, large_state
 
 
 class LeaderOfState:

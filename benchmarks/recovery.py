@@ -25,7 +25,7 @@ from jobrunner.consensus.core.messages import EntryKind
 from jobrunner.ids import Epoch, JobId
 from jobrunner.master.state.commands import Assign, decode_entry
 from jobrunner.testing.local import LocalCluster, wait_until
-from tests.support.crash_cluster import committed_entries
+from tests.support.clusters.crash_cluster import committed_entries
 
 _SHORT_S, _LONG_S = 0.05, 2.0
 _CALM_S = 0.5  # Delay between a restart and the next kill.

@@ -58,7 +58,7 @@ from jobrunner.protocol.worker import (
     WorkerHeartbeat,
 )
 from jobrunner.spec.settings import Settings
-from tests.support.stage_graphs import shuffle_from
+from tests.support.masters.stage_graphs import shuffle_from
 
 JOB = job_id_from_number(1)
 HOST = HostInfo("host", "boot", "pids")

@@ -23,7 +23,7 @@ from aiohttp import ClientSession, ClientTimeout
 from benchmarks.noop import LockHarness
 from jobrunner.spec.load import load_settings
 from jobrunner.testing.local import LocalCluster
-from tests.support.loop_thread import LoopThread
+from tests.support.fakes.loop_thread import LoopThread
 
 OFTEN_S, PAUSE, WHOLE_S, WHOLE_PAUSE = 1.0, 10, 2.0, 20  # As in the web UI.
 

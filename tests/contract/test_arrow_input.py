@@ -12,7 +12,7 @@ import pytest
 from jobrunner import Arrow
 from jobrunner.errors import BadInput, SpecError
 from jobrunner.testing import check_input_format
-from tests.support.format_io import read_file, records_by_range
+from tests.support.formats.format_io import read_file, records_by_range
 
 TABLE = pa.table({"n": range(6), "shop": pa.array(["a", "b", None] * 2).dictionary_encode()})
 

@@ -15,7 +15,7 @@ from jobrunner.errors import BadInput
 from jobrunner.formats.registry import input_format
 from jobrunner.spec.settings import Settings
 from jobrunner.submission.prepare import make_request, prepare
-from tests.support.format_io import read_file
+from tests.support.formats.format_io import read_file
 
 WRITERS = {
     "parquet": pyarrow.parquet.write_table,

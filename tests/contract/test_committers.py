@@ -25,9 +25,9 @@ from jobrunner.failpoints import NAMES, arm
 from jobrunner.ids import job_id_from_number
 from jobrunner.protocol.worker import Winners
 from jobrunner.storage import capabilities
-from tests.support.commit_actors import Killed
-from tests.support.commit_fixtures import prepare, run_attempt, run_job, run_job_with_failpoint, set_up
-from tests.support.commit_outputs import (
+from tests.support.commits.actors import Killed
+from tests.support.commits.commit_fixtures import prepare, run_attempt, run_job, run_job_with_failpoint, set_up
+from tests.support.commits.outputs import (
     BucketOutput,
     FaultyOutput,
     LocalOutput,

@@ -13,7 +13,7 @@ import pytest
 
 from jobrunner import Arrow, Avro, Orc, Parquet
 from jobrunner.errors import BadInput, SpecError
-from tests.support.format_io import read_file
+from tests.support.formats.format_io import read_file
 
 SPARK = Path(__file__).parents[1] / "data/spark_files"
 ENCODED = {"metadata": b"\x01\x00\x00", "value": b"\x0c\x07"}  # The number 7 as a VARIANT.

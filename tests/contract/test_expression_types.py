@@ -8,7 +8,7 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.expressions.evaluate import Evaluator, ExpressionError, RowError, result_type
-from tests.support.arrow_columns import COLUMNS
+from tests.support.formats.arrow_columns import COLUMNS
 
 A = jr.col("a")
 EXTREMES = [-(2**63), 2**63 - 1, None]

@@ -24,7 +24,7 @@ from jobrunner.formats.tabular.arrow_ipc import Arrow
 from jobrunner.formats.textual.text import Lines, Text
 from jobrunner.formats.values import pairs as table_pairs
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
-from tests.support.format_io import record_batches, record_lists
+from tests.support.formats.format_io import record_batches, record_lists
 
 
 def read(path: Path, shape: Any, cuts: list[int] | None = None) -> tuple[list[Any], list[Any]]:

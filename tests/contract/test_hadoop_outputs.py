@@ -21,7 +21,7 @@ from jobrunner.formats.outputs import BadOutput, writing
 from jobrunner.formats.registry import output_format
 from jobrunner.spec.plan_values import OutputPlan
 from jobrunner.testing import check_output_format, check_row_format
-from tests.support.format_io import read_file, records_by_range
+from tests.support.formats.format_io import read_file, records_by_range
 
 AT = datetime(1500, 3, 1, 12, 0, 0, 1)
 

@@ -17,7 +17,7 @@ from jobrunner.errors import BadInput, SpecError
 from jobrunner.formats.inputs import ByteRange, ReadContext, open_range
 from jobrunner.storage.filesystem import stat_input
 from jobrunner.testing import check_input_format
-from tests.support.format_io import read_file, records_by_range
+from tests.support.formats.format_io import read_file, records_by_range
 
 SPARK = Path(__file__).parents[1] / "data/spark_files"
 DAYS = ["0001-01-01", "1500-02-28", "1500-03-01", "1582-10-04", "1582-10-15", "1969-07-20", "9999-12-31"]

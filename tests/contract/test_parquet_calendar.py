@@ -11,7 +11,7 @@ import pytest
 from jobrunner import Parquet
 from jobrunner.errors import BadInput
 from jobrunner.formats.tabular.parquet_calendar import ParquetCalendar
-from tests.support.format_io import read_file
+from tests.support.formats.format_io import read_file
 
 SPARK = Path(__file__).parents[1] / "data/spark_files"
 DAYS = ["0001-01-01", "1500-02-28", "1500-03-01", "1582-10-04", "1582-10-15", "1969-07-20", "9999-12-31"]

@@ -26,7 +26,7 @@ from jobrunner.errors import BadInput
 from jobrunner.formats.inputs import InputFormat
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
 from jobrunner.testing import run_inline
-from tests.support.format_io import record_batches, record_lists
+from tests.support.formats.format_io import record_batches, record_lists
 
 NAMES = ("a", "b", "ç")
 borders = st.lists(st.integers(0, 999), max_size=4)

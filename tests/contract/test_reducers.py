@@ -29,7 +29,7 @@ from jobrunner.shuffle.files.runs import BytesRun
 from jobrunner.shuffle.kernels.columns import compose, key_prefixes
 from jobrunner.shuffle.reduce_side.reduce import pairs_of, reduce_rows
 from jobrunner.testing import run_inline
-from tests.support.shuffle_pipeline import (
+from tests.support.inline.shuffle_pipeline import (
     PLAN,
     Pairs,
     assert_output,

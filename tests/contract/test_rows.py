@@ -28,7 +28,7 @@ from jobrunner.formats.values.row_buffer import RowBuffer
 from jobrunner.spec.column_types import merge_schemas
 from jobrunner.storage.partition_columns import partition_directory
 from jobrunner.testing import run_inline
-from tests.support.local_jobs import run_locally
+from tests.support.inline.local_jobs import run_locally
 
 FORMATS = ["parquet", "arrow", "csv", "jsonl"]
 

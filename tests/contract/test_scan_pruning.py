@@ -16,8 +16,8 @@ from pyiceberg.transforms import DayTransform
 import jobrunner as jr
 from jobrunner import col
 from tests.contract.test_table_reading import append, column, delta_by_hand
-from tests.support.scans import POOLS, check_random_filters, job_rows, random_table, scan_of, table_of
-from tests.support.tables import KINDS, Lake
+from tests.support.formats.scans import POOLS, check_random_filters, job_rows, random_table, scan_of, table_of
+from tests.support.formats.tables import KINDS, Lake
 
 IN_TABLES = [name for name in POOLS if name != "unsigned"]
 

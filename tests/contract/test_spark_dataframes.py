@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.dataframes import OPERATIONS, OTHER, TABLE, check_rows
-from tests.support.spark import FILES_PYTHON, needs_spark, run_spark
+from tests.support.docs.dataframes import OPERATIONS, OTHER, TABLE, check_rows
+from tests.support.programs.spark import FILES_PYTHON, needs_spark, run_spark
 
 PROGRAM = f"""
 import json

@@ -14,8 +14,8 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.errors import BadInput
-from tests.support.format_io import read_file
-from tests.support.spark import FILES_PYTHON, TABLES_PYTHON, needs_spark, run_spark, table_settings
+from tests.support.formats.format_io import read_file
+from tests.support.programs.spark import FILES_PYTHON, TABLES_PYTHON, needs_spark, run_spark, table_settings
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(1200)]
 

@@ -21,7 +21,7 @@ from jobrunner.errors import CommitRefused
 from jobrunner.formats.lakehouse import iceberg_catalog
 from jobrunner.formats.outputs import BadOutput
 from jobrunner.formats.registry import output_format
-from tests.support.tables import KINDS, Lake, Process, Row, in_order
+from tests.support.formats.tables import KINDS, Lake, Process, Row, in_order
 
 OLD = [{"day": "a", "n": 1}, {"day": "b", "n": 2}]
 NEW = [{"day": "b", "n": 3, "at": datetime(2026, 1, 2, 3)}, {"day": "c", "n": 4, "at": None}]

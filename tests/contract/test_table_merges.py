@@ -24,8 +24,8 @@ import jobrunner as jr
 from jobrunner.errors import JobrunnerError
 from jobrunner.formats.lakehouse.formats import load_snapshot
 from tests.contract.test_table_reading import add_deletes, append, column, delta_by_hand
-from tests.support.spark import TABLES_PYTHON, needs_spark, run_spark, table_settings
-from tests.support.tables import KINDS, Lake, Row, in_order
+from tests.support.formats.tables import KINDS, Lake, Row, in_order
+from tests.support.programs.spark import TABLES_PYTHON, needs_spark, run_spark, table_settings
 
 SMALL_BUFFERS = {"shuffle.buffer_bytes_max": 65_536, "shuffle.batch_rows_max": 16}
 ONE_TRY = {"attempt.failures_max": 1}

@@ -25,7 +25,7 @@ from jobrunner import Delta, ReadContext, SpecError, open_output
 from jobrunner.commit.registry import committer_at
 from jobrunner.errors import BadInput
 from jobrunner.formats.inputs import open_split
-from tests.support.tables import KINDS, Lake, in_order
+from tests.support.formats.tables import KINDS, Lake, in_order
 
 NOON = datetime(2026, 1, 2, 12, 0, 0, 5, UTC)
 TYPED = pa.table({

@@ -18,8 +18,8 @@ from deltalake import DeltaTable, QueryBuilder
 from pyiceberg.expressions import EqualTo
 
 import jobrunner as jr
-from tests.support.local_jobs import write_batches
-from tests.support.tables import Lake
+from tests.support.formats.tables import Lake
+from tests.support.inline.local_jobs import write_batches
 
 LONG = "x" * 32
 POINT = pa.struct([("all", pa.list_(pa.int8())), ("y", pa.int32())])

@@ -18,7 +18,7 @@ from jobrunner.formats.lakehouse.table import Address
 from jobrunner.ids import job_id_from_number
 from jobrunner.spec.settings import Settings
 from jobrunner.submission.leftovers import clean_up_leftovers
-from tests.support.tables import Lake
+from tests.support.formats.tables import Lake
 
 ROWS = [{"day": 1}]
 MODULE = "harmless_mark"

@@ -27,7 +27,7 @@ from jobrunner.formats.registry import input_format, output_format
 from jobrunner.spec.settings import Settings
 from jobrunner.submission.prepare import make_request, prepare
 from jobrunner.testing import run_inline
-from tests.support.tables import KINDS, Lake, in_order
+from tests.support.formats.tables import KINDS, Lake, in_order
 
 ROW = {
     "text": "ü", "n": 1, "x": 0.5, "flag": True, "data": b"\0", "day": date(2026, 1, 2), "price": Decimal("1.25"),

@@ -25,8 +25,8 @@ from jobrunner.shuffle.map_side.batch_rows import BareRows, bare_rows, column_ke
 from jobrunner.shuffle.map_side.buffer import BadPair
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
 from jobrunner.testing import run_inline
-from tests.support.format_io import record_batches, record_lists
-from tests.support.shuffle_pipeline import collect, run, small, write
+from tests.support.formats.format_io import record_batches, record_lists
+from tests.support.inline.shuffle_pipeline import collect, run, small, write
 
 columns = st.sampled_from(
     [

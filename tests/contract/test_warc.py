@@ -14,7 +14,7 @@ from jobrunner import Text, Warc
 from jobrunner.errors import BadInput, SpecError
 from jobrunner.formats.inputs import BadRecord
 from jobrunner.testing import check_input_format
-from tests.support.format_io import read_file, records_by_range
+from tests.support.formats.format_io import read_file, records_by_range
 
 WGET = Path(__file__).parents[1] / "data/wget_files/pages.warc.gz"
 PAGE = "<p>café</p>".encode() * 10

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.protocols import PROTOCOLS
+from tests.support.clusters.protocols import PROTOCOLS
 
 
 @pytest.fixture(scope="module", params=PROTOCOLS)

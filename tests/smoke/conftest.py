@@ -3,7 +3,7 @@ from collections.abc import Iterator
 import pytest
 
 from jobrunner.testing import LocalCluster
-from tests.support.crash_cluster import LONG_LEASES
+from tests.support.clusters.crash_cluster import LONG_LEASES
 
 
 @pytest.fixture(scope="module")

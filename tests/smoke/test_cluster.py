@@ -4,8 +4,8 @@ import hashlib
 from pathlib import Path
 
 from jobrunner.testing.local import wait_until
-from tests.support.crash_cluster import SETTINGS, SHORT_LEASES, check_output, cluster_for, make_text
-from tests.support.crash_jobs import slow_reduce
+from tests.support.clusters.crash_cluster import SETTINGS, SHORT_LEASES, check_output, cluster_for, make_text
+from tests.support.jobs.crash_jobs import slow_reduce
 
 WORKERS, SLOTS = 3, 2
 

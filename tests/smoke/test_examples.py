@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from jobrunner.testing import LocalCluster
-from tests.support.documentation import Shell, clone
+from tests.support.docs.documentation import Shell, clone
 
 ROOT = Path(__file__).parents[2]
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from jobrunner import Job, task
 from jobrunner.testing import LocalCluster
-from tests.support.crash_cluster import LONG_LEASES
+from tests.support.clusters.crash_cluster import LONG_LEASES
 
 MIB = 1 << 20
 

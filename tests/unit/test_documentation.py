@@ -17,7 +17,7 @@ import pytest
 from typer.testing import CliRunner
 
 from jobrunner.cli.app import make_app
-from tests.support.documentation import NOT_RUN, PAGES, RECIPES, ROOT, blocks, commands, is_run
+from tests.support.docs.documentation import NOT_RUN, PAGES, RECIPES, ROOT, blocks, commands, is_run
 
 ALL_PAGES = [*PAGES, ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "tests").glob("**/README.md"))]
 

@@ -10,7 +10,7 @@ import msgspec
 
 from jobrunner.cluster.directory import ClusterFile
 from jobrunner.rpc.channel import PROTOCOL, Hello, Welcome
-from tests.support.rpc_fakes import frames_until_closed, raw_wire
+from tests.support.fakes.rpc import frames_until_closed, raw_wire
 
 ANSWER_S = 30.0
 

@@ -12,15 +12,15 @@ import pytest
 from jobrunner.client.client import Client
 from jobrunner.protocol.client import JobState
 from jobrunner.testing.local import LocalCluster, wait_until
-from tests.support.bad_jobs import bad_reduce, orphans
-from tests.support.crash_cluster import (
+from tests.support.clusters.crash_cluster import (
     Text,
     check_no_temporary_files,
     check_output,
     cluster_for,
     make_text,
 )
-from tests.support.crash_jobs import bad, number_job
+from tests.support.jobs.bad_jobs import bad_reduce, orphans
+from tests.support.jobs.crash_jobs import bad, number_job
 
 # Job settings: few retries, a short timeout and small log limits.
 JOB_SETTINGS = {"attempt.failures_max": 2, "attempt.timeout_ms": 3000, "attempt.log_bytes_max": 65_536}

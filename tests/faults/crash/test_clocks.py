@@ -9,9 +9,9 @@ from jobrunner.master.state.commands import EndSession
 from jobrunner.protocol.client import JobState
 from jobrunner.testing.local import wait_until
 from tests.faults.linearizability.world import World, world
-from tests.support.crash_cluster import make_text, read_counts
-from tests.support.crash_faults import count_commands
-from tests.support.crash_jobs import slow_reduce
+from tests.support.clusters.crash_cluster import make_text, read_counts
+from tests.support.clusters.crash_faults import count_commands
+from tests.support.jobs.crash_jobs import slow_reduce
 
 HOUR_S = 3600
 # Each daemon's wall clock is offset by the value in the file named after it. If the file `planted` exists, masters time

@@ -12,14 +12,14 @@ import pytest
 from jobrunner.failpoints import NAMES
 from jobrunner.protocol.client import JobState
 from jobrunner.testing.local import wait_until
-from tests.support.crash_cluster import (
+from tests.support.clusters.crash_cluster import (
     SETTINGS,
     SHORT_LEASES,
     check_no_temporary_files,
 )
-from tests.support.crash_faults import end_stopped, kill_worker_of, make_ready, process_state, worker_of
-from tests.support.crash_jobs import slow_reduce
-from tests.support.testbed import Testbed, assert_nothing_was_redone
+from tests.support.clusters.crash_faults import end_stopped, kill_worker_of, make_ready, process_state, worker_of
+from tests.support.clusters.testbed import Testbed, assert_nothing_was_redone
+from tests.support.jobs.crash_jobs import slow_reduce
 
 RETRACTING = [name for name in NAMES if name.startswith("commit.retract.")]
 COMMITTING = [name for name in NAMES if name.startswith("commit.") and name not in RETRACTING]

@@ -16,7 +16,7 @@ from jobrunner.commit.recovery import RecoveryOutcome, recover
 from jobrunner.errors import CommitRefused, Refused, StorageFailed
 from jobrunner.failpoints import NAMES, arm
 from jobrunner.protocol.worker import Winners
-from tests.support.commit_fixtures import (
+from tests.support.commits.commit_fixtures import (
     FaultyDisk,
     beside,
     contents,

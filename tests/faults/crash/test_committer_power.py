@@ -7,8 +7,8 @@ import pytest
 
 from jobrunner.commit.committer import DirectoryCommitter
 from jobrunner.protocol.worker import Winner, Winners
-from tests.support.commit_disk import CommitDisk, PowerCut
-from tests.support.commit_fixtures import make_commit, run_attempt, set_up
+from tests.support.commits.commit_fixtures import make_commit, run_attempt, set_up
+from tests.support.commits.disk import CommitDisk, PowerCut
 
 OUTPUT = "/new/deep/out"  # None of its parent directories exist.
 FILES = {"_SUCCESS", "_bad_records", "part-00000.txt", "part-00001.txt"}

@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 
 from jobrunner.testing.local import LocalCluster, wait_until
-from tests.support.crash_cluster import SETTINGS, check_output, make_text
-from tests.support.crash_faults import Faults
-from tests.support.crash_jobs import slow_reduce
+from tests.support.clusters.crash_cluster import SETTINGS, check_output, make_text
+from tests.support.clusters.crash_faults import Faults
+from tests.support.jobs.crash_jobs import slow_reduce
 
 
 def log_of(cluster: LocalCluster, master_id: int) -> str:

@@ -18,7 +18,7 @@ import pytest
 import jobrunner as jr
 from jobrunner.cli.output.present import status_text
 from jobrunner.testing.local import wait_until
-from tests.support.crash_cluster import SETTINGS, cluster_for
+from tests.support.clusters.crash_cluster import SETTINGS, cluster_for
 from tests.support.pipelines.steps import generate
 from tests.support.pipelines.tables import Tables
 

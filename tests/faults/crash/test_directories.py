@@ -16,8 +16,8 @@ from jobrunner.cluster.directory import ClusterDir, add_worker, free_ports
 from jobrunner.spec.settings_file import dump_toml
 from jobrunner.system.portable import process_alive
 from jobrunner.testing.local import wait_until
-from tests.support.crash_cluster import make_text, read_counts
-from tests.support.crash_jobs import slow_reduce, wordcount
+from tests.support.clusters.crash_cluster import make_text, read_counts
+from tests.support.jobs.crash_jobs import slow_reduce, wordcount
 
 SMALL = ("--masters", "1", "--workers", "1", "--slots", "1")
 

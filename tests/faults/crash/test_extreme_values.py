@@ -21,7 +21,7 @@ from tests.faults.crash import counting_jobs
 from tests.faults.fuzz.campaign import REQUESTS, HonestPeers, live_values
 from tests.faults.fuzz.master import FuzzedMaster
 from tests.faults.fuzz.values import ExtremeValues
-from tests.support.crash_cluster import SETTINGS, cluster_for
+from tests.support.clusters.crash_cluster import SETTINGS, cluster_for
 
 FREQUENT_CHECKS = SETTINGS | {"raft.snapshot_entries": 10, "raft.check_ms": 100}
 

@@ -7,9 +7,9 @@ from jobrunner.cli.output.present import status_text
 from jobrunner.commit.reader import verify_output
 from jobrunner.protocol.client import JobState
 from jobrunner.testing.local import wait_until
-from tests.support.batch_jobs import NUMBERS, batch_job_in, expected_rows, large_job, tiny_job
-from tests.support.crash_cluster import check_no_temporary_files, cluster_for
-from tests.support.graph_jobs import check_sales_output, sales_job
+from tests.support.clusters.crash_cluster import check_no_temporary_files, cluster_for
+from tests.support.jobs.batch_jobs import NUMBERS, batch_job_in, expected_rows, large_job, tiny_job
+from tests.support.jobs.graph_jobs import check_sales_output, sales_job
 
 
 def test_diamond_broadcast_and_two_outputs_survive_killed_worker(tmp_path: Path) -> None:

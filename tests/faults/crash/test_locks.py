@@ -15,8 +15,8 @@ from jobrunner.client.client import Client
 from jobrunner.errors import LockBusy, LockInDoubt, LockLost, OutputBusy
 from jobrunner.locks.lease import LeaseState
 from jobrunner.testing.local import LocalCluster, wait_until
-from tests.support.crash_cluster import check_no_temporary_files, cluster_for, make_text
-from tests.support.crash_jobs import wordcount
+from tests.support.clusters.crash_cluster import check_no_temporary_files, cluster_for, make_text
+from tests.support.jobs.crash_jobs import wordcount
 
 HOLDER = """
 import sys, time

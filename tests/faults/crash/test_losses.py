@@ -10,9 +10,15 @@ import pytest
 from jobrunner import Client
 from jobrunner.protocol.client import JobState
 from jobrunner.testing.local import LocalCluster, wait_until
-from tests.support.bad_jobs import Gate, held
-from tests.support.crash_cluster import SETTINGS, check_no_temporary_files, check_output, cluster_for, make_text
-from tests.support.crash_faults import process_state
+from tests.support.clusters.crash_cluster import (
+    SETTINGS,
+    check_no_temporary_files,
+    check_output,
+    cluster_for,
+    make_text,
+)
+from tests.support.clusters.crash_faults import process_state
+from tests.support.jobs.bad_jobs import Gate, held
 
 
 @pytest.fixture(scope="module")

@@ -20,7 +20,7 @@ from jobrunner.protocol.status import JobStatus, MasterInfo
 from jobrunner.protocol.values import EndCause
 from jobrunner.system.portable import descendants, process_alive
 from jobrunner.testing.local import LocalCluster, wait_until
-from tests.support.crash_cluster import (
+from tests.support.clusters.crash_cluster import (
     SETTINGS,
     check_no_temporary_files,
     check_output,
@@ -28,9 +28,9 @@ from tests.support.crash_cluster import (
     make_text,
     read_counts,
 )
-from tests.support.crash_faults import count_commands, make_ready
-from tests.support.proxies import Proxy, only_worker, resume_all, worker_behind, worker_state
-from tests.support.testbed import Testbed, assert_nothing_was_redone
+from tests.support.clusters.crash_faults import count_commands, make_ready
+from tests.support.clusters.proxies import Proxy, only_worker, resume_all, worker_behind, worker_state
+from tests.support.clusters.testbed import Testbed, assert_nothing_was_redone
 
 TTL_S = 3.0  # The tests of pauses and partitions outlast this lease.
 

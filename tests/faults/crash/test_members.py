@@ -21,7 +21,7 @@ from jobrunner.protocol.cluster import AddMaster, MasterList
 from jobrunner.protocol.status import MasterInfo
 from jobrunner.spec.load import resolve_settings
 from jobrunner.testing.local import LocalCluster, wait_until
-from tests.support.crash_cluster import (
+from tests.support.clusters.crash_cluster import (
     SETTINGS,
     Text,
     check_no_temporary_files,
@@ -29,10 +29,10 @@ from tests.support.crash_cluster import (
     make_text,
     read_counts,
 )
-from tests.support.crash_jobs import slow_reduce
-from tests.support.operator_commands import cluster_of, jobrunner
-from tests.support.protocols import FLEXIBLE, RAFT
-from tests.support.testbed import Testbed
+from tests.support.clusters.operator_commands import cluster_of, jobrunner
+from tests.support.clusters.protocols import FLEXIBLE, RAFT
+from tests.support.clusters.testbed import Testbed
+from tests.support.jobs.crash_jobs import slow_reduce
 
 COPIES = "master-?/blobs/*/" + "?" * 64
 

@@ -13,10 +13,10 @@ from jobrunner.cluster.local import start_daemons, start_error
 from jobrunner.errors import SpecError
 from jobrunner.protocol.status import ConsensusInfo
 from jobrunner.testing.local import LocalCluster, wait_until
-from tests.support.crash_cluster import SETTINGS, SHORT_LEASES, check_output, cluster_for, make_text
-from tests.support.crash_jobs import slow_reduce
-from tests.support.operator_commands import cluster_of, jobrunner
-from tests.support.protocols import FLEXIBLE, PAXOS, RAFT
+from tests.support.clusters.crash_cluster import SETTINGS, SHORT_LEASES, check_output, cluster_for, make_text
+from tests.support.clusters.operator_commands import cluster_of, jobrunner
+from tests.support.clusters.protocols import FLEXIBLE, PAXOS, RAFT
+from tests.support.jobs.crash_jobs import slow_reduce
 
 # With a small commit quorum, a leader that is deposed because the machine is busy may have no successor.
 PATIENT = {**SETTINGS, "raft.election_ms": 5000}

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from jobrunner.testing.local import LocalCluster, wait_until
-from tests.support.crash_cluster import SETTINGS, check_output, cluster_for, entries, make_text
-from tests.support.crash_faults import Faults, end_stopped, process_state
-from tests.support.crash_jobs import wordcount
+from tests.support.clusters.crash_cluster import SETTINGS, check_output, cluster_for, entries, make_text
+from tests.support.clusters.crash_faults import Faults, end_stopped, process_state
+from tests.support.jobs.crash_jobs import wordcount
 
 FILES = 40
 # On a busy machine, slow reduces must not exhaust the speculation budget.

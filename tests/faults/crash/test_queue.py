@@ -6,8 +6,8 @@ from pathlib import Path
 from jobrunner.protocol.client import JobState
 from jobrunner.system.portable import descendants
 from jobrunner.testing.local import wait_until
-from tests.support.crash_cluster import check_no_temporary_files, cluster_for, make_text, read_counts
-from tests.support.crash_jobs import wordcount
+from tests.support.clusters.crash_cluster import check_no_temporary_files, cluster_for, make_text, read_counts
+from tests.support.jobs.crash_jobs import wordcount
 
 JOBS = 30
 FILES_MAX = 120  # The agent's open file limit. It models about 300 queued jobs under a limit of 1024.

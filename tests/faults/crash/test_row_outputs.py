@@ -13,8 +13,8 @@ from jobrunner.commit.reader import verify_output
 from jobrunner.failpoints import NAMES
 from jobrunner.protocol.client import JobState
 from jobrunner.testing.local import LocalCluster, wait_until
-from tests.support.crash_cluster import check_no_temporary_files, cluster_for
-from tests.support.crash_faults import Faults, make_ready
+from tests.support.clusters.crash_cluster import check_no_temporary_files, cluster_for
+from tests.support.clusters.crash_faults import Faults, make_ready
 
 STEPS = [name for name in NAMES if name.startswith("commit.") and not name.startswith("commit.retract.")]
 IN_CI = ["commit.attempt.synced", "commit.move.one", "commit.replace.moved", "commit.publish.after"]

@@ -9,9 +9,9 @@ import psutil
 import pytest
 
 from jobrunner.testing.local import LocalCluster, wait_until
-from tests.support.bad_jobs import Gate, held
-from tests.support.crash_cluster import SETTINGS, check_output, cluster_for, make_text
-from tests.support.crash_faults import process_state
+from tests.support.clusters.crash_cluster import SETTINGS, check_output, cluster_for, make_text
+from tests.support.clusters.crash_faults import process_state
+from tests.support.jobs.bad_jobs import Gate, held
 
 
 @pytest.fixture(scope="module")

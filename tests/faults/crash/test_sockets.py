@@ -9,7 +9,7 @@ from pathlib import Path
 
 from jobrunner import Client, Job
 from jobrunner.testing.local import LocalCluster
-from tests.support.crash_cluster import cluster_for
+from tests.support.clusters.crash_cluster import cluster_for
 
 FEW = 256
 IDLE_CONNECTIONS = 300  # Per daemon; more than its descriptor limit.

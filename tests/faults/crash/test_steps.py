@@ -3,8 +3,8 @@
 from pathlib import Path
 
 from jobrunner.testing.local import wait_until
-from tests.support.crash_cluster import SETTINGS, SHORT_LEASES, check_output, cluster_for, make_text
-from tests.support.crash_jobs import chained
+from tests.support.clusters.crash_cluster import SETTINGS, SHORT_LEASES, check_output, cluster_for, make_text
+from tests.support.jobs.crash_jobs import chained
 
 
 def test_job_survives_worker_and_leader_kill_in_last_step(tmp_path: Path) -> None:

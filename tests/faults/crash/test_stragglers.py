@@ -11,8 +11,8 @@ from jobrunner.client.client import Client
 from jobrunner.client.handle import JobHandle
 from jobrunner.protocol.status import StageStatus
 from jobrunner.testing.local import LocalCluster, wait_until
-from tests.support.bad_jobs import Gate, held
-from tests.support.crash_cluster import check_output, cluster_for, make_text
+from tests.support.clusters.crash_cluster import check_output, cluster_for, make_text
+from tests.support.jobs.bad_jobs import Gate, held
 
 EACH_FILE_A_MAP = {"input.split_files_max": 1}
 

@@ -10,7 +10,7 @@ from jobrunner.master.group.backup import decode_backup, state_of
 from jobrunner.master.state.commands import LEVEL
 from jobrunner.system.portable import process_alive
 from jobrunner.testing.local import LocalCluster, wait_until
-from tests.support.crash_cluster import SETTINGS, cluster_for
+from tests.support.clusters.crash_cluster import SETTINGS, cluster_for
 
 NEXT_VERSION = """
 import sys

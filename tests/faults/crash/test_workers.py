@@ -18,8 +18,7 @@ from jobrunner.client.handle import JobHandle
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.status import StageStatus
 from jobrunner.testing.local import LocalCluster, wait_until
-from tests.support.bad_jobs import Gate, held, large, random_map
-from tests.support.crash_cluster import (
+from tests.support.clusters.crash_cluster import (
     SETTINGS,
     SHORT_LEASES,
     Text,
@@ -28,7 +27,8 @@ from tests.support.crash_cluster import (
     cluster_for,
     make_text,
 )
-from tests.support.crash_faults import stopped_slots, wake_slots
+from tests.support.clusters.crash_faults import stopped_slots, wake_slots
+from tests.support.jobs.bad_jobs import Gate, held, large, random_map
 
 MAPS = 8
 EACH_FILE_A_MAP = {"input.split_files_max": 1}

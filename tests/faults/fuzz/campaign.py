@@ -68,8 +68,8 @@ from jobrunner.web.api.routes import StreamResult, TextResponse
 from jobrunner.web.monitoring import master_metrics
 from tests.faults.fuzz.master import SETTINGS, FuzzedMaster, through_wire
 from tests.faults.fuzz.values import ExtremeValues, Live, variants
-from tests.support.master_invariants import check_state
-from tests.support.stage_graphs import GRAPHS, chain_of
+from tests.support.masters.invariants import check_state
+from tests.support.masters.stage_graphs import GRAPHS, chain_of
 
 REQUESTS = [kind for kind in variants(AnyMessage) if kind in FuzzedMaster().requests._handlers]
 COMMANDS = variants(AnyCommand)

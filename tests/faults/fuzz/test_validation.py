@@ -42,8 +42,8 @@ from jobrunner.spec.plan_values import DataHost
 from tests.faults.fuzz.campaign import COMMANDS, REQUESTS, Campaign
 from tests.faults.fuzz.master import FuzzedMaster, through_wire
 from tests.faults.fuzz.values import SCHEMAS
-from tests.support.master_invariants import check_state
-from tests.support.stage_graphs import shuffle_from
+from tests.support.masters.invariants import check_state
+from tests.support.masters.stage_graphs import shuffle_from
 
 MAP, REDUCE, SETUP, CLEANUP = map(StageName, ("map", "reduce", "setup", "cleanup"))
 BLOB = blob_hash(b"blob")

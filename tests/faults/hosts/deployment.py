@@ -29,7 +29,7 @@ from typing import Any, Literal
 
 from jobrunner.testing.local import wait_until
 from tests.faults.hosts.namespaces import SHARED, Host, Switch
-from tests.support.documentation import ROOT, blocks
+from tests.support.docs.documentation import ROOT, blocks
 
 Role = Literal["master", "worker"]
 Deploy = Callable[..., "Deployment"]  # The fixture `deploy`, with the arguments of `Deployment.start`.

@@ -10,7 +10,7 @@ import pytest
 from jobrunner.testing.local import wait_until
 from tests.faults.hosts.deployment import Deploy, Deployment, Machine, write_text
 from tests.faults.hosts.namespaces import SHARED
-from tests.support.crash_cluster import read_counts
+from tests.support.clusters.crash_cluster import read_counts
 
 # Each map waits until every worker has started one, so that reducers must fetch from all of them.
 EVERYWHERE_JOB = f"""

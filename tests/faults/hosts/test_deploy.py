@@ -3,7 +3,7 @@
 from jobrunner.testing.local import wait_until
 from tests.faults.hosts.deployment import HELD_JOB, MASTER_PORT, WORKER_PORT, Deploy, page_block, write_text
 from tests.faults.hosts.namespaces import SHARED
-from tests.support.crash_cluster import read_counts
+from tests.support.clusters.crash_cluster import read_counts
 
 
 def test_word_count_is_correct_after_leader_host_loses_power(deploy: Deploy) -> None:

@@ -15,7 +15,7 @@ import pytest
 from jobrunner.testing.local import wait_until
 from tests.faults.hosts.deployment import Deploy, Deployment, Machine, write_text
 from tests.faults.hosts.namespaces import SHARED
-from tests.support.documentation import ROOT
+from tests.support.docs.documentation import ROOT
 
 SHORT = ("--timeout", "5")  # For tests that wait for a timeout.
 BOOKS = f"{SHARED}/books"

@@ -15,8 +15,8 @@ import pytest
 from jobrunner.testing.local import wait_until
 from tests.faults.hosts.deployment import HELD_JOB, Deploy, Deployment, Machine, write_text
 from tests.faults.hosts.namespaces import SHARED
-from tests.support.crash_cluster import read_counts
-from tests.support.crash_faults import SEED
+from tests.support.clusters.crash_cluster import read_counts
+from tests.support.clusters.crash_faults import SEED
 
 REPLACEMENTS = int(os.environ.get("JOBRUNNER_REPLACEMENTS", "3"))
 POINTS = "/tmp/home"  # Each host's own directory for failpoints.

@@ -12,8 +12,8 @@ from jobrunner.commit.reader import verify_output
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.locks import KeyChange
 from tests.faults.linearizability.history import KEYS, History
-from tests.support.crash_cluster import Text, check_no_temporary_files, read_counts
-from tests.support.crash_jobs import slow_reduce
+from tests.support.clusters.crash_cluster import Text, check_no_temporary_files, read_counts
+from tests.support.jobs.crash_jobs import slow_reduce
 
 T = TypeVar("T")
 

@@ -17,9 +17,9 @@ from tests.faults.linearizability.background import Jobs, Watch
 from tests.faults.linearizability.faults import FAULTS, chaos
 from tests.faults.linearizability.history import History
 from tests.faults.linearizability.world import count_operations, world
-from tests.support.crash_cluster import make_text
-from tests.support.crash_faults import SEED
-from tests.support.protocols import FLEXIBLE, PAXOS, RAFT
+from tests.support.clusters.crash_cluster import make_text
+from tests.support.clusters.crash_faults import SEED
+from tests.support.clusters.protocols import FLEXIBLE, PAXOS, RAFT
 
 SECONDS = float(os.environ.get("JOBRUNNER_CHAOS_SECONDS", "1"))  # Rounded up to whole rounds of all faults, 45 s each.
 KINDS = ("get", "put", "cas", "swap", "delete", "acquire", "release", "status", "seen", "line", "waiter")

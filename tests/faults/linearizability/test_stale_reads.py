@@ -21,7 +21,7 @@ from jobrunner.spec.settings import Settings
 from tests.faults.linearizability.checker import NotLinearizable, Operation, check
 from tests.faults.linearizability.models import KeyModel
 from tests.faults.linearizability.world import World, world
-from tests.support.loop_thread import LoopThread
+from tests.support.fakes.loop_thread import LoopThread
 
 # A mutant for the masters: the read barrier is disabled while this file exists.
 WITHOUT_BARRIER = """

@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from jobrunner.testing import LocalCluster
-from tests.support.crash_cluster import LONG_LEASES
+from tests.support.clusters.crash_cluster import LONG_LEASES
 
 pytest.importorskip("playwright", reason="the web UI tests need the test-all extra")
 from playwright.sync_api import Browser, BrowserContext, Page, expect, sync_playwright

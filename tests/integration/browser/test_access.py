@@ -14,7 +14,7 @@ from playwright.sync_api import Browser, expect
 from jobrunner.testing import LocalCluster
 from tests.integration.browser.conftest import Visit
 from tests.integration.browser.jobs import EMPTY, FAILS, WAITS, WORDS, write_input
-from tests.support.loop_thread import LoopThread
+from tests.support.fakes.loop_thread import LoopThread
 
 
 @pytest.fixture(scope="module")

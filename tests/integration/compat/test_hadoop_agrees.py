@@ -21,7 +21,7 @@ from jobrunner.compat.steps import SideFiles
 from jobrunner.compat.streaming import streaming_job
 from jobrunner.errors import TaskError
 from jobrunner.testing import LocalCluster
-from tests.support import hadoop
+from tests.support.programs import hadoop
 
 pytestmark = pytest.mark.skipif(not hadoop.is_available(), reason="needs java, javac and mvn")
 

@@ -12,7 +12,7 @@ from jobrunner.cli.output.present import status_text
 from jobrunner.commit.reader import verify_output
 from jobrunner.testing import LocalCluster, run_inline
 from jobrunner.testing.local import wait_until
-from tests.support.crash_cluster import LONG_LEASES
+from tests.support.clusters.crash_cluster import LONG_LEASES
 
 ROWS = [f"{number},{'n/a' if number % 50 == 7 else number}" for number in range(200)]
 ROWS[60] = "60"  # The reader rejects this row; the map function rejects those with n/a.

@@ -11,7 +11,7 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.testing import LocalCluster
-from tests.support.crash_cluster import LONG_LEASES
+from tests.support.clusters.crash_cluster import LONG_LEASES
 
 LINES = [f"{number:05}" for number in range(5_000)]
 TEXT = "\n".join(LINES).encode()

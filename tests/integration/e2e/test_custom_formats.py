@@ -15,7 +15,7 @@ import pytest
 import jobrunner as jr
 from jobrunner.commit.reader import verify_output
 from jobrunner.testing import LocalCluster, check_input_format, run_inline
-from tests.support.crash_cluster import LONG_LEASES
+from tests.support.clusters.crash_cluster import LONG_LEASES
 
 FORMAT = """
 import jobrunner as jr

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.documentation import FIRST_PAGES, INSTALL, PAGES, RECIPES, ROOT, SERVER_PAGES, read
+from tests.support.docs.documentation import FIRST_PAGES, INSTALL, PAGES, RECIPES, ROOT, SERVER_PAGES, read
 
 pytestmark = pytest.mark.timeout(900)  # A page has up to 30 commands, and the machine may be busy.
 

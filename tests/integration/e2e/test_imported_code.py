@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from jobrunner.testing import LocalCluster
-from tests.support.crash_cluster import LONG_LEASES
+from tests.support.clusters.crash_cluster import LONG_LEASES
 
 TASKS = 4
 MAIN_GUARD = 'move this under `if __name__ == "__main__":`'

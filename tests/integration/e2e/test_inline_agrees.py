@@ -7,8 +7,8 @@ import pytest
 
 from jobrunner import JobHandle, TaskError, open_output
 from jobrunner.testing import LocalCluster
-from tests.support.crash_cluster import LONG_LEASES
-from tests.support.generated_jobs import COUNTERS, POISON, Case, Outcome
+from tests.support.clusters.crash_cluster import LONG_LEASES
+from tests.support.jobs.generated_jobs import COUNTERS, POISON, Case, Outcome
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ import pytest
 from jobrunner import Client, File, Input, Job, Sum, TaskError, open_output, task
 from jobrunner.testing import LocalCluster
 from jobrunner.testing.local import wait_until
-from tests.support.crash_cluster import LONG_LEASES
+from tests.support.clusters.crash_cluster import LONG_LEASES
 
 SCRIPT = """
 import enum, sys

@@ -34,8 +34,8 @@ from jobrunner.ids import Token
 from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.spec.column_types import merge_schemas
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan, OutputPlan
-from tests.support.commit_fixtures import make_commit, set_up
-from tests.support.format_io import record_lists
+from tests.support.commits.commit_fixtures import make_commit, set_up
+from tests.support.formats.format_io import record_lists
 
 NOON = dt.datetime(2020, 1, 2, 12, 0, 0, 6)
 INDIA = dt.timezone(dt.timedelta(hours=5, minutes=30))

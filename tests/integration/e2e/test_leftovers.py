@@ -4,8 +4,8 @@ from pathlib import Path
 
 import jobrunner as jr
 from jobrunner.testing import LocalCluster
-from tests.support.commit_fixtures import beside, make_commit, set_up
-from tests.support.crash_cluster import LONG_LEASES
+from tests.support.clusters.crash_cluster import LONG_LEASES
+from tests.support.commits.commit_fixtures import beside, make_commit, set_up
 
 
 def test_submitted_job_deletes_the_directories_of_a_stale_setup(tmp_path: Path) -> None:

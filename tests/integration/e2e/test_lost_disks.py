@@ -15,7 +15,7 @@ from jobrunner.cluster.recovery import Recovery, restore_cluster, wall_ms
 from jobrunner.errors import CorruptData, SpecError, Unavailable
 from jobrunner.protocol.status import ClusterInfo, MasterInfo
 from jobrunner.testing.local import wait_until
-from tests.support.service_units import daemon, exec_start, machines, start_pod
+from tests.support.clusters.service_units import daemon, exec_start, machines, start_pod
 
 WRITES = 50
 SETTINGS = ["raft.election_ms=300"]

@@ -7,7 +7,7 @@ import nbformat
 import pytest
 from nbclient import NotebookClient
 
-from tests.support.documentation import ROOT
+from tests.support.docs.documentation import ROOT
 
 CELLS = [
     "from jobrunner import Job, Sum\n"

@@ -27,8 +27,8 @@ from PIL import Image
 
 from jobrunner.cluster.directory import free_ports
 from jobrunner.testing.local import wait_until
-from tests.support.documentation import ROOT, blocks, clone, read
-from tests.support.downloads import environment_with
+from tests.support.docs.documentation import ROOT, blocks, clone, read
+from tests.support.programs.downloads import environment_with
 from tests.support.stores.postgres import postgres
 
 pytestmark = pytest.mark.timeout(1800)  # The first run of an extended test installs its environment.

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.documentation import INSTALL, ROOT, read
+from tests.support.docs.documentation import INSTALL, ROOT, read
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
 

@@ -14,7 +14,7 @@ from deltalake import DeltaTable
 
 from jobrunner.testing import LocalCluster
 from jobrunner.testing.local import wait_until
-from tests.support.crash_cluster import LONG_LEASES
+from tests.support.clusters.crash_cluster import LONG_LEASES
 
 JOBRUNNER = str(Path(sys.executable).with_name("jobrunner"))
 JOB = """

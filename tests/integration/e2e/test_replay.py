@@ -12,7 +12,7 @@ import pytest
 
 from jobrunner import Job, param
 from jobrunner.testing import LocalCluster
-from tests.support.crash_cluster import LONG_LEASES
+from tests.support.clusters.crash_cluster import LONG_LEASES
 
 
 def words(line: str) -> Iterator[tuple[str, int]]:

@@ -14,7 +14,7 @@ import pytest
 
 from jobrunner import Job, open_output
 from jobrunner.testing import LocalCluster
-from tests.support.crash_cluster import LONG_LEASES
+from tests.support.clusters.crash_cluster import LONG_LEASES
 
 RUN = [str(Path(sys.executable).with_name("jobrunner")), "run"]
 

@@ -19,9 +19,9 @@ import pytest
 import jobrunner as jr
 from jobrunner.commit.reader import verify_output
 from jobrunner.testing import LocalCluster
-from tests.support.crash_cluster import LONG_LEASES
-from tests.support.local_jobs import run_locally
-from tests.support.stored_files import files_containing
+from tests.support.clusters.crash_cluster import LONG_LEASES
+from tests.support.clusters.stored_files import files_containing
+from tests.support.inline.local_jobs import run_locally
 
 TEXTS = ["plain", "a b", "a/b", "a=b", "100%", "%41", "a+b", "größe", "日本", "a.b", "a_b", "~", "'\"", "a\tb\n"]
 TEXTS += ["null", "*?[#:\\"]

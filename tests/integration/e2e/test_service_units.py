@@ -17,8 +17,8 @@ from jobrunner.cluster.certificates import make_certificates
 from jobrunner.cluster.directory import free_ports
 from jobrunner.spec.settings import Settings
 from jobrunner.testing.local import wait_until
-from tests.support.crash_cluster import make_text, read_counts
-from tests.support.service_units import CONF, ROOT, machines, start_pod
+from tests.support.clusters.crash_cluster import make_text, read_counts
+from tests.support.clusters.service_units import CONF, ROOT, machines, start_pod
 
 WORDCOUNT = ROOT / "examples" / "wordcount.py"
 

@@ -11,7 +11,7 @@ import pytest
 
 from jobrunner import JobHandle
 from jobrunner.testing import LocalCluster
-from tests.support.crash_cluster import LONG_LEASES
+from tests.support.clusters.crash_cluster import LONG_LEASES
 
 
 @pytest.fixture(scope="module")

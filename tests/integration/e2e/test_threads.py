@@ -16,7 +16,7 @@ import pytest
 import jobrunner as jr
 from jobrunner.shipping.loading.importing import parse_module
 from jobrunner.testing import run_inline
-from tests.support.crash_cluster import cluster_for
+from tests.support.clusters.crash_cluster import cluster_for
 
 THREADS = 4
 

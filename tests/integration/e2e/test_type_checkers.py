@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import jobrunner
-from tests.support.documentation import ROOT
+from tests.support.docs.documentation import ROOT
 
 PROGRAM = """\
 import jobrunner as jr

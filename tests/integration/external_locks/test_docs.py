@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.external_locks.servers import Etcd, ZooKeeper, missing
-from tests.support.documentation import ROOT, read
+from tests.support.docs.documentation import ROOT, read
 
 MISSING = missing(Etcd) or missing(ZooKeeper)
 

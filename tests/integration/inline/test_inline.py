@@ -9,7 +9,7 @@ import pytest
 
 from jobrunner import Each, Fatal, Input, Job, SpecError, Step, TaskError, TotalOrder, task
 from jobrunner.testing import run_inline
-from tests.support.generated_jobs import Case
+from tests.support.jobs.generated_jobs import Case
 
 
 def test_generated_jobs_match_reference() -> None:

@@ -23,7 +23,7 @@ from jobrunner.resume.submitter.stage_fingerprint import JobFingerprinter
 from jobrunner.resume.task import opened_files
 from jobrunner.shipping.packing.side_files import directory_of
 from jobrunner.storage.urls import canonical_url
-from tests.support.resumable import Outcome, Project, project  # noqa: F401 - a fixture
+from tests.support.inline.resumable import Outcome, Project, project  # noqa: F401 - a fixture
 
 # ruff: noqa: F811
 
@@ -520,7 +520,7 @@ def test_task_that_read_the_number_of_tasks_reruns_with_another(project: Project
 
 
 BATCH_FLOW = """
-from tests.support.batch_jobs import batch_job
+from tests.support.jobs.batch_jobs import batch_job
 
 job = batch_job(numbers="in", factor="factor.txt", tasks=2)
 """

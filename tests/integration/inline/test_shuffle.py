@@ -44,7 +44,7 @@ from jobrunner.shuffle.kernels.partition import hash_column, partition_of
 from jobrunner.shuffle.map_side.buffer import BadPair, GroupBuffer, PairBuffer
 from jobrunner.shuffle.map_side.writer import BlockSummary
 from jobrunner.testing import run_inline
-from tests.support.shuffle_pipeline import (
+from tests.support.inline.shuffle_pipeline import (
     EQUAL_KEYS,
     Pairs,
     Point,

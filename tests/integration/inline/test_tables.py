@@ -19,7 +19,7 @@ import jobrunner as jr
 from jobrunner.dataset import operators
 from jobrunner.functions.context import Task
 from jobrunner.runtime import user_code
-from tests.support.arrow_columns import COLUMNS
+from tests.support.formats.arrow_columns import COLUMNS
 
 c = jr.col
 SPILLING = {"shuffle.buffer_bytes_max": 65_536}

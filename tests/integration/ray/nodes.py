@@ -18,8 +18,8 @@ from jobrunner.client.client import Client
 from jobrunner.commit.reader import verify_output
 from jobrunner.protocol.status import ClusterInfo
 from jobrunner.testing.local import daemons_logs, wait_until
-from tests.support.bad_jobs import Gate
-from tests.support.crash_cluster import Text, check_no_temporary_files, make_text, read_counts
+from tests.support.clusters.crash_cluster import Text, check_no_temporary_files, make_text, read_counts
+from tests.support.jobs.bad_jobs import Gate
 
 COMMAND_S = 170.0
 _START_S = 120.0

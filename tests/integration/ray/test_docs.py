@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.ray.nodes import Nodes
-from tests.support.documentation import ROOT, read
+from tests.support.docs.documentation import ROOT, read
 
 
 @pytest.mark.timeout(900)

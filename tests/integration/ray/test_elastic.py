@@ -10,7 +10,7 @@ import pytest
 
 from jobrunner.testing.local import wait_until
 from tests.integration.ray.nodes import Nodes, RayCluster, command
-from tests.support.crash_cluster import check_no_temporary_files, make_text, read_counts
+from tests.support.clusters.crash_cluster import check_no_temporary_files, make_text, read_counts
 
 pytestmark = pytest.mark.timeout(300)
 WORDCOUNT = str(Path(__file__).parents[3] / "examples" / "wordcount.py")

@@ -17,7 +17,7 @@ from jobrunner import open_output
 from jobrunner.cluster.directory import free_ports
 from jobrunner.testing.local import wait_until
 from tests.integration.ray.nodes import COMMAND_S, Nodes, command, create_token, gone
-from tests.support.documentation import ROOT, blocks
+from tests.support.docs.documentation import ROOT, blocks
 
 DRIVER = Path(__file__).with_name("driver.py")
 EXPECTED = [("seen", "shipped hello")]

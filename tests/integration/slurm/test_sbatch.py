@@ -10,10 +10,10 @@ import pytest
 from jobrunner import Client
 from jobrunner.testing.local import wait_until
 from tests.integration.slurm.private_slurm import CPUS, ROOT, Slurm, missing_programs, poll
-from tests.support.bad_jobs import Gate
-from tests.support.crash_cluster import check_no_temporary_files, make_text, read_counts
+from tests.support.clusters.crash_cluster import check_no_temporary_files, make_text, read_counts
+from tests.support.jobs.bad_jobs import Gate
 
-HELD = f"{ROOT}/tests/support/bad_jobs.py:held"
+HELD = f"{ROOT}/tests/support/jobs/bad_jobs.py:held"
 FILES = 8
 
 

@@ -16,7 +16,7 @@ from jobrunner.protocol.worker import Winners
 from jobrunner.storage.capabilities import probe
 from jobrunner.storage.object_store import ObjectStore
 from jobrunner.storage.s3 import S3Store
-from tests.support.commit_fixtures import open_location, prepare, run_job
+from tests.support.commits.commit_fixtures import open_location, prepare, run_job
 from tests.support.stores.jobs import expected, files, make_commit, seen_by_readers
 from tests.support.stores.proxy import Handler, Held, Matches, Proxy, proxy_before
 from tests.support.stores.servers import KEY, SECRET, StoreServer

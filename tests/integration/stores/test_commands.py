@@ -19,8 +19,8 @@ from jobrunner.ids import job_id_from_number
 from jobrunner.storage.capabilities import open_store
 from jobrunner.storage.object_store import ObjectStore
 from jobrunner.testing.local import wait_until
-from tests.support.commit_fixtures import prepare, run_job
-from tests.support.graph_jobs import check_sales_output, sales_job
+from tests.support.commits.commit_fixtures import prepare, run_job
+from tests.support.jobs.graph_jobs import check_sales_output, sales_job
 from tests.support.stores.jobs import expected, files, make_commit, seen_by_readers
 from tests.support.stores.servers import KEY, SECRET, StoreServer
 

@@ -23,11 +23,11 @@ from jobrunner.ids import job_id_from_number
 from jobrunner.protocol.worker import Winners
 from jobrunner.spec.plan_values import CommitPlan
 from jobrunner.testing.local import wait_until
-from tests.support.crash_cluster import SETTINGS, SHORT_LEASES
-from tests.support.crash_faults import Faults, process_state, worker_of
+from tests.support.clusters.crash_cluster import SETTINGS, SHORT_LEASES
+from tests.support.clusters.crash_faults import Faults, process_state, worker_of
+from tests.support.clusters.testbed import Testbed
 from tests.support.stores.databases import Db, new_database, prepare, run_job, stage
 from tests.support.stores.postgres import Postgres, postgres
-from tests.support.testbed import Testbed
 
 PUBLISHING = [name for name in NAMES if name.startswith("database.publish.")]
 LOCKING = [name for name in PUBLISHING if name != "database.publish.after"]

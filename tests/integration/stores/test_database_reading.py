@@ -18,8 +18,8 @@ from jobrunner.formats.database import source
 from jobrunner.formats.inputs import ReadContext
 from jobrunner.testing import LocalCluster
 from jobrunner.testing.local import wait_until
-from tests.support.databases import check_filters, read_here, rows_by_range
-from tests.support.stored_files import files_containing
+from tests.support.clusters.stored_files import files_containing
+from tests.support.formats.databases import check_filters, read_here, rows_by_range
 from tests.support.stores.postgres import GUARDED_USER, postgres
 
 psycopg = pytest.importorskip("psycopg")

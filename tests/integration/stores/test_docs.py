@@ -5,7 +5,7 @@ from pathlib import Path
 import fsspec
 import pytest
 
-from tests.support.documentation import ROOT, read
+from tests.support.docs.documentation import ROOT, read
 from tests.support.stores.servers import StoreServer
 
 

@@ -15,8 +15,8 @@ from jobrunner.commit.reader import open_output
 from jobrunner.errors import SpecError
 from jobrunner.protocol.client import JobState
 from jobrunner.testing.local import wait_until
-from tests.support.crash_faults import process_state, worker_of
-from tests.support.store_torture import KILLED, Poller, StoreTestbed, testbed_on
+from tests.support.clusters.crash_faults import process_state, worker_of
+from tests.support.clusters.store_torture import KILLED, Poller, StoreTestbed, testbed_on
 from tests.support.stores.gcs_server import gcs_endpoint
 
 # One job crashes at each kind of step, and its publisher three times (the task limit). Other cases are optional.

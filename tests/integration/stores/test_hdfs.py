@@ -32,15 +32,15 @@ from jobrunner.storage.locations import locate_files
 from jobrunner.submission.prepare import make_request
 from jobrunner.submission.prepare import prepare as prepare_job
 from jobrunner.testing.local import wait_until
-from tests.support.commit_fixtures import make_plan, no_sleep, open_location, prepare, run_attempt, run_job
-from tests.support.crash_cluster import SETTINGS, SHORT_LEASES
-from tests.support.crash_faults import process_state, worker_of
-from tests.support.crash_jobs import wordcount
-from tests.support.store_torture import KILLED, Poller
+from tests.support.clusters.crash_cluster import SETTINGS, SHORT_LEASES
+from tests.support.clusters.crash_faults import process_state, worker_of
+from tests.support.clusters.store_torture import KILLED, Poller
+from tests.support.clusters.testbed import Testbed
+from tests.support.commits.commit_fixtures import make_plan, no_sleep, open_location, prepare, run_attempt, run_job
+from tests.support.jobs.crash_jobs import wordcount
 from tests.support.stores.hdfs_server import webhdfs
 from tests.support.stores.mini_hdfs import BLOCK_BYTES, MiniHdfs
 from tests.support.stores.trees import FakeTree, MovesInside
-from tests.support.testbed import Testbed
 
 SCHEMES = ["hdfs", "webhdfs"]
 KINDS = [*SCHEMES, "fake", "fake inside", "httpfs"]

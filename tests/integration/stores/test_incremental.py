@@ -27,7 +27,7 @@ from jobrunner.spec.settings import Settings
 from jobrunner.submission import incremental
 from jobrunner.submission.prepare import make_request
 from tests.integration.stores.test_table_jobs import SMALL, finish, start
-from tests.support.tables import KINDS, Lake, Process, TableWrite
+from tests.support.formats.tables import KINDS, Lake, Process, TableWrite
 
 PUBLISH = [name for name in NAMES if name.startswith("table.publish.")]
 ON_DISK = [f"{kind}-disk" for kind in KINDS]

@@ -11,8 +11,8 @@ import pytest
 import jobrunner as jr
 from jobrunner.commit.registry import committer_at
 from jobrunner.errors import CommitRefused
-from tests.support.local_jobs import run_locally
-from tests.support.scans import scan_of, table_of
+from tests.support.formats.scans import scan_of, table_of
+from tests.support.inline.local_jobs import run_locally
 
 SERVERS = {"s3": "seaweed_server", "gs": "fake_gcs_server", "abfs": "azurite_server"}
 ROWS = [{"day": date(2026, 1, 1 + n % 3), "shop": ["a/b c%", "größe"][n % 2], "n": n} for n in range(6)]

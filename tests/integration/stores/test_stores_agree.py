@@ -15,7 +15,7 @@ from jobrunner.storage.filesystem import open_filesystem, open_input, stat_input
 from jobrunner.storage.listing import list_inputs
 from jobrunner.storage.object_store import GenericStore, ManifestStore, ObjectStore
 from jobrunner.submission.input_check import check_directories
-from tests.support.commit_fixtures import prepare, run_job
+from tests.support.commits.commit_fixtures import prepare, run_job
 from tests.support.stores.fakes import FakeStore
 from tests.support.stores.gcs_server import gcs_store
 from tests.support.stores.jobs import expected, files, make_commit, seen_by_readers

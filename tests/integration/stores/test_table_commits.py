@@ -31,7 +31,7 @@ from jobrunner.ids import job_id_from_number
 from jobrunner.protocol.run_report import RunReport
 from jobrunner.spec.settings import Settings
 from jobrunner.submission.leftovers import clean_up_leftovers
-from tests.support.tables import KINDS, Lake, Process, TableWrite, in_order
+from tests.support.formats.tables import KINDS, Lake, Process, TableWrite, in_order
 
 PLACES = [f"{kind}-{store}" for kind in KINDS for store in ("disk", "s3")]
 MODES = ["error", "append", "overwrite", "overwrite_partitions"]

@@ -25,12 +25,12 @@ from jobrunner.errors import CommitRefused, SpecError, StorageFailed
 from jobrunner.failpoints import NAMES
 from jobrunner.formats.lakehouse import catalog_requests
 from jobrunner.testing import LocalCluster
-from tests.support.spark import TABLES_PYTHON, needs_spark, run_spark, table_settings
+from tests.support.formats.tables import Lake, Process, TableWrite, in_order
+from tests.support.programs.spark import TABLES_PYTHON, needs_spark, run_spark, table_settings
 from tests.support.stores.catalogs import rest_catalog
 from tests.support.stores.postgres import postgres
 from tests.support.stores.proxy import CUT, DROPPED, REPEATED, Fault, Handler, Proxy, proxy_before
 from tests.support.stores.servers import StoreServer
-from tests.support.tables import Lake, Process, TableWrite, in_order
 
 OLD = [{"n": 1}]
 NEW = [{"n": 2}]

@@ -15,8 +15,8 @@ import pytest
 import s3fs
 
 import jobrunner as jr
+from tests.support.formats.tables import KINDS, Lake, in_order
 from tests.support.stores.servers import KEY, SECRET, StoreServer
-from tests.support.tables import KINDS, Lake, in_order
 
 JOB = """
 import jobrunner as jr

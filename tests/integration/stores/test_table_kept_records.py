@@ -9,7 +9,7 @@ import pytest
 import jobrunner as jr
 from jobrunner.commit.table.maintenance import TableLocation
 from tests.integration.stores.test_table_commits import lake  # noqa: F401 - a fixture
-from tests.support.tables import Lake, Process
+from tests.support.formats.tables import Lake, Process
 
 # ruff: noqa: F811
 

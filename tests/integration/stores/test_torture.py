@@ -11,9 +11,9 @@ from jobrunner.failpoints import NAMES
 from jobrunner.protocol.client import JobState
 from jobrunner.storage.object_store import ObjectStore
 from jobrunner.testing.local import wait_until
-from tests.support.crash_faults import end_stopped, kill_worker_of, process_state, worker_of
-from tests.support.store_torture import KILLED, Poller, StoreTestbed, testbed_on
-from tests.support.stored_files import files_containing
+from tests.support.clusters.crash_faults import end_stopped, kill_worker_of, process_state, worker_of
+from tests.support.clusters.store_torture import KILLED, Poller, StoreTestbed, testbed_on
+from tests.support.clusters.stored_files import files_containing
 from tests.support.stores.servers import StoreServer
 
 RETRACTING = [name for name in NAMES if name.startswith("commit.retract.")]

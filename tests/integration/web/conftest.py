@@ -7,7 +7,7 @@ import pytest
 
 from jobrunner.testing import LocalCluster
 from tests.integration.web.web_cluster import MODULE, REVEALING_MODULE, WebCluster
-from tests.support.crash_cluster import LONG_LEASES
+from tests.support.clusters.crash_cluster import LONG_LEASES
 
 
 @pytest.fixture(scope="package")

@@ -12,7 +12,7 @@ from jobrunner.protocol.client import AttemptList, GetAttempts
 from jobrunner.spec.load import resolve_settings
 from jobrunner.spec.settings_file import dump_toml
 from jobrunner.testing.local import LocalCluster
-from tests.support.large_jobs import LARGE_JOB, MAPS, apply, large_state
+from tests.support.masters.large_jobs import LARGE_JOB, MAPS, apply, large_state
 
 TASKS = 400_000
 PAGES = 20

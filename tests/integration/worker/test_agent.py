@@ -34,7 +34,7 @@ from jobrunner.worker.core import slots
 from jobrunner.worker.daemon import agent
 from jobrunner.worker.process import pool
 from jobrunner.worker.process.forkserver import ForkServerHandle
-from tests.support.worker_fakes import Cluster, alive, failed, sealed_text, until
+from tests.support.fakes.scripted_master import Cluster, alive, failed, sealed_text, until
 
 
 @pytest.fixture(params=[3600.0, 0.0], ids=["", "a slot waits"], autouse=True)

@@ -21,7 +21,7 @@ from jobrunner.protocol.worker import MapDone
 from jobrunner.rpc.server import bind
 from jobrunner.worker.daemon.agent import run_worker_process
 from jobrunner.worker.process.forkserver import start_fork_server
-from tests.support.worker_fakes import FakeJob, FakeMaster, agent_config, alive, until
+from tests.support.fakes.scripted_master import FakeJob, FakeMaster, agent_config, alive, until
 
 
 class Worker:

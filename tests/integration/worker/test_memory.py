@@ -21,7 +21,7 @@ from jobrunner.system.portable import machine_bytes
 from jobrunner.worker import resources
 from jobrunner.worker.process.forkserver import ForkServerHandle
 from jobrunner.worker.resources import GRACE_S, MemoryWatch, Watched
-from tests.support.worker_fakes import Cluster, FakeJob, failed
+from tests.support.fakes.scripted_master import Cluster, FakeJob, failed
 
 # Memory shared with the parent (this process) counts too, and hundreds of earlier tests have grown it.
 LIMIT = 256 << 20

@@ -18,7 +18,7 @@ from jobrunner.protocol.worker import Failed, Start
 from jobrunner.runtime import ipc
 from jobrunner.worker.process.forkserver import ForkServerHandle
 from jobrunner.worker.process.slot import SlotProcess
-from tests.support.worker_fakes import Cluster
+from tests.support.fakes.scripted_master import Cluster
 
 
 def speaks(line: str) -> Any:

@@ -15,7 +15,7 @@ from jobrunner.protocol.client import EdgeKind, StageSpec
 from jobrunner.protocol.values import Balancing, PartitionWeight, Share, Weights
 from jobrunner.protocol.worker import Start
 from tests.simulation.consensus.history import Broken
-from tests.support.stage_graphs import ONE_TO_ONE, SHUFFLE, stage
+from tests.support.masters.stage_graphs import ONE_TO_ONE, SHUFFLE, stage
 
 Block = tuple[StageName, int, int]  # A stage, one of its tasks, and a partition of that task's output.
 

@@ -39,7 +39,7 @@ from tests.simulation.cluster.balanced import BALANCED_GRAPHS
 from tests.simulation.cluster.faults import QUEUES
 from tests.simulation.cluster.network import Actor, Caller
 from tests.simulation.consensus.world import MS
-from tests.support.stage_graphs import GRAPHS, chain_of, shuffle_from
+from tests.support.masters.stage_graphs import GRAPHS, chain_of, shuffle_from
 
 if TYPE_CHECKING:
     from tests.simulation.cluster.world import ControlWorld

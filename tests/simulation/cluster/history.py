@@ -38,7 +38,7 @@ from tests.simulation.cluster.balanced import check_blocks
 from tests.simulation.cluster.loss_history import LossHistory
 from tests.simulation.cluster.shadow import ShadowedReplica
 from tests.simulation.consensus.history import Broken
-from tests.support.master_invariants import check_state
+from tests.support.masters.invariants import check_state
 
 if TYPE_CHECKING:
     from tests.simulation.cluster.master import Master

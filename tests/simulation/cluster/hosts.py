@@ -26,7 +26,7 @@ from tests.simulation.cluster.faults import ControlFaults
 from tests.simulation.cluster.outputs import Outputs
 from tests.simulation.consensus.history import Broken
 from tests.simulation.consensus.world import MS
-from tests.support.commit_disk import CommitDisk, Node
+from tests.support.commits.disk import CommitDisk, Node
 
 if TYPE_CHECKING:
     from tests.simulation.cluster.world import ControlWorld

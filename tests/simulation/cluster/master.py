@@ -42,7 +42,7 @@ from jobrunner.protocol.worker import Instruct, WorkerHeartbeat
 from jobrunner.spec.settings import Settings, WorkerSection
 from tests.simulation.cluster.network import Actor, Deliver, Reply, decode, encode
 from tests.simulation.consensus.world import MS, Node
-from tests.support.faulty_files import SECTOR
+from tests.support.consensus.faulty_files import SECTOR
 
 if TYPE_CHECKING:
     from tests.simulation.cluster.world import ControlWorld

@@ -40,7 +40,7 @@ from jobrunner.protocol.values import HostInfo, OutputFile, Priority, TaskKind
 from jobrunner.protocol.worker import CommitTaskDone, HeldAttempt, Instruct, MapDone, OutputDone, Reclaim, Start, Stop
 from jobrunner.protocol.worker import WorkerHeartbeat as Heartbeat
 from jobrunner.spec.settings import SessionSection, Settings
-from tests.support.stage_graphs import shuffle_from
+from tests.support.masters.stage_graphs import shuffle_from
 
 MAP, REDUCE = StageName("map"), StageName("reduce")
 HOUR_S = 3600.0

@@ -10,7 +10,7 @@ from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import Ended, Failed, Start, Stop
 from jobrunner.worker.core import actions as todo
 from jobrunner.worker.core.attempts import Attempts
-from tests.support.worker_core import Worker, failed, map_done, start
+from tests.support.fakes.worker_core import Worker, failed, map_done, start
 
 
 class Process:

@@ -21,7 +21,7 @@ from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import SnapshotEncoder, decode_state, encode_state
 from tests.simulation.cluster.history import state_bytes
 from tests.simulation.cluster.snapshot_entries import entries_of_jobs, entries_of_locks, replay
-from tests.support.master_invariants import check_state
+from tests.support.masters.invariants import check_state
 
 FIXTURES = sorted((Path(__file__).parents[2] / "data").glob("log-*"))  # One per log level.
 SEEDS = int(os.environ.get("JOBRUNNER_SEEDS", "4"))

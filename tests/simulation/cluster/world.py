@@ -35,7 +35,7 @@ from tests.simulation.cluster.worker import SimWorker
 from tests.simulation.consensus.history import Broken
 from tests.simulation.consensus.variants import RAFT, Variant
 from tests.simulation.consensus.world import MS, ConsensusWorld, Node
-from tests.support.stage_graphs import GRAPHS
+from tests.support.masters.stage_graphs import GRAPHS
 
 PLAY_US = 4_000 * MS
 BOUND_US = 20_000 * MS

@@ -14,7 +14,7 @@ from jobrunner.consensus.core.ready import Ready
 from jobrunner.consensus.core.roles import Leader
 from jobrunner.consensus.core.state import MemberState
 from jobrunner.ids import MemberId
-from tests.support.faulty_files import FaultyFile
+from tests.support.consensus.faulty_files import FaultyFile
 
 Plant = Callable[[pytest.MonkeyPatch], None]
 

@@ -21,7 +21,7 @@ from jobrunner.ids import MemberId
 from jobrunner.paxos.messages import Suffix
 from jobrunner.raft.messages import PreVoteReply
 from tests.simulation.consensus.faults import MS
-from tests.support.faulty_files import FaultyDisk, FaultyFiles, PowerCut
+from tests.support.consensus.faulty_files import FaultyDisk, FaultyFiles, PowerCut
 
 if TYPE_CHECKING:
     from tests.simulation.consensus.blank import BlankStart

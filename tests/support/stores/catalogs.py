@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import hadoop
+from tests.support.programs import hadoop
 
 ICEBERG_VERSION = "1.12.0"
 POSTGRES_DRIVER = "org.postgresql:postgresql:42.7.15"

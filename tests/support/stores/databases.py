@@ -21,8 +21,8 @@ from jobrunner.formats.outputs import writing_rows
 from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.spec.plan_values import CommitPlan, IfExists
 from jobrunner.spec.settings import OutputSection
-from tests.support.commit_fixtures import make_plan, open_location, run_attempt
-from tests.support.commit_outputs import Output, Workers
+from tests.support.commits.commit_fixtures import make_plan, open_location, run_attempt
+from tests.support.commits.outputs import Output, Workers
 from tests.support.stores.postgres import Postgres
 
 

@@ -5,7 +5,7 @@ from jobrunner.commit.manifest import decode_manifest
 from jobrunner.ids import JobId
 from jobrunner.spec.plan_values import IfExists
 from jobrunner.storage.object_store import ObjectStore
-from tests.support.commit_fixtures import make_plan, no_sleep, text_of
+from tests.support.commits.commit_fixtures import make_plan, no_sleep, text_of
 
 OUTPUT = "test/results/out"
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import hadoop
+from tests.support.programs import hadoop
 
 BLOCK_BYTES = 65_536
 

@@ -14,7 +14,7 @@ from jobrunner.ids import AttemptId, job_id_from_number
 from jobrunner.planner.plan import decode_plan
 from jobrunner.protocol.client import JobState, KillJob, ListJobs, SubmitJob
 from jobrunner.protocol.status import ExternalLockStatus
-from tests.support.cli_fakes import JOB, FakeMasters, failed_attempt, invoke, masters, status_of
+from tests.support.fakes.cli import JOB, FakeMasters, failed_attempt, invoke, masters, status_of
 
 __all__ = ["masters"]  # Fixtures.
 

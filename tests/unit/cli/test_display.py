@@ -11,8 +11,8 @@ from jobrunner.cli.connect import ClusterOptions
 from jobrunner.cli.output.display import UserOutput
 from jobrunner.launch.progress import Started
 from jobrunner.protocol.status import Advice
-from tests.support.cli_fakes import invoke
-from tests.support.job_status import STATUS
+from tests.support.fakes.cli import invoke
+from tests.support.fakes.job_status import STATUS
 
 
 def test_user_output_is_shown_once_in_complete_lines(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from jobrunner.cli.output.present import status_text as text_of
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.status import ConsensusInfo, JobStatus, MasterInfo
 from jobrunner.system.clock import rfc3339
-from tests.support.cli_fakes import JOB, cluster_info, status_of
+from tests.support.fakes.cli import JOB, cluster_info, status_of
 
 
 @pytest.mark.parametrize(("up", "warns"), [(2, True), (3, True), (4, False), (5, False)])

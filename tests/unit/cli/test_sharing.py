@@ -15,7 +15,7 @@ from jobrunner.protocol.values import Priority
 from jobrunner.spec.load import load_settings, parse_settings, read_settings
 from jobrunner.spec.settings import QueueSection, Settings
 from jobrunner.spec.settings_file import dump_toml
-from tests.support.cli_fakes import FakeMasters, invoke, masters  # noqa: F401 - a fixture
+from tests.support.fakes.cli import FakeMasters, invoke, masters  # noqa: F401 - a fixture
 
 SHARING = ("--queue", "etl", "--priority", "very-high", "--slots-max", "3", "--user", "ann")
 

@@ -13,7 +13,7 @@ from jobrunner.cli.output.display import make_display
 from jobrunner.cli.output.present import to_json
 from jobrunner.cli.output.stdio import print_outcome
 from jobrunner.protocol.client import JobState
-from tests.support.cli_fakes import status_of
+from tests.support.fakes.cli import status_of
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from jobrunner import AsyncClient, Client, LockBusy, LockInDoubt, LockLost, Spec
 from jobrunner.client.kv import Compare, Put
 from jobrunner.locks.lease import LeaseState
 from jobrunner.protocol.locks import KeepAlive, Release
-from tests.support.api_lock_fakes import TTL, FakeMasters, LeaseClock, wait_for
+from tests.support.fakes.lock_api import TTL, FakeMasters, LeaseClock, wait_for
 
 
 @pytest.fixture

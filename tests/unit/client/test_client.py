@@ -31,7 +31,7 @@ from jobrunner.protocol.host import default_slots
 from jobrunner.protocol.status import JobStatus
 from jobrunner.shuffle.kernels.partition import HASH_VERSION as SHUFFLE_HASH_VERSION
 from jobrunner.spec.settings import LimitsSection, Settings, WorkerSection
-from tests.support.cli_fakes import JOB, FakeMasters, status_of
+from tests.support.fakes.cli import JOB, FakeMasters, status_of
 
 
 def words(line: str) -> Iterator[tuple[str, int]]:

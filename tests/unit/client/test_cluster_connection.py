@@ -14,7 +14,7 @@ from jobrunner.errors import Refused, Unavailable
 from jobrunner.protocol.client import GetCluster
 from jobrunner.protocol.status import ClusterInfo
 from jobrunner.spec.settings import LimitsSection
-from tests.support.cli_fakes import FakeMasters
+from tests.support.fakes.cli import FakeMasters
 
 
 @pytest.fixture

@@ -31,7 +31,7 @@ from jobrunner.protocol.locks import (
     Release,
     Transact,
 )
-from tests.support.api_lock_fakes import TTL, FakeMasters, LeaseClock, wait_for
+from tests.support.fakes.lock_api import TTL, FakeMasters, LeaseClock, wait_for
 
 
 @pytest.fixture

@@ -15,8 +15,8 @@ from jobrunner.consensus.core.messages import Configuration, config_entry
 from jobrunner.consensus.core.ready import HardState, Save
 from jobrunner.consensus.storage.store import Store, read_identity
 from jobrunner.spec.load import parse_settings, resolve_settings
-from tests.support.master_logs import write_log
-from tests.support.protocols import FLEXIBLE, PAXOS, RAFT
+from tests.support.clusters.protocols import FLEXIBLE, PAXOS, RAFT
+from tests.support.masters.logs import write_log
 
 FIVE = [word for number in range(5) for word in ("--address", f"127.0.0.1:{7100 + number}")]
 

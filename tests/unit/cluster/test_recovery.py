@@ -18,7 +18,7 @@ from jobrunner.master.state.snapshot import decode_state
 from jobrunner.spec.settings import ClusterSection, Settings
 from jobrunner.system.portable import process_started
 from jobrunner.worker.directory import open_directory
-from tests.support.master_logs import NOW_MS, write_log
+from tests.support.masters.logs import NOW_MS, write_log
 
 SETTINGS = Settings(cluster=ClusterSection(masters=3))
 

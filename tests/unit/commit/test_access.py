@@ -16,8 +16,7 @@ from jobrunner.commit.manifest import decode_manifest
 from jobrunner.errors import CommitRefused, JobrunnerError, StageGone, StorageFailed
 from jobrunner.protocol.worker import Winners
 from jobrunner.storage.object_store import Kind, Staged
-from tests.support.commit_disk import CommitDisk
-from tests.support.commit_fixtures import (
+from tests.support.commits.commit_fixtures import (
     FaultyDisk,
     beside,
     contents,
@@ -27,6 +26,7 @@ from tests.support.commit_fixtures import (
     prepare,
     run_job,
 )
+from tests.support.commits.disk import CommitDisk
 from tests.support.stores.fakes import FakeStore
 from tests.support.stores.jobs import OUTPUT, expected, files, seen_by_readers
 

@@ -25,7 +25,7 @@ from jobrunner.spec.plan_values import FileRange, InputPlan, OutputPlan
 from jobrunner.storage.listing import list_sources
 from jobrunner.storage.object_store import Kind
 from jobrunner.submission.input_check import check_directories
-from tests.support.commit_fixtures import (
+from tests.support.commits.commit_fixtures import (
     FaultyDisk,
     beside,
     contents,
@@ -37,7 +37,7 @@ from tests.support.commit_fixtures import (
     run_job,
     set_up,
 )
-from tests.support.format_io import record_lists
+from tests.support.formats.format_io import record_lists
 from tests.support.stores import jobs
 from tests.support.stores.fakes import FakeStore
 

@@ -22,7 +22,7 @@ from jobrunner.errors import CorruptData
 from jobrunner.ids import Token, job_id_from_number
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import Winner
-from tests.support.commit_fixtures import make_commit, run_job
+from tests.support.commits.commit_fixtures import make_commit, run_job
 
 JOB = job_id_from_number(7)
 

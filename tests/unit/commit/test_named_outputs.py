@@ -19,7 +19,7 @@ from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.storage.listing import list_sources
 from jobrunner.storage.object_store import Kind
 from jobrunner.submission.input_check import check_directories
-from tests.support import commit_fixtures
+from tests.support.commits import commit_fixtures
 from tests.support.stores import jobs as store_jobs
 from tests.support.stores.fakes import FakeStore
 

@@ -26,8 +26,8 @@ from jobrunner.ids import Token, job_id_from_number
 from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.spec.plan_values import OutputPlan
 from jobrunner.storage.urls import canonical_url, shown_url
-from tests.support.commit_fixtures import make_commit as make_directory_commit
-from tests.support.commit_fixtures import make_plan, open_location, prepare, run_job, set_up
+from tests.support.commits.commit_fixtures import make_commit as make_directory_commit
+from tests.support.commits.commit_fixtures import make_plan, open_location, prepare, run_job, set_up
 
 URL = "memory://reader/out"
 

@@ -1,7 +1,7 @@
 import pytest
 
 from jobrunner.consensus.core.engine import Engine
-from tests.support.consensus_group import PROTOCOLS
+from tests.support.consensus.group import PROTOCOLS
 
 
 @pytest.fixture(params=PROTOCOLS)

@@ -14,7 +14,7 @@ from jobrunner.consensus.storage.store import Store
 from jobrunner.errors import NotLeader, Refused, StorageFailed, Unavailable, Unknown
 from jobrunner.ids import MemberId
 from jobrunner.system.clock import SystemClock
-from tests.support.consensus_drivers import DEADLINE_SECONDS, SETTINGS, Counter, Group, Link, add, play, until
+from tests.support.consensus.drivers import DEADLINE_SECONDS, SETTINGS, Counter, Group, Link, add, play, until
 
 LONG_TIMEOUTS = ConsensusSettings(
     heartbeat_ms=20, election_ms=int(2000 * DEADLINE_SECONDS)

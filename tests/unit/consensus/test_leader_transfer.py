@@ -11,8 +11,8 @@ from jobrunner.consensus.core.messages import Heartbeat, HeartbeatReply, Timeout
 from jobrunner.consensus.core.roles import Leader, ReadIndexQueue, ReadReady
 from jobrunner.errors import NotLeader, Refused, Unavailable, Unknown
 from jobrunner.ids import MemberId
-from tests.support.consensus_drivers import SETTINGS, Group, add, play, until
-from tests.support.consensus_group import ManualGroup
+from tests.support.consensus.drivers import SETTINGS, Group, add, play, until
+from tests.support.consensus.group import ManualGroup
 
 M1, M2, M3 = MemberId("m1"), MemberId("m2"), MemberId("m3")
 

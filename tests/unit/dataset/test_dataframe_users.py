@@ -9,7 +9,7 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.dataset.spellings import DATASET_FIXES, GROUP_FIXES
-from tests.support.dataframes import OPERATIONS, OTHER, TABLE, check_rows, names_for_datasets
+from tests.support.docs.dataframes import OPERATIONS, OTHER, TABLE, check_rows, names_for_datasets
 
 pd = pytest.importorskip("pandas")
 

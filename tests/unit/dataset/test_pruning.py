@@ -12,7 +12,7 @@ from jobrunner import col
 from jobrunner.formats.inputs import ScanWork
 from jobrunner.planner.splits import SplitRequest
 from jobrunner.spec.settings import InputSection
-from tests.support.scans import POOLS, check_random_filters, job_rows, random_table, run_job, scan_of, table_of
+from tests.support.formats.scans import POOLS, check_random_filters, job_rows, random_table, run_job, scan_of, table_of
 
 NAN = float("nan")
 

@@ -17,8 +17,8 @@ from jobrunner.dataset.narrowing import Unreadable
 from jobrunner.dataset.scans import open_scan, read_head
 from jobrunner.errors import BadInput, SpecError
 from jobrunner.formats.tabular.widening import conform, plain_type
-from tests.support.arrow_columns import COLUMNS
-from tests.support.scans import job_rows, scan_of, table_of
+from tests.support.formats.arrow_columns import COLUMNS
+from tests.support.formats.scans import job_rows, scan_of, table_of
 
 
 def write(directory, name, **columns):

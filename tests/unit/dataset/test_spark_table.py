@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import jobrunner as jr
-from tests.support.documentation import ROOT
+from tests.support.docs.documentation import ROOT
 
 ROWS = [{"k": "x", "v": 3}, {"k": "y", "v": 5}, {"k": "x", "v": 1}]
 OTHER = [{"k": "x", "v": 7}, {"k": "z", "v": 8}]

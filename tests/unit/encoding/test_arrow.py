@@ -7,7 +7,7 @@ import pyarrow as pa
 import pytest
 
 from jobrunner.encoding.arrow import NoPythonValue, decimal_column, python_values, text_column
-from tests.support.arrow_columns import COLUMNS
+from tests.support.formats.arrow_columns import COLUMNS
 
 NAMES = ["int8", "uint64", "float32", "decimal", "decimal38", "hundreds", "date", "repeated_hour", "offset_ms"]
 

@@ -25,7 +25,7 @@ from jobrunner.encoding.arrow import python_values
 from jobrunner.expressions.evaluate import Evaluator, ExpressionError, RowError, result_type, to_float64
 from jobrunner.functions.context import Task
 from jobrunner.testing import run_inline
-from tests.support.arrow_columns import COLUMNS
+from tests.support.formats.arrow_columns import COLUMNS
 
 A = jr.col("a")
 B = jr.col("b")

@@ -17,7 +17,7 @@ from jobrunner.master.views.jobs import job_status
 from jobrunner.master.views.wait_reasons import wait_reason
 from jobrunner.protocol.client import JobError
 from jobrunner.protocol.worker import CommitTaskDone
-from tests.support.fake_cluster import JOB, FakeCluster, cluster, run_slowly  # noqa: F401
+from tests.support.masters.fake_cluster import JOB, FakeCluster, cluster, run_slowly  # noqa: F401
 
 LOCK_URL = "etcd://host:2379/jobs"
 OTHER = job_id_from_number(8)

@@ -16,7 +16,7 @@ from jobrunner.formats.inputs import InputFormat, open_file_range
 from jobrunner.ids import RecordPosition
 from jobrunner.spec.error_policy import ErrorPolicy
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
-from tests.support.format_io import record_batches
+from tests.support.formats.format_io import record_batches
 
 CSV = b'id,name\n1,a\n2\n3,"b\nc"\n4,d,e\n\n5,f\n'
 

@@ -27,7 +27,7 @@ from jobrunner.spec.settings import InputSection
 from jobrunner.storage.compression import BadCompression
 from jobrunner.storage.filesystem import stat_input
 from jobrunner.submission.input_check import StoredFiles
-from tests.support.splits import division_of
+from tests.support.inline.splits import division_of
 
 TEXT = random.Random(1).randbytes(20_000).hex("\n", 10).encode()
 CODECS: dict[str, Callable[[bytes], bytes]] = {"gzip": gzip.compress, "bz2": bz2.compress, "xz": lzma.compress}

@@ -17,7 +17,7 @@ from jobrunner.formats.inputs import BadRecord, ReadContext, ignore_record
 from jobrunner.formats.registry import describe_format, load_format
 from jobrunner.formats.textual import csv_schema
 from jobrunner.storage.filesystem import stat_input
-from tests.support.format_io import read_file
+from tests.support.formats.format_io import read_file
 
 
 def write(path: Path, data: str | bytes) -> Path:

@@ -28,7 +28,7 @@ from jobrunner.spec.plan_values import FileRange, FormatEntry, InputPlan, Output
 from jobrunner.storage.filesystem import stat_input
 from jobrunner.submission.prepare import make_request, prepare
 from jobrunner.testing import run_inline
-from tests.support.format_io import record_batches, record_lists
+from tests.support.formats.format_io import record_batches, record_lists
 
 
 class Reads(jr.FileInputFormat):

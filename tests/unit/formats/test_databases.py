@@ -14,7 +14,7 @@ from jobrunner.errors import BadInput
 from jobrunner.formats.database import source
 from jobrunner.formats.database.address import TableName, parse_address, parse_table
 from jobrunner.formats.registry import describe_format, input_format, load_format
-from tests.support.databases import check_filters, read_here, rows_by_range
+from tests.support.formats.databases import check_filters, read_here, rows_by_range
 
 ID = "12345678-1234-5678-1234-567812345678"
 

@@ -22,8 +22,8 @@ from jobrunner.shuffle.map_side.batch_rows import column_keys
 from jobrunner.spec.file_counts import UNDECODABLE
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
 from jobrunner.storage.listing import list_inputs
-from tests.support.format_io import record_batches, record_lists
-from tests.support.splits import sized_splits
+from tests.support.formats.format_io import record_batches, record_lists
+from tests.support.inline.splits import sized_splits
 
 MARKS = {
     "utf-8": b"\xef\xbb\xbf", "utf-16-le": b"\xff\xfe", "utf-16-be": b"\xfe\xff",

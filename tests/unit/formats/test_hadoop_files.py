@@ -13,7 +13,7 @@ from jobrunner.formats.inputs import InputFormat
 from jobrunner.formats.textual.text import Text
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
 from jobrunner.storage.compression import BadCompression
-from tests.support.format_io import record_batches, record_lists
+from tests.support.formats.format_io import record_batches, record_lists
 
 FILES = Path(__file__).parents[2] / "data" / "hadoop_files"
 LINES = ["one two", "café"]

@@ -25,7 +25,7 @@ from jobrunner.spec.load import resolve_settings
 from jobrunner.storage.compression import BadCompression
 from jobrunner.storage.filesystem import RangedFile, open_filesystem, read_range
 from jobrunner.submission.prepare import make_request, prepare
-from tests.support.format_io import record_batches, record_lists
+from tests.support.formats.format_io import record_batches, record_lists
 
 LINES = [f"line {number}" for number in range(100)]
 TEXT = "".join(f"{line}\n" for line in LINES).encode()

@@ -18,7 +18,7 @@ from jobrunner.formats.registry import describe_format, load_format, output_form
 from jobrunner.formats.textual.json_documents import DocumentLines
 from jobrunner.formats.values.batches import batch_of_rows
 from jobrunner.storage.filesystem import stat_input
-from tests.support.format_io import read_file
+from tests.support.formats.format_io import read_file
 
 ROWS = [{"a": 'x\\"],\n{\\', "b": [1, {"c": []}]}, {"a": "é", "b": None}, {}]
 SCHEMA = pa.schema([pa.field("n", "int8", nullable=False), ("x", "float32"), ("m", pa.map_(pa.string(), pa.int64()))])

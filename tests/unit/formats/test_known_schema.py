@@ -21,8 +21,8 @@ from jobrunner.formats.values.row_buffer import RowBuffer
 from jobrunner.formats.values.rows import encode_arrow_schema
 from jobrunner.formats.values.spool import Spool
 from jobrunner.formats.values.types import NoColumn
-from tests.support.arrow_columns import COLUMNS, batch_of
-from tests.support.local_jobs import run_locally, write_batches
+from tests.support.formats.arrow_columns import COLUMNS, batch_of
+from tests.support.inline.local_jobs import run_locally, write_batches
 
 KEPT = (
     "int32", "uint64", "float32", "decimal", "large_string", "zoned_ns", "map", "vector", "struct", "tensor", "uuid",

@@ -22,7 +22,7 @@ from jobrunner.functions.keys import (
     has_native_order,
     normalize_key,
 )
-from tests.support.shuffle_pipeline import EQUAL_KEYS, key_order
+from tests.support.inline.shuffle_pipeline import EQUAL_KEYS, key_order
 
 texts = st.text(st.characters(codec=None), max_size=8) | st.text("a\x00\x06", max_size=3)
 integers = (

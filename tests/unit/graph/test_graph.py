@@ -16,7 +16,7 @@ from jobrunner.spec.load import resolve_settings
 from jobrunner.spec.plan_values import DataHost, Extent
 from jobrunner.submission.prepare import make_request, prepare
 from jobrunner.testing import run_inline
-from tests.support.graph_jobs import sales_job
+from tests.support.jobs.graph_jobs import sales_job
 
 
 def words(line: str) -> Iterator[tuple[str, int]]:

@@ -22,8 +22,8 @@ from jobrunner.protocol.client import JobState, KillJob
 from jobrunner.protocol.status import JobStatus
 from jobrunner.spec.settings import Settings
 from jobrunner.submission.prepare import make_request, prepare
-from tests.support import commit_fixtures
-from tests.support.cli_fakes import WORDCOUNT, FakeMasters, invoke
+from tests.support.commits import commit_fixtures
+from tests.support.fakes.cli import WORDCOUNT, FakeMasters, invoke
 
 
 def words(line: str) -> Iterator[tuple[str, int]]:

@@ -21,7 +21,7 @@ from jobrunner.protocol.locks import (
     Transact,
     Transacted,
 )
-from tests.support.lock_fakes import LockHarness
+from tests.support.masters.lock_fakes import LockHarness
 
 BIG = 1 << 20
 

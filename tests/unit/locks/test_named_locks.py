@@ -9,7 +9,7 @@ from jobrunner.errors import Refused, SessionEnded
 from jobrunner.ids import ClientId, Token, job_id_from_number
 from jobrunner.locks.named_locks import FORCED_KEPT_MAX
 from jobrunner.protocol.locks import Acquire, Busy, Granted, OperationRefused, Queued, Release, Released
-from tests.support.lock_fakes import LockHarness
+from tests.support.masters.lock_fakes import LockHarness
 
 JOB, OTHER = job_id_from_number(1), job_id_from_number(2)
 

@@ -7,7 +7,7 @@ from jobrunner.master.state.commands import Kill, RecordNotification, SetSinks
 from jobrunner.master.state.snapshot import SnapshotEncoder, decode_state, encode_state
 from jobrunner.notifications.outbox import TRIES_MAX
 from jobrunner.spec.settings import NotificationEvent
-from tests.support.fake_cluster import JOB, FakeCluster
+from tests.support.masters.fake_cluster import JOB, FakeCluster
 
 ENDS: tuple[NotificationEvent, ...] = ("committed", "failed", "killed")
 

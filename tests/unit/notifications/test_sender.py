@@ -24,8 +24,8 @@ from jobrunner.protocol.client import JobError
 from jobrunner.protocol.status import StageStatus
 from jobrunner.protocol.values import TaskKind
 from jobrunner.spec.settings import SinkSection
-from tests.support.fake_cluster import JOB
-from tests.support.job_status import STATUS
+from tests.support.fakes.job_status import STATUS
+from tests.support.masters.fake_cluster import JOB
 
 SECRET = "whsec_" + base64.b64encode(b"k" * 32).decode()
 

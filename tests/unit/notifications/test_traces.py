@@ -8,8 +8,8 @@ from jobrunner.ids import StageName, job_number, stage_span, traceparent
 from jobrunner.notifications.traces import SLOWEST, TraceBuilder
 from jobrunner.protocol.status import Columns, TaskColumns
 from jobrunner.system.clock import rfc3339
-from tests.support.fake_cluster import JOB
-from tests.support.job_status import STATUS
+from tests.support.fakes.job_status import STATUS
+from tests.support.masters.fake_cluster import JOB
 
 MAP = StageName("map")
 

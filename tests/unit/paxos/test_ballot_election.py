@@ -7,8 +7,8 @@ from jobrunner.consensus.core.messages import Member
 from jobrunner.ids import MemberId
 from jobrunner.paxos.ballot_election import HANDOVER_TIMEOUTS
 from jobrunner.paxos.messages import BallotRequest, Prepare
-from tests.support.consensus_group import SETTINGS
-from tests.support.paxos_group import M1, M2, M3, M4, M5, PaxosGroup, star, without
+from tests.support.consensus.group import SETTINGS
+from tests.support.consensus.paxos_group import M1, M2, M3, M4, M5, PaxosGroup, star, without
 
 HEARTBEAT_MS, ELECTION_MS = SETTINGS.heartbeat_ms, SETTINGS.election_ms
 OFFER_MS = (HANDOVER_TIMEOUTS + 1) * ELECTION_MS  # A leader makes an offer within this time.

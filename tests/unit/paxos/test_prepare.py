@@ -22,8 +22,8 @@ from jobrunner.paxos.messages import BallotReply, BallotRequest, Fetch, Prepare,
 from jobrunner.paxos.state import Electing, Preparing
 from jobrunner.raft.engine import RaftEngine
 from jobrunner.raft.messages import VoteRequest
-from tests.support.consensus_group import SETTINGS
-from tests.support.paxos_group import M1, M2, M3, M4, M5, M6, PaxosGroup, without
+from tests.support.consensus.group import SETTINGS
+from tests.support.consensus.paxos_group import M1, M2, M3, M4, M5, M6, PaxosGroup, without
 
 BALLOT = 100  # Above any that a first election takes.
 

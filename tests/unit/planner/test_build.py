@@ -15,8 +15,8 @@ from jobrunner.spec.load import load_settings
 from jobrunner.spec.plan_values import InputFile, OutputTarget
 from jobrunner.spec.settings import AttemptSection, InputSection, LimitsSection, Settings, ShuffleSection
 from jobrunner.submission.prepare import make_request
-from tests.support.splits import division_of
-from tests.support.stage_graphs import one_to_one_from, shuffle_from
+from tests.support.inline.splits import division_of
+from tests.support.masters.stage_graphs import one_to_one_from, shuffle_from
 
 FIXED = Settings(input=InputSection(split_bytes=100), shuffle=ShuffleSection(coalesce_bytes=0))
 

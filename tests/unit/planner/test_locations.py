@@ -12,7 +12,7 @@ from jobrunner.planner.build import hosts_of_split
 from jobrunner.protocol.locations import decode_locations, encode_locations
 from jobrunner.spec.plan_values import DataHost, Extent, InputFile
 from jobrunner.storage import locations, mounts
-from tests.support.splits import sized_splits
+from tests.support.inline.splits import sized_splits
 
 MOUNTS = r"""/dev/sda1 / ext4 rw 0 0
 systemd-1 /data autofs rw 0 0

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from jobrunner.planner.plan import Splits
 from jobrunner.spec.plan_values import FileRange
-from tests.support.splits import sized_splits
+from tests.support.inline.splits import sized_splits
 
 
 def test_large_file_is_split_at_split_bytes_with_ten_percent_slop() -> None:

@@ -10,8 +10,8 @@ from jobrunner.protocol.advice import Loss, Run, Timeline, advise
 from jobrunner.protocol.status import FunctionSeconds, HeavyKey, JobSkew, JobStatus, ShownPartition, StageStatus
 from jobrunner.protocol.tally import PhaseTotals
 from jobrunner.protocol.values import TaskKind
-from tests.support.job_status import STATUS
-from tests.support.stage_graphs import shuffle_from
+from tests.support.fakes.job_status import STATUS
+from tests.support.masters.stage_graphs import shuffle_from
 
 MAP = StageStatus(StageName("map"), TaskKind.MAP, 8, 8, 0, {"started": 8})
 REDUCE = StageStatus(StageName("reduce"), TaskKind.REDUCE, 2, 2, 0, {"started": 2}, edges=shuffle_from(MAP.name))

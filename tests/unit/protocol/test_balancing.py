@@ -8,7 +8,7 @@ import pytest
 
 from jobrunner.protocol.balancing import PartitionSizes, Slice, choose_slices, shares_of, tasks_reading
 from jobrunner.protocol.values import Balancing, Share, Weights, heaviest_partitions
-from tests.support.stage_graphs import SHUFFLE, stage
+from tests.support.masters.stage_graphs import SHUFFLE, stage
 
 BY_SIZE = Balancing(task_bytes_min=100, task_bytes_max=1_000, slots=4)
 FOR_USER = Balancing(task_bytes_min=1, task_bytes_max=1_000, slots=4)

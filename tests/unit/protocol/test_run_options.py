@@ -28,7 +28,7 @@ from jobrunner.protocol.values import Priority
 from jobrunner.submission.prepare import make_request
 from jobrunner.web.api.routes import from_body
 from jobrunner.web.api.submission import SubmitBody, submit_arguments
-from tests.support.cli_fakes import FakeMasters, invoke, masters  # noqa: F401 - a fixture
+from tests.support.fakes.cli import FakeMasters, invoke, masters  # noqa: F401 - a fixture
 
 JOB = Job(map=str.split)
 UUID = "00000000-0000-0000-0000-00000000004d"

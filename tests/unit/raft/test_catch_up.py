@@ -25,7 +25,7 @@ from jobrunner.consensus.core.snapshot import Snapshot, read_chunk
 from jobrunner.ids import MemberId
 from jobrunner.raft.messages import PreVoteReply, PreVoteRequest, VoteRequest
 from jobrunner.raft.state import PreCandidate
-from tests.support.consensus_group import SETTINGS, ManualGroup, StoredSnapshotStub
+from tests.support.consensus.group import SETTINGS, ManualGroup, StoredSnapshotStub
 
 M1, M2, M3, M4, M5 = (MemberId(f"m{master_id}") for master_id in range(1, 6))
 SMALL_CHUNKS = replace(SETTINGS, snapshot_chunk_bytes=10)

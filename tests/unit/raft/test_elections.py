@@ -17,7 +17,7 @@ from jobrunner.ids import MemberId
 from jobrunner.raft.engine import RaftEngine
 from jobrunner.raft.messages import PreVoteReply, PreVoteRequest, VoteReply, VoteRequest
 from jobrunner.raft.state import Candidate, PreCandidate
-from tests.support.consensus_group import SETTINGS, ManualGroup
+from tests.support.consensus.group import SETTINGS, ManualGroup
 
 M1, M2, M3, M4, M5 = (MemberId(f"m{master_id}") for master_id in range(1, 6))
 

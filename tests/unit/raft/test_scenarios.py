@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.raft_script import play
+from tests.support.consensus.raft_script import play
 
 SCRIPTS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 

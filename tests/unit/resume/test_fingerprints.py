@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from jobrunner.shipping.packing.pickling import pack_job
-from tests.support.resumable import Project, project  # noqa: F401 - a fixture
+from tests.support.inline.resumable import Project, project  # noqa: F401 - a fixture
 
 FLOW = """
 import csv

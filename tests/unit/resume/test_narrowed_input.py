@@ -4,7 +4,7 @@
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from tests.support.resumable import Project, project  # noqa: F401 - a fixture
+from tests.support.inline.resumable import Project, project  # noqa: F401 - a fixture
 
 FLOW = """
 import jobrunner as jr

@@ -14,7 +14,7 @@ from jobrunner.errors import Denied, NotLeader, Refused, SpecError, Unavailable,
 from jobrunner.rpc.client import MasterClient
 from jobrunner.rpc.connection import Connection
 from jobrunner.rpc.server import RpcServer, bind
-from tests.support.rpc_fakes import (
+from tests.support.fakes.rpc import (
     CLUSTER,
     MEMBER,
     SETTINGS,

@@ -12,7 +12,7 @@ from jobrunner.errors import NotLeader, Refused, SpecError, Unavailable, Unknown
 from jobrunner.rpc.channel import PROTOCOL, Hello
 from jobrunner.rpc.connection import Connection
 from jobrunner.rpc.wire import Wire
-from tests.support.rpc_fakes import (
+from tests.support.fakes.rpc import (
     CLUSTER,
     SETTINGS,
     EchoRequest,

@@ -6,7 +6,7 @@ import msgspec
 
 from jobrunner.errors import NotLeader, SpecError, Unknown
 from jobrunner.rpc.connection import Connection, Respond
-from tests.support.rpc_fakes import EchoRequest, EchoResponse, Recorder, dial, outcome, run, serving, until
+from tests.support.fakes.rpc import EchoRequest, EchoResponse, Recorder, dial, outcome, run, serving, until
 
 
 class Taker:

@@ -10,7 +10,7 @@ import pytest
 from jobrunner.errors import Unavailable
 from jobrunner.rpc import hosts
 from jobrunner.rpc.address import split_address
-from tests.support.rpc_fakes import Recorder, dial, outcome, run, serving
+from tests.support.fakes.rpc import Recorder, dial, outcome, run, serving
 
 
 class NameServer:

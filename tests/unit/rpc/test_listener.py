@@ -15,7 +15,7 @@ from jobrunner.cluster.certificates import make_certificates
 from jobrunner.errors import Unavailable
 from jobrunner.spec.settings import Settings
 from jobrunner.system.files import RealFiles
-from tests.support.rpc_fakes import SETTINGS, TOKEN, EchoRequest, Recorder, dial, run, serving, until
+from tests.support.fakes.rpc import SETTINGS, TOKEN, EchoRequest, Recorder, dial, run, serving, until
 
 HEAD = b"GET /rpc HTTP/1.1\r\nHost: localhost\r\nX: "  # An incomplete request head.
 LOOPS = pytest.mark.parametrize("loop", ["asyncio", "uvloop"])

@@ -12,7 +12,7 @@ from jobrunner.rpc.connection import Connection
 from jobrunner.rpc.dialing import connect
 from jobrunner.rpc.peers import PeerLinks
 from jobrunner.spec.settings import ClusterSection
-from tests.support.rpc_fakes import CLUSTER, SETTINGS, TOKEN, EchoRequest, Recorder, run, serving, until
+from tests.support.fakes.rpc import CLUSTER, SETTINGS, TOKEN, EchoRequest, Recorder, run, serving, until
 
 A, B, C = (MemberId(letter * 32) for letter in "abc")
 

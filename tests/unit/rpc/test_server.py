@@ -17,7 +17,7 @@ from jobrunner.rpc.address import join_address, split_address
 from jobrunner.rpc.channel import PROTOCOL, Hello, Opening, Push, Rejection, Welcome
 from jobrunner.rpc.dialing import Session, fetch, open_wire
 from jobrunner.rpc.server import RpcServer, bind
-from tests.support.rpc_fakes import (
+from tests.support.fakes.rpc import (
     CLUSTER,
     MEMBER,
     SETTINGS,

@@ -12,7 +12,7 @@ from jobrunner.errors import SpecError, Unavailable
 from jobrunner.rpc.dialing import Session, fetch
 from jobrunner.rpc.tls import Certificates, certificates_of
 from jobrunner.spec.settings import ClusterSection, Settings
-from tests.support.rpc_fakes import SETTINGS, TOKEN, EchoRequest, EchoResponse, Recorder, dial, outcome, run, serving
+from tests.support.fakes.rpc import SETTINGS, TOKEN, EchoRequest, EchoResponse, Recorder, dial, outcome, run, serving
 
 
 def settings_with(made: Certificates) -> Settings:

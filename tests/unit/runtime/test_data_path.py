@@ -30,8 +30,8 @@ from jobrunner.runtime.map_task import run_map
 from jobrunner.runtime.reduce_task import run_reduce
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan, OutputPlan, ShufflePlan
 from jobrunner.spec.settings import OutputSection
-from tests.support.shuffle_pipeline import key_order, model
-from tests.support.stage_graphs import shuffle_from
+from tests.support.inline.shuffle_pipeline import key_order, model
+from tests.support.masters.stage_graphs import shuffle_from
 
 TEXTS = ["", "a", "b", "ab", "abcdefgh", "abcdefghi", "é", "longer than eight", "a\x00", "\x06"]
 KEYS: list[list[Any]] = [

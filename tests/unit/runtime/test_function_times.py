@@ -14,8 +14,8 @@ import jobrunner as jr
 from jobrunner.functions.timing import as_input, function_times
 from jobrunner.functions.user_function import TimedCalls
 from jobrunner.spec.notes import FunctionLabel
-from tests.support import fake_time
-from tests.support.fake_time import spend
+from tests.support.fakes import fake_time
+from tests.support.fakes.fake_time import spend
 
 LABEL = FunctionLabel("map", "f")
 

@@ -9,7 +9,7 @@ import pytest
 from jobrunner import Count, Job, Sum, TaskError
 from jobrunner.functions.user_function import items_of, prepare_function
 from jobrunner.testing import run_inline
-from tests.support.user_shapes import PLACES, job_of
+from tests.support.jobs.user_shapes import PLACES, job_of
 
 
 def giving(returned: Any, *arguments: Any) -> Any:

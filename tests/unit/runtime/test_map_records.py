@@ -14,7 +14,7 @@ from jobrunner.planner.build import plan_shuffle
 from jobrunner.runtime.user_code import UserCodeError
 from jobrunner.shuffle.map_side.writer import MapOutputWriter
 from jobrunner.spec.settings import Settings
-from tests.support.map_fakes import mapped
+from tests.support.inline.map_fakes import mapped
 
 
 def numbers(line: str) -> Iterator[tuple[str, int]]:

@@ -11,7 +11,7 @@ from jobrunner.runtime.user_code import UserCodeError
 from jobrunner.spec.load import resolve_settings
 from jobrunner.submission.prepare import make_request, prepare
 from jobrunner.testing import run_inline
-from tests.support.map_fakes import mapped
+from tests.support.inline.map_fakes import mapped
 
 
 def by_line(line: str) -> Iterator[tuple[str, int]]:

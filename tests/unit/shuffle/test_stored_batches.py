@@ -23,7 +23,7 @@ from jobrunner.shuffle.map_side.batch_writer import BatchWriter
 from jobrunner.shuffle.map_side.writer import BlockSummary
 from jobrunner.spec.plan_values import ShufflePlan
 from jobrunner.testing import run_inline
-from tests.support.batch_jobs import FACTOR, NUMBERS, batch_job, expected_rows, parse, scale
+from tests.support.jobs.batch_jobs import FACTOR, NUMBERS, batch_job, expected_rows, parse, scale
 
 PLAN = ShufflePlan(reducers=1, hash_version=1, compression="none", buffer_bytes_max=1 << 20)
 

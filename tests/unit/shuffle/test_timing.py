@@ -4,7 +4,7 @@ from jobrunner.cli.output.present import status_text
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.tally import PhaseTotals
 from jobrunner.shuffle.timing import Stopwatch
-from tests.support.cli_fakes import status_of
+from tests.support.fakes.cli import status_of
 
 
 class Clock:

@@ -20,8 +20,8 @@ from jobrunner.formats.textual.text import Text
 from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan, OutputPlan
 from jobrunner.storage import compression
 from jobrunner.storage.compression import BadCompression, decompressed_blocks
-from tests.support.format_io import record_batches, record_lists
-from tests.support.splits import sized_splits
+from tests.support.formats.format_io import record_batches, record_lists
+from tests.support.inline.splits import sized_splits
 
 
 def by_arrow(kind: str) -> Callable[[bytes], bytes]:

@@ -11,7 +11,7 @@ from jobrunner.errors import SpecError
 from jobrunner.storage.capabilities import open_store
 from jobrunner.storage.listing import list_sources
 from jobrunner.submission.input_check import check_directories
-from tests.support.commit_fixtures import make_commit, run_job
+from tests.support.commits.commit_fixtures import make_commit, run_job
 from tests.support.stores.jobs import make_commit as make_store_commit
 
 # The layouts that deltalake and pyiceberg write.

@@ -13,7 +13,7 @@ from jobrunner.shipping.bundle import open_code
 from jobrunner.spec.settings import InputSection, Settings
 from jobrunner.submission.prepare import make_request, prepare
 from jobrunner.testing import run_inline
-from tests.support.format_io import record_lists
+from tests.support.formats.format_io import record_lists
 
 
 def orders(row: dict[str, Any]) -> Iterator[Any]:

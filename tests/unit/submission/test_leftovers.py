@@ -20,7 +20,7 @@ from jobrunner.ids import job_id_from_number
 from jobrunner.protocol.host import this_host
 from jobrunner.spec.settings import Settings
 from jobrunner.submission.leftovers import clean_up_leftovers
-from tests.support.commit_fixtures import beside, contents, make_commit, open_location, prepare, run_job
+from tests.support.commits.commit_fixtures import beside, contents, make_commit, open_location, prepare, run_job
 
 KILLED, NEXT = job_id_from_number(2), job_id_from_number(3)
 

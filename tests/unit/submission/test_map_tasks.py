@@ -38,7 +38,7 @@ from jobrunner.spec.plan_values import InputFile
 from jobrunner.spec.settings import InputSection
 from jobrunner.storage.filesystem import stat_input
 from jobrunner.submission.prepare import make_request, prepare
-from tests.support.format_io import record_batches, record_lists
+from tests.support.formats.format_io import record_batches, record_lists
 
 ROWS = [{"id": str(number), "text": "line\nbreak" * (number % 3)} for number in range(1000)]
 

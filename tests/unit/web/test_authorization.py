@@ -7,7 +7,7 @@ import pytest
 
 from jobrunner.errors import Denied, SpecError
 from jobrunner.web.access.authorization import ANONYMOUS, Authorizer, Caller, GrantKind, WebRole, check_user
-from tests.support.web_fakes import NOW, SECRET, bearer, make_authorizer, token
+from tests.support.fakes.web import NOW, SECRET, bearer, make_authorizer, token
 
 
 def caller_of(

@@ -17,8 +17,8 @@ from jobrunner.web.access.authorization import COOKIE_S, Caller, GrantKind, WebR
 from jobrunner.web.api.rest import TABLE
 from jobrunner.web.servers.frontend import HEADERS, FrontEnd, HealthCheck, UiServer
 from jobrunner.web.static_files import read_static_files
-from tests.support.rpc_fakes import run
-from tests.support.web_fakes import NOW, SECRET, bearer, make_authorizer, token
+from tests.support.fakes.rpc import run
+from tests.support.fakes.web import NOW, SECRET, bearer, make_authorizer, token
 
 CHECKS = [HealthCheck("disk", ok=True, critical=True), HealthCheck("leader", ok=True)]
 

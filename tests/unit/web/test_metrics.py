@@ -23,7 +23,7 @@ from jobrunner.web.api.rest import get_targets
 from jobrunner.web.api.routes import NoParameters
 from jobrunner.web.monitoring.master_metrics import master_metrics
 from jobrunner.web.monitoring.metrics import _Collected
-from tests.support.fake_cluster import JOB, FakeCluster
+from tests.support.masters.fake_cluster import JOB, FakeCluster
 
 UNITS = ("_seconds", "_bytes", "_info", "_index", "_total", "_count", "_sum", "_bucket")
 

@@ -10,8 +10,8 @@ from jobrunner.protocol.client import JobState
 from jobrunner.protocol.status import Changes, GetChanges, JobChange, JobHistory, JobHistoryEntry
 from jobrunner.web.api.app import EncodedResponse, ResponseCache
 from jobrunner.web.api.events import EventBatch, batch_after
-from tests.support.cli_fakes import JOB
-from tests.support.web_fakes import FakeSource
+from tests.support.fakes.cli import JOB
+from tests.support.fakes.web import FakeSource
 
 
 def test_cached_response_is_used_only_if_as_recent_as_client_index() -> None:

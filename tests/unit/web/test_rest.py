@@ -20,8 +20,8 @@ from jobrunner.web.api.events import events_of
 from jobrunner.web.api.openapi import document
 from jobrunner.web.api.rest import TABLE
 from jobrunner.web.api.trace import Bar, Tracks
-from tests.support.cli_fakes import JOB, FakeMasters, failed_attempt, status_of
-from tests.support.web_fakes import FakeSource
+from tests.support.fakes.cli import JOB, FakeMasters, failed_attempt, status_of
+from tests.support.fakes.web import FakeSource
 
 ROOT = Path(__file__).parents[3]
 

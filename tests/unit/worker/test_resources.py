@@ -13,7 +13,7 @@ from jobrunner.protocol.worker import Start
 from jobrunner.spec.settings import Settings, WorkerSection
 from jobrunner.worker.core import actions as todo
 from jobrunner.worker.resources import find_gpus, gpus_of_worker, worker_capacity
-from tests.support.worker_core import JOB, OTHER, Worker, kinds, map_done, start
+from tests.support.fakes.worker_core import JOB, OTHER, Worker, kinds, map_done, start
 
 
 def sized(token: int, *, slots: int = 1, gpus: int = 0, job: JobId = JOB) -> Start:

@@ -12,7 +12,7 @@ from jobrunner.commit.directory.paths import StagingPaths, parse_staging_path, p
 from jobrunner.errors import Refused, SpecError, StageGone
 from jobrunner.ids import job_id_from_number
 from jobrunner.protocol.values import OutputFile
-from tests.support.commit_fixtures import make_commit, run_attempt, set_up
+from tests.support.commits.commit_fixtures import make_commit, run_attempt, set_up
 
 JOB = job_id_from_number(7)
 

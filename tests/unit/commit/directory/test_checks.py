@@ -17,7 +17,16 @@ from jobrunner.errors import CorruptData, SpecError
 from jobrunner.ids import job_id_from_number
 from jobrunner.protocol.worker import Winners
 from jobrunner.spec.plan_values import IfExists
-from tests.support.commit_fixtures import beside, contents, make_commit, no_sleep, prepare, run_attempt, run_job, set_up
+from tests.support.commits.commit_fixtures import (
+    beside,
+    contents,
+    make_commit,
+    no_sleep,
+    prepare,
+    run_attempt,
+    run_job,
+    set_up,
+)
 
 
 def refused(url: Path | str, *inputs: Path | str, if_exists: str = "error") -> str:

@@ -8,7 +8,7 @@ from jobrunner.commit.committer import DirectoryCommitter
 from jobrunner.commit.directory.hdfs_disk import RenameDisk
 from jobrunner.errors import CommitRefused
 from jobrunner.storage.hdfs import RenameResult, probe_renames, rename_and_check
-from tests.support.commit_fixtures import make_plan, no_sleep, prepare
+from tests.support.commits.commit_fixtures import make_plan, no_sleep, prepare
 from tests.support.stores.trees import FakeTree, FalseSuccess, LostRenameResponses, MovesInside, Replaces
 
 OUT = "/results/out"

@@ -28,8 +28,8 @@ from jobrunner.master.state.job_lifecycle import (
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import Winners
 from jobrunner.spec.plan_values import IfExists
-from tests.support.commit_actors import Actor, SteppedDisk
-from tests.support.commit_fixtures import contents, make_commit, prepare, run_job
+from tests.support.commits.actors import Actor, SteppedDisk
+from tests.support.commits.commit_fixtures import contents, make_commit, prepare, run_job
 
 MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 FOREIGN = {"foreign": "mine"}

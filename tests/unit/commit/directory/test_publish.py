@@ -8,7 +8,7 @@ import pytest
 
 from jobrunner.commit.manifest import decode_manifest
 from jobrunner.errors import CommitRefused, CorruptData, StageGone, StorageFailed
-from tests.support.commit_fixtures import (
+from tests.support.commits.commit_fixtures import (
     FaultyDisk,
     beside,
     contents,

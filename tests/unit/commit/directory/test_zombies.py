@@ -12,8 +12,8 @@ import pytest
 from jobrunner.commit.committer import DirectoryCommitter
 from jobrunner.errors import StageGone
 from jobrunner.protocol.worker import Winners
-from tests.support.commit_actors import Actor, SteppedDisk
-from tests.support.commit_fixtures import beside, contents, make_commit, prepare, run_job
+from tests.support.commits.actors import Actor, SteppedDisk
+from tests.support.commits.commit_fixtures import beside, contents, make_commit, prepare, run_job
 
 
 @pytest.fixture

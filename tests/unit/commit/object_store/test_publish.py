@@ -12,7 +12,7 @@ from jobrunner.errors import CommitRefused, StageGone, StorageFailed
 from jobrunner.failpoints import arm
 from jobrunner.storage.capabilities import probe
 from jobrunner.storage.object_store import Kind, Staged, to_os_error
-from tests.support.commit_fixtures import prepare, run_job
+from tests.support.commits.commit_fixtures import prepare, run_job
 from tests.support.stores.fakes import (
     FakeStore,
     LostResponses,

@@ -14,7 +14,7 @@ from jobrunner.consensus.core.ready import Save
 from jobrunner.consensus.storage.segment import FRAME_BYTES, PREALLOCATED_BYTES, SECTOR
 from jobrunner.errors import CorruptData, StorageFailed
 from jobrunner.system.files import RealFiles
-from tests.support.consensus_disk import MEMBER, SETTINGS, SMALL, Disk, contents, crash_disk, data, disk, save
+from tests.support.consensus.disk import MEMBER, SETTINGS, SMALL, Disk, contents, crash_disk, data, disk, save
 
 __all__ = ["disk"]  # The fixture.
 NARROW = replace(SETTINGS, segment_bytes_max=4_096)

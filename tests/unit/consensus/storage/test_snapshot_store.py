@@ -17,9 +17,9 @@ from jobrunner.consensus.storage.store import Store, init_store
 from jobrunner.errors import CorruptData, LogTooNew
 from jobrunner.ids import MemberId
 from jobrunner.system.files import RealFiles
-from tests.support.consensus_drivers import Group, add, until
-from tests.support.consensus_group import load_log
-from tests.support.faulty_files import FaultyDisk, FaultyFiles, PowerCut
+from tests.support.consensus.drivers import Group, add, until
+from tests.support.consensus.faulty_files import FaultyDisk, FaultyFiles, PowerCut
+from tests.support.consensus.group import load_log
 
 ME = MemberId("m1")
 MEMBERS = (Member(ME, 1, "h1:1"),)

@@ -26,8 +26,8 @@ from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import Capacity, DenialKind, EndCause, HostInfo, InputPath, ResourceRequest, TaskKind
 from jobrunner.protocol.worker import CommitTaskDone, Denial, Failed, LossKind, MapDone, Start
 from jobrunner.spec.plan_values import DataHost
-from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster
-from tests.support.stage_graphs import shuffle_from
+from tests.support.masters.fake_cluster import JOB, MAP, REDUCE, FakeCluster
+from tests.support.masters.stage_graphs import shuffle_from
 
 PATHS = ("/out", "/a", "/b")  # The first half of the maps reads /a, the second /b.
 OPTIONS = pytest.mark.parametrize(

@@ -6,9 +6,9 @@ from msgspec.structs import replace
 from jobrunner.errors import SpecError
 from jobrunner.protocol.client import StageSpec, check_graph
 from jobrunner.protocol.worker import Verdict
-from tests.support.fake_cluster import JOB
-from tests.support.stage_graphs import BROADCAST, ONE_TO_ONE, SHUFFLE, diamond, stage, two_outputs
-from tests.support.step_cluster import Chain
+from tests.support.masters.fake_cluster import JOB
+from tests.support.masters.stage_graphs import BROADCAST, ONE_TO_ONE, SHUFFLE, diamond, stage, two_outputs
+from tests.support.masters.step_cluster import Chain
 
 SOURCE = stage("a", 2)
 

@@ -3,7 +3,7 @@
 from jobrunner.ids import JobId
 from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.state.snapshot import SnapshotEncoder, encode_state
-from tests.support.fake_cluster import JOB, FakeCluster
+from tests.support.masters.fake_cluster import JOB, FakeCluster
 
 
 def finish_jobs(cluster: FakeCluster, count: int) -> list[JobId]:

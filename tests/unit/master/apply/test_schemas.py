@@ -12,7 +12,7 @@ from jobrunner.protocol.client import JobState
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import OutputDone, Start, Verdict
 from jobrunner.spec.column_types import merge_schemas, merge_types
-from tests.support.fake_cluster import JOB, REDUCE, FakeCluster
+from tests.support.masters.fake_cluster import JOB, REDUCE, FakeCluster
 
 INT, FLOAT, NONE = '["str","int"]', '["str","float"]', '["null","null"]'
 

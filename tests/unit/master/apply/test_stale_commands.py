@@ -44,8 +44,8 @@ from jobrunner.protocol.worker import (
 from jobrunner.rpc.channel import Channel
 from jobrunner.spec.settings import LimitsSection, RaftSection, Settings
 from jobrunner.system.files import File, RealFiles
-from tests.support.fake_cluster import JOB, MAP, FakeCluster, cluster, finish_maps, start_job  # noqa: F401 - a fixture
-from tests.support.lock_cluster import LockCluster, MasterStub, run
+from tests.support.masters.fake_cluster import JOB, MAP, FakeCluster, cluster, finish_maps, start_job  # noqa: F401 - a fixture
+from tests.support.masters.lock_cluster import LockCluster, MasterStub, run
 
 
 def test_report_for_dropped_job_does_not_crash_leader() -> None:

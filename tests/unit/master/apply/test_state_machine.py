@@ -26,7 +26,16 @@ from jobrunner.protocol.worker import (
     WorkerHeartbeat,
 )
 from jobrunner.worker.core.attempts import Attempts
-from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster, cluster, finish_maps, map_outputs, start_job
+from tests.support.masters.fake_cluster import (
+    JOB,
+    MAP,
+    REDUCE,
+    FakeCluster,
+    cluster,
+    finish_maps,
+    map_outputs,
+    start_job,
+)
 
 __all__ = ["cluster"]  # Fixtures.
 

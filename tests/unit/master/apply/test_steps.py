@@ -10,9 +10,9 @@ from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.protocol.client import StageSpec
 from jobrunner.protocol.values import Share, TaskKind
 from jobrunner.protocol.worker import LossKind, Verdict
-from tests.support.fake_cluster import JOB, FakeCluster, map_outputs
-from tests.support.stage_graphs import one_to_one_from
-from tests.support.step_cluster import STAGES, Chain
+from tests.support.masters.fake_cluster import JOB, FakeCluster, map_outputs
+from tests.support.masters.stage_graphs import one_to_one_from
+from tests.support.masters.step_cluster import STAGES, Chain
 
 
 @pytest.fixture

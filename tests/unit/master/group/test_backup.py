@@ -21,9 +21,9 @@ from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.protocol.locks import Acquire, Granted, Put, Transact
 from tests.simulation.cluster.snapshot_entries import entries_of_jobs, entries_of_locks, replay
-from tests.support.fake_cluster import HOST, JOB, FakeCluster, finish_maps, start_job
-from tests.support.lock_invariants import broken_locks
-from tests.support.master_invariants import check_state
+from tests.support.masters.fake_cluster import HOST, JOB, FakeCluster, finish_maps, start_job
+from tests.support.masters.invariants import check_state
+from tests.support.masters.lock_invariants import broken_locks
 
 NOW_MS = 1_800_000_000_000
 ABOUT = BackupInfo(

@@ -21,7 +21,7 @@ from jobrunner.master.group.corruption_check import (
 from jobrunner.master.state.commands import CommandEntry, EndDelay, HashState, StopMaster, decode_entry, encode_entry
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import decode_state, encode_state
-from tests.support.fake_cluster import state_with_tasks
+from tests.support.masters.fake_cluster import state_with_tasks
 
 A, B, C = MemberId("a"), MemberId("b"), MemberId("c")
 

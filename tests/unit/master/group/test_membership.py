@@ -21,7 +21,7 @@ from jobrunner.protocol.status import MasterInfo
 from jobrunner.rpc.connection import Peer
 from jobrunner.rpc.dialing import Session
 from jobrunner.spec.settings import LimitsSection, RaftSection, Settings
-from tests.support.rpc_fakes import TOKEN, Recorder, serving
+from tests.support.fakes.rpc import TOKEN, Recorder, serving
 
 A, B, C, D = (MemberId(letter * 32) for letter in "abcd")
 SETTINGS = Settings(

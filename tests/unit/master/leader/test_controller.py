@@ -22,7 +22,7 @@ from jobrunner.protocol.worker import (
     WorkerHeartbeat,
 )
 from jobrunner.spec.settings import LimitsSection, SessionSection
-from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster, cluster, finish_maps, start_job  # noqa: F401 - a fixture
+from tests.support.masters.fake_cluster import JOB, MAP, REDUCE, FakeCluster, cluster, finish_maps, start_job  # noqa: F401 - a fixture
 
 
 def report(cluster: FakeCluster, session: SessionId, item: Any, run_us: int = 0) -> None:  # noqa: F811

@@ -15,9 +15,9 @@ from jobrunner.protocol.client import JobState, Keeping, StageSpec
 from jobrunner.protocol.cluster import Draining
 from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import EarlierAttempt
-from tests.support.fake_cluster import JOB, MAP, FakeCluster, finish_maps, start_job
-from tests.support.stage_graphs import GRAPHS
-from tests.support.step_cluster import STAGES, Chain
+from tests.support.masters.fake_cluster import JOB, MAP, FakeCluster, finish_maps, start_job
+from tests.support.masters.stage_graphs import GRAPHS
+from tests.support.masters.step_cluster import STAGES, Chain
 
 
 def drain(cluster: FakeCluster, session: SessionId, *, on: bool = True) -> None:

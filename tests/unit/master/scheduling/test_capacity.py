@@ -11,7 +11,7 @@ from jobrunner.master.views.wait_reasons import wait_reason
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.values import AttemptSize, Capacity, EndCause, ResourceRequest
 from jobrunner.protocol.worker import Start
-from tests.support.fake_cluster import JOB, FakeCluster, cluster  # noqa: F401
+from tests.support.masters.fake_cluster import JOB, FakeCluster, cluster  # noqa: F401
 
 GIB = 1 << 30
 OTHER = job_id_from_number(8)

@@ -11,8 +11,8 @@ from jobrunner.master.state.commands import Kill, Prioritize
 from jobrunner.protocol.values import Priority
 from jobrunner.protocol.worker import HeldAttempt, WorkerHeartbeat
 from jobrunner.spec.settings import QueueSection, Settings
-from tests.support.fake_cluster import MAP
-from tests.support.shared_cluster import RULES, SharedCluster
+from tests.support.masters.fake_cluster import MAP
+from tests.support.masters.shared_cluster import RULES, SharedCluster
 
 JOBS = st.lists(
     st.tuples(st.integers(1, 9), st.sampled_from(sorted(RULES.queues)), st.sampled_from("ab"),

@@ -9,7 +9,7 @@ from jobrunner.master.views.wait_reasons import waiting_for
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.values import Capacity, EndCause, ResourceRequest
 from jobrunner.protocol.worker import Verdict
-from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster, finish_maps, start_job
+from tests.support.masters.fake_cluster import JOB, MAP, REDUCE, FakeCluster, finish_maps, start_job
 
 OTHER = job_id_from_number(8)
 

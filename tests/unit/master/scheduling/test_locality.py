@@ -3,8 +3,8 @@
 from jobrunner.ids import StageName
 from jobrunner.master.state.commands import Assign, Placement
 from jobrunner.protocol.worker import MapDone
-from tests.support.fake_cluster import JOB, MAP, FakeCluster, cluster  # noqa: F401 - a fixture
-from tests.support.step_cluster import Chain
+from tests.support.masters.fake_cluster import JOB, MAP, FakeCluster, cluster  # noqa: F401 - a fixture
+from tests.support.masters.step_cluster import Chain
 
 
 def finish_maps(cluster: FakeCluster, sizes: tuple[int, int]) -> None:  # noqa: F811

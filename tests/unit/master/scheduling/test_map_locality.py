@@ -19,7 +19,7 @@ from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.values import Capacity, EndCause, HostInfo, ResourceRequest, TaskKind
 from jobrunner.protocol.worker import Failed
 from jobrunner.spec.plan_values import DataHost
-from tests.support.fake_cluster import JOB, MAP, FakeCluster
+from tests.support.masters.fake_cluster import JOB, MAP, FakeCluster
 
 HOSTS = [DataHost(f"D{number}.example.org") for number in range(6)]
 PRIVATE = DataHost("d0", is_private=True)

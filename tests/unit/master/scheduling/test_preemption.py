@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 from jobrunner.master.state.commands import DrainWorkers, EndAttempts
 from jobrunner.protocol.values import EndCause, Priority, ResourceRequest
 from jobrunner.protocol.worker import Failed
-from tests.support.fake_cluster import MAP
-from tests.support.shared_cluster import QUEUES, PreemptingCluster
+from tests.support.masters.fake_cluster import MAP
+from tests.support.masters.shared_cluster import QUEUES, PreemptingCluster
 
 
 def test_all_waiting_jobs_get_their_shares_at_once() -> None:

@@ -10,8 +10,8 @@ from jobrunner.ids import JobId
 from jobrunner.master.state.commands import Kill
 from jobrunner.master.views.wait_reasons import waiting_for
 from jobrunner.protocol.values import Capacity, Priority, ResourceRequest
-from tests.support.fake_cluster import run_slowly
-from tests.support.shared_cluster import PreemptingCluster
+from tests.support.masters.fake_cluster import run_slowly
+from tests.support.masters.shared_cluster import PreemptingCluster
 
 
 @pytest.mark.parametrize(("width", "slots"), [(2, 4), (3, 3), (5, 5)])

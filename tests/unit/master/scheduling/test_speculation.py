@@ -11,7 +11,7 @@ from jobrunner.master.views.jobs import job_status, worker_page
 from jobrunner.protocol.values import EndCause, PartitionWeight, Weights
 from jobrunner.protocol.worker import Failed, HeldAttempt, MapDone, OutputDone, ReserveCalls, Start, Verdict
 from jobrunner.spec.notes import AttemptNotes
-from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster, cluster, heartbeat, run_slowly, start_job  # noqa: F401 - a fixture
+from tests.support.masters.fake_cluster import JOB, MAP, REDUCE, FakeCluster, cluster, heartbeat, run_slowly, start_job  # noqa: F401 - a fixture
 
 
 def report(cluster: FakeCluster, session: SessionId, start: Start, run_ms: int, is_reused: bool = False) -> Verdict:  # noqa: F811

@@ -6,7 +6,7 @@ from jobrunner.ids import Epoch, SessionId
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import CommitTaskDone, HeldAttempt, MapDone, OutputDone, Start, WorkerHeartbeat
-from tests.support.fake_cluster import JOB, FakeCluster
+from tests.support.masters.fake_cluster import JOB, FakeCluster
 
 STEP_S = 0.05
 SECONDS = {TaskKind.MAP: 3.0, TaskKind.REDUCE: 1.0}  # Other kinds take one time step.

@@ -29,7 +29,7 @@ from jobrunner.rpc.dialing import Session, open_wire
 from jobrunner.rpc.server import RpcServer
 from jobrunner.rpc.transfer import PATH, BlobId, BlobRequest, download, post
 from jobrunner.spec.settings import ClusterSection, Settings
-from tests.support.rpc_fakes import CLUSTER, SETTINGS, TOKEN, Recorder, decode, frames_until_closed, run, until
+from tests.support.fakes.rpc import CLUSTER, SETTINGS, TOKEN, Recorder, decode, frames_until_closed, run, until
 
 DATA = os.urandom(1_200_000)
 JOB = job_id_from_number(1)

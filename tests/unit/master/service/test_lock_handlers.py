@@ -38,8 +38,8 @@ from jobrunner.protocol.locks import (
 )
 from jobrunner.protocol.worker import CommitTaskDone
 from jobrunner.spec.settings import LimitsSection, LocksSection, Settings
-from tests.support.fake_cluster import JOB
-from tests.support.lock_cluster import LockCluster, MasterStub, run
+from tests.support.masters.fake_cluster import JOB
+from tests.support.masters.lock_cluster import LockCluster, MasterStub, run
 
 Patch = pytest.MonkeyPatch
 

@@ -15,7 +15,7 @@ from jobrunner.protocol.locks import ClientOpened, OpenClient, OperationRequest,
 from jobrunner.protocol.messages import message_decoder
 from jobrunner.rpc.connection import Outbox
 from jobrunner.spec.settings import Settings
-from tests.support.rpc_fakes import dial, run, until
+from tests.support.fakes.rpc import dial, run, until
 
 ME, ADDRESS, CLUSTER, TOKEN = MemberId("a" * 32), "127.0.0.1:1", "c" * 32, "the-token"
 

@@ -17,8 +17,8 @@ from jobrunner.protocol.values import (
     Weights,
 )
 from jobrunner.protocol.worker import LossKind, MapDone, Start, Verdict
-from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster
-from tests.support.stage_graphs import shuffle_from
+from tests.support.masters.fake_cluster import JOB, MAP, REDUCE, FakeCluster
+from tests.support.masters.stage_graphs import shuffle_from
 
 HEAVY = 1  # The partition with most of the rows.
 MAPS, REDUCES = 4, 3

@@ -2,7 +2,7 @@
 
 from jobrunner.ids import JobId, StageName
 from jobrunner.master.state.snapshot import SnapshotEncoder, decode_state, encode_state
-from tests.support.fake_cluster import state_with_tasks
+from tests.support.masters.fake_cluster import state_with_tasks
 
 
 def test_snapshot_is_independent_of_later_state_changes() -> None:

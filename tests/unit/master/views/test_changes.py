@@ -3,7 +3,7 @@
 import pytest
 
 from jobrunner.master.views.jobs import ChangeLog
-from tests.support.fake_cluster import JOB, FakeCluster, finish_maps, start_job
+from tests.support.masters.fake_cluster import JOB, FakeCluster, finish_maps, start_job
 
 
 @pytest.fixture

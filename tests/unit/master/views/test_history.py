@@ -14,7 +14,7 @@ from jobrunner.protocol.status import JobHistory
 from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import Failed
 from jobrunner.system.clock import rfc3339
-from tests.support.fake_cluster import JOB, MAP, REDUCE, FakeCluster, finish_maps, start_job
+from tests.support.masters.fake_cluster import JOB, MAP, REDUCE, FakeCluster, finish_maps, start_job
 
 
 @pytest.fixture

@@ -37,8 +37,8 @@ from jobrunner.protocol.cluster import DrainWorker, GetSlots
 from jobrunner.protocol.status import ClusterInfo, ConsensusInfo, whole_cluster
 from jobrunner.protocol.worker import GetMapOutputs, GetWinners
 from jobrunner.spec.settings import Settings
-from tests.support.large_jobs import LARGE_JOB, MAPS, REDUCES, apply, columns_of, large_state
-from tests.support.master_invariants import check_state
+from tests.support.masters.invariants import check_state
+from tests.support.masters.large_jobs import LARGE_JOB, MAPS, REDUCES, apply, columns_of, large_state
 
 TASKS = 40_000
 TOUCHED_MAX = 4 * SCANNED_MAX  # Column rows that one request may access individually.

@@ -21,7 +21,7 @@ from jobrunner.protocol.map_outputs import MapOutputsReader, pack_column
 from jobrunner.protocol.worker import GetMapOutputs, MapOutputsPart, Place
 from jobrunner.rpc.client import MasterClient
 from jobrunner.worker.daemon.artifact_cache import update_locations
-from tests.support.large_jobs import LARGE_JOB, MAPS, apply, large_state
+from tests.support.masters.large_jobs import LARGE_JOB, MAPS, apply, large_state
 
 TASKS = 4_000
 WORKERS = 40

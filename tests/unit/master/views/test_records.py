@@ -19,7 +19,7 @@ from jobrunner.protocol.status import Quartiles
 from jobrunner.protocol.values import EndCause, HostInfo, WorkerLoad
 from jobrunner.protocol.worker import Failed, MapDone, WorkerHeartbeat
 from jobrunner.system.clock import DurationCounts, rfc3339
-from tests.support.fake_cluster import JOB, MAP, FakeCluster, cluster, finish_maps, start_job  # noqa: F401
+from tests.support.masters.fake_cluster import JOB, MAP, FakeCluster, cluster, finish_maps, start_job  # noqa: F401
 
 
 def numbers(column: bytes, size: int = 4) -> list[int]:

@@ -13,8 +13,8 @@ from jobrunner.protocol.status import JobAhead
 from jobrunner.protocol.values import Capacity, EndCause, ResourceRequest
 from jobrunner.protocol.worker import CommitTaskDone, Failed
 from jobrunner.system.clock import rfc3339
-from tests.support.fake_cluster import JOB, FakeCluster, cluster, start_job  # noqa: F401
-from tests.support.shared_cluster import SharedCluster
+from tests.support.masters.fake_cluster import JOB, FakeCluster, cluster, start_job  # noqa: F401
+from tests.support.masters.shared_cluster import SharedCluster
 
 OTHER = job_id_from_number(8)
 

@@ -17,7 +17,7 @@ from jobrunner.shuffle.kernels.columns import key_columns
 from jobrunner.shuffle.kernels.partition import HeavyHitters
 from jobrunner.shuffle.map_side.writer import write_block
 from jobrunner.shuffle.reduce_side.reduce import reduce_partition
-from tests.support.shuffle_pipeline import PLAN, write
+from tests.support.inline.shuffle_pipeline import PLAN, write
 
 
 def zipf(rows: int, seed: int) -> list[str]:

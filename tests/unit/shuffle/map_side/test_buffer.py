@@ -18,7 +18,7 @@ from jobrunner.formats.values.object_reuse import RefilledList
 from jobrunner.functions.pickling import _SEPARATOR, RowPickler, layouts, load_rows, register_classes
 from jobrunner.shuffle.kernels.columns import values_list
 from jobrunner.shuffle.map_side.buffer import BadPair, GroupBuffer, PairBuffer, counted_keys, unzip
-from tests.support.shuffle_pipeline import keys
+from tests.support.inline.shuffle_pipeline import keys
 
 items = st.lists(
     st.one_of(

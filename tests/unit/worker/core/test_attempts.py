@@ -14,7 +14,7 @@ from jobrunner.protocol.worker import (
 )
 from jobrunner.worker.core import actions as todo
 from jobrunner.worker.core.attempts import Phase
-from tests.support.worker_core import JOB, OTHER, Worker, failed, kinds, map_done, sealable, start
+from tests.support.fakes.worker_core import JOB, OTHER, Worker, failed, kinds, map_done, sealable, start
 
 
 def test_attempt_is_prepared_run_and_reported() -> None:

@@ -9,7 +9,7 @@ from jobrunner.protocol.worker import EdgeInput, Failed, Forget, Reclaim, Start,
 from jobrunner.worker.core import actions as todo
 from jobrunner.worker.core.attempts import Phase
 from jobrunner.worker.core.slots import QUEUE_US, SHORT_US, SMALL_JOB_QUEUE_MAX, SMALL_JOB_US, PrefetchPolicy
-from tests.support.worker_core import JOB, OTHER, Worker, failed, kinds, map_done, start
+from tests.support.fakes.worker_core import JOB, OTHER, Worker, failed, kinds, map_done, start
 
 QUICK_US = 100
 

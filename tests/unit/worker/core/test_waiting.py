@@ -3,7 +3,7 @@
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import HeldAttempt, Start, Stop
 from jobrunner.worker.core import actions as todo
-from tests.support.worker_core import JOB, Worker, kinds, map_done, start
+from tests.support.fakes.worker_core import JOB, Worker, kinds, map_done, start
 
 
 def waiting_reducer() -> tuple[Worker, Start]:

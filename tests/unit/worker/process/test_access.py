@@ -23,7 +23,7 @@ from jobrunner.spec.plan_values import InputFile
 from jobrunner.storage import mounts
 from jobrunner.submission.prepare import make_request, prepare
 from jobrunner.worker.process import commit_task
-from tests.support.splits import sized_splits
+from tests.support.inline.splits import sized_splits
 
 ALL = 0b111
 

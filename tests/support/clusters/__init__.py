@@ -1,0 +1,1 @@
+"""Real clusters, and the faults and commands that tests apply to them."""

@@ -1,0 +1,1 @@
+"""Plans, disks and outputs for tests of the commit protocols."""

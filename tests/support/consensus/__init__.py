@@ -1,0 +1,1 @@
+"""Consensus groups, drivers and disks that a test steps by hand."""

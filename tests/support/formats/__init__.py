@@ -1,0 +1,1 @@
+"""Sample data, and readers of files, tables and databases."""

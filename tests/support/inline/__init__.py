@@ -1,0 +1,1 @@
+"""Jobs, tasks and shuffles that run in the test's own process."""

@@ -1,0 +1,1 @@
+"""Jobs that tests submit, with their expected results."""

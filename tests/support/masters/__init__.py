@@ -1,0 +1,1 @@
+"""The masters' state machine and controller without I/O, and their invariants."""

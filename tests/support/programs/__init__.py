@@ -1,0 +1,1 @@
+"""Other programs that tests download and run."""

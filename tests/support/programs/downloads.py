@@ -1,0 +1,37 @@
+"""Directories that are costly to build, and so stay in the user's cache: jars and virtual environments."""
+
+import fcntl
+import hashlib
+import os
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+_ROOT = Path(__file__).parents[3]
+_CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "jobrunner-tests")
+
+
+def built(name: str, files: dict[str, str], command: list[str]) -> Path:
+    """Return a cached directory in which `command` has succeeded on `files`."""
+    directory = _CACHE / f"{name}-{hashlib.sha256(repr((files, command)).encode()).hexdigest()[:12]}"
+    directory.mkdir(parents=True, exist_ok=True)
+    with open(directory / "lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (directory / "done").exists():
+            for file, text in files.items():
+                (directory / file).write_text(text)
+            result = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
+            assert result.returncode == 0, result.stdout + result.stderr
+            (directory / "done").touch()
+    return directory
+
+
+def environment_with(requirement: str) -> Path:
+    """Return the `bin` directory of a virtual environment with one pinned package, and this checkout for Delta."""
+    uv = [sys.executable, "-m", "uv", "--quiet"]
+    create = [*uv, "venv", "--clear", "--python", sys.executable, "venv"]
+    install = [*uv, "pip", "install", "--python", "venv", requirement, "--editable", f"{_ROOT}[delta]"]
+    script = f"unset SSL_CERT_FILE; {shlex.join(create)} && {shlex.join(install)}"  # See tests/conftest.py.
+    dependencies = {"dependencies.toml": (_ROOT / "pyproject.toml").read_text()}  # A change gives a new environment.
+    return built(requirement.replace("==", "-"), dependencies, ["sh", "-c", script]).resolve() / "venv/bin"
