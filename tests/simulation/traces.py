@@ -96,6 +96,8 @@ def play_restores(seed: int) -> ControlWorld:
     )
     if load.balanced:
         load = replace(load, maps=(4,), reduces=(5,))
+    elif rng.random() < 0.1:  # Enough tasks to be queued at the workers.
+        load = replace(load, jobs=(1, 1), maps=(20,))
     world = ControlWorld(seed, faults=faults, load=load, members=1, snapshots=False, hosts=has_hosts)
     world.play_all(500 * MS)
     world.finish(HOSTS_BOUND_US)

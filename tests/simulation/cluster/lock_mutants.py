@@ -265,7 +265,7 @@ LOCK_MUTANTS = {
         Mutant(request_applied_twice, "applied again|its retry returned", MASTERS, first=2),
         Mutant(dead_client_stays_queued, profile=CROWD),
         Mutant(wait_queue_is_lifo, "were served, but the wait queue was", CROWD),
-        Mutant(eviction_by_local_clock, "result diverged|state diverged|masters differ", MASTERS),
+        Mutant(eviction_by_local_clock, "restored replica|result diverged|state diverged|masters differ", MASTERS),
         Mutant(new_leader_gives_clients_no_full_lease, "of uptime, but the lease is", MASTERS),
         Mutant(writer_beside_readers, profile=USERS, first=2),
         Mutant(grant_keeps_its_old_token, "token", MASTERS, first=9),
@@ -273,7 +273,10 @@ LOCK_MUTANTS = {
         Mutant(keepalive_without_quorum, "both hold|after", DEPOSED, first=5),
         Mutant(lease_measured_from_response, "both hold|after", SLOW, first=4),
         Mutant(
-            snapshot_reverses_wait_queue, "state diverged|snapshot diverged|were served|result diverged", LINE, first=8
+            snapshot_reverses_wait_queue,
+            "restored replica|state diverged|snapshot diverged|were served|result diverged",
+            LINE,
+            first=8,
         ),
         Mutant(lock_delay_skipped, "before its delay has expired", USERS, first=14),
     )
