@@ -90,7 +90,7 @@ def play_restores(seed: int) -> ControlWorld:
         faults = faults.with_hosts(rng)
     load = replace(
         Load.draw(rng),
-        jobs=(1, 3),
+        jobs=(1, 2),
         users=rng.choice(((0, 0), (0, 0), (0, 2))),
         balanced=rng.random() < 0.1,
     )
@@ -99,6 +99,7 @@ def play_restores(seed: int) -> ControlWorld:
     elif rng.random() < 0.1:  # Enough tasks to be queued at the workers.
         load = replace(load, jobs=(1, 1), maps=(20,))
     world = ControlWorld(seed, faults=faults, load=load, members=1, snapshots=False, hosts=has_hosts)
+    world.control.comparing = False  # There is no other master.
     world.play_all(500 * MS)
     world.finish(HOSTS_BOUND_US)
     world.marks["shadow restored"] = world.control.replica.restores

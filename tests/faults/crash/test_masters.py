@@ -241,7 +241,7 @@ def test_job_survives_killing_every_process(patient: Testbed, stage: str) -> Non
 
 # --- client failures --------------------------------------------------------------------------------------------------
 
-JOBS = Path(__file__).parents[2] / "support" / "crash_jobs.py"
+JOBS = Path(__file__).parents[2] / "support" / "jobs" / "crash_jobs.py"
 
 
 def command(words: list[str], **env: str) -> "subprocess.CompletedProcess[str]":

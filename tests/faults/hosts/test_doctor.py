@@ -140,6 +140,7 @@ def test_missing_and_read_only_mounts_are_reported(cluster: Deployment, undo: Ex
     ]
 
 
+@pytest.mark.extended
 def test_read_only_input_is_compared_by_its_files(cluster: Deployment, undo: ExitStack) -> None:
     for name in ("client", "c"):
         mount(undo, cluster[name], f"--bind -o ro {BOOKS}", BOOKS)
@@ -223,6 +224,7 @@ def test_stopped_worker_and_dead_master_are_reported_once(cluster: Deployment, u
     assert worker[:2] == ("workers", [2])
 
 
+@pytest.mark.extended
 def test_lost_worker_is_reported_until_forgotten(deploy: Deploy) -> None:
     cluster = deploy(masters="a", workers="b")
     refused = cluster.jobrunner("workers", "forget", "0", check=False)
@@ -246,6 +248,7 @@ def test_bad_input_gives_one_line_error_and_status_2(cluster: Deployment, argume
     assert "secret" not in done.stderr
 
 
+@pytest.mark.extended
 def test_object_store_with_wrong_endpoint_or_no_credentials_is_reported(cluster: Deployment, undo: ExitStack) -> None:
     pytest.importorskip("moto")
     pytest.importorskip("s3fs")

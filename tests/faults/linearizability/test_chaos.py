@@ -35,7 +35,7 @@ def too_rare(kinds: Counter[str]) -> list[str]:
     ("masters", "settings"),
     [
         pytest.param(3, RAFT, id="raft"),
-        pytest.param(3, PAXOS, id="paxos"),
+        pytest.param(3, PAXOS, id="paxos", marks=pytest.mark.extended),
         pytest.param(5, FLEXIBLE, id="flexible", marks=pytest.mark.extended),
     ],
 )

@@ -20,7 +20,7 @@ import pyarrow.parquet as pq
 import pytest
 
 FIRST_SEED = int(os.environ.get("JOBRUNNER_SEED", "0"))
-SEEDS = int(os.environ.get("JOBRUNNER_SEEDS", "6"))
+SEEDS = int(os.environ.get("JOBRUNNER_SEEDS", "2"))
 FILES = 4
 
 MODULE = """

@@ -165,7 +165,7 @@ class Run:
         self._cluster, self.output = cluster, path / "out"
         self.text: Text = make_text(path / "in", files=6, lines=200)
         self.gate = Gate(path / "gate", *hold)
-        target = Path(__file__).parents[2] / "support" / "bad_jobs.py"
+        target = Path(__file__).parents[2] / "support" / "jobs" / "bad_jobs.py"
         params = [word for key, value in self.gate.params.items() for word in ("--param", f"{key}={value}")]
         words = [f"{target}:held", str(self.text.directory), "--output", str(self.output), "--reducers", "2", *params]
         self.id = cluster.run("submit", *words).stdout.strip()
