@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from jobrunner.errors import Refused
 from jobrunner.ids import AttemptId, SessionId, StageName
+from jobrunner.master.apply.access import open_requirements
 from jobrunner.master.state.commands import LoseOutput
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.protocol.client import StageSpec
@@ -31,6 +32,16 @@ def test_step_starts_when_previous_step_is_done(chain: Chain) -> None:
         assert set(chain.end(stage)) == {Verdict(verdict)}
     FakeCluster.end(chain)
     assert chain.state.jobs[JOB].cleaned_up and set(chain.started().values()) == {2, 4}
+
+
+def test_moving_output_off_unreachable_workers_requires_all_its_ancestors(chain: Chain) -> None:
+    """If only those workers can read the input, the move must not begin: it would be undone and repeated forever."""
+    for stage in ("1-map", "1-reduce", "2-map"):
+        chain.end(stage)
+    job = chain.state.jobs[JOB]
+    assert [stage.spec.name for stage, _ in open_requirements(job)] == ["2-reduce"]
+    job.exclusions.unreachable = chain.sessions
+    assert [stage.spec.name for stage, _ in open_requirements(job)] == list(job.stages)
 
 
 def test_worker_loss_reruns_only_needed_output(chain: Chain) -> None:
