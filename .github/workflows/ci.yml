@@ -50,7 +50,7 @@ jobs:
           PATH=$PATH:/tmp/seaweedfs/bin .venv-test/bin/pytest -n 3 tests/${{ matrix.part }} -m extended
 
   quick:
-    name: Quick tests (${{ matrix.os }}, Python ${{ matrix.python }})
+    name: Unit and smoke tests (${{ matrix.os }}, Python ${{ matrix.python }})
     runs-on: ${{ matrix.os }}
     timeout-minutes: 20
     strategy:
@@ -67,7 +67,7 @@ jobs:
       - run: pip install uv
       - if: github.event_name == 'schedule'
         run: uv lock --upgrade
-      - run: uv run --locked --extra test pytest -n 4
+      - run: uv run --locked --extra test pytest -n 4 tests/unit tests/smoke
 
   wheel:
     name: Wheel (${{ matrix.os }})

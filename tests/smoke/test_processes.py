@@ -116,6 +116,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.long
 def test_job_runs_while_another_thread_holds_a_lock(tmp_path: Path) -> None:
     """In a fork, the lock would stay held forever."""
     (tmp_path / "in.txt").write_text("a\na\n")

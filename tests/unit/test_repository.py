@@ -131,6 +131,7 @@ def test_importing_jobrunner_is_cheap() -> None:
     assert result.stdout.strip() == "[]"
 
 
+@pytest.mark.long
 def test_submitter_imports_neither_arrow_nor_pydantic(tmp_path: Path) -> None:
     """Each import takes a tenth of a tiny job's run time, and the worker's fork server imports Arrow anyway."""
     (tmp_path / "in.txt").write_text("a b a\n")
@@ -158,6 +159,7 @@ def test_single_job_fork_server_imports_only_common_modules() -> None:
     assert result.stdout.strip() == "[]"
 
 
+@pytest.mark.long
 def test_reduce_does_not_import_pandas() -> None:
     """pyarrow imports pandas, if installed, to convert some arguments. On a busy machine this can time out a reduce."""
     code = (

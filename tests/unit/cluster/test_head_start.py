@@ -73,6 +73,7 @@ def test_interrupt_of_a_starting_fork_server_is_silent(capfd: pytest.CaptureFixt
     assert capfd.readouterr().err == ""
 
 
+@pytest.mark.long
 def test_small_run_imports_no_aiohttp_and_its_tasks_collect_garbage(tmp_path: Path) -> None:
     """The import would take a quarter of the run's time. Standard input is a large blob, which masters copy."""
     (tmp_path / "job.py").write_text(JOB)

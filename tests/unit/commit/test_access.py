@@ -83,6 +83,7 @@ def job_at_output(disk: CommitDisk) -> int | None:
 
 @pytest.mark.parametrize("is_published", [False, True])
 @pytest.mark.parametrize("step", ["publish", "retract", "clean_up"])
+@pytest.mark.long
 def test_step_outcome_is_correct_whenever_mount_disappears(step: str, is_published: bool) -> None:
     """The mount disappears at each operation in turn, and returns a few operations later or never."""
     for first in count(1):

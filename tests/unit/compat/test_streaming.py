@@ -134,6 +134,7 @@ def test_input_lists_and_braces_are_expanded() -> None:
     assert line.inputs == ["a", "s3://b/1/x", "s3://b/2/x", "/c", "d"]
 
 
+@pytest.mark.long
 def test_front_ends_are_imported_only_when_used() -> None:
     code = (
         "import jobrunner.cli.app, jobrunner.launch.run, sys; jobrunner.cli.app.make_app(); "

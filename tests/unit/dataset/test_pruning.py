@@ -26,6 +26,7 @@ def write_groups(path, values, *, size=2, metadata=None, **options):
     pq.write_table(table, path / "a.parquet", row_group_size=size, **options)
 
 
+@pytest.mark.long
 def test_random_filters_lose_no_row(tmp_path):
     random = Random(1)
     pq.write_table(random_table(random, POOLS, rows=40), tmp_path / "a.parquet", row_group_size=4)

@@ -516,6 +516,7 @@ def test_schema_may_change_between_batches() -> None:
         assert [result.to_pylist() for result in evaluator.evaluate(pa.record_batch({"a": column}))] == [[True], [0.5]]
 
 
+@pytest.mark.long
 def test_evaluation_does_not_import_pandas() -> None:
     code = """if True:
         import sys, datetime, pyarrow as pa, jobrunner as jr

@@ -22,6 +22,7 @@ def _drawn_in_a_fresh_process(program: str) -> str:
     return subprocess.run([sys.executable, "-c", "\n".join(lines)], capture_output=True, text=True, check=True).stdout
 
 
+@pytest.mark.long
 def test_numpy_numbers_do_not_depend_on_import_time() -> None:
     """Otherwise a slot's first attempt to use numpy.random would not be reproducible."""
     draw = "import numpy; print(numpy.random.random(3))"

@@ -51,6 +51,7 @@ def test_error_names_invalid_sink(sets: list[str], line: str) -> None:
     assert "ftp://hidden" not in "".join(traceback.format_exception(caught.value))  # A URL may contain a secret.
 
 
+@pytest.mark.long
 def test_daemon_rejects_invalid_sink() -> None:
     with pytest.raises(SpecError, match=r"notify.a.url \(cluster.toml\): found none"):
         parse_settings("[notify.a]\n", "cluster.toml")

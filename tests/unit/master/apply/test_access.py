@@ -502,6 +502,7 @@ def test_announced_losses_are_not_charged(how: str) -> None:
     assert cluster.job is JobState.COMMITTED
 
 
+@pytest.mark.long
 def test_task_that_triggers_sigterm_eventually_fails_job() -> None:
     cluster = Hosts(1, slots=1)
     cluster.begin(maps=2, reduces=0)
@@ -559,6 +560,7 @@ def test_mass_losses_with_innocent_workers_are_excused_again_and_again(maps: int
     assert all(len(losses) <= 6 for losses in cluster.record.losses[MAP].values())
 
 
+@pytest.mark.long
 def test_task_that_crashes_its_worker_amid_mass_losses_eventually_fails_job() -> None:
     cluster = Hosts(3, slots=1)
     cluster.begin(maps=1, reduces=0, losses_max=3)

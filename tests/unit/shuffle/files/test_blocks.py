@@ -146,6 +146,7 @@ def test_unfinished_file_is_deleted(tmp_path: Path) -> None:
     assert [path for path in tmp_path.rglob("*") if path.is_file()] == []
 
 
+@pytest.mark.long
 def test_agent_and_client_do_not_import_pyarrow() -> None:
     """Importing it costs a quarter of a second and 58 MiB per process."""
     program = (

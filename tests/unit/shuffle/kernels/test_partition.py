@@ -45,6 +45,7 @@ def test_hash_matches_pinned_values() -> None:
     assert [hex(value) for value in hash_column(encode_keys(KEYS)).tolist()] == GOLDEN
 
 
+@pytest.mark.long
 def test_hash_is_independent_of_python_hash_seed() -> None:
     """Python's hash() differs between processes, which would send a key to two reducers."""
     responses = {
