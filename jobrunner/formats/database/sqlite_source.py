@@ -114,7 +114,8 @@ class _SqliteSource(Source):
 
     def sample(self, columns: Sequence[Column]) -> Iterator[Fetched]:
         """If a column without a declared type starts with nulls only, look further for its values."""
-        unseen = {number for number, column in enumerate(columns) if not column.declared}
+        # In a view, newer versions of SQLite call such a column BLOB.
+        unseen = {number for number, column in enumerate(columns) if column.declared in ("", "BLOB")}
         for fetched in super().sample(columns):
             unseen = {number for number in unseen if _is_null(fetched, number)}
             yield fetched
