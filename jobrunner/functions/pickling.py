@@ -299,7 +299,7 @@ class RowPickler:
     def dump(self, value: object) -> bytes:
         """Return the row for a snapshot of a value."""
         pickler = self._pickler
-        if _is_by_value:  # In fast mode, a pickler keeps the addresses of frozensets, and mistakes them for cycles.
+        if _is_by_value:
             pickler = _TreePickler(self._file, 3, fix_imports=False)
             pickler.dispatch_table = self._pickler.dispatch_table
             pickler.fast = True
@@ -404,13 +404,17 @@ def _is_immutable(kind: type) -> bool:
 
 
 class _TreePickler(pickle.Pickler):
-    """A pickler for fast mode, which has no memo. It raises ValueError if a mutable object occurs twice."""
+    """A pickler for fast mode, which has no memo. It raises ValueError for a frozenset or a shared mutable object."""
 
     seen: dict[int, object]  # It keeps temporary objects alive, so that their ids stay unique.
 
     def persistent_id(self, value: Any) -> None:
         kind: Any = type(value)
-        if kind is str or kind is float or kind is int or _is_immutable(kind):
+        if kind is str or kind is float or kind is int:
+            return
+        if kind is frozenset:
+            raise ValueError("fast mode mistakes frozensets for cycles")
+        if _is_immutable(kind):
             return
         if id(value) not in self.seen:
             self.seen[id(value)] = value

@@ -44,3 +44,10 @@ def test_mutable_objects_stay_shared_beside_equal_values() -> None:
     [[first, second, *rest]] = load_rows(row)
     assert first is second is first[1][0]
     assert (first[0].tolist(), rest) == ([0, 1, 2], VALUES * 2)
+
+
+def test_value_may_hold_many_frozensets() -> None:
+    equal = [frozenset("a") for _ in range(100)]
+    row = RowPickler().dump(equal)
+    assert row == RowPickler().dump([frozenset("a")] * 100)
+    assert load_rows(row) == [equal]
