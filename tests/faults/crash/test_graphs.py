@@ -66,9 +66,9 @@ def test_batches_survive_worker_killed_between_shuffles(tmp_path: Path) -> None:
 def test_task_moves_many_times_its_memory_in_batches(tmp_path: Path) -> None:
     (tmp_path / "in.txt").write_text("128\n")
     with cluster_for(tmp_path, masters=1, workers=1, slots=1) as cluster:
-        chained = cluster.client.submit(tiny_job(tmp_path / "in.txt"), output=tmp_path / "tiny").wait(120)
+        tiny = cluster.client.submit(tiny_job(tmp_path / "in.txt"), output=tmp_path / "tiny").wait(120)
         assert list(open_output(tmp_path / "tiny")) == [{"n": 128}]
-        assert chained.counters["reduce.output_records"] == 3
+        assert tiny.counters["reduce.output_records"] == 3
         job = large_job(tmp_path / "in.txt", memory="256MiB")
         cluster.client.submit(job, output=tmp_path / "out").wait(240)
     rows = list(open_output(tmp_path / "out"))
