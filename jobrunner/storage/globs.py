@@ -25,8 +25,8 @@ PathFilter = Callable[[str], bool]  # A path that it rejects is neither matched 
 _REQUESTS_MAX = 16
 
 
-def expand_local(pattern: str, is_wanted: PathFilter = bool) -> list[str]:
-    """Return the sorted matches of a recursive glob, including hidden ones. Raises OSError."""
+def expand_local(pattern: str, is_wanted: PathFilter = bool, *, include_hidden: bool = True) -> list[str]:
+    """Return the sorted matches of a recursive glob. `include_hidden` is that of `glob.glob`. Raises OSError."""
 
     def matches(path: str, parts: Sequence[str]) -> Iterator[str]:
         if not parts:
@@ -42,6 +42,8 @@ def expand_local(pattern: str, is_wanted: PathFilter = bool) -> list[str]:
         for entry in _local_entries(path):
             if not fnmatch.fnmatchcase(entry.name, part):
                 continue
+            if not include_hidden and entry.name.startswith(".") and not part.startswith("."):
+                continue
             child = os.path.join(path, entry.name)
             if not is_wanted(child):
                 continue
@@ -55,7 +57,7 @@ def expand_local(pattern: str, is_wanted: PathFilter = bool) -> list[str]:
                 yield from matches(child, rest)
 
     root = "/" if os.path.isabs(pattern) else ""
-    return sorted(matches(root, pattern.split("/")))
+    return sorted(matches(root, re.split("/+", pattern)))
 
 
 def _local_entries(directory: str) -> list[os.DirEntry[str]]:

@@ -225,7 +225,7 @@ def _local(text: str, notes: _Notes) -> Iterator[InputFile]:
         return
     try:
         if glob.has_magic(path) and not exists(path):
-            expand = partial(expand_local, is_wanted=partial(_wanted, pattern=path))
+            expand = partial(expand_local, is_wanted=partial(_wanted, pattern=path), include_hidden=False)
             matches = expand(path)
             if not matches:
                 notes.note_empty(f"{text}: nothing matches")
@@ -410,7 +410,7 @@ def _remote(
         refuse_password(url, "input")
         filesystem, path = open_filesystem(url)
         roots = [path]
-        if glob.has_magic(path) and not exists(url):
+        if glob.has_magic(path) and not _is_literal(url):
             roots = sorted(expand(path))
             if not roots:
                 notes.note_empty(f"{shown}: nothing matches")
@@ -432,6 +432,17 @@ def _remote(
     if as_records:
         files = {name: info for name, info in files.items() if not _is_folder_marker(info)}
     return [stat_info(info, url_of(name)) for name, info in sorted(files.items())], notes
+
+
+def _is_literal(url: str) -> bool:
+    """Return True if a URL that looks like a glob is a name. Some web servers reject every path with an asterisk."""
+    try:
+        return exists(url)
+    except OSError as error:
+        is_rejected = str(error.strerror).startswith(("HTTP 400", "HTTP 403"))
+        if is_rejected and "*" in url.partition("?")[0]:
+            return False
+        raise
 
 
 def _is_in_bucket(url: str) -> bool:

@@ -188,6 +188,9 @@ class Handler(http.server.SimpleHTTPRequestHandler):
 
     def do_GET(self) -> None:
         name, _, kind = self.path[1:].partition("?")
+        if name in ("400/*", "403/*"):
+            self.send_error(int(name[:3]))
+            return
         if not kind:
             super().do_GET()
             return
@@ -235,6 +238,12 @@ def test_http_serves_parquet_pages_and_empty_files(server: str, kind: str) -> No
     assert read(f"{server}/a.parquet{kind}", "parquet", split_bytes=50) == [{"n": 1}, {"n": 2}]
     assert read(f"{server}/a.html{kind}") == ['<a href="b.html">']
     assert read(f"{server}/empty{kind}") == []
+
+
+@pytest.mark.parametrize("status", [400, 403])
+def test_http_glob_works_on_server_that_rejects_asterisks(server: str, status: int) -> None:
+    write(f"{status}/a.txt", TEXT)
+    assert read(f"{server}/{status}/*") == LINES
 
 
 def test_http_index_has_partition_columns(server: str) -> None:

@@ -52,3 +52,11 @@ def test_forbidden_directory_is_an_error_only_if_it_may_have_matches(tree, monke
     assert len(list_inputs(["*[!b]/*.txt"]).files) == 2
     with pytest.raises(SpecError, match="ab: Permission denied"):
         list_inputs(["*/*.txt"])
+
+
+@pytest.mark.parametrize("pattern", [".day*/*", ".day*/**", "**//.day1/*"])
+def test_dot_in_one_part_lets_no_other_wildcard_match_dot_files(tree, pattern):
+    (tree / ".day1").mkdir()
+    (tree / ".day1/part").write_text("line")
+    (tree / ".day1/.part.crc").write_text("checksum")
+    assert [os.path.basename(file.url) for file in list_inputs([pattern]).files] == ["part"]
