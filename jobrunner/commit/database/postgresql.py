@@ -169,7 +169,8 @@ class PostgresSession(Session):
             [(member, publication)] = unidentified
             raise SpecError(
                 f"{self.table} cannot be overwritten, because the publication {publication} needs a replica identity "
-                f"to delete rows; add a primary key, or run: ALTER TABLE {member} REPLICA IDENTITY FULL;"
+                "to delete rows; add a primary key on both sides, or, unless it has a type that subscribers cannot "
+                f"compare, such as json, xml or point, run: ALTER TABLE {member} REPLICA IDENTITY FULL;"
             )
 
     def check_replication(self) -> None:
