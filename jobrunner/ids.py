@@ -26,6 +26,7 @@ Natural = Annotated[int, msgspec.Meta(ge=0)]  # Validated on decoding, because m
 _DIGITS = "0123456789abcdefghjkmnpqrstvwxyz"
 # Regular expressions, as text, because other expressions and a JSON schema embed them.
 JOB_ID_PATTERN = "j-[0-7][0-9a-hjkmnp-tv-z]{25}"
+STAGE_PATTERN = r"[\w-][\w.-]*"  # Safe as the name of a directory.
 GIVEN_JOB_ID_PATTERN = (  # As a user may write one: in either case, or as a uuid.
     "^(j-[0-7][0-9a-hjkmnp-tv-zA-HJKMNP-TV-Z]{25}|[0-9a-fA-F]{8}(-?[0-9a-fA-F]{4}){3}-?[0-9a-fA-F]{12})$"
 )

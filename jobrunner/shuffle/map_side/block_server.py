@@ -20,7 +20,7 @@ from aiohttp import web
 
 from jobrunner.encoding.checksum import crc32
 from jobrunner.errors import CorruptData
-from jobrunner.ids import AttemptId, StageName, Token, parse_job_id
+from jobrunner.ids import STAGE_PATTERN, AttemptId, StageName, Token, parse_job_id
 from jobrunner.shuffle.files.blocks import (
     BLOCKS_MAX,
     CHUNK_BYTES,
@@ -35,7 +35,7 @@ from jobrunner.shuffle.files.blocks import (
 
 Result = TypeVar("Result")
 
-_STAGE = re.compile(r"[\w-]+")
+_STAGE = re.compile(STAGE_PATTERN)
 _READ_BYTES_MAX = 1 << 18  # Larger partitions are sent with sendfile.
 _DRAIN_POLL_S = 0.001
 _EARLY_BYTES_MAX = 1 << 20  # The first small blocks of a response are read with their index, while the file is open.

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from aiohttp import web
 
-from jobrunner.ids import AttemptId, parse_job_id, parse_path
+from jobrunner.ids import STAGE_PATTERN, AttemptId, parse_job_id, parse_path
 from jobrunner.shuffle.files.blocks import PATH
 from jobrunner.shuffle.map_side.block_server import blocks_handler
 from jobrunner.worker.daemon.finished_server import finished_routes
@@ -25,7 +25,7 @@ from jobrunner.worker.logs import STREAMS, LogRead, LogStore, is_replay_file, re
 logger = logging.getLogger(__name__)
 
 _BYTES_MAX = 1_048_576
-_STAGE = re.compile(r"[\w-]+")
+_STAGE = re.compile(STAGE_PATTERN)
 _OFFSET = re.compile(r"-?[0-9]{1,18}", re.ASCII)
 
 

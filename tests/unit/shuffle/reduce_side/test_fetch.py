@@ -41,7 +41,7 @@ from jobrunner.shuffle.reduce_side.fetch import (
 from jobrunner.shuffle.reduce_side.reduce import reduce_partition
 from jobrunner.spec.plan_values import ShufflePlan
 
-JOB, STAGE = JobId("j-" + "0" * 26), StageName("map")
+JOB, STAGE = JobId("j-" + "0" * 26), StageName("2-sort.ranges")
 PLAN = ShufflePlan(
     reducers=2, hash_version=1, buffer_bytes_max=1 << 20, merge_runs_max=8, batch_rows_max=64,
     fetch_bytes_max=1 << 20, fetch_retries_max=2, fetch_timeout_ms=2_000, compression="none",
@@ -285,7 +285,7 @@ def test_request_cannot_escape_blocks_directory(tmp_path: Path) -> None:
     import http.client
 
     with served(blocks_handler(tmp_path)) as address:
-        for job, stage in (("../x", "map"), (JOB, "../.."), (JOB, "")):
+        for job, stage in (("../x", "map"), (JOB, "../.."), (JOB, ".."), (JOB, "")):
             connection = http.client.HTTPConnection(address, timeout=5)
             connection.request(
                 "POST", "/blocks", msgspec.msgpack.encode(BlocksRequest(job, stage, 0, 1, [(0, 0, 1)], ROWS_VERSION))
