@@ -54,9 +54,10 @@ def _fix_examples() -> None:
     In CI it fixes its seeds, but it also draws constants from all modules imported so far, which depend on the tests
     that ran earlier in the process. It has no setting for this.
     """
-    from hypothesis.internal.conjecture import providers
+    with contextlib.suppress(ImportError):  # Older versions draw no constants.
+        from hypothesis.internal.conjecture import providers
 
-    providers.is_local_module_file = lambda path: False  # type: ignore[attr-defined]
+        providers.is_local_module_file = lambda path: False  # type: ignore[attr-defined]
 
 
 def _use_own_cache() -> None:
