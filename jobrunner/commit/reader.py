@@ -30,7 +30,6 @@ from jobrunner.protocol.values import BAD_RECORDS, MAIN_OUTPUT
 from jobrunner.spec.column_types import ColumnType
 from jobrunner.spec.plan_values import InputFile
 from jobrunner.storage.filesystem import open_filesystem, open_input
-from jobrunner.storage.object_store import find_files
 from jobrunner.storage.partition_columns import partition_types, path_columns, typed_values
 from jobrunner.storage.urls import canonical_url, compression_of, is_local, local_path, refuse_password, shown_url
 
@@ -494,7 +493,7 @@ def _names_in(path: str) -> list[str]:
     entries = filesystem.ls(root, detail=True)
 
     def has_files(directory: str) -> bool:  # Some stores keep the empty directories of an output that was replaced.
-        return any(not name.endswith("/") for name in find_files(filesystem, directory))
+        return any(entry["type"] != "directory" for entry in filesystem.find(directory, detail=True).values())
 
     names = (entry["name"] for entry in entries if entry["type"] != "directory" or has_files(entry["name"]))
     return sorted(name.rstrip("/").rpartition("/")[2] for name in names)
