@@ -14,7 +14,6 @@ import contextlib
 import importlib
 import logging
 import math
-import shutil
 import threading
 import time
 from collections.abc import Collection
@@ -35,6 +34,7 @@ from jobrunner.cluster.ray.daemon import (
     is_bootstrapped,
     read_files,
     record_masters,
+    remove_home,
     write_files,
 )
 from jobrunner.cluster.ray.head import draining_nodes, import_ray
@@ -86,7 +86,7 @@ class Autoscaler:
 
     def remove(self) -> None:
         """Delete the cluster's directory on this node. Call this only after all daemons have stopped."""
-        shutil.rmtree(self._home, ignore_errors=True)
+        remove_home(self._home)
 
     def _run(self) -> None:
         while not is_bootstrapped(read_files(self._home)):

@@ -181,6 +181,13 @@ def home_of(root: str, node: str, cluster_id: str) -> Path:
     return Path(root.format(node=node, uid=os.geteuid())) / cluster_id
 
 
+def remove_home(home: Path) -> None:
+    """Delete the cluster's directory on a node. It is renamed first, because an actor may still be writing seeds."""
+    with contextlib.suppress(OSError):  # Another actor on this node was first.
+        renamed = home.rename(home.with_suffix(".deleted"))
+        shutil.rmtree(renamed, ignore_errors=True)
+
+
 def connect_timeout_s(cluster: ClusterDir) -> float:
     """Return how long an actor tries to reach the masters before it asks Ray for their addresses again."""
     return cluster.settings().limits.connect_timeout_ms / 2000
@@ -310,7 +317,7 @@ class DaemonActor:
 
     def remove(self) -> None:
         """Delete the cluster's directory on this node. Call this only after all daemons have stopped."""
-        shutil.rmtree(self._home, ignore_errors=True)
+        remove_home(self._home)
 
     # --- the daemon --------------------------------------------------------------------------------------------------
 
