@@ -6,7 +6,7 @@ from tests.support.pipelines.comparison import compare
 from tests.support.pipelines.tables import Tables
 
 UNION_SEEDS = [15_192, 18_751]  # A join on Python values carries a union column.
-SEEDS = [*range(50), *UNION_SEEDS, *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(50, 1_000))]
+SEEDS = [*range(30), *UNION_SEEDS, *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(30, 1_000))]
 
 
 @pytest.fixture(scope="module")

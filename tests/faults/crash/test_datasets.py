@@ -185,6 +185,7 @@ def test_table_has_the_same_rows_in_the_same_order_after_its_shuffles_are_lost(t
         assert result.result(180) == ordered.to_arrow(inline=True)
 
 
+@pytest.mark.extended
 def test_resumed_table_reuses_only_what_an_edit_has_left_unchanged(tmp_path: Path) -> None:
     def crash(row: object) -> None:
         raise jr.Fatal("a bug")
@@ -223,7 +224,7 @@ def _two_rows() -> Table:
 
 
 def _huge_case(name: str, pipeline: Callable[[Table], Table], expected: float) -> object:
-    marks = [pytest.mark.extended] * (name not in ("join", "map_groups"))
+    marks = [pytest.mark.extended] * (name not in ("join", "Distinct"))
     return pytest.param(pipeline, expected, id=name, marks=marks)
 
 

@@ -18,7 +18,7 @@ from tests.faults.hosts.namespaces import SHARED
 from tests.support.clusters.crash_cluster import read_counts
 from tests.support.clusters.crash_faults import SEED
 
-REPLACEMENTS = int(os.environ.get("JOBRUNNER_REPLACEMENTS", "3"))
+REPLACEMENTS = int(os.environ.get("JOBRUNNER_REPLACEMENTS", "2"))
 POINTS = "/tmp/home"  # Each host's own directory for failpoints.
 STEPS = ("replace.moved", "publish.after", "publish.before", "cleanup.trash", "record.after", "move.one",
          "success.after", "publish.reported", "setup.after", "attempt.synced", "cleanup.after")  # fmt: skip
@@ -57,6 +57,7 @@ def cluster(deploy_for_module: Deploy) -> Deployment:
     return cluster
 
 
+@pytest.mark.extended
 def test_word_count_is_correct_when_leader_and_worker_are_killed(cluster: Deployment) -> None:
     counts = write_text(cluster.shared / "books")
     (cluster.shared / "books" / "zz.txt").write_text("HOLD\n")

@@ -172,6 +172,7 @@ def test_draining_node_is_vacated_before_deadline(cluster: RayCluster, nodes: No
     nodes.add()
 
 
+@pytest.mark.extended
 def test_down_stops_everything_and_up_resumes(cluster: RayCluster, nodes: Nodes) -> None:
     """Nothing keeps running and no state is lost: each master is placed on the node that stores its directory."""
     actors = cluster.status()["ray"]["actors"]

@@ -191,6 +191,7 @@ def test_server_that_rejects_conditions_is_detected_and_usable(slow: tuple[Objec
     assert seen_by_readers(store, "test/refusing/out") == expected(commit)
 
 
+@pytest.mark.extended
 def test_probe_races_two_publishers_for_lock(slow: tuple[ObjectStore, Proxy]) -> None:
     """SeaweedFS 4.48 accepts two concurrent completions, but only the lock holder ever sends one."""
     store, proxy = slow

@@ -243,6 +243,7 @@ def test_upload_listing_is_paginated(seaweed_server: StoreServer, monkeypatch: p
         store.uploads(path)
 
 
+@pytest.mark.extended
 def test_glob_matches_entries_after_large_directory(
     seaweed_server: StoreServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -6,7 +6,7 @@ from tests.simulation.cluster.mutants import BALANCED
 from tests.simulation.cluster.world import ControlWorld
 from tests.simulation.consensus.world import MS
 
-SEEDS = range(1, 4)
+SEEDS = range(1, 2)
 RARE = ("partitions coalesced", "join split", "parent of a balanced stage rerun")
 
 

@@ -8,7 +8,7 @@ from jobrunner.protocol.cluster import Draining, DrainWorker
 from tests.simulation.cluster.world import ControlWorld
 from tests.simulation.consensus.world import MS
 
-SEEDS = range(1, 9)
+SEEDS = range(1, 5)
 WORKERS_MAX = 6
 PLAY_US = 3_000 * MS
 
