@@ -414,6 +414,8 @@ class ControlHistory:
     def began(self, start: Start) -> None:
         """Check that no attempt id runs under two tokens, although the ids of unstarted attempts are reused."""
         self._starts[start.token] = start
+        if start.earlier is not None:  # A copy stands for what its original has read.
+            self._starts[start.token] = self._starts[start.earlier.token]
         token = self._began.setdefault(start.attempt, start.token)
         if token != start.token:
             raise Broken(f"{start.attempt} ran under both tokens {token} and {start.token}")
