@@ -5,6 +5,8 @@ import time
 from collections import defaultdict
 from pathlib import Path
 
+import pytest
+
 from jobrunner import Job, task
 from jobrunner.testing import LocalCluster
 from tests.support.clusters.crash_cluster import LONG_LEASES
@@ -35,6 +37,7 @@ def write_lines(directory: Path, lines: list[str]) -> Path:
     return directory
 
 
+@pytest.mark.long
 def test_tasks_get_exclusive_gpus_and_more_memory_on_retry(tmp_path: Path) -> None:
     """A shared GPU or a task that repeatedly runs out of memory could otherwise go unnoticed for hours."""
     settings = {"worker.gpus": "0,GPU-b", "worker.memory_bytes": 1200 * MIB, "input.split_files_max": 1}

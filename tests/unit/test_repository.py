@@ -104,6 +104,7 @@ def linux_uses(nodes: list[ast.AST]) -> set[str]:
     return found
 
 
+@pytest.mark.long
 def test_only_system_module_needs_linux(modules: Modules) -> None:
     uses = {name: linux_uses(nodes) for name, nodes in modules.items()}
     assert {"/proc/", "prctl", "waitid", "pidfd_open", "ctypes", "fork", "linux"} <= uses.pop("system/portable.py")

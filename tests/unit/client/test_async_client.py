@@ -91,6 +91,7 @@ def test_body_is_cancelled_on_force_release(masters: FakeMasters) -> None:
     run(masters, body)
 
 
+@pytest.mark.long
 def test_error_from_body_is_not_masked(masters: FakeMasters) -> None:
     """This includes an error raised in response to the cancellation."""
 
@@ -110,6 +111,7 @@ def test_error_from_body_is_not_masked(masters: FakeMasters) -> None:
     run(masters, body)
 
 
+@pytest.mark.long
 def test_lock_error_is_raised_even_if_body_swallows_cancellation(masters: FakeMasters) -> None:
     """`async with` must not exit as if it had succeeded."""
 
@@ -202,6 +204,7 @@ def test_body_is_cancelled_when_session_is_abandoned(masters: FakeMasters) -> No
     run(masters, body)
 
 
+@pytest.mark.long
 def test_body_continues_without_interrupt(masters: FakeMasters) -> None:
     """For callers that call check() at safe points."""
 
@@ -247,6 +250,7 @@ def client(masters: FakeMasters) -> Iterator[Client]:
         yield made
 
 
+@pytest.mark.long
 def test_sleeping_body_is_interrupted(masters: FakeMasters, client: Client) -> None:
     """A body blocked in a system call never reaches `check()`."""
     started = time.monotonic()
@@ -282,6 +286,7 @@ def test_nested_locks_interrupt_correct_body(masters: FakeMasters, client: Clien
     assert not client.locks().locks or not client.locks().locks[0].holders
 
 
+@pytest.mark.long
 def test_lock_in_doubt_before_body_starts_is_released(masters: FakeMasters, client: Client) -> None:
     """A process may pause between the grant and the body. If `__enter__` then raises, `__exit__` never runs."""
     lock = client.lock("x", ttl=TTL, interrupt=True)

@@ -205,6 +205,7 @@ def test_shared_lock_allows_multiple_holders(client: Client) -> None:
             client.lock("x", wait=0).acquire()
 
 
+@pytest.mark.long
 def test_unresponsive_masters_cause_doubt_then_loss(masters: FakeMasters, client: Client) -> None:
     """A disconnected holder must stop before the masters reassign the lock."""
     seen: list[LeaseState] = []

@@ -109,6 +109,7 @@ def test_new_masters_start_from_end_of_best_log(tmp_path: Path) -> None:
     assert sorted(path.name for path in after.path.glob("master-*.old-*")) == ["master-0.old-1", "master-1.old-1"]
 
 
+@pytest.mark.long
 def test_interrupted_recovery_is_complete_or_repeatable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A crash during recovery must not make the cluster unrecoverable."""
     origin = make(tmp_path / "origin").path

@@ -344,6 +344,7 @@ def test_slow_leader_with_beacons_is_not_abandoned() -> None:
     run(main)
 
 
+@pytest.mark.long
 def test_circular_leader_hints_do_not_trap_call() -> None:
     """Hints are stale during an election. The call must still succeed, without a retry storm."""
 
@@ -412,6 +413,7 @@ def test_slow_handshake_is_reported_as_unreachable() -> None:
     run(main)
 
 
+@pytest.mark.long
 def test_unreachable_error_lists_addresses() -> None:
     """A call that was sent to an unresponsive leader fails with Unknown rather than Unavailable."""
 
@@ -434,6 +436,7 @@ def test_unreachable_error_lists_addresses() -> None:
     run(main)
 
 
+@pytest.mark.long
 def test_missing_leader_is_unavailable_not_unknown() -> None:
     """Every master rejected the call, so it was definitely not executed."""
 

@@ -75,6 +75,7 @@ def test_short_jobs_overtake_long_one_on_single_slot() -> None:
         cluster.end_one(short)
 
 
+@pytest.mark.long
 def test_low_priority_job_does_not_starve() -> None:
     """Without aging, it would never get the only slot."""
     cluster = SharedCluster()
