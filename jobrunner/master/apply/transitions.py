@@ -11,7 +11,7 @@ import json
 from collections.abc import Sequence
 
 from jobrunner.encoding import big_integers
-from jobrunner.ids import AttemptId, SessionId, StageName, TaskId, Token
+from jobrunner.ids import AttemptId, SessionId, StageName, TaskId
 from jobrunner.locks.table import SealedOutput
 from jobrunner.master.apply import access, lost_output
 from jobrunner.master.state.commands import Placement
@@ -147,16 +147,16 @@ _COMMIT_EVENTS = {
 }
 
 
-def assign(state: MasterState, job: JobRecord, stage: Stage, placement: Placement, *, cause: str = "") -> Token:
+def assign(state: MasterState, job: JobRecord, stage: Stage, placement: Placement, *, cause: str = "") -> bool:
     """Start a task's next attempt on a live worker.
 
-    Return its token, or 0 if the task does not fit on that worker or is excluded from it.
+    Return False if the task does not fit on that worker or is excluded from it.
     """
     partition = placement.partition
     session = placement.session
     size = size_at(task_resource_request(job, stage, partition, state.assigned.shapes), state.sessions.live[session])
     if size is None or not access.allows(job, stage, partition, session):
-        return Token(0)
+        return False
     # Unlike the names in the placement, these are shared by all attempts, which saves a snapshot many cache misses.
     attempt = AttemptId(job.submit.job, stage.spec.name, partition, stage.next_attempt(partition))
     running = stage.assign(attempt, state.locks.next_token(), session, size, at_ms=state.at_ms)
@@ -166,7 +166,7 @@ def assign(state: MasterState, job: JobRecord, stage: Stage, placement: Placemen
     job.workers_used[session] = None
     job.add_attempt_event(attempt, state.at_ms, "assigned", worker=state.describe_worker(session), cause=cause)
     job.version += 1
-    return running.token
+    return True
 
 
 def commit(state: MasterState, job: JobRecord) -> bool:

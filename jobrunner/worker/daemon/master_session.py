@@ -124,7 +124,6 @@ class MasterSession:
         self._heartbeat_due = asyncio.Event()
         self._report_due = asyncio.Event()
         self._batching: asyncio.TimerHandle | None = None
-        self._batching_since = 0.0
         self._lost: deque[tuple[AttemptId, list[AttemptId], LossKind]] = deque()
         self.load: WorkerLoad | None = None  # Sent with the next heartbeat.
 
@@ -142,16 +141,12 @@ class MasterSession:
     def send_reports(self) -> None:
         """Report finished attempts, after a short batching delay if others will finish soon."""
         delay_s = self._core.report_delay_s
-        loop = asyncio.get_running_loop()
-        if self._batching is None:
-            self._batching_since = loop.time()
-        else:
-            self._batching.cancel()
-        if delay_s:
-            self._batching = loop.call_at(self._batching_since + delay_s, self._end_batching)
-        else:
-            self._batching = None
-            self._report_due.set()
+        if not delay_s:
+            if self._batching is not None:
+                self._batching.cancel()
+            self._end_batching()
+        elif self._batching is None:
+            self._batching = asyncio.get_running_loop().call_later(delay_s, self._end_batching)
 
     def _end_batching(self) -> None:
         self._batching = None
