@@ -35,7 +35,7 @@ from typing import Any
 import psutil
 
 from jobrunner import Count, Job, Sum, param
-from jobrunner.spec.load import load_settings
+from jobrunner.support.settings.loader import load_settings
 from jobrunner.testing.local import LocalCluster, wait_until
 
 _LINE = 16  # Bytes that each task appends: its start time.

@@ -17,16 +17,16 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.functions.keys import encode_keys
-from jobrunner.ids import AttemptId, JobId, StageName, Token
-from jobrunner.planner.build import plan_shuffle
+from jobrunner.engine.functions.keys import encode_keys
+from jobrunner.engine.planner.build import plan_shuffle
+from jobrunner.engine.shuffle.files.blocks import PartitionFile, read_partition_bytes
+from jobrunner.engine.shuffle.files.runs import BytesRun, write_partition
+from jobrunner.engine.shuffle.kernels.columns import make_rows, value_column
+from jobrunner.engine.shuffle.kernels.sorting import sort_rows
 from jobrunner.protocol.values import Weights
-from jobrunner.shuffle.files.blocks import PartitionFile, read_partition_bytes
-from jobrunner.shuffle.files.runs import BytesRun, write_partition
-from jobrunner.shuffle.kernels.columns import make_rows, value_column
-from jobrunner.shuffle.kernels.sorting import sort_rows
-from jobrunner.spec.plan_values import ShufflePlan
-from jobrunner.spec.settings import Settings, ShuffleSection
+from jobrunner.support.ids import AttemptId, JobId, StageName, Token
+from jobrunner.support.settings.structs import Settings, ShuffleSection
+from jobrunner.support.spec.plan_values import ShufflePlan
 
 ATTEMPT = AttemptId(JobId("j-x"), StageName("map"), 0, 0)
 

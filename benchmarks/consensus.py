@@ -27,7 +27,7 @@ from pathlib import Path
 
 from benchmarks import partial_partitions as partitions
 from benchmarks import tiny
-from jobrunner.spec.settings import Settings
+from jobrunner.support.settings.structs import Settings
 from jobrunner.testing.local import wait_until
 from tests.faults.linearizability.world import SETTINGS, world
 from tests.support.clusters.protocols import FLEXIBLE, PAXOS, RAFT

@@ -19,15 +19,15 @@ from pathlib import Path
 from uuid import uuid4
 
 import jobrunner as jr
-from jobrunner.commit.table.loaded_files import LOADED, encode_files, tidy_record, write_segment
-from jobrunner.formats.lakehouse.formats import load_snapshot
-from jobrunner.formats.lakehouse.table import Change, Mark
-from jobrunner.ids import job_id_from_number
-from jobrunner.spec.plan_values import InputFile
-from jobrunner.spec.settings import Settings
-from jobrunner.storage.listing import list_inputs
-from jobrunner.submission.incremental import with_new_files
-from jobrunner.submission.prepare import make_request
+from jobrunner.client.submission.incremental import with_new_files
+from jobrunner.client.submission.preparation import make_request
+from jobrunner.commit.lakehouse.loaded_files import LOADED, encode_files, tidy_record, write_segment
+from jobrunner.data.formats.lakehouse.formats import load_snapshot
+from jobrunner.data.formats.lakehouse.table import Change, Mark
+from jobrunner.data.storage.listing import list_inputs
+from jobrunner.support.ids import job_id_from_number
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.spec.plan_values import InputFile
 
 _DIRECTORY_FILES = 1_000
 

@@ -10,16 +10,16 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from jobrunner.functions.keys import decode_keys, encode_keys
-from jobrunner.functions.reducers import Sum
-from jobrunner.planner.build import plan_shuffle
-from jobrunner.shuffle.files.merge import merge_batches
-from jobrunner.shuffle.files.runs import RowsRun
-from jobrunner.shuffle.kernels.columns import make_rows
-from jobrunner.shuffle.kernels.fold import fold_rows
-from jobrunner.shuffle.kernels.partition import hash_column, partition_of, row_hashes
-from jobrunner.shuffle.kernels.sorting import sort_order, sort_rows
-from jobrunner.spec.settings import Settings
+from jobrunner.engine.functions.keys import decode_keys, encode_keys
+from jobrunner.engine.functions.reducers import Sum
+from jobrunner.engine.planner.build import plan_shuffle
+from jobrunner.engine.shuffle.files.merge import merge_batches
+from jobrunner.engine.shuffle.files.runs import RowsRun
+from jobrunner.engine.shuffle.kernels.columns import make_rows
+from jobrunner.engine.shuffle.kernels.fold import fold_rows
+from jobrunner.engine.shuffle.kernels.partition import hash_column, partition_of, row_hashes
+from jobrunner.engine.shuffle.kernels.sorting import sort_order, sort_rows
+from jobrunner.support.settings.structs import Settings
 
 pytest.importorskip("pytest_benchmark")
 

@@ -22,7 +22,7 @@ from pathlib import Path
 
 from benchmarks import hadoop_jobs
 from benchmarks.tiny import HERE, Figures, compare, run, timed
-from jobrunner.encoding.checksum import crc32
+from jobrunner.support.encoding.checksum import crc32
 
 JOBS = {  # The target and the input.
     "sort": ("examples/terasort.py", "records"),

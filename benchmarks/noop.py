@@ -20,8 +20,8 @@ from pathlib import Path
 
 from jobrunner import Count, Job
 from jobrunner.cluster.directory import Daemon
-from jobrunner.spec.load import load_settings
-from jobrunner.system.portable import descendants
+from jobrunner.support.settings.loader import load_settings
+from jobrunner.support.system.portability import descendants
 from jobrunner.testing.local import LocalCluster
 
 _TICKS = os.sysconf("SC_CLK_TCK")

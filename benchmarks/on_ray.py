@@ -27,7 +27,7 @@ from pathlib import Path
 
 from benchmarks.ray_losses import measure_losses
 from benchmarks.wordcount_python import count as word_counter
-from jobrunner.client.client import Client
+from jobrunner.client.remote.client import Client
 from tests.integration.ray.nodes import Nodes, RayCluster
 
 PARTS = ("start", "words", "losses")

@@ -18,9 +18,8 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-from jobrunner.client.client import Client
+from jobrunner.client.remote.client import Client
 from jobrunner.cluster.directory import ClusterDir, create_cluster_dir
-from jobrunner.errors import JobrunnerError, Unavailable
 from jobrunner.protocol.locks import (
     Acquire,
     AnyOperation,
@@ -36,9 +35,10 @@ from jobrunner.protocol.locks import (
     Transact,
 )
 from jobrunner.protocol.messages import LeaderChanged, message_decoder
-from jobrunner.rpc.client import MasterClient
-from jobrunner.rpc.connection import Connection
-from jobrunner.spec.settings import ClusterSection, LimitsSection, Settings
+from jobrunner.protocol.rpc.client import MasterClient
+from jobrunner.protocol.rpc.connection import Connection
+from jobrunner.support.errors import JobrunnerError, Unavailable
+from jobrunner.support.settings.structs import ClusterSection, LimitsSection, Settings
 
 PROFILES = {"default": Settings()}  # Three masters with default settings.
 TTL_S = 5.0

@@ -14,8 +14,8 @@ import time
 from pathlib import Path
 
 from jobrunner import Job, Sum
-from jobrunner.spec.load import resolve_settings
-from jobrunner.submission.prepare import make_request, prepare
+from jobrunner.client.submission.preparation import make_request, prepare
+from jobrunner.support.settings.loader import resolve_settings
 
 FILES_PER_DIRECTORY = 1_000
 HEAD = b"a line\n" * 585

@@ -15,11 +15,11 @@ from pathlib import Path
 
 from jobrunner.commit.committer import DirectoryCommitter
 from jobrunner.commit.directory.disk import PosixDisk
-from jobrunner.formats.textual.text import Text
-from jobrunner.ids import Token, new_job_id
+from jobrunner.data.formats.textual.text import Text
 from jobrunner.protocol.worker import Winner, Winners
-from jobrunner.spec.plan_values import CommitPlan, OutputPlan
-from jobrunner.spec.settings import OutputSection
+from jobrunner.support.ids import Token, new_job_id
+from jobrunner.support.settings.structs import OutputSection
+from jobrunner.support.spec.plan_values import CommitPlan, OutputPlan
 
 
 class DistantDisk(PosixDisk):

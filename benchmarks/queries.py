@@ -14,7 +14,6 @@ from typing import cast
 
 import msgspec
 
-from jobrunner.ids import Epoch, TaskId
 from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.service.handlers import Master, Requests
 from jobrunner.master.state.model import MasterState
@@ -22,7 +21,8 @@ from jobrunner.master.state.snapshot import SnapshotEncoder, decode_state
 from jobrunner.master.views import jobs
 from jobrunner.protocol.client import GetAttempts, GetClusterEvents, GetColumns, GetHistory, GetJob, ListJobs
 from jobrunner.protocol.worker import GetMapOutputs
-from jobrunner.spec.settings import Settings
+from jobrunner.support.ids import Epoch, TaskId
+from jobrunner.support.settings.structs import Settings
 from tests.support.masters.large_jobs import LARGE_JOB, MAPS, REDUCES, large_state
 
 

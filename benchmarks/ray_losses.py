@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable
 from typing import Protocol
 
-from jobrunner.client.client import Client
+from jobrunner.client.remote.client import Client
 from jobrunner.testing.local import wait_until
 from tests.integration.ray.nodes import Nodes, RayCluster
 

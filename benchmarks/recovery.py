@@ -19,11 +19,11 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from jobrunner import Count, Job, param, task
-from jobrunner.client.handle import JobHandle
+from jobrunner.client.remote.handle import JobHandle
 from jobrunner.cluster.directory import Daemon
 from jobrunner.consensus.core.messages import EntryKind
-from jobrunner.ids import Epoch, JobId
 from jobrunner.master.state.commands import Assign, decode_entry
+from jobrunner.support.ids import Epoch, JobId
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.clusters.crash_cluster import committed_entries
 

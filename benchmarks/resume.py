@@ -27,8 +27,8 @@ from pathlib import Path
 
 from benchmarks.wordcount_python import gen
 from jobrunner import Client
-from jobrunner.spec.settings import ResumeSection
-from jobrunner.system import portable
+from jobrunner.support.settings.structs import ResumeSection
+from jobrunner.support.system import portability
 from jobrunner.testing.local import LocalCluster
 
 JOBS = """
@@ -77,7 +77,7 @@ def resume(home: Path, map_seconds: float) -> None:
     (home / "lines.txt").write_text("".join(f"{number * 7919 % 100_003:06}\n" for number in range(_LINES)))
     began = time.process_time()
     hashlib.pbkdf2_hmac("sha256", b"line", b"salt", 200_000)
-    per_line_s = map_seconds * portable.cpu_count() / _LINES
+    per_line_s = map_seconds * portability.cpu_count() / _LINES
     iterations = max(1, round(per_line_s / (time.process_time() - began) * 200_000))
     words = ["jobs.py:expensive", "lines.txt", "--mappers", "16", "--param", f"iterations={iterations}"]
     (home / "jobs.py").write_text(JOBS.replace("min(values)", "minimum(values)"))

@@ -26,7 +26,7 @@ from statistics import median
 
 import msgspec
 
-from jobrunner.ids import Epoch, Hash, SessionId, StageName, job_id_from_number
+from jobrunner.engine.planner.plan import blob_hash
 from jobrunner.master.apply.state_machine import apply_entry
 from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.leader.leases import heartbeat_ms_of
@@ -44,7 +44,6 @@ from jobrunner.master.state.commands import (
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import SnapshotEncoder, decode_state
 from jobrunner.master.views.jobs import job_status
-from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import StageSpec, SubmitJob
 from jobrunner.protocol.values import HostInfo, OutputFile, TaskKind
 from jobrunner.protocol.worker import (
@@ -57,7 +56,8 @@ from jobrunner.protocol.worker import (
     Start,
     WorkerHeartbeat,
 )
-from jobrunner.spec.settings import Settings
+from jobrunner.support.ids import Epoch, Hash, SessionId, StageName, job_id_from_number
+from jobrunner.support.settings.structs import Settings
 from tests.support.masters.stage_graphs import shuffle_from
 
 JOB = job_id_from_number(1)

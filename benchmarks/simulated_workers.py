@@ -26,17 +26,17 @@ import msgspec
 from jobrunner.cluster.daemons import run_loop, run_master
 from jobrunner.cluster.directory import ClusterDir, free_ports
 from jobrunner.cluster.local import masters_of
-from jobrunner.errors import JobrunnerError
-from jobrunner.ids import job_id_from_number
+from jobrunner.engine.planner.plan import blob_hash
 from jobrunner.master.service.server import MasterServer
-from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol import client, worker
 from jobrunner.protocol.messages import LeaderChanged, message_decoder
+from jobrunner.protocol.rpc.client import MasterClient
+from jobrunner.protocol.rpc.connection import Connection
+from jobrunner.protocol.rpc.listener import raise_descriptor_limit
 from jobrunner.protocol.values import PARTITIONS_MAX, EndCause, HostInfo, OutputFile, PartitionWeight, TaskKind, Weights
-from jobrunner.rpc.client import MasterClient
-from jobrunner.rpc.connection import Connection
-from jobrunner.rpc.listener import raise_descriptor_limit
-from jobrunner.spec.settings import Settings
+from jobrunner.support.errors import JobrunnerError
+from jobrunner.support.ids import job_id_from_number
+from jobrunner.support.settings.structs import Settings
 from jobrunner.worker.core import actions
 from jobrunner.worker.core.attempts import Attempts
 from jobrunner.worker.core.slots import PrefetchPolicy

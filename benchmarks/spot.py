@@ -37,7 +37,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
-from jobrunner.spec.settings import Settings
+from jobrunner.support.settings.structs import Settings
 from tests.faults.hosts.deployment import Deployment
 from tests.faults.hosts.namespaces import SHARED
 from tests.integration.ray.nodes import Nodes, RayCluster

@@ -24,7 +24,7 @@ from datetime import datetime
 from pathlib import Path
 
 from benchmarks.wordcount_python import gen
-from jobrunner.system.clock import parse_rfc3339
+from jobrunner.support.system.clock import parse_rfc3339
 from jobrunner.testing.local import LocalCluster
 
 EXAMPLE = Path(__file__).parents[1] / "examples" / "wordcount.py"

@@ -59,7 +59,7 @@ def cpu_s(cluster: LocalCluster) -> float:
     """Return the CPU time of this process and the cluster's processes, including those that have exited."""
     seconds = time.process_time()
     for daemon in (psutil.Process(one.pid) for one in (*cluster.masters, *cluster.workers)):
-        for process in (daemon, *daemon.children(recursive=True)):  # Earlier trees have no `jobrunner.system`.
+        for process in (daemon, *daemon.children(recursive=True)):  # Earlier trees have no `jobrunner.support.system`.
             with contextlib.suppress(psutil.NoSuchProcess):
                 seconds += sum(process.cpu_times()[:4])
     return seconds

@@ -27,15 +27,15 @@ import numpy as np
 import pyarrow as pa
 import uvloop
 
-from jobrunner.ids import AttemptId, JobId, SessionId, StageName, Token
-from jobrunner.planner.build import plan_shuffle
+from jobrunner.engine.planner.build import plan_shuffle
+from jobrunner.engine.shuffle.files.blocks import BlockReader, block_path, read_index
+from jobrunner.engine.shuffle.files.runs import FileRun
+from jobrunner.engine.shuffle.map_side.writer import MapOutputWriter
+from jobrunner.engine.shuffle.reduce_side.fetch import fetch_runs
 from jobrunner.protocol.worker import BlockOwner, MapOutputs
-from jobrunner.shuffle.files.blocks import BlockReader, block_path, read_index
-from jobrunner.shuffle.files.runs import FileRun
-from jobrunner.shuffle.map_side.writer import MapOutputWriter
-from jobrunner.shuffle.reduce_side.fetch import fetch_runs
-from jobrunner.spec.plan_values import ShufflePlan
-from jobrunner.spec.settings import Settings, ShuffleSection
+from jobrunner.support.ids import AttemptId, JobId, SessionId, StageName, Token
+from jobrunner.support.settings.structs import Settings, ShuffleSection
+from jobrunner.support.spec.plan_values import ShufflePlan
 
 JOB, STAGE, LENGTH = JobId("j-" + "0" * 26), StageName("map"), 100
 KINDS = ("ours", "sendfile", "mmap", "flight")
@@ -97,7 +97,7 @@ def send(kind: str, connection: socket.socket, path: Path) -> None:
 async def serve_blocks(root: Path) -> None:
     from aiohttp import web
 
-    from jobrunner.shuffle.map_side.block_server import blocks_handler
+    from jobrunner.engine.shuffle.map_side.block_server import blocks_handler
 
     app = web.Application()
     app.router.add_post("/blocks", blocks_handler(root))

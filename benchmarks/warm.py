@@ -19,7 +19,7 @@ from pathlib import Path
 from benchmarks.noop import job as noop
 from benchmarks.wordcount_python import gen
 from jobrunner import Job
-from jobrunner.spec.load import load_settings
+from jobrunner.support.settings.loader import load_settings
 from jobrunner.testing.local import LocalCluster
 
 

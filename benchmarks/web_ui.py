@@ -19,7 +19,7 @@ from pathlib import Path
 
 from playwright.sync_api import Page, sync_playwright
 
-from jobrunner.client.client import Client
+from jobrunner.client.remote.client import Client
 from tests.integration.browser.conftest import CHROMIUM, running_cluster
 from tests.integration.browser.jobs import EMPTY
 

@@ -2,9 +2,9 @@
 
     python -m benchmarks.web_ui_overhead [--tasks 10000] [--rounds 3] [--readers 10]
 
-Each reader sends the requests of the running job's page and consumes the event stream, as jobrunner/web/static/app.js
-and job.js do. Nothing is rendered. CPU time covers masters, workers and tasks, and is much less sensitive to machine
-load than wall time is.
+Each reader sends the requests of the running job's page and consumes the event stream, as
+jobrunner/cluster/web/static/app.js and job.js do. Nothing is rendered. CPU time covers masters, workers and tasks, and
+is much less sensitive to machine load than wall time is.
 """
 
 import argparse
@@ -21,7 +21,7 @@ from pathlib import Path
 from aiohttp import ClientSession, ClientTimeout
 
 from benchmarks.noop import LockHarness
-from jobrunner.spec.load import load_settings
+from jobrunner.support.settings.loader import load_settings
 from jobrunner.testing.local import LocalCluster
 from tests.support.fakes.loop_thread import LoopThread
 

@@ -21,14 +21,37 @@ import importlib
 TYPE_CHECKING = False  # The command imports this module twice (see system/hash_seed.py), and `typing` is slow.
 
 if TYPE_CHECKING:
-    from jobrunner.api.job import Input, Job, Step
-    from jobrunner.client.async_client import AsyncClient
-    from jobrunner.client.client import Client
-    from jobrunner.client.handle import JobHandle, JobResult
-    from jobrunner.client.locks import AsyncLock, Lock
-    from jobrunner.commit.opening import open_output
+    from jobrunner.client.job import Input, Job, Step
+    from jobrunner.client.remote.async_client import AsyncClient
+    from jobrunner.client.remote.client import Client
+    from jobrunner.client.remote.handle import JobHandle, JobResult
+    from jobrunner.client.remote.locks import AsyncLock, Lock
+    from jobrunner.commit.open_output import open_output
     from jobrunner.commit.reader import Output
+    from jobrunner.data.formats.binary.fixed_length import Records
+    from jobrunner.data.formats.binary.sequence import SequenceFile
+    from jobrunner.data.formats.binary.warc import Warc
+    from jobrunner.data.formats.binary.whole_files import File, Files
+    from jobrunner.data.formats.database.format import Database
+    from jobrunner.data.formats.inputs import (
+        ByteRange,
+        FileInputFormat,
+        InputFormat,
+        InputSplit,
+        ReadContext,
+        RecordReader,
+    )
+    from jobrunner.data.formats.lakehouse.formats import Delta, Iceberg
+    from jobrunner.data.formats.outputs import OutputFormat, RecordWriter, RowWriter
+    from jobrunner.data.formats.tabular.arrow_ipc import Arrow
+    from jobrunner.data.formats.tabular.avro import Avro
+    from jobrunner.data.formats.tabular.orc import Orc
+    from jobrunner.data.formats.tabular.parquet import Parquet
+    from jobrunner.data.formats.textual.csv import Csv
+    from jobrunner.data.formats.textual.jsonl import JsonLines
+    from jobrunner.data.formats.textual.text import Text
     from jobrunner.dataset.dataset import Dataset, GroupedDataset
+    from jobrunner.dataset.expressions.tree import Expression, apply, coalesce, col, lit, when
     from jobrunner.dataset.sources import (
         from_arrow,
         from_items,
@@ -42,7 +65,25 @@ if TYPE_CHECKING:
         read_parquet,
         read_text,
     )
-    from jobrunner.errors import (
+    from jobrunner.engine.functions.context import counter, named_output, param, task
+    from jobrunner.engine.functions.decorators import batch, whole_split
+    from jobrunner.engine.functions.reducers import (
+        Collect,
+        Count,
+        Distinct,
+        Each,
+        First,
+        Max,
+        Mean,
+        Min,
+        Quantile,
+        Sum,
+        TopK,
+    )
+    from jobrunner.engine.functions.total_order import TotalOrder
+    from jobrunner.engine.shuffle.kernels.words import count_words, split_words
+    from jobrunner.protocol.run_report import RunReport
+    from jobrunner.support.errors import (
         Compacted,
         CorruptData,
         Fatal,
@@ -59,28 +100,6 @@ if TYPE_CHECKING:
         Unknown,
         UnknownJob,
     )
-    from jobrunner.expressions.tree import Expression, apply, coalesce, col, lit, when
-    from jobrunner.formats.binary.fixed import Records
-    from jobrunner.formats.binary.sequence import SequenceFile
-    from jobrunner.formats.binary.warc import Warc
-    from jobrunner.formats.binary.whole_files import File, Files
-    from jobrunner.formats.database.format import Database
-    from jobrunner.formats.inputs import ByteRange, FileInputFormat, InputFormat, InputSplit, ReadContext, RecordReader
-    from jobrunner.formats.lakehouse.formats import Delta, Iceberg
-    from jobrunner.formats.outputs import OutputFormat, RecordWriter, RowWriter
-    from jobrunner.formats.tabular.arrow_ipc import Arrow
-    from jobrunner.formats.tabular.avro import Avro
-    from jobrunner.formats.tabular.orc import Orc
-    from jobrunner.formats.tabular.parquet import Parquet
-    from jobrunner.formats.textual.csv import Csv
-    from jobrunner.formats.textual.jsonl import JsonLines
-    from jobrunner.formats.textual.text import Text
-    from jobrunner.functions.context import counter, named_output, param, task
-    from jobrunner.functions.decorators import batch, whole_split
-    from jobrunner.functions.reducers import Collect, Count, Distinct, Each, First, Max, Mean, Min, Quantile, Sum, TopK
-    from jobrunner.functions.total_order import TotalOrder
-    from jobrunner.protocol.run_report import RunReport
-    from jobrunner.shuffle.kernels.words import count_words, split_words
 
 __version__ = "0.1.0"  # pyproject.toml reads the version from here.
 
@@ -98,48 +117,48 @@ __all__ = [
 ]  # fmt: skip
 
 _HOMES = {
-    "jobrunner.client.async_client": ("AsyncClient",),
-    "jobrunner.client.client": ("Client",),
-    "jobrunner.client.handle": ("JobHandle", "JobResult"),
+    "jobrunner.client.remote.async_client": ("AsyncClient",),
+    "jobrunner.client.remote.client": ("Client",),
+    "jobrunner.client.remote.handle": ("JobHandle", "JobResult"),
     "jobrunner.protocol.run_report": ("RunReport",),
-    "jobrunner.api.job": ("Input", "Job", "Step"),
-    "jobrunner.client.locks": ("AsyncLock", "Lock"),
-    "jobrunner.commit.opening": ("open_output",),
+    "jobrunner.client.job": ("Input", "Job", "Step"),
+    "jobrunner.client.remote.locks": ("AsyncLock", "Lock"),
+    "jobrunner.commit.open_output": ("open_output",),
     "jobrunner.commit.reader": ("Output",),
     "jobrunner.dataset.dataset": ("Dataset", "GroupedDataset"),
     "jobrunner.dataset.sources": (
         "from_arrow", "from_items", "read", "read_csv", "read_database", "read_delta", "read_files", "read_iceberg",
         "read_json", "read_parquet", "read_text",
     ),
-    "jobrunner.errors": (
+    "jobrunner.support.errors": (
         "Compacted", "CorruptData", "Fatal", "JobKilled", "JobrunnerError", "LockBusy", "LockInDoubt", "LockLost",
         "OutputBusy", "Refused", "SpecError", "TaskError", "Unavailable", "Unknown", "UnknownJob",
     ),
-    "jobrunner.expressions.tree": ("Expression", "apply", "coalesce", "col", "lit", "when"),
-    "jobrunner.functions.decorators": ("batch", "whole_split"),
-    "jobrunner.functions.reducers": (
+    "jobrunner.dataset.expressions.tree": ("Expression", "apply", "coalesce", "col", "lit", "when"),
+    "jobrunner.engine.functions.decorators": ("batch", "whole_split"),
+    "jobrunner.engine.functions.reducers": (
         "Collect", "Count", "Distinct", "Each", "First", "Max", "Mean", "Min", "Quantile", "Sum", "TopK",
     ),
-    "jobrunner.functions.total_order": ("TotalOrder",),
-    "jobrunner.formats.tabular.arrow_ipc": ("Arrow",),
-    "jobrunner.formats.tabular.avro": ("Avro",),
-    "jobrunner.formats.textual.csv": ("Csv",),
-    "jobrunner.formats.binary.fixed": ("Records",),
-    "jobrunner.formats.database.format": ("Database",),
-    "jobrunner.formats.inputs": (
+    "jobrunner.engine.functions.total_order": ("TotalOrder",),
+    "jobrunner.data.formats.tabular.arrow_ipc": ("Arrow",),
+    "jobrunner.data.formats.tabular.avro": ("Avro",),
+    "jobrunner.data.formats.textual.csv": ("Csv",),
+    "jobrunner.data.formats.binary.fixed_length": ("Records",),
+    "jobrunner.data.formats.database.format": ("Database",),
+    "jobrunner.data.formats.inputs": (
         "ByteRange", "FileInputFormat", "InputFormat", "InputSplit", "ReadContext", "RecordReader",
     ),
-    "jobrunner.formats.textual.jsonl": ("JsonLines",),
-    "jobrunner.formats.lakehouse.formats": ("Delta", "Iceberg"),
-    "jobrunner.formats.tabular.orc": ("Orc",),
-    "jobrunner.formats.outputs": ("OutputFormat", "RecordWriter", "RowWriter"),
-    "jobrunner.formats.tabular.parquet": ("Parquet",),
-    "jobrunner.formats.binary.sequence": ("SequenceFile",),
-    "jobrunner.formats.textual.text": ("Text",),
-    "jobrunner.formats.binary.warc": ("Warc",),
-    "jobrunner.formats.binary.whole_files": ("File", "Files"),
-    "jobrunner.functions.context": ("counter", "named_output", "param", "task"),
-    "jobrunner.shuffle.kernels.words": ("count_words", "split_words"),
+    "jobrunner.data.formats.textual.jsonl": ("JsonLines",),
+    "jobrunner.data.formats.lakehouse.formats": ("Delta", "Iceberg"),
+    "jobrunner.data.formats.tabular.orc": ("Orc",),
+    "jobrunner.data.formats.outputs": ("OutputFormat", "RecordWriter", "RowWriter"),
+    "jobrunner.data.formats.tabular.parquet": ("Parquet",),
+    "jobrunner.data.formats.binary.sequence": ("SequenceFile",),
+    "jobrunner.data.formats.textual.text": ("Text",),
+    "jobrunner.data.formats.binary.warc": ("Warc",),
+    "jobrunner.data.formats.binary.whole_files": ("File", "Files"),
+    "jobrunner.engine.functions.context": ("counter", "named_output", "param", "task"),
+    "jobrunner.engine.shuffle.kernels.words": ("count_words", "split_words"),
 }  # fmt: skip
 _HOME = {name: module for module, names in _HOMES.items() for name in names}
 

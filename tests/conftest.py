@@ -62,8 +62,8 @@ def _fix_examples() -> None:
 
 def _use_own_cache() -> None:
     """Keep the finished work of failed test jobs out of the user's cache, but share the downloads in it."""
-    from jobrunner.resume.retention import cache_store, expire
-    from jobrunner.spec.settings import ResumeSection
+    from jobrunner.engine.resume.retention import cache_store, expire
+    from jobrunner.support.settings.structs import ResumeSection
 
     users = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache").absolute()
     own = users / "jobrunner-tests-home"

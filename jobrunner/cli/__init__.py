@@ -2,7 +2,7 @@
 
     app.py       command table; maps errors to messages and exit statuses
     commands/    the commands                       output/      what they print
-    options.py   shared options                     connect.py   locates the cluster and its token
+    options.py   shared options                     discovery.py   locates the cluster and its token
     target.py    imports the user's Job
 
 Results (a job id, a JSON object, a table) go to stdout; everything else goes to stderr. Commands import large modules
@@ -14,7 +14,7 @@ Job validation and planning belong in `submission`, and cluster startup in `clus
 import os
 import sys
 
-from jobrunner.system.hash_seed import has_hash_seed, restart_with_hash_seed
+from jobrunner.support.system.hash_seed import has_hash_seed, restart_with_hash_seed
 
 # These import a job, whose globals must agree with what its tasks compute, or fork the processes that run tasks.
 _NEED_HASH_SEED = frozenset({"run", "submit", "replay", "streaming", "mrjob", "worker"})
@@ -30,7 +30,7 @@ def main() -> None:
     from contextlib import ExitStack
 
     from jobrunner.cli.output.stdio import escape_unprintable, guard_streams, open_closed
-    from jobrunner.system.gc_pause import gc_paused
+    from jobrunner.support.system.gc_pause import gc_paused
 
     open_closed()
     escape_unprintable()
@@ -38,7 +38,7 @@ def main() -> None:
     with ExitStack() as stack:
         if is_program and _looks_like_embedded_run(sys.argv[1:]):
             with gc_paused():
-                from jobrunner.cluster.head_start import head_start
+                from jobrunner.cluster.prefork import head_start
 
             stack.enter_context(head_start(forks_tasks=has_hash_seed()))
         with gc_paused():

@@ -9,9 +9,9 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from jobrunner.cli.output.stdio import redirect_to_devnull
-from jobrunner.errors import INTERRUPTED, JobrunnerError, SpecError
-from jobrunner.system.files import name_in_errors
-from jobrunner.system.gc_pause import gc_paused
+from jobrunner.support.errors import INTERRUPTED, JobrunnerError, SpecError
+from jobrunner.support.system.files import name_in_errors
+from jobrunner.support.system.gc_pause import gc_paused
 
 _HELP = (
     "Run map/reduce jobs in Python. Output is complete and written exactly once, even if machines fail.\n\n"
@@ -92,7 +92,7 @@ def _version(requested: bool) -> None:
 
 def _failpoints(requested: bool) -> None:
     if requested:
-        from jobrunner.failpoints import NAMES
+        from jobrunner.support.failpoints import NAMES
 
         for name, description in NAMES.items():
             print(f"{name:<26} {description}")

@@ -8,9 +8,9 @@ from typing import Annotated, Any, get_args, get_origin
 import msgspec
 import typer
 
-from jobrunner.cli.connect import ClusterOptions
-from jobrunner.errors import SpecError
+from jobrunner.cli.discovery import ClusterOptions
 from jobrunner.protocol.run_options import Option, declared, flag_of, is_required
+from jobrunner.support.errors import SpecError
 
 Command = Callable[..., None]
 

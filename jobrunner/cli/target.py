@@ -13,10 +13,10 @@ from types import CodeType, ModuleType
 
 import msgspec
 
-from jobrunner.api.job import Job
 from jobrunner.cli.output.stdio import users_own_output
-from jobrunner.errors import SpecError
-from jobrunner.shipping.packing.local_modules import add_job_file
+from jobrunner.client.job import Job
+from jobrunner.engine.shipping.packing.local_modules import add_job_file
+from jobrunner.support.errors import SpecError
 
 DEFAULT_NAME = "job"
 _ALLOWED = "path/to/file.py, path/to/file.py:name or package.module:name"

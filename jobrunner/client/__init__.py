@@ -1,11 +1,4 @@
-"""The clients of a running cluster.
+"""What a user imports to define and run a job. The public names are exported by `jobrunner` itself.
 
-client, async_client    `Client` and `AsyncClient`
-submit                  uploading and submitting a planned job
-handle, notebook        a submitted job: its progress, its result and their display in a notebook
-locks, kv, sessions     named locks and the key-value store, and the sessions that own them
-doctor, diagnosis       health checks, and the advice that follows from them
-cluster_connection      the blocking connection to the masters that all of these use
-
-All calls block, except those of AsyncClient. A call whose outcome is indeterminate raises Unknown and can be retried.
+job.py      Job, Step and Input. A Job validates its arguments and builds its stage graph (see the package `graph`).
 """

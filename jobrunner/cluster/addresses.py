@@ -23,10 +23,10 @@ from typing import TypeVar
 import msgspec
 
 from jobrunner.cluster.directory import ClusterDir, Daemon, check_hosts, family_of
-from jobrunner.errors import SpecError, Unavailable
 from jobrunner.protocol.host import is_loopback
-from jobrunner.rpc.address import ip_of, parse_host_port, split_address
-from jobrunner.spec.settings import Settings
+from jobrunner.protocol.rpc.address import ip_of, parse_host_port, split_address
+from jobrunner.support.errors import SpecError, Unavailable
+from jobrunner.support.settings.structs import Settings
 
 logger = logging.getLogger(__name__)
 

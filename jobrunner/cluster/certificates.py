@@ -11,9 +11,9 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from jobrunner.cluster.directory import write_private
-from jobrunner.errors import SpecError
-from jobrunner.extras import install_command
-from jobrunner.rpc.tls import Certificates
+from jobrunner.protocol.rpc.tls import Certificates
+from jobrunner.support.errors import SpecError
+from jobrunner.support.extras import install_command
 
 DAYS = 3650
 SERVER_NAME = "jobrunner"  # jobrunner verifies only the CA, but clients such as Prometheus require a name.

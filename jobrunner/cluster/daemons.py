@@ -25,21 +25,21 @@ from jobrunner.cluster.directory import (
     set_aside,
 )
 from jobrunner.consensus.storage.store import MEMBER_FILE
-from jobrunner.errors import RESTART_STATUS, CorruptData, JobrunnerError, SpecError
-from jobrunner.ids import MemberId
 from jobrunner.protocol.host import ui_address
 from jobrunner.protocol.secret_masking import sanitize
-from jobrunner.spec.load import override_worker, read_settings
-from jobrunner.spec.settings import Settings
-from jobrunner.system.gc_freezing import with_short_collections
-from jobrunner.system.gc_pause import gc_paused
-from jobrunner.system.hash_seed import has_hash_seed
-from jobrunner.system.own_directory import check_own_directory, run_in_own_directory
+from jobrunner.support.errors import RESTART_STATUS, CorruptData, JobrunnerError, SpecError
+from jobrunner.support.ids import MemberId
+from jobrunner.support.settings.loader import override_worker, read_settings
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.system.directory_watch import check_own_directory, run_in_own_directory
+from jobrunner.support.system.gc_freezing import with_short_collections
+from jobrunner.support.system.gc_pause import gc_paused
+from jobrunner.support.system.hash_seed import has_hash_seed
 
 if TYPE_CHECKING:
+    from jobrunner.cluster.web.servers.master_handler import MasterWebHandler
+    from jobrunner.cluster.web.servers.worker_handler import WorkerWebHandler
     from jobrunner.master.config import MasterConfig
-    from jobrunner.web.servers.on_master import MasterWebHandler
-    from jobrunner.web.servers.on_worker import WorkerWebHandler
     from jobrunner.worker.process.forkserver import ForkServerHandle
 
 T = TypeVar("T")
@@ -63,7 +63,7 @@ def run_loop(work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine to completion, on uvloop if it is installed."""
     import asyncio
 
-    from jobrunner.system.event_loop import new_event_loop
+    from jobrunner.support.system.event_loop import new_event_loop
 
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         return runner.run(work)
@@ -72,17 +72,17 @@ def run_loop(work: Coroutine[Any, Any, T]) -> T:
 def import_http() -> None:
     """Import what a daemon needs for HTTP now, to spare its first request the wait."""
     with gc_paused():
-        import jobrunner.rpc.http  # noqa: F401
+        import jobrunner.protocol.rpc.http  # noqa: F401
 
 
 def load_master_web() -> "type[MasterWebHandler]":
-    from jobrunner.web.servers.on_master import MasterWebHandler
+    from jobrunner.cluster.web.servers.master_handler import MasterWebHandler
 
     return MasterWebHandler
 
 
 def load_worker_web() -> "type[WorkerWebHandler]":
-    from jobrunner.web.servers.on_worker import WorkerWebHandler
+    from jobrunner.cluster.web.servers.worker_handler import WorkerWebHandler
 
     return WorkerWebHandler
 
@@ -94,7 +94,7 @@ def serve_master_of(directory: ClusterDir, master_id: int, address: BindAddress,
     """
     with gc_paused():
         from jobrunner.master.service.server import serve_master
-        from jobrunner.rpc.listener import raise_descriptor_limit
+        from jobrunner.protocol.rpc.listener import raise_descriptor_limit
 
     raise_descriptor_limit()
     sys.setswitchinterval(SWITCH_INTERVAL_S)
@@ -148,7 +148,7 @@ def serve_worker_of(
     cluster directory remains.
     """
     with gc_paused():
-        from jobrunner.rpc.listener import raise_descriptor_limit
+        from jobrunner.protocol.rpc.listener import raise_descriptor_limit
         from jobrunner.worker.daemon.agent import run_worker_process
         from jobrunner.worker.directory import IDENTITY_FILE, AgentConfig
         from jobrunner.worker.resources import worker_capacity

@@ -26,18 +26,18 @@ from jobrunner.consensus.core.messages import Member
 from jobrunner.consensus.core.quorums import Quorums, quorums_of
 from jobrunner.consensus.core.snapshot import Snapshot
 from jobrunner.consensus.storage.store import BOOTSTRAP_FILE, MEMBER_FILE, init_store, read_identity
-from jobrunner.errors import CorruptData, SpecError
-from jobrunner.ids import MemberId
 from jobrunner.master.config import check_new_group, check_same_rules
 from jobrunner.protocol.host import default_slots, is_loopback, ui_address
-from jobrunner.rpc.address import canonical_host, join_address, split_address
-from jobrunner.rpc.tls import certificates_of
-from jobrunner.spec.load import read_settings
-from jobrunner.spec.settings import Settings
-from jobrunner.spec.settings_file import dump_toml
-from jobrunner.system.files import write_atomically
-from jobrunner.system.ownership import other_writers
-from jobrunner.system.portable import process_alive, process_started
+from jobrunner.protocol.rpc.address import canonical_host, join_address, split_address
+from jobrunner.protocol.rpc.tls import certificates_of
+from jobrunner.support.errors import CorruptData, SpecError
+from jobrunner.support.ids import MemberId
+from jobrunner.support.settings.cluster_file import dump_toml
+from jobrunner.support.settings.loader import read_settings
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.system.files import write_atomically
+from jobrunner.support.system.ownership import other_writers
+from jobrunner.support.system.portability import process_alive, process_started
 
 CLUSTER_FILE = "cluster.json"
 TOKEN_FILE = "token"

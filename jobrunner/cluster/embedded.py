@@ -1,6 +1,6 @@
 """The embedded cluster: masters and workers that are forked from one `jobrunner run` and exit with it.
 
-    command ─fork─► fork server: imports Arrow in the meantime (head_start.py)
+    command ─fork─► fork server: imports Arrow in the meantime (prefork.py)
         │ imports what it shares with masters and workers
         ├─fork─► supervisor: imports the rest of their modules, and waits
         │ start(directory) ───────────────►  ├─fork─► master 0..n
@@ -32,8 +32,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from jobrunner.cluster.head_start import import_for_all, take_fork_server
 from jobrunner.cluster.job_cluster import JobCluster
+from jobrunner.cluster.prefork import import_for_all, take_fork_server
 from jobrunner.cluster.run_directory import (
     PREFIX,
     delete_killed_run,
@@ -43,13 +43,13 @@ from jobrunner.cluster.run_directory import (
     mark_temporary,
     save_finished,
 )
-from jobrunner.errors import JobrunnerError, Unavailable
-from jobrunner.ids import JobId
-from jobrunner.resume.retention import cache_store, expire
-from jobrunner.rpc.address import split_address
-from jobrunner.spec.settings import ResumeSection, Settings
-from jobrunner.system import portable
-from jobrunner.system.gc_pause import gc_paused
+from jobrunner.engine.resume.retention import cache_store, expire
+from jobrunner.protocol.rpc.address import split_address
+from jobrunner.support.errors import JobrunnerError, Unavailable
+from jobrunner.support.ids import JobId
+from jobrunner.support.settings.structs import ResumeSection, Settings
+from jobrunner.support.system import portability
+from jobrunner.support.system.gc_pause import gc_paused
 from jobrunner.worker.process.forkserver import ForkServerHandle, open_stdio, start_fork_server
 from jobrunner.worker.process.processes import run_child
 
@@ -203,7 +203,7 @@ def prefork_embedded(*, forks_tasks: bool) -> EmbeddedLauncher:
     With `forks_tasks`, tasks share this process's hash seed and the modules that it has imported, where that is safe.
     """
     fork_server = take_fork_server(forks_tasks=forks_tasks)
-    if portable.can_fork():
+    if portability.can_fork():
         with gc_paused():
             import_for_all()
             _import_for_rpc()
@@ -211,7 +211,7 @@ def prefork_embedded(*, forks_tasks: bool) -> EmbeddedLauncher:
                 _import_for_daemons()
     ours, theirs = socket.socketpair()
     main = partial(run_child, partial(_supervisor_main, theirs, fork_server, forks_tasks))
-    pid = portable.start_process(main, close=[ours])
+    pid = portability.start_process(main, close=[ours])
     theirs.close()
     fork_server.close()
     os.set_inheritable(ours.fileno(), False)
@@ -324,7 +324,7 @@ class _Supervisor:
             self._fork(child)
 
     def _fork(self, child: _Child) -> None:
-        die_with_parent = portable.parent_death_hook()
+        die_with_parent = portability.parent_death_hook()
         pid = os.fork()
         if pid == 0:
 
@@ -454,7 +454,7 @@ def _import_for_rpc() -> None:
     import encodings.idna  # noqa: F401 - the first connection of each process would import it
 
     import jobrunner.cluster.directory
-    import jobrunner.rpc.client  # noqa: F401
+    import jobrunner.protocol.rpc.client  # noqa: F401
     from jobrunner.protocol.messages import message_decoder
 
     message_decoder()

@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Self
 
 from jobrunner.cluster.run_directory import mark_kept, record_job
-from jobrunner.ids import JobId
-from jobrunner.spec.settings import Settings
+from jobrunner.support.ids import JobId
+from jobrunner.support.settings.structs import Settings
 
 if TYPE_CHECKING:
     from jobrunner.cluster.directory import ClusterDir

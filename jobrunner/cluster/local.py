@@ -27,15 +27,15 @@ from jobrunner.cluster.directory import (
     locked,
 )
 from jobrunner.cluster.run_directory import mark_kept
-from jobrunner.errors import CorruptData, JobrunnerError, LogTooNew, SpecError, StorageFailed, Unavailable
+from jobrunner.engine.shipping.loading.importing import refuse_during_import
 from jobrunner.protocol.discovery import connect_masters
+from jobrunner.protocol.rpc.client import MasterClient
 from jobrunner.protocol.status import ClusterInfo, whole_cluster
-from jobrunner.rpc.client import MasterClient
-from jobrunner.shipping.loading.importing import refuse_during_import
-from jobrunner.spec.settings import Settings
-from jobrunner.system.clock import rfc3339
-from jobrunner.system.hash_seed import environment_with_hash_seed
-from jobrunner.system.portable import process_started
+from jobrunner.support.errors import CorruptData, JobrunnerError, LogTooNew, SpecError, StorageFailed, Unavailable
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.system.clock import rfc3339
+from jobrunner.support.system.hash_seed import environment_with_hash_seed
+from jobrunner.support.system.portability import process_started
 
 _POLL_S = 0.05
 _DOWN_S = 10.0  # Grace period between SIGTERM and SIGKILL.

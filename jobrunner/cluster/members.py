@@ -27,11 +27,11 @@ from jobrunner.cluster.directory import (
     set_aside,
 )
 from jobrunner.cluster.local import masters_of, start_daemons, start_error, stop_daemons
-from jobrunner.errors import SpecError, Unavailable
 from jobrunner.protocol.client import GetCluster
 from jobrunner.protocol.cluster import AddMaster, GetMasters, MasterList, MasterMember, PromoteMaster, RemoveMaster
+from jobrunner.protocol.rpc.client import MasterClient
 from jobrunner.protocol.status import ClusterInfo
-from jobrunner.rpc.client import MasterClient
+from jobrunner.support.errors import SpecError, Unavailable
 
 Log = Callable[[str], None]
 

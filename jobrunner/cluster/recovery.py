@@ -21,16 +21,16 @@ from jobrunner.consensus.core.membership import Membership
 from jobrunner.consensus.core.messages import Configuration
 from jobrunner.consensus.core.snapshot import Snapshot
 from jobrunner.consensus.storage.store import LogSummary, inspect_log, replay
-from jobrunner.errors import CorruptData, JobrunnerError, LogTooNew, SpecError
-from jobrunner.ids import MemberId
 from jobrunner.master.apply.state_machine import apply_entry
 from jobrunner.master.config import consensus_settings
 from jobrunner.master.group.backup import Backup, BackupInfo, reset_for_new_group, state_of
 from jobrunner.master.state.commands import StopMaster, decode_entry
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import decode_state, encode_state
-from jobrunner.spec.settings import Settings
-from jobrunner.spec.settings_file import dump_toml
+from jobrunner.support.errors import CorruptData, JobrunnerError, LogTooNew, SpecError
+from jobrunner.support.ids import MemberId
+from jobrunner.support.settings.cluster_file import dump_toml
+from jobrunner.support.settings.structs import Settings
 from jobrunner.worker.directory import adopt_directory
 
 
@@ -270,8 +270,8 @@ def _check_stopped(cluster: ClusterDir) -> None:
 def _check_unreachable(cluster: ClusterDir) -> None:
     """Raise SpecError if any master responds: two groups with the same state would run the same jobs."""
     from jobrunner.master.group.bootstrap import fetch_peer_statuses
-    from jobrunner.rpc.dialing import Session
-    from jobrunner.rpc.tls import certificates_of
+    from jobrunner.protocol.rpc.dialer import Session
+    from jobrunner.protocol.rpc.tls import certificates_of
 
     async def check() -> list[MemberId]:
         http = Session(cluster.token, certificates_of(cluster.settings().cluster))

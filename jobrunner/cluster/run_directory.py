@@ -22,15 +22,15 @@ from pathlib import Path
 
 import msgspec
 
-from jobrunner.errors import JobrunnerError
-from jobrunner.ids import JobId
+from jobrunner.data.storage.urls import is_local
+from jobrunner.engine.resume.retention import FINISHED, cache_store, create_cache, move_to_cache, prune
 from jobrunner.protocol.host import same_pid_space, this_host
 from jobrunner.protocol.values import HostInfo
-from jobrunner.resume.retention import FINISHED, cache_store, create_cache, move_to_cache, prune
-from jobrunner.spec.settings import ResumeSection
-from jobrunner.storage.urls import is_local
-from jobrunner.system.files import write_atomically
-from jobrunner.system.portable import process_alive
+from jobrunner.support.errors import JobrunnerError
+from jobrunner.support.ids import JobId
+from jobrunner.support.settings.structs import ResumeSection
+from jobrunner.support.system.files import write_atomically
+from jobrunner.support.system.portability import process_alive
 
 PREFIX = "jobrunner-"
 TEMPORARY = "temporary"

@@ -19,7 +19,7 @@ stores, files appear one at a time and `_SUCCESS` comes last, so read with `open
     manifest.py     COMMIT.json and _SUCCESS
     listing.py      file listings of attempts that write partitions
     concurrency.py  operations on many files at once
-    reader.py       reading and verifying a committed output; opening.py has `open_output`
+    reader.py       reading and verifying a committed output; open_output.py has `open_output`
     recovery.py     `recover` and `gc`, which need no masters
 
 This package must not depend on networking, worker liveness, the replicated log or planning.

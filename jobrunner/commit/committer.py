@@ -36,17 +36,17 @@ from jobrunner.commit.object_store.attempt import StoreAttempt, discard_attempt,
 from jobrunner.commit.object_store.paths import ROOT, StorePaths, check_store_url
 from jobrunner.commit.object_store.publish import StorePublisher, clean_up_store, retract_store
 from jobrunner.commit.object_store.staging import inspect_store_output, set_up_store
-from jobrunner.errors import CommitRefused, CorruptData, StageGone, StorageFailed
-from jobrunner.ids import JobId
+from jobrunner.data.storage.capabilities import open_store
+from jobrunner.data.storage.hdfs import RENAME_SCHEMES, open_tree
+from jobrunner.data.storage.object_store import ManifestStore, ObjectStore
+from jobrunner.data.storage.urls import canonical_url, is_local, scheme_of, shown_url
 from jobrunner.protocol.run_report import Commit, RunReport
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import Winner, Winners
-from jobrunner.spec.job_key import is_same_key, text_of
-from jobrunner.spec.plan_values import CommitPlan, IfExists, OutputTarget, PlannedFormat
-from jobrunner.storage.capabilities import open_store
-from jobrunner.storage.hdfs import RENAME_SCHEMES, open_tree
-from jobrunner.storage.object_store import ManifestStore, ObjectStore
-from jobrunner.storage.urls import canonical_url, is_local, scheme_of, shown_url
+from jobrunner.support.errors import CommitRefused, CorruptData, StageGone, StorageFailed
+from jobrunner.support.ids import JobId
+from jobrunner.support.spec.job_key import is_same_key, text_of
+from jobrunner.support.spec.plan_values import CommitPlan, IfExists, OutputTarget, PlannedFormat
 
 if TYPE_CHECKING:  # Workers run only a job's steps, so validation and maintenance are imported on demand.
     from jobrunner.commit.reader import VerifyReport

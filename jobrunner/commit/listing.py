@@ -12,10 +12,10 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from jobrunner.commit.concurrency import map_concurrently
-from jobrunner.encoding.checksum import crc32
-from jobrunner.errors import CorruptData
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import Winner
+from jobrunner.support.encoding.checksum import crc32
+from jobrunner.support.errors import CorruptData
 
 LISTING = "_files.jr"  # In the attempt's directory. No staged file has this name, because all have a part number.
 

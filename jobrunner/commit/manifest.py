@@ -14,15 +14,22 @@ import msgspec
 from jobrunner.commit.directory.paths import SUCCESS, directories_of, is_inside, is_part_name
 from jobrunner.commit.listing import expand
 from jobrunner.commit.object_store.paths import ROOT
-from jobrunner.errors import CommitRefused, CorruptData
-from jobrunner.ids import JobId, parse_job_id
+from jobrunner.data.storage.urls import shown_url
 from jobrunner.protocol.run_report import Commit, RunReport, make_report
 from jobrunner.protocol.values import BAD_RECORDS, MAIN_OUTPUT, RESERVED_OUTPUTS, OutputFile
 from jobrunner.protocol.worker import Winner, Winners
-from jobrunner.spec.column_types import NO_PAIRS, WHOLE_ROW, ColumnType, encode_schema, is_row_schema, merge_text_types
-from jobrunner.spec.job_key import JobKey, is_same_key
-from jobrunner.spec.plan_values import CommitPlan, EarlierCode, FormatEntry, IfExists, InputFile, NewFiles
-from jobrunner.storage.urls import shown_url
+from jobrunner.support.errors import CommitRefused, CorruptData
+from jobrunner.support.ids import JobId, parse_job_id
+from jobrunner.support.spec.column_types import (
+    NO_PAIRS,
+    WHOLE_ROW,
+    ColumnType,
+    encode_schema,
+    is_row_schema,
+    merge_text_types,
+)
+from jobrunner.support.spec.job_key import JobKey, is_same_key
+from jobrunner.support.spec.plan_values import CommitPlan, EarlierCode, FormatEntry, IfExists, InputFile, NewFiles
 
 
 class InputEntry(msgspec.Struct, frozen=True):
@@ -55,7 +62,8 @@ class CommitRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 class Part(msgspec.Struct, frozen=True, omit_defaults=True):
     """An output file and the attempt that wrote it. It is stored at `path`, or else `name`, relative to the output.
 
-    `types` holds the column types (`jobrunner.spec.column_types`) of the keys and values, if the format separates them.
+    `types` holds the column types (`jobrunner.support.spec.column_types`) of the keys and values, if the format
+    separates them.
     """
 
     name: str

@@ -8,10 +8,10 @@ import contextlib
 
 from jobrunner.commit.directory.paths import SUCCESS
 from jobrunner.commit.manifest import decode_manifest
-from jobrunner.errors import CorruptData, SpecError
-from jobrunner.storage.filesystem import ABSENT, open_input
-from jobrunner.storage.listing import is_hidden, list_names
-from jobrunner.storage.urls import shown_url
+from jobrunner.data.storage.filesystem import ABSENT, open_input
+from jobrunner.data.storage.listing import is_hidden, list_names
+from jobrunner.data.storage.urls import shown_url
+from jobrunner.support.errors import CorruptData, SpecError
 
 _NO_OUTPUT = (*ABSENT, IsADirectoryError, PermissionError, CorruptData)  # Permissions may cover only the new output.
 _TABLE_FIX = 'write to the table itself, as with {}(mode="append"), or choose a directory outside it'

@@ -19,19 +19,19 @@ import msgspec
 from jobrunner.commit.directory.paths import SUCCESS, directories_of
 from jobrunner.commit.manifest import Manifest, Part, decode_manifest, listed_directories
 from jobrunner.commit.object_store.paths import ROOT
-from jobrunner.encoding.checksum import crc32
-from jobrunner.errors import CorruptData, SpecError
-from jobrunner.formats.lazy import pa, row_values, value_batches
-from jobrunner.formats.outputs import OutputFormat, StoredPart
-from jobrunner.formats.registry import BUILT_IN, output_format, stored_format
-from jobrunner.formats.textual.lines import split_lines
-from jobrunner.ids import JobId
+from jobrunner.data.formats.lazy_imports import pa, row_values, value_batches
+from jobrunner.data.formats.outputs import OutputFormat, StoredPart
+from jobrunner.data.formats.registry import BUILT_IN, output_format, stored_format
+from jobrunner.data.formats.textual.lines import split_lines
+from jobrunner.data.storage.filesystem import open_filesystem, open_input
+from jobrunner.data.storage.partition_columns import partition_types, path_columns, typed_values
+from jobrunner.data.storage.urls import canonical_url, compression_of, is_local, local_path, refuse_password, shown_url
 from jobrunner.protocol.values import BAD_RECORDS, MAIN_OUTPUT
-from jobrunner.spec.column_types import ColumnType
-from jobrunner.spec.plan_values import InputFile
-from jobrunner.storage.filesystem import open_filesystem, open_input
-from jobrunner.storage.partition_columns import partition_types, path_columns, typed_values
-from jobrunner.storage.urls import canonical_url, compression_of, is_local, local_path, refuse_password, shown_url
+from jobrunner.support.encoding.checksum import crc32
+from jobrunner.support.errors import CorruptData, SpecError
+from jobrunner.support.ids import JobId
+from jobrunner.support.spec.column_types import ColumnType
+from jobrunner.support.spec.plan_values import InputFile
 
 if TYPE_CHECKING:
     import fsspec
@@ -119,7 +119,7 @@ class Output(msgspec.Struct, frozen=True):
 
     def blocks(self, part: Part) -> Iterator[bytes]:
         """Yield a part's decompressed bytes. Raises CorruptData after the last block if the part has changed."""
-        from jobrunner.storage.compression import decompressed_blocks  # Imports pyarrow.
+        from jobrunner.data.storage.compression import decompressed_blocks  # Imports pyarrow.
 
         with self.open(part) as file:
             yield from decompressed_blocks(self._checked(part, file), part.name)
@@ -348,7 +348,7 @@ def _check_kept_files(output: str, manifest: Manifest) -> None:
     kept = {part.path for part in manifest.files if part.path}
     if not kept or is_local(output):
         return
-    from jobrunner.storage.capabilities import open_store
+    from jobrunner.data.storage.capabilities import open_store
 
     store, path = open_store(output)
     try:
@@ -368,7 +368,7 @@ def _decompressing(filesystem: "fsspec.AbstractFileSystem", name: str) -> "pa.fs
     """
     import pyarrow.fs
 
-    from jobrunner.storage.compression import decompressed_blocks
+    from jobrunner.data.storage.compression import decompressed_blocks
 
     class Decompressing(pyarrow.fs.FSSpecHandler):  # type: ignore[misc]
         def open_input_file(self, path: str) -> "pa.NativeFile":
@@ -403,7 +403,7 @@ def _written_type(found: "pa.DataType", kind: ColumnType) -> "pa.DataType":
 
     Arrow takes text for a timestamp if it looks like one, drops the time zone of a real one, and rounds large integers.
     """
-    from jobrunner.formats.values.types import arrow_type
+    from jobrunner.data.formats.values.types import arrow_type
 
     if pa.types.is_struct(found):
         if isinstance(kind, dict):

@@ -19,12 +19,12 @@ from jobrunner.commit.manifest import CommitRecord, Manifest, decode_record
 from jobrunner.commit.object_store.paths import ROOT, StorePaths, job_of_staging_path
 from jobrunner.commit.object_store.publish import StorePublisher, clean_up_store, find_lock_holder, retract_store
 from jobrunner.commit.object_store.staging import inspect_store_output, read_marker, withdraw_all
-from jobrunner.errors import CommitRefused, CorruptData
-from jobrunner.ids import JobId
-from jobrunner.spec.job_key import text_of
-from jobrunner.storage.object_store import ManifestStore, ObjectStore, Staged
-from jobrunner.storage.urls import local_path, shown_url
-from jobrunner.system.ownership import other_owner
+from jobrunner.data.storage.object_store import ManifestStore, ObjectStore, Staged
+from jobrunner.data.storage.urls import local_path, shown_url
+from jobrunner.support.errors import CommitRefused, CorruptData
+from jobrunner.support.ids import JobId
+from jobrunner.support.spec.job_key import text_of
+from jobrunner.support.system.ownership import other_owner
 
 _RETRY = RetryPolicy(tries_max=10, retry_ms=500)
 

@@ -7,9 +7,9 @@ from jobrunner.commit.committer import (
     OutputCommitter,
     RenameCommitter,
 )
-from jobrunner.errors import SpecError
-from jobrunner.spec.plan_values import CommitPlan
-from jobrunner.storage.urls import refuse_password
+from jobrunner.data.storage.urls import refuse_password
+from jobrunner.support.errors import SpecError
+from jobrunner.support.spec.plan_values import CommitPlan
 
 # The default for a URL is the first committer that supports it.
 BUILT_IN: dict[str, type[OutputCommitter]] = {
@@ -28,7 +28,7 @@ def committer_named(name: str) -> type[OutputCommitter]:
     if name in BUILT_IN:
         return BUILT_IN[name]
     if name == TABLE:
-        from jobrunner.commit.table.committer import TableCommitter
+        from jobrunner.commit.lakehouse.committer import TableCommitter
 
         return TableCommitter
     if name == DATABASE:
@@ -56,7 +56,7 @@ def committer_for(plan: CommitPlan) -> OutputCommitter:
 
 def committer_at(url: str) -> type[OutputCommitter]:
     """Return the committer that maintains the existing files at `url`. Raises SpecError or OSError."""
-    from jobrunner.formats.database.address import is_database_url
+    from jobrunner.data.formats.database.address import is_database_url
 
     refuse_password(url, "OUTPUT")
     if is_database_url(url):

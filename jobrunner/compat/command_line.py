@@ -6,8 +6,8 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from jobrunner.errors import SpecError
-from jobrunner.spec.wording import nearest
+from jobrunner.support.error_text import nearest
+from jobrunner.support.errors import SpecError
 
 _SINGLE = (
     "output", "mapper", "reducer", "combiner", "partitioner", "numReduceTasks", "inputformat", "outputformat", "io",

@@ -23,18 +23,18 @@ from jobrunner.compat.lines import (
     unterminated,
     with_newlines,
 )
-from jobrunner.errors import BadInput, SpecError
-from jobrunner.formats.binary.sequence import SequenceFile, read_header
-from jobrunner.formats.encoding import HEAD_BYTES, recognise
-from jobrunner.formats.inputs import ByteRange, FileInputFormat, ReadContext, RecordReader, SeekingFormat
-from jobrunner.formats.lazy import arrow, np, pa
-from jobrunner.formats.textual.lines import BatchReader, LineFormat
-from jobrunner.spec.plan_values import InputFile
-from jobrunner.storage.filesystem import open_input, read_exactly, read_head
-from jobrunner.storage.urls import shown_url
+from jobrunner.data.formats.binary.sequence import SequenceFile, read_header
+from jobrunner.data.formats.detection import HEAD_BYTES, recognise
+from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, ReadContext, RecordReader, SeekingFormat
+from jobrunner.data.formats.lazy_imports import arrow, np, pa
+from jobrunner.data.formats.textual.lines import BatchReader, LineFormat
+from jobrunner.data.storage.filesystem import open_input, read_exactly, read_head
+from jobrunner.data.storage.urls import shown_url
+from jobrunner.support.errors import BadInput, SpecError
+from jobrunner.support.spec.plan_values import InputFile
 
 if TYPE_CHECKING:
-    from jobrunner.encoding.arrow import Integers
+    from jobrunner.support.encoding.arrow import Integers
 
 _LF = ord("\n")
 _CR = ord("\r")

@@ -16,7 +16,7 @@ import msgspec
 
 from jobrunner.compat.lines import INTERNAL_FIELDS, INTERNAL_SEPARATOR, groups_of, runs_of
 from jobrunner.compat.workspace import Workspace
-from jobrunner.errors import Fatal, SpecError
+from jobrunner.support.errors import Fatal, SpecError
 
 _BLOCK_LINES = 1_024
 _FIELD_RANGE = re.compile(r"(\d{1,4})|(\d{0,4})-(\d{0,4})", re.ASCII)

@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from jobrunner.compat.lines import cells, column_of, contents, find_separator, joined, spans, trailing_numbers
-from jobrunner.errors import SpecError
-from jobrunner.formats.lazy import arrow, np, pa, pc
-from jobrunner.functions.decorators import stage_function
+from jobrunner.data.formats.lazy_imports import arrow, np, pa, pc
+from jobrunner.engine.functions.decorators import stage_function
+from jobrunner.support.errors import SpecError
 
 if TYPE_CHECKING:
-    from jobrunner.encoding.arrow import Bytes, Integers
+    from jobrunner.support.encoding.arrow import Bytes, Integers
 
 logger = logging.getLogger(__name__)
 

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from jobrunner.errors import TaskError
-from jobrunner.formats.lazy import arrow, np, pa, pc
+from jobrunner.data.formats.lazy_imports import arrow, np, pa, pc
+from jobrunner.support.errors import TaskError
 
 if TYPE_CHECKING:
-    from jobrunner.encoding.arrow import Bytes, Integers
+    from jobrunner.support.encoding.arrow import Bytes, Integers
 
 BLOCK_BYTES = 1 << 20
 # Separates key and value where no program sees them. Unlike a tab it cannot occur in a key, because it ends a line.

@@ -16,12 +16,12 @@ from typing import Any
 
 import pyarrow as pa
 
-from jobrunner.functions.reducers import Count
-from jobrunner.shuffle.kernels.columns import concat_rows, keys_of, rows_bytes, values_list
-from jobrunner.shuffle.kernels.fold import fold_rows
-from jobrunner.shuffle.kernels.sorting import sort_rows
-from jobrunner.shuffle.map_side.batch_rows import CountedKeys
-from jobrunner.shuffle.map_side.buffer import KeyBuffer
+from jobrunner.engine.functions.reducers import Count
+from jobrunner.engine.shuffle.kernels.columns import concat_rows, keys_of, rows_bytes, values_list
+from jobrunner.engine.shuffle.kernels.fold import fold_rows
+from jobrunner.engine.shuffle.kernels.sorting import sort_rows
+from jobrunner.engine.shuffle.map_side.batch_rows import CountedKeys
+from jobrunner.engine.shuffle.map_side.buffer import KeyBuffer
 
 Groups = Iterator[tuple[str, list[int]]]
 

@@ -18,7 +18,7 @@ from mrjob.job import MRJob
 from mrjob.options import _RUNNER_OPTS
 from mrjob.runner import MRJobRunner
 
-from jobrunner.api.job import Job
+from jobrunner.client.job import Job
 from jobrunner.compat import steps
 from jobrunner.compat.input_formats import UnreadFiles
 from jobrunner.compat.mrjob_tasks import Function, Script
@@ -26,10 +26,10 @@ from jobrunner.compat.programs import Program
 from jobrunner.compat.properties import Properties, warn_ignored
 from jobrunner.compat.steps import HadoopStep, SideFiles, Stage, choose_class, class_name
 from jobrunner.compat.workspace import Filter
-from jobrunner.errors import JobrunnerError, SpecError
-from jobrunner.formats.inputs import FileInputFormat
-from jobrunner.shipping.loading.fingerprint import nested_code
-from jobrunner.shipping.packing.local_modules import find_modules
+from jobrunner.data.formats.inputs import FileInputFormat
+from jobrunner.engine.shipping.loading.fingerprint import nested_code
+from jobrunner.engine.shipping.packing.local_modules import find_modules
+from jobrunner.support.errors import JobrunnerError, SpecError
 
 logger = logging.getLogger(__name__)
 # mrjob warns about this even if there is no mrjob.conf at all.

@@ -26,8 +26,8 @@ from mrjob.job import MRJob
 
 from jobrunner.compat.lines import BLOCK_BYTES, Combined, Fields, groups_of, resized, runs_of, whole_lines
 from jobrunner.compat.workspace import Workspace
-from jobrunner.errors import Fatal, SpecError
-from jobrunner.storage.filesystem import open_input
+from jobrunner.data.storage.filesystem import open_input
+from jobrunner.support.errors import Fatal, SpecError
 
 Pair = tuple[Any, Any]
 Read = Callable[[bytes], Pair]
@@ -237,7 +237,7 @@ class _Run:
         return _replaced(sys, stdout=self._text_stdout, stderr=self._text_stderr)
 
     def watch(self, items: Iterable[Item]) -> Iterator[Item]:
-        from jobrunner.runtime.user_code import ProgressMeter  # Submitters do not import the runtime.
+        from jobrunner.engine.runtime.user_code import ProgressMeter  # Submitters do not import the runtime.
 
         return ProgressMeter(self._task.progress).watch(items)
 

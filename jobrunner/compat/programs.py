@@ -20,9 +20,9 @@ import msgspec
 
 from jobrunner.compat.lines import whole_lines, with_newlines
 from jobrunner.compat.workspace import Workspace
-from jobrunner.errors import TaskError
 from jobrunner.protocol.secret_masking import mask_command
-from jobrunner.system import portable
+from jobrunner.support.errors import TaskError
+from jobrunner.support.system import portability
 
 _READ_BYTES = 1 << 20
 _BYTES_PER_S = 300e6  # A program that is slower than this cannot fill or empty a pipe while `_Run._pace` sleeps.
@@ -84,7 +84,7 @@ class _Run:
         self._selector.register(self._stdin, selectors.EVENT_WRITE)
         self._selector.register(self._stdout, selectors.EVENT_READ)
         self._selector.register(stderr, selectors.EVENT_READ)
-        self._capacity = min(portable.enlarge_pipe(pipe.fileno()) for pipe in pipes)
+        self._capacity = min(portability.enlarge_pipe(pipe.fileno()) for pipe in pipes)
 
     def _start(self) -> "subprocess.Popen[bytes]":
         workspace = self._workspace
@@ -106,7 +106,7 @@ class _Run:
                 cwd=workspace.directory,
                 env=environment,
                 process_group=0,
-                preexec_fn=portable.parent_death_hook(),  # noqa: PLW1509 - the hook takes no locks
+                preexec_fn=portability.parent_death_hook(),  # noqa: PLW1509 - the hook takes no locks
             )
 
         try:
@@ -197,7 +197,7 @@ class _Run:
 
     def _has_ended(self) -> bool:
         if not self._is_gone and self._process.poll() is not None:
-            self._is_gone = not portable.group_alive(self._process.pid)
+            self._is_gone = not portability.group_alive(self._process.pid)
         return self._is_gone
 
     def _check(self, idle_s: float) -> None:

@@ -12,7 +12,7 @@ import logging
 import re
 from collections.abc import Iterable
 
-from jobrunner.errors import SpecError
+from jobrunner.support.errors import SpecError
 
 logger = logging.getLogger(__name__)
 

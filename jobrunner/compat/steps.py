@@ -10,19 +10,19 @@ from typing import Any
 
 import msgspec
 
-from jobrunner.api.job import Job
+from jobrunner.client.job import Job
 from jobrunner.compat.input_formats import SequenceLines, TextLines
 from jobrunner.compat.key_fields import KeyPart, Shuffling, parse_key_parts
 from jobrunner.compat.lines import INTERNAL_FIELDS, Fields
 from jobrunner.compat.properties import Properties
 from jobrunner.compat.tasks import Combiner, Output, Pipeline, Shuffle, next_step
 from jobrunner.compat.workspace import Filter, TaskSetup
-from jobrunner.errors import SpecError
-from jobrunner.formats.binary.sequence import CODECS, SequenceFile
-from jobrunner.formats.inputs import FileInputFormat
-from jobrunner.graph.builder import GraphBuilder
-from jobrunner.storage.filesystem import open_input
-from jobrunner.storage.urls import shown_url
+from jobrunner.data.formats.binary.sequence import CODECS, SequenceFile
+from jobrunner.data.formats.inputs import FileInputFormat
+from jobrunner.data.storage.filesystem import open_input
+from jobrunner.data.storage.urls import shown_url
+from jobrunner.engine.graph.builder import GraphBuilder
+from jobrunner.support.errors import SpecError
 
 _NEVER_MS = 1 << 40
 _TIMEOUT_MS_MIN = 100

@@ -6,7 +6,7 @@ import re
 import shutil
 from xml.etree import ElementTree
 
-from jobrunner.api.job import Job
+from jobrunner.client.job import Job
 from jobrunner.compat import steps
 from jobrunner.compat.command_line import IGNORED, IGNORED_FLAGS, CommandLine, plain_path
 from jobrunner.compat.java_classes import FieldSelection, aggregate
@@ -14,8 +14,8 @@ from jobrunner.compat.lines import INTERNAL_SEPARATOR
 from jobrunner.compat.programs import Program, split_command
 from jobrunner.compat.properties import Properties, warn_ignored
 from jobrunner.compat.steps import HadoopStep, SideFiles, Stage, choose_class, class_name
-from jobrunner.errors import SpecError
-from jobrunner.formats.inputs import FileInputFormat
+from jobrunner.data.formats.inputs import FileInputFormat
+from jobrunner.support.errors import SpecError
 
 logger = logging.getLogger(__name__)
 

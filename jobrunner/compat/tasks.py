@@ -32,8 +32,8 @@ from jobrunner.compat.lines import (
     unterminated,
 )
 from jobrunner.compat.workspace import Filter, TaskSetup, Workspace
-from jobrunner.formats.lazy import arrow, np, pa, pc
-from jobrunner.functions.decorators import stage_function
+from jobrunner.data.formats.lazy_imports import arrow, np, pa, pc
+from jobrunner.engine.functions.decorators import stage_function
 
 _CHUNK_BYTES = 1 << 25  # Map output is grouped and combined in chunks of this size.
 
@@ -106,7 +106,7 @@ class Combiner(msgspec.Struct, frozen=True):
                 yield from self._combine(some, workspace)
 
     def _combine(self, blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
-        from jobrunner.shuffle.kernels.sorting import sort_order  # Submitters do not import pyarrow.
+        from jobrunner.engine.shuffle.kernels.sorting import sort_order  # Submitters do not import pyarrow.
 
         for chunk in _chunks(blocks, workspace):
             keys, values = self.shuffle.group(chunk)

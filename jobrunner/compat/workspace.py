@@ -12,10 +12,10 @@ from typing import Any
 import msgspec
 
 from jobrunner.compat.properties import environment_of
-from jobrunner.errors import Fatal
-from jobrunner.functions.context import NAME_CHARS_MAX, SplitInfo, Task, task
+from jobrunner.data.storage.urls import is_local, local_path, shown_url
+from jobrunner.engine.functions.context import NAME_CHARS_MAX, SplitInfo, Task, task
 from jobrunner.protocol.values import TaskKind
-from jobrunner.storage.urls import is_local, local_path, shown_url
+from jobrunner.support.errors import Fatal
 
 _TAIL_CHARS = 1_500  # Fits in a failure message.
 _LINE_BYTES_MAX = 1 << 16  # A longer line on stderr is logged in parts.

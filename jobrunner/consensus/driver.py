@@ -44,9 +44,9 @@ from jobrunner.consensus.core.state import RandomSource
 from jobrunner.consensus.storage.log_writer import DurableSave, LogWriter
 from jobrunner.consensus.storage.snapshot_store import StoredSnapshot
 from jobrunner.consensus.storage.store import Store
-from jobrunner.errors import JobrunnerError, NotLeader, Unavailable, Unknown
-from jobrunner.ids import MemberId
-from jobrunner.system.clock import Clock, DurationCounts
+from jobrunner.support.errors import JobrunnerError, NotLeader, Unavailable, Unknown
+from jobrunner.support.ids import MemberId
+from jobrunner.support.system.clock import Clock, DurationCounts
 
 # --- pending proposals, reads and leadership transfers ---------------------------------------------------------------
 

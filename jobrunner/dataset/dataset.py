@@ -9,8 +9,16 @@ from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar, Unpack, get_a
 
 from msgspec.structs import replace
 
-from jobrunner.api.job import Job
+from jobrunner.client.job import Job
+from jobrunner.data.formats.lakehouse.formats import Delta, Iceberg
+from jobrunner.data.formats.lakehouse.table import Mode, SchemaMode
+from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.data.formats.outputs import OutputFormat
+from jobrunner.data.formats.tabular.parquet import Compression, Parquet
+from jobrunner.data.formats.textual.csv import Csv
+from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.dataset import results
+from jobrunner.dataset.expressions.tree import Column, Expression, col, is_method_of_expression, lit
 from jobrunner.dataset.incremental import Writing
 from jobrunner.dataset.keys import Key, parse_key
 from jobrunner.dataset.operators import Apply, BatchFormat, Filter, FlatMap, Map, MapBatches, Operator, Ungroup
@@ -40,30 +48,32 @@ from jobrunner.dataset.records.grouping import (
 )
 from jobrunner.dataset.records.joins import How, JoinSpec
 from jobrunner.dataset.spellings import DATASET_FIXES, GROUP_FIXES, explains_keywords, no_attribute
-from jobrunner.errors import SpecError
-from jobrunner.expressions.tree import Column, Expression, col, is_method_of_expression, lit
-from jobrunner.formats.lakehouse.formats import Delta, Iceberg
-from jobrunner.formats.lakehouse.table import Mode, SchemaMode
-from jobrunner.formats.lazy import pa
-from jobrunner.formats.outputs import OutputFormat
-from jobrunner.formats.tabular.parquet import Compression, Parquet
-from jobrunner.formats.textual.csv import Csv
-from jobrunner.formats.textual.jsonl import JsonLines
-from jobrunner.functions.decorators import is_async, is_batch, takes_split
-from jobrunner.functions.rate_limit import RETRY_DELAY_S, CallLimits
-from jobrunner.functions.reducers import BuiltinReducer, Collect, Count, Distinct, First, Mean, Quantile, Reducer, Sum
-from jobrunner.functions.user_function import short_name
-from jobrunner.graph.limits import check_call_limits, read_retry_delay
+from jobrunner.engine.functions.decorators import is_async, is_batch, takes_split
+from jobrunner.engine.functions.rate_limit import RETRY_DELAY_S, CallLimits
+from jobrunner.engine.functions.reducers import (
+    BuiltinReducer,
+    Collect,
+    Count,
+    Distinct,
+    First,
+    Mean,
+    Quantile,
+    Reducer,
+    Sum,
+)
+from jobrunner.engine.functions.user_function import short_name
+from jobrunner.engine.graph.limits import check_call_limits, read_retry_delay
+from jobrunner.engine.shipping.loop_variables import note_variables
 from jobrunner.protocol.run_options import CollectOptions, TaskOptions, WriteOptions, takes_options
-from jobrunner.shipping.loop_variables import note_variables
-from jobrunner.spec.error_policy import error_policy, refuse_policy
-from jobrunner.spec.plan_values import BadRecordPolicy
+from jobrunner.support.errors import SpecError
+from jobrunner.support.spec.error_policy import error_policy, refuse_policy
+from jobrunner.support.spec.plan_values import BadRecordPolicy
 
 if TYPE_CHECKING:
     import pandas as pd
 
-    from jobrunner.client.handle import JobResult
-    from jobrunner.formats.database.writing.parts import Mode as DatabaseMode
+    from jobrunner.client.remote.handle import JobResult
+    from jobrunner.data.formats.database.writing.parts import Mode as DatabaseMode
 
 T = TypeVar("T", covariant=True)
 U = TypeVar("U")
@@ -675,7 +685,7 @@ class Dataset(Generic[T]):
 
         See `Database` for the options.
         """
-        from jobrunner.formats.database.format import Database
+        from jobrunner.data.formats.database.format import Database
 
         return self.write(table, Database(url, table=table, mode=mode), **options)
 

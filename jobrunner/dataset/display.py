@@ -14,7 +14,7 @@ from decimal import Decimal
 
 import pyarrow as pa
 
-from jobrunner.encoding.arrow import NoPythonValue, python_values
+from jobrunner.support.encoding.arrow import NoPythonValue, python_values
 
 _GAP = "  "
 _VALUE_WIDTH_MAX = 40

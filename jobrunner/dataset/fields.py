@@ -8,9 +8,9 @@ from collections.abc import Mapping, Sequence
 from itertools import repeat
 from typing import Any, TypeVar
 
-from jobrunner.errors import Fatal
-from jobrunner.formats.values.fields import as_row
-from jobrunner.functions.context import refute, suspect
+from jobrunner.data.formats.values.fields import as_row
+from jobrunner.engine.functions.context import refute, suspect
+from jobrunner.support.errors import Fatal
 
 _Error = TypeVar("_Error", bound=BaseException)
 _SHOWN_FIELDS = 20
@@ -19,7 +19,7 @@ _MISSING = object()
 
 def blame(error: _Error, record: object) -> _Error:
     """Make the failure report show this record, and return the error."""
-    from jobrunner.runtime.user_code import blame_record
+    from jobrunner.engine.runtime.user_code import blame_record
 
     blame_record(error, record)
     return error

@@ -7,25 +7,25 @@ from itertools import chain, islice
 
 import pyarrow as pa
 
-from jobrunner.api.job import Input
+from jobrunner.client.job import Input
+from jobrunner.client.submission.input_check import check_directories
+from jobrunner.commit.lakehouse.maintenance import find_table
 from jobrunner.commit.reader import NoOutput, Output, open_output
-from jobrunner.commit.table.maintenance import find_table
-from jobrunner.dataset.narrowing import Scan, local_context
-from jobrunner.dataset.scans import open_scan, read_head
-from jobrunner.encoding.arrow import text_column
-from jobrunner.errors import CorruptData, JobrunnerError, SpecError, TaskError
-from jobrunner.formats.database.address import is_database_url, parse_address
-from jobrunner.formats.encoding import is_zip
-from jobrunner.formats.inputs import ByteRange, FileInputFormat, InputFormat, open_range, open_split
-from jobrunner.formats.registry import input_format, require_extras
-from jobrunner.formats.values.batches import batch_of_rows
-from jobrunner.formats.values.rows import column_of, decode_arrow_schema
-from jobrunner.formats.values.types import NoColumn
-from jobrunner.spec.settings import Settings
-from jobrunner.storage.filesystem import use_config_dir
-from jobrunner.storage.listing import list_first, list_sources, refuse_inputs
-from jobrunner.storage.urls import compression_of, is_local, local_path, shown_url
-from jobrunner.submission.input_check import check_directories
+from jobrunner.data.formats.database.address import is_database_url, parse_address
+from jobrunner.data.formats.detection import is_zip
+from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, InputFormat, open_range, open_split
+from jobrunner.data.formats.registry import input_format, require_extras
+from jobrunner.data.formats.values.batches import batch_of_rows
+from jobrunner.data.formats.values.rows import column_of, decode_arrow_schema
+from jobrunner.data.formats.values.types import NoColumn
+from jobrunner.data.storage.filesystem import use_config_dir
+from jobrunner.data.storage.listing import list_first, list_sources, refuse_inputs
+from jobrunner.data.storage.urls import compression_of, is_local, local_path, shown_url
+from jobrunner.dataset.scans.factory import open_scan, read_head
+from jobrunner.dataset.scans.interface import Scan, local_context
+from jobrunner.support.encoding.arrow import text_column
+from jobrunner.support.errors import CorruptData, JobrunnerError, SpecError, TaskError
+from jobrunner.support.settings.structs import Settings
 
 _FORMATS = {
     ".parquet": "parquet", ".parq": "parquet", ".pq": "parquet", ".arrow": "arrow", ".arrows": "arrow",

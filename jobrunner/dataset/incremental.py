@@ -14,17 +14,17 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from jobrunner.api.job import Job
-from jobrunner.dataset.narrowing import Unreadable
+from jobrunner.client.job import Job
+from jobrunner.data.formats.lakehouse.formats import LakehouseFormat
+from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.dataset.plan import Limit, Node, Read, Shuffle, topological
 from jobrunner.dataset.planning.compiler import Compiled
 from jobrunner.dataset.planning.schemas import Resolved, resolve
-from jobrunner.dataset.table_types import with_table_types
-from jobrunner.errors import SpecError
-from jobrunner.formats.lakehouse.formats import LakehouseFormat
-from jobrunner.formats.textual.csv import Csv
-from jobrunner.graph.stages import Incremental, JobGraph
-from jobrunner.spec.settings import Settings
+from jobrunner.dataset.scans.interface import Unreadable
+from jobrunner.dataset.scans.lakehouse_types import with_table_types
+from jobrunner.engine.graph.stages import Incremental, JobGraph
+from jobrunner.support.errors import SpecError
+from jobrunner.support.settings.structs import Settings
 
 
 def is_incremental(root: Node) -> bool:
@@ -128,7 +128,7 @@ def _without_bare_headers(node: Read, incremental: Incremental, settings: Settin
     format = node.source.format
     if type(format) is not Csv:
         return incremental
-    from jobrunner.dataset.file_scans import has_rows
+    from jobrunner.dataset.scans.files import has_rows
 
     if has_rows(format, incremental.files, settings.input):
         return incremental

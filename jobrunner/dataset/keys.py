@@ -13,14 +13,14 @@ from typing import Any
 
 import msgspec
 
+from jobrunner.data.formats.values.fields import as_row
+from jobrunner.dataset.expressions.tree import Column, Expression
 from jobrunner.dataset.fields import FieldReader, blame
-from jobrunner.encoding.missing import is_missing
-from jobrunner.errors import Fatal, SpecError
-from jobrunner.expressions.tree import Column, Expression
-from jobrunner.formats.values.fields import as_row
-from jobrunner.functions.decorators import is_async
-from jobrunner.functions.user_function import TimedCalls, UserFunction, prepare_callable, short_name
-from jobrunner.shipping.loop_variables import note_variables
+from jobrunner.engine.functions.decorators import is_async
+from jobrunner.engine.functions.user_function import TimedCalls, UserFunction, prepare_callable, short_name
+from jobrunner.engine.shipping.loop_variables import note_variables
+from jobrunner.support.encoding.missing_values import is_missing
+from jobrunner.support.errors import Fatal, SpecError
 
 Field = str | Expression | None  # None stands for the whole record.
 
@@ -298,7 +298,7 @@ def sort_encoder(descending: bool | Sequence[bool]) -> Callable[[Any], bytes]:
     A sequence gives the direction for each element of a tuple. No result is a prefix of another, so flipping its bytes
     reverses the order.
     """
-    from jobrunner.functions.keys import encode_key
+    from jobrunner.engine.functions.keys import encode_key
 
     def encode(key: object, is_descending: bool = descending is True) -> bytes:
         if key is None:

@@ -20,17 +20,16 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
 
 import msgspec
 
+from jobrunner.data.formats.inputs import NoRows, rows_of
+from jobrunner.data.formats.lazy_imports import object_reuse, pa, value_batches
+from jobrunner.data.formats.textual.text import WHOLE_LINE
+from jobrunner.data.formats.values.fields import as_row
 from jobrunner.dataset.fields import blame
 from jobrunner.dataset.origins import file_mark, sliced, task_cursor
-from jobrunner.errors import Fatal
-from jobrunner.formats.inputs import NoRows, rows_of
-from jobrunner.formats.lazy import object_reuse, pa, value_batches
-from jobrunner.formats.textual.text import WHOLE_LINE
-from jobrunner.formats.values.fields import as_row
-from jobrunner.functions.context import task
-from jobrunner.functions.decorators import Gives, Takes
-from jobrunner.functions.rate_limit import CallLimits
-from jobrunner.functions.user_function import (
+from jobrunner.engine.functions.context import task
+from jobrunner.engine.functions.decorators import Gives, Takes
+from jobrunner.engine.functions.rate_limit import CallLimits
+from jobrunner.engine.functions.user_function import (
     AWAIT_IT,
     TimedCalls,
     UserFunction,
@@ -38,11 +37,12 @@ from jobrunner.functions.user_function import (
     prepare_callable,
     with_limits,
 )
-from jobrunner.runtime.user_code import ProgressMeter, RecordCursor, next_step
-from jobrunner.spec.error_policy import ErrorPolicy
+from jobrunner.engine.runtime.user_code import ProgressMeter, RecordCursor, next_step
+from jobrunner.support.errors import Fatal
+from jobrunner.support.spec.error_policy import ErrorPolicy
 
 if TYPE_CHECKING:
-    from jobrunner.expressions.tree import Expression
+    from jobrunner.dataset.expressions.tree import Expression
 
 Pair = tuple[object, object]
 Group = tuple[Any, Iterator[Any]]  # A key and its values, whose types depend on the operator before the shuffle.
@@ -321,7 +321,7 @@ class Apply(Operator, frozen=True):
     def _apply_guarded(
         self, call: Callable[..., Any], items: Iterator[object], policy: ErrorPolicy, limits: CallLimits
     ) -> Iterator[object]:
-        from jobrunner.runtime.guards import Guard  # Lazy: it imports pyarrow.
+        from jobrunner.engine.runtime.record_errors import Guard  # Lazy: it imports pyarrow.
 
         def results_of(record: object) -> Iterator[object]:
             results = self.apply(call, iter((record,)))
@@ -332,8 +332,8 @@ class Apply(Operator, frozen=True):
         return chain.from_iterable(Guard(policy, limits, dropped=self.dropped).each(results_of, items))
 
     def _apply_async(self, function: UserFunction, items: Iterator[object]) -> Iterator[object]:
-        from jobrunner.runtime.async_calls import AsyncCalls  # Lazy: asyncio is slow to import.
-        from jobrunner.runtime.guards import guard_for
+        from jobrunner.engine.runtime.async_calls import AsyncCalls  # Lazy: asyncio is slow to import.
+        from jobrunner.engine.runtime.record_errors import guard_for
 
         takes_batches = self.takes == "batches"
         if takes_batches:
@@ -647,7 +647,7 @@ class ToPickles(Operator, frozen=True):
     """One line for each record, with its pickle in Base64. The first starts with the job and its class order."""
 
     def run(self, items: Iterator[object]) -> Iterator[tuple[bytes, str]]:
-        from jobrunner.functions.pickling import RowPickler, class_order
+        from jobrunner.engine.functions.pickling import RowPickler, class_order
 
         header = msgspec.json.encode([task().job, *class_order()])
         lines = map(base64.b64encode, map(RowPickler().dump, items))

@@ -13,15 +13,15 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from jobrunner.formats.inputs import RecordReader
-from jobrunner.functions.context import OutsideTask, SplitInfo, task
-from jobrunner.ids import RecordPosition
-from jobrunner.runtime.user_code import Mark, RecordCursor
+from jobrunner.data.formats.inputs import RecordReader
+from jobrunner.engine.functions.context import OutsideTask, SplitInfo, task
+from jobrunner.engine.runtime.user_code import Mark, RecordCursor
+from jobrunner.support.ids import RecordPosition
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
-    from jobrunner.encoding.arrow import Integers
+    from jobrunner.support.encoding.arrow import Integers
 
 
 class _Selection(RecordReader):

@@ -7,15 +7,15 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from jobrunner.api.job import Input
+from jobrunner.client.job import Input
+from jobrunner.dataset.expressions.tree import Expression
 from jobrunner.dataset.keys import Key
 from jobrunner.dataset.operators import Operator
 from jobrunner.dataset.records.columns import Compute, Drop, Rename, Where
 from jobrunner.dataset.records.grouping import ByOrder, Keyed
 from jobrunner.dataset.records.joins import JoinSpec
-from jobrunner.expressions.tree import Expression
-from jobrunner.functions.reducers import Reducer
-from jobrunner.graph.stages import Incremental
+from jobrunner.engine.functions.reducers import Reducer
+from jobrunner.engine.graph.stages import Incremental
 
 if TYPE_CHECKING:
     import pyarrow as pa

@@ -16,24 +16,26 @@ from functools import partial
 from html import escape
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from jobrunner.api.job import Job
+from jobrunner.client.job import Job
+from jobrunner.client.submission.planning_lock import exclusive
+from jobrunner.data.formats.lakehouse.formats import LakehouseFormat
+from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.data.formats.outputs import OutputFormat
+from jobrunner.data.formats.registry import output_format
+from jobrunner.data.formats.tabular.arrow_ipc import Arrow, ArrowStream
+from jobrunner.data.formats.textual.text import Lines, Text
+from jobrunner.data.formats.values.fields import as_row
+from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.dataset.incremental import Writing, is_incremental
-from jobrunner.dataset.narrowing import Unreadable
 from jobrunner.dataset.operators import Fused, dict_rows
 from jobrunner.dataset.plan import Limit, Node, is_plain, topological
 from jobrunner.dataset.planning.compiler import Compiled, Compiler, Sink, compile_job
 from jobrunner.dataset.planning.estimates import local_files
 from jobrunner.dataset.planning.schemas import Resolved, resolve
-from jobrunner.dataset.scans import read_head
-from jobrunner.dataset.table_types import with_table_types
-from jobrunner.errors import JobrunnerError, SpecError, TaskError
-from jobrunner.formats.lakehouse.formats import LakehouseFormat
-from jobrunner.formats.lazy import pa
-from jobrunner.formats.outputs import OutputFormat
-from jobrunner.formats.registry import output_format
-from jobrunner.formats.tabular.arrow_ipc import Arrow, ArrowStream
-from jobrunner.formats.textual.text import Lines, Text
-from jobrunner.formats.values.fields import as_row
+from jobrunner.dataset.scans.factory import read_head
+from jobrunner.dataset.scans.interface import Unreadable
+from jobrunner.dataset.scans.lakehouse_types import with_table_types
+from jobrunner.engine.runtime.user_code import describe_failure
 from jobrunner.protocol.client import NO_ACCESS_ERROR
 from jobrunner.protocol.run_options import (
     CollectOptions,
@@ -43,12 +45,10 @@ from jobrunner.protocol.run_options import (
     declared,
     select_options,
 )
-from jobrunner.runtime.user_code import describe_failure
-from jobrunner.storage.filesystem import storage_errors
-from jobrunner.submission.exclusive import exclusive
+from jobrunner.support.errors import JobrunnerError, SpecError, TaskError
 
 if TYPE_CHECKING:
-    from jobrunner.client.handle import JobResult
+    from jobrunner.client.remote.handle import JobResult
 
 T = TypeVar("T")
 
@@ -85,7 +85,7 @@ def _resolved(node: Node, options: WriteOptions, group: type) -> Resolved:
 
 def _expecting_run(options: Mapping[str, object]) -> AbstractContextManager[None]:
     """Let an embedded cluster import Arrow while this process does so for planning."""
-    from jobrunner.launch.run import expecting_run  # Workers import this module too.
+    from jobrunner.client.launch.run import expecting_run  # Workers import this module too.
 
     return expecting_run(options)
 
@@ -232,9 +232,9 @@ def _scan_here(plan: Resolved) -> pa.Table:
 @exclusive()
 def _unpickle(job: Job, writer: str | None, lines: list[str]) -> list[Any]:
     """Decode the lines of ToPickles. The class order of a resumed job also holds for the parts that it has reused."""
-    from jobrunner.functions.pickling import load_rows, order_classes, register_classes
-    from jobrunner.shipping.bundle import MAIN_ALIAS
-    from jobrunner.shipping.packing.pickling import snapshot_of
+    from jobrunner.engine.functions.pickling import load_rows, order_classes, register_classes
+    from jobrunner.engine.shipping.bundle import MAIN_ALIAS
+    from jobrunner.engine.shipping.packing.pickling import snapshot_of
 
     if not lines:
         return []
@@ -290,9 +290,9 @@ def _as_rows(records: Sequence[object]) -> tuple[list[object], list[Mapping[obje
 
 def as_text(first_rows: pa.Table | list[object]) -> str:
     """Return the result of `Runs.first_rows` as a table for a terminal."""
+    from jobrunner.data.formats.values.rows import column_of
+    from jobrunner.data.formats.values.types import NoColumn
     from jobrunner.dataset.display import format_table
-    from jobrunner.formats.values.rows import column_of
-    from jobrunner.formats.values.types import NoColumn
 
     if isinstance(first_rows, pa.Table):
         return format_table(first_rows)
@@ -309,7 +309,7 @@ def as_text(first_rows: pa.Table | list[object]) -> str:
 
 def notebook_html(node: Node, limited: Limit) -> str:
     """Return the schema and the plan of a node, and the rows of its limit if they need none of the user's functions."""
-    from jobrunner.client.notebook import table_html
+    from jobrunner.client.remote.notebook import table_html
 
     parts = []
     try:
@@ -327,7 +327,7 @@ def notebook_html(node: Node, limited: Limit) -> str:
 
 
 def _preview_html(node: Limit) -> str:
-    from jobrunner.client.notebook import table_html
+    from jobrunner.client.remote.notebook import table_html
 
     options: CollectOptions = {}
     caption = f"The first {PREVIEW_ROWS} rows at most"

@@ -11,23 +11,23 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
 from msgspec.structs import replace
 
-from jobrunner.api.job import Input
+from jobrunner.client.job import Input
+from jobrunner.data.formats.binary.whole_files import File, Files
+from jobrunner.data.formats.database.format import Database
+from jobrunner.data.formats.inputs import InputFormat
+from jobrunner.data.formats.registry import input_format
+from jobrunner.data.formats.tabular.parquet import Parquet
+from jobrunner.data.formats.textual.csv import Csv
+from jobrunner.data.formats.textual.jsonl import JsonLines
+from jobrunner.data.formats.textual.text import Text
+from jobrunner.data.formats.values.arrow_data import ARROW_URL, ArrowData
+from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset.dataset import Dataset, Row
 from jobrunner.dataset.plan import Read, called
 from jobrunner.dataset.spellings import explains_keywords
-from jobrunner.errors import SpecError
-from jobrunner.formats.binary.whole_files import File, Files
-from jobrunner.formats.database.format import Database
-from jobrunner.formats.inputs import InputFormat
-from jobrunner.formats.registry import input_format
-from jobrunner.formats.tabular.parquet import Parquet
-from jobrunner.formats.textual.csv import Csv
-from jobrunner.formats.textual.jsonl import JsonLines
-from jobrunner.formats.textual.text import Text
-from jobrunner.formats.values.arrow_data import ARROW_URL, ArrowData
 from jobrunner.protocol.run_options import Urls, parse_urls
-from jobrunner.spec.plan_values import OnChanged
-from jobrunner.storage.urls import shown_url
+from jobrunner.support.errors import SpecError
+from jobrunner.support.spec.plan_values import OnChanged
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -133,7 +133,7 @@ def read_delta(url: Urls, *, version: int | None = None, columns: Sequence[str] 
 
     `version` defaults to the one that is current when the job is submitted. Only `columns` are read, if given.
     """
-    from jobrunner.formats.lakehouse.formats import Delta
+    from jobrunner.data.formats.lakehouse.formats import Delta
 
     return _read("read_delta", url, Delta(version=version, columns=cast(tuple[str, ...], columns)))
 
@@ -150,7 +150,7 @@ def read_iceberg(
     For `catalog`, see `Iceberg`. `snapshot` defaults to the one that is current when the job is submitted. Only
     `columns` are read, if given.
     """
-    from jobrunner.formats.lakehouse.formats import Iceberg
+    from jobrunner.data.formats.lakehouse.formats import Iceberg
 
     format = Iceberg(catalog=catalog, snapshot=snapshot, columns=cast(tuple[str, ...], columns))
     return _read("read_iceberg", name, format)

@@ -5,7 +5,7 @@ import inspect
 from collections.abc import Callable
 from typing import ParamSpec, TypeVar
 
-from jobrunner.spec.wording import nearest
+from jobrunner.support.error_text import nearest
 
 Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")

@@ -7,9 +7,9 @@ import msgspec
 
 from jobrunner.consensus.core.interfaces import ConsensusSettings, Rules
 from jobrunner.consensus.core.quorums import majority, quorums_of
-from jobrunner.errors import SpecError
-from jobrunner.ids import MemberId
-from jobrunner.spec.settings import ClusterSection, Settings
+from jobrunner.support.errors import SpecError
+from jobrunner.support.ids import MemberId
+from jobrunner.support.settings.structs import ClusterSection, Settings
 
 if TYPE_CHECKING:
     from jobrunner.protocol.status import ConsensusInfo

@@ -26,10 +26,10 @@ from operator import attrgetter
 
 import msgspec
 
-from jobrunner.encoding.integers import divide_up
-from jobrunner.ids import StageName
 from jobrunner.protocol.client import Edge, EdgeKind, StageSpec
 from jobrunner.protocol.values import PARTITIONS_MAX, ROW_WORK, SHOWN_MAX, Balancing, Share, Value, Weights
+from jobrunner.support.encoding.integers import divide_up
+from jobrunner.support.ids import StageName
 
 # Per stage. `add` prunes the smallest at twice these counts. Until it does, the order of the reports has no effect.
 _PARTITIONS_SUMMED = 16_384

@@ -7,8 +7,6 @@ from typing import Annotated, Protocol
 
 import msgspec
 
-from jobrunner.errors import SpecError
-from jobrunner.ids import AttemptId, Hash, JobId, Natural, RecordPosition, StageName, TaskId, Token
 from jobrunner.protocol.run_report import RunReport
 from jobrunner.protocol.values import (
     DEFAULT_QUEUE,
@@ -25,7 +23,9 @@ from jobrunner.protocol.values import (
     TaskKind,
     Value,
 )
-from jobrunner.spec.job_key import JobKey
+from jobrunner.support.errors import SpecError
+from jobrunner.support.ids import AttemptId, Hash, JobId, Natural, RecordPosition, StageName, TaskId, Token
+from jobrunner.support.spec.job_key import JobKey
 
 
 class HaveBlobs(Message, frozen=True):

@@ -4,9 +4,9 @@ from collections.abc import Sequence
 
 from jobrunner.protocol.cluster import MasterList
 from jobrunner.protocol.messages import LeaderChanged, message_decoder
-from jobrunner.rpc.client import MasterClient
-from jobrunner.rpc.connection import Connection
-from jobrunner.spec.settings import Settings
+from jobrunner.protocol.rpc.client import MasterClient
+from jobrunner.protocol.rpc.connection import Connection
+from jobrunner.support.settings.structs import Settings
 
 
 def connect_masters(

@@ -10,7 +10,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from jobrunner.protocol.values import Message, Value
-from jobrunner.spec.plan_values import InputFile
+from jobrunner.support.spec.plan_values import InputFile
 
 TIMEOUT_MS_MAX = 3_600_000
 DIALS_MAX = 64  # Peers per DialPeers. The worker connects to all of them concurrently.

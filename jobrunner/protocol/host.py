@@ -3,11 +3,11 @@
 import socket
 from functools import cache
 
-from jobrunner.errors import SpecError
+from jobrunner.protocol.rpc.address import ip_of
 from jobrunner.protocol.values import HostInfo
-from jobrunner.rpc.address import ip_of
-from jobrunner.spec.settings import Settings, WebSection
-from jobrunner.system import portable
+from jobrunner.support.errors import SpecError
+from jobrunner.support.settings.structs import Settings, WebSection
+from jobrunner.support.system import portability
 
 
 @cache
@@ -16,12 +16,12 @@ def this_host() -> HostInfo:
 
     Both are empty if the system does not provide them.
     """
-    return HostInfo(socket.gethostname(), *portable.pid_space())
+    return HostInfo(socket.gethostname(), *portability.pid_space())
 
 
 def default_slots(settings: Settings, *, workers: int = 1, slots: int | None = None) -> int:
     """Return the number of slots per worker: `slots` or `worker.slots` if set, else CPUs per worker, at least 1."""
-    return slots or settings.worker.slots or max(1, portable.cpu_count() // max(1, workers))
+    return slots or settings.worker.slots or max(1, portability.cpu_count() // max(1, workers))
 
 
 def is_loopback(host: str) -> bool:

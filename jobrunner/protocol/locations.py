@@ -11,9 +11,9 @@ from typing import Annotated
 
 import msgspec
 
-from jobrunner.errors import Refused
 from jobrunner.protocol.values import Value
-from jobrunner.spec.plan_values import DataHost
+from jobrunner.support.errors import Refused
+from jobrunner.support.spec.plan_values import DataHost
 
 REPLICAS_MAX = 3  # Hosts per split.
 _ROW = struct.Struct(f"<{REPLICAS_MAX}H")  # 1-based indexes into `hosts`. 0: no host.

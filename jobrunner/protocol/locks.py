@@ -4,8 +4,8 @@ A client opens a session and keeps it alive. Each operation has a sequence numbe
 operation is applied only once and gets the same response.
 """
 
-from jobrunner.ids import ClientId, Token
 from jobrunner.protocol.values import Message, Time, Value
+from jobrunner.support.ids import ClientId, Token
 
 OUTPUT_PREFIX = "output:"  # "output:URL" is the lock on a job's output. Clients can acquire it too.
 

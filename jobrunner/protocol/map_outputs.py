@@ -13,9 +13,9 @@ from collections.abc import Iterable
 
 import msgspec
 
-from jobrunner.encoding.integers import from_little_endian, little_endian
-from jobrunner.ids import JobId, SessionId, StageName
 from jobrunner.protocol.worker import BlockOwner, GetMapOutputs, MapOutputs, MapOutputsPart, Place
+from jobrunner.support.encoding.integers import from_little_endian, little_endian
+from jobrunner.support.ids import JobId, SessionId, StageName
 
 MISSING = BlockOwner(SessionId(0), "", "", Place.MISSING)
 IN_CHECKPOINT = BlockOwner(SessionId(0), "", "", Place.CHECKPOINT)

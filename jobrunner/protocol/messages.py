@@ -8,7 +8,6 @@ from functools import cache
 
 import msgspec
 
-from jobrunner.ids import Epoch
 from jobrunner.protocol.client import ClientMessage
 from jobrunner.protocol.cluster import MasterMessage, WorkerMessage
 from jobrunner.protocol.doctor import DoctorMessage
@@ -16,6 +15,7 @@ from jobrunner.protocol.locks import LockMessage
 from jobrunner.protocol.status import StatusMessage
 from jobrunner.protocol.values import Message
 from jobrunner.protocol.worker import AgentMessage
+from jobrunner.support.ids import Epoch
 
 
 class Ack(Message, frozen=True):

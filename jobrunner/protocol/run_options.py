@@ -18,12 +18,12 @@ from typing import Annotated, Any, Literal, Required, TypedDict, TypeVar, cast, 
 
 import msgspec
 
-from jobrunner.errors import SpecError
+from jobrunner.data.storage.urls import plain_url
 from jobrunner.protocol.values import DEFAULT_QUEUE, Priority
-from jobrunner.spec.job_key import KEY_CHARS_MAX
-from jobrunner.spec.params import Params
-from jobrunner.spec.settings import Settings
-from jobrunner.storage.urls import plain_url
+from jobrunner.support.errors import SpecError
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.spec.job_key import KEY_CHARS_MAX
+from jobrunner.support.spec.params import Params
 
 Urls = str | PathLike[str] | Iterable[str | PathLike[str]]
 Group = TypeVar("Group", bound=Mapping[str, object])
@@ -120,7 +120,7 @@ def _parse_url(name: str, value: object) -> str:
 
 
 def _parse_items(name: str, value: object) -> object:
-    from jobrunner.formats.values.items import check_items
+    from jobrunner.data.formats.values.items import check_items
 
     return check_items(value)
 
@@ -405,7 +405,7 @@ def check_names(group: Any, given: Mapping[str, object]) -> None:
         if name not in declared(group) and name in declared(TaskOptions):
             raise TypeError(f"unknown option {name!r}; it is an argument of the job, as in Job({name}=...)")
         if name not in declared(group):
-            from jobrunner.spec.wording import nearest
+            from jobrunner.support.error_text import nearest
 
             raise TypeError(f"unknown option {name!r}{nearest(name, declared(group))}")
     for name in declared(group):

@@ -5,10 +5,10 @@ from enum import StrEnum
 
 import msgspec
 
-from jobrunner.ids import JobId
 from jobrunner.protocol.values import Value
-from jobrunner.spec.file_counts import BAD_RECORDS, DELETED, INSERTED, MERGED, UNREADABLE, UPDATED
-from jobrunner.spec.job_key import JobKey, text_of
+from jobrunner.support.ids import JobId
+from jobrunner.support.spec.file_counts import BAD_RECORDS, DELETED, INSERTED, MERGED, UNREADABLE, UPDATED
+from jobrunner.support.spec.job_key import JobKey, text_of
 
 
 class RunOutcome(StrEnum):

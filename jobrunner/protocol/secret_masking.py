@@ -13,8 +13,8 @@ import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from urllib.parse import quote, quote_plus, unquote
 
-from jobrunner.encoding.terminal import escape_controls
-from jobrunner.storage.urls import shown_url
+from jobrunner.data.storage.urls import shown_url
+from jobrunner.support.encoding.terminal import escape_controls
 
 HIDDEN = "***"
 COMMAND_CHARS_MAX = 1_000  # Every master keeps this in memory and in its snapshots.

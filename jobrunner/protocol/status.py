@@ -13,7 +13,6 @@ from typing import Literal
 
 import msgspec
 
-from jobrunner.ids import JobId, StageName
 from jobrunner.protocol.client import Edge, GetCluster, JobError, JobState, OutputTotals, StageSpec, SubmitJob
 from jobrunner.protocol.run_report import RunReport
 from jobrunner.protocol.tally import JobNotes, JobTally, PhaseTotals
@@ -27,9 +26,10 @@ from jobrunner.protocol.values import (
     Value,
     WorkerLoad,
 )
-from jobrunner.spec.job_key import text_of
-from jobrunner.spec.notes import FunctionTime
-from jobrunner.system.clock import rfc3339
+from jobrunner.support.ids import JobId, StageName
+from jobrunner.support.spec.job_key import text_of
+from jobrunner.support.spec.notes import FunctionTime
+from jobrunner.support.system.clock import rfc3339
 
 
 def public_form(value: object) -> object:

@@ -18,18 +18,18 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 import msgspec
 from msgspec.structs import replace
 
-from jobrunner.encoding import big_integers
-from jobrunner.ids import AttemptId
 from jobrunner.protocol.values import TaskKind, Value
 from jobrunner.protocol.worker import BlockOffer, MapDone, OutputDone
-from jobrunner.spec.file_counts import (
+from jobrunner.support.encoding import big_integers
+from jobrunner.support.ids import AttemptId
+from jobrunner.support.spec.file_counts import (
     JOB_FILES_MAX,
     UNREADABLE,
     count_file,
     too_many_bad_records,
     too_many_failures,
 )
-from jobrunner.spec.notes import AttemptNotes, CallCounts, FunctionTime, add_counts
+from jobrunner.support.spec.notes import AttemptNotes, CallCounts, FunctionTime, add_counts
 
 LEDGER_BYTES_MAX = 64 << 20
 _PLACE = struct.Struct("<II")  # The start and end of a ledger entry.

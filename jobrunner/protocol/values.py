@@ -6,8 +6,8 @@ from typing import Annotated
 
 import msgspec
 
-from jobrunner.errors import SpecError
-from jobrunner.ids import Natural
+from jobrunner.support.errors import SpecError
+from jobrunner.support.ids import Natural
 
 Positive = Annotated[int, msgspec.Meta(ge=1)]
 Time = Annotated[str, msgspec.Meta(extra_json_schema={"format": "date-time"})]  # See system.clock.rfc3339.

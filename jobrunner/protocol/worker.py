@@ -5,7 +5,6 @@ from enum import StrEnum
 
 import msgspec
 
-from jobrunner.ids import AttemptId, Epoch, Hash, JobId, Natural, RecordPosition, SessionId, StageName, Token
 from jobrunner.protocol.run_report import RunReport
 from jobrunner.protocol.values import (
     AttemptSize,
@@ -21,7 +20,8 @@ from jobrunner.protocol.values import (
     Weights,
     WorkerLoad,
 )
-from jobrunner.spec.notes import AttemptNotes
+from jobrunner.support.ids import AttemptId, Epoch, Hash, JobId, Natural, RecordPosition, SessionId, StageName, Token
+from jobrunner.support.spec.notes import AttemptNotes
 
 # --- agent to master -------------------------------------------------------------------------------------------------
 

@@ -20,16 +20,16 @@ from typing import Any
 import pyarrow as pa
 from msgspec.structs import replace
 
-from jobrunner.formats.inputs import ByteRange, FileInputFormat, InputFormat, ReadContext, open_range, open_split
-from jobrunner.formats.outputs import OutputFormat, PartWriter, StoredPart, writing, writing_rows
-from jobrunner.formats.registry import input_format, is_built_in, output_format
-from jobrunner.formats.textual.lines import LineFormat
-from jobrunner.formats.values.batches import NoColumns
-from jobrunner.formats.values.row_buffer import RowBuffer
-from jobrunner.formats.values.rows import capture_rows, field_names
-from jobrunner.shipping.bundle import pickle_code
-from jobrunner.spec.plan_values import InputFile, OutputPlan
-from jobrunner.storage.filesystem import stat_input
+from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, InputFormat, ReadContext, open_range, open_split
+from jobrunner.data.formats.outputs import OutputFormat, PartWriter, StoredPart, writing, writing_rows
+from jobrunner.data.formats.registry import input_format, is_built_in, output_format
+from jobrunner.data.formats.textual.lines import LineFormat
+from jobrunner.data.formats.values.batches import NoColumns
+from jobrunner.data.formats.values.row_buffer import RowBuffer
+from jobrunner.data.formats.values.rows import capture_rows, field_names
+from jobrunner.data.storage.filesystem import stat_input
+from jobrunner.engine.shipping.bundle import pickle_code
+from jobrunner.support.spec.plan_values import InputFile, OutputPlan
 
 _OFFSETS_MAX = 2_048  # In a file up to this size, every offset is tried.
 _BOUNDARIES_MAX = 2  # A file can end cleanly before or after a separator, such as a sync marker.

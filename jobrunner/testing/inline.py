@@ -13,39 +13,39 @@ from typing import Any
 
 import msgspec
 
-from jobrunner.api.job import Job
+from jobrunner.client.job import Job
+from jobrunner.client.launch.inline import LocalJob
+from jobrunner.client.submission.input_sampler import SAMPLE_ROWS_MAX, cuts_of_sample
+from jobrunner.client.submission.planning_lock import exclusive
+from jobrunner.client.submission.preparation import make_request
 from jobrunner.commit.committer import AttemptFiles
 from jobrunner.commit.directory.attempt import OutputWriter
-from jobrunner.errors import SpecError
-from jobrunner.formats.bad_records import BadRecords
-from jobrunner.formats.inputs import RecordReader
-from jobrunner.formats.outputs import as_pair
-from jobrunner.formats.values.batches import batches_of
-from jobrunner.formats.values.object_reuse import copy_if_mutable
-from jobrunner.formats.values.row_buffer import RowBuffer
-from jobrunner.formats.values.rows import field_names
-from jobrunner.formats.values.spool import Workspace
-from jobrunner.functions.context import SplitInfo, Task, is_built_in
-from jobrunner.functions.decorators import takes_of
-from jobrunner.functions.keys import UnsupportedKey, encode_key
-from jobrunner.functions.random_numbers import advance_generators, draw_seeds
-from jobrunner.graph.stages import JobGraph
-from jobrunner.ids import job_id_from_number
-from jobrunner.launch.inline import LocalJob
-from jobrunner.planner.build import Code, Shuffling, build_plan, input_plans
-from jobrunner.planner.plan import JobPlan
-from jobrunner.planner.splits import Division, Split
+from jobrunner.data.formats.bad_records import BadRecords
+from jobrunner.data.formats.inputs import RecordReader
+from jobrunner.data.formats.outputs import as_pair
+from jobrunner.data.formats.values.batches import batches_of
+from jobrunner.data.formats.values.object_reuse import copy_if_mutable
+from jobrunner.data.formats.values.row_buffer import RowBuffer
+from jobrunner.data.formats.values.rows import field_names
+from jobrunner.data.formats.values.spool import Workspace
+from jobrunner.data.storage.blobs import Spools
+from jobrunner.engine.functions.context import SplitInfo, Task, is_built_in
+from jobrunner.engine.functions.decorators import takes_of
+from jobrunner.engine.functions.keys import UnsupportedKey, encode_key
+from jobrunner.engine.functions.random_numbers import advance_generators, draw_seeds
+from jobrunner.engine.graph.stages import JobGraph
+from jobrunner.engine.planner.build import Code, Shuffling, build_plan, input_plans
+from jobrunner.engine.planner.plan import JobPlan
+from jobrunner.engine.planner.splits import Division, Split
+from jobrunner.engine.runtime.inputs import MapInput, TaskStorage
+from jobrunner.engine.shipping.packing.pickling import pack_snapshot, snapshot_of
 from jobrunner.protocol.values import MAIN_OUTPUT, OutputFile
 from jobrunner.protocol.worker import Start
-from jobrunner.runtime.inputs import MapInput, TaskStorage
-from jobrunner.shipping.packing.pickling import pack_snapshot, snapshot_of
-from jobrunner.spec.params import unread_warnings
-from jobrunner.spec.plan_values import FileRange, InputFile, OutputTarget
-from jobrunner.spec.settings import OutputSection, Settings
-from jobrunner.storage.blobs import Spools
-from jobrunner.submission.exclusive import exclusive
-from jobrunner.submission.input_sampler import SAMPLE_ROWS_MAX, cuts_of_sample
-from jobrunner.submission.prepare import make_request
+from jobrunner.support.errors import SpecError
+from jobrunner.support.ids import job_id_from_number
+from jobrunner.support.settings.structs import OutputSection, Settings
+from jobrunner.support.spec.params import unread_warnings
+from jobrunner.support.spec.plan_values import FileRange, InputFile, OutputTarget
 
 logger = logging.getLogger(__name__)
 

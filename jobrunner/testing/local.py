@@ -10,15 +10,15 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Self
 
-from jobrunner.client.client import Client
+from jobrunner.client.remote.client import Client
 from jobrunner.cluster.directory import ClusterDir, Daemon
 from jobrunner.cluster.local import cluster_down, cluster_up, start_missing, wait_accepting
-from jobrunner.errors import Unavailable
 from jobrunner.protocol.status import ClusterInfo
-from jobrunner.spec.load import load_settings_text, resolve_settings
-from jobrunner.spec.settings import Settings
-from jobrunner.spec.settings_file import dump_toml
-from jobrunner.system.portable import descendants
+from jobrunner.support.errors import Unavailable
+from jobrunner.support.settings.cluster_file import dump_toml
+from jobrunner.support.settings.loader import load_settings_text, resolve_settings
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.system.portability import descendants
 
 _LOGS_BYTES_MAX = 8_000  # Total for all daemons, since many tools truncate the output of failed tests.
 

@@ -14,8 +14,8 @@
     resources            CPUs, memory limits and GPUs
     doctor, inspection   the checks of `jobrunner doctor`, and the child process for those that may block
 
-Slots execute user code through `jobrunner.runtime`. To start a worker, call `start_fork_server()` before the process
-has threads or an event loop, then `run_worker_process(config, fork_server, load_web)`.
+Slots execute user code through `jobrunner.engine.runtime`. To start a worker, call `start_fork_server()` before the
+process has threads or an event loop, then `run_worker_process(config, fork_server, load_web)`.
 
 This package must not depend on the masters' scheduling logic or on the contents of block files. The agent never runs or
 unpickles user code. A slot never contacts a master.

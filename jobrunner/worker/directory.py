@@ -27,19 +27,19 @@ from pathlib import Path
 import msgspec
 
 from jobrunner.commit.registry import committer_named
-from jobrunner.encoding import big_integers
-from jobrunner.errors import CorruptData, JobrunnerError, SpecError
-from jobrunner.ids import AttemptId, DirectoryId, Hash, JobId
-from jobrunner.planner.plan import JobPlan, blob_hash
+from jobrunner.engine.planner.plan import JobPlan, blob_hash
+from jobrunner.engine.resume.retention import is_disk_short, prune
+from jobrunner.engine.resume.stores import DirectoryStore
+from jobrunner.engine.runtime.ipc import OUTPUTS_BYTES_MAX, Outputs
+from jobrunner.engine.shuffle.files.blocks import block_path
 from jobrunner.protocol.values import Capacity, TaskKind
 from jobrunner.protocol.worker import Start
-from jobrunner.resume.retention import is_disk_short, prune
-from jobrunner.resume.stores import DirectoryStore
-from jobrunner.runtime.ipc import OUTPUTS_BYTES_MAX, Outputs
-from jobrunner.shuffle.files.blocks import block_path
-from jobrunner.spec.settings import ResumeSection, Settings
-from jobrunner.system.files import empty_directory, make_directories, remove_tree, write_atomically
-from jobrunner.system.own_directory import check_own_directory
+from jobrunner.support.encoding import big_integers
+from jobrunner.support.errors import CorruptData, JobrunnerError, SpecError
+from jobrunner.support.ids import AttemptId, DirectoryId, Hash, JobId
+from jobrunner.support.settings.structs import ResumeSection, Settings
+from jobrunner.support.system.directory_watch import check_own_directory
+from jobrunner.support.system.files import empty_directory, make_directories, remove_tree, write_atomically
 from jobrunner.worker.logs import prune_logs
 
 IDENTITY_FILE = "directory.json"

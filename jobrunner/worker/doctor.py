@@ -13,7 +13,6 @@ from typing import IO, Self
 import msgspec
 
 import jobrunner
-from jobrunner.errors import JobrunnerError, Refused
 from jobrunner.protocol.doctor import (
     CheckFailed,
     ClockReading,
@@ -26,8 +25,9 @@ from jobrunner.protocol.doctor import (
     ReadClock,
 )
 from jobrunner.protocol.messages import message_decoder
-from jobrunner.rpc.dialing import connect
-from jobrunner.spec.settings import Settings
+from jobrunner.protocol.rpc.dialer import connect
+from jobrunner.support.errors import JobrunnerError, Refused
+from jobrunner.support.settings.structs import Settings
 from jobrunner.worker import inspection
 from jobrunner.worker.directory import AgentConfig
 

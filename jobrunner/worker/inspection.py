@@ -21,15 +21,15 @@ import msgspec
 
 from jobrunner.commit.directory.paths import SUCCESS
 from jobrunner.commit.object_store.paths import ROOT
-from jobrunner.errors import SpecError
+from jobrunner.data.storage.filesystem import open_filesystem, preload, read_head, stat_input, use_config_dir
+from jobrunner.data.storage.listing import list_first
+from jobrunner.data.storage.mounts import ON_OVERLAY, is_on_overlay
+from jobrunner.data.storage.urls import canonical_url, is_local, scheme_of, server_of, shown_url
 from jobrunner.protocol.doctor import CheckFailed, CompareUrl, DescribeHost, HostFacts, UrlComparison, UrlSample
 from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.values import Message
-from jobrunner.spec.plan_values import InputFile
-from jobrunner.storage.filesystem import open_filesystem, preload, read_head, stat_input, use_config_dir
-from jobrunner.storage.listing import list_first
-from jobrunner.storage.mounts import ON_OVERLAY, is_on_overlay
-from jobrunner.storage.urls import canonical_url, is_local, scheme_of, server_of, shown_url
+from jobrunner.support.errors import SpecError
+from jobrunner.support.spec.plan_values import InputFile
 
 FILES_MAX = 1_000  # Per sample.
 _SAMPLE_BYTES_MAX = 400_000  # A sample must fit in a frame.

@@ -20,12 +20,12 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
-from jobrunner.ids import AttemptId, JobId
+from jobrunner.data.storage.filesystem import open_filesystem, use_config_dir
+from jobrunner.data.storage.urls import is_local, local_path, refuse_password, scheme_of, shown_url
 from jobrunner.protocol.worker import CommitTaskDone, Ended, Failed
-from jobrunner.spec.settings import Settings
-from jobrunner.storage.filesystem import open_filesystem, use_config_dir
-from jobrunner.storage.urls import is_local, local_path, refuse_password, scheme_of, shown_url
-from jobrunner.system.files import make_directories, start_of, write_atomically
+from jobrunner.support.ids import AttemptId, JobId
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.system.files import make_directories, start_of, write_atomically
 
 logger = logging.getLogger(__name__)
 

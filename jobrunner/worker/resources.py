@@ -7,11 +7,11 @@ from collections.abc import Iterable, Iterator, Mapping
 
 import msgspec
 
-from jobrunner.errors import SpecError
-from jobrunner.ids import Token
 from jobrunner.protocol.values import Capacity
-from jobrunner.spec.settings import Settings
-from jobrunner.system.portable import cpu_count, machine_bytes, private_bytes, recent_children
+from jobrunner.support.errors import SpecError
+from jobrunner.support.ids import Token
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.system.portability import cpu_count, machine_bytes, private_bytes, recent_children
 
 # GPUs are identified by their names in CUDA_VISIBLE_DEVICES.
 

@@ -10,7 +10,7 @@ import pyarrow.feather
 import pytest
 
 from jobrunner import Arrow
-from jobrunner.errors import BadInput, SpecError
+from jobrunner.support.errors import BadInput, SpecError
 from jobrunner.testing import check_input_format
 from tests.support.formats.format_io import read_file, records_by_range
 

@@ -11,8 +11,8 @@ import fastavro
 import pytest
 
 from jobrunner import Avro
-from jobrunner.errors import BadInput, SpecError
-from jobrunner.formats.inputs import BadRecord
+from jobrunner.data.formats.inputs import BadRecord
+from jobrunner.support.errors import BadInput, SpecError
 from jobrunner.testing import check_input_format
 from tests.support.formats.format_io import read_file, records_by_range
 

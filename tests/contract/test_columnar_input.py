@@ -11,10 +11,10 @@ import pyarrow.parquet
 import pytest
 
 import jobrunner as jr
-from jobrunner.errors import BadInput
-from jobrunner.formats.registry import input_format
-from jobrunner.spec.settings import Settings
-from jobrunner.submission.prepare import make_request, prepare
+from jobrunner.client.submission.preparation import make_request, prepare
+from jobrunner.data.formats.registry import input_format
+from jobrunner.support.errors import BadInput
+from jobrunner.support.settings.structs import Settings
 from tests.support.formats.format_io import read_file
 
 WRITERS = {

@@ -20,11 +20,11 @@ import pytest
 from jobrunner.commit.committer import DirectoryCommitter, OutputRequest, retract_job
 from jobrunner.commit.recovery import RecoveryOutcome
 from jobrunner.commit.registry import BUILT_IN, choose_committer, committer_named
-from jobrunner.errors import CommitRefused, CorruptData, JobrunnerError, Refused, SpecError, StageGone
-from jobrunner.failpoints import NAMES, arm
-from jobrunner.ids import job_id_from_number
+from jobrunner.data.storage import capabilities
 from jobrunner.protocol.worker import Winners
-from jobrunner.storage import capabilities
+from jobrunner.support.errors import CommitRefused, CorruptData, JobrunnerError, Refused, SpecError, StageGone
+from jobrunner.support.failpoints import NAMES, arm
+from jobrunner.support.ids import job_id_from_number
 from tests.support.commits.actors import Killed
 from tests.support.commits.commit_fixtures import prepare, run_attempt, run_job, run_job_with_failpoint, set_up
 from tests.support.commits.outputs import (

@@ -12,7 +12,7 @@ import pyorc
 import pytest
 
 from jobrunner import Arrow, Avro, Orc, Parquet
-from jobrunner.errors import BadInput, SpecError
+from jobrunner.support.errors import BadInput, SpecError
 from tests.support.formats.format_io import read_file
 
 SPARK = Path(__file__).parents[1] / "data/spark_files"

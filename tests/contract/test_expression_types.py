@@ -7,7 +7,7 @@ import pyarrow as pa
 import pytest
 
 import jobrunner as jr
-from jobrunner.expressions.evaluate import Evaluator, ExpressionError, RowError, result_type
+from jobrunner.dataset.expressions.evaluation import Evaluator, ExpressionError, RowError, result_type
 from tests.support.formats.arrow_columns import COLUMNS
 
 A = jr.col("a")

@@ -14,7 +14,7 @@ import pyarrow.parquet
 import pytest
 
 from jobrunner import Csv, FileInputFormat, OutputFormat, Records, RecordWriter, Text
-from jobrunner.formats.registry import BUILT_IN, TABLES
+from jobrunner.data.formats.registry import BUILT_IN, TABLES
 from jobrunner.testing import check_input_format, check_output_format, check_row_format
 
 ROOT = Path(__file__).parents[2]

@@ -18,12 +18,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from jobrunner import Csv, JsonLines, Parquet, Records, SpecError
-from jobrunner.errors import BadInput
-from jobrunner.formats.outputs import BadOutput
-from jobrunner.formats.tabular.arrow_ipc import Arrow
-from jobrunner.formats.textual.text import Lines, Text
-from jobrunner.formats.values import pairs as table_pairs
-from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
+from jobrunner.data.formats.outputs import BadOutput
+from jobrunner.data.formats.tabular.arrow_ipc import Arrow
+from jobrunner.data.formats.textual.text import Lines, Text
+from jobrunner.data.formats.values import pairs as table_pairs
+from jobrunner.support.errors import BadInput
+from jobrunner.support.spec.plan_values import FileRange, InputFile, InputPlan
 from tests.support.formats.format_io import record_batches, record_lists
 
 

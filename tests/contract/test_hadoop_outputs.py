@@ -15,11 +15,11 @@ import pyarrow as pa
 import pytest
 
 from jobrunner import Avro, SequenceFile
-from jobrunner.errors import SpecError
-from jobrunner.formats.binary.sequence import read_header
-from jobrunner.formats.outputs import BadOutput, writing
-from jobrunner.formats.registry import output_format
-from jobrunner.spec.plan_values import OutputPlan
+from jobrunner.data.formats.binary.sequence import read_header
+from jobrunner.data.formats.outputs import BadOutput, writing
+from jobrunner.data.formats.registry import output_format
+from jobrunner.support.errors import SpecError
+from jobrunner.support.spec.plan_values import OutputPlan
 from jobrunner.testing import check_output_format, check_row_format
 from tests.support.formats.format_io import read_file, records_by_range
 

@@ -13,9 +13,9 @@ import pyorc
 import pytest
 
 from jobrunner import Orc
-from jobrunner.errors import BadInput, SpecError
-from jobrunner.formats.inputs import ByteRange, ReadContext, open_range
-from jobrunner.storage.filesystem import stat_input
+from jobrunner.data.formats.inputs import ByteRange, ReadContext, open_range
+from jobrunner.data.storage.filesystem import stat_input
+from jobrunner.support.errors import BadInput, SpecError
 from jobrunner.testing import check_input_format
 from tests.support.formats.format_io import read_file, records_by_range
 

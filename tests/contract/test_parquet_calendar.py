@@ -9,8 +9,8 @@ import pyarrow.parquet as pq
 import pytest
 
 from jobrunner import Parquet
-from jobrunner.errors import BadInput
-from jobrunner.formats.tabular.parquet_calendar import ParquetCalendar
+from jobrunner.data.formats.tabular.parquet_calendar import ParquetCalendar
+from jobrunner.support.errors import BadInput
 from tests.support.formats.format_io import read_file
 
 SPARK = Path(__file__).parents[1] / "data/spark_files"

@@ -21,13 +21,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from jobrunner import Collect, Count, Distinct, Each, First, Job, Max, Mean, Min, Sum, TopK
-from jobrunner.errors import SpecError
-from jobrunner.functions.keys import encode_keys
-from jobrunner.functions.reducers import BadValue, BuiltinReducer
-from jobrunner.shuffle.files.blocks import read_partition_bytes
-from jobrunner.shuffle.files.runs import BytesRun
-from jobrunner.shuffle.kernels.columns import compose, key_prefixes
-from jobrunner.shuffle.reduce_side.reduce import pairs_of, reduce_rows
+from jobrunner.engine.functions.keys import encode_keys
+from jobrunner.engine.functions.reducers import BadValue, BuiltinReducer
+from jobrunner.engine.shuffle.files.blocks import read_partition_bytes
+from jobrunner.engine.shuffle.files.runs import BytesRun
+from jobrunner.engine.shuffle.kernels.columns import compose, key_prefixes
+from jobrunner.engine.shuffle.reduce_side.reduce import pairs_of, reduce_rows
+from jobrunner.support.errors import SpecError
 from jobrunner.testing import run_inline
 from tests.support.inline.shuffle_pipeline import (
     PLAN,
@@ -229,7 +229,7 @@ def test_search_for_nans_handles_cycles_and_unset_fields() -> None:
     """There are 9 ** 7 paths to the end of the search, but only one node."""
     node = Node([])
     node.links += [node] * 9
-    with patch("jobrunner.functions.reducers.getattr", wraps=getattr, create=True) as reads:
+    with patch("jobrunner.engine.functions.reducers.getattr", wraps=getattr, create=True) as reads:
         reads.side_effect = [DEFAULT] * 100  # Any further call fails.
         assert Max().fold([(1, node), (2, node)])[0] == 2
 

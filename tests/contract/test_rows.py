@@ -22,11 +22,11 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.commit.reader import verify_output
-from jobrunner.errors import CommitRefused, TaskError
-from jobrunner.formats.values.batches import batches_of
-from jobrunner.formats.values.row_buffer import RowBuffer
-from jobrunner.spec.column_types import merge_schemas
-from jobrunner.storage.partition_columns import partition_directory
+from jobrunner.data.formats.values.batches import batches_of
+from jobrunner.data.formats.values.row_buffer import RowBuffer
+from jobrunner.data.storage.partition_columns import partition_directory
+from jobrunner.support.errors import CommitRefused, TaskError
+from jobrunner.support.spec.column_types import merge_schemas
 from jobrunner.testing import run_inline
 from tests.support.inline.local_jobs import run_locally
 

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 import jobrunner as jr
-from jobrunner.errors import BadInput
+from jobrunner.support.errors import BadInput
 from tests.support.formats.format_io import read_file
 from tests.support.programs.spark import FILES_PYTHON, TABLES_PYTHON, needs_spark, run_spark, table_settings
 

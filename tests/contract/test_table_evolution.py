@@ -17,10 +17,10 @@ from pyiceberg.types import LongType, StringType
 
 import jobrunner as jr
 from jobrunner import SpecError, TaskError
-from jobrunner.errors import CommitRefused
-from jobrunner.formats.lakehouse import iceberg_catalog
-from jobrunner.formats.outputs import BadOutput
-from jobrunner.formats.registry import output_format
+from jobrunner.data.formats.lakehouse import iceberg_catalog
+from jobrunner.data.formats.outputs import BadOutput
+from jobrunner.data.formats.registry import output_format
+from jobrunner.support.errors import CommitRefused
 from tests.support.formats.tables import KINDS, Lake, Process, Row, in_order
 
 OLD = [{"day": "a", "n": 1}, {"day": "b", "n": 2}]

@@ -21,8 +21,8 @@ import pytest
 from pyiceberg import manifest
 
 import jobrunner as jr
-from jobrunner.errors import JobrunnerError
-from jobrunner.formats.lakehouse.formats import load_snapshot
+from jobrunner.data.formats.lakehouse.formats import load_snapshot
+from jobrunner.support.errors import JobrunnerError
 from tests.contract.test_table_reading import add_deletes, append, column, delta_by_hand
 from tests.support.formats.tables import KINDS, Lake, Row, in_order
 from tests.support.programs.spark import TABLES_PYTHON, needs_spark, run_spark, table_settings

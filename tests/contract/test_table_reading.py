@@ -23,8 +23,8 @@ from pyiceberg.types import LongType, StringType
 
 from jobrunner import Delta, ReadContext, SpecError, open_output
 from jobrunner.commit.registry import committer_at
-from jobrunner.errors import BadInput
-from jobrunner.formats.inputs import open_split
+from jobrunner.data.formats.inputs import open_split
+from jobrunner.support.errors import BadInput
 from tests.support.formats.tables import KINDS, Lake, in_order
 
 NOON = datetime(2026, 1, 2, 12, 0, 0, 5, UTC)

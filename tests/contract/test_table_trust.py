@@ -10,14 +10,14 @@ from pathlib import Path
 import pytest
 
 import jobrunner as jr
-from jobrunner.commit.table.maintenance import TableLocation
-from jobrunner.commit.table.protocol import COMMITS, STAGING
-from jobrunner.errors import SpecError
-from jobrunner.formats.lakehouse.formats import ADDRESS_FILE, trusted_address
-from jobrunner.formats.lakehouse.table import Address
-from jobrunner.ids import job_id_from_number
-from jobrunner.spec.settings import Settings
-from jobrunner.submission.leftovers import clean_up_leftovers
+from jobrunner.client.submission.leftovers import clean_up_leftovers
+from jobrunner.commit.lakehouse.maintenance import TableLocation
+from jobrunner.commit.lakehouse.protocol import COMMITS, STAGING
+from jobrunner.data.formats.lakehouse.formats import ADDRESS_FILE, trusted_address
+from jobrunner.data.formats.lakehouse.table import Address
+from jobrunner.support.errors import SpecError
+from jobrunner.support.ids import job_id_from_number
+from jobrunner.support.settings.structs import Settings
 from tests.support.formats.tables import Lake
 
 ROWS = [{"day": 1}]

@@ -19,13 +19,13 @@ from pyiceberg.types import LongType, StringType
 
 import jobrunner as jr
 from jobrunner import SpecError
+from jobrunner.client.submission.preparation import make_request, prepare
 from jobrunner.commit.registry import committer_at
-from jobrunner.errors import CommitRefused
-from jobrunner.formats.lakehouse import iceberg_catalog
-from jobrunner.formats.outputs import BadOutput
-from jobrunner.formats.registry import input_format, output_format
-from jobrunner.spec.settings import Settings
-from jobrunner.submission.prepare import make_request, prepare
+from jobrunner.data.formats.lakehouse import iceberg_catalog
+from jobrunner.data.formats.outputs import BadOutput
+from jobrunner.data.formats.registry import input_format, output_format
+from jobrunner.support.errors import CommitRefused
+from jobrunner.support.settings.structs import Settings
 from jobrunner.testing import run_inline
 from tests.support.formats.tables import KINDS, Lake, in_order
 

@@ -15,15 +15,22 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from jobrunner import Collect, Count, Distinct, First, Job, Max, Mean, Min, Sum, TopK, batch
-from jobrunner.errors import BadInput
-from jobrunner.formats.textual.text import Text
-from jobrunner.functions.decorators import is_batch
-from jobrunner.functions.keys import encode_key, encode_keys
-from jobrunner.functions.reducers import BuiltinReducer
-from jobrunner.shuffle.kernels.columns import concat_rows, rows_bytes
-from jobrunner.shuffle.map_side.batch_rows import BareRows, bare_rows, column_keys, join_rows, rows_of, table_chunks
-from jobrunner.shuffle.map_side.buffer import BadPair
-from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
+from jobrunner.data.formats.textual.text import Text
+from jobrunner.engine.functions.decorators import is_batch
+from jobrunner.engine.functions.keys import encode_key, encode_keys
+from jobrunner.engine.functions.reducers import BuiltinReducer
+from jobrunner.engine.shuffle.kernels.columns import concat_rows, rows_bytes
+from jobrunner.engine.shuffle.map_side.batch_rows import (
+    BareRows,
+    bare_rows,
+    column_keys,
+    join_rows,
+    rows_of,
+    table_chunks,
+)
+from jobrunner.engine.shuffle.map_side.buffer import BadPair
+from jobrunner.support.errors import BadInput
+from jobrunner.support.spec.plan_values import FileRange, InputFile, InputPlan
 from jobrunner.testing import run_inline
 from tests.support.formats.format_io import record_batches, record_lists
 from tests.support.inline.shuffle_pipeline import collect, run, small, write

@@ -11,8 +11,8 @@ import pyarrow as pa
 import pytest
 
 from jobrunner import Text, Warc
-from jobrunner.errors import BadInput, SpecError
-from jobrunner.formats.inputs import BadRecord
+from jobrunner.data.formats.inputs import BadRecord
+from jobrunner.support.errors import BadInput, SpecError
 from jobrunner.testing import check_input_format
 from tests.support.formats.format_io import read_file, records_by_range
 

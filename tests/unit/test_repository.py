@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from jobrunner.system.gc_pause import gc_paused
+from jobrunner.support.system.gc_pause import gc_paused
 
 ROOT = Path(__file__).parents[2]
 SOURCES = sorted((ROOT / "jobrunner").rglob("*.py"))
@@ -70,7 +70,7 @@ def test_value_classes_are_structs(modules: Modules) -> None:
     The exceptions are classes that users copy with dataclasses.replace, and classes that hide a field.
     """
     dataclasses = []
-    for name in sorted(modules.keys() - {"graph/definition.py", "api/job.py", "client/handle.py"}):
+    for name in sorted(modules.keys() - {"client/job.py", "client/remote/handle.py"}):
         for node in (node for node in modules[name] if isinstance(node, ast.ClassDef)):
             is_dataclass = any("dataclass" in ast.unparse(each) for each in node.decorator_list)
             if is_dataclass and not re.search(r"field\(.*(repr|init)=False", ast.unparse(node)):
@@ -107,7 +107,9 @@ def linux_uses(nodes: list[ast.AST]) -> set[str]:
 @pytest.mark.long
 def test_only_system_module_needs_linux(modules: Modules) -> None:
     uses = {name: linux_uses(nodes) for name, nodes in modules.items()}
-    assert {"/proc/", "prctl", "waitid", "pidfd_open", "ctypes", "fork", "linux"} <= uses.pop("system/portable.py")
+    assert {"/proc/", "prctl", "waitid", "pidfd_open", "ctypes", "fork", "linux"} <= uses.pop(
+        "support/system/portability.py"
+    )
     assert {name: words for name, words in uses.items() if words} == LINUX_ALLOWED
 
 

@@ -6,14 +6,14 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from jobrunner.cli.connect import ClusterOptions, locate, open_client, settings_of
+from jobrunner.cli.discovery import ClusterOptions, locate, open_client, settings_of
 from jobrunner.cli.options import ConfigOpt, DirOpt, JsonOpt, SetOpt, SlotsOpt, StaleOpt, takes_cluster
-from jobrunner.client.cluster_connection import HOME
-from jobrunner.errors import SpecError
+from jobrunner.client.remote.cluster_connection import HOME
+from jobrunner.support.errors import SpecError
 
 if TYPE_CHECKING:
     from jobrunner.cluster.ray.launch import RayStatus
-    from jobrunner.spec.settings import Settings
+    from jobrunner.support.settings.structs import Settings
 
 cluster = typer.Typer(
     help="Start, inspect and stop a cluster.\n\n\b\nExample:\n  jobrunner cluster up;  jobrunner cluster status",
@@ -104,7 +104,7 @@ def status(where: ClusterOptions, stale: StaleOpt = False, as_json: JsonOpt = Fa
       jobrunner cluster status
       jobrunner cluster status --json | jq .leader
     """
-    from jobrunner.cli.output.present import cluster_object, cluster_text, to_json
+    from jobrunner.cli.output.formatting import cluster_object, cluster_text, to_json
 
     ray = _ray_status(where)  # Do this first: it also discovers masters that Ray has moved to other nodes.
     with open_client(where) as client:
@@ -182,8 +182,8 @@ def init(
       jobrunner master --config /etc/jobrunner/cluster.toml --id 0 --init       on machine a; 1 on b, 2 on c
       jobrunner worker --config /etc/jobrunner/cluster.toml --host a
     """
-    from jobrunner.cli.output.present import consensus_text
-    from jobrunner.client.client import parse_addresses
+    from jobrunner.cli.output.formatting import consensus_text
+    from jobrunner.client.remote.client import parse_addresses
     from jobrunner.cluster.directory import create_cluster_dir
     from jobrunner.master.config import consensus_info
 

@@ -12,12 +12,12 @@ import typer
 
 from jobrunner.cli.commands.run import run
 from jobrunner.cli.options import takes_options_of
-from jobrunner.errors import SpecError
-from jobrunner.extras import Extra
+from jobrunner.support.errors import SpecError
+from jobrunner.support.extras import Extra
 
 if TYPE_CHECKING:
-    from jobrunner.api.job import Job
     from jobrunner.cli.target import Target
+    from jobrunner.client.job import Job
     from jobrunner.compat.steps import SideFiles
 
 # The options of `run` that these jobs have their own way to express, or that would have no effect.

@@ -5,7 +5,7 @@ from typing import Annotated
 
 import typer
 
-from jobrunner.cli.connect import ClusterOptions, open_client
+from jobrunner.cli.discovery import ClusterOptions, open_client
 from jobrunner.cli.options import JsonOpt, takes_cluster
 
 _ACCESS = {
@@ -42,7 +42,7 @@ def doctor(
       jobrunner doctor /mnt/shared/books /mnt/shared/counts --dir /etc/jobrunner
       jobrunner doctor 's3://bucket/logs/*.gz' --json | jq -r '.problems[].fix'
     """
-    from jobrunner.cli.output.present import to_json
+    from jobrunner.cli.output.formatting import to_json
 
     with open_client(where) as client:
         report = client.doctor(urls or [], timeout=timeout)

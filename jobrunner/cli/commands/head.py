@@ -39,6 +39,6 @@ def head(
     """
     from jobrunner.dataset.display import format_table
     from jobrunner.dataset.first_rows import first_rows
-    from jobrunner.spec.load import load_settings
+    from jobrunner.support.settings.loader import load_settings
 
     print(format_table(first_rows(path, rows, format=format, settings=load_settings(config, sets or ()))))

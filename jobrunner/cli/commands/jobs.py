@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from jobrunner.cli.connect import ClusterOptions, find_path, open_client
+from jobrunner.cli.discovery import ClusterOptions, find_path, open_client
 from jobrunner.cli.options import JobArg, JsonOpt, StaleOpt, takes_cluster
-from jobrunner.errors import SpecError
-from jobrunner.ids import AttemptId, TaskId
+from jobrunner.support.errors import SpecError
+from jobrunner.support.ids import AttemptId, TaskId
 
 if TYPE_CHECKING:
-    from jobrunner.client.client import Client
+    from jobrunner.client.remote.client import Client
     from jobrunner.protocol.client import JobState
 
 
@@ -50,7 +50,7 @@ def jobs(
       jobrunner jobs --user ann --name 'etl-*' --day today --long
       jobrunner jobs --state failed --since 12h --json | jq -r '.jobs[].id'
     """
-    from jobrunner.cli.output.present import jobs_text, to_json
+    from jobrunner.cli.output.formatting import jobs_text, to_json
     from jobrunner.protocol.status import JobList
 
     if since is not None and day is not None:
@@ -122,7 +122,7 @@ def status(where: ClusterOptions, job: JobArg, stale: StaleOpt = False, as_json:
       jobrunner status j-06f0
       jobrunner status j-06f0 --json | jq .state
     """
-    from jobrunner.cli.output.present import status_text, to_json
+    from jobrunner.cli.output.formatting import status_text, to_json
 
     with open_client(where) as client:
         current = client.job(client.find_job(job, stale=stale)).status(stale=stale)
@@ -203,7 +203,7 @@ def history(
       jobrunner history lock:warehouse/orders
       jobrunner history cluster                  worker and leadership changes
     """
-    from jobrunner.cli.output.present import to_json
+    from jobrunner.cli.output.formatting import to_json
 
     with open_client(where) as client:
         if what == CLUSTER:
@@ -216,14 +216,14 @@ def history(
 
 
 def _cluster_history(client: "Client") -> tuple[object, str]:
-    from jobrunner.cli.output.present import cluster_history_text
+    from jobrunner.cli.output.formatting import cluster_history_text
 
     found = client.cluster_history()
     return found, cluster_history_text(found)
 
 
 def _lock_history(client: "Client", what: str) -> tuple[object, str]:
-    from jobrunner.cli.output.present import lock_history_object, lock_history_text
+    from jobrunner.cli.output.formatting import lock_history_object, lock_history_text
 
     name = what.removeprefix(LOCK_PREFIX)
     locks = client.locks(name)
@@ -231,7 +231,7 @@ def _lock_history(client: "Client", what: str) -> tuple[object, str]:
 
 
 def _job_history(client: "Client", what: str) -> tuple[object, str]:
-    from jobrunner.cli.output.present import history_text, of_attempt
+    from jobrunner.cli.output.formatting import history_text, of_attempt
 
     wanted = find_path(client, what)
     if isinstance(wanted, AttemptId):

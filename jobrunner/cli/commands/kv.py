@@ -5,9 +5,9 @@ from typing import Annotated
 
 import typer
 
-from jobrunner.cli.connect import ClusterOptions, open_client
+from jobrunner.cli.discovery import ClusterOptions, open_client
 from jobrunner.cli.options import JsonOpt, takes_cluster
-from jobrunner.errors import Refused
+from jobrunner.support.errors import Refused
 
 kv = typer.Typer(
     help="Read and write the cluster's key-value store.\n\n"
@@ -38,7 +38,7 @@ def get(where: ClusterOptions, key: KeyArg, as_json: JsonOpt = False) -> None:
     Example:
       jobrunner kv get config/rate
     """
-    from jobrunner.cli.output.present import key_object, to_json
+    from jobrunner.cli.output.formatting import key_object, to_json
 
     with open_client(where) as client:
         item = client.kv.get(key)
@@ -110,7 +110,7 @@ def list_keys(
     Example:
       jobrunner kv list config/ --json
     """
-    from jobrunner.cli.output.present import key_object, to_json
+    from jobrunner.cli.output.formatting import key_object, to_json
 
     with open_client(where) as client:
         items = client.kv.list(prefix)
@@ -140,7 +140,7 @@ def watch(
     """
     import json
 
-    from jobrunner.cli.output.present import change_object
+    from jobrunner.cli.output.formatting import change_object
 
     with open_client(where) as client:
         for change in client.kv.watch(prefix, revision=revision):

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from jobrunner.cli.connect import ClusterOptions, open_client
+from jobrunner.cli.discovery import ClusterOptions, open_client
 from jobrunner.cli.options import JsonOpt, takes_cluster
-from jobrunner.errors import LockLost, SpecError
+from jobrunner.support.errors import LockLost, SpecError
 
 if TYPE_CHECKING:
-    from jobrunner.client.locks import Lock
+    from jobrunner.client.remote.locks import Lock
 
 TOKEN_VARIABLE = "JOBRUNNER_LOCK_TOKEN"
 _POLL_S = 0.02
@@ -81,8 +81,8 @@ def lock(
 
 def run_under(held: "Lock", command: Sequence[str]) -> int | None:
     """Run `command` and return its exit status, or None if it was killed on losing the lock. Raises SpecError."""
-    from jobrunner.locks.lease import LeaseState
-    from jobrunner.system.portable import kill_group, parent_death_hook, reap_child
+    from jobrunner.client.remote.lease import LeaseState
+    from jobrunner.support.system.portability import kill_group, parent_death_hook, reap_child
 
     try:
         process = subprocess.Popen(
@@ -162,7 +162,7 @@ def show(
     """List locks with their holders, ages and number of waiters."""
     if ctx.invoked_subcommand is not None:
         return
-    from jobrunner.cli.output.present import locks_text, to_json
+    from jobrunner.cli.output.formatting import locks_text, to_json
 
     with open_client(where) as client:
         listed = client.locks()

@@ -16,12 +16,12 @@ import msgspec
 import typer
 from msgspec.structs import replace
 
-from jobrunner.cli.connect import ClusterAddress, ClusterOptions, find_path, from_daemon, locate, open_client
+from jobrunner.cli.discovery import ClusterAddress, ClusterOptions, find_path, from_daemon, locate, open_client
 from jobrunner.cli.options import takes_cluster
-from jobrunner.ids import AttemptId, TaskId
+from jobrunner.support.ids import AttemptId, TaskId
 
 if TYPE_CHECKING:
-    from jobrunner.client.client import Client
+    from jobrunner.client.remote.client import Client
     from jobrunner.protocol.client import AttemptInfo
 
 STREAMS = ("stdout", "stderr", "traceback")
@@ -160,7 +160,7 @@ def _attempts(client: "Client", wanted: AttemptId | TaskId | str, *, failed: boo
 
 
 def _job_ended(client: "Client", wanted: AttemptId | TaskId | str) -> bool:
-    from jobrunner.client.handle import ENDED
+    from jobrunner.client.remote.handle import ENDED
 
     if isinstance(wanted, str):
         job = wanted

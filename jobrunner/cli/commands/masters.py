@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from jobrunner.cli.connect import ClusterOptions, open_client, settings_of
+from jobrunner.cli.discovery import ClusterOptions, open_client, settings_of
 from jobrunner.cli.options import ConfigOpt, ConnectTimeoutOpt, DirOpt, JsonOpt, SetOpt, StaleOpt, takes_cluster
-from jobrunner.client.cluster_connection import HOME
-from jobrunner.errors import SpecError
+from jobrunner.client.remote.cluster_connection import HOME
+from jobrunner.support.errors import SpecError
 
 if TYPE_CHECKING:
     from jobrunner.cluster.recovery import Recovery, SurvivingMaster
     from jobrunner.master.group.backup import Backup
-    from jobrunner.spec.settings import Settings
+    from jobrunner.support.settings.structs import Settings
 
 
 masters = typer.Typer(
@@ -42,7 +42,7 @@ def list_masters(where: ClusterOptions, stale: StaleOpt = False, as_json: JsonOp
     Example:
       jobrunner masters list
     """
-    from jobrunner.cli.output.present import masters_text, to_json
+    from jobrunner.cli.output.formatting import masters_text, to_json
 
     with open_client(where) as client:
         info = client.cluster(stale=stale)
@@ -94,7 +94,7 @@ def backup(
       jobrunner masters backup state.backup
       jobrunner masters backup state.backup --offline --dir /var/lib/jr     for a stopped cluster
     """
-    from jobrunner.cli.output.present import to_json
+    from jobrunner.cli.output.formatting import to_json
     from jobrunner.cluster.directory import write_private
     from jobrunner.master.group.backup import decode_backup, encode_backup, state_of
 
@@ -153,8 +153,8 @@ def restore(
       jobrunner cluster up --dir /var/lib/jr-new
       jobrunner masters restore state.backup --dir new --address a:7100 --address b:7100 --address c:7100
     """
-    from jobrunner.cli.output.present import to_json
-    from jobrunner.client.client import parse_addresses
+    from jobrunner.cli.output.formatting import to_json
+    from jobrunner.client.remote.client import parse_addresses
     from jobrunner.cluster.recovery import restore_cluster, wall_ms
     from jobrunner.master.group.backup import decode_backup
 
@@ -211,7 +211,7 @@ def recover(
       jobrunner masters recover --yes
       jobrunner cluster up
     """
-    from jobrunner.cli.output.present import to_json
+    from jobrunner.cli.output.formatting import to_json
     from jobrunner.cluster.directory import locked
     from jobrunner.cluster.recovery import wall_ms
 
@@ -258,7 +258,7 @@ def _restored_settings(
     backup: "Backup", *, masters: int | None, config: Path | None, sets: Sequence[str]
 ) -> "Settings":
     """Return the settings from `config` or else the backup, with environment and flag overrides applied."""
-    from jobrunner.spec.load import load_settings, load_settings_text
+    from jobrunner.support.settings.loader import load_settings, load_settings_text
 
     if masters is None:
         masters = backup.about.masters
@@ -284,13 +284,13 @@ def _print_unfinished_jobs(backup: "Backup", file: Path) -> None:
 
 
 def _age_text(backup: "Backup") -> str:
-    from jobrunner.system.clock import rfc3339
+    from jobrunner.support.system.clock import rfc3339
 
     return f"the state of {rfc3339(backup.about.made_ms)}"
 
 
 def _backup_object(file: Path, backup: "Backup", size: int) -> dict[str, object]:
-    from jobrunner.system.clock import rfc3339
+    from jobrunner.support.system.clock import rfc3339
 
     about = backup.about
     return {
@@ -433,7 +433,7 @@ def _timeout_s(directory: DirOpt, connect_timeout: ConnectTimeoutOpt) -> float:
 
 
 def _show(directory: DirOpt, connect_timeout: ConnectTimeoutOpt, *, as_json: bool) -> None:
-    from jobrunner.cli.output.present import masters_text, to_json
+    from jobrunner.cli.output.formatting import masters_text, to_json
 
     with open_client(ClusterOptions(directory=directory or HOME, connect_timeout_s=connect_timeout)) as client:
         info = client.cluster()

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from msgspec.structs import replace
 
-from jobrunner.cli.connect import ClusterOptions, locate, open_client, settings_of
+from jobrunner.cli.discovery import ClusterOptions, locate, open_client, settings_of
 from jobrunner.cli.options import ConfigOpt, JsonOpt, SetOpt, takes_cluster
-from jobrunner.errors import CommitRefused, CorruptData, SpecError, Unavailable
+from jobrunner.support.errors import CommitRefused, CorruptData, SpecError, Unavailable
 
 if TYPE_CHECKING:
     from jobrunner.commit.recovery import Leftover
@@ -31,7 +31,7 @@ def recover(output: OutputArg, config: ConfigOpt = None, sets: SetOpt = None, as
     Example:
       jobrunner recover /data/counts
     """
-    from jobrunner.cli.output.present import to_json
+    from jobrunner.cli.output.formatting import to_json
     from jobrunner.commit.recovery import RecoveryOutcome
     from jobrunner.commit.registry import committer_at
 
@@ -136,11 +136,11 @@ def _gc_runs(*, delete: bool) -> None:
 
 
 def _gc_finished_work(where: ClusterOptions, output: str | None, checkpoint: str | None, *, delete: bool) -> None:
-    from jobrunner.resume.matching import History
-    from jobrunner.resume.retention import cache_store, stores_in_cluster_directory
-    from jobrunner.resume.stores import Store, checkpoint_store, scope_of
-    from jobrunner.storage.urls import canonical_url
-    from jobrunner.submission.prepare import this_user
+    from jobrunner.client.submission.preparation import this_user
+    from jobrunner.data.storage.urls import canonical_url
+    from jobrunner.engine.resume.matching import History
+    from jobrunner.engine.resume.retention import cache_store, stores_in_cluster_directory
+    from jobrunner.engine.resume.stores import Store, checkpoint_store, scope_of
 
     user = this_user()
     running = set[str]()
@@ -190,9 +190,9 @@ def _gc_finished_work(where: ClusterOptions, output: str | None, checkpoint: str
 
 def use_stores(url: str, config: Path | None, sets: list[str] | None) -> None:
     """Load object store credentials and options from `storage.config_dir`, as jobs do."""
-    from jobrunner.spec.load import load_settings
-    from jobrunner.storage.filesystem import use_config_dir
-    from jobrunner.storage.urls import is_local
+    from jobrunner.data.storage.filesystem import use_config_dir
+    from jobrunner.data.storage.urls import is_local
+    from jobrunner.support.settings.loader import load_settings
 
     if config is not None or sets or not is_local(url):
         use_config_dir(load_settings(config, sets or ()).storage.config_dir)
@@ -229,7 +229,7 @@ def _line(one: "Leftover", running: set[str], output: str) -> str:
 
 
 def unreadable(output: str, error: OSError) -> SpecError:
-    from jobrunner.storage.urls import shown_url
+    from jobrunner.data.storage.urls import shown_url
 
     return SpecError(f"OUTPUT: {shown_url(output)}: {shown_url(error.strerror or str(error))}")
 
@@ -249,9 +249,9 @@ def verify(
     Example:
       jobrunner verify counts
     """
-    from jobrunner.cli.output.present import to_json
+    from jobrunner.cli.output.formatting import to_json
     from jobrunner.commit.registry import committer_at
-    from jobrunner.storage.urls import is_local, local_path, refuse_password
+    from jobrunner.data.storage.urls import is_local, local_path, refuse_password
 
     refuse_password(output, "OUTPUT")
     use_stores(output, config, sets)

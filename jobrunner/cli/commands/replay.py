@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from jobrunner.cli.connect import (
+from jobrunner.cli.discovery import (
     ClusterAddress,
     ClusterOptions,
     find_path,
@@ -22,13 +22,13 @@ from jobrunner.cli.connect import (
 )
 from jobrunner.cli.options import takes_cluster
 from jobrunner.cli.output.stdio import users_own_output
-from jobrunner.errors import JobrunnerError, SpecError
-from jobrunner.ids import AttemptId, JobId, TaskId, is_job_prefix, parse_path
+from jobrunner.support.errors import JobrunnerError, SpecError
+from jobrunner.support.ids import AttemptId, JobId, TaskId, is_job_prefix, parse_path
 
 if TYPE_CHECKING:
+    from jobrunner.engine.resume.stores import Store
+    from jobrunner.engine.runtime.replay import Replay
     from jobrunner.protocol.worker import MapDone, OutputDone
-    from jobrunner.resume.stores import Store
-    from jobrunner.runtime.replay import Replay
 
 
 class FailedAgain(JobrunnerError):
@@ -89,7 +89,7 @@ def replay(
 
 def _find_path(where: ClusterOptions, what: str) -> JobId | TaskId | AttemptId:
     """Resolve an id like `find_path`, querying the masters only if the job is not in the cluster directory."""
-    from jobrunner.client.client import only_job
+    from jobrunner.client.remote.client import only_job
 
     job, slash, rest = what.partition("/")
     if is_job_prefix(job):
@@ -110,9 +110,9 @@ def _find_path(where: ClusterOptions, what: str) -> JobId | TaskId | AttemptId:
 def _prepare(where: ClusterOptions, attempt: AttemptId, target: str | None, home: Path) -> "Replay":
     """Write the plan and the code for the replay next to its directory `home`."""
     from jobrunner.cli.target import load_target
-    from jobrunner.launch.replay_plan import plan_replay
-    from jobrunner.planner.plan import encode_plan
-    from jobrunner.runtime.replay import Replay, plan_of
+    from jobrunner.client.launch.replay_plan import plan_replay
+    from jobrunner.engine.planner.plan import encode_plan
+    from jobrunner.engine.runtime.replay import Replay, plan_of
 
     plan_file, code_file, located, stores = _find_plan_and_code(where, attempt, home.parent)
     plan, _ = plan_of(plan_file, attempt)
@@ -145,8 +145,8 @@ def _find_plan_and_code(
 
     Also return the cluster, and the stores that may have the job's finished work.
     """
-    from jobrunner.planner.plan import decode_plan
-    from jobrunner.resume.retention import cache_store, stores_in_cluster_directory
+    from jobrunner.engine.planner.plan import decode_plan
+    from jobrunner.engine.resume.retention import cache_store, stores_in_cluster_directory
     from jobrunner.worker.logs import REPLAY_FILES, replay_file
 
     located = locate(where)
@@ -181,10 +181,10 @@ def _find_plan_and_code(
 
 
 def _run(attempt: AttemptId, prepared: "Replay", *, final: bool, debug: bool) -> "MapDone | OutputDone":
-    from jobrunner.cli.output.present import position_note
-    from jobrunner.formats.inputs import InputChanged
-    from jobrunner.runtime.replay import plan_of
-    from jobrunner.runtime.user_code import describe_failure, original_error
+    from jobrunner.cli.output.formatting import position_note
+    from jobrunner.data.formats.inputs import InputChanged
+    from jobrunner.engine.runtime.replay import plan_of
+    from jobrunner.engine.runtime.user_code import describe_failure, original_error
 
     decoded, stage = plan_of(prepared.plan_file, attempt)
     if final and not stage.final:
@@ -214,7 +214,7 @@ def _run(attempt: AttemptId, prepared: "Replay", *, final: bool, debug: bool) ->
 def _debug(error: BaseException) -> None:
     import pdb
 
-    from jobrunner.runtime.user_code import first_foreign
+    from jobrunner.engine.runtime.user_code import first_foreign
 
     with users_own_output():
         pdb.post_mortem(first_foreign(error) or error.__traceback__)

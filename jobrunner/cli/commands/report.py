@@ -8,10 +8,10 @@ from typing import Annotated
 
 import typer
 
-from jobrunner.cli.connect import ClusterAddress, ClusterOptions, from_daemon, locate, open_client
+from jobrunner.cli.discovery import ClusterAddress, ClusterOptions, from_daemon, locate, open_client
 from jobrunner.cli.options import takes_cluster
-from jobrunner.errors import SpecError, Unavailable
-from jobrunner.system.clock import rfc3339
+from jobrunner.support.errors import SpecError, Unavailable
+from jobrunner.support.system.clock import rfc3339
 
 
 @takes_cluster
@@ -31,7 +31,7 @@ def report(
     Example:
       jobrunner report j-06f0 --html words.html
     """
-    from jobrunner.web.report import collect, make_page
+    from jobrunner.cluster.web.report import collect, make_page
 
     located = locate(where)
     with open_client(where) as client:

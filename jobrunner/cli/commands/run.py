@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 import typer
 
-from jobrunner.cli.connect import ClusterOptions, open_client, settings_of
+from jobrunner.cli.discovery import ClusterOptions, open_client, settings_of
 from jobrunner.cli.options import (
     ClusterOpt,
     ConfigOpt,
@@ -25,18 +25,18 @@ from jobrunner.cli.options import (
     takes_job,
 )
 from jobrunner.cli.output.stdio import users_own_output
-from jobrunner.errors import JobrunnerError, SpecError
-from jobrunner.formats.registry import is_database, is_table
-from jobrunner.launch.progress import OnStatus, Outcome, Progress, Started
-from jobrunner.launch.run import Launch, follow_on_cluster, run_job
+from jobrunner.client.launch.progress import OnStatus, Outcome, Progress, Started
+from jobrunner.client.launch.run import Launch, follow_on_cluster, run_job
+from jobrunner.data.formats.registry import is_database, is_table
 from jobrunner.protocol.run_options import LaunchOptions, RunOptions, SubmitOptions, select_options
-from jobrunner.system.gc_pause import gc_paused
-from jobrunner.system.hash_seed import has_hash_seed
+from jobrunner.support.errors import JobrunnerError, SpecError
+from jobrunner.support.system.gc_pause import gc_paused
+from jobrunner.support.system.hash_seed import has_hash_seed
 
 if TYPE_CHECKING:
-    from jobrunner.api.job import Job
+    from jobrunner.client.job import Job
     from jobrunner.cluster.job_cluster import JobCluster
-    from jobrunner.planner.request import JobRequest
+    from jobrunner.engine.planner.request import JobRequest
     from jobrunner.protocol.status import JobStatus
 
 
@@ -68,7 +68,7 @@ def run(
       jobrunner run wordcount.py books/ | head
       jobrunner run wordcount.py:job 'logs/*.txt' --output counts --reducers 4 --if-exists replace
       jobrunner run wordcount.py books/ --output counts --resume
-      jobrunner run load.py landing/ --output lake/orders --job-id nightly-2026-12-02 --json | jq .report
+      jobrunner run loader.py landing/ --output lake/orders --job-id nightly-2026-12-02 --json | jq .report
       jobrunner run grep.py --input logs/ --output hits --param pattern=ERROR --json
       curl -s https://example.com/events | jobrunner run events.py - --input-format jsonl --mappers 8
       jobrunner run wordcount.py books/ --limit 100 --inline
@@ -123,7 +123,7 @@ def submit(
       jobrunner submit wordcount.py books/ --output counts --job-id nightly-2026-12-02
       jobrunner submit report.py logs/ --output report --queue etl --priority high --slots-max 8
     """
-    from jobrunner.client import submit as submission
+    from jobrunner.client.remote import upload as submission
 
     with open_client(where, config=config, sets=sets or []) as client:
         output = arguments.options["output"]
@@ -184,10 +184,10 @@ def _output_of(arguments: JobArguments) -> AbstractContextManager[object]:
 def _load(arguments: JobArguments, *, output: object, prints: bool = False) -> "JobRequest":
     """Import the job and validate its options. If it `prints` its result, `output` is temporary."""
     with gc_paused():
-        import jobrunner.client.client  # noqa: F401 - with it come most of the modules that a run needs
+        import jobrunner.client.remote.client  # noqa: F401 - with it come most of the modules that a run needs
         from jobrunner.cli.target import load_target
+        from jobrunner.client.submission.preparation import make_request
         from jobrunner.protocol.secret_masking import mask_command
-        from jobrunner.submission.prepare import make_request
 
     if isinstance(arguments.target, str):
         target = load_target(arguments.target)
@@ -249,8 +249,8 @@ def _shown_progress(started: Started) -> Iterator[OnStatus]:
 
 
 def _show_link(cluster: "JobCluster", write: Callable[[str], None]) -> None:
-    from jobrunner.rpc.tls import certificates_of
-    from jobrunner.web.access.run_link import run_link
+    from jobrunner.cluster.web.access.run_link import run_link
+    from jobrunner.protocol.rpc.tls import certificates_of
 
     if certificates_of(cluster.settings.cluster) is None:  # Browsers have no client certificate.
         write(f"web UI: {run_link(cluster.addresses[0], cluster.token, 0)}")
@@ -270,10 +270,10 @@ def _inline_output(started: Started, *, is_piped: bool) -> Iterator[None]:
 def _conclude(outcome: Outcome, *, as_json: bool, prints: bool = False, shows_counters: bool = False) -> None:
     """Print the job's outcome or result. Raises TaskError or JobKilled, which determine the exit status."""
     from jobrunner.cli.output.display import print_result, reading_hint
-    from jobrunner.cli.output.present import end_line, to_json
+    from jobrunner.cli.output.formatting import end_line, to_json
     from jobrunner.cli.output.stdio import print_outcome
-    from jobrunner.client.handle import bad_input_lines, job_warnings, result_of, reuse_report
-    from jobrunner.functions.context import is_built_in
+    from jobrunner.client.remote.handle import bad_input_lines, job_warnings, result_of, reuse_report
+    from jobrunner.engine.functions.context import is_built_in
     from jobrunner.protocol.run_report import describe_idle_run
     from jobrunner.protocol.status import limit_note_of
 
@@ -309,8 +309,8 @@ def _conclude(outcome: Outcome, *, as_json: bool, prints: bool = False, shows_co
 
 def _explain(error: JobrunnerError, outcome: Outcome) -> None:
     """Note on the error of a job where it failed, and how to replay and resume it."""
-    from jobrunner.cli.output.present import position_note
-    from jobrunner.client.handle import add_resume_note, failure_notes, ran_user_code
+    from jobrunner.cli.output.formatting import position_note
+    from jobrunner.client.remote.handle import add_resume_note, failure_notes, ran_user_code
 
     status = outcome.status
     if status.error and status.error.input:

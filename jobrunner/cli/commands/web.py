@@ -14,18 +14,18 @@ from urllib.parse import urlencode
 import msgspec
 import typer
 
-from jobrunner.cli.connect import ClusterAddress, ClusterOptions, find_path, locate, open_client
+from jobrunner.cli.discovery import ClusterAddress, ClusterOptions, find_path, locate, open_client
 from jobrunner.cli.options import takes_cluster
-from jobrunner.errors import SpecError, Unavailable
-from jobrunner.ids import AttemptId, JobId, TaskId
+from jobrunner.cluster.web.access.authorization import Grant, GrantKind, Signer, WebRole, check_user, generation_key
 from jobrunner.protocol.host import is_loopback
-from jobrunner.rpc.tls import certificates_of
-from jobrunner.system.event_loop import new_event_loop
-from jobrunner.web.access.authorization import Grant, GrantKind, Signer, WebRole, check_user, generation_key
+from jobrunner.protocol.rpc.tls import certificates_of
+from jobrunner.support.errors import SpecError, Unavailable
+from jobrunner.support.ids import AttemptId, JobId, TaskId
+from jobrunner.support.system.event_loop import new_event_loop
 
 if TYPE_CHECKING:
     from jobrunner.protocol.status import ClusterInfo
-    from jobrunner.spec.settings import Settings
+    from jobrunner.support.settings.structs import Settings
 
 token = typer.Typer(
     help="Manage access tokens.\n\n"
@@ -144,8 +144,8 @@ async def _serve(
     located: ClusterAddress, settings: "Settings", wanted: _TicketRequest, port: int, show: Callable[[str, str], None]
 ) -> None:
     """Serve the web UI locally until cancelled."""
-    from jobrunner.web.access.authorization import Caller
-    from jobrunner.web.servers.on_client import ClientSource, serve_ui
+    from jobrunner.cluster.web.access.authorization import Caller
+    from jobrunner.cluster.web.servers.local_server import ClientSource, serve_ui
 
     source = ClientSource(located.addresses, located.token, located.cluster_id, settings)
     try:

@@ -5,12 +5,12 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from jobrunner.cli.connect import ClusterOptions, open_client
+from jobrunner.cli.discovery import ClusterOptions, open_client
 from jobrunner.cli.options import JsonOpt, StaleOpt, takes_cluster
-from jobrunner.errors import SpecError, Unavailable
+from jobrunner.support.errors import SpecError, Unavailable
 
 if TYPE_CHECKING:
-    from jobrunner.client.client import Client
+    from jobrunner.client.remote.client import Client
     from jobrunner.protocol.cluster import Draining
 
 workers = typer.Typer(
@@ -36,7 +36,7 @@ def list_workers(where: ClusterOptions, stale: StaleOpt = False, as_json: JsonOp
     Example:
       jobrunner workers list
     """
-    from jobrunner.cli.output.present import to_json, workers_text
+    from jobrunner.cli.output.formatting import to_json, workers_text
 
     with open_client(where) as client:
         info = client.cluster(stale=stale)

@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Protocol, Self, TextIO
 
 import msgspec
 
-from jobrunner.cli.output.present import progress_line, stage_notes, waiting_text
+from jobrunner.cli.output.formatting import progress_line, stage_notes, waiting_text
 from jobrunner.cli.output.stdio import redirect_to_devnull
-from jobrunner.encoding.terminal import escape_controls
-from jobrunner.errors import JobrunnerError, SpecError
-from jobrunner.formats.outputs import OutputFormat
+from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.protocol.status import JobStatus
+from jobrunner.support.encoding.terminal import escape_controls
+from jobrunner.support.errors import JobrunnerError, SpecError
 
 if TYPE_CHECKING:
     from rich.progress import TaskID
@@ -251,7 +251,7 @@ def reading_hint(url: str, format: OutputFormat) -> str:
 def print_result(url: str, format: OutputFormat) -> None:
     """Print an output to stdout: rows as JSON lines, other binary records as text. Stop silently on a broken pipe."""
     from jobrunner.commit.reader import open_output
-    from jobrunner.formats.textual.text import TextWriter, encode_text, format_text
+    from jobrunner.data.formats.textual.text import TextWriter, encode_text, format_text
 
     output = open_output(url, format=format)
     stdout = sys.stdout.buffer

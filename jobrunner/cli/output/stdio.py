@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, ClassVar, TextIO
 
-from jobrunner.encoding.terminal import escape_encoded_controls
+from jobrunner.support.encoding.terminal import escape_encoded_controls
 
 
 def open_closed() -> None:

@@ -48,11 +48,11 @@ from jobrunner.cluster.ray.placement import (
     ray_ref,
     worker_bundle,
 )
-from jobrunner.errors import JobrunnerError, Refused, Unavailable
-from jobrunner.ids import JobId
 from jobrunner.protocol.client import JobState, ListJobs, TransferLeadership
 from jobrunner.protocol.cluster import DrainWorker
 from jobrunner.protocol.status import ClusterInfo, JobList, JobStatus, WorkerInfo, whole_cluster
+from jobrunner.support.errors import JobrunnerError, Refused, Unavailable
+from jobrunner.support.ids import JobId
 
 T = TypeVar("T")
 logger = logging.getLogger(__name__)

@@ -46,17 +46,17 @@ from jobrunner.cluster.directory import (
 from jobrunner.cluster.members import new_member, replace_lost_master, wait_for_quorum
 from jobrunner.cluster.ray.head import import_ray
 from jobrunner.consensus.storage.store import MEMBER_FILE
-from jobrunner.errors import CorruptData, JobrunnerError, LogTooNew, SpecError, StorageFailed
 from jobrunner.protocol.host import is_loopback
-from jobrunner.rpc.address import join_address
-from jobrunner.rpc.tls import certificates_of
-from jobrunner.spec.load import read_settings
-from jobrunner.spec.settings import Settings
-from jobrunner.spec.settings_file import dump_toml
-from jobrunner.system.files import make_directories
-from jobrunner.system.hash_seed import environment_with_hash_seed
-from jobrunner.system.ownership import other_writers_along
-from jobrunner.system.portable import parent_death_hook
+from jobrunner.protocol.rpc.address import join_address
+from jobrunner.protocol.rpc.tls import certificates_of
+from jobrunner.support.errors import CorruptData, JobrunnerError, LogTooNew, SpecError, StorageFailed
+from jobrunner.support.settings.cluster_file import dump_toml
+from jobrunner.support.settings.loader import read_settings
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.system.files import make_directories
+from jobrunner.support.system.hash_seed import environment_with_hash_seed
+from jobrunner.support.system.ownership import other_writers_along
+from jobrunner.support.system.portability import parent_death_hook
 
 # --- node files ------------------------------------------------------------------------------------------------------
 # Each node gets cluster.toml, cluster.json and token, plus ca.pem, cert.pem and key.pem with TLS, all mode 0600.

@@ -16,12 +16,12 @@ from pathlib import Path
 from typing import Any
 
 from jobrunner.cluster.directory import free_ports
-from jobrunner.errors import SpecError, Unavailable
-from jobrunner.extras import install_command
 from jobrunner.protocol.host import is_loopback
-from jobrunner.spec.settings import Settings
-from jobrunner.system.ownership import other_writers
-from jobrunner.system.portable import process_alive, process_started
+from jobrunner.support.errors import SpecError, Unavailable
+from jobrunner.support.extras import install_command
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.system.ownership import other_writers
+from jobrunner.support.system.portability import process_alive, process_started
 
 _HEAD_S_MIN = 120.0  # Shortest startup timeout for a new Ray head, allowing for a busy machine.
 _STOP_S = 20.0

@@ -26,10 +26,10 @@ from jobrunner.cluster.ray.janitor import janitor_for, python_environment
 from jobrunner.cluster.ray.launch import cpus_needed, new_cluster, ray_down, size_for, start_daemons
 from jobrunner.cluster.ray.placement import check_section
 from jobrunner.cluster.run_directory import PREFIX, TEMPORARY, hold, mark_kept, mark_temporary
-from jobrunner.errors import JobrunnerError, SpecError, Unavailable
 from jobrunner.master.config import check_new_group
-from jobrunner.spec.settings import Settings
-from jobrunner.system.portable import cpu_count
+from jobrunner.support.errors import JobrunnerError, SpecError, Unavailable
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.system.portability import cpu_count
 
 logger = logging.getLogger(__name__)
 

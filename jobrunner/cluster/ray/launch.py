@@ -53,13 +53,13 @@ from jobrunner.cluster.ray.placement import (
     results_of,
 )
 from jobrunner.cluster.ray.sizing import Size, fit_workers
-from jobrunner.errors import Unavailable
 from jobrunner.master.config import check_new_group
 from jobrunner.protocol.host import is_loopback
-from jobrunner.rpc.tls import certificates_of
-from jobrunner.spec.settings import Settings
-from jobrunner.spec.settings_file import dump_toml
-from jobrunner.system.portable import process_started
+from jobrunner.protocol.rpc.tls import certificates_of
+from jobrunner.support.errors import Unavailable
+from jobrunner.support.settings.cluster_file import dump_toml
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.system.portability import process_started
 
 if TYPE_CHECKING:
     from ray import ObjectRef

@@ -15,9 +15,9 @@ from jobrunner.cluster.directory import ClusterDir, RayClusterRef
 from jobrunner.cluster.ray.daemon import DaemonActor, DaemonSpec, actor_name, check_home, home_of
 from jobrunner.cluster.ray.head import draining_nodes, first_line, import_ray
 from jobrunner.consensus.storage.store import MEMBER_FILE
-from jobrunner.errors import SpecError, Unavailable
-from jobrunner.extras import NOT_ON_PYPI, is_jobrunner
-from jobrunner.spec.settings import RaySection
+from jobrunner.support.errors import SpecError, Unavailable
+from jobrunner.support.extras import NOT_ON_PYPI, is_jobrunner
+from jobrunner.support.settings.structs import RaySection
 
 if TYPE_CHECKING:
     from ray import ObjectRef

@@ -13,18 +13,18 @@ from jobrunner.commit.database.session import OWN_PREFIX
 from jobrunner.commit.directory.attempt import AttemptWriters, OutputWriter
 from jobrunner.commit.directory.disk import FileSink, SinkLike
 from jobrunner.commit.manifest import record_of, report_of
-from jobrunner.errors import Refused, SpecError, StageGone, StorageFailed
-from jobrunner.failpoints import failpoint
-from jobrunner.formats.database.address import DatabaseError, database_errors
-from jobrunner.formats.database.format import Database
-from jobrunner.formats.database.writing.parts import Target
-from jobrunner.formats.registry import load_format
-from jobrunner.ids import JobId
+from jobrunner.data.formats.database.address import DatabaseError, database_errors
+from jobrunner.data.formats.database.format import Database
+from jobrunner.data.formats.database.writing.parts import Target
+from jobrunner.data.formats.registry import load_format
 from jobrunner.protocol.run_report import Commit, RunReport
 from jobrunner.protocol.values import MAIN_OUTPUT, OutputFile
 from jobrunner.protocol.worker import Winners
-from jobrunner.spec.job_key import text_of
-from jobrunner.spec.plan_values import CommitPlan, OutputTarget
+from jobrunner.support.errors import Refused, SpecError, StageGone, StorageFailed
+from jobrunner.support.failpoints import failpoint
+from jobrunner.support.ids import JobId
+from jobrunner.support.spec.job_key import text_of
+from jobrunner.support.spec.plan_values import CommitPlan, OutputTarget
 
 if TYPE_CHECKING:
     from jobrunner.commit.reader import VerifyReport

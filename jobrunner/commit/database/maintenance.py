@@ -3,10 +3,10 @@
 from jobrunner.commit.database.protocol import DatabaseJob, State, is_created, opened, resolve_table
 from jobrunner.commit.database.session import JOBS
 from jobrunner.commit.recovery import Leftover, Recovered, RecoveryOutcome
-from jobrunner.formats.database.address import TableName, database_errors
-from jobrunner.formats.database.format import parse_output_url
-from jobrunner.ids import JobId
-from jobrunner.spec.settings import OutputSection
+from jobrunner.data.formats.database.address import TableName, database_errors
+from jobrunner.data.formats.database.format import parse_output_url
+from jobrunner.support.ids import JobId
+from jobrunner.support.settings.structs import OutputSection
 
 
 class DatabaseLocation:

@@ -16,12 +16,12 @@ import psycopg
 
 from jobrunner.commit.database.session import CREATE_JOBS, JOBS, OWN_PREFIX, Send, Session, definition, names
 from jobrunner.commit.directory.disk import SinkLike
-from jobrunner.errors import SpecError
-from jobrunner.failpoints import failpoint
-from jobrunner.formats.database import postgresql
-from jobrunner.formats.database.address import Address, DatabaseError, TableName
-from jobrunner.formats.database.writing.parts import Block, Column, read_blocks
-from jobrunner.ids import JobId
+from jobrunner.data.formats.database import postgresql
+from jobrunner.data.formats.database.address import Address, DatabaseError, TableName
+from jobrunner.data.formats.database.writing.parts import Block, Column, read_blocks
+from jobrunner.support.errors import SpecError
+from jobrunner.support.failpoints import failpoint
+from jobrunner.support.ids import JobId
 
 _CHUNK_BYTES = 1 << 22
 _STAGING = f"{OWN_PREFIX}staging_"

@@ -22,16 +22,16 @@ from typing import Literal, TypeVar
 import msgspec
 
 from jobrunner.commit.database.session import Session, Staging
-from jobrunner.encoding.checksum import crc32
-from jobrunner.errors import CommitRefused, SpecError, StageGone
-from jobrunner.failpoints import failpoint
-from jobrunner.formats.database.address import EXTRAS, Address, DatabaseError, TableName, database_errors
-from jobrunner.formats.database.writing.parts import Block, Column, Target, read_blocks
-from jobrunner.ids import JobId
+from jobrunner.data.formats.database.address import EXTRAS, Address, DatabaseError, TableName, database_errors
+from jobrunner.data.formats.database.writing.parts import Block, Column, Target, read_blocks
+from jobrunner.data.storage.filesystem import exists
 from jobrunner.protocol.run_report import Commit
 from jobrunner.protocol.worker import Winner
-from jobrunner.spec.settings import OutputSection
-from jobrunner.storage.filesystem import exists
+from jobrunner.support.encoding.checksum import crc32
+from jobrunner.support.errors import CommitRefused, SpecError, StageGone
+from jobrunner.support.failpoints import failpoint
+from jobrunner.support.ids import JobId
+from jobrunner.support.settings.structs import OutputSection
 
 T = TypeVar("T")
 State = Literal["running", "committed", "aborted"]

@@ -6,10 +6,10 @@ from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
 from jobrunner.commit.directory.disk import SinkLike
-from jobrunner.errors import SpecError
-from jobrunner.formats.database.address import TableName, quoted
-from jobrunner.formats.database.writing.parts import Block, Column
-from jobrunner.ids import JobId
+from jobrunner.data.formats.database.address import TableName, quoted
+from jobrunner.data.formats.database.writing.parts import Block, Column
+from jobrunner.support.errors import SpecError
+from jobrunner.support.ids import JobId
 
 JOBS = "_jobrunner_jobs"
 OWN_PREFIX = "_jobrunner_"

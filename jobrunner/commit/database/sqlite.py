@@ -11,13 +11,13 @@ import msgspec
 
 from jobrunner.commit.database.session import CREATE_JOBS, JOBS, Send, Session, definition, names
 from jobrunner.commit.directory.disk import PosixDisk, SinkLike
-from jobrunner.errors import SpecError
-from jobrunner.failpoints import failpoint
-from jobrunner.formats.database import sqlite
-from jobrunner.formats.database.address import Address, TableName
-from jobrunner.formats.database.writing.parts import Block, Column
-from jobrunner.ids import JobId
-from jobrunner.storage.filesystem import is_directory
+from jobrunner.data.formats.database import sqlite
+from jobrunner.data.formats.database.address import Address, TableName
+from jobrunner.data.formats.database.writing.parts import Block, Column
+from jobrunner.data.storage.filesystem import is_directory
+from jobrunner.support.errors import SpecError
+from jobrunner.support.failpoints import failpoint
+from jobrunner.support.ids import JobId
 
 _CHUNK_BYTES = 1 << 20
 _INFIX = "-jobrunner-"

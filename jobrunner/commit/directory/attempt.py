@@ -17,10 +17,10 @@ from jobrunner.commit.directory.disk import Disk, FileSink, SinkLike
 from jobrunner.commit.directory.paths import StagingPaths, hidden_name, is_part_name
 from jobrunner.commit.directory.staging import staging_gone
 from jobrunner.commit.listing import LISTING, summarize
-from jobrunner.encoding.checksum import crc32
-from jobrunner.errors import Refused
-from jobrunner.failpoints import failpoint
 from jobrunner.protocol.values import OutputFile
+from jobrunner.support.encoding.checksum import crc32
+from jobrunner.support.errors import Refused
+from jobrunner.support.failpoints import failpoint
 
 _BUFFER_BYTES = 1 << 18  # Larger writes bypass the buffer.
 

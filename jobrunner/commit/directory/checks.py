@@ -12,10 +12,10 @@ from jobrunner.commit.directory.disk import PosixDisk
 from jobrunner.commit.directory.paths import staging_paths
 from jobrunner.commit.directory.publish import OutputState, find_foreign_files, inspect_output
 from jobrunner.commit.nesting import refuse_nested
-from jobrunner.errors import SpecError
-from jobrunner.ids import job_id_from_number
-from jobrunner.spec.plan_values import IfExists
-from jobrunner.storage.urls import is_local, is_text, local_path
+from jobrunner.data.storage.urls import is_local, is_text, local_path
+from jobrunner.support.errors import SpecError
+from jobrunner.support.ids import job_id_from_number
+from jobrunner.support.spec.plan_values import IfExists
 
 _ANY_JOB = job_id_from_number(0)  # For checking path lengths; all job ids are equally long.
 

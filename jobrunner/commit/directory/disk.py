@@ -18,8 +18,8 @@ from typing import Protocol, TypeVar
 import msgspec
 
 from jobrunner.commit.directory.paths import is_sentinel
-from jobrunner.errors import CommitRefused, StorageFailed
-from jobrunner.system.files import name_in_errors
+from jobrunner.support.errors import CommitRefused, StorageFailed
+from jobrunner.support.system.files import name_in_errors
 
 T = TypeVar("T")
 

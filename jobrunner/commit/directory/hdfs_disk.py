@@ -20,9 +20,9 @@ import stat
 import uuid
 
 from jobrunner.commit.directory.disk import SinkLike, fill
-from jobrunner.errors import CommitRefused
-from jobrunner.storage.hdfs import FileStatus, RenameResult, Tree, rename_and_check
-from jobrunner.storage.object_store import to_os_error
+from jobrunner.data.storage.hdfs import FileStatus, RenameResult, Tree, rename_and_check
+from jobrunner.data.storage.object_store import to_os_error
+from jobrunner.support.errors import CommitRefused
 
 _TRIES = 3  # For renames that report success but have no effect.
 _MODES = {True: stat.S_IFDIR | 0o755, False: stat.S_IFREG | 0o644}

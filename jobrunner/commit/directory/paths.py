@@ -28,10 +28,10 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
-from jobrunner.errors import SpecError
-from jobrunner.ids import JOB_ID_PATTERN, JobId, parse_job_id
+from jobrunner.data.storage.urls import local_path
 from jobrunner.protocol.values import RESERVED_OUTPUTS
-from jobrunner.storage.urls import local_path
+from jobrunner.support.errors import SpecError
+from jobrunner.support.ids import JOB_ID_PATTERN, JobId, parse_job_id
 
 SUCCESS = "_SUCCESS"
 PLACEHOLDER = "nothing-was-replaced"  # Occupies old/output if there was no output to move there.

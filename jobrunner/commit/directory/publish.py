@@ -55,11 +55,11 @@ from jobrunner.commit.manifest import (
     refuse_same_key,
     with_all_files,
 )
-from jobrunner.errors import CommitRefused, CorruptData
-from jobrunner.failpoints import failpoint
-from jobrunner.ids import JobId
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import Winner
+from jobrunner.support.errors import CommitRefused, CorruptData
+from jobrunner.support.failpoints import failpoint
+from jobrunner.support.ids import JobId
 
 _ROUNDS_MAX = 20  # A round is retried only if another process made progress, so a few suffice.
 

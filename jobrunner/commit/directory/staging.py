@@ -21,8 +21,8 @@ from jobrunner.commit.directory.paths import (
     StagingPaths,
     hidden_name,
 )
-from jobrunner.errors import CommitRefused, StageGone
-from jobrunner.failpoints import failpoint
+from jobrunner.support.errors import CommitRefused, StageGone
+from jobrunner.support.failpoints import failpoint
 
 _ROUNDS_MAX = 20  # Retry limit for cleanup while stale setups recreate the directory.
 

@@ -17,12 +17,12 @@ from jobrunner.commit.directory.attempt import AttemptWriters, OutputWriter
 from jobrunner.commit.directory.paths import hidden_name, is_inside, is_part_name
 from jobrunner.commit.listing import LISTING, summarize
 from jobrunner.commit.object_store.paths import StorePaths
-from jobrunner.errors import CorruptData, Refused, StageGone
-from jobrunner.failpoints import failpoint
+from jobrunner.data.storage.object_store import ObjectStore, Sink, Staged
+from jobrunner.data.storage.urls import scheme_of, shown_url
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import Winner
-from jobrunner.storage.object_store import ObjectStore, Sink, Staged
-from jobrunner.storage.urls import scheme_of, shown_url
+from jobrunner.support.errors import CorruptData, Refused, StageGone
+from jobrunner.support.failpoints import failpoint
 
 # Object metadata keys for the job and attempt that wrote a file.
 JOB = "jr-job"

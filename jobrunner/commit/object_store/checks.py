@@ -23,14 +23,14 @@ from jobrunner.commit.nesting import refuse_nested
 from jobrunner.commit.object_store.paths import ROOT, StorePaths, check_store_url
 from jobrunner.commit.object_store.publish import describe_lock_holder, find_lock_holder
 from jobrunner.commit.object_store.staging import inspect_store_output
-from jobrunner.errors import SpecError
-from jobrunner.ids import job_id_from_number
-from jobrunner.spec.plan_values import IfExists, OutputTarget
-from jobrunner.storage.capabilities import StoreCapabilities, open_store, probe
-from jobrunner.storage.filesystem import is_file_server
-from jobrunner.storage.hdfs import RenameResult, Tree, open_tree, probe_renames
-from jobrunner.storage.object_store import ObjectStore
-from jobrunner.storage.urls import canonical_url, is_local, shown_url
+from jobrunner.data.storage.capabilities import StoreCapabilities, open_store, probe
+from jobrunner.data.storage.filesystem import is_file_server
+from jobrunner.data.storage.hdfs import RenameResult, Tree, open_tree, probe_renames
+from jobrunner.data.storage.object_store import ObjectStore
+from jobrunner.data.storage.urls import canonical_url, is_local, shown_url
+from jobrunner.support.errors import SpecError
+from jobrunner.support.ids import job_id_from_number
+from jobrunner.support.spec.plan_values import IfExists, OutputTarget
 
 _NO_JOB = job_id_from_number(0)
 _NO_REPLACE = "an existing output cannot be replaced"

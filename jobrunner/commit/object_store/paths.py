@@ -16,10 +16,10 @@
 import msgspec
 
 from jobrunner.commit.directory.paths import SUCCESS, attempt_directory, hidden_name
-from jobrunner.errors import SpecError
-from jobrunner.ids import JobId, parse_job_id
+from jobrunner.data.storage.urls import refuse_password, shown_url
 from jobrunner.protocol.worker import Winner
-from jobrunner.storage.urls import refuse_password, shown_url
+from jobrunner.support.errors import SpecError
+from jobrunner.support.ids import JobId, parse_job_id
 
 ROOT = "_jobrunner"
 

@@ -48,13 +48,13 @@ from jobrunner.commit.object_store.staging import (
     read_reservation,
     withdraw_all,
 )
-from jobrunner.errors import CommitRefused, CorruptData
-from jobrunner.failpoints import failpoint
-from jobrunner.ids import JobId
+from jobrunner.data.storage.object_store import UNKNOWN_REQUEST, Head, ObjectStore, Staged, create_or_read
+from jobrunner.data.storage.urls import shown_url
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import Winner
-from jobrunner.storage.object_store import UNKNOWN_REQUEST, Head, ObjectStore, Staged, create_or_read
-from jobrunner.storage.urls import shown_url
+from jobrunner.support.errors import CommitRefused, CorruptData
+from jobrunner.support.failpoints import failpoint
+from jobrunner.support.ids import JobId
 
 # --- output lock -----------------------------------------------------------------------------------------------------
 # Only one job at a time may release files into an output.

@@ -15,10 +15,10 @@ from jobrunner.commit.directory.publish import OutputState
 from jobrunner.commit.manifest import Part, decode_manifest
 from jobrunner.commit.object_store.attempt import JOB, is_own, withdraw_begun
 from jobrunner.commit.object_store.paths import StorePaths
-from jobrunner.errors import CommitRefused, CorruptData
-from jobrunner.failpoints import failpoint
-from jobrunner.storage.object_store import ObjectStore, Staged
-from jobrunner.storage.urls import shown_url
+from jobrunner.data.storage.object_store import ObjectStore, Staged
+from jobrunner.data.storage.urls import shown_url
+from jobrunner.support.errors import CommitRefused, CorruptData
+from jobrunner.support.failpoints import failpoint
 
 _ROUNDS_MAX = 20  # Retry limit for deleting files while other processes are still writing.
 

@@ -21,7 +21,7 @@ from enum import Enum
 import msgspec
 
 from jobrunner.consensus.core.quorums import majority
-from jobrunner.errors import CorruptData
+from jobrunner.support.errors import CorruptData
 
 
 class PeerStatus(msgspec.Struct, frozen=True):

@@ -49,8 +49,8 @@ from jobrunner.consensus.core.ready import HardState, ProposalId, Ready, Save, S
 from jobrunner.consensus.core.roles import Follower, Leader
 from jobrunner.consensus.core.snapshot import SnapshotReader
 from jobrunner.consensus.core.state import MemberState
-from jobrunner.errors import Refused, Unavailable
-from jobrunner.ids import Epoch, MemberId
+from jobrunner.support.errors import Refused, Unavailable
+from jobrunner.support.ids import Epoch, MemberId
 
 # Log retention for a member that is catching up, as a multiple of the snapshot interval or the snapshot size.
 HELD_SNAPSHOTS = 10

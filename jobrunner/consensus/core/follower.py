@@ -14,8 +14,8 @@ from jobrunner.consensus.core.messages import (
 from jobrunner.consensus.core.roles import Follower, Leader
 from jobrunner.consensus.core.snapshot import IncomingSnapshot
 from jobrunner.consensus.core.state import MemberState
-from jobrunner.errors import CorruptData
-from jobrunner.ids import MemberId
+from jobrunner.support.errors import CorruptData
+from jobrunner.support.ids import MemberId
 
 
 def accept_leader(me: MemberState, sender: MemberId, commit: int = 0) -> None:

@@ -6,8 +6,8 @@ from typing import Protocol
 import msgspec
 
 from jobrunner.consensus.core.messages import Member
-from jobrunner.ids import Epoch, MemberId
-from jobrunner.system.clock import DurationCounts
+from jobrunner.support.ids import Epoch, MemberId
+from jobrunner.support.system.clock import DurationCounts
 
 
 class Machine(Protocol):

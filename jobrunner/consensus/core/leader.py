@@ -28,8 +28,8 @@ from jobrunner.consensus.core.ready import Send
 from jobrunner.consensus.core.roles import Leader, Leaving, Transfer
 from jobrunner.consensus.core.snapshot import read_chunk
 from jobrunner.consensus.core.state import MemberState
-from jobrunner.errors import ChangePending, CorruptData, MemberBehind, QuorumAtRisk, Refused, Unavailable
-from jobrunner.ids import MemberId
+from jobrunner.support.errors import ChangePending, CorruptData, MemberBehind, QuorumAtRisk, Refused, Unavailable
+from jobrunner.support.ids import MemberId
 
 
 def become_leader(me: MemberState) -> None:

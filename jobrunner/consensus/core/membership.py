@@ -19,8 +19,8 @@ from collections.abc import Mapping
 import msgspec
 
 from jobrunner.consensus.core.messages import Configuration, Entry, Member, decode_configuration
-from jobrunner.errors import MemberRefused
-from jobrunner.ids import MemberId
+from jobrunner.support.errors import MemberRefused
+from jobrunner.support.ids import MemberId
 
 MEMBERS_MAX = 15  # Each heartbeat goes to all members. A larger group would be a mistake.
 

@@ -9,8 +9,8 @@ from typing import Annotated
 
 import msgspec
 
-from jobrunner.errors import CorruptData, Refused
-from jobrunner.ids import MemberId
+from jobrunner.support.errors import CorruptData, Refused
+from jobrunner.support.ids import MemberId
 
 Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 53)]
 

@@ -5,7 +5,7 @@ import msgspec
 from jobrunner.consensus.core.messages import Entry, Message
 from jobrunner.consensus.core.roles import ReadReady
 from jobrunner.consensus.core.snapshot import Snapshot
-from jobrunner.ids import MemberId
+from jobrunner.support.ids import MemberId
 
 
 class ProposalId(msgspec.Struct, frozen=True):

@@ -9,7 +9,7 @@ import msgspec
 
 from jobrunner.consensus.core.messages import Member
 from jobrunner.consensus.core.progress import Progress
-from jobrunner.ids import MemberId
+from jobrunner.support.ids import MemberId
 
 # Linearizable reads without a log entry: a quorum confirms that the leader is still current.
 #

@@ -17,7 +17,7 @@ import msgspec
 
 from jobrunner.consensus.core.membership import Membership
 from jobrunner.consensus.core.messages import Configuration, Member, SnapshotChunk
-from jobrunner.errors import CorruptData, LogTooNew
+from jobrunner.support.errors import CorruptData, LogTooNew
 
 VERSION = 1
 _MAGIC = b"JRSNAP"

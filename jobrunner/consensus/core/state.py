@@ -14,8 +14,8 @@ from jobrunner.consensus.core.quorums import Quorums, quorums_during_change, quo
 from jobrunner.consensus.core.ready import HardState, Save, Send
 from jobrunner.consensus.core.roles import Follower, Leader, ReadReady, Role
 from jobrunner.consensus.core.snapshot import IncomingSnapshot, Snapshot, SnapshotReader
-from jobrunner.errors import NotLeader
-from jobrunner.ids import MemberId
+from jobrunner.support.errors import NotLeader
+from jobrunner.support.ids import MemberId
 
 
 class RandomSource(Protocol):

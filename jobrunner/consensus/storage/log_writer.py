@@ -22,7 +22,7 @@ import msgspec
 from jobrunner.consensus.core.ready import Save, Send
 from jobrunner.consensus.storage.snapshot_store import StoredSnapshot
 from jobrunner.consensus.storage.store import Store
-from jobrunner.system.clock import Clock, DurationCounts
+from jobrunner.support.system.clock import Clock, DurationCounts
 
 SLOW_SECONDS = 0.004
 THREAD_SAVES_MAX = 64  # Cap on the number of saves sent to the thread after a slow one.

@@ -30,9 +30,9 @@ import msgspec
 
 from jobrunner.consensus.core.messages import Entry
 from jobrunner.consensus.core.ready import HardState, Save
-from jobrunner.errors import CorruptData, LogTooNew
-from jobrunner.ids import MemberId
-from jobrunner.system.files import File
+from jobrunner.support.errors import CorruptData, LogTooNew
+from jobrunner.support.ids import MemberId
+from jobrunner.support.system.files import File
 
 VERSION = 1
 RECORD = 1  # The payload kind that this version writes.

@@ -13,8 +13,8 @@ import os
 
 from jobrunner.consensus.core.membership import Membership
 from jobrunner.consensus.core.snapshot import Snapshot, decode_snapshot, encode_head
-from jobrunner.errors import CorruptData
-from jobrunner.system.files import File, Files, write_atomically
+from jobrunner.support.errors import CorruptData
+from jobrunner.support.system.files import File, Files, write_atomically
 
 logger = logging.getLogger(__name__)
 

@@ -60,9 +60,9 @@ from jobrunner.consensus.storage.segment import (
     read_frames,
 )
 from jobrunner.consensus.storage.snapshot_store import StoredSnapshot, newest_snapshot, write_snapshot
-from jobrunner.errors import CorruptData, SpecError, StorageFailed
-from jobrunner.ids import MemberId
-from jobrunner.system.files import TEMPORARY, File, Files, RealFiles, write_atomically
+from jobrunner.support.errors import CorruptData, SpecError, StorageFailed
+from jobrunner.support.ids import MemberId
+from jobrunner.support.system.files import TEMPORARY, File, Files, RealFiles, write_atomically
 
 logger = logging.getLogger(__name__)
 

@@ -11,17 +11,17 @@ from collections.abc import Callable, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from jobrunner.api.job import Input
+from jobrunner.client.job import Input
+from jobrunner.data.formats.registry import input_format
+from jobrunner.data.formats.values.items import Items
 from jobrunner.dataset.operators import Apply, ByPosition, Fused, Head, Load, Operator, Store, Ungroup
 from jobrunner.dataset.plan import Call, Read
 from jobrunner.dataset.records.grouping import Project
 from jobrunner.dataset.records.joins import BroadcastJoin, Filtered, Join
-from jobrunner.dataset.scans import Narrowed
-from jobrunner.formats.registry import input_format
-from jobrunner.formats.values.items import Items
-from jobrunner.functions.decorators import Takes
-from jobrunner.functions.total_order import TotalOrder
-from jobrunner.graph.builder import GraphBuilder
+from jobrunner.dataset.scans.factory import Narrowed
+from jobrunner.engine.functions.decorators import Takes
+from jobrunner.engine.functions.total_order import TotalOrder
+from jobrunner.engine.graph.builder import GraphBuilder
 from jobrunner.protocol.client import EDGES_MAX
 
 _BRANCHES_MAX = (EDGES_MAX - 1) // 2  # Of one input of a stage, which may have two.

@@ -9,18 +9,18 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
-from jobrunner.api.job import Job
+from jobrunner.client.job import Job
+from jobrunner.data.formats.outputs import OutputFormat
+from jobrunner.data.formats.registry import output_format
+from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.dataset.operators import BatchesToCount, BatchesToOutput, Operator, ToCount, ToLines, ToOutput, ToPickles
 from jobrunner.dataset.plan import Joined, Limit, Node, Read, Sampled, Shuffle, summary, topological
 from jobrunner.dataset.planning.branches import Branch, Stages
 from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.planning.on_records import Branches, RecordPlanner
 from jobrunner.dataset.planning.schemas import Resolved
-from jobrunner.dataset.scans import Narrowed
-from jobrunner.formats.outputs import OutputFormat
-from jobrunner.formats.registry import output_format
-from jobrunner.shipping.loop_variables import check_loop_variables
-from jobrunner.storage.filesystem import storage_errors
+from jobrunner.dataset.scans.factory import Narrowed
+from jobrunner.engine.shipping.loop_variables import check_loop_variables
 
 if TYPE_CHECKING:
     from jobrunner.dataset.planning.on_tables import Table, TablePlanner

@@ -11,28 +11,28 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from jobrunner.api.job import Input
+from jobrunner.client.job import Input
+from jobrunner.client.submission.pipes import pipe_name
+from jobrunner.data.formats.inputs import FileInputFormat
+from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.data.formats.textual.jsonl import JsonLines
+from jobrunner.data.formats.textual.lines import LineFormat
+from jobrunner.data.formats.values.fields import as_row
+from jobrunner.data.formats.values.items import Items
+from jobrunner.data.storage.filesystem import read_head
+from jobrunner.data.storage.partition_columns import file_columns
+from jobrunner.data.storage.urls import compression_of, is_local
+from jobrunner.dataset.expressions.tree import Column
 from jobrunner.dataset.plan import Aggregated, Concat, Joined, Limit, Narrow, Node, Read, Sampled, Shuffle, topological
 from jobrunner.dataset.planning.schemas import Resolved
 from jobrunner.dataset.records.columns import Compute, Drop, Explode, Rename
 from jobrunner.dataset.records.grouping import ByOrder, ByValue
 from jobrunner.dataset.records.joins import JoinSpec
-from jobrunner.dataset.scans import Narrowed
-from jobrunner.expressions.tree import Column
-from jobrunner.formats.inputs import FileInputFormat
-from jobrunner.formats.lazy import pa
-from jobrunner.formats.textual.jsonl import JsonLines
-from jobrunner.formats.textual.lines import LineFormat
-from jobrunner.formats.values.fields import as_row
-from jobrunner.formats.values.items import Items
-from jobrunner.graph.stages import Incremental, Source
+from jobrunner.dataset.scans.factory import Narrowed
+from jobrunner.engine.graph.stages import Incremental, Source
+from jobrunner.engine.shipping.loading.importing import is_importing
 from jobrunner.protocol.run_options import parse_urls
-from jobrunner.shipping.loading.importing import is_importing
-from jobrunner.spec.plan_values import InputFile
-from jobrunner.storage.filesystem import read_head
-from jobrunner.storage.partition_columns import file_columns
-from jobrunner.storage.urls import compression_of, is_local
-from jobrunner.submission.pipes import pipe_name
+from jobrunner.support.spec.plan_values import InputFile
 
 # A side that exceeds its limits is broadcast only on request.
 TABLE_BYTES_MAX = 32 << 20  # In Arrow, with its index.
@@ -171,7 +171,7 @@ def _is_selection(node: Node) -> bool:
 
 def local_files(source: Input | Source, incremental: Incremental | None) -> Sequence[InputFile]:
     """List the files of a source. Return none unless all are local, or while a worker imports the job's file."""
-    from jobrunner.storage.listing import list_inputs
+    from jobrunner.data.storage.listing import list_inputs
 
     if not isinstance(source.format, FileInputFormat):
         return ()

@@ -4,13 +4,13 @@ from collections.abc import Sequence
 
 import pyarrow as pa
 
+from jobrunner.data.formats.lakehouse.table import MergeRule
 from jobrunner.dataset.plan import Call, called
 from jobrunner.dataset.planning.branches import Branch, Shuffling, Stages
 from jobrunner.dataset.tables.columns import is_condition
 from jobrunner.dataset.tables.keys import is_comparable
 from jobrunner.dataset.tables.merging import ByMergeKey, Decide, NewBatches, NewRecords, Rewrite, Search
-from jobrunner.errors import SpecError
-from jobrunner.formats.lakehouse.table import MergeRule
+from jobrunner.support.errors import SpecError
 
 
 def merged(stages: Stages, branches: Sequence[Branch], rule: MergeRule) -> Branch:

@@ -18,7 +18,7 @@ from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.records.columns import Compute, Drop, Explode, Rename, Where
 from jobrunner.dataset.records.grouping import ByOrder
 from jobrunner.dataset.records.joins import BroadcastJoin, Join, JoinSpec, Summarize
-from jobrunner.functions.user_function import short_name
+from jobrunner.engine.functions.user_function import short_name
 
 Branches = Sequence[Branch]
 _Holder = TypeVar("_Holder", Operator, JoinSpec)

@@ -13,6 +13,7 @@ import msgspec
 import pyarrow as pa
 from msgspec.structs import replace
 
+from jobrunner.dataset.expressions.tree import Column, Expression, when
 from jobrunner.dataset.keys import Key
 from jobrunner.dataset.operators import Filter, Operator
 from jobrunner.dataset.plan import (
@@ -50,7 +51,6 @@ from jobrunner.dataset.tables.exchange import AddPositions, ByHash, LoadBatches,
 from jobrunner.dataset.tables.joins import BroadcastJoin, Matching, ShuffleJoin
 from jobrunner.dataset.tables.keys import SortKey, is_comparable
 from jobrunner.dataset.tables.sorting import ByRange, RowGroups, SampleKeys, Sort, ThinSample, TopRows
-from jobrunner.expressions.tree import Column, Expression, when
 
 Types = dict[str, pa.DataType]
 

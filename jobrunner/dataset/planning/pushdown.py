@@ -13,6 +13,7 @@ from functools import reduce
 import msgspec
 from msgspec.structs import replace
 
+from jobrunner.dataset.expressions.tree import Column, Expression, conjuncts, disjuncts, substitute
 from jobrunner.dataset.keys import Key
 from jobrunner.dataset.plan import (
     Aggregated,
@@ -33,8 +34,7 @@ from jobrunner.dataset.planning.type_rules import expression_of, key_types, righ
 from jobrunner.dataset.records.columns import Compute, Drop, Explode, Rename, Where
 from jobrunner.dataset.records.grouping import ByOrder, ByValue
 from jobrunner.dataset.tables.columns import outputs_of
-from jobrunner.expressions.tree import Column, Expression, conjuncts, disjuncts, substitute
-from jobrunner.functions.reducers import Count
+from jobrunner.engine.functions.reducers import Count
 
 Sources = Mapping[str, str]  # For the columns of a node that are copies, the column of one of its inputs.
 

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from jobrunner.dataset.narrowing import NoData, Unreadable
+from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.dataset.plan import HIDDEN, Node, Read, topological
-from jobrunner.dataset.scans import Scan, open_scan
-from jobrunner.errors import SpecError
-from jobrunner.spec.settings import Settings
-from jobrunner.storage.filesystem import storage_errors
+from jobrunner.dataset.scans.factory import Scan, open_scan
+from jobrunner.dataset.scans.interface import NoData, Unreadable
+from jobrunner.support.errors import SpecError
+from jobrunner.support.settings.structs import Settings
 
 if TYPE_CHECKING:
     import pyarrow as pa

@@ -4,6 +4,10 @@ from collections.abc import Iterable, Sequence
 
 import pyarrow as pa
 
+from jobrunner.data.formats.tabular.widening import NoCommonType, plain_schema, wider_type
+from jobrunner.data.formats.values.rows import is_struct_with_union
+from jobrunner.dataset.expressions.evaluation import result_type
+from jobrunner.dataset.expressions.tree import Column, Expression
 from jobrunner.dataset.keys import Key
 from jobrunner.dataset.operators import Filter
 from jobrunner.dataset.plan import Aggregated, Concat, Joined, Limit, Narrow, Node, Sampled, Shuffle
@@ -12,12 +16,8 @@ from jobrunner.dataset.records.grouping import ByKey, ByKeyThenOrder, ByOrder, B
 from jobrunner.dataset.records.joins import JoinSpec
 from jobrunner.dataset.tables.columns import is_condition, is_list, no_condition, no_list, outputs_of
 from jobrunner.dataset.tables.keys import is_comparable, value_type
-from jobrunner.errors import SpecError
-from jobrunner.expressions.evaluate import result_type
-from jobrunner.expressions.tree import Column, Expression
-from jobrunner.formats.tabular.widening import NoCommonType, plain_schema, wider_type
-from jobrunner.formats.values.rows import is_struct_with_union
-from jobrunner.functions.reducers import Collect, Count, Distinct, First, Mean, Quantile, Reducer, Sum, TopK
+from jobrunner.engine.functions.reducers import Collect, Count, Distinct, First, Mean, Quantile, Reducer, Sum, TopK
+from jobrunner.support.errors import SpecError
 
 _DECIMAL128_DIGITS = 38
 _DECIMAL256_DIGITS = 76

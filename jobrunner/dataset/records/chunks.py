@@ -8,11 +8,11 @@ from collections.abc import Iterable, Iterator
 from itertools import groupby, islice
 from typing import Any, TypeVar
 
+from jobrunner.data.formats.values.object_reuse import item_bytes, own_copy
 from jobrunner.dataset.fields import blame
 from jobrunner.dataset.origins import task_cursor
-from jobrunner.formats.values.object_reuse import item_bytes, own_copy
-from jobrunner.functions.context import task
-from jobrunner.runtime.user_code import Mark, RecordCursor
+from jobrunner.engine.functions.context import task
+from jobrunner.engine.runtime.user_code import Mark, RecordCursor
 
 _Item = TypeVar("_Item")
 _Error = TypeVar("_Error", bound=BaseException)

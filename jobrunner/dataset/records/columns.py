@@ -7,13 +7,13 @@ two calls in one job need different names.
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from jobrunner.data.formats.lazy_imports import object_reuse
+from jobrunner.data.formats.values.fields import Fields, as_row
+from jobrunner.dataset.expressions.tree import Expression
 from jobrunner.dataset.fields import FieldReader, blame
 from jobrunner.dataset.operators import Operator
-from jobrunner.encoding.missing import is_missing
-from jobrunner.errors import Fatal
-from jobrunner.expressions.tree import Expression
-from jobrunner.formats.lazy import object_reuse
-from jobrunner.formats.values.fields import Fields, as_row
+from jobrunner.support.encoding.missing_values import is_missing
+from jobrunner.support.errors import Fatal
 
 
 class Compute(Operator, frozen=True):
@@ -133,7 +133,7 @@ class Explode(Operator, frozen=True):
     method: str = "explode"
 
     def run(self, items: Iterator[object]) -> Iterator[Fields]:
-        from jobrunner.formats.values.object_reuse import own_copy
+        from jobrunner.data.formats.values.object_reuse import own_copy
 
         name = self.name
         for row in _rows_of(items, self.method, [name]):

@@ -18,17 +18,17 @@ from uuid import UUID
 import msgspec
 import pyarrow as pa
 
+from jobrunner.data.formats.values.rows import capture_rows, column_of, struct_of
+from jobrunner.data.formats.values.types import NoColumn
+from jobrunner.dataset.expressions.errors import ExpressionError, RowError
+from jobrunner.dataset.expressions.evaluation import Evaluator
+from jobrunner.dataset.expressions.tree import Call, Column, Expression
 from jobrunner.dataset.fields import FieldReader
 from jobrunner.dataset.records.chunks import Chunk
-from jobrunner.encoding.arrow import NoPythonValue, python_values
-from jobrunner.encoding.missing import is_missing
-from jobrunner.errors import Fatal
-from jobrunner.expressions.errors import ExpressionError, RowError
-from jobrunner.expressions.evaluate import Evaluator
-from jobrunner.expressions.tree import Call, Column, Expression
-from jobrunner.formats.values.rows import capture_rows, column_of, struct_of
-from jobrunner.formats.values.types import NoColumn
-from jobrunner.functions.context import task
+from jobrunner.engine.functions.context import task
+from jobrunner.support.encoding.arrow import NoPythonValue, python_values
+from jobrunner.support.encoding.missing_values import is_missing
+from jobrunner.support.errors import Fatal
 
 _DECIMAL_DIGITS = 38
 _WIDE_DECIMAL_DIGITS = 76

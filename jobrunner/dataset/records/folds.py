@@ -17,10 +17,10 @@ from decimal import Decimal
 from numbers import Real
 from typing import IO, TYPE_CHECKING, Any
 
+from jobrunner.data.formats.lazy_imports import np
 from jobrunner.dataset.keys import frozen, pinned, unpinned
-from jobrunner.formats.lazy import np
-from jobrunner.functions.context import task
-from jobrunner.functions.reducers import (
+from jobrunner.engine.functions.context import task
+from jobrunner.engine.functions.reducers import (
     BuiltinReducer,
     Collect,
     Count,
@@ -36,7 +36,7 @@ from jobrunner.functions.reducers import (
 if TYPE_CHECKING:
     import sqlite3
 
-    from jobrunner.encoding.arrow import Words
+    from jobrunner.support.encoding.arrow import Words
 
 _SET_VALUES_MAX = 200_000  # Distinct values of one group that are held in memory.
 _HELD_NUMBERS_MAX = 250_000  # Numbers of one group that a quantile holds in memory.
@@ -208,7 +208,7 @@ class _DistinctSet(BuiltinReducer, frozen=True):
     """Distinct(). A partial result is a list of encoded values, because a pickled set differs between processes."""
 
     def gather(self, values: list[object]) -> list[bytes]:
-        from jobrunner.functions.keys import UnsupportedKey, encode_keys
+        from jobrunner.engine.functions.keys import UnsupportedKey, encode_keys
 
         try:
             encoded = encode_keys(list(map(frozen, values)))

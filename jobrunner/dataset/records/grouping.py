@@ -14,6 +14,8 @@ from typing import Any
 
 import msgspec
 
+from jobrunner.data.formats.lazy_imports import object_reuse
+from jobrunner.data.formats.values.fields import as_row
 from jobrunner.dataset.keys import (
     CANONICAL_TYPES,
     Field,
@@ -27,12 +29,10 @@ from jobrunner.dataset.keys import (
 )
 from jobrunner.dataset.operators import Apply, Group, Operator, Pair, Steps, positions, records_of, run_positions
 from jobrunner.dataset.records.folds import empty_result, fold_of
-from jobrunner.encoding.missing import is_missing, may_be_missing
-from jobrunner.errors import Fatal, SpecError
-from jobrunner.formats.lazy import object_reuse
-from jobrunner.formats.values.fields import as_row
-from jobrunner.functions.reducers import BuiltinReducer, Collect, Count, First, Reducer
-from jobrunner.functions.timing import as_input
+from jobrunner.engine.functions.reducers import BuiltinReducer, Collect, Count, First, Reducer
+from jobrunner.engine.functions.timing import as_input
+from jobrunner.support.encoding.missing_values import is_missing, may_be_missing
+from jobrunner.support.errors import Fatal, SpecError
 
 _CHUNK_VALUES = 2_048  # Values that are folded at once. They stay in the CPU cache for all reducers.
 _CHUNK_RECORDS = 32  # Records that are unpickled at once.
@@ -126,7 +126,7 @@ class ByKeyThenOrder(Keyed, frozen=True):
         return msgspec.structs.replace(self, branch=branch)
 
     def run(self, items: Iterator[object]) -> Iterator[Pair]:
-        from jobrunner.functions.pickling import RowPickler
+        from jobrunner.engine.functions.pickling import RowPickler
 
         keys = KeyReader(self.key)
         orders = KeyReader(self.order)
@@ -147,7 +147,7 @@ class MapGroups(Apply, frozen=True):
     method = "map_groups"
 
     def apply(self, call: Callable[..., object], items: Iterator[Group]) -> Iterator[object]:
-        from jobrunner.shuffle.kernels.groups import read_once
+        from jobrunner.engine.shuffle.kernels.groups import read_once
 
         steps = Steps()
         for key, records in items:
@@ -166,7 +166,7 @@ class MapGroups(Apply, frozen=True):
 
 
 def _unpickled(values: Iterator[tuple[bytes, bytes]]) -> Iterator[list[object]]:
-    from jobrunner.functions.pickling import load_rows
+    from jobrunner.engine.functions.pickling import load_rows
 
     while data := b"".join(map(itemgetter(1), islice(values, _CHUNK_RECORDS))):
         yield load_rows(data)

@@ -24,13 +24,13 @@ from typing import IO, Any, Literal, TypeVar
 
 import msgspec
 
+from jobrunner.data.formats.lazy_imports import object_reuse
+from jobrunner.data.formats.values.fields import Fields, as_row
 from jobrunner.dataset.keys import Key, KeyReader, canonical
 from jobrunner.dataset.operators import Group, Operator, Pair
-from jobrunner.errors import Fatal
-from jobrunner.formats.lazy import object_reuse
-from jobrunner.formats.values.fields import Fields, as_row
-from jobrunner.functions.context import refute, suspect, task
-from jobrunner.spec.error_policy import ErrorPolicy
+from jobrunner.engine.functions.context import refute, suspect, task
+from jobrunner.support.errors import Fatal
+from jobrunner.support.spec.error_policy import ErrorPolicy
 
 How = Literal["inner", "left", "outer", "semi", "anti"]
 Kind = tuple[int, str]  # The index of an element in a tuple key, or -1 for the key itself, and its kind of value.
@@ -414,7 +414,7 @@ class JoinSide(Operator, frozen=True):
         return self.key.functions
 
     def run(self, items: Iterator[Any]) -> Iterator[Pair]:
-        from jobrunner.functions.keys import LastKey
+        from jobrunner.engine.functions.keys import LastKey
 
         summary = Summary()
         is_left = self.is_left
@@ -448,7 +448,7 @@ class Join(Operator, frozen=True):
     has_headers = True
 
     def run(self, items: Iterator[Group]) -> Iterator[object]:
-        from jobrunner.functions.keys import LastKey
+        from jobrunner.engine.functions.keys import LastKey
 
         kept = {"left": Summary(), "right": Summary()}
         dropped = defaultdict[str, Summary](Summary)
@@ -517,7 +517,7 @@ class _Spool:
     """A list that can be iterated repeatedly. Its start is `held`, and the rest is in a temporary file."""
 
     def __init__(self) -> None:
-        from jobrunner.functions.pickling import RowPickler
+        from jobrunner.engine.functions.pickling import RowPickler
 
         self.held: list[Match] = []
         self.has_file = False
@@ -560,7 +560,7 @@ class _Spool:
         return self._file
 
     def _chunks(self) -> Iterator[list[Match]]:
-        from jobrunner.functions.pickling import load_rows
+        from jobrunner.engine.functions.pickling import load_rows
 
         yield self.held
         if self.has_file:
@@ -796,6 +796,6 @@ def _lookup_key(key: object) -> object:
     """Return a key under which a dict matches what a shuffle would, also for NaN. Raises UnsupportedKey."""
     if type(key) in _PLAIN_KEYS or (type(key) is tuple and _PLAIN_KEYS.issuperset(map(type, key))):
         return key
-    from jobrunner.functions.keys import normalize_key
+    from jobrunner.engine.functions.keys import normalize_key
 
     return normalize_key(key)

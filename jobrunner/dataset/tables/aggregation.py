@@ -19,6 +19,7 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
+from jobrunner.dataset.expressions.evaluation import to_float64
 from jobrunner.dataset.operators import OnBatches, Operator
 from jobrunner.dataset.plan import HIDDEN
 from jobrunner.dataset.tables import folding
@@ -42,11 +43,10 @@ from jobrunner.dataset.tables.columns import shown_row
 from jobrunner.dataset.tables.exchange import LEVELS_MAX, Edges, bucket_count, spill_buckets
 from jobrunner.dataset.tables.keys import Groups, SortKey, comparable, float_values, groups_of, is_comparable
 from jobrunner.dataset.tables.sorting import group_pieces, sorted_batches
-from jobrunner.encoding.arrow import Integers, number_column, numbers_of
-from jobrunner.errors import Fatal
-from jobrunner.expressions.evaluate import to_float64
-from jobrunner.functions.context import StoredBatches, task
-from jobrunner.functions.reducers import Collect, Count, Distinct, First, Max, Mean, Min, Quantile, Reducer, Sum
+from jobrunner.engine.functions.context import StoredBatches, task
+from jobrunner.engine.functions.reducers import Collect, Count, Distinct, First, Max, Mean, Min, Quantile, Reducer, Sum
+from jobrunner.support.encoding.arrow import Integers, number_column, numbers_of
+from jobrunner.support.errors import Fatal
 
 Fold = Literal["count", "sum", "min", "max", "first", "list", "distinct", "quantile"]
 Floats = npt.NDArray[np.float64]

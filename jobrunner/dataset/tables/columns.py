@@ -13,6 +13,13 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from jobrunner.data.formats.tabular.widening import Misfit, conform_batch
+from jobrunner.data.formats.values.batches import batch_of_rows
+from jobrunner.data.formats.values.rows import conform
+from jobrunner.data.formats.values.types import NoColumn
+from jobrunner.dataset.expressions.errors import ExpressionError, RowError
+from jobrunner.dataset.expressions.evaluation import Evaluator
+from jobrunner.dataset.expressions.tree import Column, Expression
 from jobrunner.dataset.fields import FieldReader, blame
 from jobrunner.dataset.keys import Key, frozen, sort_encoder
 from jobrunner.dataset.operators import (
@@ -42,18 +49,11 @@ from jobrunner.dataset.tables.batches import (
     with_columns,
 )
 from jobrunner.dataset.tables.keys import value_type
-from jobrunner.encoding.arrow import NoPythonValue, binary_column, numbers_of, python_values
-from jobrunner.errors import Fatal
-from jobrunner.expressions.errors import ExpressionError, RowError
-from jobrunner.expressions.evaluate import Evaluator
-from jobrunner.expressions.tree import Column, Expression
-from jobrunner.formats.tabular.widening import Misfit, conform_batch
-from jobrunner.formats.values.batches import batch_of_rows
-from jobrunner.formats.values.rows import conform
-from jobrunner.formats.values.types import NoColumn
-from jobrunner.functions.context import task
-from jobrunner.functions.keys import encode_key
-from jobrunner.spec.error_policy import ErrorPolicy
+from jobrunner.engine.functions.context import task
+from jobrunner.engine.functions.keys import encode_key
+from jobrunner.support.encoding.arrow import NoPythonValue, binary_column, numbers_of, python_values
+from jobrunner.support.errors import Fatal
+from jobrunner.support.spec.error_policy import ErrorPolicy
 
 Projection = Compute | Drop | Rename
 T = TypeVar("T")

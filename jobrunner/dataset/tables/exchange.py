@@ -19,9 +19,9 @@ from jobrunner.dataset.tables.batches import (
     with_columns,
 )
 from jobrunner.dataset.tables.keys import Codes, row_hashes, stable_order
-from jobrunner.encoding.arrow import Integers, number_column, numbers_of
-from jobrunner.functions.context import StoredBatches, task
-from jobrunner.shuffle.kernels.partition import mix, partition_of
+from jobrunner.engine.functions.context import StoredBatches, task
+from jobrunner.engine.shuffle.kernels.partition import mix, partition_of
+from jobrunner.support.encoding.arrow import Integers, number_column, numbers_of
 
 Part = tuple[int, pa.RecordBatch]
 

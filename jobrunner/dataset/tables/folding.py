@@ -20,7 +20,7 @@ from jobrunner.dataset.tables.keys import (
     value_type,
     words_of,
 )
-from jobrunner.encoding.arrow import Integers, number_column
+from jobrunner.support.encoding.arrow import Integers, number_column
 
 _INT64 = np.iinfo(np.int64)
 _ROW_DIGITS = 19  # A sum of up to 2**63 values has at most this many more digits than one value.

@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pyarrow as pa
 
+from jobrunner.data.formats.tabular.widening import conform_batch, plain_schema
+from jobrunner.data.formats.values.data_frames import table_of_frame
+from jobrunner.data.formats.values.rows import column_of
+from jobrunner.data.formats.values.types import NoColumn
 from jobrunner.dataset.tables.batches import batch_of, columns_of
-from jobrunner.encoding.arrow import NoPythonValue, python_values
-from jobrunner.errors import Fatal
-from jobrunner.formats.tabular.widening import conform_batch, plain_schema
-from jobrunner.formats.values.data_frames import table_of_frame
-from jobrunner.formats.values.rows import column_of
-from jobrunner.formats.values.types import NoColumn
+from jobrunner.support.encoding.arrow import NoPythonValue, python_values
+from jobrunner.support.errors import Fatal
 
 if TYPE_CHECKING:
     import pandas as pd

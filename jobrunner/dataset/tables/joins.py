@@ -41,8 +41,8 @@ from jobrunner.dataset.tables.batches import (
 )
 from jobrunner.dataset.tables.exchange import LEVELS_MAX, Edges, broadcast, bucket_count, spill_buckets
 from jobrunner.dataset.tables.keys import Codes, comparable, stable_order, stored
-from jobrunner.encoding.arrow import Bytes, Integers, number_column, numbers_of
-from jobrunner.functions.context import StoredBatches, task
+from jobrunner.engine.functions.context import StoredBatches, task
+from jobrunner.support.encoding.arrow import Bytes, Integers, number_column, numbers_of
 
 _MISSING = -1
 

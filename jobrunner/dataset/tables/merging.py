@@ -22,6 +22,21 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from jobrunner.data.formats.lakehouse.formats import LakehouseFormat
+from jobrunner.data.formats.lakehouse.merging import (
+    INTERVALS_MAX,
+    TableFiles,
+    has_intervals,
+    ordered_bytes,
+    united,
+)
+from jobrunner.data.formats.lakehouse.scan import Scan, read_scan, without_rows
+from jobrunner.data.formats.lakehouse.table import Footprint, Interval, KeyRanges, MergeRule
+from jobrunner.data.formats.registry import load_format
+from jobrunner.data.formats.tabular.value_ranges import bounds_of
+from jobrunner.data.formats.values import rows as row_values
+from jobrunner.data.formats.values.known_columns import KnownColumns
+from jobrunner.data.formats.values.types import NoColumn
 from jobrunner.dataset.fields import FieldReader, blame
 from jobrunner.dataset.operators import Operator, own_rows
 from jobrunner.dataset.plan import HIDDEN
@@ -42,27 +57,12 @@ from jobrunner.dataset.tables.exchange import ByHash, Edges, Part, Partitioner, 
 from jobrunner.dataset.tables.joins import Matching, ShuffleJoin
 from jobrunner.dataset.tables.keys import Codes, SortKey, comparable, group_starts, is_comparable, sort_order
 from jobrunner.dataset.tables.sorting import sorted_batches
-from jobrunner.encoding.arrow import Integers, binary_column, number_column, numbers_of, python_values
-from jobrunner.errors import Fatal
-from jobrunner.formats.lakehouse.formats import LakehouseFormat
-from jobrunner.formats.lakehouse.merging import (
-    INTERVALS_MAX,
-    TableFiles,
-    has_intervals,
-    ordered_bytes,
-    united,
-)
-from jobrunner.formats.lakehouse.scan import Scan, read_scan, without_rows
-from jobrunner.formats.lakehouse.table import Footprint, Interval, KeyRanges, MergeRule
-from jobrunner.formats.registry import load_format
-from jobrunner.formats.tabular.value_ranges import bounds_of
-from jobrunner.formats.values import rows as row_values
-from jobrunner.formats.values.known_columns import KnownColumns
-from jobrunner.formats.values.types import NoColumn
-from jobrunner.functions.context import StoredBatches, task
+from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.protocol.values import FOOTPRINT
-from jobrunner.spec.column_types import ColumnType
-from jobrunner.spec.file_counts import DELETED, INSERTED, MERGED, UPDATED
+from jobrunner.support.encoding.arrow import Integers, binary_column, number_column, numbers_of, python_values
+from jobrunner.support.errors import Fatal
+from jobrunner.support.spec.column_types import ColumnType
+from jobrunner.support.spec.file_counts import DELETED, INSERTED, MERGED, UPDATED
 
 _DELETES = f"{HIDDEN}deletes"  # Of a new row: its `delete_if`, without nulls.
 _SEQUENCE = f"{HIDDEN}sequence"  # Of a new or an old row: its `sequence_by`, with null for NaN.

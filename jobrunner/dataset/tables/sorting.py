@@ -38,11 +38,11 @@ from jobrunner.dataset.tables.batches import (
 )
 from jobrunner.dataset.tables.exchange import Edges, Part, Partitioner, broadcast, divided
 from jobrunner.dataset.tables.keys import Codes, SortKey, group_starts, row_codes, sort_order
-from jobrunner.encoding.arrow import Integers, number_column, numbers_of
-from jobrunner.functions.context import StoredBatches, task
-from jobrunner.functions.timing import as_input
-from jobrunner.functions.total_order import CUT_BYTES_MAX, CUT_KEYS, task_keys
-from jobrunner.shuffle.kernels.groups import read_once
+from jobrunner.engine.functions.context import StoredBatches, task
+from jobrunner.engine.functions.timing import as_input
+from jobrunner.engine.functions.total_order import CUT_BYTES_MAX, CUT_KEYS, task_keys
+from jobrunner.engine.shuffle.kernels.groups import read_once
+from jobrunner.support.encoding.arrow import Integers, number_column, numbers_of
 
 Floats = npt.NDArray[np.float64]
 

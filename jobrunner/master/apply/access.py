@@ -18,8 +18,7 @@ from itertools import chain, islice, pairwise
 
 import msgspec
 
-from jobrunner.ids import AttemptId, SessionId, StageName
-from jobrunner.locks.sessions import WorkerSession
+from jobrunner.master.locks.sessions import WorkerSession
 from jobrunner.master.state.job_lifecycle import JobEvent, JobPhase, commit_task_due
 from jobrunner.master.state.jobs import LISTED_MAX, SOURCES_MAX, CutOffWorker, DeniedWorker, JobRecord, Requirement
 from jobrunner.master.state.model import MasterState
@@ -29,6 +28,7 @@ from jobrunner.protocol.client import NO_ACCESS_ERROR, UNKNOWN_OUTCOME_ERROR, Jo
 from jobrunner.protocol.status import ExcludedWorker
 from jobrunner.protocol.values import OUTPUT_PATH, DenialKind, EndCause, InputPath, TaskKind
 from jobrunner.protocol.worker import Denial
+from jobrunner.support.ids import AttemptId, SessionId, StageName
 
 OUTPUT = 1 << OUTPUT_PATH
 _NAMED_MAX = 5  # Maximum number of workers listed in a message.

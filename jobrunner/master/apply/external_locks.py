@@ -5,14 +5,14 @@ another client may hold the lock, a running publication is stopped. If that publ
 is still accepted.
 """
 
-from jobrunner.external_locks.table import ExternalLock, ExternalLockState
-from jobrunner.ids import JobId, StageName
+from jobrunner.master.external_locks.table import ExternalLock, ExternalLockState
 from jobrunner.master.state.commands import RecordExternalLock
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.protocol.client import JobError, SubmitJob
 from jobrunner.protocol.values import EndCause, TaskKind
+from jobrunner.support.ids import JobId, StageName
 
 
 def add_lock(state: MasterState, submit: SubmitJob) -> None:

@@ -24,9 +24,8 @@ from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from jobrunner.ids import AttemptId, SessionId, Token
-from jobrunner.locks.sessions import WorkerSession
 from jobrunner.master.apply import access
+from jobrunner.master.locks.sessions import WorkerSession
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord, WorkerLoss
 from jobrunner.master.state.model import MasterState
@@ -34,6 +33,7 @@ from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, Stage, T
 from jobrunner.protocol.client import EdgeKind, JobError, Keeping
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import BlockOffer, EarlierAttempt, LossKind, MapDone
+from jobrunner.support.ids import AttemptId, SessionId, Token
 
 _NAMED_MAX = 10  # Maximum number of workers listed in a message.
 # From this attempt on, every loss counts. The task may trigger SIGTERM, as under earlyoom, and in a cluster that loses

@@ -3,14 +3,14 @@
 Locations are only a placement preference; access.py decides where a map is allowed to run.
 """
 
-from jobrunner.ids import SessionId
-from jobrunner.locks.sessions import WorkerSession
+from jobrunner.master.locks.sessions import WorkerSession
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import Stage
 from jobrunner.protocol.locations import host_keys
-from jobrunner.spec.notes import add_counts
-from jobrunner.spec.plan_values import DataHost
+from jobrunner.support.ids import SessionId
+from jobrunner.support.spec.notes import add_counts
+from jobrunner.support.spec.plan_values import DataHost
 
 LOCAL_MAPS = "input.local_maps"
 REMOTE_MAPS = "input.remote_maps"

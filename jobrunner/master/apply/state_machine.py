@@ -11,11 +11,9 @@ from collections.abc import Callable
 from copy import copy
 from typing import Any
 
-from jobrunner.errors import JobrunnerError, NotLeader, OutputBusy, Refused, SessionEnded, SpecError, Unavailable
-from jobrunner.ids import JobId, SessionId
-from jobrunner.locks.sessions import WorkerSession
 from jobrunner.master.apply import access, lost_output, transitions
 from jobrunner.master.apply.external_locks import add_lock, mark_locks_in_doubt, record_external_lock, stop_publication
+from jobrunner.master.locks.sessions import WorkerSession
 from jobrunner.master.state.commands import (
     Assign,
     BeginClient,
@@ -63,6 +61,16 @@ from jobrunner.master.state.tasks import Stage, TaskState, check_stages
 from jobrunner.protocol.client import JobError, JobState, OutputTotals, SubmitJob
 from jobrunner.protocol.locks import OUTPUT_PREFIX
 from jobrunner.protocol.worker import Verdict
+from jobrunner.support.errors import (
+    JobrunnerError,
+    NotLeader,
+    OutputBusy,
+    Refused,
+    SessionEnded,
+    SpecError,
+    Unavailable,
+)
+from jobrunner.support.ids import JobId, SessionId
 
 # --- fault containment ------------------------------------------------------------------------------------------------
 # The last line of defense: an unexpected exception while a job is being updated fails that job instead of the masters.

@@ -10,10 +10,8 @@ This module also unifies the schemas of output tables and limits the size of a j
 import json
 from collections.abc import Sequence
 
-from jobrunner.encoding import big_integers
-from jobrunner.ids import AttemptId, SessionId, StageName, TaskId
-from jobrunner.locks.table import SealedOutput
 from jobrunner.master.apply import access, lost_output
+from jobrunner.master.locks.table import SealedOutput
 from jobrunner.master.state.commands import Placement
 from jobrunner.master.state.job_lifecycle import JobEvent, JobPhase
 from jobrunner.master.state.jobs import KILL_ERROR, JobRecord
@@ -34,7 +32,9 @@ from jobrunner.protocol.worker import (
     OutputDone,
     Verdict,
 )
-from jobrunner.spec.column_types import describe_conflict, is_row_schema, is_schema, merge_schemas
+from jobrunner.support.encoding import big_integers
+from jobrunner.support.ids import AttemptId, SessionId, StageName, TaskId
+from jobrunner.support.spec.column_types import describe_conflict, is_row_schema, is_schema, merge_schemas
 
 # --- schema unification -----------------------------------------------------------------------------------------------
 # All tables of an output end up with one schema, although each task writes its table independently.

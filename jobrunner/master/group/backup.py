@@ -11,11 +11,11 @@ import struct
 
 import msgspec
 
-from jobrunner.errors import CorruptData, LogTooNew, Refused
-from jobrunner.ids import MemberId
 from jobrunner.master.apply.lost_output import worker_lost
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import decode_state
+from jobrunner.support.errors import CorruptData, LogTooNew, Refused
+from jobrunner.support.ids import MemberId
 
 VERSION = 1
 TOKENS_PER_SECOND = 1 << 20  # Upper bound on the rate at which a group issues tokens.

@@ -21,15 +21,15 @@ import msgspec
 from jobrunner.consensus.core.admission import Admission, PeerStatus, admit_new, check_not_outdated
 from jobrunner.consensus.driver import Driver
 from jobrunner.consensus.storage.store import BOOTSTRAP_FILE, Store
-from jobrunner.errors import CorruptData, JobrunnerError
-from jobrunner.ids import MemberId
 from jobrunner.master.config import MasterConfig
-from jobrunner.rpc.address import split_address
-from jobrunner.rpc.connection import Connection
-from jobrunner.rpc.dialing import Session, fetch
-from jobrunner.rpc.server import RpcServer
-from jobrunner.rpc.tls import certificates_of
-from jobrunner.system.files import RealFiles, write_atomically
+from jobrunner.protocol.rpc.address import split_address
+from jobrunner.protocol.rpc.connection import Connection
+from jobrunner.protocol.rpc.dialer import Session, fetch
+from jobrunner.protocol.rpc.server import RpcServer
+from jobrunner.protocol.rpc.tls import certificates_of
+from jobrunner.support.errors import CorruptData, JobrunnerError
+from jobrunner.support.ids import MemberId
+from jobrunner.support.system.files import RealFiles, write_atomically
 
 logger = logging.getLogger(__name__)
 

@@ -24,13 +24,13 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from jobrunner.encoding.big_integers import BigIntegerEncoder
-from jobrunner.errors import CorruptData
-from jobrunner.ids import JobId, MemberId
 from jobrunner.master.state.commands import AnyCommand, HashState, StopMaster
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import Stage
+from jobrunner.support.encoding.big_integers import BigIntegerEncoder
+from jobrunner.support.errors import CorruptData
+from jobrunner.support.ids import JobId, MemberId
 
 PART_ROWS = 2048  # Encoding them takes about a millisecond.
 _COLUMNS = ("state", "last_attempt", "last_token", "done_attempt", "done_token", "owner", "digest", "bytes")

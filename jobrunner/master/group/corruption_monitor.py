@@ -13,13 +13,13 @@ from typing import Any
 import msgspec
 
 from jobrunner.consensus.core.messages import Member
-from jobrunner.errors import JobrunnerError, StorageFailed
-from jobrunner.failpoints import failpoint
-from jobrunner.ids import MemberId
 from jobrunner.master.group.corruption_check import CorruptionCheck, StateHash, compare_hashes
 from jobrunner.master.state.commands import AnyCommand, HashState, StopMaster
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import VERSION
+from jobrunner.support.errors import JobrunnerError, StorageFailed
+from jobrunner.support.failpoints import failpoint
+from jobrunner.support.ids import MemberId
 
 logger = logging.getLogger(__name__)
 

@@ -15,7 +15,14 @@ from jobrunner.consensus.core.interfaces import ConsensusStatus, FollowerStatus
 from jobrunner.consensus.core.messages import Member
 from jobrunner.consensus.core.quorums import quorums_of, voters_needed_for_change
 from jobrunner.consensus.driver import Driver
-from jobrunner.errors import (
+from jobrunner.master.config import MasterConfig
+from jobrunner.master.group.peers import master_list
+from jobrunner.master.state.commands import RecordEvent
+from jobrunner.protocol.cluster import AddMaster, GetMasters, MasterList, MasterMember, PromoteMaster, RemoveMaster
+from jobrunner.protocol.messages import message_decoder
+from jobrunner.protocol.rpc.client import MasterClient
+from jobrunner.protocol.status import MasterInfo
+from jobrunner.support.errors import (
     CorruptData,
     JobrunnerError,
     MemberBehind,
@@ -24,15 +31,8 @@ from jobrunner.errors import (
     Refused,
     Unavailable,
 )
-from jobrunner.ids import MemberId
-from jobrunner.master.config import MasterConfig
-from jobrunner.master.group.peers import master_list
-from jobrunner.master.state.commands import RecordEvent
-from jobrunner.protocol.cluster import AddMaster, GetMasters, MasterList, MasterMember, PromoteMaster, RemoveMaster
-from jobrunner.protocol.messages import message_decoder
-from jobrunner.protocol.status import MasterInfo
-from jobrunner.rpc.client import MasterClient
-from jobrunner.spec.settings import RaftSection
+from jobrunner.support.ids import MemberId
+from jobrunner.support.settings.structs import RaftSection
 
 logger = logging.getLogger(__name__)
 

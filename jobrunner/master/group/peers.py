@@ -13,14 +13,14 @@ from collections.abc import Callable
 import msgspec
 
 from jobrunner.consensus.core.interfaces import Members
-from jobrunner.errors import JobrunnerError, Refused
-from jobrunner.ids import MemberId
 from jobrunner.master.config import MasterConfig
 from jobrunner.protocol.cluster import MasterList, MasterMember
+from jobrunner.protocol.rpc.connection import Peer
+from jobrunner.protocol.rpc.dialer import Session, fetch
+from jobrunner.protocol.rpc.peers import PeerLinks
 from jobrunner.protocol.status import MasterInfo
-from jobrunner.rpc.connection import Peer
-from jobrunner.rpc.dialing import Session, fetch
-from jobrunner.rpc.peers import PeerLinks
+from jobrunner.support.errors import JobrunnerError, Refused
+from jobrunner.support.ids import MemberId
 
 logger = logging.getLogger(__name__)
 

@@ -7,13 +7,13 @@ from collections.abc import Iterator
 
 import msgspec
 
-from jobrunner.ids import JobId, SessionId
 from jobrunner.master.apply import access
 from jobrunner.master.scheduling.capacity import WorkerCapacity
 from jobrunner.master.scheduling.worker_health import WorkerHealth
 from jobrunner.master.state.commands import AnyCommand, GiveUp, Recheck
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
+from jobrunner.support.ids import JobId, SessionId
 
 _SCAN_S = 0.1  # Interval between scans of all jobs.
 _RECHECK_S_MIN = 1.0

@@ -10,13 +10,12 @@ from itertools import chain, islice
 
 import msgspec
 
-from jobrunner.ids import AttemptId, Epoch, Hash, JobId, SessionId, StageName, Token
-from jobrunner.locks.limits import LockLimits
 from jobrunner.master.apply.lost_output import holders_of, movable_outputs
 from jobrunner.master.leader.access_watch import AccessWatch
 from jobrunner.master.leader.leases import Leases, LockTimers, heartbeat_ms_of
 from jobrunner.master.leader.rate_limits import RateLimits
 from jobrunner.master.leader.reconciler import NOT_HELD, Drops, WorkerReconciler
+from jobrunner.master.locks.limits import LockLimits
 from jobrunner.master.scheduling.capacity import WorkerCapacity
 from jobrunner.master.scheduling.fair_share import JobWatch, SharingRules, UsageHistory
 from jobrunner.master.scheduling.lending import SlotLending
@@ -46,8 +45,9 @@ from jobrunner.master.state.model import AssignmentIndex, MasterState
 from jobrunner.master.state.tasks import COMMIT_KINDS, Stage
 from jobrunner.protocol.values import CHARGED, EndCause, WorkerLoad
 from jobrunner.protocol.worker import CommitTaskDone, Ended, Failed, Instruct, MapDone, OutputDone, WorkerHeartbeat
-from jobrunner.spec.settings import NotificationEvent, Settings
-from jobrunner.system.clock import update_median
+from jobrunner.support.ids import AttemptId, Epoch, Hash, JobId, SessionId, StageName, Token
+from jobrunner.support.settings.structs import NotificationEvent, Settings
+from jobrunner.support.system.clock import update_median
 
 LONG_MS = 50.0  # Longer attempts are not prefetched, because another worker may have a free slot sooner.
 PREFETCH_MS = 200.0  # Amount of work to prefetch. It must last until reports are batched and applied.

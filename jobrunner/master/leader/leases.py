@@ -10,11 +10,11 @@ from collections.abc import Hashable, Iterable, Iterator, Mapping
 from math import inf
 from typing import Generic, TypeVar
 
-from jobrunner.ids import ClientId, SessionId, Token
-from jobrunner.locks.limits import LockLimits
-from jobrunner.locks.service import LockService
+from jobrunner.master.locks.limits import LockLimits
+from jobrunner.master.locks.service import LockService
 from jobrunner.master.state.commands import AnyCommand, EndClient, EndDelay, SetLockLimits
-from jobrunner.spec.settings import SessionSection
+from jobrunner.support.ids import ClientId, SessionId, Token
+from jobrunner.support.settings.structs import SessionSection
 
 
 def heartbeat_ms_of(times: SessionSection, workers: int) -> int:

@@ -8,9 +8,9 @@ from collections.abc import Container, Iterable
 
 import msgspec
 
-from jobrunner.functions.rate_limit import HORIZON_S, SLICE_S, CallSchedule, Reservation, interval_s
-from jobrunner.ids import JobId
+from jobrunner.engine.functions.rate_limit import HORIZON_S, SLICE_S, CallSchedule, Reservation, interval_s
 from jobrunner.protocol.worker import RESERVE_TIMEOUT_S, ReserveCalls
+from jobrunner.support.ids import JobId
 
 _FULL_S = 0.25  # If a schedule is full for a shorter time, some attempts have merely collided.
 _SHOWN_S = 2.0  # A job counts as throttled for this long after the reservation that had to wait.

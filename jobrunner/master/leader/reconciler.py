@@ -13,7 +13,6 @@ from typing import TypeVar
 
 import msgspec
 
-from jobrunner.ids import Epoch, JobId, SessionId, Token
 from jobrunner.master.apply.access import paths_to_check
 from jobrunner.master.apply.lost_output import earlier_attempt
 from jobrunner.master.state.jobs import JobRecord
@@ -35,6 +34,7 @@ from jobrunner.protocol.worker import (
     Stop,
     WorkerHeartbeat,
 )
+from jobrunner.support.ids import Epoch, JobId, SessionId, Token
 
 Key = TypeVar("Key", Token, JobId)
 Value = TypeVar("Value")

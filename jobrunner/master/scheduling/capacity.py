@@ -9,7 +9,6 @@ from heapq import heapify, heappop, heappush, heapreplace
 
 import msgspec
 
-from jobrunner.ids import JobId, SessionId, StageName
 from jobrunner.master.apply.access import barred_workers
 from jobrunner.master.scheduling.fair_share import SlotLimits
 from jobrunner.master.state.jobs import JobRecord
@@ -17,6 +16,7 @@ from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import WorkerShape, slots_for, task_resource_request
 from jobrunner.master.state.tasks import Stage, TaskState
 from jobrunner.protocol.values import ResourceRequest
+from jobrunner.support.ids import JobId, SessionId, StageName
 
 PREFETCH_MAX = 8_192  # Queued attempts per worker. A heartbeat lists them all and must fit in a frame.
 

@@ -17,7 +17,6 @@ from math import inf
 
 import msgspec
 
-from jobrunner.ids import JobId
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState, SlotCounts
@@ -25,7 +24,8 @@ from jobrunner.master.state.resources import DEFAULT_REQUEST
 from jobrunner.master.state.tasks import Stage
 from jobrunner.protocol.client import SubmitJob
 from jobrunner.protocol.values import DEFAULT_QUEUE, Priority
-from jobrunner.spec.settings import QueueSection, Settings
+from jobrunner.support.ids import JobId
+from jobrunner.support.settings.structs import QueueSection, Settings
 
 # --- pending work -----------------------------------------------------------------------------------------------------
 # There may be a thousand started jobs and the controller queries them on every tick, so only changed jobs are

@@ -19,7 +19,6 @@ from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 
 import msgspec
 
-from jobrunner.ids import JobId, SessionId, StageName, Token
 from jobrunner.master.scheduling.capacity import WorkerCapacity, unfit_workers
 from jobrunner.master.scheduling.fair_share import OpenJob
 from jobrunner.master.scheduling.scheduler import FailureTracker
@@ -29,6 +28,7 @@ from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import slots_for, task_resource_request
 from jobrunner.master.state.tasks import Stage
 from jobrunner.protocol.worker import HeldAttempt
+from jobrunner.support.ids import JobId, SessionId, StageName, Token
 
 _PASSED_MAX = 16  # Tasks skipped per stage and tick because they fit no worker with room.
 

@@ -8,7 +8,6 @@
 from collections.abc import Container, Iterator
 from heapq import heapify, heappop, heapreplace
 
-from jobrunner.ids import JobId, SessionId, StageName
 from jobrunner.master.apply.access import allows, others_may_differ, same_requirement_until
 from jobrunner.master.apply.map_locality import worker_keys
 from jobrunner.master.scheduling.capacity import (
@@ -25,7 +24,8 @@ from jobrunner.master.state.resources import slots_for
 from jobrunner.master.state.tasks import Stage, TaskState
 from jobrunner.protocol.client import EdgeKind
 from jobrunner.protocol.locations import SplitLocations, host_keys
-from jobrunner.spec.plan_values import DataHost
+from jobrunner.support.ids import JobId, SessionId, StageName
+from jobrunner.support.spec.plan_values import DataHost
 
 _OUTPUTS_MAX = 10_000  # Larger stages are spread over many workers and too expensive to scan.
 _Sources = tuple[JobId, tuple[StageName, ...]]  # The stages that shuffle into a task.

@@ -16,7 +16,6 @@ from collections.abc import Container, Iterator
 from heapq import heapify, heappop, heapreplace
 from math import inf
 
-from jobrunner.ids import JobId, SessionId, Token
 from jobrunner.master.scheduling.capacity import HeldWorker, WorkerCapacity, unfit_workers, workers_to_avoid
 from jobrunner.master.scheduling.fair_share import PRIORITY_WEIGHTS, UsageHistory, slots_left
 from jobrunner.master.scheduling.scheduler import FailureTracker
@@ -27,6 +26,7 @@ from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import needs_extra_resources, slots_for, task_resource_request
 from jobrunner.master.state.tasks import AssignedAttempt
 from jobrunner.protocol.values import EndCause, ResourceRequest
+from jobrunner.support.ids import JobId, SessionId, Token
 
 _Path = tuple[str, ...]  # A queue, then a user, then a job. The empty path is the cluster.
 _SEARCH_S_MAX = 1.0  # Interval between searches. A search scans all jobs, which is too expensive for every tick.

@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from jobrunner.ids import AttemptId, JobId, SessionId, StageName
 from jobrunner.master.apply.access import barred_workers, others_may_differ, same_requirement_until
 from jobrunner.master.scheduling.capacity import (
     FittingWorkers,
@@ -41,6 +40,7 @@ from jobrunner.master.state.model import MasterState, setup_queue_of
 from jobrunner.master.state.resources import fits_any, needs_extra_resources
 from jobrunner.master.state.tasks import Stage
 from jobrunner.protocol.values import TaskKind
+from jobrunner.support.ids import AttemptId, JobId, SessionId, StageName
 
 if TYPE_CHECKING:
     from jobrunner.master.scheduling.locality import DataLocalMaps

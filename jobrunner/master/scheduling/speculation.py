@@ -14,7 +14,6 @@ from collections import deque
 from collections.abc import Collection, Container, Iterable, Iterator
 from statistics import median
 
-from jobrunner.ids import AttemptId, JobId, SessionId, StageName, Token
 from jobrunner.master.apply.access import barred_workers
 from jobrunner.master.scheduling.capacity import WorkerCapacity
 from jobrunner.master.scheduling.fair_share import SharingRules, SlotLimits
@@ -26,6 +25,7 @@ from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import slots_for, task_resource_request
 from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, Stage, TaskState
 from jobrunner.protocol.worker import HeldAttempt
+from jobrunner.support.ids import AttemptId, JobId, SessionId, StageName, Token
 
 SLOW_FACTOR = 2.0
 SLOW_MS_MIN = 1_000.0  # Minimum run time of a straggler. Below it, speculation would save little.

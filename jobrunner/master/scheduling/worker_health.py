@@ -16,8 +16,8 @@ from collections.abc import Collection, Iterable
 
 import msgspec
 
-from jobrunner.ids import SessionId
-from jobrunner.system.clock import update_median
+from jobrunner.support.ids import SessionId
+from jobrunner.support.system.clock import update_median
 
 SLOWDOWN_MAX = 3.0
 FAILURES_MAX = 3.0

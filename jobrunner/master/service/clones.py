@@ -11,10 +11,10 @@ A clone that starts while the original is unreachable takes over its session. Th
 import asyncio
 import contextlib
 
-from jobrunner.errors import DirectoryCopied
-from jobrunner.ids import SessionId
-from jobrunner.locks.sessions import SessionTable, WorkerSession
-from jobrunner.rpc.connection import Connection
+from jobrunner.master.locks.sessions import SessionTable, WorkerSession
+from jobrunner.protocol.rpc.connection import Connection
+from jobrunner.support.errors import DirectoryCopied
+from jobrunner.support.ids import SessionId
 
 _SETTLE_S = 0.1  # A dead process's last request may be read just before its connection closes.
 

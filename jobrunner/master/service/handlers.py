@@ -11,12 +11,10 @@ from typing import Any, Protocol
 
 import msgspec
 
-from jobrunner.errors import JobEnded, JobrunnerError, NotLeader, Refused, SessionEnded
-from jobrunner.ids import Hash, JobId, SessionId
-from jobrunner.locks.sessions import STOPPING
 from jobrunner.master.group.membership import GroupMembership
 from jobrunner.master.leader.leases import heartbeat_ms_of
 from jobrunner.master.leader.reconciler import WorkerReconciler
+from jobrunner.master.locks.sessions import STOPPING
 from jobrunner.master.service.lock_handlers import LockRequests, StateAccess
 from jobrunner.master.service.validation import validate, validate_result, without_invalid_weights
 from jobrunner.master.state.commands import (
@@ -76,6 +74,7 @@ from jobrunner.protocol.cluster import (
 )
 from jobrunner.protocol.doctor import CheckFailed, CheckOutcome, RelayCheck, RelayedCheck
 from jobrunner.protocol.messages import Ack
+from jobrunner.protocol.rpc.connection import Connection
 from jobrunner.protocol.status import (
     Changes,
     ClusterHistory,
@@ -107,7 +106,8 @@ from jobrunner.protocol.worker import (
     WorkerHeartbeat,
     WorkerHeartbeatAck,
 )
-from jobrunner.rpc.connection import Connection
+from jobrunner.support.errors import JobEnded, JobrunnerError, NotLeader, Refused, SessionEnded
+from jobrunner.support.ids import Hash, JobId, SessionId
 
 _ENVELOPE_BYTES = 1_024  # Size of a response, excluding the job status in it.
 _HEARTBEAT_BATCHES = 80  # In each interval of a large cluster: one every 50 ms for 2,000 workers.
@@ -368,7 +368,7 @@ class Requests:
             for data in filter(None, (blobs.get(spec.locations), self._master.state.blobs.get(spec.locations))):
                 check_locations(data, splits=spec.tasks)
         if lock_service := message.lock_service or self._master.settings.output.external_lock:
-            from jobrunner.external_locks.address import check_external_lock  # Lazy: rarely needed.
+            from jobrunner.master.external_locks.address import check_external_lock  # Lazy: rarely needed.
 
             check_external_lock(lock_service, message.output)
             message = msgspec.structs.replace(message, lock_service=lock_service)

@@ -5,20 +5,20 @@ import logging
 from functools import partial
 from typing import TYPE_CHECKING
 
-from jobrunner.errors import JobrunnerError, NotLeader
-from jobrunner.external_locks.table import ExternalLockTable
+from jobrunner.master.external_locks.table import ExternalLockTable
 from jobrunner.master.leader.controller import Controller
+from jobrunner.master.notifications.outbox import Notification
 from jobrunner.master.service.handlers import Master, Requests
 from jobrunner.master.state.commands import RecordExternalLock, RecordNotification
-from jobrunner.notifications.outbox import Notification
+from jobrunner.support.errors import JobrunnerError, NotLeader
 
 if TYPE_CHECKING:
-    from jobrunner.external_locks.holder import ExternalLockReport, LockHolder
+    from jobrunner.master.external_locks.holder import ExternalLockReport, LockHolder
 
 
 async def send_notifications(master: Master, requests: Requests, controller: Controller) -> None:
     """Send notifications until `controller` loses leadership."""
-    from jobrunner.notifications.sender import NotificationSender  # Lazy: most clusters have no sinks.
+    from jobrunner.master.notifications.sender import NotificationSender  # Lazy: most clusters have no sinks.
 
     def leads() -> bool:
         try:
@@ -66,7 +66,7 @@ class LockHolders:
         for lock_service in services:
             holder = self._lock_holders.get(lock_service)
             if holder is None:
-                from jobrunner.external_locks.holder import LockHolder  # Lazy: most jobs have no external lock.
+                from jobrunner.master.external_locks.holder import LockHolder  # Lazy: most jobs have no external lock.
 
                 forward = partial(self._forward_report, lock_service)
                 holder = self._lock_holders[lock_service] = LockHolder(lock_service, forward)

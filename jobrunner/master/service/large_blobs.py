@@ -31,13 +31,11 @@ import msgspec
 
 from jobrunner.consensus.core.messages import Member
 from jobrunner.consensus.core.quorums import quorums_of
-from jobrunner.errors import CorruptData, JobrunnerError, Refused, Unavailable
-from jobrunner.ids import Hash, JobId, parse_job_id
+from jobrunner.data.storage.record_files import read_record_part
 from jobrunner.master.config import MasterConfig
 from jobrunner.master.state.model import MasterState
-from jobrunner.protocol.worker import BlobRecord, GetBlobRecord
-from jobrunner.rpc.dialing import Session
-from jobrunner.rpc.transfer import (
+from jobrunner.protocol.rpc.dialer import Session
+from jobrunner.protocol.rpc.transfer import (
     DIRECTORY,
     HASH,
     STALL_S,
@@ -49,9 +47,11 @@ from jobrunner.rpc.transfer import (
     receive,
     send_file,
 )
-from jobrunner.rpc.wire import Wire
-from jobrunner.storage.record_files import read_record_part
-from jobrunner.system.files import TEMPORARY, RealFiles, make_directories, remove_tree
+from jobrunner.protocol.rpc.wire import Wire
+from jobrunner.protocol.worker import BlobRecord, GetBlobRecord
+from jobrunner.support.errors import CorruptData, JobrunnerError, Refused, Unavailable
+from jobrunner.support.ids import Hash, JobId, parse_job_id
+from jobrunner.support.system.files import TEMPORARY, RealFiles, make_directories, remove_tree
 
 logger = logging.getLogger(__name__)
 

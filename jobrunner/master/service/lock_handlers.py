@@ -10,10 +10,8 @@ from typing import Any, Protocol
 
 import msgspec
 
-from jobrunner.errors import JobrunnerError, NotLeader, Refused, Unavailable
-from jobrunner.ids import ClientId
-from jobrunner.locks.service import LockService
 from jobrunner.master.leader.controller import Controller
+from jobrunner.master.locks.service import LockService
 from jobrunner.master.state.commands import AnyCommand, BeginClient, EndClient, RunOperation, TakeLock
 from jobrunner.master.state.model import MasterState
 from jobrunner.protocol.locks import (
@@ -41,7 +39,9 @@ from jobrunner.protocol.locks import (
     WatchKeys,
 )
 from jobrunner.protocol.messages import Ack
-from jobrunner.spec.settings import Settings
+from jobrunner.support.errors import JobrunnerError, NotLeader, Refused, Unavailable
+from jobrunner.support.ids import ClientId
+from jobrunner.support.settings.structs import Settings
 
 _PAGE_BYTES_MAX = 262_144
 _OWNERS_SHOWN_MAX = 200  # Holders and waiters per page of the lock listing.

@@ -8,12 +8,12 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from jobrunner.encoding.terminal import escape_controls
 from jobrunner.master.state import commands
 from jobrunner.master.state.commands import AnyCommand
 from jobrunner.protocol.client import SubmitJob
 from jobrunner.protocol.secret_masking import mask_text, sanitize
 from jobrunner.protocol.worker import BlockOffer, CommitTaskDone, Ended, Failed, MapDone, OutputDone
+from jobrunner.support.encoding.terminal import escape_controls
 
 _Counted = TypeVar("_Counted", bound=MapDone | OutputDone | BlockOffer)
 

@@ -20,12 +20,8 @@ from jobrunner.consensus.core.engine import Engine
 from jobrunner.consensus.core.interfaces import Rules
 from jobrunner.consensus.core.messages import Member
 from jobrunner.consensus.driver import Driver, complete_future
+from jobrunner.consensus.raft.engine import RaftEngine
 from jobrunner.consensus.storage.store import MEMBER_FILE, Store
-from jobrunner.errors import CorruptData, JobrunnerError, NotLeader, SpecError
-from jobrunner.failpoints import failpoint
-from jobrunner.ids import Epoch, Hash, MemberId, SessionId
-from jobrunner.locks.limits import limits_of
-from jobrunner.locks.sessions import WorkerSession
 from jobrunner.master.apply.state_machine import apply_entry
 from jobrunner.master.config import MasterConfig, check_same_rules, consensus_info, consensus_settings
 from jobrunner.master.group.backup import Backup, BackupInfo, encode_backup
@@ -36,6 +32,8 @@ from jobrunner.master.group.membership import GroupMembership
 from jobrunner.master.group.peers import Roster
 from jobrunner.master.leader.controller import GAP_S, Controller, LeaderLimits, Proposal
 from jobrunner.master.leader.leases import beacon_ms_of, heartbeat_ms_of
+from jobrunner.master.locks.limits import limits_of
+from jobrunner.master.locks.sessions import WorkerSession
 from jobrunner.master.scheduling.fair_share import sharing_rules
 from jobrunner.master.service.clones import CloneWatch
 from jobrunner.master.service.handlers import Requests, relay_check
@@ -62,6 +60,14 @@ from jobrunner.master.views import jobs as views
 from jobrunner.protocol.doctor import RelayCheck
 from jobrunner.protocol.host import same_pid_space
 from jobrunner.protocol.messages import LeaderChanged, message_decoder
+from jobrunner.protocol.rpc.address import split_address
+from jobrunner.protocol.rpc.connection import Connection, Respond
+from jobrunner.protocol.rpc.dialer import Session, fetch
+from jobrunner.protocol.rpc.peers import PeerLinks
+from jobrunner.protocol.rpc.server import LazyHandler, RpcServer, WebLoader
+from jobrunner.protocol.rpc.tls import certificates_of
+from jobrunner.protocol.rpc.transfer import PATH as LARGE_BLOBS_PATH
+from jobrunner.protocol.rpc.turns import Rounds, TurnQuota
 from jobrunner.protocol.status import ClusterInfo, MasterInfo, MemberInfo
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
@@ -74,19 +80,13 @@ from jobrunner.protocol.worker import (
     Start,
     WorkerHeartbeat,
 )
-from jobrunner.raft.engine import RaftEngine
-from jobrunner.rpc.address import split_address
-from jobrunner.rpc.connection import Connection, Respond
-from jobrunner.rpc.dialing import Session, fetch
-from jobrunner.rpc.peers import PeerLinks
-from jobrunner.rpc.server import LazyHandler, RpcServer, WebLoader
-from jobrunner.rpc.tls import certificates_of
-from jobrunner.rpc.transfer import PATH as LARGE_BLOBS_PATH
-from jobrunner.rpc.turns import Rounds, TurnQuota
-from jobrunner.spec.settings_file import dump_toml
-from jobrunner.system.clock import SystemClock
-from jobrunner.system.gc_pause import gc_paused
-from jobrunner.system.portable import process_alive
+from jobrunner.support.errors import CorruptData, JobrunnerError, NotLeader, SpecError
+from jobrunner.support.failpoints import failpoint
+from jobrunner.support.ids import Epoch, Hash, MemberId, SessionId
+from jobrunner.support.settings.cluster_file import dump_toml
+from jobrunner.support.system.clock import SystemClock
+from jobrunner.support.system.gc_pause import gc_paused
+from jobrunner.support.system.portability import process_alive
 
 # --- failpoints: where a test can kill or pause the leader after a job's key commands --------------------------------
 
@@ -134,7 +134,7 @@ def _engine_of(rules: Rules) -> type[Engine]:
     """Choose the consensus protocol. Nothing else in a master depends on the choice."""
     if rules.protocol == "raft":
         return RaftEngine
-    from jobrunner.paxos.engine import PaxosEngine  # Lazy: the import would delay every `jobrunner run`.
+    from jobrunner.consensus.paxos.engine import PaxosEngine  # Lazy: the import would delay every `jobrunner run`.
 
     assert rules.protocol == "paxos", rules
     return PaxosEngine

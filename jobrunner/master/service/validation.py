@@ -21,9 +21,7 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from jobrunner.errors import SpecError
-from jobrunner.functions.rate_limit import RATE_MAX, RATE_MIN
-from jobrunner.ids import JOB_ID_PATTERN
+from jobrunner.engine.functions.rate_limit import RATE_MAX, RATE_MIN
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.tasks import check_stages
 from jobrunner.protocol.client import (
@@ -35,6 +33,7 @@ from jobrunner.protocol.client import (
     SubmitWithBlobs,
 )
 from jobrunner.protocol.cluster import AddMaster, DrainWorker
+from jobrunner.protocol.rpc.address import parse_host_port
 from jobrunner.protocol.run_report import RunReport
 from jobrunner.protocol.values import INPUT_PATHS_MAX, KEYS_MAX, PARTITIONS_MAX, EndCause, Weights
 from jobrunner.protocol.worker import (
@@ -51,9 +50,10 @@ from jobrunner.protocol.worker import (
     ReserveCalls,
     WorkerHeartbeat,
 )
-from jobrunner.rpc.address import parse_host_port
-from jobrunner.spec.column_types import is_schema
-from jobrunner.spec.job_key import KEY_CHARS_MAX, JobKey
+from jobrunner.support.errors import SpecError
+from jobrunner.support.ids import JOB_ID_PATTERN
+from jobrunner.support.spec.column_types import is_schema
+from jobrunner.support.spec.job_key import KEY_CHARS_MAX, JobKey
 
 NAME_CHARS_MAX = 1_024  # For job names, users, hosts, addresses and keys.
 URL_CHARS_MAX = 8_192

@@ -6,16 +6,16 @@ clock and are for display only.
 
 import msgspec
 
-from jobrunner.errors import LogTooNew
-from jobrunner.external_locks.table import ExternalLockResponse
-from jobrunner.ids import AttemptId, ClientId, Epoch, Hash, JobId, MemberId, SessionId, StageName, Token
-from jobrunner.locks.limits import LockLimits
+from jobrunner.master.external_locks.table import ExternalLockResponse
+from jobrunner.master.locks.limits import LockLimits
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.protocol.client import SubmitJob
 from jobrunner.protocol.locks import AnyOperation
 from jobrunner.protocol.values import Capacity, EndCause, HostInfo, Priority
 from jobrunner.protocol.worker import BlockOffer, Ended, LossKind
-from jobrunner.spec.settings import NotificationEvent
+from jobrunner.support.errors import LogTooNew
+from jobrunner.support.ids import AttemptId, ClientId, Epoch, Hash, JobId, MemberId, SessionId, StageName, Token
+from jobrunner.support.settings.structs import NotificationEvent
 
 # The highest log level that this version supports. A change needs a new level if older versions would not recognize a
 # command or would apply it differently. The leader raises the level once all masters support it.

@@ -23,9 +23,9 @@ REFUSED, because a user's request can arrive too late. All other pairs are bugs 
 
 from enum import StrEnum
 
-from jobrunner.errors import Refused
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.values import TaskKind
+from jobrunner.support.errors import Refused
 
 
 class JobPhase(StrEnum):

@@ -5,8 +5,7 @@ from itertools import islice
 
 import msgspec
 
-from jobrunner.ids import AttemptId, SessionId, StageName
-from jobrunner.locks.sessions import WorkerSession
+from jobrunner.master.locks.sessions import WorkerSession
 from jobrunner.master.state.job_lifecycle import (
     NEEDS_LOCK,
     JobEvent,
@@ -35,7 +34,8 @@ from jobrunner.protocol.run_report import RunReport
 from jobrunner.protocol.tally import JobTally
 from jobrunner.protocol.values import Balancing, OutputFile, Share, TaskKind
 from jobrunner.protocol.worker import Denial, combine_digests
-from jobrunner.spec.column_types import is_row_schema
+from jobrunner.support.ids import AttemptId, SessionId, StageName
+from jobrunner.support.spec.column_types import is_row_schema
 
 # --- exclusions -------------------------------------------------------------------------------------------------------
 # Exclusions record the workers that must not run some of a job's tasks. The rules are in apply/access.py.

@@ -12,20 +12,20 @@ from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
-from jobrunner.errors import Refused, UnknownJob
-from jobrunner.external_locks.table import ExternalLockTable
-from jobrunner.ids import AttemptId, Epoch, Hash, JobId, SessionId
-from jobrunner.locks.service import LockService
-from jobrunner.locks.sessions import SessionTable
-from jobrunner.locks.table import LockTable
+from jobrunner.master.external_locks.table import ExternalLockTable
+from jobrunner.master.locks.service import LockService
+from jobrunner.master.locks.sessions import SessionTable
+from jobrunner.master.locks.table import LockTable
+from jobrunner.master.notifications.outbox import NotificationOutbox
 from jobrunner.master.state.job_lifecycle import JobEvent, JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.resources import WorkerShape
 from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, Stage, TaskEvent
-from jobrunner.notifications.outbox import NotificationOutbox
 from jobrunner.protocol.client import AttemptInfo, ClusterEvent, JobError, JobState, SubmitJob
 from jobrunner.protocol.locks import OUTPUT_PREFIX
 from jobrunner.protocol.values import Capacity, EndCause, Priority, TaskKind
+from jobrunner.support.errors import Refused, UnknownJob
+from jobrunner.support.ids import AttemptId, Epoch, Hash, JobId, SessionId
 
 if TYPE_CHECKING:
     from jobrunner.protocol.locations import SplitLocations

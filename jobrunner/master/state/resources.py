@@ -13,7 +13,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import astuple, replace
 
-from jobrunner.locks.sessions import WorkerSession
+from jobrunner.master.locks.sessions import WorkerSession
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, Stage
 from jobrunner.protocol.values import AttemptSize, Capacity, ResourceRequest

@@ -17,27 +17,27 @@ from typing import Any, cast
 
 import msgspec
 
-from jobrunner.encoding.big_integers import BigIntegerEncoder
-from jobrunner.encoding.integers import from_little_endian, little_endian_view
-from jobrunner.errors import CorruptData, LogTooNew
-from jobrunner.external_locks.table import ExternalLockTable
-from jobrunner.ids import ClientId, Epoch, Hash, JobId, SessionId, StageName, Token
-from jobrunner.locks.limits import LockLimits
-from jobrunner.locks.named_locks import LockRequest, NamedLock, NamedLocks, Ticket
-from jobrunner.locks.service import LockService
-from jobrunner.locks.sessions import ClientSession, WorkerSession
-from jobrunner.locks.table import LockTable, PackedWinners
+from jobrunner.master.external_locks.table import ExternalLockTable
+from jobrunner.master.locks.limits import LockLimits
+from jobrunner.master.locks.named_locks import LockRequest, NamedLock, NamedLocks, Ticket
+from jobrunner.master.locks.service import LockService
+from jobrunner.master.locks.sessions import ClientSession, WorkerSession
+from jobrunner.master.locks.table import LockTable, PackedWinners
+from jobrunner.master.notifications.outbox import NotificationOutbox
 from jobrunner.master.state.commands import LEVEL
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import Exclusions, JobEventLog, JobRecord, SavedEventLog, TaskLosses
 from jobrunner.master.state.model import EndedTotals, EventLog, MasterState
 from jobrunner.master.state.tasks import RUN_FIELDS, AssignedAttempt, Stage
-from jobrunner.notifications.outbox import NotificationOutbox
 from jobrunner.protocol.balancing import PartitionSizes, Slice
 from jobrunner.protocol.client import AttemptInfo, JobError, OutputTotals, StageSpec, SubmitJob
 from jobrunner.protocol.locks import Forced, KeyChange, KeyValue
 from jobrunner.protocol.run_report import RunReport
 from jobrunner.protocol.tally import JobTally
+from jobrunner.support.encoding.big_integers import BigIntegerEncoder
+from jobrunner.support.encoding.integers import from_little_endian, little_endian_view
+from jobrunner.support.errors import CorruptData, LogTooNew
+from jobrunner.support.ids import ClientId, Epoch, Hash, JobId, SessionId, StageName, Token
 
 VERSION = 1
 _MAGIC = b"JRSTATE\0"

@@ -23,11 +23,11 @@ from itertools import islice
 
 import msgspec
 
-from jobrunner.errors import SpecError
-from jobrunner.ids import AttemptId, SessionId, Token
 from jobrunner.protocol.balancing import PartitionSizes, Slice
 from jobrunner.protocol.client import StageSpec, check_graph
 from jobrunner.protocol.values import AttemptSize, EndCause, TaskKind
+from jobrunner.support.errors import SpecError
+from jobrunner.support.ids import AttemptId, SessionId, Token
 
 _STAGE_NAME = re.compile(r"[A-Za-z0-9_.-]{1,32}")
 DIGEST_MASK = (1 << 64) - 1

@@ -14,12 +14,9 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from jobrunner.encoding import big_integers
-from jobrunner.errors import Unavailable, UnknownTask
-from jobrunner.ids import JobId, SessionId, TaskId, Token
-from jobrunner.locks.sessions import WorkerSession
 from jobrunner.master.apply.access import excluded_workers
 from jobrunner.master.leader.reconciler import WorkerReconciler
+from jobrunner.master.locks.sessions import WorkerSession
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
@@ -66,7 +63,10 @@ from jobrunner.protocol.status import (
 from jobrunner.protocol.tally import JobNotes
 from jobrunner.protocol.values import SHOWN_MAX, EndCause, ResourceRequest, WorkerLoad
 from jobrunner.protocol.worker import Winner, Winners
-from jobrunner.system.clock import rfc3339
+from jobrunner.support.encoding import big_integers
+from jobrunner.support.errors import Unavailable, UnknownTask
+from jobrunner.support.ids import JobId, SessionId, TaskId, Token
+from jobrunner.support.system.clock import rfc3339
 
 # --- remaining time --------------------------------------------------------------------------------------------------
 # The estimate is a range, based on the durations of finished tasks. It is withheld until every remaining stage has

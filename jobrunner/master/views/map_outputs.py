@@ -10,15 +10,15 @@ from collections.abc import Iterable
 
 import msgspec
 
-from jobrunner.encoding.integers import little_endian
-from jobrunner.errors import Refused, Unavailable
-from jobrunner.ids import JobId, SessionId, StageName
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import Stage, TaskState
 from jobrunner.protocol.client import Keeping
 from jobrunner.protocol.map_outputs import EncodedRows, cut_part, pack_column, pack_sizes
 from jobrunner.protocol.worker import GetMapOutputs, MapOutputsPart, Place
+from jobrunner.support.encoding.integers import little_endian
+from jobrunner.support.errors import Refused, Unavailable
+from jobrunner.support.ids import JobId, SessionId, StageName
 
 PART_BYTES = 131_072  # Larger parts cost more per byte, and a turn of the event loop sends dozens.
 _ROW_BYTES = 80  # The usual size of a row that has an owner of its own.

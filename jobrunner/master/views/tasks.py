@@ -9,18 +9,18 @@ from collections.abc import Iterator
 
 import msgspec
 
-from jobrunner.encoding import big_integers
-from jobrunner.encoding.integers import from_little_endian, little_endian
-from jobrunner.errors import Refused, UnknownTask
-from jobrunner.ids import AttemptId, SessionId, StageName, Token
-from jobrunner.locks.sessions import WorkerSession
+from jobrunner.master.locks.sessions import WorkerSession
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import RUN_FIELDS, AssignedAttempt, Stage
 from jobrunner.protocol.client import COLUMN_ROWS_MAX, AttemptInfo, AttemptList, GetAttempts, GetColumns
 from jobrunner.protocol.status import Columns, TaskColumns
 from jobrunner.protocol.values import EndCause
-from jobrunner.system.clock import rfc3339
+from jobrunner.support.encoding import big_integers
+from jobrunner.support.encoding.integers import from_little_endian, little_endian
+from jobrunner.support.errors import Refused, UnknownTask
+from jobrunner.support.ids import AttemptId, SessionId, StageName, Token
+from jobrunner.support.system.clock import rfc3339
 
 SCANNED_MAX = 2_000  # Tasks scanned per GetAttempts request.
 _ATTEMPTS_MAX = 250

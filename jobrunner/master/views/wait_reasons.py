@@ -11,7 +11,6 @@ from itertools import islice
 
 import msgspec
 
-from jobrunner.ids import SessionId, StageName
 from jobrunner.master.apply import access
 from jobrunner.master.leader.rate_limits import Throttling
 from jobrunner.master.leader.reconciler import WorkerReconciler
@@ -22,7 +21,8 @@ from jobrunner.master.state.resources import DEFAULT_REQUEST, describe_workers, 
 from jobrunner.master.state.tasks import Stage, TaskState
 from jobrunner.protocol.status import ExternalLockStatus, JobAhead, JobStatus
 from jobrunner.protocol.values import DEFAULT_QUEUE, TaskKind
-from jobrunner.system.clock import rfc3339
+from jobrunner.support.ids import SessionId, StageName
+from jobrunner.support.system.clock import rfc3339
 
 IMPORTS = "its workers: they import its modules, fetch its files or install its requirements"
 NO_QUORUM = "a quorum of the masters: there is no leader"
@@ -129,7 +129,7 @@ def external_lock_status(state: MasterState, job: JobRecord) -> ExternalLockStat
     lock = state.external_locks.locks.get(job.submit.job)
     if lock is None:
         return None
-    from jobrunner.external_locks.address import parse_external_lock  # Lazy: rarely needed.
+    from jobrunner.master.external_locks.address import parse_external_lock  # Lazy: rarely needed.
 
     address = parse_external_lock(lock.lock_service)
     return ExternalLockStatus(

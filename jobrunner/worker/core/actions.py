@@ -2,8 +2,8 @@
 
 import msgspec
 
-from jobrunner.ids import JobId, SlotOwner, Token
 from jobrunner.protocol.worker import Ended, Start, Verdict
+from jobrunner.support.ids import JobId, SlotOwner, Token
 
 
 class Prepare(msgspec.Struct, frozen=True):

@@ -16,7 +16,6 @@ loaded worker can still commit.
 from collections.abc import Iterable
 from heapq import heappop, heappush
 
-from jobrunner.ids import AttemptId, Epoch, Hash, JobId, SessionId, SlotOwner, Token
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
     Ended,
@@ -33,6 +32,7 @@ from jobrunner.protocol.worker import (
     Stop,
     Verdict,
 )
+from jobrunner.support.ids import AttemptId, Epoch, Hash, JobId, SessionId, SlotOwner, Token
 from jobrunner.worker.core.actions import (
     Accepted,
     Action,

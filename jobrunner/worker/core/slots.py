@@ -15,12 +15,12 @@ from enum import Enum, StrEnum
 
 import msgspec
 
-from jobrunner.ids import Hash, JobId, SlotOwner, StageName, Token
-from jobrunner.planner.plan import JobPlan
+from jobrunner.engine.planner.plan import JobPlan
 from jobrunner.protocol.client import is_chain
 from jobrunner.protocol.values import AttemptSize, EndCause, TaskKind
 from jobrunner.protocol.worker import Ended, HeldAttempt, Start
-from jobrunner.system.clock import update_median
+from jobrunner.support.ids import Hash, JobId, SlotOwner, StageName, Token
+from jobrunner.support.system.clock import update_median
 
 QUEUE_US = 10_000  # Maximum queued work per slot: enough for several iterations of the agent's event loop.
 QUEUE_MAX = 100

@@ -20,14 +20,21 @@ from typing import Any
 
 import msgspec
 
-from jobrunner.errors import CorruptData, DirectoryCopied, JobEnded, JobrunnerError, Refused, Unavailable, UnknownJob
-from jobrunner.failpoints import failpoint
-from jobrunner.ids import JobId, SlotOwner, Token
-from jobrunner.planner.plan import AttemptPlan, JobPlan
+from jobrunner.data.storage.urls import is_local
+from jobrunner.engine.planner.plan import AttemptPlan, JobPlan
+from jobrunner.engine.resume.retention import FINISHED
+from jobrunner.engine.runtime import ipc
+from jobrunner.engine.shuffle.files.blocks import delete_blocks, scan_blocks
 from jobrunner.protocol.client import GetJob, JobState
 from jobrunner.protocol.cluster import MasterList
 from jobrunner.protocol.host import this_host
 from jobrunner.protocol.messages import LeaderChanged, message_decoder
+from jobrunner.protocol.rpc.address import join_address, split_address
+from jobrunner.protocol.rpc.client import MasterClient
+from jobrunner.protocol.rpc.connection import Connection
+from jobrunner.protocol.rpc.server import LazyHandler, WebLoader
+from jobrunner.protocol.rpc.tls import certificates_of
+from jobrunner.protocol.rpc.transfer import BlobId
 from jobrunner.protocol.secret_masking import mask_values, sanitize, secret_values
 from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import EndCause, TaskKind
@@ -44,17 +51,18 @@ from jobrunner.protocol.worker import (
     Start,
     Verdict,
 )
-from jobrunner.resume.retention import FINISHED
-from jobrunner.rpc.address import join_address, split_address
-from jobrunner.rpc.client import MasterClient
-from jobrunner.rpc.connection import Connection
-from jobrunner.rpc.server import LazyHandler, WebLoader
-from jobrunner.rpc.tls import certificates_of
-from jobrunner.rpc.transfer import BlobId
-from jobrunner.runtime import ipc
-from jobrunner.shuffle.files.blocks import delete_blocks, scan_blocks
-from jobrunner.storage.urls import is_local
-from jobrunner.system.event_loop import new_event_loop
+from jobrunner.support.errors import (
+    CorruptData,
+    DirectoryCopied,
+    JobEnded,
+    JobrunnerError,
+    Refused,
+    Unavailable,
+    UnknownJob,
+)
+from jobrunner.support.failpoints import failpoint
+from jobrunner.support.ids import JobId, SlotOwner, Token
+from jobrunner.support.system.event_loop import new_event_loop
 from jobrunner.worker.core import actions
 from jobrunner.worker.core.attempts import USER_KINDS, Attempts
 from jobrunner.worker.core.slots import QUEUE_MAX, PrefetchPolicy, SlotOwners, is_tiny

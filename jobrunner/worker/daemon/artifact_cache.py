@@ -15,10 +15,12 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from jobrunner.errors import JobrunnerError, Refused, Unavailable
-from jobrunner.ids import Hash, JobId, StageName
-from jobrunner.planner.plan import JobPlan, decode_plan
+from jobrunner.data.storage.record_files import verified_record
+from jobrunner.engine.planner.plan import JobPlan, decode_plan
+from jobrunner.engine.runtime.ipc import Outputs
 from jobrunner.protocol.map_outputs import MapOutputsReader
+from jobrunner.protocol.rpc.client import MasterClient
+from jobrunner.protocol.rpc.transfer import BlobId, link_copy
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import (
     BlobRecord,
@@ -30,12 +32,10 @@ from jobrunner.protocol.worker import (
     Start,
     Winners,
 )
-from jobrunner.rpc.client import MasterClient
-from jobrunner.rpc.transfer import BlobId, link_copy
-from jobrunner.runtime.ipc import Outputs
-from jobrunner.spec.settings import Settings
-from jobrunner.storage.record_files import verified_record
-from jobrunner.system.files import make_directories, write_atomically
+from jobrunner.support.errors import JobrunnerError, Refused, Unavailable
+from jobrunner.support.ids import Hash, JobId, StageName
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.system.files import make_directories, write_atomically
 from jobrunner.worker.core.attempts import requests_of
 from jobrunner.worker.directory import Directory, blob_file, keep_blob, keep_outputs, load_blob, split_file
 

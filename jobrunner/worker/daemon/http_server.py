@@ -4,7 +4,7 @@ POST /blocks                          partitions of map outputs (shuffle/files/b
 GET /logs/JOB/STAGE/17/2?stream=stdout|stderr|traceback&offset=0      up to 1 MiB of a log; empty at EOF;
                                       a negative offset is relative to the end
 GET /jobs/JOB/plan, code or HASH      for `jobrunner replay`, if an attempt of the job failed on this host
-/finished                             finished work (finished_server.py)
+/finished                             finished work (finished_work_server.py)
 """
 
 import asyncio
@@ -15,10 +15,10 @@ from pathlib import Path
 
 from aiohttp import web
 
-from jobrunner.ids import STAGE_PATTERN, AttemptId, parse_job_id, parse_path
-from jobrunner.shuffle.files.blocks import PATH
-from jobrunner.shuffle.map_side.block_server import blocks_handler
-from jobrunner.worker.daemon.finished_server import finished_routes
+from jobrunner.engine.shuffle.files.blocks import PATH
+from jobrunner.engine.shuffle.map_side.block_server import blocks_handler
+from jobrunner.support.ids import STAGE_PATTERN, AttemptId, parse_job_id, parse_path
+from jobrunner.worker.daemon.finished_work_server import finished_routes
 from jobrunner.worker.directory import AgentConfig
 from jobrunner.worker.logs import STREAMS, LogRead, LogStore, is_replay_file, read_log, replay_file
 

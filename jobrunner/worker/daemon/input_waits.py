@@ -15,12 +15,12 @@ from collections.abc import Callable
 
 import msgspec
 
-from jobrunner.errors import JobrunnerError, Unavailable
-from jobrunner.ids import AttemptId, JobId, StageName, Token
+from jobrunner.engine.runtime import ipc
 from jobrunner.protocol.map_outputs import is_worth_fetching, moved_outputs
 from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import Failed
-from jobrunner.runtime import ipc
+from jobrunner.support.errors import JobrunnerError, Unavailable
+from jobrunner.support.ids import AttemptId, JobId, StageName, Token
 from jobrunner.worker.core.actions import Action
 from jobrunner.worker.core.attempts import Attempts
 from jobrunner.worker.daemon.artifact_cache import ArtifactCache

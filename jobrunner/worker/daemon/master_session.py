@@ -18,13 +18,12 @@ from typing import Protocol, TypeVar
 import msgspec
 
 from jobrunner.commit.registry import committer_for
-from jobrunner.errors import Denied, DirectoryCopied, JobrunnerError, Refused, SessionEnded, Unavailable, UnknownJob
-from jobrunner.failpoints import failpoint
-from jobrunner.ids import AttemptId, JobId
-from jobrunner.planner.plan import JobPlan
+from jobrunner.data.storage.filesystem import use_config_dir
+from jobrunner.engine.planner.plan import JobPlan
 from jobrunner.protocol.client import GetJob
 from jobrunner.protocol.cluster import Draining
 from jobrunner.protocol.messages import Ack
+from jobrunner.protocol.rpc.client import MasterClient
 from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import EndCause, WorkerLoad
 from jobrunner.protocol.worker import (
@@ -44,9 +43,18 @@ from jobrunner.protocol.worker import (
     WorkerHeartbeat,
     WorkerHeartbeatAck,
 )
-from jobrunner.rpc.client import MasterClient
-from jobrunner.spec.settings import Settings
-from jobrunner.storage.filesystem import use_config_dir
+from jobrunner.support.errors import (
+    Denied,
+    DirectoryCopied,
+    JobrunnerError,
+    Refused,
+    SessionEnded,
+    Unavailable,
+    UnknownJob,
+)
+from jobrunner.support.failpoints import failpoint
+from jobrunner.support.ids import AttemptId, JobId
+from jobrunner.support.settings.structs import Settings
 from jobrunner.worker.core.actions import Action
 from jobrunner.worker.core.attempts import Attempts
 from jobrunner.worker.resources import tree_bytes

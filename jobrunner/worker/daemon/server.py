@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from jobrunner.errors import Refused
+from jobrunner.engine.runtime import ipc
+from jobrunner.protocol.rpc.client import MasterClient
+from jobrunner.protocol.rpc.connection import Connection
+from jobrunner.protocol.rpc.server import RpcServer
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import MapDone, OutputDone
-from jobrunner.rpc.client import MasterClient
-from jobrunner.rpc.connection import Connection
-from jobrunner.rpc.server import RpcServer
-from jobrunner.runtime import ipc
-from jobrunner.spec.notes import add_counts
+from jobrunner.support.errors import Refused
+from jobrunner.support.spec.notes import add_counts
 from jobrunner.worker.core.attempts import Attempts
 from jobrunner.worker.directory import AgentConfig
 from jobrunner.worker.logs import LogStore

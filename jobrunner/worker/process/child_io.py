@@ -17,9 +17,9 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from jobrunner.ids import Token
-from jobrunner.runtime import ipc
-from jobrunner.system import portable
+from jobrunner.engine.runtime import ipc
+from jobrunner.support.ids import Token
+from jobrunner.support.system import portability
 from jobrunner.worker.logs import AttemptLog, StreamLog
 
 _READ_BYTES = 262_144
@@ -133,7 +133,7 @@ class AttemptQueue:
     """
 
     def __init__(self) -> None:
-        self._ours, self._theirs = portable.packet_socketpair(ipc.ATTEMPT_BYTES_MAX)
+        self._ours, self._theirs = portability.packet_socketpair(ipc.ATTEMPT_BYTES_MAX)
         self._ours.setblocking(False)
         self._unsent: deque[bytes] = deque()  # Attempts that do not fit in the socket buffer yet.
         self._loop = asyncio.get_running_loop()

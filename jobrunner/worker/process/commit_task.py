@@ -17,16 +17,16 @@ import msgspec
 from jobrunner.commit.committer import retract_job
 from jobrunner.commit.directory.disk import DEFINITE
 from jobrunner.commit.registry import committer_for
-from jobrunner.errors import CommitRefused, JobrunnerError, StageGone, StorageFailed
-from jobrunner.formats.inputs import InputChanged, check_unchanged
-from jobrunner.planner.plan import JobPlan, path_of_file
+from jobrunner.data.formats.inputs import InputChanged, check_unchanged
+from jobrunner.data.storage.mounts import ON_OVERLAY, is_on_overlay, may_hang, read_mounts
+from jobrunner.data.storage.urls import is_local, local_path, shown_url
+from jobrunner.engine.planner.plan import JobPlan, path_of_file
+from jobrunner.engine.resume.stores import checkpoint_store
+from jobrunner.engine.runtime import ipc
 from jobrunner.protocol.values import OUTPUT_PATH, DenialKind, TaskKind
 from jobrunner.protocol.worker import CommitTaskDone, Denial, Start, Winners
-from jobrunner.resume.stores import checkpoint_store
-from jobrunner.runtime import ipc
-from jobrunner.spec.plan_values import InputFile
-from jobrunner.storage.mounts import ON_OVERLAY, is_on_overlay, may_hang, read_mounts
-from jobrunner.storage.urls import is_local, local_path, shown_url
+from jobrunner.support.errors import CommitRefused, JobrunnerError, StageGone, StorageFailed
+from jobrunner.support.spec.plan_values import InputFile
 
 _PROGRESS_S = 5.0
 _OF_THIS_HOST = (errno.EACCES, errno.EPERM, errno.EROFS)  # Another worker may run as another user.

@@ -27,17 +27,17 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from jobrunner.errors import SpecError
-from jobrunner.functions.context import IN_TASK
-from jobrunner.resume.task import opened_files
-from jobrunner.runtime import ipc
-from jobrunner.system import portable
-from jobrunner.system.gc_pause import gc_paused
+from jobrunner.engine.functions.context import IN_TASK
+from jobrunner.engine.resume.task import opened_files
+from jobrunner.engine.runtime import ipc
+from jobrunner.support.errors import SpecError
+from jobrunner.support.system import portability
+from jobrunner.support.system.gc_pause import gc_paused
 from jobrunner.worker.process import processes
 from jobrunner.worker.resources import MEMORY_SIGNAL
 
 if TYPE_CHECKING:
-    from jobrunner.runtime.job_code import JobCode
+    from jobrunner.engine.runtime.job_code import JobCode
 
 _NO_FORK_S = 0.2
 _POLL_S = 5.0  # Fallback in case user code replaces the SIGCHLD handler that normally wakes the loop.
@@ -72,7 +72,7 @@ def start_fork_server(*, one_job: bool = False, may_fork: bool = False) -> ForkS
     _check_numpy()
     ours, theirs = socket.socketpair()
     main = partial(processes.run_child, partial(_base_main, theirs, one_job=one_job))
-    pid = portable.start_process(main, may_fork=may_fork)
+    pid = portability.start_process(main, may_fork=may_fork)
     theirs.close()
     return ForkServerHandle(ours, pid, one_job)
 
@@ -136,7 +136,7 @@ class ForkServer:
         selector = selectors.DefaultSelector()
         selector.register(self.agent.socket, selectors.EVENT_READ, self._handle_requests)
         selector.register(self._wake, selectors.EVENT_READ, self._drain)
-        watch = portable.open_pid(agent_pid)
+        watch = portability.open_pid(agent_pid)
         if watch is not None:
             selector.register(watch, selectors.EVENT_READ, lambda: False)
         running = True
@@ -155,7 +155,7 @@ class ForkServer:
         `leaves_orphans` means that the child runs user code whose orphans are reparented to this process.
         """
         try:
-            die_with_parent = portable.parent_death_hook()
+            die_with_parent = portability.parent_death_hook()
             pid = os.fork()
         except OSError as error:  # The machine or container has reached its process limit.
             failure = ipc.ChildExited(child, 1, 0, f"no process could be started: {error}")
@@ -184,7 +184,7 @@ class ForkServer:
 
     def keep_helpers(self) -> None:
         """Exempt processes started at import from orphan cleanup, because they belong to the job, not to a slot."""
-        self._helpers = frozenset(portable.children()) - set(self._pids.values())
+        self._helpers = frozenset(portability.children()) - set(self._pids.values())
 
     def _handle_requests(self) -> bool:
         """Handle the agent's requests. Return False if the agent has exited."""
@@ -195,7 +195,7 @@ class ForkServer:
         for request in requests or ():
             if isinstance(request, ipc.KillChild):
                 if request.child in self._pids:
-                    portable.kill_group(self._pids[request.child])
+                    portability.kill_group(self._pids[request.child])
             elif isinstance(request, ipc.WarnChild):
                 if request.child in self._pids:
                     os.kill(self._pids[request.child], MEMORY_SIGNAL)
@@ -224,18 +224,18 @@ class ForkServer:
                 with contextlib.suppress(OSError):  # The agent has exited, which the loop will detect.
                     self.agent.send(ipc.ChildExited(child, exit_.status, exit_.signal))
         if exits and not self._orphan_sources:
-            _kill(set(portable.children()) - self._helpers - set(self._pids.values()))
+            _kill(set(portability.children()) - self._helpers - set(self._pids.values()))
 
     def _kill_all(self) -> None:
         for pid in self._pids.values():
-            portable.kill_group(pid)
+            portability.kill_group(pid)
         for _ in range(100):  # Orphans of killed processes are reparented here and may have children too.
             processes.reap()
-            rest = portable.children()
+            rest = portability.children()
             if not rest:
                 return
             _kill(rest)
-            portable.wait_for_child()
+            portability.wait_for_child()
 
 
 def _kill(pids: Iterable[int]) -> None:
@@ -249,7 +249,7 @@ def _kill(pids: Iterable[int]) -> None:
 
 def _base_main(sock: socket.socket, *, one_job: bool) -> None:
     processes.begin_child([sock.fileno()])
-    portable.adopt_orphans()
+    portability.adopt_orphans()
     processes.keep_freed_memory()
     os.environ.update(_ENVIRONMENT)
     os.environ.pop(IN_TASK, None)  # Whatever started this worker may have been running a task.
@@ -257,7 +257,7 @@ def _base_main(sock: socket.socket, *, one_job: bool) -> None:
     with gc_paused():
         _import_numpy()
         if not one_job:
-            import jobrunner.shuffle.reduce_side.fetch  # noqa: F401 - for slots that fetch from other workers
+            import jobrunner.engine.shuffle.reduce_side.fetch  # noqa: F401 - for slots that fetch from other workers
         _import_modules()
     hello = agent.receive_one()
     if hello is not None:
@@ -275,7 +275,7 @@ def _import_numpy() -> None:
     spec = find_spec("numpy")
     is_wheel = spec is not None and os.path.isdir(os.path.dirname(spec.origin or "") + ".libs")
     is_users_choice = _NUMPY_DISABLED in os.environ or "NPY_ENABLE_CPU_FEATURES" in os.environ
-    if not is_wheel or is_users_choice or not portable.is_zen_4():
+    if not is_wheel or is_users_choice or not portability.is_zen_4():
         return
     os.environ[_NUMPY_DISABLED] = _AVX_512
     try:
@@ -295,19 +295,19 @@ def _import_modules() -> None:
     import pyarrow.compute
 
     import jobrunner
-    import jobrunner.encoding.arrow
-    import jobrunner.runtime.map_task
-    import jobrunner.runtime.reduce_task
-    import jobrunner.storage.compression
+    import jobrunner.data.storage.compression
+    import jobrunner.engine.runtime.map_task
+    import jobrunner.engine.runtime.reduce_task
+    import jobrunner.support.encoding.arrow
     import jobrunner.worker.process.commit_task
     import jobrunner.worker.process.slot
     from jobrunner.protocol.worker import MapOutputs, Winners
 
     assert jobrunner.Job is not None  # Triggers the lazy import, which nearly every job needs.
     # Given a list, pyarrow would try to import pandas.
-    numbers = jobrunner.encoding.arrow.number_column(numpy.array([1, 2, 3]))
+    numbers = jobrunner.support.encoding.arrow.number_column(numpy.array([1, 2, 3]))
     table = pyarrow.table({"key": pyarrow.compute.cast(numbers, pyarrow.string()), "value": numbers})
-    jobrunner.encoding.arrow.aggregate(table, [("value", "sum")])
+    jobrunner.support.encoding.arrow.aggregate(table, [("value", "sum")])
     pyarrow.compute.cast(table["value"], pyarrow.float64())
     for kind in (ipc.ExecuteAttempt, MapOutputs, Winners):
         msgspec.msgpack.Decoder(kind)
@@ -338,7 +338,7 @@ def _job_server_main(fds: list[int], agent_pid: int) -> None:
     sock = socket.socket(fileno=agent_fd)
     take_stdio(out, err)
     processes.begin_child([sock.fileno()])
-    portable.adopt_orphans()
+    portability.adopt_orphans()
     open_stdio()
     code: JobCode | None = None
 
@@ -357,8 +357,8 @@ def _job_server_main(fds: list[int], agent_pid: int) -> None:
 
 def _import_job(agent: ipc.MessageSocket[Any], request: ipc.ImportModules) -> "JobCode | None":
     """Import a job's modules and report the result. Return None if the import failed."""
-    from jobrunner.runtime.job_code import load_code
-    from jobrunner.runtime.user_code import describe_failure
+    from jobrunner.engine.runtime.job_code import load_code
+    from jobrunner.engine.runtime.user_code import describe_failure
     from jobrunner.worker.process.slot import wait_for_reader
 
     result: ipc.ModulesImported | ipc.ImportFailed
@@ -366,7 +366,7 @@ def _import_job(agent: ipc.MessageSocket[Any], request: ipc.ImportModules) -> "J
     _limit_time(request.import_timeout_ms / 1000)
     try:
         code = load_code(request.code, request.plan)
-        result = ipc.ModulesImported(portable.thread_count(), code.open_files, opened_files.observer.reads)
+        result = ipc.ModulesImported(portability.thread_count(), code.open_files, opened_files.observer.reads)
     except BaseException as error:
         failure = describe_failure(error)
         result = ipc.ImportFailed(failure.cause, failure.message, failure.traceback)
@@ -394,7 +394,7 @@ def _waiting_slot_main(request: ipc.ForkSlot, fds: list[int]) -> None:
     from jobrunner.worker.process.slot import SlotProcess, warm_up
 
     sock, attempts = _begin_slot(fds)
-    portable.adopt_orphans()  # Orphans die with the slot, so the base fork server need not track them.
+    portability.adopt_orphans()  # Orphans die with the slot, so the base fork server need not track them.
     open_stdio()
     if request.warm_up_directory:
         warm_up(request.warm_up_directory)

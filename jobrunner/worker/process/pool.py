@@ -18,11 +18,11 @@ from typing import Protocol
 
 import msgspec
 
-from jobrunner.ids import SlotOwner, Token
+from jobrunner.engine.resume.task.opened_files import Reads
+from jobrunner.engine.runtime import ipc
 from jobrunner.protocol.values import EndCause
-from jobrunner.resume.task.opened_files import Reads
-from jobrunner.runtime import ipc
-from jobrunner.system import portable
+from jobrunner.support.ids import SlotOwner, Token
+from jobrunner.support.system import portability
 from jobrunner.worker.logs import AttemptLog
 from jobrunner.worker.process import processes
 from jobrunner.worker.process.child_io import AttemptQueue, ChildOutput, Link, MakeLog
@@ -227,9 +227,9 @@ class Pool:
         assert server.job is not None
         server.state = ForkServerState.UNUSABLE
         if isinstance(message, ipc.ModulesImported):
-            if message.threads <= 1 and not message.open_files and portable.CAN_FORK_USER_CODE:
+            if message.threads <= 1 and not message.open_files and portability.CAN_FORK_USER_CODE:
                 server.state = ForkServerState.READY
-            elif portable.CAN_FORK_USER_CODE:
+            elif portability.CAN_FORK_USER_CODE:
                 what = "leave files or connections open at import"
                 if message.threads > 1:
                     what = f"start threads at import ({message.threads} run)"

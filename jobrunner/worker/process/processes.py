@@ -18,7 +18,7 @@ from types import FrameType
 
 import msgspec
 
-from jobrunner.system import portable
+from jobrunner.support.system import portability
 
 _HEAP_KEPT_BYTES = 160 << 20  # Roughly the footprint of a map with the default buffer size.
 _RESET = (signal.SIGINT, signal.SIGHUP, signal.SIGCHLD, signal.SIGALRM, signal.SIGUSR1, signal.SIGUSR2)
@@ -54,12 +54,12 @@ def keep_freed_memory(limit: int = 0) -> None:
     Attempts allocate and free thousands of large arrays. By default glibc returns each one to the kernel, which must
     then zero the pages again. This slows down vectorized maps considerably.
     """
-    portable.keep_heap(min(_HEAP_KEPT_BYTES, limit // 4 or _HEAP_KEPT_BYTES))
+    portability.keep_heap(min(_HEAP_KEPT_BYTES, limit // 4 or _HEAP_KEPT_BYTES))
 
 
 def return_freed_memory() -> None:
     """Release the freed memory retained by malloc and Arrow to the operating system."""
-    portable.trim_heap()
+    portability.trim_heap()
     arrow = sys.modules.get("pyarrow")
     if arrow is not None:
         arrow.default_memory_pool().release_unused()
@@ -132,12 +132,12 @@ def close_all_but(keep: Iterable[int]) -> None:
     for fd in kept:
         os.closerange(low, fd)
         low = fd + 1
-    os.closerange(low, portable.descriptor_end())
+    os.closerange(low, portability.descriptor_end())
 
 
 def _replace_all_but(kept: list[int]) -> None:
     null = os.open(os.devnull, os.O_RDWR)
-    for fd in range(3, portable.descriptor_end()):
+    for fd in range(3, portability.descriptor_end()):
         if fd != null and fd not in kept:
             with contextlib.suppress(OSError):
                 os.fstat(fd)  # Raises OSError for an unused number, which stays unused.
@@ -149,7 +149,7 @@ def reap() -> list[Exit]:
     """Reap every dead child, and kill the rest of its group."""
     exits: list[Exit] = []
     with contextlib.suppress(ChildProcessError):
-        while dead := portable.reap_child():
+        while dead := portability.reap_child():
             pid, status = dead
             exits.append(Exit(pid, max(status, 0), max(-status, 0)))
     return exits

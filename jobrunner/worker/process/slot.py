@@ -21,14 +21,22 @@ from types import FrameType
 
 import msgspec
 
-from jobrunner.errors import CommitRefused, Fatal, JobrunnerError, Unavailable
-from jobrunner.formats.textual.text import TextWriter
-from jobrunner.functions.context import PROGRESS_S, task
-from jobrunner.functions.rate_limit import CallLimits, Reservation
-from jobrunner.functions.reducers import Sum
-from jobrunner.functions.slot_state import reserve_calls_with
-from jobrunner.ids import AttemptId, JobId, StageName, Token, traceparent
-from jobrunner.planner.plan import JobPlan, with_own_split
+from jobrunner.data.formats.textual.text import TextWriter
+from jobrunner.engine.functions.context import PROGRESS_S, task
+from jobrunner.engine.functions.rate_limit import CallLimits, Reservation
+from jobrunner.engine.functions.reducers import Sum
+from jobrunner.engine.functions.slot_state import reserve_calls_with
+from jobrunner.engine.planner.plan import JobPlan, with_own_split
+from jobrunner.engine.runtime import ipc
+from jobrunner.engine.runtime.job_code import JobCode, load_code, load_plan, load_whole_plan
+from jobrunner.engine.runtime.user_code import describe_failure, original_error
+from jobrunner.engine.shuffle.files.blocks import block_path, read_index
+from jobrunner.engine.shuffle.files.runs import FileRun
+from jobrunner.engine.shuffle.kernels.columns import plain_columns
+from jobrunner.engine.shuffle.map_side.writer import MapOutputWriter
+from jobrunner.engine.shuffle.reduce_side.fetch import LostOutput, MissingOutputs, OutputTracker
+from jobrunner.engine.shuffle.reduce_side.reduce import reduce_rows
+from jobrunner.engine.shuffle.timing import stopwatch
 from jobrunner.protocol.map_outputs import ExpectedOwners
 from jobrunner.protocol.secret_masking import sanitize
 from jobrunner.protocol.values import EndCause, TaskKind
@@ -43,18 +51,10 @@ from jobrunner.protocol.worker import (
     ReserveCalls,
     Start,
 )
-from jobrunner.runtime import ipc
-from jobrunner.runtime.job_code import JobCode, load_code, load_plan, load_whole_plan
-from jobrunner.runtime.user_code import describe_failure, original_error
-from jobrunner.shuffle.files.blocks import block_path, read_index
-from jobrunner.shuffle.files.runs import FileRun
-from jobrunner.shuffle.kernels.columns import plain_columns
-from jobrunner.shuffle.map_side.writer import MapOutputWriter
-from jobrunner.shuffle.reduce_side.fetch import LostOutput, MissingOutputs, OutputTracker
-from jobrunner.shuffle.reduce_side.reduce import reduce_rows
-from jobrunner.shuffle.timing import stopwatch
-from jobrunner.spec.plan_values import ShufflePlan
-from jobrunner.system.portable import children
+from jobrunner.support.errors import CommitRefused, Fatal, JobrunnerError, Unavailable
+from jobrunner.support.ids import AttemptId, JobId, StageName, Token, traceparent
+from jobrunner.support.spec.plan_values import ShufflePlan
+from jobrunner.support.system.portability import children
 from jobrunner.worker.core.attempts import USER_KINDS
 from jobrunner.worker.core.slots import is_tiny
 from jobrunner.worker.process.commit_task import ProgressTicker, check_paths, explain_failure, run_commit_task

@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 
 from jobrunner.cluster.directory import ClusterFile
-from jobrunner.rpc.channel import PROTOCOL, Hello, Welcome
+from jobrunner.protocol.rpc.channel import PROTOCOL, Hello, Welcome
 from tests.support.fakes.rpc import frames_until_closed, raw_wire
 
 ANSWER_S = 30.0

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from jobrunner.client.client import Client
+from jobrunner.client.remote.client import Client
 from jobrunner.protocol.client import JobState
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.clusters.crash_cluster import (

@@ -4,7 +4,7 @@ import time
 from pathlib import Path
 
 from jobrunner import Client
-from jobrunner.locks.lease import LeaseState
+from jobrunner.client.remote.lease import LeaseState
 from jobrunner.master.state.commands import EndSession
 from jobrunner.protocol.client import JobState
 from jobrunner.testing.local import wait_until

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from jobrunner.failpoints import NAMES
 from jobrunner.protocol.client import JobState
+from jobrunner.support.failpoints import NAMES
 from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_cluster import (
     SETTINGS,

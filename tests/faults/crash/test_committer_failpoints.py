@@ -13,9 +13,9 @@ import pytest
 from jobrunner.commit.committer import DirectoryCommitter
 from jobrunner.commit.directory.disk import RetryPolicy
 from jobrunner.commit.recovery import RecoveryOutcome, recover
-from jobrunner.errors import CommitRefused, Refused, StorageFailed
-from jobrunner.failpoints import NAMES, arm
 from jobrunner.protocol.worker import Winners
+from jobrunner.support.errors import CommitRefused, Refused, StorageFailed
+from jobrunner.support.failpoints import NAMES, arm
 from tests.support.commits.commit_fixtures import (
     FaultyDisk,
     beside,

@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 
 from jobrunner import Client, Compacted, JobrunnerError, Unavailable, Unknown
-from jobrunner.client.kv import Delete, Put
+from jobrunner.client.remote.kv import Delete, Put
 from jobrunner.testing.local import wait_until
 from tests.faults.crash import hostile
 from tests.faults.linearizability import faults
@@ -307,7 +307,7 @@ def test_malformed_frames_close_only_their_connection(running: World, tmp_path: 
             asyncio.run(hostile.send_frames(daemon.listen, token, each))
         assert put(client, "hostile", "after")
     lines = logged_since(log, before)
-    assert len([line for line in lines if "WARNING jobrunner.rpc" in line]) == len(frames), lines
+    assert len([line for line in lines if "WARNING jobrunner.protocol.rpc" in line]) == len(frames), lines
     assert not [line for line in lines if "Traceback" in line or "ERROR" in line], lines
     assert not bomb.exists()
     assert resident_bytes(daemon.pid) < resident + 16 * limit

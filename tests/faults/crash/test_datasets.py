@@ -16,7 +16,7 @@ import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
-from jobrunner.cli.output.present import status_text
+from jobrunner.cli.output.formatting import status_text
 from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_cluster import SETTINGS, cluster_for
 from tests.support.pipelines.steps import generate

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from jobrunner.ids import job_id_from_number
-from jobrunner.system.portable import descendants, process_alive
+from jobrunner.support.ids import job_id_from_number
+from jobrunner.support.system.portability import descendants, process_alive
 from jobrunner.testing.local import wait_until
 
 JOB = """

@@ -10,12 +10,12 @@ import msgspec
 import pytest
 
 from jobrunner.cluster.local import cluster_down, masters_of
-from jobrunner.errors import JobrunnerError
 from jobrunner.master.group.backup import decode_backup, state_of
 from jobrunner.protocol.client import JobState, KillJob, TransferLeadership
 from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.worker import LeaveCluster
+from jobrunner.support.errors import JobrunnerError
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.faults.crash import counting_jobs
 from tests.faults.fuzz.campaign import REQUESTS, HonestPeers, live_values

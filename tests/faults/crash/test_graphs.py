@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from jobrunner import open_output
-from jobrunner.cli.output.present import status_text
+from jobrunner.cli.output.formatting import status_text
 from jobrunner.commit.reader import verify_output
 from jobrunner.protocol.client import JobState
 from jobrunner.testing.local import wait_until

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from jobrunner.client.client import Client
-from jobrunner.errors import LockBusy, LockInDoubt, LockLost, OutputBusy
-from jobrunner.locks.lease import LeaseState
+from jobrunner.client.remote.client import Client
+from jobrunner.client.remote.lease import LeaseState
+from jobrunner.support.errors import LockBusy, LockInDoubt, LockLost, OutputBusy
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.clusters.crash_cluster import check_no_temporary_files, cluster_for, make_text
 from tests.support.jobs.crash_jobs import wordcount

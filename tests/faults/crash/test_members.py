@@ -15,11 +15,11 @@ import pytest
 
 from jobrunner.cluster.directory import create_cluster_dir
 from jobrunner.commit.reader import verify_output
-from jobrunner.errors import MemberRefused
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.cluster import AddMaster, MasterList
 from jobrunner.protocol.status import MasterInfo
-from jobrunner.spec.load import resolve_settings
+from jobrunner.support.errors import MemberRefused
+from jobrunner.support.settings.loader import resolve_settings
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.clusters.crash_cluster import (
     SETTINGS,

@@ -10,8 +10,8 @@ import pytest
 
 from jobrunner import Client, Unavailable
 from jobrunner.cluster.local import start_daemons, start_error
-from jobrunner.errors import SpecError
 from jobrunner.protocol.status import ConsensusInfo
+from jobrunner.support.errors import SpecError
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.clusters.crash_cluster import SETTINGS, SHORT_LEASES, check_output, cluster_for, make_text
 from tests.support.clusters.operator_commands import cluster_of, jobrunner

@@ -4,7 +4,7 @@ import resource
 from pathlib import Path
 
 from jobrunner.protocol.client import JobState
-from jobrunner.system.portable import descendants
+from jobrunner.support.system.portability import descendants
 from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_cluster import check_no_temporary_files, cluster_for, make_text, read_counts
 from tests.support.jobs.crash_jobs import wordcount

@@ -10,8 +10,8 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.commit.reader import verify_output
-from jobrunner.failpoints import NAMES
 from jobrunner.protocol.client import JobState
+from jobrunner.support.failpoints import NAMES
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.clusters.crash_cluster import check_no_temporary_files, cluster_for
 from tests.support.clusters.crash_faults import Faults, make_ready

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from jobrunner.client.client import Client
-from jobrunner.client.handle import JobHandle
+from jobrunner.client.remote.client import Client
+from jobrunner.client.remote.handle import JobHandle
 from jobrunner.protocol.status import StageStatus
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.clusters.crash_cluster import check_output, cluster_for, make_text

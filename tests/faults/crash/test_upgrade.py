@@ -5,10 +5,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-from jobrunner.errors import LogTooNew
 from jobrunner.master.group.backup import decode_backup, state_of
 from jobrunner.master.state.commands import LEVEL
-from jobrunner.system.portable import process_alive
+from jobrunner.support.errors import LogTooNew
+from jobrunner.support.system.portability import process_alive
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.clusters.crash_cluster import SETTINGS, cluster_for
 

@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from jobrunner.api.job import Job
-from jobrunner.client.client import Client
-from jobrunner.client.handle import JobHandle
+from jobrunner.client.job import Job
+from jobrunner.client.remote.client import Client
+from jobrunner.client.remote.handle import JobHandle
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.status import StageStatus
 from jobrunner.testing.local import LocalCluster, wait_until

@@ -23,10 +23,16 @@ from unittest.mock import patch
 import msgspec
 from prometheus_client import generate_latest
 
-from jobrunner.cli.output import present
-from jobrunner.errors import JobrunnerError, SpecError
-from jobrunner.ids import AttemptId, ClientId, Hash, JobId, SessionId, StageName, TaskId, Token, job_id_from_number
+from jobrunner.cli.output import formatting
+from jobrunner.cluster.web.access.authorization import Caller, WebRole
+from jobrunner.cluster.web.api import rest
+from jobrunner.cluster.web.api.routes import StreamResult, TextResponse
+from jobrunner.cluster.web.monitoring import master_metrics
+from jobrunner.engine.planner.plan import blob_hash
 from jobrunner.master.apply.state_machine import INTERNAL_ERROR
+from jobrunner.master.notifications import openlineage, webhook
+from jobrunner.master.notifications.outbox import Notification
+from jobrunner.master.notifications.traces import TraceBuilder
 from jobrunner.master.service import handlers
 from jobrunner.master.state.commands import (
     LEVEL,
@@ -40,10 +46,6 @@ from jobrunner.master.state.commands import (
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt
-from jobrunner.notifications import openlineage, webhook
-from jobrunner.notifications.outbox import Notification
-from jobrunner.notifications.traces import TraceBuilder
-from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol import client, locks, worker
 from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.messages import AnyMessage
@@ -60,12 +62,20 @@ from jobrunner.protocol.values import (
     Weights,
     WorkerLoad,
 )
-from jobrunner.spec.notes import AttemptNotes
-from jobrunner.spec.plan_values import DataHost
-from jobrunner.web.access.authorization import Caller, WebRole
-from jobrunner.web.api import rest
-from jobrunner.web.api.routes import StreamResult, TextResponse
-from jobrunner.web.monitoring import master_metrics
+from jobrunner.support.errors import JobrunnerError, SpecError
+from jobrunner.support.ids import (
+    AttemptId,
+    ClientId,
+    Hash,
+    JobId,
+    SessionId,
+    StageName,
+    TaskId,
+    Token,
+    job_id_from_number,
+)
+from jobrunner.support.spec.notes import AttemptNotes
+from jobrunner.support.spec.plan_values import DataHost
 from tests.faults.fuzz.master import SETTINGS, FuzzedMaster, through_wire
 from tests.faults.fuzz.values import ExtremeValues, Live, variants
 from tests.support.masters.invariants import check_state
@@ -298,8 +308,8 @@ class Campaign:
 
     async def _check_views(self, *, with_metrics: bool) -> None:
         master = self.master
-        present.cluster_text(await self._ask(client.GetCluster()))
-        present.jobs_text((await self._ask(client.ListJobs())).jobs, long=True)
+        formatting.cluster_text(await self._ask(client.GetCluster()))
+        formatting.jobs_text((await self._ask(client.ListJobs())).jobs, long=True)
         for id, job in list(master.state.jobs.items()):
             if self._viewed.get(id) != job.version:
                 self._viewed[id] = job.version
@@ -311,8 +321,8 @@ class Campaign:
 
     async def _check_job_views(self, id: JobId) -> None:
         status = await self._ask(client.GetJob(id))
-        present.status_text(status)
-        present.history_text(await self._ask(client.GetHistory(id)))
+        formatting.status_text(status)
+        formatting.history_text(await self._ask(client.GetHistory(id)))
         attempts = (await self._ask(client.GetAttempts(id, failed_only=True))).attempts
         for route in _ROUTES:
             if route.method == "GET" and route.path_names == ["job"]:

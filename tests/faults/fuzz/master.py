@@ -6,9 +6,6 @@ from typing import Any
 
 import msgspec
 
-from jobrunner.encoding import big_integers
-from jobrunner.errors import JobrunnerError, Refused
-from jobrunner.ids import Epoch, SessionId
 from jobrunner.master.apply.state_machine import apply_entry
 from jobrunner.master.group.corruption_check import START, encode_part
 from jobrunner.master.leader.controller import Controller, LeaderLimits, Proposal
@@ -21,10 +18,13 @@ from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.views import jobs
 from jobrunner.protocol.cluster import MasterList
 from jobrunner.protocol.messages import message_decoder
+from jobrunner.protocol.rpc.channel import Channel
 from jobrunner.protocol.status import ClusterInfo, ConsensusInfo, MasterInfo, MemberInfo
 from jobrunner.protocol.worker import Instruct
-from jobrunner.rpc.channel import Channel
-from jobrunner.spec.settings import LimitsSection, Settings, SharingSection
+from jobrunner.support.encoding import big_integers
+from jobrunner.support.errors import JobrunnerError, Refused
+from jobrunner.support.ids import Epoch, SessionId
+from jobrunner.support.settings.structs import LimitsSection, Settings, SharingSection
 
 SETTINGS = Settings(limits=LimitsSection(tasks_max=1_000, jobs_kept_max=3), sharing=SharingSection(preempt_ms=500))
 FRAME_BYTES = SETTINGS.limits.frame_bytes_max

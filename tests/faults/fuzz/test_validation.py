@@ -7,8 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from jobrunner.errors import Refused, SpecError, Unavailable
-from jobrunner.ids import JobId, SessionId, StageName, job_id_from_number
+from jobrunner.engine.planner.plan import blob_hash
 from jobrunner.master.service.server import MasterServer
 from jobrunner.master.state.commands import (
     Assign,
@@ -23,7 +22,6 @@ from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import SlotCounts
 from jobrunner.master.state.tasks import AssignedAttempt, Stage
 from jobrunner.master.views.jobs import OMITTED
-from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import GetJob, JobState, ListJobs, StageSpec, SubmitJob, SubmitWithBlobs
 from jobrunner.protocol.locations import check_locations, encode_locations
 from jobrunner.protocol.values import EndCause, HostInfo, OutputFile, ResourceRequest, TaskKind
@@ -37,8 +35,10 @@ from jobrunner.protocol.worker import (
     Start,
     WorkerHeartbeat,
 )
-from jobrunner.spec.column_types import merge_schemas
-from jobrunner.spec.plan_values import DataHost
+from jobrunner.support.errors import Refused, SpecError, Unavailable
+from jobrunner.support.ids import JobId, SessionId, StageName, job_id_from_number
+from jobrunner.support.spec.column_types import merge_schemas
+from jobrunner.support.spec.plan_values import DataHost
 from tests.faults.fuzz.campaign import COMMANDS, REQUESTS, Campaign
 from tests.faults.fuzz.master import FuzzedMaster, through_wire
 from tests.faults.fuzz.values import SCHEMAS

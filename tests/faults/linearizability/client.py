@@ -16,7 +16,7 @@ from pathlib import Path
 from jobrunner import Client, JobrunnerError, LockBusy, LockLost
 from jobrunner.cluster.directory import ClusterDir
 from jobrunner.protocol.client import AttemptInfo
-from jobrunner.system.clock import parse_rfc3339
+from jobrunner.support.system.clock import parse_rfc3339
 from tests.faults.linearizability.history import JOBS, KEYS, LINES, LOCKS, WINNERS, Recorder
 
 SETTINGS = {"limits.connect_timeout_ms": 1500, "limits.call_timeout_ms": 500}
@@ -93,7 +93,7 @@ class Worker:
         self.recorder.call(KEYS, key, "cas", (revision, value), work)
 
     def _swap(self, key: str) -> None:
-        from jobrunner.client.kv import Get, Put
+        from jobrunner.client.remote.kv import Get, Put
 
         value = self.new_value()
 

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from jobrunner.cluster.directory import Daemon
-from jobrunner.errors import JobrunnerError
+from jobrunner.support.errors import JobrunnerError
 from jobrunner.testing.local import wait_until
 from tests.faults.linearizability.client import LOCK_TTL_S
 from tests.faults.linearizability.proxy import OTHERS

@@ -10,7 +10,7 @@ from functools import partial
 
 import msgspec
 
-from jobrunner.rpc.channel import Hello, Opening
+from jobrunner.protocol.rpc.channel import Hello, Opening
 from tests.support.fakes.loop_thread import LoopThread
 
 OTHERS = -1  # Clients and workers, as a source.

@@ -15,9 +15,9 @@ import pytest
 from jobrunner import Client, JobrunnerError
 from jobrunner.protocol.locks import Keys, ReadKeys
 from jobrunner.protocol.messages import message_decoder
-from jobrunner.rpc.connection import Connection
-from jobrunner.rpc.dialing import connect
-from jobrunner.spec.settings import Settings
+from jobrunner.protocol.rpc.connection import Connection
+from jobrunner.protocol.rpc.dialer import connect
+from jobrunner.support.settings.structs import Settings
 from tests.faults.linearizability.checker import NotLinearizable, Operation, check
 from tests.faults.linearizability.models import KeyModel
 from tests.faults.linearizability.world import World, world

@@ -17,8 +17,8 @@ import msgspec
 
 from jobrunner.cluster.directory import ClusterDir, create_cluster_dir, locked
 from jobrunner.protocol.status import MasterInfo
-from jobrunner.spec.load import resolve_settings
-from jobrunner.system.portable import process_started
+from jobrunner.support.settings.loader import resolve_settings
+from jobrunner.support.system.portability import process_started
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.faults.linearizability.checker import Operation, check
 from tests.faults.linearizability.client import STOP

@@ -5,7 +5,7 @@ from itertools import count
 import pytest
 from playwright.sync_api import expect
 
-from jobrunner.client.client import Client
+from jobrunner.client.remote.client import Client
 from jobrunner.testing import LocalCluster
 from jobrunner.testing.local import wait_until
 from tests.integration.browser.conftest import Visit

@@ -19,7 +19,7 @@ import pytest
 from jobrunner.compat.command_line import CommandLine
 from jobrunner.compat.steps import SideFiles
 from jobrunner.compat.streaming import streaming_job
-from jobrunner.errors import TaskError
+from jobrunner.support.errors import TaskError
 from jobrunner.testing import LocalCluster
 from tests.support.programs import hadoop
 

@@ -18,7 +18,7 @@ from typer.testing import CliRunner
 
 from jobrunner.cli.app import make_app
 from jobrunner.compat.steps import SideFiles
-from jobrunner.errors import SpecError, TaskError
+from jobrunner.support.errors import SpecError, TaskError
 from jobrunner.testing import LocalCluster
 
 pytestmark = [

@@ -14,8 +14,8 @@ from jobrunner import open_output
 from jobrunner.compat.command_line import CommandLine
 from jobrunner.compat.steps import SideFiles
 from jobrunner.compat.streaming import streaming_job
-from jobrunner.errors import TaskError
-from jobrunner.system.portable import process_alive
+from jobrunner.support.errors import TaskError
+from jobrunner.support.system.portability import process_alive
 from jobrunner.testing import LocalCluster
 from jobrunner.testing.local import wait_until
 

@@ -8,7 +8,7 @@ from typing import Any, cast
 import pytest
 
 from jobrunner import Count, Csv, Job, Sum, TaskError, TotalOrder, from_items, open_output
-from jobrunner.cli.output.present import status_text
+from jobrunner.cli.output.formatting import status_text
 from jobrunner.commit.reader import verify_output
 from jobrunner.testing import LocalCluster, run_inline
 from jobrunner.testing.local import wait_until

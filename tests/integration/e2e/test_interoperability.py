@@ -21,19 +21,19 @@ import pytest
 
 from jobrunner.commit.directory.paths import part_name
 from jobrunner.commit.reader import open_output
-from jobrunner.errors import SpecError
-from jobrunner.formats.inputs import InputFormat
-from jobrunner.formats.outputs import BadOutput, describe, writing
-from jobrunner.formats.tabular.arrow_ipc import Arrow
-from jobrunner.formats.tabular.parquet import Parquet
-from jobrunner.formats.textual.csv import Csv
-from jobrunner.formats.textual.jsonl import JsonLines
-from jobrunner.formats.textual.text import Text
-from jobrunner.functions.keys import UnsupportedKey, encode_key
-from jobrunner.ids import Token
+from jobrunner.data.formats.inputs import InputFormat
+from jobrunner.data.formats.outputs import BadOutput, describe, writing
+from jobrunner.data.formats.tabular.arrow_ipc import Arrow
+from jobrunner.data.formats.tabular.parquet import Parquet
+from jobrunner.data.formats.textual.csv import Csv
+from jobrunner.data.formats.textual.jsonl import JsonLines
+from jobrunner.data.formats.textual.text import Text
+from jobrunner.engine.functions.keys import UnsupportedKey, encode_key
 from jobrunner.protocol.worker import Winner, Winners
-from jobrunner.spec.column_types import merge_schemas
-from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan, OutputPlan
+from jobrunner.support.errors import SpecError
+from jobrunner.support.ids import Token
+from jobrunner.support.spec.column_types import merge_schemas
+from jobrunner.support.spec.plan_values import FileRange, InputFile, InputPlan, OutputPlan
 from tests.support.commits.commit_fixtures import make_commit, set_up
 from tests.support.formats.format_io import record_lists
 

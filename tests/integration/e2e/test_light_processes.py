@@ -68,4 +68,4 @@ def test_daemons_validate_edited_settings_in_a_child_process(tmp_path: Path, env
         cluster.kill_worker()
         cluster.kill_master(0)
         cluster.start_missing()
-        assert importers(tmp_path) == ["-P -m jobrunner.spec.setting_validator"] * 2
+        assert importers(tmp_path) == ["-P -m jobrunner.support.settings.validator"] * 2

@@ -48,7 +48,11 @@ def test_cells_show_progress_results_and_user_traceback(outputs: list[list[Any]]
     text = "\n".join(bad[1].traceback)
     assert "return [(word, 1 / (word != '<c>')) for word in line.split()]" in text
     assert f"it read 'b <c>' of {tmp_path}/bad.txt at byte 2" in text
-    assert "jobrunner replay j-" in text and "jobrunner/launch" not in text and "jobrunner/client" not in text
+    assert (
+        "jobrunner replay j-" in text
+        and "jobrunner/client/launch" not in text
+        and "jobrunner/client/remote" not in text
+    )
 
 
 def test_example_notebook_runs(tmp_path: Path) -> None:

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 import yaml
 
-from jobrunner.client.client import Client
+from jobrunner.client.remote.client import Client
 from jobrunner.cluster.certificates import make_certificates
 from jobrunner.cluster.directory import free_ports
-from jobrunner.spec.settings import Settings
+from jobrunner.support.settings.structs import Settings
 from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_cluster import make_text, read_counts
 from tests.support.clusters.service_units import CONF, ROOT, machines, start_pod

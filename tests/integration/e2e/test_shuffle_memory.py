@@ -11,14 +11,14 @@ PROGRAM = """
 import re, sys, threading
 from pathlib import Path
 
-from jobrunner.ids import AttemptId, JobId, StageName, Token
-from jobrunner.planner.plan import ShufflePlan
-from jobrunner.shuffle.files.blocks import read_index
-from jobrunner.shuffle.reduce_side.reduce import reduce_partition
+from jobrunner.support.ids import AttemptId, JobId, StageName, Token
+from jobrunner.engine.planner.plan import ShufflePlan
+from jobrunner.engine.shuffle.files.blocks import read_index
+from jobrunner.engine.shuffle.reduce_side.reduce import reduce_partition
 import msgspec
-from jobrunner.functions.reducers import Sum
-from jobrunner.shuffle.files.runs import FileRun
-from jobrunner.shuffle.map_side.writer import MapOutputWriter
+from jobrunner.engine.functions.reducers import Sum
+from jobrunner.engine.shuffle.files.runs import FileRun
+from jobrunner.engine.shuffle.map_side.writer import MapOutputWriter
 
 directory, what, count, buffer = Path(sys.argv[1]), sys.argv[2], int(sys.argv[3]), int(sys.argv[4])
 

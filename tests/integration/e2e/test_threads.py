@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import jobrunner as jr
-from jobrunner.shipping.loading.importing import parse_module
+from jobrunner.engine.shipping.loading.importing import parse_module
 from jobrunner.testing import run_inline
 from tests.support.clusters.crash_cluster import cluster_for
 

@@ -11,7 +11,7 @@ import pyarrow as pa
 import pytest
 
 from jobrunner import Count, Job, JobrunnerError, Sum, open_output, param, whole_split
-from jobrunner.runtime.user_code import describe_failure
+from jobrunner.engine.runtime.user_code import describe_failure
 from jobrunner.testing import LocalCluster, run_inline
 from tests.support.clusters.crash_cluster import LONG_LEASES
 from tests.support.jobs.user_shapes import PAIRS, PLACES, REFUSED, STOPPING, TABLES, TAKEN, job_of, mean, total

@@ -17,13 +17,13 @@ import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
+from jobrunner.data.storage.blobs import Spools
 from jobrunner.dataset.records import folds, joins
-from jobrunner.planner.workloads import workloads_of
-from jobrunner.resume.submitter.resumption import JobCodeFingerprints
-from jobrunner.shipping.bundle import pickle_code
-from jobrunner.shipping.loading.process_reuse import may_leave_state
-from jobrunner.shipping.packing.pickling import pack_job, snapshot_of
-from jobrunner.storage.blobs import Spools
+from jobrunner.engine.planner.workloads import workloads_of
+from jobrunner.engine.resume.submitter.resumption import JobCodeFingerprints
+from jobrunner.engine.shipping.bundle import pickle_code
+from jobrunner.engine.shipping.loading.process_reuse import may_leave_state
+from jobrunner.engine.shipping.packing.pickling import pack_job, snapshot_of
 
 ORDERS = [
     {"customer": "ann", "cents": 5},

@@ -12,13 +12,13 @@ import pyarrow as pa
 import pytest
 
 import jobrunner as jr
-from jobrunner.formats import bad_records
-from jobrunner.functions.context import Task, running
-from jobrunner.functions.rate_limit import CallLimits
-from jobrunner.ids import AttemptId, StageName, job_id_from_number
-from jobrunner.runtime import guards
-from jobrunner.spec.error_policy import ErrorPolicy
-from jobrunner.spec.plan_values import InputPlan
+from jobrunner.data.formats import bad_records
+from jobrunner.engine.functions.context import Task, running
+from jobrunner.engine.functions.rate_limit import CallLimits
+from jobrunner.engine.runtime import record_errors
+from jobrunner.support.ids import AttemptId, StageName, job_id_from_number
+from jobrunner.support.spec.error_policy import ErrorPolicy
+from jobrunner.support.spec.plan_values import InputPlan
 from jobrunner.testing import run_inline
 
 Row = dict[str, Any]
@@ -172,7 +172,7 @@ def test_pauses_grow_up_to_a_limit_and_report_progress(monkeypatch: pytest.Monke
     task = Task(attempt, {}, "", on_progress=lambda: reports.append(sum(slept)), clock=lambda: sum(slept))
     task.bad_records = bad_records.BadRecords(InputPlan(None))
     with running(task):
-        assert list(guards.Guard(ErrorPolicy("skip", 10), CallLimits()).each(fail, ["a"])) == [()]
+        assert list(record_errors.Guard(ErrorPolicy("skip", 10), CallLimits()).each(fail, ["a"])) == [()]
     for number in range(10):
         assert 0.74 < (calls[number + 1] - calls[number]) / min(60, 2**number) < 1.01
     assert max(after - before for before, after in zip([0, *reports], [*reports, sum(slept)], strict=True)) < 0.5
@@ -182,8 +182,10 @@ def test_pauses_grow_up_to_a_limit_and_report_progress(monkeypatch: pytest.Monke
 @pytest.mark.parametrize("method", ["job", "map", "flat_map", "filter"])
 def test_retry_delay_is_first_pause(method: str, concurrency: int | None, monkeypatch: pytest.MonkeyPatch) -> None:
     waited: list[float] = []
-    pauses = guards.Guard.pauses
-    monkeypatch.setattr(guards.Guard, "pauses", lambda guard, tries: waited.append(sum(pauses(guard, tries))) or [])
+    pauses = record_errors.Guard.pauses
+    monkeypatch.setattr(
+        record_errors.Guard, "pauses", lambda guard, tries: waited.append(sum(pauses(guard, tries))) or []
+    )
     options = {"retries": 2, "retry_delay": 8, "concurrency": concurrency}
     if method == "job":
         run = partial(jr.Job(map=check, **options).run, items=[{"n": 3}], output="out")

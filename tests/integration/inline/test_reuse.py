@@ -17,12 +17,12 @@ import pyarrow.parquet as pq
 import pytest
 
 from jobrunner import Job, read_text
-from jobrunner.errors import CorruptData, SpecError
-from jobrunner.resume.stores import DirectoryStore, checkpoint_store, scope_of
-from jobrunner.resume.submitter.stage_fingerprint import JobFingerprinter
-from jobrunner.resume.task import opened_files
-from jobrunner.shipping.packing.side_files import directory_of
-from jobrunner.storage.urls import canonical_url
+from jobrunner.data.storage.urls import canonical_url
+from jobrunner.engine.resume.stores import DirectoryStore, checkpoint_store, scope_of
+from jobrunner.engine.resume.submitter.stage_fingerprint import JobFingerprinter
+from jobrunner.engine.resume.task import opened_files
+from jobrunner.engine.shipping.packing.side_files import directory_of
+from jobrunner.support.errors import CorruptData, SpecError
 from tests.support.inline.resumable import Outcome, Project, project  # noqa: F401 - a fixture
 
 # ruff: noqa: F811
@@ -81,7 +81,7 @@ def test_only_one_task_waits_for_a_silent_store(project: Project, monkeypatch: p
             asked.append(name)
             raise TimeoutError
 
-    monkeypatch.setattr("jobrunner.resume.task.finished_work.open_store", lambda url, *_, key: SilentStore(url))
+    monkeypatch.setattr("jobrunner.engine.runtime.finished_work.open_store", lambda url, *_, key: SilentStore(url))
     assert project.resume().reused == NO_MAPS
     assert len(asked) == 1
 
@@ -696,8 +696,8 @@ def test_total_order_keeps_its_cut_points(project: Project) -> None:
 
 GRAPH = """
 from jobrunner import Job
-from jobrunner.graph.builder import GraphBuilder
-from jobrunner.functions.context import broadcast
+from jobrunner.engine.graph.builder import GraphBuilder
+from jobrunner.engine.functions.context import broadcast
 
 
 def left(line):

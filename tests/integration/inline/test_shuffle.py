@@ -21,10 +21,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from jobrunner import Job, task
-from jobrunner.errors import TaskError
-from jobrunner.formats.values.object_reuse import RefilledList
-from jobrunner.functions.keys import UnsupportedKey, encode_keys
-from jobrunner.functions.reducers import (
+from jobrunner.data.formats.values.object_reuse import RefilledList
+from jobrunner.engine.functions.keys import UnsupportedKey, encode_keys
+from jobrunner.engine.functions.reducers import (
     BadValue,
     BuiltinReducer,
     Collect,
@@ -37,12 +36,13 @@ from jobrunner.functions.reducers import (
     Min,
     Sum,
 )
+from jobrunner.engine.shuffle.files.blocks import read_index, read_partition_bytes
+from jobrunner.engine.shuffle.files.runs import BytesRun
+from jobrunner.engine.shuffle.kernels.partition import hash_column, partition_of
+from jobrunner.engine.shuffle.map_side.buffer import BadPair, GroupBuffer, PairBuffer
+from jobrunner.engine.shuffle.map_side.writer import BlockSummary
 from jobrunner.protocol.values import KeyWeight, Weights, heaviest_partitions
-from jobrunner.shuffle.files.blocks import read_index, read_partition_bytes
-from jobrunner.shuffle.files.runs import BytesRun
-from jobrunner.shuffle.kernels.partition import hash_column, partition_of
-from jobrunner.shuffle.map_side.buffer import BadPair, GroupBuffer, PairBuffer
-from jobrunner.shuffle.map_side.writer import BlockSummary
+from jobrunner.support.errors import TaskError
 from jobrunner.testing import run_inline
 from tests.support.inline.shuffle_pipeline import (
     EQUAL_KEYS,
@@ -102,7 +102,7 @@ def test_folding_before_sorting_matches_merge() -> None:
             for start in (0, 50, 400)]  # fmt: skip
     for reducer in (Sum(), Mean(), First(), Max(), Min()):
         fitting, _ = run(maps, 2, reducer, reducer)
-        with patch("jobrunner.shuffle.reduce_side.reduce._rows_that_fit", return_value=None):
+        with patch("jobrunner.engine.shuffle.reduce_side.reduce._rows_that_fit", return_value=None):
             assert run(maps, 2, reducer, reducer)[0] == fitting
 
 
@@ -136,7 +136,7 @@ def check_identity_combine(maps: list[Pairs], words: str) -> None:
 def test_combiner_does_not_change_result() -> None:
     """Covers values of any type, and a combiner that is bypassed partway through a map."""
     for trial_rows in (5, 1_000):
-        with patch("jobrunner.shuffle.map_side.combiner._TRIAL_ROWS", trial_rows):
+        with patch("jobrunner.engine.shuffle.map_side.combiner._TRIAL_ROWS", trial_rows):
             check_user_combine()
             check_identity_combine()
 
@@ -535,6 +535,6 @@ def test_combiner_reports_progress_between_keys() -> None:
         yield key, task().counted()["reports"]
 
     job = Job(map=lambda count: [(n, 1) for n in range(count)], combine=reports_so_far, reduce=collect)
-    with patch("jobrunner.functions.context.Task.progress", lambda self: self.counter("reports").add()):
+    with patch("jobrunner.engine.functions.context.Task.progress", lambda self: self.counter("reports").add()):
         pairs = run_inline(job, [20])
     assert pairs[0][1] < pairs[-1][1]

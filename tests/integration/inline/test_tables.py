@@ -17,8 +17,8 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.dataset import operators
-from jobrunner.functions.context import Task
-from jobrunner.runtime import user_code
+from jobrunner.engine.functions.context import Task
+from jobrunner.engine.runtime import user_code
 from tests.support.formats.arrow_columns import COLUMNS
 
 c = jr.col

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from jobrunner.client.client import Client
+from jobrunner.client.remote.client import Client
 from jobrunner.commit.reader import verify_output
 from jobrunner.protocol.status import ClusterInfo
 from jobrunner.testing.local import daemons_logs, wait_until
@@ -211,6 +211,6 @@ def ask_ray(address: str, code: str) -> str:
 
 def gone(pids: list[int]) -> Callable[[], bool]:
     """Return a condition that holds once all these processes have exited, counting zombies as exited."""
-    from jobrunner.system.portable import process_alive
+    from jobrunner.support.system.portability import process_alive
 
     return lambda: not any(process_alive(pid) for pid in pids)

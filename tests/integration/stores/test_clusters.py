@@ -11,11 +11,11 @@ import pytest
 from jobrunner.commit.committer import ObjectStoreCommitter
 from jobrunner.commit.object_store.checks import caveats, check_store_output
 from jobrunner.commit.recovery import RecoveryOutcome
-from jobrunner.errors import CommitRefused, CorruptData, SpecError, StageGone
+from jobrunner.data.storage.capabilities import probe
+from jobrunner.data.storage.object_store import ObjectStore
+from jobrunner.data.storage.s3 import S3Store
 from jobrunner.protocol.worker import Winners
-from jobrunner.storage.capabilities import probe
-from jobrunner.storage.object_store import ObjectStore
-from jobrunner.storage.s3 import S3Store
+from jobrunner.support.errors import CommitRefused, CorruptData, SpecError, StageGone
 from tests.support.commits.commit_fixtures import open_location, prepare, run_job
 from tests.support.stores.jobs import expected, files, make_commit, seen_by_readers
 from tests.support.stores.proxy import Handler, Held, Matches, Proxy, proxy_before

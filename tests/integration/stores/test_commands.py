@@ -13,11 +13,11 @@ from jobrunner.cluster.run_directory import killed_runs
 from jobrunner.commit.committer import ObjectStoreCommitter
 from jobrunner.commit.object_store.checks import check_store_output
 from jobrunner.commit.reader import verify_output
-from jobrunner.errors import CommitRefused, SpecError, StorageFailed
-from jobrunner.failpoints import arm
-from jobrunner.ids import job_id_from_number
-from jobrunner.storage.capabilities import open_store
-from jobrunner.storage.object_store import ObjectStore
+from jobrunner.data.storage.capabilities import open_store
+from jobrunner.data.storage.object_store import ObjectStore
+from jobrunner.support.errors import CommitRefused, SpecError, StorageFailed
+from jobrunner.support.failpoints import arm
+from jobrunner.support.ids import job_id_from_number
 from jobrunner.testing.local import wait_until
 from tests.support.commits.commit_fixtures import prepare, run_job
 from tests.support.jobs.graph_jobs import check_sales_output, sales_job

@@ -16,12 +16,12 @@ import pytest
 import jobrunner as jr
 from jobrunner.commit.committer import OutputRequest, retract_job
 from jobrunner.commit.database.committer import DatabaseCommitter as Committer
-from jobrunner.errors import CommitRefused, SpecError, StageGone, StorageFailed
-from jobrunner.failpoints import NAMES, arm
-from jobrunner.formats.registry import describe_format
-from jobrunner.ids import job_id_from_number
+from jobrunner.data.formats.registry import describe_format
 from jobrunner.protocol.worker import Winners
-from jobrunner.spec.plan_values import CommitPlan
+from jobrunner.support.errors import CommitRefused, SpecError, StageGone, StorageFailed
+from jobrunner.support.failpoints import NAMES, arm
+from jobrunner.support.ids import job_id_from_number
+from jobrunner.support.spec.plan_values import CommitPlan
 from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_cluster import SETTINGS, SHORT_LEASES
 from tests.support.clusters.crash_faults import Faults, process_state, worker_of
@@ -39,7 +39,7 @@ _STEP = """
 import sys, msgspec
 from jobrunner.commit.database.committer import DatabaseCommitter
 from jobrunner.protocol.worker import Winners
-from jobrunner.spec.plan_values import CommitPlan
+from jobrunner.support.spec.plan_values import CommitPlan
 
 plan, winners = msgspec.json.decode(sys.argv[1], type=tuple[CommitPlan, Winners | None])
 if winners is None:

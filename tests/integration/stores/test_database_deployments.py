@@ -9,7 +9,7 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.commit.database.committer import DatabaseCommitter
-from jobrunner.errors import CommitRefused, SpecError
+from jobrunner.support.errors import CommitRefused, SpecError
 from jobrunner.testing.local import wait_until
 from tests.support.stores.databases import Db, prepare, run_job
 from tests.support.stores.postgres import Postgres, postgres

@@ -13,9 +13,9 @@ import pyarrow as pa
 import pytest
 
 import jobrunner as jr
-from jobrunner.errors import BadInput
-from jobrunner.formats.database import source
-from jobrunner.formats.inputs import ReadContext
+from jobrunner.data.formats.database import source
+from jobrunner.data.formats.inputs import ReadContext
+from jobrunner.support.errors import BadInput
 from jobrunner.testing import LocalCluster
 from jobrunner.testing.local import wait_until
 from tests.support.clusters.stored_files import files_containing

@@ -16,7 +16,7 @@ import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
-from jobrunner.errors import SpecError, TaskError
+from jobrunner.support.errors import SpecError, TaskError
 from tests.support.stores.databases import Db, new_database
 from tests.support.stores.postgres import Postgres, postgres
 

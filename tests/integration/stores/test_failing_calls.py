@@ -24,7 +24,7 @@ from fsspec.implementations.memory import MemoryFileSystem
 
 import jobrunner as jr
 from jobrunner.commit.reader import NoOutput
-from jobrunner.storage.capabilities import open_store, probe
+from jobrunner.data.storage.capabilities import open_store, probe
 from tests.support.stores.proxy import Fault, proxy_before
 from tests.support.stores.servers import StoreServer
 

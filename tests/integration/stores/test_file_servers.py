@@ -9,7 +9,7 @@ from pathlib import Path
 import fsspec
 import pytest
 
-from jobrunner.storage.filesystem import open_input
+from jobrunner.data.storage.filesystem import open_input
 
 WORDCOUNT = Path(__file__).parents[3] / "examples" / "wordcount.py"
 # Each script serves its working directory and prints its port.

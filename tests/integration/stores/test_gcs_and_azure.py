@@ -12,8 +12,8 @@ from collections.abc import Iterator
 import pytest
 
 from jobrunner.commit.reader import open_output
-from jobrunner.errors import SpecError
 from jobrunner.protocol.client import JobState
+from jobrunner.support.errors import SpecError
 from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_faults import process_state, worker_of
 from tests.support.clusters.store_torture import KILLED, Poller, StoreTestbed, testbed_on

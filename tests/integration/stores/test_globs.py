@@ -12,7 +12,7 @@ import polars as pl
 import pytest
 
 from jobrunner import Client, Job, open_output
-from jobrunner.spec.load import resolve_settings
+from jobrunner.support.settings.loader import resolve_settings
 from jobrunner.testing import LocalCluster
 from jobrunner.testing.local import wait_until
 from tests.support.stores.servers import KEY, SECRET, StoreServer

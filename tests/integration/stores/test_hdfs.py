@@ -10,27 +10,27 @@ from typing import Any
 import pytest
 
 from jobrunner import Count, Job
-from jobrunner.client.handle import JobHandle
-from jobrunner.client.submit import send
+from jobrunner.client.remote.handle import JobHandle
+from jobrunner.client.remote.upload import send
+from jobrunner.client.submission.preparation import make_request
+from jobrunner.client.submission.preparation import prepare as prepare_job
 from jobrunner.commit.committer import DirectoryCommitter, OutputRequest
 from jobrunner.commit.directory.hdfs_disk import RenameDisk
 from jobrunner.commit.reader import open_output, verify_output
 from jobrunner.commit.recovery import RecoveryOutcome
 from jobrunner.commit.registry import choose_committer, committer_for
-from jobrunner.errors import CommitRefused, Refused, SpecError, StageGone
-from jobrunner.ids import job_id_from_number
+from jobrunner.data.storage import native_hdfs
+from jobrunner.data.storage.capabilities import open_store
+from jobrunner.data.storage.filesystem import open_filesystem, open_input, stat_input
+from jobrunner.data.storage.hdfs import RenameResult, Tree, open_tree, probe_renames, rename_and_check
+from jobrunner.data.storage.listing import list_inputs
+from jobrunner.data.storage.locations import locate_files
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.status import JobStatus
-from jobrunner.spec.load import resolve_settings
-from jobrunner.spec.plan_values import IfExists, OutputTarget
-from jobrunner.storage import native_hdfs
-from jobrunner.storage.capabilities import open_store
-from jobrunner.storage.filesystem import open_filesystem, open_input, stat_input
-from jobrunner.storage.hdfs import RenameResult, Tree, open_tree, probe_renames, rename_and_check
-from jobrunner.storage.listing import list_inputs
-from jobrunner.storage.locations import locate_files
-from jobrunner.submission.prepare import make_request
-from jobrunner.submission.prepare import prepare as prepare_job
+from jobrunner.support.errors import CommitRefused, Refused, SpecError, StageGone
+from jobrunner.support.ids import job_id_from_number
+from jobrunner.support.settings.loader import resolve_settings
+from jobrunner.support.spec.plan_values import IfExists, OutputTarget
 from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_cluster import SETTINGS, SHORT_LEASES
 from tests.support.clusters.crash_faults import process_state, worker_of

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from jobrunner.storage.filesystem import use_config_dir
+from jobrunner.data.storage.filesystem import use_config_dir
 
 
 def test_store_libraries_are_imported_only_when_needed() -> None:
@@ -15,8 +15,8 @@ def test_store_libraries_are_imported_only_when_needed() -> None:
         "import sys\n"
         "import jobrunner.worker.daemon.agent\n"
         "assert 'fsspec' not in sys.modules\n"
-        "import jobrunner.worker.process.slot, jobrunner.commit.committer, jobrunner.submission.prepare\n"
-        "from jobrunner.storage.filesystem import preload\n"
+        "import jobrunner.worker.process.slot, jobrunner.commit.committer, jobrunner.client.submission.preparation\n"
+        "from jobrunner.data.storage.filesystem import preload\n"
         "preload(['/local/file', 'file:///another'])\n"
         "assert not [name for name in ('s3fs', 'gcsfs', 'botocore', 'aiobotocore') if name in sys.modules]\n"
         "preload(['s3://bucket/x'])\n"
@@ -32,8 +32,8 @@ def test_missing_library_error_names_install_command() -> None:
     code = (
         "import sys\n"
         "sys.modules['gcsfs'] = None\n"
-        "from jobrunner.storage.filesystem import open_filesystem\n"
-        "from jobrunner.errors import SpecError\n"
+        "from jobrunner.data.storage.filesystem import open_filesystem\n"
+        "from jobrunner.support.errors import SpecError\n"
         "try:\n"
         "    open_filesystem('gs://bucket/x')\n"
         "except SpecError as error:\n"

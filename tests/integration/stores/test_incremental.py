@@ -16,16 +16,16 @@ import s3fs
 from msgspec.structs import replace
 
 import jobrunner as jr
+from jobrunner.client.submission import incremental
+from jobrunner.client.submission.preparation import make_request
+from jobrunner.commit.lakehouse import loaded_files
+from jobrunner.commit.lakehouse.directory import open_directory
 from jobrunner.commit.recovery import RecoveryOutcome
 from jobrunner.commit.registry import committer_at
-from jobrunner.commit.table import loaded_files
-from jobrunner.commit.table.directory import open_directory
-from jobrunner.errors import CommitRefused, SpecError, TaskError
-from jobrunner.failpoints import NAMES
-from jobrunner.formats.lakehouse.formats import load_snapshot
-from jobrunner.spec.settings import Settings
-from jobrunner.submission import incremental
-from jobrunner.submission.prepare import make_request
+from jobrunner.data.formats.lakehouse.formats import load_snapshot
+from jobrunner.support.errors import CommitRefused, SpecError, TaskError
+from jobrunner.support.failpoints import NAMES
+from jobrunner.support.settings.structs import Settings
 from tests.integration.stores.test_table_jobs import SMALL, finish, start
 from tests.support.formats.tables import KINDS, Lake, Process, TableWrite
 

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from jobrunner import Job, SpecError, Sum, from_items
-from jobrunner.client.submit import send
-from jobrunner.spec.load import resolve_settings
-from jobrunner.storage import mounts
-from jobrunner.submission.prepare import make_request, prepare
+from jobrunner.client.remote.upload import send
+from jobrunner.client.submission.preparation import make_request, prepare
+from jobrunner.data.storage import mounts
+from jobrunner.support.settings.loader import resolve_settings
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.stores.hdfs_server import BLOCK_BYTES, webhdfs
 

@@ -10,7 +10,7 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.commit.registry import committer_at
-from jobrunner.errors import CommitRefused
+from jobrunner.support.errors import CommitRefused
 from tests.support.formats.scans import scan_of, table_of
 from tests.support.inline.local_jobs import run_locally
 

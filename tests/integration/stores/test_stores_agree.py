@@ -6,15 +6,15 @@ from typing import Any
 import pytest
 
 from jobrunner import File
+from jobrunner.client.submission.input_check import check_directories
 from jobrunner.commit.object_store.checks import check_store_output
-from jobrunner.errors import SpecError, StageGone
-from jobrunner.formats.inputs import InputChanged
-from jobrunner.ids import job_id_from_number
-from jobrunner.storage.capabilities import open_store, probe
-from jobrunner.storage.filesystem import open_filesystem, open_input, stat_input
-from jobrunner.storage.listing import list_inputs
-from jobrunner.storage.object_store import GenericStore, ManifestStore, ObjectStore
-from jobrunner.submission.input_check import check_directories
+from jobrunner.data.formats.inputs import InputChanged
+from jobrunner.data.storage.capabilities import open_store, probe
+from jobrunner.data.storage.filesystem import open_filesystem, open_input, stat_input
+from jobrunner.data.storage.listing import list_inputs
+from jobrunner.data.storage.object_store import GenericStore, ManifestStore, ObjectStore
+from jobrunner.support.errors import SpecError, StageGone
+from jobrunner.support.ids import job_id_from_number
 from tests.support.commits.commit_fixtures import prepare, run_job
 from tests.support.stores.fakes import FakeStore
 from tests.support.stores.gcs_server import gcs_store

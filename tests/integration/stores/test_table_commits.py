@@ -19,18 +19,18 @@ import pytest
 import s3fs
 
 import jobrunner as jr
+from jobrunner.client.submission.leftovers import clean_up_leftovers
 from jobrunner.commit.committer import retract_job
 from jobrunner.commit.recovery import RecoveryOutcome
 from jobrunner.commit.registry import committer_at
-from jobrunner.errors import CommitRefused, CorruptData, Refused, StageGone, StorageFailed
-from jobrunner.failpoints import NAMES
-from jobrunner.formats.lakehouse import iceberg_catalog
-from jobrunner.formats.lakehouse.formats import open_table
-from jobrunner.formats.lakehouse.table import Change, Mark
-from jobrunner.ids import job_id_from_number
+from jobrunner.data.formats.lakehouse import iceberg_catalog
+from jobrunner.data.formats.lakehouse.formats import open_table
+from jobrunner.data.formats.lakehouse.table import Change, Mark
 from jobrunner.protocol.run_report import RunReport
-from jobrunner.spec.settings import Settings
-from jobrunner.submission.leftovers import clean_up_leftovers
+from jobrunner.support.errors import CommitRefused, CorruptData, Refused, StageGone, StorageFailed
+from jobrunner.support.failpoints import NAMES
+from jobrunner.support.ids import job_id_from_number
+from jobrunner.support.settings.structs import Settings
 from tests.support.formats.tables import KINDS, Lake, Process, TableWrite, in_order
 
 PLACES = [f"{kind}-{store}" for kind in KINDS for store in ("disk", "s3")]

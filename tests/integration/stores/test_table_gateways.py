@@ -21,9 +21,9 @@ from pyiceberg.catalog import load_catalog
 
 import jobrunner as jr
 from jobrunner.commit.registry import committer_at
-from jobrunner.errors import CommitRefused, SpecError, StorageFailed
-from jobrunner.failpoints import NAMES
-from jobrunner.formats.lakehouse import catalog_requests
+from jobrunner.data.formats.lakehouse import catalog_requests
+from jobrunner.support.errors import CommitRefused, SpecError, StorageFailed
+from jobrunner.support.failpoints import NAMES
 from jobrunner.testing import LocalCluster
 from tests.support.formats.tables import Lake, Process, TableWrite, in_order
 from tests.support.programs.spark import TABLES_PYTHON, needs_spark, run_spark, table_settings

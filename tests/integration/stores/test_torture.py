@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from jobrunner.failpoints import NAMES
+from jobrunner.data.storage.object_store import ObjectStore
 from jobrunner.protocol.client import JobState
-from jobrunner.storage.object_store import ObjectStore
+from jobrunner.support.failpoints import NAMES
 from jobrunner.testing.local import wait_until
 from tests.support.clusters.crash_faults import end_stopped, kill_worker_of, process_state, worker_of
 from tests.support.clusters.store_torture import KILLED, Poller, StoreTestbed, testbed_on

@@ -3,14 +3,14 @@
 from pathlib import Path
 
 from jobrunner.cluster.recovery import restore_cluster, wall_ms
-from jobrunner.ids import MemberId, TaskId
 from jobrunner.master.group.backup import Backup, BackupInfo
 from jobrunner.master.state.commands import Kill
 from jobrunner.master.state.job_lifecycle import JobEvent
 from jobrunner.master.state.snapshot import encode_state
 from jobrunner.protocol.client import AttemptList, GetAttempts
-from jobrunner.spec.load import resolve_settings
-from jobrunner.spec.settings_file import dump_toml
+from jobrunner.support.ids import MemberId, TaskId
+from jobrunner.support.settings.cluster_file import dump_toml
+from jobrunner.support.settings.loader import resolve_settings
 from jobrunner.testing.local import LocalCluster
 from tests.support.masters.large_jobs import LARGE_JOB, MAPS, apply, large_state
 

@@ -18,7 +18,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 from standardwebhooks import Webhook
 
 from jobrunner import Job, Sum
-from jobrunner.ids import job_number
+from jobrunner.support.ids import job_number
 from jobrunner.testing import LocalCluster
 from jobrunner.testing.local import wait_until
 from tests.integration.web.receiver import Receiver

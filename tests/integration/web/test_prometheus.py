@@ -15,9 +15,9 @@ import pytest
 
 from jobrunner import Job, Sum
 from jobrunner.cluster.directory import free_ports
+from jobrunner.cluster.web.access.authorization import Grant, GrantKind, Signer, WebRole
 from jobrunner.testing import LocalCluster
 from jobrunner.testing.local import wait_until
-from jobrunner.web.access.authorization import Grant, GrantKind, Signer, WebRole
 
 CONF = Path(__file__).parents[3] / "conf"
 RULES, DASHBOARD = CONF / "prometheus-rules.yaml", CONF / "grafana-dashboard.json"

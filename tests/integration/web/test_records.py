@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from jobrunner import Job, Sum
-from jobrunner.ids import AttemptId, StageName
 from jobrunner.protocol.client import GetClusterEvents, GetColumns, JobState, OutputTotals
 from jobrunner.protocol.status import ClusterHistory, TaskColumns
+from jobrunner.support.ids import AttemptId, StageName
 from jobrunner.testing import LocalCluster
 from jobrunner.testing.local import wait_until
 

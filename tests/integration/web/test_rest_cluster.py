@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from jobrunner.web.access.authorization import Grant, GrantKind, Signer, WebRole
-from jobrunner.web.api.openapi import document
-from jobrunner.web.api.rest import TABLE
+from jobrunner.cluster.web.access.authorization import Grant, GrantKind, Signer, WebRole
+from jobrunner.cluster.web.api.openapi import document
+from jobrunner.cluster.web.api.rest import TABLE
 from tests.integration.web.web_cluster import WebCluster
 
 

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
+from jobrunner.cluster.web.access.authorization import Grant, GrantKind, Signer, WebRole, generation_key
+from jobrunner.cluster.web.api.rest import TABLE
 from jobrunner.testing.local import LocalCluster, wait_until
-from jobrunner.web.access.authorization import Grant, GrantKind, Signer, WebRole, generation_key
-from jobrunner.web.api.rest import TABLE
 from tests.integration.web.web_cluster import WebCluster
 
 

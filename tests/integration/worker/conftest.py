@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from jobrunner.system import portable
+from jobrunner.support.system import portability
 from jobrunner.worker.process.forkserver import ForkServerHandle, start_fork_server
 
 
@@ -13,7 +13,7 @@ from jobrunner.worker.process.forkserver import ForkServerHandle, start_fork_ser
 def fork_server() -> Iterator[ForkServerHandle]:
     """Start a base fork server for the duration of one test."""
     with pytest.MonkeyPatch.context() as patch:  # The thread of pytest-xdist is harmless, and forks are much faster.
-        patch.setattr(portable, "can_fork", lambda: portable.LINUX)
+        patch.setattr(portability, "can_fork", lambda: portability.LINUX)
         handle = start_fork_server()
     yield handle
     handle.close()

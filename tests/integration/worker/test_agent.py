@@ -12,11 +12,9 @@ import pytest
 
 import jobrunner.worker.process.slot  # noqa: F401 - imported before the fork, so that fork servers start quickly
 from jobrunner.commit.directory.paths import staging_paths
-from jobrunner.errors import SpecError, Unavailable
-from jobrunner.functions.context import counter, param, task
-from jobrunner.functions.reducers import Count, Each, Sum
-from jobrunner.graph.stages import StageFunctions
-from jobrunner.ids import SessionId
+from jobrunner.engine.functions.context import counter, param, task
+from jobrunner.engine.functions.reducers import Count, Each, Sum
+from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
     BlockOwner,
@@ -30,6 +28,8 @@ from jobrunner.protocol.worker import (
     Stop,
     Verdict,
 )
+from jobrunner.support.errors import SpecError, Unavailable
+from jobrunner.support.ids import SessionId
 from jobrunner.worker.core import slots
 from jobrunner.worker.daemon import agent
 from jobrunner.worker.process import pool
@@ -102,7 +102,7 @@ def quits(line: str) -> Any:
 
 
 def gives_up(line: str) -> Any:
-    from jobrunner.errors import Fatal
+    from jobrunner.support.errors import Fatal
 
     raise Fatal("no use")
 
@@ -199,7 +199,7 @@ def test_logs_are_served(tmp_path: Path, fork_server: ForkServerHandle) -> None:
         return [(line, 1)]
 
     async def main() -> None:
-        from jobrunner.rpc.dialing import Session
+        from jobrunner.protocol.rpc.dialer import Session
 
         async with Cluster(tmp_path, fork_server) as cluster:
             done = await cluster.master.do(cluster.job(StageFunctions(prints, Sum()), ["a\nb\n"]), TaskKind.MAP)

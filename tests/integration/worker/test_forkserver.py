@@ -10,8 +10,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from jobrunner.runtime import ipc
-from jobrunner.system import portable
+from jobrunner.engine.runtime import ipc
+from jobrunner.support.system import portability
 from jobrunner.worker.process.forkserver import ForkServer
 
 RAN_UVLOOP = """
@@ -104,10 +104,10 @@ def test_new_pyarrow_with_numpy_1_is_rejected_before_forking(tmp_path: Path) -> 
 
 IMPORTS_NUMPY = """
 import os, sys
-from jobrunner.system import portable
+from jobrunner.support.system import portable
 from jobrunner.worker.process import forkserver
 
-portable._CPUS = sys.argv[1]
+portability._CPUS = sys.argv[1]
 forkserver._import_numpy()
 from numpy._core._multiarray_umath import __cpu_features__ as has
 print(has.get("X86_V4", has["AVX512_SKX"]), "NPY_DISABLE_CPU_FEATURES" in os.environ)
@@ -130,5 +130,5 @@ def test_other_cpus_are_not_zen_4(
     vendor: str, family: int, flags: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "cpus").write_text(f"vendor_id\t: {vendor}\ncpu family\t: {family}\nflags\t\t: {flags}\n\n")
-    monkeypatch.setattr(portable, "_CPUS", tmp_path / "cpus")
-    assert not portable.is_zen_4()
+    monkeypatch.setattr(portability, "_CPUS", tmp_path / "cpus")
+    assert not portability.is_zen_4()

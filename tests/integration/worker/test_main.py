@@ -13,12 +13,12 @@ import pytest
 
 import jobrunner.worker.process.slot  # noqa: F401 - imported before the fork, so that fork servers start quickly
 from jobrunner.cluster.daemons import load_worker_web
-from jobrunner.functions.context import param, task
-from jobrunner.functions.reducers import Sum
-from jobrunner.graph.stages import StageFunctions
+from jobrunner.engine.functions.context import param, task
+from jobrunner.engine.functions.reducers import Sum
+from jobrunner.engine.graph.stages import StageFunctions
+from jobrunner.protocol.rpc.server import bind
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import MapDone
-from jobrunner.rpc.server import bind
 from jobrunner.worker.daemon.agent import run_worker_process
 from jobrunner.worker.process.forkserver import start_fork_server
 from tests.support.fakes.scripted_master import FakeJob, FakeMaster, agent_config, alive, until

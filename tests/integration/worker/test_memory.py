@@ -12,12 +12,12 @@ import pytest
 
 import jobrunner.worker.process.slot  # noqa: F401 - imported before the fork, so that fork servers start quickly
 from jobrunner import param
-from jobrunner.functions.reducers import Sum
-from jobrunner.graph.stages import StageFunctions
-from jobrunner.ids import Token
+from jobrunner.engine.functions.reducers import Sum
+from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import Failed, MapDone
-from jobrunner.system.portable import machine_bytes
+from jobrunner.support.ids import Token
+from jobrunner.support.system.portability import machine_bytes
 from jobrunner.worker import resources
 from jobrunner.worker.process.forkserver import ForkServerHandle
 from jobrunner.worker.resources import GRACE_S, MemoryWatch, Watched

@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
-from jobrunner.functions.reducers import Sum
-from jobrunner.graph.stages import StageFunctions
-from jobrunner.ids import AttemptId, Hash, StageName, Token, job_id_from_number
+from jobrunner.engine.functions.reducers import Sum
+from jobrunner.engine.graph.stages import StageFunctions
+from jobrunner.engine.runtime import ipc
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import Failed, Start
-from jobrunner.runtime import ipc
+from jobrunner.support.ids import AttemptId, Hash, StageName, Token, job_id_from_number
 from jobrunner.worker.process.forkserver import ForkServerHandle
 from jobrunner.worker.process.slot import SlotProcess
 from tests.support.fakes.scripted_master import Cluster
@@ -77,7 +77,7 @@ def test_attempt_is_reported_only_after_its_output_is_drained(monkeypatch: pytes
         agent.send(ipc.encode(ipc.ExecuteAttempt(start, "/nowhere/plan", "", "", "", "")))
         server = threading.Thread(target=slot.serve)
         monkeypatch.setattr(signal, "signal", lambda *_: None)  # Only the main thread may set handlers.
-        monkeypatch.setattr("jobrunner.functions.slot_state._reserve", None)  # The slot sets it for its process.
+        monkeypatch.setattr("jobrunner.engine.functions.slot_state._reserve", None)  # The slot sets it for its process.
         server.start()
         ended = ipc.MessageSocket[ipc.FromSlot](ours, ipc.FromSlot).receive_one()
         ours.shutdown(socket.SHUT_WR)

@@ -7,13 +7,13 @@ from zlib import crc32
 
 from msgspec.structs import replace
 
-from jobrunner.ids import AttemptId, StageName
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import Stage
 from jobrunner.protocol.client import EdgeKind, StageSpec
 from jobrunner.protocol.values import Balancing, PartitionWeight, Share, Weights
 from jobrunner.protocol.worker import Start
+from jobrunner.support.ids import AttemptId, StageName
 from tests.simulation.consensus.history import Broken
 from tests.support.masters.stage_graphs import ONE_TO_ONE, SHUFFLE, stage
 

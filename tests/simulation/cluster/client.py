@@ -15,9 +15,7 @@ from zlib import crc32
 
 import msgspec
 
-from jobrunner.errors import JobrunnerError, OutputBusy, Refused
-from jobrunner.ids import AttemptId, Hash, JobId, StageName, TaskId
-from jobrunner.planner.plan import blob_hash
+from jobrunner.engine.planner.plan import blob_hash
 from jobrunner.protocol.client import (
     GetJob,
     HaveBlobs,
@@ -34,7 +32,9 @@ from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.messages import LeaderChanged
 from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import InputPath, Priority, ResourceRequest, TaskKind
-from jobrunner.spec.plan_values import DataHost
+from jobrunner.support.errors import JobrunnerError, OutputBusy, Refused
+from jobrunner.support.ids import AttemptId, Hash, JobId, StageName, TaskId
+from jobrunner.support.spec.plan_values import DataHost
 from tests.simulation.cluster.balanced import BALANCED_GRAPHS
 from tests.simulation.cluster.faults import QUEUES
 from tests.simulation.cluster.network import Actor, Caller

@@ -8,9 +8,9 @@ from zlib import crc32
 
 from msgspec.structs import replace
 
-from jobrunner.errors import JobrunnerError
-from jobrunner.external_locks.table import ExternalLockResponse, ExternalLockState
+from jobrunner.master.external_locks.table import ExternalLockResponse, ExternalLockState
 from jobrunner.master.state.commands import AnyCommand, RecordExternalLock, Submit
+from jobrunner.support.errors import JobrunnerError
 
 if TYPE_CHECKING:
     from tests.simulation.cluster.master import Master

@@ -8,7 +8,7 @@ from dataclasses import dataclass, fields, replace
 from random import Random
 
 from jobrunner.consensus.core.interfaces import ConsensusSettings
-from jobrunner.spec.settings import (
+from jobrunner.support.settings.structs import (
     LimitsSection,
     LocksSection,
     QueueSection,

@@ -13,8 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from jobrunner.ids import AttemptId, JobId, SessionId, StageName, TaskId
-from jobrunner.locks.table import PackedWinners
+from jobrunner.master.locks.table import PackedWinners
 from jobrunner.master.scheduling.scheduler import JOBS_AHEAD
 from jobrunner.master.state.commands import (
     AnyCommand,
@@ -34,6 +33,7 @@ from jobrunner.protocol.client import EdgeKind, JobState
 from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import CHARGED, EndCause, TaskKind
 from jobrunner.protocol.worker import Ended, Failed, OutputDone, Start, Verdict, combine_digests
+from jobrunner.support.ids import AttemptId, JobId, SessionId, StageName, TaskId
 from tests.simulation.cluster.balanced import check_blocks
 from tests.simulation.cluster.loss_history import LossHistory
 from tests.simulation.cluster.shadow import ShadowedReplica

@@ -14,14 +14,14 @@ from zlib import crc32
 
 from jobrunner.commit.committer import DirectoryCommitter
 from jobrunner.commit.manifest import decode_manifest
-from jobrunner.errors import CommitRefused, StageGone
-from jobrunner.formats.textual.text import Text
-from jobrunner.ids import AttemptId, JobId, Token
+from jobrunner.data.formats.textual.text import Text
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.protocol.values import OUTPUT_PATH, DenialKind
 from jobrunner.protocol.worker import Denial, Winners
-from jobrunner.spec.plan_values import CommitPlan, OutputPlan
-from jobrunner.spec.settings import OutputSection
+from jobrunner.support.errors import CommitRefused, StageGone
+from jobrunner.support.ids import AttemptId, JobId, Token
+from jobrunner.support.settings.structs import OutputSection
+from jobrunner.support.spec.plan_values import CommitPlan, OutputPlan
 from tests.simulation.cluster.faults import ControlFaults
 from tests.simulation.cluster.outputs import Outputs
 from tests.simulation.consensus.history import Broken

@@ -9,13 +9,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from jobrunner.errors import JobrunnerError
-from jobrunner.ids import ClientId, Token
-from jobrunner.locks.lease import LeaseState
-from jobrunner.locks.service import LockService
+from jobrunner.client.remote.lease import LeaseState
+from jobrunner.master.locks.service import LockService
 from jobrunner.master.state.commands import AnyCommand, BeginClient, EndClient, EndDelay, RunOperation, TakeLock
 from jobrunner.master.state.model import MasterState
 from jobrunner.protocol.locks import AnyOutcome, KeyChange, KeyChanges, Keys, KeyValue
+from jobrunner.support.errors import JobrunnerError
+from jobrunner.support.ids import ClientId, Token
 from tests.simulation.consensus.history import Broken
 
 if TYPE_CHECKING:

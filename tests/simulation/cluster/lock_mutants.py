@@ -5,18 +5,18 @@ from typing import Any
 
 import msgspec
 
-from jobrunner.errors import SessionEnded
-from jobrunner.ids import ClientId, Token
-from jobrunner.locks.lease import Lease
-from jobrunner.locks.limits import LockLimits
-from jobrunner.locks.named_locks import LockRequest, NamedLock, NamedLocks
-from jobrunner.locks.service import LockService
-from jobrunner.locks.sessions import ClientTable
+from jobrunner.client.remote.lease import Lease
 from jobrunner.master.leader.leases import Deadlines
+from jobrunner.master.locks.limits import LockLimits
+from jobrunner.master.locks.named_locks import LockRequest, NamedLock, NamedLocks
+from jobrunner.master.locks.service import LockService
+from jobrunner.master.locks.sessions import ClientTable
 from jobrunner.master.service.lock_handlers import LockRequests
 from jobrunner.master.state import snapshot
 from jobrunner.protocol.locks import AnyOutcome, KeepAlive, KeptAlive, Keys, ReadKeys
-from jobrunner.spec.settings import LocksSection, Settings
+from jobrunner.support.errors import SessionEnded
+from jobrunner.support.ids import ClientId, Token
+from jobrunner.support.settings.structs import LocksSection, Settings
 from tests.simulation.cluster.faults import ControlFaults, Load
 from tests.simulation.cluster.mutants import Mutant, Patch, Profile
 from tests.simulation.consensus.world import MS

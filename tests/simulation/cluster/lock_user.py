@@ -1,4 +1,4 @@
-"""A simulated client of locks and the key-value store, modelled on `client/sessions.py` and `client/locks.py`.
+"""A simulated client of locks and the key-value store, modelled on those in `client/remote/`.
 
 It keeps a session alive by its own clock, acquires and releases locks, and writes, reads and watches keys. It reports
 its responses and local view to `LockHistory`, which checks them against the log.
@@ -12,9 +12,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from jobrunner.errors import Compacted, JobrunnerError, SessionEnded
-from jobrunner.ids import ClientId, Token
-from jobrunner.locks.lease import Lease, LeaseState
+from jobrunner.client.remote.lease import Lease, LeaseState
 from jobrunner.protocol.locks import (
     Acquire,
     AnyOperation,
@@ -41,6 +39,8 @@ from jobrunner.protocol.locks import (
     WatchKeys,
 )
 from jobrunner.protocol.messages import LeaderChanged
+from jobrunner.support.errors import Compacted, JobrunnerError, SessionEnded
+from jobrunner.support.ids import ClientId, Token
 from tests.simulation.cluster.network import Actor, Caller
 from tests.simulation.consensus.world import MS
 

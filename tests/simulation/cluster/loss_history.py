@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from jobrunner.ids import JobId, SessionId, StageName, TaskId
 from jobrunner.master.apply.lost_output import EXCUSED_ATTEMPTS_MAX, MASS_LOSS_MS
 from jobrunner.master.state.commands import AnyCommand, Assign, CommandEntry, DropAttempts, LeaveSession
 from jobrunner.master.state.job_lifecycle import JobPhase
@@ -16,6 +15,7 @@ from jobrunner.master.state.tasks import Stage, TaskState
 from jobrunner.protocol.client import Keeping
 from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import MapOutputs, Place
+from jobrunner.support.ids import JobId, SessionId, StageName, TaskId
 from tests.simulation.consensus.history import Broken
 
 if TYPE_CHECKING:

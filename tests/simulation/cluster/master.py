@@ -12,12 +12,10 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from jobrunner.consensus.core.messages import Entry
-from jobrunner.errors import CorruptData, JobrunnerError, NotLeader, StorageFailed, Unknown
-from jobrunner.ids import Epoch, MemberId
-from jobrunner.locks.limits import limits_of
 from jobrunner.master.apply import state_machine
 from jobrunner.master.group.corruption_check import CorruptionCheck, StateHash, compare_hashes
 from jobrunner.master.leader.controller import Controller, LeaderLimits, Proposal
+from jobrunner.master.locks.limits import limits_of
 from jobrunner.master.scheduling.fair_share import sharing_rules
 from jobrunner.master.service.handlers import Requests
 from jobrunner.master.state.commands import (
@@ -39,7 +37,9 @@ from jobrunner.protocol.locks import KeepAlive
 from jobrunner.protocol.messages import LeaderChanged
 from jobrunner.protocol.status import MemberInfo
 from jobrunner.protocol.worker import Instruct, WorkerHeartbeat
-from jobrunner.spec.settings import Settings, WorkerSection
+from jobrunner.support.errors import CorruptData, JobrunnerError, NotLeader, StorageFailed, Unknown
+from jobrunner.support.ids import Epoch, MemberId
+from jobrunner.support.settings.structs import Settings, WorkerSection
 from tests.simulation.cluster.network import Actor, Deliver, Reply, decode, encode
 from tests.simulation.consensus.world import MS, Node
 from tests.support.consensus.faulty_files import SECTOR

@@ -15,13 +15,12 @@ from typing import Any
 import pytest
 
 from jobrunner.commit.committer import DirectoryCommitter
-from jobrunner.ids import Epoch, SessionId, StageName, Token
-from jobrunner.locks.sessions import WorkerSession
-from jobrunner.locks.table import LockTable, PackedWinners
 from jobrunner.master.apply import access, lost_output, state_machine, transitions
 from jobrunner.master.leader import reconciler
 from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.leader.leases import Leases
+from jobrunner.master.locks.sessions import WorkerSession
+from jobrunner.master.locks.table import LockTable, PackedWinners
 from jobrunner.master.scheduling.lending import SlotLending
 from jobrunner.master.scheduling.scheduler import Placer
 from jobrunner.master.state import jobs
@@ -34,7 +33,8 @@ from jobrunner.protocol import balancing, map_outputs
 from jobrunner.protocol.client import EdgeKind, SubmitJob
 from jobrunner.protocol.values import EndCause, Share, TaskKind
 from jobrunner.protocol.worker import OutputDone, Verdict
-from jobrunner.spec.settings import LimitsSection, SessionSection, Settings, WorkerSection
+from jobrunner.support.ids import Epoch, SessionId, StageName, Token
+from jobrunner.support.settings.structs import LimitsSection, SessionSection, Settings, WorkerSection
 from jobrunner.worker.core import attempts
 from jobrunner.worker.core.actions import Action
 from jobrunner.worker.core.attempts import Attempts

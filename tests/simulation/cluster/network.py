@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from jobrunner.errors import JobrunnerError, NotLeader, Unavailable
 from jobrunner.protocol.messages import message_decoder
+from jobrunner.support.errors import JobrunnerError, NotLeader, Unavailable
 from tests.simulation.consensus.world import MS
 
 if TYPE_CHECKING:

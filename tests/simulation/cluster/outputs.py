@@ -6,9 +6,9 @@ when.
 
 from collections.abc import Callable
 
-from jobrunner.ids import AttemptId, JobId, Token
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.protocol.worker import Winners
+from jobrunner.support.ids import AttemptId, JobId, Token
 from tests.simulation.consensus.history import Broken
 
 Parts = tuple[tuple[int, int], ...]  # (partition, token) of each winner.

@@ -5,10 +5,10 @@ from __future__ import annotations
 from random import Random
 from typing import TYPE_CHECKING
 
-from jobrunner.errors import JobrunnerError
-from jobrunner.ids import JobId
 from jobrunner.master.state.commands import RecordNotification
-from jobrunner.spec.settings import NotificationEvent
+from jobrunner.support.errors import JobrunnerError
+from jobrunner.support.ids import JobId
+from jobrunner.support.settings.structs import NotificationEvent
 from tests.simulation.consensus.history import Broken
 
 if TYPE_CHECKING:

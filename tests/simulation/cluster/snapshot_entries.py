@@ -4,10 +4,8 @@ from collections.abc import Sequence
 from random import Random
 
 from jobrunner.consensus.core.messages import EntryKind
-from jobrunner.errors import JobrunnerError
-from jobrunner.ids import ClientId, Epoch, Token
-from jobrunner.locks.limits import LockLimits
 from jobrunner.master.apply.state_machine import apply_entry
+from jobrunner.master.locks.limits import LockLimits
 from jobrunner.master.state.commands import (
     LEVEL,
     BeginClient,
@@ -23,6 +21,8 @@ from jobrunner.master.state.commands import (
 )
 from jobrunner.master.state.model import MasterState
 from jobrunner.protocol.locks import Acquire, Delete, Put, Release, Transact
+from jobrunner.support.errors import JobrunnerError
+from jobrunner.support.ids import ClientId, Epoch, Token
 from tests.simulation.cluster.world import HOSTS_BOUND_US, ControlWorld
 
 

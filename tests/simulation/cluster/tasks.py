@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from jobrunner.errors import CorruptData, StorageFailed
-from jobrunner.ids import AttemptId, Token
+from jobrunner.engine.runtime.ipc import InputWanted
 from jobrunner.master.state.tasks import DIGEST_MASK
 from jobrunner.protocol import map_outputs
 from jobrunner.protocol.values import OUTPUT_PATH, EndCause, OutputFile, PartitionWeight, TaskKind, Weights
@@ -30,8 +29,9 @@ from jobrunner.protocol.worker import (
     Winners,
     combine_digests,
 )
-from jobrunner.runtime.ipc import InputWanted
-from jobrunner.spec.column_types import merge_schemas
+from jobrunner.support.errors import CorruptData, StorageFailed
+from jobrunner.support.ids import AttemptId, Token
+from jobrunner.support.spec.column_types import merge_schemas
 from tests.simulation.cluster.balanced import weights_of
 from tests.simulation.consensus.world import MS
 

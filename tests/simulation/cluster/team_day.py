@@ -18,8 +18,7 @@ from itertools import count
 from random import Random
 from zlib import crc32
 
-from jobrunner.errors import SessionEnded
-from jobrunner.ids import Epoch, JobId, SessionId, StageName, Token, job_id_from_number
+from jobrunner.engine.planner.plan import blob_hash
 from jobrunner.master.apply.state_machine import apply_entry
 from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.scheduling.fair_share import QueueRule, SharingRules
@@ -34,12 +33,13 @@ from jobrunner.master.state.commands import (
 )
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.views.jobs import waiting_for
-from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import JobState, StageSpec, SubmitJob
 from jobrunner.protocol.values import HostInfo, OutputFile, Priority, TaskKind
 from jobrunner.protocol.worker import CommitTaskDone, HeldAttempt, Instruct, MapDone, OutputDone, Reclaim, Start, Stop
 from jobrunner.protocol.worker import WorkerHeartbeat as Heartbeat
-from jobrunner.spec.settings import SessionSection, Settings
+from jobrunner.support.errors import SessionEnded
+from jobrunner.support.ids import Epoch, JobId, SessionId, StageName, Token, job_id_from_number
+from jobrunner.support.settings.structs import SessionSection, Settings
 from tests.support.masters.stage_graphs import shuffle_from
 
 MAP, REDUCE = StageName("map"), StageName("reduce")

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from jobrunner.ids import MemberId
+from jobrunner.support.ids import MemberId
 from tests.simulation.cluster.faults import ControlFaults
 from tests.simulation.cluster.lock_mutants import LOCK_MUTANTS
 from tests.simulation.cluster.mutants import MUTANTS, Mutant, finding

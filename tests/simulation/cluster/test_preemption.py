@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import AssignedAttempt
 from jobrunner.protocol.values import EndCause
-from jobrunner.spec.settings import LimitsSection, SharingSection
+from jobrunner.support.settings.structs import LimitsSection, SharingSection
 from tests.simulation.cluster.faults import Load, draw_settings
 from tests.simulation.cluster.world import ControlWorld
 from tests.simulation.consensus.history import Broken

@@ -5,9 +5,9 @@ from collections import deque
 
 import pytest
 
-from jobrunner.ids import Token
 from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import Ended, Failed, Start, Stop
+from jobrunner.support.ids import Token
 from jobrunner.worker.core import actions as todo
 from jobrunner.worker.core.attempts import Attempts
 from tests.support.fakes.worker_core import Worker, failed, map_done, start

@@ -14,11 +14,11 @@ from jobrunner.consensus.core.interfaces import ConsensusSettings
 from jobrunner.consensus.core.messages import Entry, EntryKind, Member
 from jobrunner.consensus.core.ready import HardState, Save
 from jobrunner.consensus.storage.store import Store, init_store
-from jobrunner.errors import CorruptData, LogTooNew
-from jobrunner.ids import MemberId
 from jobrunner.master.state.commands import LEVEL
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import SnapshotEncoder, decode_state, encode_state
+from jobrunner.support.errors import CorruptData, LogTooNew
+from jobrunner.support.ids import MemberId
 from tests.simulation.cluster.history import state_bytes
 from tests.simulation.cluster.snapshot_entries import entries_of_jobs, entries_of_locks, replay
 from tests.support.masters.invariants import check_state

@@ -14,8 +14,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from jobrunner.errors import JobEnded, JobrunnerError, SessionEnded, UnknownJob
-from jobrunner.ids import AttemptId, Hash, JobId, SlotOwner, StageName, Token
+from jobrunner.engine.runtime.ipc import InputWanted
 from jobrunner.protocol.cluster import Draining
 from jobrunner.protocol.map_outputs import MapOutputsReader, is_worth_fetching
 from jobrunner.protocol.messages import LeaderChanged
@@ -42,7 +41,8 @@ from jobrunner.protocol.worker import (
     WorkerHeartbeat,
     WorkerHeartbeatAck,
 )
-from jobrunner.runtime.ipc import InputWanted
+from jobrunner.support.errors import JobEnded, JobrunnerError, SessionEnded, UnknownJob
+from jobrunner.support.ids import AttemptId, Hash, JobId, SlotOwner, StageName, Token
 from jobrunner.worker.core import actions as todo
 from jobrunner.worker.core import attempts as core
 from jobrunner.worker.core.attempts import requests_of

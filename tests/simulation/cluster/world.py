@@ -15,10 +15,10 @@ from random import Random
 
 from msgspec.structs import replace
 
-from jobrunner.ids import JobId, job_id_from_number
 from jobrunner.protocol.locks import ForceRelease
 from jobrunner.protocol.worker import MapOutputs
-from jobrunner.spec.settings import Settings
+from jobrunner.support.ids import JobId, job_id_from_number
+from jobrunner.support.settings.structs import Settings
 from tests.simulation.cluster.balanced import BALANCED_GRAPHS
 from tests.simulation.cluster.client import SimClient, SimJob
 from tests.simulation.cluster.external_lock import SimExternalLock

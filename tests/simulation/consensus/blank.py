@@ -7,7 +7,7 @@ decision. Its old UUID is retired (`wiped`) unless the decision is to bootstrap.
 from typing import TYPE_CHECKING
 
 from jobrunner.consensus.core.admission import Admission, PeerStatus, admit_new
-from jobrunner.ids import MemberId
+from jobrunner.support.ids import MemberId
 from tests.simulation.consensus.faults import MS
 
 if TYPE_CHECKING:

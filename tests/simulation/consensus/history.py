@@ -15,11 +15,11 @@ from jobrunner.consensus.core.messages import AppendReply, Configuration, Entry,
 from jobrunner.consensus.core.ready import Save, Send
 from jobrunner.consensus.core.roles import Leader
 from jobrunner.consensus.core.snapshot import Snapshot
-from jobrunner.ids import MemberId
-from jobrunner.paxos.engine import PaxosEngine
-from jobrunner.paxos.messages import Promise
-from jobrunner.raft.messages import VoteReply
-from jobrunner.raft.state import Candidate
+from jobrunner.consensus.paxos.engine import PaxosEngine
+from jobrunner.consensus.paxos.messages import Promise
+from jobrunner.consensus.raft.messages import VoteReply
+from jobrunner.consensus.raft.state import Candidate
+from jobrunner.support.ids import MemberId
 from tests.simulation.consensus.order import Broken, Order
 from tests.simulation.consensus.variants import RAFT, Variant
 

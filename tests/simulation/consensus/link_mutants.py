@@ -5,10 +5,10 @@ from msgspec.structs import replace
 
 from jobrunner.consensus.core import leader
 from jobrunner.consensus.core.state import MemberState
-from jobrunner.ids import MemberId
-from jobrunner.raft import catch_up, elections
-from jobrunner.raft.messages import ElectionMessage, PreVoteReply, PreVoteRequest
-from jobrunner.raft.state import PreCandidate, RaftState
+from jobrunner.consensus.raft import catch_up, elections
+from jobrunner.consensus.raft.messages import ElectionMessage, PreVoteReply, PreVoteRequest
+from jobrunner.consensus.raft.state import PreCandidate, RaftState
+from jobrunner.support.ids import MemberId
 
 
 def copy_of_a_log_that_is_behind(patch: pytest.MonkeyPatch) -> None:

@@ -22,7 +22,7 @@ from jobrunner.consensus.core.interfaces import ConsensusSettings
 from jobrunner.consensus.core.membership import AddLearner, Change, Promote, Remove
 from jobrunner.consensus.core.messages import EntryKind, Member
 from jobrunner.consensus.core.roles import Leader
-from jobrunner.ids import MemberId
+from jobrunner.support.ids import MemberId
 from tests.simulation.consensus.node import Node
 from tests.simulation.consensus.scenarios import ONE_BY_ONE, begin_figure_8, leader_of
 from tests.simulation.consensus.variants import RAFT, Variant

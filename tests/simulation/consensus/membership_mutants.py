@@ -9,7 +9,7 @@ from jobrunner.consensus.core.messages import Entry
 from jobrunner.consensus.core.quorums import majority, quorum_index, quorums_of
 from jobrunner.consensus.core.roles import Leader
 from jobrunner.consensus.core.state import MemberState
-from jobrunner.ids import MemberId
+from jobrunner.support.ids import MemberId
 from tests.simulation.consensus import blank
 
 

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from jobrunner.consensus.core.membership import AddLearner, Promote, Remove
 from jobrunner.consensus.core.messages import Member
 from jobrunner.consensus.core.roles import Leader
-from jobrunner.ids import MemberId
+from jobrunner.support.ids import MemberId
 from tests.simulation.consensus.node import Node
 from tests.simulation.consensus.scenarios import ONE_BY_ONE, leader_of
 from tests.simulation.consensus.variants import RAFT, Variant

@@ -13,7 +13,7 @@ from jobrunner.consensus.core.quorums import quorum_index
 from jobrunner.consensus.core.ready import Ready
 from jobrunner.consensus.core.roles import Leader
 from jobrunner.consensus.core.state import MemberState
-from jobrunner.ids import MemberId
+from jobrunner.support.ids import MemberId
 from tests.support.consensus.faulty_files import FaultyFile
 
 Plant = Callable[[pytest.MonkeyPatch], None]

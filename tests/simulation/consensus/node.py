@@ -14,12 +14,12 @@ from jobrunner.consensus.core.messages import Entry, EntryKind, Member, Message,
 from jobrunner.consensus.core.ready import Save, Send
 from jobrunner.consensus.core.roles import Leader, ReadReady
 from jobrunner.consensus.core.snapshot import Snapshot
+from jobrunner.consensus.paxos.messages import Suffix
+from jobrunner.consensus.raft.messages import PreVoteReply
 from jobrunner.consensus.storage.snapshot_store import StoredSnapshot
 from jobrunner.consensus.storage.store import Store, init_store
-from jobrunner.errors import JobrunnerError, StorageFailed
-from jobrunner.ids import MemberId
-from jobrunner.paxos.messages import Suffix
-from jobrunner.raft.messages import PreVoteReply
+from jobrunner.support.errors import JobrunnerError, StorageFailed
+from jobrunner.support.ids import MemberId
 from tests.simulation.consensus.faults import MS
 from tests.support.consensus.faulty_files import FaultyDisk, FaultyFiles, PowerCut
 

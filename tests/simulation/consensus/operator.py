@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 from jobrunner.consensus.core.membership import AddLearner, Change, Promote, Remove
 from jobrunner.consensus.core.messages import Member
 from jobrunner.consensus.core.roles import Leader
-from jobrunner.errors import JobrunnerError
-from jobrunner.ids import MemberId
+from jobrunner.support.errors import JobrunnerError
+from jobrunner.support.ids import MemberId
 from tests.simulation.consensus.faults import MS
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from jobrunner.consensus.core.engine import Engine
-from jobrunner.ids import MemberId
+from jobrunner.support.ids import MemberId
 
 
 class Broken(AssertionError):

@@ -10,9 +10,9 @@ from jobrunner.consensus.core.engine import Engine
 from jobrunner.consensus.core.messages import Append, AppendReply, Heartbeat, Message, SnapshotChunk, SnapshotReply
 from jobrunner.consensus.core.snapshot import IncomingSnapshot, SnapshotReader
 from jobrunner.consensus.core.state import MemberState
-from jobrunner.ids import MemberId
-from jobrunner.raft import elections
-from jobrunner.raft.elections import VoteResult, tally
+from jobrunner.consensus.raft import elections
+from jobrunner.consensus.raft.elections import VoteResult, tally
+from jobrunner.support.ids import MemberId
 from tests.simulation.consensus.node import Node
 
 

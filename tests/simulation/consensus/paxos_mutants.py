@@ -12,11 +12,11 @@ from jobrunner.consensus.core.messages import Append, AppendReply, Message
 from jobrunner.consensus.core.quorums import Quorums, majority, quorums_during_change, quorums_of
 from jobrunner.consensus.core.ready import HardState, Send
 from jobrunner.consensus.core.state import MemberState
-from jobrunner.ids import MemberId
-from jobrunner.paxos import ballot_election, prepare
-from jobrunner.paxos.engine import PaxosEngine
-from jobrunner.paxos.messages import Promise
-from jobrunner.paxos.state import PaxosState, Preparing, Promised
+from jobrunner.consensus.paxos import ballot_election, prepare
+from jobrunner.consensus.paxos.engine import PaxosEngine
+from jobrunner.consensus.paxos.messages import Promise
+from jobrunner.consensus.paxos.state import PaxosState, Preparing, Promised
+from jobrunner.support.ids import MemberId
 
 # --- the acceptor ---
 

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 from jobrunner.consensus.core.membership import AddLearner, Promote, Remove
 from jobrunner.consensus.core.messages import Member
-from jobrunner.ids import MemberId
-from jobrunner.paxos.ballot_election import HANDOVER_TIMEOUTS
+from jobrunner.consensus.paxos.ballot_election import HANDOVER_TIMEOUTS
+from jobrunner.support.ids import MemberId
 from tests.simulation.consensus.history import Broken
 from tests.simulation.consensus.links import COMPACTING, QUICK, Writer, star
 from tests.simulation.consensus.scenarios import ONE_BY_ONE, leader_of

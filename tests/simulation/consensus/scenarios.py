@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from jobrunner.consensus.core.interfaces import ConsensusSettings
 from jobrunner.consensus.core.roles import Leader
-from jobrunner.ids import MemberId
-from jobrunner.raft.state import Candidate
+from jobrunner.consensus.raft.state import Candidate
+from jobrunner.support.ids import MemberId
 from tests.simulation.consensus.node import Node
 from tests.simulation.consensus.variants import RAFT, Variant
 from tests.simulation.consensus.world import MS, ConsensusWorld, Faults

@@ -4,7 +4,7 @@ import pytest
 
 from jobrunner.consensus.core.membership import AddLearner, Change, Promote, Remove
 from jobrunner.consensus.core.messages import Member
-from jobrunner.ids import MemberId
+from jobrunner.support.ids import MemberId
 from tests.simulation.consensus.node import Node
 from tests.simulation.consensus.scenarios import ONE_BY_ONE
 from tests.simulation.consensus.world import MS, ConsensusWorld, Faults

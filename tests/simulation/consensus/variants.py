@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from random import Random
 
 from jobrunner.consensus.core.engine import Engine
-from jobrunner.paxos.engine import PaxosEngine
-from jobrunner.raft.engine import RaftEngine
+from jobrunner.consensus.paxos.engine import PaxosEngine
+from jobrunner.consensus.raft.engine import RaftEngine
 
 FLEXIBLE = ((2, 4), (2, 5), (2, 6), (2, 7), (3, 6), (3, 7))  # (commit quorum, voters)
 

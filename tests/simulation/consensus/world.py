@@ -20,11 +20,11 @@ from msgspec.structs import replace
 from jobrunner.consensus.core.interfaces import ConsensusSettings
 from jobrunner.consensus.core.messages import Member, first_entry
 from jobrunner.consensus.core.roles import Leader
-from jobrunner.errors import Refused
-from jobrunner.ids import MemberId
-from jobrunner.paxos import prepare
-from jobrunner.paxos.ballot_election import HANDOVER_TIMEOUTS
-from jobrunner.paxos.engine import PaxosEngine
+from jobrunner.consensus.paxos import prepare
+from jobrunner.consensus.paxos.ballot_election import HANDOVER_TIMEOUTS
+from jobrunner.consensus.paxos.engine import PaxosEngine
+from jobrunner.support.errors import Refused
+from jobrunner.support.ids import MemberId
 from tests.simulation.consensus.blank import BlankStart
 from tests.simulation.consensus.faults import MS, Faults, draw_settings
 from tests.simulation.consensus.history import Broken, History

@@ -7,7 +7,7 @@ far. It only grows, and any message in it can arrive at any time. That covers lo
 from collections.abc import Hashable, Iterator
 from typing import NamedTuple
 
-from jobrunner.ids import MemberId
+from jobrunner.support.ids import MemberId
 from tests.simulation.exhaustive import member
 from tests.simulation.exhaustive.member import Action, Budget, Delivery, Input, Local
 from tests.simulation.exhaustive.model import Committed, Fact, Model, broken_invariant

@@ -22,15 +22,15 @@ from jobrunner.consensus.core.messages import Entry, Message
 from jobrunner.consensus.core.progress import Progress, ProgressState
 from jobrunner.consensus.core.ready import Save, Send
 from jobrunner.consensus.core.roles import Follower, Leader
-from jobrunner.errors import Refused, Unavailable
-from jobrunner.ids import MemberId
-from jobrunner.paxos import prepare
-from jobrunner.paxos.engine import PaxosEngine
-from jobrunner.paxos.messages import BallotReply, BallotRequest
-from jobrunner.paxos.state import Electing
-from jobrunner.raft import catch_up, elections
-from jobrunner.raft.engine import RaftEngine
-from jobrunner.raft.state import Candidate, PreCandidate
+from jobrunner.consensus.paxos import prepare
+from jobrunner.consensus.paxos.engine import PaxosEngine
+from jobrunner.consensus.paxos.messages import BallotReply, BallotRequest
+from jobrunner.consensus.paxos.state import Electing
+from jobrunner.consensus.raft import catch_up, elections
+from jobrunner.consensus.raft.engine import RaftEngine
+from jobrunner.consensus.raft.state import Candidate, PreCandidate
+from jobrunner.support.errors import Refused, Unavailable
+from jobrunner.support.ids import MemberId
 from tests.simulation.exhaustive.frozen import Frozen, freeze, thaw
 from tests.simulation.exhaustive.model import Committed, Elected, Fact, Failed, Model
 from tests.simulation.exhaustive.starts import NAMES, Disk, is_linked

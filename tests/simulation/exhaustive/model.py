@@ -6,8 +6,8 @@ import msgspec
 
 from jobrunner.consensus.core.membership import Change
 from jobrunner.consensus.core.messages import Entry
-from jobrunner.ids import MemberId
-from jobrunner.raft.engine import RaftEngine
+from jobrunner.consensus.raft.engine import RaftEngine
+from jobrunner.support.ids import MemberId
 from tests.simulation.exhaustive.starts import Group, Setup
 
 

@@ -1,8 +1,8 @@
 """The models, by name. README.md lists their sizes."""
 
 from jobrunner.consensus.core.membership import Promote, Remove
-from jobrunner.paxos.engine import PaxosEngine
-from jobrunner.raft.engine import RaftEngine
+from jobrunner.consensus.paxos.engine import PaxosEngine
+from jobrunner.consensus.raft.engine import RaftEngine
 from tests.simulation.exhaustive import starts
 from tests.simulation.exhaustive.model import Model
 from tests.simulation.exhaustive.starts import A, C, D, Setup, led, new_group, rivals, with_learner

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from jobrunner.consensus.core import suffix
 from jobrunner.consensus.core.quorums import Quorums, quorums_of
 from jobrunner.consensus.core.state import MemberState
-from jobrunner.raft import catch_up, elections
+from jobrunner.consensus.raft import catch_up, elections
 from tests.simulation.consensus.paxos_mutants import promise_of_an_old_ballot
 
 

@@ -11,7 +11,7 @@ from jobrunner.consensus.core.membership import AddLearner, Change, Promote, Rem
 from jobrunner.consensus.core.messages import Append, Entry, Heartbeat, Member, Message, first_entry
 from jobrunner.consensus.core.ready import HardState, Save
 from jobrunner.consensus.core.roles import Leader
-from jobrunner.ids import MemberId
+from jobrunner.support.ids import MemberId
 
 A, B, C, D, E = NAMES = tuple(MemberId(name) for name in "abcde")
 ONE_ENTRY_BYTES = 63  # Any one entry fits, and no two do.

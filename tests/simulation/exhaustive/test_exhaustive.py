@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from jobrunner.consensus.core.messages import Message
-from jobrunner.ids import MemberId
+from jobrunner.support.ids import MemberId
 from tests.simulation.exhaustive import mutants
 from tests.simulation.exhaustive.model import Model
 from tests.simulation.exhaustive.models import LARGE, MODELS, SMALL, STALLS

@@ -14,13 +14,13 @@ from pathlib import Path
 from jobrunner.commit.reader import verify_output
 from jobrunner.consensus.core.messages import Entry, EntryKind
 from jobrunner.consensus.storage.segment import decode_header, read_frames
-from jobrunner.errors import CorruptData
-from jobrunner.ids import JobId
 from jobrunner.master.apply.state_machine import apply_entry
 from jobrunner.master.state.commands import decode_entry
 from jobrunner.master.state.model import MasterState
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.status import JobStatus
+from jobrunner.support.errors import CorruptData
+from jobrunner.support.ids import JobId
 from jobrunner.testing.local import LocalCluster
 
 LONG_LEASES = {"session.ttl_ms": 120_000}  # No stall of a busy machine expires a worker.

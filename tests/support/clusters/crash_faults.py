@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from jobrunner.consensus.core.messages import EntryKind
-from jobrunner.failpoints import NAMES
 from jobrunner.master.state.commands import AnyCommand, decode_entry
 from jobrunner.protocol.client import JobState
-from jobrunner.system.portable import descendants
+from jobrunner.support.failpoints import NAMES
+from jobrunner.support.system.portability import descendants
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.clusters.crash_cluster import committed_entries
 

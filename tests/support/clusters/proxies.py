@@ -14,7 +14,7 @@ from tests.support.fakes.loop_thread import LoopThread
 CUT_WORKER = """
 import os
 import sys
-from jobrunner.rpc import dialing
+from jobrunner.protocol.rpc import dialing
 dial = dialing.open_wire
 routes = dict(pair.split("=") for pair in os.environ["ROUTES"].split(","))
 async def open_wire(session, address, path=""):

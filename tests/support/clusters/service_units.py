@@ -11,7 +11,7 @@ from pathlib import Path
 
 import yaml
 
-from jobrunner.cli.connect import ClusterOptions, settings_of
+from jobrunner.cli.discovery import ClusterOptions, settings_of
 from jobrunner.cluster.directory import create_cluster_dir, free_ports
 
 ROOT = Path(__file__).parents[3]

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
+from jobrunner.data.storage.capabilities import open_store
+from jobrunner.data.storage.object_store import ObjectStore
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.status import JobStatus
-from jobrunner.storage.capabilities import open_store
-from jobrunner.storage.object_store import ObjectStore
 from tests.support.clusters.crash_cluster import SETTINGS, SHORT_LEASES
 from tests.support.clusters.testbed import Testbed
 

@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self
 
-from jobrunner.api.job import Job
-from jobrunner.client.handle import JobHandle
-from jobrunner.ids import JobId
+from jobrunner.client.job import Job
+from jobrunner.client.remote.handle import JobHandle
 from jobrunner.protocol.status import JobStatus
+from jobrunner.support.ids import JobId
 from jobrunner.testing.local import LocalCluster, wait_until
 from tests.support.clusters.crash_cluster import SETTINGS, Text, check_output, cluster_for, make_text
 from tests.support.clusters.crash_faults import ENDED, Faults, make_ready

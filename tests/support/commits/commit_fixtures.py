@@ -9,16 +9,16 @@ from jobrunner.commit.committer import DirectoryCommitter, ObjectStoreCommitter
 from jobrunner.commit.directory.disk import Disk, PosixDisk
 from jobrunner.commit.recovery import OutputLocation
 from jobrunner.commit.registry import committer_at
-from jobrunner.errors import StorageFailed
-from jobrunner.formats.outputs import OutputFormat
-from jobrunner.formats.registry import manifest_entry
-from jobrunner.formats.textual.text import Text
-from jobrunner.ids import Token, job_id_from_number
+from jobrunner.data.formats.outputs import OutputFormat
+from jobrunner.data.formats.registry import manifest_entry
+from jobrunner.data.formats.textual.text import Text
 from jobrunner.protocol.values import BAD_RECORDS, MAIN_OUTPUT
 from jobrunner.protocol.worker import Winner, Winners
-from jobrunner.spec.job_key import JobKey
-from jobrunner.spec.plan_values import CommitPlan, IfExists, InputFile, OutputPlan
-from jobrunner.spec.settings import OutputSection
+from jobrunner.support.errors import StorageFailed
+from jobrunner.support.ids import Token, job_id_from_number
+from jobrunner.support.settings.structs import OutputSection
+from jobrunner.support.spec.job_key import JobKey
+from jobrunner.support.spec.plan_values import CommitPlan, IfExists, InputFile, OutputPlan
 
 AnyCommit = DirectoryCommitter | ObjectStoreCommitter
 

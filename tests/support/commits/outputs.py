@@ -14,8 +14,8 @@ from jobrunner.commit.directory.hdfs_disk import RenameDisk
 from jobrunner.commit.manifest import Manifest, decode_manifest
 from jobrunner.commit.recovery import DirectoryOutput, OutputLocation, StoreOutput
 from jobrunner.commit.registry import committer_at, committer_for, committer_named
-from jobrunner.errors import SpecError
-from jobrunner.spec.plan_values import IfExists
+from jobrunner.support.errors import SpecError
+from jobrunner.support.spec.plan_values import IfExists
 from tests.support.commits.actors import SteppedDisk
 from tests.support.commits.commit_fixtures import beside, make_plan, no_sleep, open_location
 from tests.support.stores import jobs

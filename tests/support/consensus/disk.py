@@ -11,8 +11,8 @@ from jobrunner.consensus.core.interfaces import ConsensusSettings
 from jobrunner.consensus.core.messages import Entry, EntryKind, Member
 from jobrunner.consensus.core.ready import HardState, Save
 from jobrunner.consensus.storage.store import Store, init_store
-from jobrunner.ids import MemberId
-from jobrunner.system.files import Files, RealFiles
+from jobrunner.support.ids import MemberId
+from jobrunner.support.system.files import Files, RealFiles
 from tests.support.consensus.faulty_files import FaultyDisk, FaultyFiles
 
 SETTINGS = ConsensusSettings(segment_bytes_max=1 << 20)

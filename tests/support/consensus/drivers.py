@@ -12,10 +12,10 @@ from jobrunner.consensus.core.engine import Engine
 from jobrunner.consensus.core.interfaces import ConsensusSettings, RoleName
 from jobrunner.consensus.core.messages import Member
 from jobrunner.consensus.driver import Driver
+from jobrunner.consensus.raft.engine import RaftEngine
 from jobrunner.consensus.storage.store import Store, init_store
-from jobrunner.ids import MemberId
-from jobrunner.raft.engine import RaftEngine
-from jobrunner.system.clock import SystemClock
+from jobrunner.support.ids import MemberId
+from jobrunner.support.system.clock import SystemClock
 
 SETTINGS = ConsensusSettings(heartbeat_ms=20, election_ms=150)
 DEADLINE_SECONDS = 60.0

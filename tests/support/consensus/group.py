@@ -15,10 +15,10 @@ from jobrunner.consensus.core.messages import Entry, EntryKind, Member, Message,
 from jobrunner.consensus.core.ready import HardState, Save, Send
 from jobrunner.consensus.core.roles import Follower, Leader
 from jobrunner.consensus.core.snapshot import Snapshot, encode_head
-from jobrunner.ids import MemberId
-from jobrunner.paxos.engine import PaxosEngine
-from jobrunner.raft.engine import RaftEngine
-from jobrunner.raft.state import PreCandidate
+from jobrunner.consensus.paxos.engine import PaxosEngine
+from jobrunner.consensus.raft.engine import RaftEngine
+from jobrunner.consensus.raft.state import PreCandidate
+from jobrunner.support.ids import MemberId
 
 SETTINGS = ConsensusSettings(heartbeat_ms=50, election_ms=500, sync_hang_ms=5_000)
 PROTOCOLS: dict[str, type[Engine]] = {"raft": RaftEngine, "paxos": PaxosEngine}

@@ -7,9 +7,9 @@ from msgspec.structs import replace
 
 from jobrunner.consensus.core.messages import Message
 from jobrunner.consensus.core.roles import Leader
-from jobrunner.ids import MemberId
-from jobrunner.paxos import prepare
-from jobrunner.paxos.engine import PaxosEngine
+from jobrunner.consensus.paxos import prepare
+from jobrunner.consensus.paxos.engine import PaxosEngine
+from jobrunner.support.ids import MemberId
 from tests.support.consensus.group import SETTINGS, InFlight, ManualGroup
 
 M1, M2, M3, M4, M5, M6 = (MemberId(f"m{master_id}") for master_id in range(1, 7))

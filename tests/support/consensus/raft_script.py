@@ -23,8 +23,8 @@ from msgspec.structs import replace
 from jobrunner.consensus.core.membership import AddLearner, Promote, Remove
 from jobrunner.consensus.core.messages import Member
 from jobrunner.consensus.core.ready import HardState
-from jobrunner.errors import JobrunnerError
-from jobrunner.ids import MemberId
+from jobrunner.support.errors import JobrunnerError
+from jobrunner.support.ids import MemberId
 from tests.support.consensus.group import SETTINGS, InFlight, ManualGroup, describe_role
 
 

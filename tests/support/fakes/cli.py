@@ -12,9 +12,7 @@ from typer.testing import CliRunner
 from jobrunner import Client
 from jobrunner.cli.app import make_app
 from jobrunner.cli.commands import clusters, jobs, logs, run
-from jobrunner.cli.connect import ClusterAddress
-from jobrunner.errors import UnknownJob
-from jobrunner.ids import AttemptId, JobId, RecordPosition, StageName, Token, job_id_from_number
+from jobrunner.cli.discovery import ClusterAddress
 from jobrunner.protocol.client import (
     AttemptInfo,
     AttemptList,
@@ -50,6 +48,8 @@ from jobrunner.protocol.status import (
     WorkerInfo,
 )
 from jobrunner.protocol.values import EndCause, TaskKind
+from jobrunner.support.errors import UnknownJob
+from jobrunner.support.ids import AttemptId, JobId, RecordPosition, StageName, Token, job_id_from_number
 
 JOB = job_id_from_number(77)
 ENDED = (JobState.COMMITTED, JobState.FAILED, JobState.KILLED)

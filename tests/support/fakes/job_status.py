@@ -1,10 +1,10 @@
 """A sample job status."""
 
-from jobrunner.ids import StageName
 from jobrunner.protocol.client import JobError, JobState
 from jobrunner.protocol.status import JobStatus, StageStatus
 from jobrunner.protocol.values import TaskKind
-from jobrunner.system.clock import rfc3339
+from jobrunner.support.ids import StageName
+from jobrunner.support.system.clock import rfc3339
 from tests.support.masters.fake_cluster import JOB
 
 ERROR = JobError("exception", "ValueError: <b>bad</b> row 501", f"{JOB}/map/3", f"{JOB}/map/3/0", "Traceback ...")

@@ -6,14 +6,14 @@ from collections.abc import Callable
 from typing import Any
 
 from jobrunner import Unavailable
-from jobrunner.ids import Epoch
 from jobrunner.master.apply.state_machine import apply_entry
 from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.service.handlers import Requests
 from jobrunner.master.state.commands import CommandEntry, EndClient
 from jobrunner.master.state.model import MasterState
 from jobrunner.protocol.locks import OperationRequest
-from jobrunner.spec.settings import Settings
+from jobrunner.support.ids import Epoch
+from jobrunner.support.settings.structs import Settings
 from tests.support.masters.invariants import check_state
 
 TTL = 1.0

@@ -8,13 +8,13 @@ from typing import Any
 import msgspec
 import uvloop
 
-from jobrunner.errors import JobrunnerError
-from jobrunner.rpc.channel import Hello
-from jobrunner.rpc.connection import Connection
-from jobrunner.rpc.dialing import Session, connect, open_wire
-from jobrunner.rpc.server import RpcServer
-from jobrunner.rpc.wire import Wire
-from jobrunner.spec.settings import LimitsSection, RaftSection, SessionSection, Settings
+from jobrunner.protocol.rpc.channel import Hello
+from jobrunner.protocol.rpc.connection import Connection
+from jobrunner.protocol.rpc.dialer import Session, connect, open_wire
+from jobrunner.protocol.rpc.server import RpcServer
+from jobrunner.protocol.rpc.wire import Wire
+from jobrunner.support.errors import JobrunnerError
+from jobrunner.support.settings.structs import LimitsSection, RaftSection, SessionSection, Settings
 
 CLUSTER = "c" * 32
 TOKEN = "the-token"

@@ -17,16 +17,16 @@ import msgspec
 from jobrunner.cluster.daemons import load_worker_web
 from jobrunner.commit.directory.paths import hidden_name
 from jobrunner.commit.registry import committer_for
-from jobrunner.encoding.integers import little_endian
-from jobrunner.errors import SessionEnded, Unavailable
-from jobrunner.formats.textual.text import Text
-from jobrunner.graph.stages import StageFunctions
-from jobrunner.ids import AttemptId, Epoch, Hash, JobId, SessionId, StageName, Token, job_id_from_number
-from jobrunner.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan, blob_hash, encode_plan
+from jobrunner.data.formats.textual.text import Text
+from jobrunner.engine.graph.stages import StageFunctions
+from jobrunner.engine.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan, blob_hash, encode_plan
+from jobrunner.engine.shipping.bundle import Bundle, JobFunctions, pack_code, pickle_code
 from jobrunner.protocol.client import GetJob, JobState, StageSpec
 from jobrunner.protocol.cluster import Draining
 from jobrunner.protocol.map_outputs import EncodedRows, cut_part, pack_column, pack_sizes
 from jobrunner.protocol.messages import Ack, message_decoder
+from jobrunner.protocol.rpc.connection import Connection
+from jobrunner.protocol.rpc.server import RpcServer
 from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import OutputFile, TaskKind
 from jobrunner.protocol.worker import (
@@ -58,11 +58,11 @@ from jobrunner.protocol.worker import (
     WorkerHeartbeat,
     WorkerHeartbeatAck,
 )
-from jobrunner.rpc.connection import Connection
-from jobrunner.rpc.server import RpcServer
-from jobrunner.shipping.bundle import Bundle, JobFunctions, pack_code, pickle_code
-from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan, OutputPlan, ShufflePlan
-from jobrunner.spec.settings import AttemptSection, OutputSection, SessionSection, Settings, WorkerSection
+from jobrunner.support.encoding.integers import little_endian
+from jobrunner.support.errors import SessionEnded, Unavailable
+from jobrunner.support.ids import AttemptId, Epoch, Hash, JobId, SessionId, StageName, Token, job_id_from_number
+from jobrunner.support.settings.structs import AttemptSection, OutputSection, SessionSection, Settings, WorkerSection
+from jobrunner.support.spec.plan_values import FileRange, InputFile, InputPlan, OutputPlan, ShufflePlan
 from jobrunner.worker.daemon.agent import Agent
 from jobrunner.worker.directory import AgentConfig
 from jobrunner.worker.process.forkserver import ForkServerHandle

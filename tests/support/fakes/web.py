@@ -3,10 +3,10 @@
 from collections.abc import Mapping
 from typing import Any
 
+from jobrunner.cluster.web.access.authorization import Authorizer, Grant, GrantKind, Signer, WebRole
+from jobrunner.cluster.web.api.source import LogChunk
 from jobrunner.protocol.client import AttemptInfo
-from jobrunner.spec.settings import Settings
-from jobrunner.web.access.authorization import Authorizer, Grant, GrantKind, Signer, WebRole
-from jobrunner.web.api.source import LogChunk
+from jobrunner.support.settings.structs import Settings
 from tests.support.fakes.cli import FakeMasters
 
 

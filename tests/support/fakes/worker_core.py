@@ -2,7 +2,6 @@
 
 import itertools
 
-from jobrunner.ids import AttemptId, Epoch, Hash, JobId, SessionId, StageName, Token
 from jobrunner.protocol.values import EndCause, OutputFile, TaskKind
 from jobrunner.protocol.worker import (
     Failed,
@@ -12,6 +11,7 @@ from jobrunner.protocol.worker import (
     OutputDone,
     Start,
 )
+from jobrunner.support.ids import AttemptId, Epoch, Hash, JobId, SessionId, StageName, Token
 from jobrunner.worker.core import actions as todo
 from jobrunner.worker.core.attempts import Attempts
 

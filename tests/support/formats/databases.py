@@ -5,9 +5,9 @@ import operator
 import pyarrow as pa
 
 import jobrunner as jr
-from jobrunner.dataset.scans import open_scan
-from jobrunner.expressions.evaluate import Evaluator
-from jobrunner.formats.inputs import ReadContext
+from jobrunner.data.formats.inputs import ReadContext
+from jobrunner.dataset.expressions.evaluation import Evaluator
+from jobrunner.dataset.scans.factory import open_scan
 from tests.support.formats.scans import table_of
 
 _COMPARISONS = (operator.eq, operator.ne, operator.lt, operator.le, operator.gt, operator.ge)

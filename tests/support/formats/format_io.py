@@ -5,11 +5,11 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from jobrunner.formats.encoding import ENDLESS
-from jobrunner.formats.inputs import ByteRange, ReadContext, SkipRecord, open_file_range, open_range
-from jobrunner.formats.registry import input_format
-from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
-from jobrunner.storage.filesystem import stat_input
+from jobrunner.data.formats.detection import ENDLESS
+from jobrunner.data.formats.inputs import ByteRange, ReadContext, SkipRecord, open_file_range, open_range
+from jobrunner.data.formats.registry import input_format
+from jobrunner.data.storage.filesystem import stat_input
+from jobrunner.support.spec.plan_values import FileRange, InputFile, InputPlan
 
 
 def record_lists(

@@ -7,8 +7,8 @@ from decimal import Decimal
 import pyarrow as pa
 
 import jobrunner as jr
-from jobrunner.dataset.scans import open_scan, read_head
-from jobrunner.expressions.evaluate import Evaluator
+from jobrunner.dataset.expressions.evaluation import Evaluator
+from jobrunner.dataset.scans.factory import open_scan, read_head
 
 
 def scan_of(url, format="parquet"):

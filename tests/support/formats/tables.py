@@ -14,19 +14,19 @@ from msgspec.structs import replace
 
 import jobrunner as jr
 from jobrunner.commit.committer import OutputCommitter, OutputRequest
+from jobrunner.commit.lakehouse.directory import open_directory
 from jobrunner.commit.registry import committer_at, committer_for, committer_named
-from jobrunner.commit.table.directory import open_directory
-from jobrunner.errors import JobrunnerError
-from jobrunner.failpoints import arm
-from jobrunner.formats.inputs import ReadContext, open_split
-from jobrunner.formats.outputs import writing_rows
-from jobrunner.formats.registry import describe_format, load_format
-from jobrunner.formats.values.row_buffer import RowBuffer
-from jobrunner.ids import Token, job_id_from_number
+from jobrunner.data.formats.inputs import ReadContext, open_split
+from jobrunner.data.formats.outputs import writing_rows
+from jobrunner.data.formats.registry import describe_format, load_format
+from jobrunner.data.formats.values.row_buffer import RowBuffer
 from jobrunner.protocol.run_report import Commit
 from jobrunner.protocol.worker import Winner, Winners
-from jobrunner.spec.plan_values import CommitPlan, OutputPlan
-from jobrunner.spec.settings import OutputSection
+from jobrunner.support.errors import JobrunnerError
+from jobrunner.support.failpoints import arm
+from jobrunner.support.ids import Token, job_id_from_number
+from jobrunner.support.settings.structs import OutputSection
+from jobrunner.support.spec.plan_values import CommitPlan, OutputPlan
 from tests.support.commits.commit_fixtures import key_named
 
 KINDS = ("delta", "iceberg")
@@ -35,8 +35,8 @@ Row = dict[str, Any]
 # A fork of the test process could not use deltalake. Those of a fork server can, and need not import it.
 _PROCESSES = multiprocessing.get_context("forkserver")
 _PROCESSES.set_forkserver_preload([
-    __name__, "jobrunner.formats.lakehouse.delta_log", "jobrunner.formats.lakehouse.iceberg_catalog",
-    "jobrunner.formats.lakehouse.writer", "pyiceberg.catalog.rest", "pyiceberg.catalog.sql", "s3fs",
+    __name__, "jobrunner.data.formats.lakehouse.delta_log", "jobrunner.data.formats.lakehouse.iceberg_catalog",
+    "jobrunner.data.formats.lakehouse.writer", "pyiceberg.catalog.rest", "pyiceberg.catalog.sql", "s3fs",
 ])  # fmt: skip
 
 

@@ -7,14 +7,14 @@ from typing import Any
 import pyarrow as pa
 
 from jobrunner import Job, Output, batch, open_output
+from jobrunner.client.launch.inline import LocalJob
+from jobrunner.client.submission.preparation import make_request, prepare
 from jobrunner.commit.registry import committer_for
-from jobrunner.graph.builder import GraphBuilder
-from jobrunner.launch.inline import LocalJob
-from jobrunner.planner.plan import decode_plan
+from jobrunner.engine.graph.builder import GraphBuilder
+from jobrunner.engine.planner.plan import decode_plan
+from jobrunner.engine.shipping.packing.pickling import snapshot_of
 from jobrunner.protocol.worker import Winner, Winners
-from jobrunner.shipping.packing.pickling import snapshot_of
-from jobrunner.spec.settings import InputSection, Settings
-from jobrunner.submission.prepare import make_request, prepare
+from jobrunner.support.settings.structs import InputSection, Settings
 
 
 def run_locally(job: Job, directory: Path, source: str | list[str], name: str = "out", **options: Any) -> Output:

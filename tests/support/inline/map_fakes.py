@@ -5,14 +5,14 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from jobrunner.formats.bad_records import BadRecords
-from jobrunner.formats.textual.text import Text
-from jobrunner.functions.user_function import prepare_function
-from jobrunner.planner.plan import TaskSplit
-from jobrunner.runtime.inputs import Split
-from jobrunner.runtime.map_task import MapRunner
-from jobrunner.spec.notes import AttemptNotes
-from jobrunner.spec.plan_values import FileRange, InputFile, InputPlan
+from jobrunner.data.formats.bad_records import BadRecords
+from jobrunner.data.formats.textual.text import Text
+from jobrunner.engine.functions.user_function import prepare_function
+from jobrunner.engine.planner.plan import TaskSplit
+from jobrunner.engine.runtime.inputs import Split
+from jobrunner.engine.runtime.map_task import MapRunner
+from jobrunner.support.spec.notes import AttemptNotes
+from jobrunner.support.spec.plan_values import FileRange, InputFile, InputPlan
 
 
 def mapped(path: Path, function: Any, task: Any = None) -> MapRunner:

@@ -17,24 +17,24 @@ import msgspec
 import pytest
 
 from jobrunner import open_output
+from jobrunner.client.submission.preparation import make_request, prepare
 from jobrunner.commit.registry import committer_for
-from jobrunner.functions import random_numbers
-from jobrunner.functions.pickling import register_classes
-from jobrunner.ids import AttemptId
-from jobrunner.planner.plan import JobPlan, decode_plan
+from jobrunner.engine.functions import random_numbers
+from jobrunner.engine.functions.pickling import register_classes
+from jobrunner.engine.planner.plan import JobPlan, decode_plan
+from jobrunner.engine.resume.stores import DirectoryStore
+from jobrunner.engine.resume.submitter.resumption import KeptWork
+from jobrunner.engine.resume.task import opened_files
+from jobrunner.engine.runtime.finished_work import environment_of
+from jobrunner.engine.runtime.job_code import JobCode
+from jobrunner.engine.runtime.replay import LocalAttempts
+from jobrunner.engine.shipping.packing.pickling import snapshot_of
 from jobrunner.protocol.tally import JobTally
 from jobrunner.protocol.worker import MapDone, OutputDone, Winner, Winners
-from jobrunner.resume.stores import DirectoryStore
-from jobrunner.resume.submitter.resumption import KeptWork
-from jobrunner.resume.task import opened_files
-from jobrunner.resume.task.finished_work import environment_of
-from jobrunner.runtime.job_code import JobCode
-from jobrunner.runtime.replay import LocalAttempts
-from jobrunner.shipping.packing.pickling import snapshot_of
-from jobrunner.spec import params
-from jobrunner.spec.column_types import merge_schemas
-from jobrunner.spec.load import resolve_settings
-from jobrunner.submission.prepare import make_request, prepare
+from jobrunner.support.ids import AttemptId
+from jobrunner.support.settings.loader import resolve_settings
+from jobrunner.support.spec import params
+from jobrunner.support.spec.column_types import merge_schemas
 
 
 class Outcome(msgspec.Struct):

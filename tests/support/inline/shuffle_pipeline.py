@@ -17,13 +17,13 @@ from zoneinfo import ZoneInfo
 import msgspec
 from hypothesis import strategies as st
 
-from jobrunner.functions.reducers import Count
-from jobrunner.ids import AttemptId, JobId, StageName, Token
-from jobrunner.shuffle.files.blocks import block_path, read_partition_bytes
-from jobrunner.shuffle.files.runs import BytesRun, join_small_runs
-from jobrunner.shuffle.map_side.writer import MapOutputWriter
-from jobrunner.shuffle.reduce_side.reduce import reduce_partition
-from jobrunner.spec.plan_values import ShufflePlan
+from jobrunner.engine.functions.reducers import Count
+from jobrunner.engine.shuffle.files.blocks import block_path, read_partition_bytes
+from jobrunner.engine.shuffle.files.runs import BytesRun, join_small_runs
+from jobrunner.engine.shuffle.map_side.writer import MapOutputWriter
+from jobrunner.engine.shuffle.reduce_side.reduce import reduce_partition
+from jobrunner.support.ids import AttemptId, JobId, StageName, Token
+from jobrunner.support.spec.plan_values import ShufflePlan
 
 PLAN = ShufflePlan(
     reducers=1, hash_version=1, buffer_bytes_max=65_536, merge_runs_max=2, batch_rows_max=16,
@@ -141,15 +141,15 @@ def small(test: Callable[..., None]) -> Callable[..., None]:
 
     def wrapped(*args: Any, **kwargs: Any) -> None:
         with (
-            patch("jobrunner.shuffle.map_side.buffer.ROWS_MAX", 6),
-            patch("jobrunner.shuffle.map_side.combiner.ROWS_MAX", 6),
-            patch("jobrunner.shuffle.map_side.combiner._SINGLES_MAX", 2),
-            patch("jobrunner.shuffle.map_side.buffer.CHUNK", 3),
-            patch("jobrunner.shuffle.map_side.buffer._CACHE_ENTRY_BYTES", 0),
-            patch("jobrunner.shuffle.map_side.buffer._OBJECT_BYTES", 8),
-            patch("jobrunner.shuffle.map_side.buffer._GROUP_BYTES", 32),
-            patch("jobrunner.functions.keys._FEW_KEYS", 2),
-            patch("jobrunner.shuffle.kernels.sorting._MANY_ROWS", 2),
+            patch("jobrunner.engine.shuffle.map_side.buffer.ROWS_MAX", 6),
+            patch("jobrunner.engine.shuffle.map_side.combiner.ROWS_MAX", 6),
+            patch("jobrunner.engine.shuffle.map_side.combiner._SINGLES_MAX", 2),
+            patch("jobrunner.engine.shuffle.map_side.buffer.CHUNK", 3),
+            patch("jobrunner.engine.shuffle.map_side.buffer._CACHE_ENTRY_BYTES", 0),
+            patch("jobrunner.engine.shuffle.map_side.buffer._OBJECT_BYTES", 8),
+            patch("jobrunner.engine.shuffle.map_side.buffer._GROUP_BYTES", 32),
+            patch("jobrunner.engine.functions.keys._FEW_KEYS", 2),
+            patch("jobrunner.engine.shuffle.kernels.sorting._MANY_ROWS", 2),
             patch.dict(globals(), MAP_PLAN=msgspec.structs.replace(PLAN, buffer_bytes_max=300)),
         ):
             test(*args, **kwargs)

@@ -2,12 +2,12 @@
 
 from collections.abc import Container, Sequence
 
-from jobrunner.formats.inputs import InputFormat, ReadContext
-from jobrunner.formats.textual.text import Text
-from jobrunner.planner.splits import Division, SplitRequest, Workload, plan_splits
-from jobrunner.spec.plan_values import FileRange, InputFile
-from jobrunner.spec.settings import InputSection
-from jobrunner.submission.input_check import StoredFiles
+from jobrunner.client.submission.input_check import StoredFiles
+from jobrunner.data.formats.inputs import InputFormat, ReadContext
+from jobrunner.data.formats.textual.text import Text
+from jobrunner.engine.planner.splits import Division, SplitRequest, Workload, plan_splits
+from jobrunner.support.settings.structs import InputSection
+from jobrunner.support.spec.plan_values import FileRange, InputFile
 
 
 class MadeUpFiles(StoredFiles):

@@ -12,8 +12,8 @@ from random import Random
 from typing import Any
 
 from jobrunner import Collect, First, Job, Max, Min, Step, Sum, TotalOrder, counter, param
-from jobrunner.functions.keys import encode_keys
-from jobrunner.shuffle.kernels.partition import hash_column, partition_of
+from jobrunner.engine.functions.keys import encode_keys
+from jobrunner.engine.shuffle.kernels.partition import hash_column, partition_of
 from jobrunner.testing import run_inline
 
 Pairs = list[tuple[Any, Any]]

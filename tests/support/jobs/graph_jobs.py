@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from jobrunner import Job, Sum, open_output, param
-from jobrunner.functions.context import broadcast
-from jobrunner.graph.builder import GraphBuilder
+from jobrunner.engine.functions.context import broadcast
+from jobrunner.engine.graph.builder import GraphBuilder
 
 RATES = {"eur": 3, "gbp": 5, "usd": 2}
 SALES = [(f"shop{n * n % 23:02}", list(RATES)[n % 3], n) for n in range(600)]

@@ -2,11 +2,11 @@
 
 import pytest
 
-from jobrunner.ids import Epoch, Hash, JobId, RecordPosition, SessionId, StageName, job_id_from_number
-from jobrunner.locks.sessions import WorkerSession
+from jobrunner.engine.planner.plan import blob_hash
 from jobrunner.master.apply import transitions
 from jobrunner.master.apply.state_machine import apply_entry
 from jobrunner.master.leader.controller import Controller, LeaderLimits
+from jobrunner.master.locks.sessions import WorkerSession
 from jobrunner.master.state.commands import (
     Command,
     CommandEntry,
@@ -21,7 +21,6 @@ from jobrunner.master.state.commands import (
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.views.map_outputs import MapOutputsCache
-from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import JobState, StageSpec, SubmitJob
 from jobrunner.protocol.map_outputs import MapOutputsReader
 from jobrunner.protocol.values import (
@@ -46,6 +45,7 @@ from jobrunner.protocol.worker import (
     Verdict,
     WorkerHeartbeat,
 )
+from jobrunner.support.ids import Epoch, Hash, JobId, RecordPosition, SessionId, StageName, job_id_from_number
 from tests.support.masters.invariants import check_state
 from tests.support.masters.stage_graphs import shuffle_from
 

@@ -3,9 +3,8 @@
 from collections import Counter
 from collections.abc import Iterator, Mapping
 
-from jobrunner.external_locks.table import ExternalLockState
-from jobrunner.ids import SessionId, StageName
-from jobrunner.locks.table import SealedOutput
+from jobrunner.master.external_locks.table import ExternalLockState
+from jobrunner.master.locks.table import SealedOutput
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
@@ -13,6 +12,7 @@ from jobrunner.master.state.tasks import COMMIT_KINDS, DIGEST_MASK, AssignedAtte
 from jobrunner.protocol.client import EdgeKind, Keeping, OutputTotals, SubmitJob
 from jobrunner.protocol.locks import OUTPUT_PREFIX
 from jobrunner.protocol.values import CHARGED, TaskKind
+from jobrunner.support.ids import SessionId, StageName
 from tests.support.masters.lock_invariants import broken_locks
 
 _PUBLISH = StageName(TaskKind.PUBLISH.value)

@@ -2,16 +2,16 @@
 
 from array import array
 
-from jobrunner.ids import Epoch, JobId, SessionId, StageName, Token, job_id_from_number
-from jobrunner.locks.table import PackedWinners, SealedOutput
+from jobrunner.engine.planner.plan import blob_hash
 from jobrunner.master.apply.state_machine import apply_entry
+from jobrunner.master.locks.table import PackedWinners, SealedOutput
 from jobrunner.master.state.commands import Command, CommandEntry, PutChunk, RegisterSession, Submit
 from jobrunner.master.state.job_lifecycle import JobEvent
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import RUN_FIELDS, RUN_TIMES, Stage, TaskEvent, TaskState
-from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import OutputTotals, StageSpec, SubmitJob
 from jobrunner.protocol.values import HostInfo, OutputFile, TaskKind
+from jobrunner.support.ids import Epoch, JobId, SessionId, StageName, Token, job_id_from_number
 from tests.support.masters.stage_graphs import shuffle_from
 
 LARGE_JOB = job_id_from_number(1)

@@ -4,15 +4,15 @@ import asyncio
 from collections.abc import Awaitable
 from typing import Any
 
-from jobrunner.errors import NotLeader
-from jobrunner.ids import ClientId
 from jobrunner.master.leader.controller import Controller
 from jobrunner.master.service.handlers import Requests
 from jobrunner.master.state.commands import BeginClient, RunOperation
 from jobrunner.protocol.locks import (
     Acquire,
 )
-from jobrunner.spec.settings import Settings
+from jobrunner.support.errors import NotLeader
+from jobrunner.support.ids import ClientId
+from jobrunner.support.settings.structs import Settings
 from tests.support.masters.fake_cluster import FakeCluster
 
 

@@ -2,10 +2,10 @@
 
 import msgspec
 
-from jobrunner.ids import ClientId, Token
-from jobrunner.locks.limits import LockLimits
-from jobrunner.locks.service import LockService
+from jobrunner.master.locks.limits import LockLimits
+from jobrunner.master.locks.service import LockService
 from jobrunner.protocol.locks import Acquire, AnyOutcome, Granted, Release
+from jobrunner.support.ids import ClientId, Token
 from tests.support.masters.lock_invariants import broken_locks
 
 

@@ -2,9 +2,9 @@
 
 from collections.abc import Iterator
 
-from jobrunner.locks.kv import CHANGE_BYTES, KvStore
-from jobrunner.locks.named_locks import NamedLock, NamedLocks, Ticket
-from jobrunner.locks.service import LockService
+from jobrunner.master.locks.kv import CHANGE_BYTES, KvStore
+from jobrunner.master.locks.named_locks import NamedLock, NamedLocks, Ticket
+from jobrunner.master.locks.service import LockService
 
 
 def broken_locks(service: LockService) -> Iterator[str]:

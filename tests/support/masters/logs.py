@@ -6,7 +6,6 @@ from jobrunner.consensus.core.messages import Entry as LogEntry
 from jobrunner.consensus.core.messages import EntryKind
 from jobrunner.consensus.core.ready import HardState, Save
 from jobrunner.consensus.storage.store import Store
-from jobrunner.ids import ClientId, Epoch, MemberId
 from jobrunner.master.state.commands import (
     AnyCommand,
     BeginClient,
@@ -16,6 +15,7 @@ from jobrunner.master.state.commands import (
     encode_entry,
 )
 from jobrunner.protocol.locks import Put, Transact
+from jobrunner.support.ids import ClientId, Epoch, MemberId
 
 NOW_MS = 1_800_000_000_000
 

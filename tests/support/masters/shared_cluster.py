@@ -2,14 +2,14 @@
 
 from collections import Counter
 
-from jobrunner.ids import Epoch, JobId, SessionId, job_id_from_number
+from jobrunner.engine.planner.plan import blob_hash
 from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.scheduling.fair_share import PRIORITY_WEIGHTS, QueueRule, SharingRules
 from jobrunner.master.state.commands import Assign, Command, PutChunk, Submit
-from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import StageSpec, SubmitJob
 from jobrunner.protocol.values import Capacity, EndCause, TaskKind
 from jobrunner.protocol.worker import MapDone, Start
+from jobrunner.support.ids import Epoch, JobId, SessionId, job_id_from_number
 from tests.support.masters.fake_cluster import MAP, FakeCluster
 
 RULES = SharingRules({"default": QueueRule(0.2), "etl": QueueRule(0.5), "web": QueueRule(0.3, share_max=0.5)})

@@ -1,8 +1,8 @@
 """Stage graphs as masters see them, for the simulator, the fuzzer and unit tests."""
 
-from jobrunner.ids import StageName
 from jobrunner.protocol.client import Edge, EdgeKind, StageSpec
 from jobrunner.protocol.values import MAIN_OUTPUT, TaskKind
+from jobrunner.support.ids import StageName
 
 SHUFFLE, ONE_TO_ONE, BROADCAST = EdgeKind.SHUFFLE, EdgeKind.ONE_TO_ONE, EdgeKind.BROADCAST
 

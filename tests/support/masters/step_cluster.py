@@ -1,12 +1,12 @@
 """A fake cluster that runs a job with several steps."""
 
-from jobrunner.ids import StageName
+from jobrunner.engine.planner.plan import blob_hash
 from jobrunner.master.state.commands import EndSession, PutChunk, Submit
 from jobrunner.master.state.tasks import DIGEST_MASK, Stage
-from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import StageSpec, SubmitJob
 from jobrunner.protocol.values import OutputFile, Share, TaskKind
 from jobrunner.protocol.worker import MapDone, OutputDone, Start, Verdict, combine_digests
+from jobrunner.support.ids import StageName
 from tests.support.masters.fake_cluster import JOB, FakeCluster
 from tests.support.masters.stage_graphs import one_to_one_from, shuffle_from
 

@@ -61,9 +61,9 @@ def _without_unrelated_work() -> Iterator[None]:
     no_isolation = SimpleNamespace(task=nullcontext, check_large_objects=_nothing)
     with (
         mock.patch("os.fsync", _nothing),
-        mock.patch("jobrunner.shipping.packing.pickling.refuse_table_writes", _nothing),
-        mock.patch("jobrunner.launch.inline.Isolation", return_value=no_isolation),
-        mock.patch("jobrunner.submission.leftovers.clean_up_leftovers", _nothing),
+        mock.patch("jobrunner.engine.shipping.packing.pickling.refuse_table_writes", _nothing),
+        mock.patch("jobrunner.client.launch.inline.Isolation", return_value=no_isolation),
+        mock.patch("jobrunner.client.submission.leftovers.clean_up_leftovers", _nothing),
     ):
         yield
 

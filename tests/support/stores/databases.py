@@ -16,11 +16,11 @@ from jobrunner.commit.committer import OutputRequest
 from jobrunner.commit.database.committer import DatabaseCommitter
 from jobrunner.commit.directory.attempt import OutputWriter
 from jobrunner.commit.recovery import OutputLocation
-from jobrunner.formats.database.format import Database
-from jobrunner.formats.outputs import writing_rows
+from jobrunner.data.formats.database.format import Database
+from jobrunner.data.formats.outputs import writing_rows
 from jobrunner.protocol.worker import Winner, Winners
-from jobrunner.spec.plan_values import CommitPlan, IfExists
-from jobrunner.spec.settings import OutputSection
+from jobrunner.support.settings.structs import OutputSection
+from jobrunner.support.spec.plan_values import CommitPlan, IfExists
 from tests.support.commits.commit_fixtures import make_plan, open_location, run_attempt
 from tests.support.commits.outputs import Output, Workers
 from tests.support.stores.postgres import Postgres

@@ -5,7 +5,7 @@ import itertools
 from collections.abc import Callable
 from typing import Any
 
-from jobrunner.storage.object_store import Head, Kind, Sink, Staged
+from jobrunner.data.storage.object_store import Head, Kind, Sink, Staged
 
 Gate = Callable[[str, str], None]
 

@@ -13,8 +13,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, ClassVar
 from urllib.parse import parse_qs, unquote, urlsplit
 
-from jobrunner.storage.filesystem import without_grpc
-from jobrunner.storage.gcs import GcsStore
+from jobrunner.data.storage.filesystem import without_grpc
+from jobrunner.data.storage.gcs import GcsStore
 
 Stored = tuple[bytes, int, dict[str, str]]
 

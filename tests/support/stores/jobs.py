@@ -2,9 +2,9 @@
 
 from jobrunner.commit.committer import ObjectStoreCommitter
 from jobrunner.commit.manifest import decode_manifest
-from jobrunner.ids import JobId
-from jobrunner.spec.plan_values import IfExists
-from jobrunner.storage.object_store import ObjectStore
+from jobrunner.data.storage.object_store import ObjectStore
+from jobrunner.support.ids import JobId
+from jobrunner.support.spec.plan_values import IfExists
 from tests.support.commits.commit_fixtures import make_plan, no_sleep, text_of
 
 OUTPUT = "test/results/out"

@@ -5,7 +5,7 @@ import io
 import posixpath
 from collections.abc import Callable
 
-from jobrunner.storage.hdfs import FileStatus
+from jobrunner.data.storage.hdfs import FileStatus
 
 Gate = Callable[[str, str], None]
 

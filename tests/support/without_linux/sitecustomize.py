@@ -42,8 +42,8 @@ def _audit(event: str, arguments: tuple) -> None:
         _check_path(arguments[0])
     elif event == "ctypes.dlsym" and arguments[1] in _GLIBC:
         raise AttributeError(f"only glibc has {arguments[1]}")
-    elif event == "os.fork" and "jobrunner.system.portable" not in " ".join(sys.orig_argv):
-        raise RuntimeError("fork without exec, in a process that jobrunner.system.portable has not started")
+    elif event == "os.fork" and "jobrunner.support.system.portability" not in " ".join(sys.orig_argv):
+        raise RuntimeError("fork without exec, in a process that jobrunner.support.system.portability has not started")
 
 
 def _checked_readlink(path, **options):

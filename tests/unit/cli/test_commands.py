@@ -9,11 +9,11 @@ import pytest
 from typer.main import get_command
 
 from jobrunner.cli.app import make_app
-from jobrunner.errors import Denied, StorageFailed, Unavailable, Unknown
-from jobrunner.ids import AttemptId, job_id_from_number
-from jobrunner.planner.plan import decode_plan
+from jobrunner.engine.planner.plan import decode_plan
 from jobrunner.protocol.client import JobState, KillJob, ListJobs, SubmitJob
 from jobrunner.protocol.status import ExternalLockStatus
+from jobrunner.support.errors import Denied, StorageFailed, Unavailable, Unknown
+from jobrunner.support.ids import AttemptId, job_id_from_number
 from tests.support.fakes.cli import JOB, FakeMasters, failed_attempt, invoke, masters, status_of
 
 __all__ = ["masters"]  # Fixtures.
@@ -265,14 +265,14 @@ def test_os_error_prints_one_line(masters: FakeMasters, monkeypatch: pytest.Monk
     def full(*_: object, **__: object) -> str:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr("jobrunner.cli.output.present.jobs_text", full)
+    monkeypatch.setattr("jobrunner.cli.output.formatting.jobs_text", full)
     monkeypatch.setattr("jobrunner.cli.app.redirect_to_devnull", lambda _: None)  # CliRunner's stdout has no fd.
     assert invoke("jobs", status=2) == ("", "jobrunner: [Errno 28] No space left on device: '<stdout>'\n")
 
 
 def test_version_failpoints_and_help() -> None:
     """--failpoints lists the names that JOBRUNNER_FAILPOINTS accepts."""
-    from jobrunner.failpoints import NAMES
+    from jobrunner.support.failpoints import NAMES
 
     assert invoke("--version")[0].startswith("jobrunner 0.")
     assert {line.split()[0] for line in invoke("--failpoints")[0].splitlines()} == set(NAMES)

@@ -7,9 +7,9 @@ import pytest
 from msgspec.structs import replace
 
 from jobrunner.cli.commands.run import _shown_progress
-from jobrunner.cli.connect import ClusterOptions
+from jobrunner.cli.discovery import ClusterOptions
 from jobrunner.cli.output.display import UserOutput
-from jobrunner.launch.progress import Started
+from jobrunner.client.launch.progress import Started
 from jobrunner.protocol.status import Advice
 from tests.support.fakes.cli import invoke
 from tests.support.fakes.job_status import STATUS

@@ -7,11 +7,11 @@ import msgspec
 import pytest
 
 from jobrunner.cli.output.display import LiveDisplay, PlainDisplay
-from jobrunner.cli.output.present import cluster_object, cluster_text, end_line, jobs_text, progress_line, to_json
-from jobrunner.cli.output.present import status_text as text_of
+from jobrunner.cli.output.formatting import cluster_object, cluster_text, end_line, jobs_text, progress_line, to_json
+from jobrunner.cli.output.formatting import status_text as text_of
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.status import ConsensusInfo, JobStatus, MasterInfo
-from jobrunner.system.clock import rfc3339
+from jobrunner.support.system.clock import rfc3339
 from tests.support.fakes.cli import JOB, cluster_info, status_of
 
 

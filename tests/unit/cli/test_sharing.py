@@ -8,13 +8,13 @@ from typing import Any
 import pytest
 
 from jobrunner import Client, Job
-from jobrunner.errors import Refused, SpecError
 from jobrunner.master.service.handlers import Requests
 from jobrunner.protocol.client import SubmitJob
 from jobrunner.protocol.values import Priority
-from jobrunner.spec.load import load_settings, parse_settings, read_settings
-from jobrunner.spec.settings import QueueSection, Settings
-from jobrunner.spec.settings_file import dump_toml
+from jobrunner.support.errors import Refused, SpecError
+from jobrunner.support.settings.cluster_file import dump_toml
+from jobrunner.support.settings.loader import load_settings, parse_settings, read_settings
+from jobrunner.support.settings.structs import QueueSection, Settings
 from tests.support.fakes.cli import FakeMasters, invoke, masters  # noqa: F401 - a fixture
 
 SHARING = ("--queue", "etl", "--priority", "very-high", "--slots-max", "3", "--user", "ann")

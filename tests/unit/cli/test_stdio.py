@@ -10,7 +10,7 @@ from typing import TextIO
 import pytest
 
 from jobrunner.cli.output.display import make_display
-from jobrunner.cli.output.present import to_json
+from jobrunner.cli.output.formatting import to_json
 from jobrunner.cli.output.stdio import print_outcome
 from jobrunner.protocol.client import JobState
 from tests.support.fakes.cli import status_of

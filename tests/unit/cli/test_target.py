@@ -9,10 +9,10 @@ import pytest
 
 from jobrunner import Job
 from jobrunner.cli.target import load_target
-from jobrunner.errors import SpecError
-from jobrunner.shipping.bundle import open_code
-from jobrunner.shipping.loading.importing import serve_modules
-from jobrunner.shipping.packing.pickling import pack_job
+from jobrunner.engine.shipping.bundle import open_code
+from jobrunner.engine.shipping.loading.importing import serve_modules
+from jobrunner.engine.shipping.packing.pickling import pack_job
+from jobrunner.support.errors import SpecError
 
 GOOD = "from jobrunner import Job\ndef split(line):\n    return [(line, HERE)]\nHERE = 3\njob = Job(map=split)\n"
 

@@ -9,11 +9,11 @@ import pytest
 from jobrunner.cluster import addresses, daemons
 from jobrunner.cluster.addresses import BindAddress, master_address, worker_address
 from jobrunner.cluster.directory import ClusterDir, create_cluster_dir
-from jobrunner.errors import SpecError, Unavailable
-from jobrunner.rpc.address import parse_host_port
-from jobrunner.spec.load import override_worker
-from jobrunner.spec.settings import ClusterSection, Settings, WorkerSection
-from jobrunner.system import portable
+from jobrunner.protocol.rpc.address import parse_host_port
+from jobrunner.support.errors import SpecError, Unavailable
+from jobrunner.support.settings.loader import override_worker
+from jobrunner.support.settings.structs import ClusterSection, Settings, WorkerSection
+from jobrunner.support.system import portability
 
 TLS = ClusterSection(tls_ca="ca", tls_cert="cert", tls_key="key")
 
@@ -111,7 +111,7 @@ def test_invalid_option_is_named() -> None:
 
 def test_slots_come_from_settings_then_init_then_the_machine(tmp_path: Path) -> None:
     unsized, sized = cluster_at(tmp_path / "a", "a:1"), cluster_at(tmp_path / "b", "a:1", slots=70)
-    assert unsized.worker_slots(unsized.settings()) == portable.cpu_count()
+    assert unsized.worker_slots(unsized.settings()) == portability.cpu_count()
     assert sized.worker_slots(sized.settings()) == 70
     assert sized.worker_slots(Settings(worker=WorkerSection(slots=90))) == 90
     both = cluster_at(tmp_path / "c", "127.0.0.1:1", slots=70, settings=Settings(worker=WorkerSection(slots=90)))
@@ -130,7 +130,7 @@ def test_limits_of_the_cgroup_and_its_ancestors_apply(
     for name, text in {**files, "own": own}.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
-    monkeypatch.setattr(portable, "_CGROUPS", tmp_path)
-    monkeypatch.setattr(portable, "_OWN_CGROUPS", tmp_path / "own")
+    monkeypatch.setattr(portability, "_CGROUPS", tmp_path)
+    monkeypatch.setattr(portability, "_OWN_CGROUPS", tmp_path / "own")
     monkeypatch.setattr("os.sched_getaffinity", lambda _: set(range(64)), raising=False)
-    assert (portable.cpu_count(), portable.machine_bytes()) == (3, 4096)
+    assert (portability.cpu_count(), portability.machine_bytes()) == (3, 4096)

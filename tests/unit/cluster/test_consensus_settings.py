@@ -14,7 +14,7 @@ from jobrunner.consensus.core.interfaces import ConsensusSettings, Rules
 from jobrunner.consensus.core.messages import Configuration, config_entry
 from jobrunner.consensus.core.ready import HardState, Save
 from jobrunner.consensus.storage.store import Store, read_identity
-from jobrunner.spec.load import parse_settings, resolve_settings
+from jobrunner.support.settings.loader import parse_settings, resolve_settings
 from tests.support.clusters.protocols import FLEXIBLE, PAXOS, RAFT
 from tests.support.masters.logs import write_log
 

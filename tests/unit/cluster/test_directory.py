@@ -19,11 +19,11 @@ from jobrunner.cluster.directory import (
 )
 from jobrunner.cluster.local import ignored_options
 from jobrunner.consensus.storage.store import read_identity
-from jobrunner.errors import SpecError, Unavailable
 from jobrunner.protocol.host import same_pid_space, this_host
-from jobrunner.rpc.server import bind
-from jobrunner.spec.settings import ClusterSection, QueueSection, RaftSection, Settings
-from jobrunner.system.portable import process_alive, process_started
+from jobrunner.protocol.rpc.server import bind
+from jobrunner.support.errors import SpecError, Unavailable
+from jobrunner.support.settings.structs import ClusterSection, QueueSection, RaftSection, Settings
+from jobrunner.support.system.portability import process_alive, process_started
 
 
 def make(path: Path, masters: int = 3) -> ClusterDir:

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from jobrunner import Job
-from jobrunner.cli.output.present import ray_lines, ray_object
+from jobrunner.cli.output.formatting import ray_lines, ray_object
 from jobrunner.cluster.certificates import make_certificates
 from jobrunner.cluster.directory import ClusterDir, ClusterFile, Daemon
 from jobrunner.cluster.ray import head
@@ -28,14 +28,14 @@ from jobrunner.cluster.ray.head import is_reachable
 from jobrunner.cluster.ray.launch import Actor, RayStatus, survives_node_loss
 from jobrunner.cluster.ray.placement import assign_bundles, check_section
 from jobrunner.cluster.ray.sizing import Size, fit_workers
-from jobrunner.errors import SpecError, Unavailable
-from jobrunner.ids import StageName, job_id_from_number
 from jobrunner.protocol.client import Edge, EdgeKind, JobState
 from jobrunner.protocol.status import JobStatus, StageStatus
 from jobrunner.protocol.values import TaskKind
-from jobrunner.spec.load import read_settings
-from jobrunner.spec.settings import LimitsSection, RaySection, Settings
-from jobrunner.spec.settings_file import dump_toml
+from jobrunner.support.errors import SpecError, Unavailable
+from jobrunner.support.ids import StageName, job_id_from_number
+from jobrunner.support.settings.cluster_file import dump_toml
+from jobrunner.support.settings.loader import read_settings
+from jobrunner.support.settings.structs import LimitsSection, RaySection, Settings
 
 LIMITS = Limits(least=1, most=4, slots=2, idle_s=60.0)
 

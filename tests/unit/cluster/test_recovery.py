@@ -12,11 +12,11 @@ from jobrunner.cluster.directory import CLUSTER_FILE, ClusterDir, create_cluster
 from jobrunner.cluster.recovery import Recovery, restore_cluster
 from jobrunner.consensus.core.interfaces import ConsensusSettings
 from jobrunner.consensus.storage.store import Store, read_identity, replay
-from jobrunner.errors import CorruptData, SpecError
 from jobrunner.master.group.backup import state_of
 from jobrunner.master.state.snapshot import decode_state
-from jobrunner.spec.settings import ClusterSection, Settings
-from jobrunner.system.portable import process_started
+from jobrunner.support.errors import CorruptData, SpecError
+from jobrunner.support.settings.structs import ClusterSection, Settings
+from jobrunner.support.system.portability import process_started
 from jobrunner.worker.directory import open_directory
 from tests.support.masters.logs import NOW_MS, write_log
 

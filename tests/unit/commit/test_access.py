@@ -13,9 +13,9 @@ import pytest
 from jobrunner.commit.committer import DirectoryCommitter, ObjectStoreCommitter
 from jobrunner.commit.directory.disk import Disk
 from jobrunner.commit.manifest import decode_manifest
-from jobrunner.errors import CommitRefused, JobrunnerError, StageGone, StorageFailed
+from jobrunner.data.storage.object_store import Kind, Staged
 from jobrunner.protocol.worker import Winners
-from jobrunner.storage.object_store import Kind, Staged
+from jobrunner.support.errors import CommitRefused, JobrunnerError, StageGone, StorageFailed
 from tests.support.commits.commit_fixtures import (
     FaultyDisk,
     beside,

@@ -11,20 +11,20 @@ from typing import Any
 import fsspec
 import pytest
 
+from jobrunner.client.submission.input_check import check_directories
 from jobrunner.commit.committer import DirectoryCommitter, ObjectStoreCommitter
 from jobrunner.commit.directory.paths import hidden_name, part_name
 from jobrunner.commit.reader import open_output
 from jobrunner.commit.recovery import RecoveryOutcome, StoreOutput, recover
-from jobrunner.errors import CommitRefused, StorageFailed
-from jobrunner.failpoints import arm
-from jobrunner.formats.outputs import describe, writing
-from jobrunner.formats.textual.text import Text
-from jobrunner.ids import Token
+from jobrunner.data.formats.outputs import describe, writing
+from jobrunner.data.formats.textual.text import Text
+from jobrunner.data.storage.listing import list_sources
+from jobrunner.data.storage.object_store import Kind
 from jobrunner.protocol.worker import Winner, Winners
-from jobrunner.spec.plan_values import FileRange, InputPlan, OutputPlan
-from jobrunner.storage.listing import list_sources
-from jobrunner.storage.object_store import Kind
-from jobrunner.submission.input_check import check_directories
+from jobrunner.support.errors import CommitRefused, StorageFailed
+from jobrunner.support.failpoints import arm
+from jobrunner.support.ids import Token
+from jobrunner.support.spec.plan_values import FileRange, InputPlan, OutputPlan
 from tests.support.commits.commit_fixtures import (
     FaultyDisk,
     beside,

@@ -18,10 +18,10 @@ from jobrunner.commit.manifest import (
     make_record,
 )
 from jobrunner.commit.reader import verify_output
-from jobrunner.errors import CorruptData
-from jobrunner.ids import Token, job_id_from_number
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import Winner
+from jobrunner.support.errors import CorruptData
+from jobrunner.support.ids import Token, job_id_from_number
 from tests.support.commits.commit_fixtures import make_commit, run_job
 
 JOB = job_id_from_number(7)

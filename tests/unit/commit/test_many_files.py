@@ -9,9 +9,9 @@ import pytest
 
 from jobrunner.commit.concurrency import SERIAL_MAX, map_concurrently
 from jobrunner.commit.directory.disk import PosixDisk
-from jobrunner.errors import CommitRefused, CorruptData
-from jobrunner.ids import Token
 from jobrunner.protocol.worker import Winner, Winners
+from jobrunner.support.errors import CommitRefused, CorruptData
+from jobrunner.support.ids import Token
 from tests.support.commits.commit_fixtures import AnyCommit, FaultyDisk, beside, make_commit, prepare, set_up
 from tests.support.stores import jobs
 from tests.support.stores.fakes import FakeStore

@@ -6,19 +6,19 @@ from pathlib import Path
 import pytest
 
 from jobrunner import SpecError, open_output
+from jobrunner.client.submission.input_check import check_directories
 from jobrunner.commit.committer import OutputCommitter
 from jobrunner.commit.directory.checks import check_output
 from jobrunner.commit.listing import LISTING
 from jobrunner.commit.manifest import decode_manifest
 from jobrunner.commit.reader import verify_output
 from jobrunner.commit.recovery import RecoveryOutcome, StoreOutput, recover
-from jobrunner.errors import CorruptData, StorageFailed
-from jobrunner.failpoints import arm
-from jobrunner.ids import Token
+from jobrunner.data.storage.listing import list_sources
+from jobrunner.data.storage.object_store import Kind
 from jobrunner.protocol.worker import Winner, Winners
-from jobrunner.storage.listing import list_sources
-from jobrunner.storage.object_store import Kind
-from jobrunner.submission.input_check import check_directories
+from jobrunner.support.errors import CorruptData, StorageFailed
+from jobrunner.support.failpoints import arm
+from jobrunner.support.ids import Token
 from tests.support.commits import commit_fixtures
 from tests.support.stores import jobs as store_jobs
 from tests.support.stores.fakes import FakeStore

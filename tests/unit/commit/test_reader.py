@@ -12,20 +12,20 @@ import jobrunner
 from jobrunner.commit.committer import ObjectStoreCommitter
 from jobrunner.commit.directory.paths import part_name
 from jobrunner.commit.manifest import encode_record
-from jobrunner.commit.opening import open_output
+from jobrunner.commit.open_output import open_output
 from jobrunner.commit.reader import verify_output
 from jobrunner.commit.recovery import RecoveryOutcome
-from jobrunner.errors import CorruptData, SpecError
-from jobrunner.formats.outputs import writing
-from jobrunner.formats.tabular.arrow_ipc import Arrow
-from jobrunner.formats.tabular.parquet import Parquet
-from jobrunner.formats.textual.csv import Csv
-from jobrunner.formats.textual.jsonl import JsonLines
-from jobrunner.formats.textual.text import Text, unescaped
-from jobrunner.ids import Token, job_id_from_number
+from jobrunner.data.formats.outputs import writing
+from jobrunner.data.formats.tabular.arrow_ipc import Arrow
+from jobrunner.data.formats.tabular.parquet import Parquet
+from jobrunner.data.formats.textual.csv import Csv
+from jobrunner.data.formats.textual.jsonl import JsonLines
+from jobrunner.data.formats.textual.text import Text, unescaped
+from jobrunner.data.storage.urls import canonical_url, shown_url
 from jobrunner.protocol.worker import Winner, Winners
-from jobrunner.spec.plan_values import OutputPlan
-from jobrunner.storage.urls import canonical_url, shown_url
+from jobrunner.support.errors import CorruptData, SpecError
+from jobrunner.support.ids import Token, job_id_from_number
+from jobrunner.support.spec.plan_values import OutputPlan
 from tests.support.commits.commit_fixtures import make_commit as make_directory_commit
 from tests.support.commits.commit_fixtures import make_plan, open_location, prepare, run_job, set_up
 

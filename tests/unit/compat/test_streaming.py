@@ -12,7 +12,7 @@ from jobrunner import Job
 from jobrunner.compat.command_line import CommandLine
 from jobrunner.compat.steps import SideFiles
 from jobrunner.compat.streaming import streaming_job
-from jobrunner.errors import SpecError, TaskError
+from jobrunner.support.errors import SpecError, TaskError
 from jobrunner.testing import run_inline
 
 COMPARATOR = "-D mapred.output.key.comparator.class=org.apache.hadoop.mapred.lib.KeyFieldBasedComparator"
@@ -137,7 +137,7 @@ def test_input_lists_and_braces_are_expanded() -> None:
 @pytest.mark.long
 def test_front_ends_are_imported_only_when_used() -> None:
     code = (
-        "import jobrunner.cli.app, jobrunner.launch.run, sys; jobrunner.cli.app.make_app(); "
+        "import jobrunner.cli.app, jobrunner.client.launch.run, sys; jobrunner.cli.app.make_app(); "
         "assert not [name for name in sys.modules if name.startswith(('jobrunner.compat', 'mrjob'))]; "
         "import jobrunner.compat.streaming; assert not {'pyarrow', 'numpy'} & sys.modules.keys()"
     )

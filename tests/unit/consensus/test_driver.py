@@ -11,9 +11,9 @@ from jobrunner.consensus.core.interfaces import ConsensusSettings, RoleName
 from jobrunner.consensus.core.messages import Append, Entry, EntryKind, Heartbeat, encode_message
 from jobrunner.consensus.driver import Driver
 from jobrunner.consensus.storage.store import Store
-from jobrunner.errors import NotLeader, Refused, StorageFailed, Unavailable, Unknown
-from jobrunner.ids import MemberId
-from jobrunner.system.clock import SystemClock
+from jobrunner.support.errors import NotLeader, Refused, StorageFailed, Unavailable, Unknown
+from jobrunner.support.ids import MemberId
+from jobrunner.support.system.clock import SystemClock
 from tests.support.consensus.drivers import DEADLINE_SECONDS, SETTINGS, Counter, Group, Link, add, play, until
 
 LONG_TIMEOUTS = ConsensusSettings(

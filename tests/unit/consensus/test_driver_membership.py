@@ -12,8 +12,8 @@ from jobrunner.consensus.core.membership import Remove
 from jobrunner.consensus.core.messages import Member
 from jobrunner.consensus.driver import Driver
 from jobrunner.consensus.storage.store import init_store
-from jobrunner.errors import ChangePending, MemberBehind, MemberRefused, NotLeader, QuorumAtRisk, Refused
-from jobrunner.ids import MemberId
+from jobrunner.support.errors import ChangePending, MemberBehind, MemberRefused, NotLeader, QuorumAtRisk, Refused
+from jobrunner.support.ids import MemberId
 from tests.support.consensus.drivers import SETTINGS, Group, add, play, until
 
 M1, M2, M3, NEW = MemberId("m1"), MemberId("m2"), MemberId("m3"), MemberId("m4")

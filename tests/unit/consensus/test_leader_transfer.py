@@ -9,8 +9,8 @@ from jobrunner.consensus.core.engine import Engine
 from jobrunner.consensus.core.interfaces import RoleName
 from jobrunner.consensus.core.messages import Heartbeat, HeartbeatReply, TimeoutNow, encode_message
 from jobrunner.consensus.core.roles import Leader, ReadIndexQueue, ReadReady
-from jobrunner.errors import NotLeader, Refused, Unavailable, Unknown
-from jobrunner.ids import MemberId
+from jobrunner.support.errors import NotLeader, Refused, Unavailable, Unknown
+from jobrunner.support.ids import MemberId
 from tests.support.consensus.drivers import SETTINGS, Group, add, play, until
 from tests.support.consensus.group import ManualGroup
 

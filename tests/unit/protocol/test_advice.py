@@ -5,11 +5,11 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from jobrunner.ids import StageName
 from jobrunner.protocol.advice import Loss, Run, Timeline, advise
 from jobrunner.protocol.status import FunctionSeconds, HeavyKey, JobSkew, JobStatus, ShownPartition, StageStatus
 from jobrunner.protocol.tally import PhaseTotals
 from jobrunner.protocol.values import TaskKind
+from jobrunner.support.ids import StageName
 from tests.support.fakes.job_status import STATUS
 from tests.support.masters.stage_graphs import shuffle_from
 

@@ -11,7 +11,9 @@ from typer.testing import CliRunner
 from jobrunner import Client, Job
 from jobrunner.cli.app import make_app
 from jobrunner.cli.options import JobArguments, takes_job
-from jobrunner.errors import SpecError
+from jobrunner.client.submission.preparation import make_request
+from jobrunner.cluster.web.api.routes import from_body
+from jobrunner.cluster.web.api.submission import SubmitBody, submit_arguments
 from jobrunner.protocol.client import SubmitJob
 from jobrunner.protocol.run_options import (
     Option,
@@ -25,9 +27,7 @@ from jobrunner.protocol.run_options import (
     typed,
 )
 from jobrunner.protocol.values import Priority
-from jobrunner.submission.prepare import make_request
-from jobrunner.web.api.routes import from_body
-from jobrunner.web.api.submission import SubmitBody, submit_arguments
+from jobrunner.support.errors import SpecError
 from tests.support.fakes.cli import FakeMasters, invoke, masters  # noqa: F401 - a fixture
 
 JOB = Job(map=str.split)

@@ -5,8 +5,7 @@ from urllib.parse import quote, quote_plus
 
 import pytest
 
-from jobrunner.client.handle import add_resume_note
-from jobrunner.errors import SpecError
+from jobrunner.client.remote.handle import add_resume_note
 from jobrunner.protocol.secret_masking import (
     COMMAND_CHARS_MAX,
     HIDDEN,
@@ -20,6 +19,7 @@ from jobrunner.protocol.secret_masking import (
     sanitize,
     secret_values,
 )
+from jobrunner.support.errors import SpecError
 
 SECRET = "hunter2"
 

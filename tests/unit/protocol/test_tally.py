@@ -6,12 +6,12 @@ import msgspec
 import pytest
 
 from jobrunner import Job
-from jobrunner.ids import AttemptId, StageName, Token, job_id_from_number
 from jobrunner.protocol.tally import JobTally, PhaseTotals
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import MapDone
-from jobrunner.spec.file_counts import BAD_RECORDS, JOB_FILES_MAX, KEPT, UNDECODABLE
-from jobrunner.spec.notes import AttemptNotes, CallCounts
+from jobrunner.support.ids import AttemptId, StageName, Token, job_id_from_number
+from jobrunner.support.spec.file_counts import BAD_RECORDS, JOB_FILES_MAX, KEPT, UNDECODABLE
+from jobrunner.support.spec.notes import AttemptNotes, CallCounts
 
 
 def report(stage: str = "map", counters: dict[str, int] | None = None, partition: int = 0, **notes: object) -> MapDone:

@@ -13,18 +13,18 @@ import msgspec
 import pyarrow
 import pytest
 
-from jobrunner.errors import BadInput, CorruptData, Fatal, SpecError, StorageFailed
-from jobrunner.formats.inputs import BadRecord, InputChanged
-from jobrunner.functions.context import COUNTERS_MAX, OutsideTask, Task, counter, param, running, task
-from jobrunner.functions.reducers import BadValue
-from jobrunner.functions.user_function import prepare_function
-from jobrunner.ids import AttemptId, JobId, RecordPosition, StageName
-from jobrunner.planner.plan import blob_hash
+from jobrunner.data.formats.inputs import BadRecord, InputChanged
+from jobrunner.engine.functions.context import COUNTERS_MAX, OutsideTask, Task, counter, param, running, task
+from jobrunner.engine.functions.reducers import BadValue
+from jobrunner.engine.functions.user_function import prepare_function
+from jobrunner.engine.planner.plan import blob_hash
+from jobrunner.engine.runtime import ipc as wire
+from jobrunner.engine.runtime import user_code
+from jobrunner.engine.shuffle.map_side.buffer import take_some
 from jobrunner.protocol.values import EndCause
-from jobrunner.runtime import ipc as wire
-from jobrunner.runtime import user_code
-from jobrunner.shuffle.map_side.buffer import take_some
-from jobrunner.system.files import write_atomically
+from jobrunner.support.errors import BadInput, CorruptData, Fatal, SpecError, StorageFailed
+from jobrunner.support.ids import AttemptId, JobId, RecordPosition, StageName
+from jobrunner.support.system.files import write_atomically
 from jobrunner.worker import directory as files
 from jobrunner.worker.logs import AttemptLog, log_directory, prune_logs, read_log
 from jobrunner.worker.process import slot

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from jobrunner.functions.context import Task
-from jobrunner.ids import AttemptId, JobId, StageName
-from jobrunner.runtime.ipc import OUTPUTS_BYTES_MAX, Outputs
-from jobrunner.shuffle.map_side.writer import MapOutputWriter
-from jobrunner.system.files import make_directories
+from jobrunner.engine.functions.context import Task
+from jobrunner.engine.runtime.ipc import OUTPUTS_BYTES_MAX, Outputs
+from jobrunner.engine.shuffle.map_side.writer import MapOutputWriter
+from jobrunner.support.ids import AttemptId, JobId, StageName
+from jobrunner.support.system.files import make_directories
 from jobrunner.worker.directory import Directory, delete_leftovers, keep_outputs
 from jobrunner.worker.logs import AttemptLog, keep_for_replay, log_directory
 from jobrunner.worker.process.slot import warm_up

@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from jobrunner.errors import SpecError
-from jobrunner.ids import AttemptId, StageName, Token, job_id_from_number
 from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import Failed, MapDone
-from jobrunner.spec.load import load_settings
+from jobrunner.support.errors import SpecError
+from jobrunner.support.ids import AttemptId, StageName, Token, job_id_from_number
+from jobrunner.support.settings.loader import load_settings
 from jobrunner.worker.logs import LogStore, log_directory
 
 ATTEMPT = AttemptId(job_id_from_number(1), StageName("map"), 3, 0)

@@ -4,13 +4,13 @@ from pathlib import Path
 
 import pytest
 
-from jobrunner.api.job import Job
-from jobrunner.errors import SpecError
-from jobrunner.graph.limits import read_resource_request
-from jobrunner.ids import JobId
+from jobrunner.client.job import Job
+from jobrunner.engine.graph.limits import read_resource_request
 from jobrunner.protocol.values import AttemptSize, EndCause, ResourceRequest
 from jobrunner.protocol.worker import Start
-from jobrunner.spec.settings import Settings, WorkerSection
+from jobrunner.support.errors import SpecError
+from jobrunner.support.ids import JobId
+from jobrunner.support.settings.structs import Settings, WorkerSection
 from jobrunner.worker.core import actions as todo
 from jobrunner.worker.resources import find_gpus, gpus_of_worker, worker_capacity
 from tests.support.fakes.worker_core import JOB, OTHER, Worker, kinds, map_done, start

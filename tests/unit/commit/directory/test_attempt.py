@@ -9,9 +9,9 @@ import pytest
 from jobrunner.commit.directory.attempt import OutputWriter
 from jobrunner.commit.directory.disk import AHEAD_BYTES, FileSink, PosixDisk
 from jobrunner.commit.directory.paths import StagingPaths, parse_staging_path, part_name, staging_paths
-from jobrunner.errors import Refused, SpecError, StageGone
-from jobrunner.ids import job_id_from_number
 from jobrunner.protocol.values import OutputFile
+from jobrunner.support.errors import Refused, SpecError, StageGone
+from jobrunner.support.ids import job_id_from_number
 from tests.support.commits.commit_fixtures import make_commit, run_attempt, set_up
 
 JOB = job_id_from_number(7)

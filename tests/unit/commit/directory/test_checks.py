@@ -13,10 +13,10 @@ from jobrunner.commit.manifest import encode_record, make_record
 from jobrunner.commit.nesting import refuse_nested
 from jobrunner.commit.reader import verify_output
 from jobrunner.commit.recovery import RecoveryOutcome, recover
-from jobrunner.errors import CorruptData, SpecError
-from jobrunner.ids import job_id_from_number
 from jobrunner.protocol.worker import Winners
-from jobrunner.spec.plan_values import IfExists
+from jobrunner.support.errors import CorruptData, SpecError
+from jobrunner.support.ids import job_id_from_number
+from jobrunner.support.spec.plan_values import IfExists
 from tests.support.commits.commit_fixtures import (
     beside,
     contents,

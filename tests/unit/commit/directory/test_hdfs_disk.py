@@ -6,8 +6,8 @@ import pytest
 
 from jobrunner.commit.committer import DirectoryCommitter
 from jobrunner.commit.directory.hdfs_disk import RenameDisk
-from jobrunner.errors import CommitRefused
-from jobrunner.storage.hdfs import RenameResult, probe_renames, rename_and_check
+from jobrunner.data.storage.hdfs import RenameResult, probe_renames, rename_and_check
+from jobrunner.support.errors import CommitRefused
 from tests.support.commits.commit_fixtures import make_plan, no_sleep, prepare
 from tests.support.stores.trees import FakeTree, FalseSuccess, LostRenameResponses, MovesInside, Replaces
 

@@ -16,7 +16,6 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from jobrunner.commit.committer import DirectoryCommitter
-from jobrunner.errors import CommitRefused, CorruptData
 from jobrunner.master.state.job_lifecycle import (
     JobEvent,
     JobPhase,
@@ -27,7 +26,8 @@ from jobrunner.master.state.job_lifecycle import (
 )
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import Winners
-from jobrunner.spec.plan_values import IfExists
+from jobrunner.support.errors import CommitRefused, CorruptData
+from jobrunner.support.spec.plan_values import IfExists
 from tests.support.commits.actors import Actor, SteppedDisk
 from tests.support.commits.commit_fixtures import contents, make_commit, prepare, run_job
 

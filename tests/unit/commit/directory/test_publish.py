@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from jobrunner.commit.manifest import decode_manifest
-from jobrunner.errors import CommitRefused, CorruptData, StageGone, StorageFailed
+from jobrunner.support.errors import CommitRefused, CorruptData, StageGone, StorageFailed
 from tests.support.commits.commit_fixtures import (
     FaultyDisk,
     beside,

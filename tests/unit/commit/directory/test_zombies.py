@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from jobrunner.commit.committer import DirectoryCommitter
-from jobrunner.errors import StageGone
 from jobrunner.protocol.worker import Winners
+from jobrunner.support.errors import StageGone
 from tests.support.commits.actors import Actor, SteppedDisk
 from tests.support.commits.commit_fixtures import beside, contents, make_commit, prepare, run_job
 

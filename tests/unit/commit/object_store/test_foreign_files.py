@@ -8,10 +8,10 @@ import pytest
 from jobrunner.commit.object_store.attempt import read_sealed, withdraw_begun
 from jobrunner.commit.object_store.paths import StorePaths
 from jobrunner.commit.object_store.staging import Marker, withdraw_all
-from jobrunner.errors import CorruptData
-from jobrunner.ids import job_id_from_number
-from jobrunner.storage.capabilities import open_store
-from jobrunner.storage.object_store import Staged
+from jobrunner.data.storage.capabilities import open_store
+from jobrunner.data.storage.object_store import Staged
+from jobrunner.support.errors import CorruptData
+from jobrunner.support.ids import job_id_from_number
 
 
 @pytest.mark.parametrize("outside", ["{root}/beside", "{root}/out/../beside"])

@@ -8,10 +8,10 @@ import pytest
 
 from jobrunner.commit.object_store.checks import caveats
 from jobrunner.commit.recovery import StoreOutput
-from jobrunner.errors import CommitRefused, StageGone, StorageFailed
-from jobrunner.failpoints import arm
-from jobrunner.storage.capabilities import probe
-from jobrunner.storage.object_store import Kind, Staged, to_os_error
+from jobrunner.data.storage.capabilities import probe
+from jobrunner.data.storage.object_store import Kind, Staged, to_os_error
+from jobrunner.support.errors import CommitRefused, StageGone, StorageFailed
+from jobrunner.support.failpoints import arm
 from tests.support.commits.commit_fixtures import prepare, run_job
 from tests.support.stores.fakes import (
     FakeStore,

@@ -3,7 +3,7 @@
 import pytest
 
 from jobrunner.consensus.core.admission import Admission, PeerStatus, admit_new, check_not_outdated
-from jobrunner.errors import CorruptData
+from jobrunner.support.errors import CorruptData
 
 NEW = PeerStatus(new="d2")
 HEARD_ME = PeerStatus(heard="d1")  # Bootstrapped after seeing the requester's directory.

@@ -21,11 +21,11 @@ from jobrunner.consensus.core.messages import (
 )
 from jobrunner.consensus.core.progress import Progress, ProgressState
 from jobrunner.consensus.core.quorums import majority, quorum_index
-from jobrunner.errors import Refused
-from jobrunner.ids import MemberId
-from jobrunner.raft.elections import VoteResult, tally
-from jobrunner.raft.engine import RaftEngine
-from jobrunner.raft.messages import PreVoteRequest, VoteReply
+from jobrunner.consensus.raft.elections import VoteResult, tally
+from jobrunner.consensus.raft.engine import RaftEngine
+from jobrunner.consensus.raft.messages import PreVoteRequest, VoteReply
+from jobrunner.support.errors import Refused
+from jobrunner.support.ids import MemberId
 
 names = [MemberId(f"m{master_id}") for master_id in range(1, 8)]
 

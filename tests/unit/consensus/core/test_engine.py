@@ -7,8 +7,8 @@ from jobrunner.consensus.core.engine import Engine, status_of
 from jobrunner.consensus.core.messages import Append, AppendReply, Entry, EntryKind, Heartbeat, HeartbeatReply
 from jobrunner.consensus.core.progress import ProgressState
 from jobrunner.consensus.core.roles import Leader
-from jobrunner.errors import CorruptData, NotLeader, Refused, Unavailable
-from jobrunner.ids import MemberId
+from jobrunner.support.errors import CorruptData, NotLeader, Refused, Unavailable
+from jobrunner.support.ids import MemberId
 from tests.support.consensus.group import SETTINGS, ManualGroup
 
 M1, M2, M3, M4, M5 = (MemberId(f"m{master_id}") for master_id in range(1, 6))

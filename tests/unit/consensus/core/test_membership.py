@@ -24,9 +24,9 @@ from jobrunner.consensus.core.messages import (
     config_entry,
 )
 from jobrunner.consensus.core.roles import Follower, Leader
-from jobrunner.errors import ChangePending, CorruptData, MemberRefused, Unavailable
-from jobrunner.ids import MemberId
-from jobrunner.raft.messages import PreVoteRequest, VoteReply
+from jobrunner.consensus.raft.messages import PreVoteRequest, VoteReply
+from jobrunner.support.errors import ChangePending, CorruptData, MemberRefused, Unavailable
+from jobrunner.support.ids import MemberId
 from tests.support.consensus.group import SETTINGS, ManualGroup
 
 M1, M2, M3, M4 = (MemberId(f"m{master_id}") for master_id in range(1, 5))

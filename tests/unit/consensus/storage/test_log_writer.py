@@ -18,8 +18,8 @@ from jobrunner.consensus.storage.log_writer import (
     LogWriter,
 )
 from jobrunner.consensus.storage.store import Store, init_store
-from jobrunner.errors import StorageFailed
-from jobrunner.ids import MemberId
+from jobrunner.support.errors import StorageFailed
+from jobrunner.support.ids import MemberId
 
 ME = MemberId("m1")
 

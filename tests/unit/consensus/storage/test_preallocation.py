@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from jobrunner.consensus.core.ready import Save
 from jobrunner.consensus.storage.segment import FRAME_BYTES, PREALLOCATED_BYTES, SECTOR
-from jobrunner.errors import CorruptData, StorageFailed
-from jobrunner.system.files import RealFiles
+from jobrunner.support.errors import CorruptData, StorageFailed
+from jobrunner.support.system.files import RealFiles
 from tests.support.consensus.disk import MEMBER, SETTINGS, SMALL, Disk, contents, crash_disk, data, disk, save
 
 __all__ = ["disk"]  # The fixture.

@@ -14,9 +14,9 @@ from jobrunner.consensus.core.ready import HardState, Save
 from jobrunner.consensus.core.snapshot import IncomingSnapshot, Snapshot, decode_snapshot, encode_head, read_chunk
 from jobrunner.consensus.storage.snapshot_store import KEPT_BYTES_MIN, newest_snapshot, write_snapshot
 from jobrunner.consensus.storage.store import Store, init_store
-from jobrunner.errors import CorruptData, LogTooNew
-from jobrunner.ids import MemberId
-from jobrunner.system.files import RealFiles
+from jobrunner.support.errors import CorruptData, LogTooNew
+from jobrunner.support.ids import MemberId
+from jobrunner.support.system.files import RealFiles
 from tests.support.consensus.drivers import Group, add, until
 from tests.support.consensus.faulty_files import FaultyDisk, FaultyFiles, PowerCut
 from tests.support.consensus.group import load_log

@@ -16,7 +16,7 @@ from jobrunner.consensus.core.messages import Entry, EntryKind
 from jobrunner.consensus.core.ready import HardState, Save
 from jobrunner.consensus.storage.segment import HEADER_BYTES
 from jobrunner.consensus.storage.store import Store, init_store, read_identity
-from jobrunner.errors import CorruptData, LogTooNew, SpecError, StorageFailed
+from jobrunner.support.errors import CorruptData, LogTooNew, SpecError, StorageFailed
 from tests.support.consensus.disk import MEMBER, MEMBERS, SETTINGS, SMALL, Disk, contents, crash_disk, data, disk, save
 from tests.support.consensus.faulty_files import FaultyDisk, FaultyFiles
 

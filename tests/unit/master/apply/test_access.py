@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from jobrunner.ids import AttemptId, JobId, SessionId, job_id_from_number
+from jobrunner.engine.planner.plan import blob_hash
 from jobrunner.master.state.commands import (
     DrainWorkers,
     EndSession,
@@ -19,13 +19,13 @@ from jobrunner.master.state.commands import (
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.views.jobs import job_status, worker_page
-from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import HostRules, JobState, StageSpec, SubmitJob
 from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import Capacity, DenialKind, EndCause, HostInfo, InputPath, ResourceRequest, TaskKind
 from jobrunner.protocol.worker import CommitTaskDone, Denial, Failed, LossKind, MapDone, Start
-from jobrunner.spec.plan_values import DataHost
+from jobrunner.support.ids import AttemptId, JobId, SessionId, job_id_from_number
+from jobrunner.support.spec.plan_values import DataHost
 from tests.support.masters.fake_cluster import JOB, MAP, REDUCE, FakeCluster
 from tests.support.masters.stage_graphs import shuffle_from
 

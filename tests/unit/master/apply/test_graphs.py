@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from jobrunner.errors import SpecError
 from jobrunner.protocol.client import StageSpec, check_graph
 from jobrunner.protocol.worker import Verdict
+from jobrunner.support.errors import SpecError
 from tests.support.masters.fake_cluster import JOB
 from tests.support.masters.stage_graphs import BROADCAST, ONE_TO_ONE, SHUFFLE, diamond, stage, two_outputs
 from tests.support.masters.step_cluster import Chain

@@ -1,8 +1,8 @@
 """Retention of ended jobs."""
 
-from jobrunner.ids import JobId
 from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.state.snapshot import SnapshotEncoder, encode_state
+from jobrunner.support.ids import JobId
 from tests.support.masters.fake_cluster import JOB, FakeCluster
 
 

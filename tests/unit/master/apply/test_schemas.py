@@ -5,13 +5,13 @@ from typing import Any
 import msgspec
 import pytest
 
-from jobrunner.ids import SessionId
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.views.jobs import winners
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import OutputDone, Start, Verdict
-from jobrunner.spec.column_types import merge_schemas, merge_types
+from jobrunner.support.ids import SessionId
+from jobrunner.support.spec.column_types import merge_schemas, merge_types
 from tests.support.masters.fake_cluster import JOB, REDUCE, FakeCluster
 
 INT, FLOAT, NONE = '["str","int"]', '["str","float"]', '["null","null"]'

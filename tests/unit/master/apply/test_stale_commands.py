@@ -21,15 +21,14 @@ from jobrunner.consensus.core.messages import (
 from jobrunner.consensus.core.ready import HardState, Save
 from jobrunner.consensus.core.snapshot import Snapshot
 from jobrunner.consensus.storage.store import Store, init_store
-from jobrunner.errors import NotLeader, SessionEnded, UnknownJob
-from jobrunner.ids import AttemptId, Epoch, MemberId, SessionId, Token
+from jobrunner.engine.planner.plan import blob_hash
 from jobrunner.master.config import consensus_settings
 from jobrunner.master.leader.controller import LOST_KEPT_MAX, ORPHAN_BLOB_S
 from jobrunner.master.service.server import pass_failpoints
 from jobrunner.master.state.commands import EndAttempts, EndSession, Offer, PutChunk
-from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import JobState, WaitJob
 from jobrunner.protocol.messages import Ack
+from jobrunner.protocol.rpc.channel import Channel
 from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import (
@@ -41,9 +40,10 @@ from jobrunner.protocol.worker import (
     Verdict,
     WorkerHeartbeat,
 )
-from jobrunner.rpc.channel import Channel
-from jobrunner.spec.settings import LimitsSection, RaftSection, Settings
-from jobrunner.system.files import File, RealFiles
+from jobrunner.support.errors import NotLeader, SessionEnded, UnknownJob
+from jobrunner.support.ids import AttemptId, Epoch, MemberId, SessionId, Token
+from jobrunner.support.settings.structs import LimitsSection, RaftSection, Settings
+from jobrunner.support.system.files import File, RealFiles
 from tests.support.masters.fake_cluster import JOB, MAP, FakeCluster, cluster, finish_maps, start_job  # noqa: F401 - a fixture
 from tests.support.masters.lock_cluster import LockCluster, MasterStub, run
 

@@ -5,8 +5,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from jobrunner.errors import NotLeader, OutputBusy, Refused, SessionEnded, UnknownJob
-from jobrunner.ids import Epoch, Hash, RecordPosition, SessionId, job_id_from_number
 from jobrunner.master.state.commands import EndSession, Kill, LoseOutput, Offer, Submit
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.views.jobs import job_list, job_status, jobs_found, winners
@@ -25,6 +23,8 @@ from jobrunner.protocol.worker import (
     Verdict,
     WorkerHeartbeat,
 )
+from jobrunner.support.errors import NotLeader, OutputBusy, Refused, SessionEnded, UnknownJob
+from jobrunner.support.ids import Epoch, Hash, RecordPosition, SessionId, job_id_from_number
 from jobrunner.worker.core.attempts import Attempts
 from tests.support.masters.fake_cluster import (
     JOB,
@@ -405,7 +405,7 @@ def test_restarted_worker_offers_its_blocks_and_avoids_reruns(cluster: FakeClust
 
 
 def _attempt(partition: int, attempt: int):  # type: ignore[no-untyped-def]
-    from jobrunner.ids import AttemptId
+    from jobrunner.support.ids import AttemptId
 
     return AttemptId(JOB, MAP, partition, attempt)
 

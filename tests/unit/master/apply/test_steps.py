@@ -3,14 +3,14 @@
 import pytest
 from msgspec.structs import replace
 
-from jobrunner.errors import Refused
-from jobrunner.ids import AttemptId, SessionId, StageName
 from jobrunner.master.apply.access import open_requirements
 from jobrunner.master.state.commands import LoseOutput
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.protocol.client import StageSpec
 from jobrunner.protocol.values import Share, TaskKind
 from jobrunner.protocol.worker import LossKind, Verdict
+from jobrunner.support.errors import Refused
+from jobrunner.support.ids import AttemptId, SessionId, StageName
 from tests.support.masters.fake_cluster import JOB, FakeCluster, map_outputs
 from tests.support.masters.stage_graphs import one_to_one_from
 from tests.support.masters.step_cluster import STAGES, Chain

@@ -4,8 +4,6 @@ from random import Random
 
 import pytest
 
-from jobrunner.errors import CorruptData, LogTooNew, Refused
-from jobrunner.ids import ClientId, Epoch, MemberId
 from jobrunner.master.apply.state_machine import apply_entry
 from jobrunner.master.group.backup import (
     TOKEN_MAX,
@@ -20,6 +18,8 @@ from jobrunner.master.state.commands import BeginClient, CommandEntry, RaiseLeve
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.protocol.locks import Acquire, Granted, Put, Transact
+from jobrunner.support.errors import CorruptData, LogTooNew, Refused
+from jobrunner.support.ids import ClientId, Epoch, MemberId
 from tests.simulation.cluster.snapshot_entries import entries_of_jobs, entries_of_locks, replay
 from tests.support.masters.fake_cluster import HOST, JOB, FakeCluster, finish_maps, start_job
 from tests.support.masters.invariants import check_state

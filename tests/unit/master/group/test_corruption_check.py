@@ -5,8 +5,6 @@ from itertools import pairwise
 import msgspec
 import pytest
 
-from jobrunner.errors import CorruptData
-from jobrunner.ids import Epoch, JobId, MemberId, StageName
 from jobrunner.master.apply.state_machine import apply_entry
 from jobrunner.master.group.corruption_check import (
     KEPT_MAX,
@@ -21,6 +19,8 @@ from jobrunner.master.group.corruption_check import (
 from jobrunner.master.state.commands import CommandEntry, EndDelay, HashState, StopMaster, decode_entry, encode_entry
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import decode_state, encode_state
+from jobrunner.support.errors import CorruptData
+from jobrunner.support.ids import Epoch, JobId, MemberId, StageName
 from tests.support.masters.fake_cluster import state_with_tasks
 
 A, B, C = MemberId("a"), MemberId("b"), MemberId("c")

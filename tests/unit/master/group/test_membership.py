@@ -11,16 +11,16 @@ import pytest
 
 from jobrunner.consensus.core.interfaces import FollowerStatus, Members
 from jobrunner.consensus.core.messages import Member
-from jobrunner.errors import MemberBehind, QuorumAtRisk, Refused, Unavailable
-from jobrunner.ids import MemberId
 from jobrunner.master.config import MasterConfig
 from jobrunner.master.group.membership import GroupMembership, replaceable, when_replaced
 from jobrunner.master.group.peers import Roster
 from jobrunner.protocol.cluster import AddMaster, MasterList, MasterMember
+from jobrunner.protocol.rpc.connection import Peer
+from jobrunner.protocol.rpc.dialer import Session
 from jobrunner.protocol.status import MasterInfo
-from jobrunner.rpc.connection import Peer
-from jobrunner.rpc.dialing import Session
-from jobrunner.spec.settings import LimitsSection, RaftSection, Settings
+from jobrunner.support.errors import MemberBehind, QuorumAtRisk, Refused, Unavailable
+from jobrunner.support.ids import MemberId
+from jobrunner.support.settings.structs import LimitsSection, RaftSection, Settings
 from tests.support.fakes.rpc import TOKEN, Recorder, serving
 
 A, B, C, D = (MemberId(letter * 32) for letter in "abcd")

@@ -5,7 +5,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from jobrunner.ids import AttemptId, Epoch, JobId, SessionId, StageName, Token, job_id_from_number
 from jobrunner.master.group.backup import TOKEN_MAX
 from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.leader.leases import Leases, heartbeat_ms_of
@@ -21,7 +20,8 @@ from jobrunner.protocol.worker import (
     MapDone,
     WorkerHeartbeat,
 )
-from jobrunner.spec.settings import LimitsSection, SessionSection
+from jobrunner.support.ids import AttemptId, Epoch, JobId, SessionId, StageName, Token, job_id_from_number
+from jobrunner.support.settings.structs import LimitsSection, SessionSection
 from tests.support.masters.fake_cluster import JOB, MAP, REDUCE, FakeCluster, cluster, finish_maps, start_job  # noqa: F401 - a fixture
 
 

@@ -5,9 +5,8 @@ from random import Random
 import msgspec
 import pytest
 
-from jobrunner.ids import SessionId, Token
-from jobrunner.locks.sessions import STOPPING
 from jobrunner.master.group.corruption_check import PART_ROWS, START, encode_part
+from jobrunner.master.locks.sessions import STOPPING
 from jobrunner.master.state.commands import DrainWorkers, EndSession, ForgetWorkers
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.views.jobs import draining, stopping, waiting_for, worker_page
@@ -15,6 +14,7 @@ from jobrunner.protocol.client import JobState, Keeping, StageSpec
 from jobrunner.protocol.cluster import Draining
 from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import EarlierAttempt
+from jobrunner.support.ids import SessionId, Token
 from tests.support.masters.fake_cluster import JOB, MAP, FakeCluster, finish_maps, start_job
 from tests.support.masters.stage_graphs import GRAPHS
 from tests.support.masters.step_cluster import STAGES, Chain

@@ -3,7 +3,6 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from jobrunner.ids import JobId, SessionId, job_id_from_number
 from jobrunner.master.state.resources import slots_for
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.views.jobs import explain_unsatisfiable
@@ -11,6 +10,7 @@ from jobrunner.master.views.wait_reasons import wait_reason
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.values import AttemptSize, Capacity, EndCause, ResourceRequest
 from jobrunner.protocol.worker import Start
+from jobrunner.support.ids import JobId, SessionId, job_id_from_number
 from tests.support.masters.fake_cluster import JOB, FakeCluster, cluster  # noqa: F401
 
 GIB = 1 << 30

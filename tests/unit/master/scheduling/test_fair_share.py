@@ -4,13 +4,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from jobrunner.ids import Epoch
 from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.scheduling.fair_share import QueueRule, SharingRules, sharing_rules
 from jobrunner.master.state.commands import Kill, Prioritize
 from jobrunner.protocol.values import Priority
 from jobrunner.protocol.worker import HeldAttempt, WorkerHeartbeat
-from jobrunner.spec.settings import QueueSection, Settings
+from jobrunner.support.ids import Epoch
+from jobrunner.support.settings.structs import QueueSection, Settings
 from tests.support.masters.fake_cluster import MAP
 from tests.support.masters.shared_cluster import RULES, SharedCluster
 

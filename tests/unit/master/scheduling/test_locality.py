@@ -1,8 +1,8 @@
 """Tasks prefer the worker that stores their input, if it has a free slot."""
 
-from jobrunner.ids import StageName
 from jobrunner.master.state.commands import Assign, Placement
 from jobrunner.protocol.worker import MapDone
+from jobrunner.support.ids import StageName
 from tests.support.masters.fake_cluster import JOB, MAP, FakeCluster, cluster  # noqa: F401 - a fixture
 from tests.support.masters.step_cluster import Chain
 

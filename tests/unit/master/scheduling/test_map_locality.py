@@ -7,18 +7,18 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from jobrunner.errors import Refused
-from jobrunner.ids import JobId, SessionId, job_id_from_number
+from jobrunner.engine.planner.plan import blob_hash
 from jobrunner.master.apply.map_locality import LOCAL_MAPS, REMOTE_MAPS
 from jobrunner.master.scheduling import locality
 from jobrunner.master.state.commands import PutChunk, RegisterSession, Submit
 from jobrunner.master.state.snapshot import decode_state, encode_state
-from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.client import StageSpec, SubmitJob
 from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.values import Capacity, EndCause, HostInfo, ResourceRequest, TaskKind
 from jobrunner.protocol.worker import Failed
-from jobrunner.spec.plan_values import DataHost
+from jobrunner.support.errors import Refused
+from jobrunner.support.ids import JobId, SessionId, job_id_from_number
+from jobrunner.support.spec.plan_values import DataHost
 from tests.support.masters.fake_cluster import JOB, MAP, FakeCluster
 
 HOSTS = [DataHost(f"D{number}.example.org") for number in range(6)]

@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from jobrunner.ids import JobId
 from jobrunner.master.state.commands import Kill
 from jobrunner.master.views.wait_reasons import waiting_for
 from jobrunner.protocol.values import Capacity, Priority, ResourceRequest
+from jobrunner.support.ids import JobId
 from tests.support.masters.fake_cluster import run_slowly
 from tests.support.masters.shared_cluster import PreemptingCluster
 

@@ -2,7 +2,6 @@
 
 import pytest
 
-from jobrunner.ids import SessionId
 from jobrunner.master.scheduling import speculation
 from jobrunner.master.scheduling.speculation import DONE_MIN
 from jobrunner.master.state.commands import DrainWorkers, EndSession, Placement, Speculate
@@ -10,7 +9,8 @@ from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.views.jobs import job_status, worker_page
 from jobrunner.protocol.values import EndCause, PartitionWeight, Weights
 from jobrunner.protocol.worker import Failed, HeldAttempt, MapDone, OutputDone, ReserveCalls, Start, Verdict
-from jobrunner.spec.notes import AttemptNotes
+from jobrunner.support.ids import SessionId
+from jobrunner.support.spec.notes import AttemptNotes
 from tests.support.masters.fake_cluster import JOB, MAP, REDUCE, FakeCluster, cluster, heartbeat, run_slowly, start_job  # noqa: F401 - a fixture
 
 

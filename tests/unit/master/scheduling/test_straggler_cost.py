@@ -2,10 +2,10 @@
 
 import pytest
 
-from jobrunner.ids import Epoch, SessionId
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import CommitTaskDone, HeldAttempt, MapDone, OutputDone, Start, WorkerHeartbeat
+from jobrunner.support.ids import Epoch, SessionId
 from tests.support.masters.fake_cluster import JOB, FakeCluster
 
 STEP_S = 0.05

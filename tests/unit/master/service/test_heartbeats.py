@@ -5,11 +5,11 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from jobrunner.errors import NotLeader
-from jobrunner.ids import Epoch, SessionId
 from jobrunner.master.service.handlers import Requests
 from jobrunner.protocol.worker import WorkerHeartbeat
-from jobrunner.spec.settings import Settings
+from jobrunner.support.errors import NotLeader
+from jobrunner.support.ids import Epoch, SessionId
+from jobrunner.support.settings.structs import Settings
 
 HEARTBEAT = WorkerHeartbeat(SessionId(1), Epoch(1), 0, [])
 

@@ -18,17 +18,17 @@ import pytest
 from msgspec.structs import replace
 
 from jobrunner.consensus.core.messages import Member
-from jobrunner.errors import CorruptData, Denied, Refused, Unavailable
-from jobrunner.ids import Hash, JobId, MemberId, job_id_from_number
 from jobrunner.master.config import MasterConfig
 from jobrunner.master.service.large_blobs import ORPHAN_S, LargeBlobs
 from jobrunner.protocol.client import LargeBlob
-from jobrunner.rpc import transfer
-from jobrunner.rpc.client import MasterClient
-from jobrunner.rpc.dialing import Session, open_wire
-from jobrunner.rpc.server import RpcServer
-from jobrunner.rpc.transfer import PATH, BlobId, BlobRequest, download, post
-from jobrunner.spec.settings import ClusterSection, Settings
+from jobrunner.protocol.rpc import transfer
+from jobrunner.protocol.rpc.client import MasterClient
+from jobrunner.protocol.rpc.dialer import Session, open_wire
+from jobrunner.protocol.rpc.server import RpcServer
+from jobrunner.protocol.rpc.transfer import PATH, BlobId, BlobRequest, download, post
+from jobrunner.support.errors import CorruptData, Denied, Refused, Unavailable
+from jobrunner.support.ids import Hash, JobId, MemberId, job_id_from_number
+from jobrunner.support.settings.structs import ClusterSection, Settings
 from tests.support.fakes.rpc import CLUSTER, SETTINGS, TOKEN, Recorder, decode, frames_until_closed, run, until
 
 DATA = os.urandom(1_200_000)

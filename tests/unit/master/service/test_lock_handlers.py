@@ -6,11 +6,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from jobrunner.errors import JobrunnerError, NotLeader, OutputBusy, Refused, SessionEnded, Unavailable
-from jobrunner.ids import Epoch, Token
-from jobrunner.locks.limits import LockLimits, limits_of
-from jobrunner.locks.named_locks import OWNERS_SHOWN_MAX
 from jobrunner.master.leader.controller import Controller, LeaderLimits
+from jobrunner.master.locks.limits import LockLimits, limits_of
+from jobrunner.master.locks.named_locks import OWNERS_SHOWN_MAX
 from jobrunner.master.service.lock_handlers import begin
 from jobrunner.master.state.commands import EndAttempts, EndClient, Kill, RunOperation
 from jobrunner.protocol.locks import (
@@ -37,7 +35,9 @@ from jobrunner.protocol.locks import (
     WatchKeys,
 )
 from jobrunner.protocol.worker import CommitTaskDone
-from jobrunner.spec.settings import LimitsSection, LocksSection, Settings
+from jobrunner.support.errors import JobrunnerError, NotLeader, OutputBusy, Refused, SessionEnded, Unavailable
+from jobrunner.support.ids import Epoch, Token
+from jobrunner.support.settings.structs import LimitsSection, LocksSection, Settings
 from tests.support.masters.fake_cluster import JOB
 from tests.support.masters.lock_cluster import LockCluster, MasterStub, run
 

@@ -8,13 +8,13 @@ import msgspec
 from jobrunner.cluster.daemons import load_master_web
 from jobrunner.consensus.core.messages import Member
 from jobrunner.consensus.storage.store import Store, init_store
-from jobrunner.ids import ClientId, MemberId
 from jobrunner.master.config import MasterConfig, consensus_settings
 from jobrunner.master.service.server import MasterServer
 from jobrunner.protocol.locks import ClientOpened, OpenClient, OperationRequest, OperationResponse, Put, Transact
 from jobrunner.protocol.messages import message_decoder
-from jobrunner.rpc.connection import Outbox
-from jobrunner.spec.settings import Settings
+from jobrunner.protocol.rpc.connection import Outbox
+from jobrunner.support.ids import ClientId, MemberId
+from jobrunner.support.settings.structs import Settings
 from tests.support.fakes.rpc import dial, run, until
 
 ME, ADDRESS, CLUSTER, TOKEN = MemberId("a" * 32), "127.0.0.1:1", "c" * 32, "the-token"

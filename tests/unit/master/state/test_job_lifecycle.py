@@ -2,7 +2,6 @@
 
 import pytest
 
-from jobrunner.errors import Refused
 from jobrunner.master.state.job_lifecycle import (
     IGNORED,
     REFUSED,
@@ -18,6 +17,7 @@ from jobrunner.master.state.job_lifecycle import (
 )
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.values import TaskKind
+from jobrunner.support.errors import Refused
 
 ALL_PAIRS = [(state, event) for state in JobPhase for event in JobEvent]
 

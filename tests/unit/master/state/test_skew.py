@@ -2,11 +2,10 @@
 
 import pytest
 
-from jobrunner.ids import AttemptId
+from jobrunner.engine.planner.plan import blob_hash
 from jobrunner.master.state.commands import LoseOutput, PutChunk, Submit
 from jobrunner.master.state.tasks import TaskState
 from jobrunner.master.views.jobs import job_list, job_status
-from jobrunner.planner.plan import blob_hash
 from jobrunner.protocol.balancing import PartitionSizes
 from jobrunner.protocol.client import ListJobs, StageSpec, SubmitJob
 from jobrunner.protocol.status import HeavyKey
@@ -17,6 +16,7 @@ from jobrunner.protocol.values import (
     Weights,
 )
 from jobrunner.protocol.worker import LossKind, MapDone, Start, Verdict
+from jobrunner.support.ids import AttemptId
 from tests.support.masters.fake_cluster import JOB, MAP, REDUCE, FakeCluster
 from tests.support.masters.stage_graphs import shuffle_from
 

@@ -1,7 +1,7 @@
 """Snapshots are encoded directly from the live state's memory, which keeps changing afterwards."""
 
-from jobrunner.ids import JobId, StageName
 from jobrunner.master.state.snapshot import SnapshotEncoder, decode_state, encode_state
+from jobrunner.support.ids import JobId, StageName
 from tests.support.masters.fake_cluster import state_with_tasks
 
 

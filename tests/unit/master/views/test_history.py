@@ -2,9 +2,7 @@
 
 import pytest
 
-from jobrunner.cli.output.present import history_text, lock_history_text, of_attempt
-from jobrunner.errors import Refused
-from jobrunner.ids import AttemptId, ClientId, TaskId, Token
+from jobrunner.cli.output.formatting import history_text, lock_history_text, of_attempt
 from jobrunner.master.state.commands import EndSession
 from jobrunner.master.state.jobs import JobEventLog
 from jobrunner.master.views.jobs import job_history
@@ -13,7 +11,9 @@ from jobrunner.protocol.locks import Forced, LockInfo, LockList, LockOwner
 from jobrunner.protocol.status import JobHistory
 from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import Failed
-from jobrunner.system.clock import rfc3339
+from jobrunner.support.errors import Refused
+from jobrunner.support.ids import AttemptId, ClientId, TaskId, Token
+from jobrunner.support.system.clock import rfc3339
 from tests.support.masters.fake_cluster import JOB, MAP, REDUCE, FakeCluster, finish_maps, start_job
 
 

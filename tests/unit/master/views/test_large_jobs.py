@@ -10,8 +10,6 @@ from typing import Any, SupportsIndex, cast
 import msgspec
 import pytest
 
-from jobrunner.errors import Refused, Unavailable
-from jobrunner.ids import Epoch, StageName, TaskId
 from jobrunner.master.apply.lost_output import hand_over
 from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.service.handlers import Master, Requests
@@ -36,7 +34,9 @@ from jobrunner.protocol.client import (
 from jobrunner.protocol.cluster import DrainWorker, GetSlots
 from jobrunner.protocol.status import ClusterInfo, ConsensusInfo, whole_cluster
 from jobrunner.protocol.worker import GetMapOutputs, GetWinners
-from jobrunner.spec.settings import Settings
+from jobrunner.support.errors import Refused, Unavailable
+from jobrunner.support.ids import Epoch, StageName, TaskId
+from jobrunner.support.settings.structs import Settings
 from tests.support.masters.invariants import check_state
 from tests.support.masters.large_jobs import LARGE_JOB, MAPS, REDUCES, apply, columns_of, large_state
 

@@ -8,8 +8,6 @@ from typing import cast
 import pytest
 from msgspec.structs import replace
 
-from jobrunner.errors import Unavailable
-from jobrunner.ids import SessionId, Token
 from jobrunner.master.state.commands import EndSession
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import decode_state, encode_state
@@ -18,8 +16,10 @@ from jobrunner.master.views import map_outputs
 from jobrunner.master.views.map_outputs import MapOutputsCache
 from jobrunner.protocol.client import Keeping
 from jobrunner.protocol.map_outputs import MapOutputsReader, pack_column
+from jobrunner.protocol.rpc.client import MasterClient
 from jobrunner.protocol.worker import GetMapOutputs, MapOutputsPart, Place
-from jobrunner.rpc.client import MasterClient
+from jobrunner.support.errors import Unavailable
+from jobrunner.support.ids import SessionId, Token
 from jobrunner.worker.daemon.artifact_cache import update_locations
 from tests.support.masters.large_jobs import LARGE_JOB, MAPS, apply, large_state
 

@@ -5,7 +5,6 @@ from itertools import pairwise
 import msgspec
 from msgspec.structs import replace
 
-from jobrunner.ids import SessionId, job_id_from_number
 from jobrunner.master.group.membership import group_changes
 from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.state.commands import DrainWorkers, EndAttempts, EndSession, RegisterSession
@@ -18,7 +17,8 @@ from jobrunner.protocol.cluster import MasterList, MasterMember
 from jobrunner.protocol.status import Quartiles
 from jobrunner.protocol.values import EndCause, HostInfo, WorkerLoad
 from jobrunner.protocol.worker import Failed, MapDone, WorkerHeartbeat
-from jobrunner.system.clock import DurationCounts, rfc3339
+from jobrunner.support.ids import SessionId, job_id_from_number
+from jobrunner.support.system.clock import DurationCounts, rfc3339
 from tests.support.masters.fake_cluster import JOB, MAP, FakeCluster, cluster, finish_maps, start_job  # noqa: F401
 
 

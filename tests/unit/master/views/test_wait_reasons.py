@@ -2,7 +2,6 @@
 
 import pytest
 
-from jobrunner.ids import JobId, SessionId, job_id_from_number
 from jobrunner.master.scheduling.fair_share import QueueRule, SharingRules
 from jobrunner.master.state.commands import DrainWorkers, EndAttempts, EndSession, Kill
 from jobrunner.master.state.job_lifecycle import JobPhase
@@ -12,7 +11,8 @@ from jobrunner.master.views.wait_reasons import NO_QUORUM, WaitReason, wait_reas
 from jobrunner.protocol.status import JobAhead
 from jobrunner.protocol.values import Capacity, EndCause, ResourceRequest
 from jobrunner.protocol.worker import CommitTaskDone, Failed
-from jobrunner.system.clock import rfc3339
+from jobrunner.support.ids import JobId, SessionId, job_id_from_number
+from jobrunner.support.system.clock import rfc3339
 from tests.support.masters.fake_cluster import JOB, FakeCluster, cluster, start_job  # noqa: F401
 from tests.support.masters.shared_cluster import SharedCluster
 

@@ -2,7 +2,6 @@
 
 import pytest
 
-from jobrunner.ids import Epoch, Hash, SessionId
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
     CommitTaskDone,
@@ -12,6 +11,7 @@ from jobrunner.protocol.worker import (
     Stop,
     Verdict,
 )
+from jobrunner.support.ids import Epoch, Hash, SessionId
 from jobrunner.worker.core import actions as todo
 from jobrunner.worker.core.attempts import Phase
 from tests.support.fakes.worker_core import JOB, OTHER, Worker, failed, kinds, map_done, sealable, start

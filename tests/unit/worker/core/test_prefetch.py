@@ -3,9 +3,9 @@
 import msgspec
 import pytest
 
-from jobrunner.ids import StageName
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import EdgeInput, Failed, Forget, Reclaim, Start, Stop
+from jobrunner.support.ids import StageName
 from jobrunner.worker.core import actions as todo
 from jobrunner.worker.core.attempts import Phase
 from jobrunner.worker.core.slots import QUEUE_US, SHORT_US, SMALL_JOB_QUEUE_MAX, SMALL_JOB_US, PrefetchPolicy

@@ -7,10 +7,10 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from jobrunner.ids import AttemptId, Hash, JobId, SessionId, StageName, Token
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import BlockOwner, EdgeInput, MapOutputs, Start
-from jobrunner.spec.settings import Settings
+from jobrunner.support.ids import AttemptId, Hash, JobId, SessionId, StageName, Token
+from jobrunner.support.settings.structs import Settings
 from jobrunner.worker.core.attempts import requests_of
 from jobrunner.worker.daemon.artifact_cache import ArtifactCache
 from jobrunner.worker.directory import open_directory

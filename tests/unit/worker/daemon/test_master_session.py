@@ -7,11 +7,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from jobrunner.ids import AttemptId, Epoch, StageName, Token, job_id_from_number
 from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import Failed, LossKind, Reported, Verdict, WorkerHeartbeatAck
-from jobrunner.spec.settings import LimitsSection, RaftSection, Settings
+from jobrunner.support.ids import AttemptId, Epoch, StageName, Token, job_id_from_number
+from jobrunner.support.settings.structs import LimitsSection, RaftSection, Settings
 from jobrunner.worker.core.attempts import Attempts
 from jobrunner.worker.daemon.master_session import MasterSession
 

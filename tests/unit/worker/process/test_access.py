@@ -12,16 +12,16 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from jobrunner import Job, Sum
+from jobrunner.client.submission.preparation import make_request, prepare
 from jobrunner.commit.registry import committer_for
-from jobrunner.formats.inputs import changed
-from jobrunner.ids import AttemptId, Hash, StageName, Token
-from jobrunner.planner.plan import JobPlan, Splits, group_inputs, path_of_file
+from jobrunner.data.formats.inputs import changed
+from jobrunner.data.storage import mounts
+from jobrunner.engine.planner.plan import JobPlan, Splits, group_inputs, path_of_file
 from jobrunner.protocol.values import INPUT_PATHS_MAX, DenialKind, TaskKind
 from jobrunner.protocol.worker import Start
-from jobrunner.spec.load import resolve_settings
-from jobrunner.spec.plan_values import InputFile
-from jobrunner.storage import mounts
-from jobrunner.submission.prepare import make_request, prepare
+from jobrunner.support.ids import AttemptId, Hash, StageName, Token
+from jobrunner.support.settings.loader import resolve_settings
+from jobrunner.support.spec.plan_values import InputFile
 from jobrunner.worker.process import commit_task
 from tests.support.inline.splits import sized_splits
 

@@ -1,0 +1,173 @@
+"""Cluster and token discovery, in order of precedence: --cluster, --dir, JOBRUNNER_CLUSTER, ./.jobrunner."""
+
+import os
+import shlex
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, BinaryIO
+
+import msgspec
+
+from jobrunner.client.remote.cluster_connection import HOME, TOKEN_FILE, read_token
+from jobrunner.protocol.rpc.tls import client_context
+from jobrunner.support.errors import SpecError
+from jobrunner.support.ids import AttemptId, JobId, TaskId, parse_path
+from jobrunner.support.settings.structs import Settings
+
+if TYPE_CHECKING:
+    from jobrunner.client.remote.client import Client
+    from jobrunner.protocol.rpc.tls import Certificates
+
+
+class ClusterOptions(msgspec.Struct, frozen=True):
+    """The options that identify a cluster."""
+
+    cluster: str | None = None
+    directory: Path | None = None
+    token_file: Path | None = None
+    connect_timeout_s: float | None = None
+
+    def arguments(self) -> str:
+        """Format these options for a suggested command in a message."""
+        given = {"--cluster": self.cluster, "--dir": self.directory, "--token-file": self.token_file}
+        return "".join(f" {name} {shlex.quote(str(value))}" for name, value in given.items() if value is not None)
+
+
+class ClusterAddress(msgspec.Struct, frozen=True):
+    """A cluster's addresses and credentials."""
+
+    addresses: tuple[str, ...]
+    cluster_id: str  # Empty if unknown; the token is sufficient.
+    token: str
+    directory: Path | None  # None if only the addresses are known.
+    certificates: "Certificates | None" = None
+    timeout_s: float = 0.0  # For requests to single daemons. `with_settings` sets it and the certificates.
+
+    @property
+    def settings_file(self) -> Path | None:
+        """The cluster's settings, if its directory is known and has them."""
+        if self.directory is None:
+            return None
+        file = self.directory / "cluster.toml"
+        if not file.is_file():
+            return None
+        return file
+
+    def with_settings(self, settings: Settings) -> "ClusterAddress":
+        """Return the address with which `from_daemon` can reach a cluster that has these settings."""
+        from jobrunner.protocol.rpc.tls import certificates_of
+
+        timeout_s = 2 * settings.probe_timeout_s  # A master may have to ask another daemon in turn.
+        return msgspec.structs.replace(self, certificates=certificates_of(settings.cluster), timeout_s=timeout_s)
+
+
+def locate(where: ClusterOptions, environ: Mapping[str, str] | None = None, home: Path = HOME) -> ClusterAddress:
+    """Locate the cluster. Raises SpecError if the cluster or its token is not found."""
+    from jobrunner.client.remote.client import parse_addresses
+
+    if environ is None:
+        environ = os.environ
+    directory = where.directory
+    given = where.cluster
+    if not given and directory is None:
+        given = environ.get("JOBRUNNER_CLUSTER")
+    addresses: tuple[str, ...] = ()
+    if given:
+        addresses = parse_addresses(given)
+    token_file = where.token_file
+    if token_file is None and environ.get(TOKEN_FILE):
+        token_file = Path(environ[TOKEN_FILE])
+    needs_directory = not addresses or token_file is None
+    if directory is None and needs_directory and home.is_dir():
+        directory = home
+    if directory is not None:
+        found = _read_directory(directory)
+        token = found.token
+        if token_file is not None:
+            token = read_token(token_file)
+        return msgspec.structs.replace(found, addresses=addresses or found.addresses, token=token)
+    if not addresses:
+        raise SpecError(
+            "no cluster: pass --cluster host:port,... or --dir DIR, set JOBRUNNER_CLUSTER, "
+            f"or start one here with `jobrunner cluster up` (there is no {home})"
+        )
+    if token_file is None:
+        raise SpecError(f"no token: pass --token-file FILE or --dir DIR, or set {TOKEN_FILE}")
+    token = read_token(token_file)
+    return ClusterAddress(addresses, cluster_id=_cluster_id_beside(token_file), token=token, directory=None)
+
+
+def open_client(where: ClusterOptions, *, config: Path | None = None, sets: Sequence[str] = ()) -> "Client":
+    """Return a client for the cluster, with the settings in `config` or else in its directory. Raises SpecError."""
+    from jobrunner.client.remote.client import Client
+
+    located = locate(where)
+    settings = settings_of(where, config=config or located.settings_file, sets=sets)
+    return Client(
+        located.addresses, token=located.token, cluster_id=located.cluster_id, settings=settings, _is_validated=True
+    )
+
+
+def find_path(client: "Client", text: str) -> JobId | TaskId | AttemptId:
+    """Resolve a job, task or attempt id, in which the job id may be a unique prefix.
+
+    Raises SpecError if the id is malformed or ambiguous, and UnknownJob if no job matches.
+    """
+    job, slash, rest = text.partition("/")
+    try:
+        return parse_path(client.find_job(job) + slash + rest)
+    except ValueError as error:
+        raise SpecError(str(error)) from error
+
+
+def settings_of(where: ClusterOptions, *, config: Path | None, sets: Sequence[str]) -> Settings:
+    """Load settings from `config`, overridden by the environment and then by `sets`. Raises SpecError."""
+    from jobrunner.support.settings.loader import load_settings
+
+    settings = load_settings(config, sets)
+    if where.connect_timeout_s is None:
+        return settings
+    if not 0.1 <= where.connect_timeout_s <= 86_400:
+        raise SpecError(f"--connect-timeout: found {where.connect_timeout_s:g}, allowed: seconds from 0.1 to 86400")
+    limits = msgspec.structs.replace(settings.limits, connect_timeout_ms=round(where.connect_timeout_s * 1000))
+    return msgspec.structs.replace(settings, limits=limits)
+
+
+def _read_directory(directory: Path) -> ClusterAddress:
+    from jobrunner.cluster.directory import ClusterDir
+
+    cluster = ClusterDir.read(directory)
+    return ClusterAddress(tuple(cluster.addresses), cluster.cluster_id, cluster.token, directory)
+
+
+def _cluster_id_beside(token_file: Path) -> str:
+    """Return the cluster id if the token file is in a cluster directory, or an empty string."""
+    try:
+        return _read_directory(token_file.absolute().parent).cluster_id
+    except SpecError:
+        return ""
+
+
+def from_daemon(located: ClusterAddress, address: str, path: str) -> bytes:
+    """Fetch `path` from the master or worker at `address`. Raises OSError if the request fails."""
+    with open_at_daemon(located, address, path) as response:
+        return response.read()
+
+
+def open_at_daemon(located: ClusterAddress, address: str, path: str) -> BinaryIO:
+    """Like `from_daemon`, but return the body as a stream."""
+    import urllib.request  # Slow to import, and most commands do not need it.
+
+    if not address:
+        raise OSError("no worker")
+    scheme = "http"
+    # Bypass proxies, which would see the token.
+    handlers: list[urllib.request.BaseHandler] = [urllib.request.ProxyHandler({})]
+    if located.certificates:
+        scheme = "https"
+        handlers.append(urllib.request.HTTPSHandler(context=client_context(located.certificates)))
+    opener = urllib.request.build_opener(*handlers)
+    headers = {"Authorization": f"Bearer {located.token}"}
+    request = urllib.request.Request(f"{scheme}://{address}{path}", headers=headers)
+    response: BinaryIO = opener.open(request, timeout=located.timeout_s)
+    return response

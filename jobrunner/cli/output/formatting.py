@@ -1,0 +1,628 @@
+"""Pure functions that format jobs, clusters, locks, keys and event histories as JSON or human-readable text."""
+
+import base64
+import json
+import math
+from collections.abc import Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from jobrunner.protocol.advice import SKEW_FACTOR
+from jobrunner.protocol.client import JobError, is_chain
+from jobrunner.protocol.locks import KeyChange, KeyValue, LockInfo, LockList
+from jobrunner.protocol.run_report import RunReport, describe_idle_run
+from jobrunner.protocol.status import (
+    ClusterHistory,
+    ClusterInfo,
+    ConsensusInfo,
+    JobHistory,
+    JobHistoryEntry,
+    JobSkew,
+    JobStatus,
+    StageStatus,
+    TaskResources,
+    limit_note_of,
+    public_fields,
+    public_form,
+)
+from jobrunner.protocol.values import DEFAULT_QUEUE, EndCause, Priority
+from jobrunner.support.encoding.terminal import escape_controls
+from jobrunner.support.ids import AttemptId, RecordPosition
+from jobrunner.support.spec.file_counts import describe_calls
+from jobrunner.support.system.clock import parse_rfc3339
+
+if TYPE_CHECKING:
+    from jobrunner.cluster.ray.launch import Actor, RayStatus
+
+ONE_NODE = "the loss of one node may stop the cluster until it is back: masters share nodes"
+
+
+def ray_object(ray: "RayStatus") -> dict[str, object]:
+    return {
+        "address": ray.address,
+        "namespace": ray.namespace,
+        "reachable": ray.reachable,
+        "quorum_survives_node_loss": ray.quorum_survives_node_loss,
+        "draining_nodes": {node: _seconds(left_s) for node, left_s in ray.draining.items()},
+        "actors": [_actor_object(actor) for actor in ray.actors],
+    }
+
+
+def _seconds(left_s: float) -> float | None:
+    """Round the time left, or return None if Ray reported no deadline."""
+    if math.isinf(left_s):
+        return None
+    return round(left_s, 1)
+
+
+def _actor_object(actor: "Actor") -> dict[str, object]:
+    status = actor.status
+    if status is None:
+        return {"name": actor.name, "placed": False}
+    return {
+        "name": actor.name,
+        "placed": True,
+        "node": status.node,
+        "host": status.host,
+        "actor_pid": status.actor_pid,
+        "pid": status.pid or None,
+        "starts": status.starts,
+        "exit_status": status.status,
+    }
+
+
+def ray_lines(ray: "RayStatus") -> list[str]:
+    """Return human-readable lines about the cluster's Ray actors, including warnings."""
+    if not ray.reachable:
+        return [f"Ray at {ray.address} is unreachable: daemons keep running, but are not restarted until it is back"]
+    lines = [f"Ray at {ray.address}, namespace {ray.namespace}"]
+    waiting = [actor.name for actor in ray.actors if actor.status is None]
+    if waiting:
+        lines.append(f"warning: not placed on a node: {', '.join(waiting)}")
+    stopped = [actor.name for actor in ray.actors if actor.status is not None and not actor.status.pid]
+    if stopped:
+        lines.append(f"warning: placed, but its daemon is not running: {', '.join(stopped)}")
+    for node, left_s in ray.draining.items():
+        there = [actor.name for actor in ray.actors if actor.status is not None and actor.status.node == node]
+        if not there:
+            continue
+        when = ""
+        if not math.isinf(left_s):
+            when = f" in {left_s:.0f} s"
+        lines.append(f"warning: Ray is draining node {node}{when}: {', '.join(there)}")
+    if ray.quorum_survives_node_loss is False:
+        lines.append(f"warning: {ONE_NODE}")
+    return lines
+
+
+def to_json(value: object) -> str:
+    """Return ASCII-only JSON, which is printable in any stdout encoding. Structs become objects."""
+    return json.dumps(msgspec.to_builtins(public_form(value)), indent=2)
+
+
+def cluster_object(info: ClusterInfo, ray: "RayStatus | None" = None) -> object:
+    """Return the JSON object for `cluster status`. The "ray" key is present only for clusters on Ray."""
+    fields = {name: value for name, value in public_fields(info).items() if name != "next"}  # It has all workers.
+    if ray is None:
+        return fields
+    return {**fields, "ray": ray_object(ray)}
+
+
+_RECORD_CHARS_MAX = 100
+_PHASE_SHOWN_S = 0.05  # A shorter phase would show as 0.0.
+_STAGES_MAX = 4  # With more stages than this, the progress line shows only the active ones.
+
+
+def _stages_text(stages: Sequence[StageStatus]) -> str:
+    if len(stages) <= _STAGES_MAX:
+        return ", ".join(map(_stage_text, stages))
+    left = [stage for stage in stages if stage.done < stage.tasks]
+    started = [stage for stage in left if stage.attempts.get("started")]
+    shown = started[:_STAGES_MAX] or left[:1]
+    parts = [f"{len(stages) - len(left)} of {len(stages)} stages done", *map(_stage_text, shown)]
+    return ", ".join(parts)
+
+
+def progress_line(status: JobStatus) -> str:
+    """Return the progress of a job on one line: `running: map 3/10 (2 running), reduce 0/4`."""
+    stages = _stages_text(status.stages)
+    line = f"{status.state.value}: {stages}"
+    if waiting := waiting_text(status):
+        return f"{line}; waiting for {waiting}"
+    return line
+
+
+def waiting_text(status: JobStatus, now_ms: int | None = None) -> str:
+    """Return the job's wait reason, or "" if the stage counts already show it. With `now_ms`, add the duration."""
+    text = status.waiting_for or ""
+    if any(text.startswith(f"{stage.name}:") for stage in status.stages):
+        return ""
+    if text and now_ms is not None and status.waiting_since:
+        text += f", for {_age(now_ms - parse_rfc3339(status.waiting_since))}"
+    if status.waiting_behind:
+        return f"{text}; {status.waiting_behind}"
+    return text
+
+
+def _age(ms: int) -> str:
+    """Return a duration in its largest units, such as "40 s" or "2 h 5 min"."""
+    minutes, seconds = divmod(max(0, ms) // 1000, 60)
+    hours, minutes = divmod(minutes, 60)
+    days, hours = divmod(hours, 24)
+    units = ((days, "d"), (hours, "h"), (minutes, "min"), (seconds, "s"))
+    parts = [f"{count} {unit}" for count, unit in units if count]
+    return " ".join(parts[:2]) or "0 s"
+
+
+def position_note(position: RecordPosition) -> str:
+    """Describe the position of the record that caused a failure."""
+    return f"it read {position}"
+
+
+def end_line(status: JobStatus) -> str:
+    """Return a one-line summary of a committed job."""
+    if reason := describe_idle_run(status.report):
+        return reason
+    seconds = ""
+    if status.finished_at is not None:
+        seconds = f" in {_seconds_between(status.submitted_at, status.finished_at):.1f} s"
+    trial = ""
+    if note := limit_note_of(status):
+        trial = f", {note}"
+    return f"job {status.id} {status.state.value}{seconds}{trial}: its output is {status.output}"
+
+
+def _seconds_between(start: str, end: str) -> float:
+    """Return the seconds between two times, which may come from different clocks."""
+    return max(0, parse_rfc3339(end) - parse_rfc3339(start)) / 1000
+
+
+def status_text(status: JobStatus, now_ms: int | None = None) -> str:
+    """Return the text of `jobrunner status JOB`. `now_ms` is the local wall-clock time."""
+    state = status.state.value
+    if waiting := waiting_text(status, now_ms) or status.waiting_for:
+        state += f", waiting for {waiting}"
+    submitted = status.submitted_at
+    if status.user:
+        submitted += f" by {status.user}"
+    lines = [
+        f"job        {status.id} ({status.name})",
+        f"state      {state}",
+        f"output     {status.output}",
+        f"submitted  {submitted}",
+        *_origin_lines(status),
+        *_moved_lines(status),
+        *(f"warning    {text}" for text in status.warnings),
+        *(f"excluded   {worker}" for worker in status.excluded),
+        *_resource_lines(status),
+    ]
+    if status.finished_at is not None:
+        lines.append(f"finished   {status.finished_at}")
+    shows_links = not is_chain(status.stages)  # Otherwise the order of the lines shows them.
+    for stage in status.stages:
+        lines += _stage_lines(stage, shows_links=shows_links)
+    if status.skew:
+        lines += _skew_lines(status.skew)
+    lines += _tally_lines(status)
+    if status.report:
+        lines.append(f"report     {_report_text(status.report)}")
+    lines += [f"advice     {advice}" for advice in status.advice]
+    if status.error:
+        lines.append(f"error      {error_line(status.error)}")
+    return "\n".join(lines)
+
+
+def _report_text(report: RunReport) -> str:
+    counts = {
+        "read": report.rows_read,
+        "inserted": report.rows_inserted,
+        "updated": report.rows_updated,
+        "deleted": report.rows_deleted,
+        "rejected": report.rows_rejected,
+    }
+    parts = [report.outcome.value]
+    if rows := ", ".join(f"{count} {name}" for name, count in counts.items() if count):
+        parts.append(f"rows: {rows}")
+    if report.table_version is not None:
+        parts.append(f"table version {report.table_version}")
+    return "; ".join(parts)
+
+
+def _origin_lines(status: JobStatus) -> Iterator[str]:
+    """Describe the command and parameters that started a job."""
+    if status.job_id is not None:
+        yield f"job_id     {escape_controls(status.job_id)}"
+    if status.command:
+        yield f"command    {status.command}"
+    for name, value in status.params.items():
+        yield f"param      {name} = {value}"
+
+
+def _moved_lines(status: JobStatus) -> Iterator[str]:
+    """Describe a job's inputs, its output so far and the estimated time remaining."""
+    if status.sources:
+        yield f"reads      {', '.join(status.sources)}"
+    written = status.written
+    if written.files:
+        records = _count(written.records, "record")
+        yield f"wrote      {records}, {written.bytes} bytes in {_count(written.files, 'file')}"
+    if status.left_s is not None:
+        low, high = (_age(round(seconds * 1000)) for seconds in status.left_s)
+        yield f"left       {low} to {high}"
+
+
+def _resource_lines(status: JobStatus) -> Iterator[str]:
+    """Describe a job's share of the cluster, its lock and its resources, where they are not the default."""
+    sharing = []
+    if status.queue != DEFAULT_QUEUE:
+        sharing.append(f"queue {status.queue}")
+    if status.priority != Priority.NORMAL:
+        sharing.append(f"priority {status.priority.value}")
+    if status.slots_max:
+        sharing.append(f"at most {_count(status.slots_max, 'slot')}")
+    if sharing:
+        yield f"sharing    {', '.join(sharing)}"
+    if status.lock:
+        yield f"lock       {status.lock.name} at {status.lock.service}: {status.lock.state}"
+    if status.resources != TaskResources():
+        yield f"resources  {status.resources} for each task"
+
+
+def _stage_lines(stage: StageStatus, *, shows_links: bool) -> Iterator[str]:
+    head = f"{stage.name:<10} {_stage_text(stage, named=False)}"
+    ends = [f"{name} {count}" for name, count in stage.attempts.items() if count]
+    if ends:
+        head += f"; attempts: {', '.join(ends)}"
+    yield head
+    indent = " " * 11
+    if stage.label:
+        yield f"{indent}runs {stage.label}"
+        if stage.done:
+            yield indent + stage.describe_totals()
+    yield from (f"{indent}{function}" for function in stage.functions)
+    links = [f"reads {edge.source} ({edge.kind.replace('_', '-')})" for edge in stage.edges]
+    if stage.output:
+        links.append(f"writes output {stage.output}")
+    if links and shows_links:
+        yield indent + ", ".join(links)
+
+
+def _tally_lines(status: JobStatus) -> Iterator[str]:
+    """Describe a job's time by phase, its counters and its bad input."""
+    for kind, phases in status.phases.items():
+        spent = [f"{name} {one.seconds:.1f}" for name, one in phases.items() if one.seconds >= _PHASE_SHOWN_S]
+        if spent:
+            yield f"seconds    {kind}: {', '.join(spent)} (winning attempts)"
+    for name, value in status.counters.items():
+        yield f"counter    {name} = {value}"
+    for file, count in status.notes.bad_records.items():
+        yield f"skipped    {_count(count, 'bad record')} in {file}"
+    for function, counts in status.notes.failed_calls.items():
+        yield f"rejected   {describe_calls(function, counts)}"
+    for file, count in status.notes.undecodable_lines.items():
+        yield f"encoding   {_count(count, 'undecodable line')} in {file}"
+
+
+def _skew_lines(skew: JobSkew) -> list[str]:
+    """Describe skewed partitions and heavy hitters."""
+    median = skew.median_bytes
+    lines = []
+    for one in skew.partitions:
+        if one.bytes >= SKEW_FACTOR * max(1, median):
+            text = f"partition {one.partition} has {one.bytes} bytes, {one.rows} rows; the median has {median} bytes"
+            if one.parts:
+                text += f"; reduced in {one.parts} parts"
+            lines.append(f"skew       {text}")
+    lines += [f"heavy key  {key.key} about {_count(key.rows, 'row')} of map output" for key in skew.keys]
+    return lines
+
+
+def error_line(error: JobError) -> str:
+    where = ""
+    if error.attempt or error.task:
+        where = f" in {error.attempt or error.task}"
+    position = ""
+    if error.input and error.input.place:
+        position = f", at {error.input.place} of {error.input.url}"
+    elif error.input:
+        position = f", in {error.input.url}"
+    record = ""
+    if error.record:
+        record = f" ({shown_record(error.record)})"
+    return f"{error.kind}{where}{position}{record}: {error.message}"
+
+
+def shown_record(record: str) -> str:
+    """Return a record truncated and quoted on one line."""
+    if len(record) > _RECORD_CHARS_MAX:
+        record = record[:_RECORD_CHARS_MAX] + "..."
+    return repr(record)
+
+
+def jobs_text(jobs: Sequence[JobStatus], *, long: bool = False, now_ms: int | None = None) -> str:
+    """Return the table of `jobrunner jobs`, including wait reasons.
+
+    `long` adds each job's command and parameters. `now_ms` is the local wall-clock time.
+    """
+    rows = [("JOB", "STATE", "TASKS", "SUBMITTED", "USER", "NAME", "OUTPUT")]
+    for job in jobs:
+        done = sum(stage.done for stage in job.stages)
+        tasks = sum(stage.tasks for stage in job.stages)
+        user = job.user or "-"
+        rows.append((job.id, job.state.value, f"{done}/{tasks}", job.submitted_at, user, job.name, job.output))
+    heading, *lines = _table_lines(rows)
+    parts = [heading]
+    for job, line in zip(jobs, lines, strict=True):
+        parts.append(line)
+        if waiting := waiting_text(job, now_ms):
+            parts.append(f"  waiting for {waiting}")
+        if long:
+            parts += [f"  {text}" for text in _origin_lines(job)]
+    return "\n".join(parts)
+
+
+def workers_text(info: ClusterInfo) -> str:
+    """Return the table of `jobrunner workers list`."""
+    workers = [("WORKER", "STATE", "ADDRESS", "PID", "HOST", "RUNNING")]
+    for worker in info.workers:
+        running = f"{worker.running}/{worker.slots}"
+        if worker.reason and worker.state in ("draining", "avoided"):
+            state = f"{worker.state} ({worker.reason})"
+        else:
+            state = worker.state
+        workers.append((str(worker.id), state, worker.address, str(worker.pid), worker.host, running))
+    return table(workers)
+
+
+def cluster_text(info: ClusterInfo, ray: "RayStatus | None" = None) -> str:
+    """Return the text of `jobrunner cluster status`."""
+    jobs = ", ".join(f"{count} {state}" for state, count in info.jobs.items() if count) or "none"
+    if info.leader is None:
+        leader = "no leader"
+    else:
+        leader = f"master {info.leader} is the leader"
+    lines = [
+        f"cluster {info.cluster_id}: {leader} (epoch {info.epoch})",
+        masters_text(info),
+        consensus_text(info.consensus),
+        *_election_warning(info),
+        workers_text(info),
+        f"jobs: {jobs}",
+    ]
+    if ray is not None:
+        lines += ray_lines(ray)
+    return "\n".join(lines)
+
+
+def consensus_text(consensus: ConsensusInfo) -> str:
+    """Describe the protocol, the quorums and the failures that they survive."""
+    head = f"consensus: {consensus.protocol}"
+    if consensus.preferred_leaders:
+        head += f", preferred leaders {', '.join(map(str, consensus.preferred_leaders))}"
+    commit = consensus.commit_quorum
+    election = consensus.election_quorum
+    if consensus.voters == 1:
+        return f"{head}; a single master, so the cluster stops while it is down, and its disk has the only copy"
+    return "\n".join(
+        [
+            f"{head}; commit quorum {commit} and election quorum {election} of {consensus.voters} masters",
+            f"  writes continue while the leader reaches {_count(commit - 1, 'other master')}: "
+            f"{_count(consensus.follower_failures_max, 'follower')} may be down",
+            f"  a new leader needs {election} masters: {consensus.failures_max} may be down, counting the old leader",
+            f"  no acknowledged write is lost with {_count(consensus.lost_disks_max, 'lost disk')}",
+        ]
+    )
+
+
+def _election_warning(info: ClusterInfo) -> list[str]:
+    """Warn if an election would fail. With a small commit quorum, there may still be a leader."""
+    consensus = info.consensus
+    up = len([master for master in info.masters if master.role not in ("down", "learner")])
+    if up >= consensus.election_quorum:
+        return []
+    remedy = "start the others; if their disks are lost, see jobrunner masters recover"
+    if info.leader is not None and up >= consensus.commit_quorum:
+        remedy = f"do not stop master {info.leader}; start, replace or remove the others"
+    verb = "is" if up == 1 else "are"
+    return [f"  warning: only {_count(up, 'master')} {verb} up, too few to elect a leader: {remedy}"]
+
+
+def masters_text(info: ClusterInfo) -> str:
+    """Return the table of `jobrunner masters list`."""
+    rows = [("MASTER", "ROLE", "ADDRESS", "PID", "EPOCH", "COMMIT", "APPLIED", "MEMBER")]
+    for master in info.masters:
+        pid = "-" if master.pid is None else str(master.pid)
+        counts = (str(master.epoch), str(master.commit_index), str(master.applied_index))
+        rows.append((str(master.id), master.role, master.address, pid, *counts, master.member))
+    lines = [table(rows)]
+    for master in info.masters:
+        if master.missing_blobs:
+            files = _count(master.missing_blobs, "file")
+            lines.append(f"  master {master.id} has yet to copy {files} of active jobs' data from the other masters")
+    return "\n".join(lines)
+
+
+def table(rows: Iterable[Sequence[str]]) -> str:
+    """Format rows as aligned columns."""
+    return "\n".join(_table_lines(rows))
+
+
+def _table_lines(rows: Iterable[Sequence[str]]) -> list[str]:
+    rows = list(rows)
+    widths = [max(len(cell) for cell in column) for column in zip(*rows, strict=True)]
+    return ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
+
+
+def stage_notes(stage: StageStatus) -> list[str]:
+    """Return the counts of a stage's running, failed and lost attempts."""
+    counts = {"running": stage.running, "failed": stage.attempts.get("failed"), "lost": stage.attempts.get("lost")}
+    return [f"{count} {name}" for name, count in counts.items() if count]
+
+
+def _stage_text(stage: StageStatus, *, named: bool = True) -> str:
+    text = f"{stage.done}/{stage.tasks}"
+    if notes := stage_notes(stage):
+        text += f" ({', '.join(notes)})"
+    if named:
+        return f"{stage.name} {text}"
+    return text
+
+
+def _count(number: int, noun: str) -> str:
+    if number == 1:
+        return f"{number} {noun}"
+    return f"{number} {noun}s"
+
+
+# --- locks and keys --------------------------------------------------------------------------------------------------
+
+
+def locks_text(found: LockList) -> str:
+    rows = [("LOCK", "MODE", "TOKEN", "AGE", "OWNER", "WAITING")]
+    for info in found.locks:
+        rows += _lock_rows(info)
+    lines = _table_lines(rows) if found.locks else ["no locks"]
+    for forced in found.forced[-5:]:
+        released = f"{forced.name} (token {forced.token}) was force-released from {forced.owner}"
+        lines.append(f"{forced.at} {released}: {forced.reason}")
+    return "\n".join(lines)
+
+
+def _lock_rows(info: LockInfo) -> list[tuple[str, str, str, str, str, str]]:
+    waiting = str(info.waiting)
+    if info.job:
+        return [(info.name, info.mode, "", "", f"job {info.job}", waiting)]
+    owners = info.holders or info.delayed_by
+    if not owners:
+        return [(info.name, info.mode, "", "", "", waiting)]
+    return [(info.name, info.mode, str(one.token), f"{one.age_s:.0f} s", one.owner, waiting) for one in owners]
+
+
+def key_object(item: KeyValue) -> dict[str, object]:
+    return {
+        "key": item.key,
+        **_value_object(item.value),
+        "created": item.created,
+        "modified": item.modified,
+        "client": item.client or None,
+    }
+
+
+def change_object(change: KeyChange) -> dict[str, object]:
+    """Return the JSON object of a change. Its `value` is null if the key was deleted."""
+    value: dict[str, object] = {"value": None}
+    if change.value is not None:
+        value = _value_object(change.value)
+    return {"revision": change.revision, "key": change.key, **value}
+
+
+def _value_object(value: bytes) -> dict[str, object]:
+    """Return the value as text, or as `value_base64` if it is not valid UTF-8."""
+    try:
+        return {"value": value.decode()}
+    except UnicodeDecodeError:
+        return {"value_base64": base64.b64encode(value).decode()}
+
+
+# --- event histories -------------------------------------------------------------------------------------------------
+
+
+def of_attempt(history: JobHistory, attempt: AttemptId) -> JobHistory:
+    """Filter a task's history to the events of one attempt and those not tied to any attempt."""
+    events = [event for event in history.events if event.attempt in (attempt.attempt, None)]
+    own = [event for event in events if event.attempt is not None]
+    now = history.now
+    if not own:
+        now = "this attempt is unknown"
+    elif own[-1].what != "assigned":
+        now = f"ended: {own[-1].what}"
+    return JobHistory(of=str(attempt), now=now, events=events, dropped=history.dropped)
+
+
+def history_text(history: JobHistory) -> str:
+    """Return one line for each event, with the time since the first one."""
+    if not history.events:
+        return f"{history.of}: {history.now}\n(no events are retained)"
+    first = history.events[0]
+    lines = [f"{history.of}, from {first.at}"]
+    width = max(len(_event_text(event)) for event in history.events)
+    for event in history.events:
+        seconds = _seconds_between(first.at, event.at)
+        details = ", ".join(text for text in (_where(event), event.cause) if text)
+        lines.append(f"{seconds:>10.3f} s  {_event_text(event).ljust(width)}  {details}".rstrip())
+    if history.dropped:
+        lines.append(f"({history.dropped} intermediate events of the job were dropped)")
+    lines.append(f"now: {history.now}")
+    return "\n".join(lines)
+
+
+def _event_text(event: JobHistoryEntry) -> str:
+    if event.task is None:
+        return event.what
+    if event.attempt is None:
+        return f"{event.task} {_readable(event.what)}"
+    return f"{event.task}/{event.attempt} {_readable(event.what)}"
+
+
+def _readable(what: str) -> str:
+    """Replace underscores with spaces if `what` is an `EndCause`."""
+    if what in {cause.value for cause in EndCause}:
+        return what.replace("_", " ")
+    return what
+
+
+def _where(event: JobHistoryEntry) -> str | None:
+    if event.worker and event.task:
+        return f"on {event.worker}"
+    return event.worker
+
+
+def cluster_history_text(found: ClusterHistory) -> str:
+    """Return one line per worker or master event."""
+    lines = []
+    if found.dropped:
+        lines.append(f"({found.dropped} earlier events were dropped)")
+    width = max((len(event.who) for event in found.events), default=0)
+    for event in found.events:
+        line = f"{event.at}  {event.who.ljust(width)}  {event.what}"
+        if event.cause:
+            line += f": {event.cause}"
+        lines.append(line)
+    return "\n".join(lines) or "no events yet"
+
+
+def lock_history_object(name: str, found: LockList) -> dict[str, object]:
+    return {"of": f"lock:{name}", **public_fields(_filter_lock(name, found))}
+
+
+def lock_history_text(name: str, found: LockList) -> str:
+    """Describe a lock's holders, waiters, lock delays and forced releases."""
+    own = _filter_lock(name, found)
+    lines = [f"lock {name}"]
+    for forced in own.forced:
+        lines.append(f"{forced.at}  force-released from {forced.owner} (token {forced.token}): {forced.reason}")
+    mode = "free"
+    for info in own.locks:
+        lines += _state_lines(info)
+        mode = info.mode
+    lines.append(f"now: {mode}")
+    return "\n".join(lines)
+
+
+def _filter_lock(name: str, found: LockList) -> LockList:
+    locks = [info for info in found.locks if info.name == name]
+    forced = [one for one in found.forced if one.name == name]
+    return LockList(locks, forced)
+
+
+def _state_lines(info: LockInfo) -> Iterator[str]:
+    if info.job:
+        yield f"held by job {info.job}: its output is written there"
+    for holder in info.holders:
+        mode = "shared" if holder.shared else "exclusive"
+        yield f"{holder.since}  held ({mode}, token {holder.token}) by {holder.owner}, for {holder.age_s:.1f} s"
+    for failed in info.delayed_by:
+        yield f"{failed.since}  in lock delay: its holder {failed.owner} failed"
+    for position, waiter in enumerate(info.waiters, 1):
+        yield f"{waiter.since}  {waiter.owner} is waiting, position {position} of {info.waiting}"

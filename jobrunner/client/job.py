@@ -1,0 +1,475 @@
+"""Job, Step and Input: immutable job definitions. Constructing them starts nothing and performs no I/O."""
+
+import sys
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from os import PathLike
+from typing import TYPE_CHECKING, Any, ClassVar, Unpack, get_args
+
+import msgspec
+
+from jobrunner.data.formats.inputs import InputFormat
+from jobrunner.data.formats.outputs import OutputFormat
+from jobrunner.data.formats.registry import input_format, output_format
+from jobrunner.engine.functions.decorators import is_async, is_batch, is_fused, takes_of, takes_split
+from jobrunner.engine.functions.rate_limit import CallLimits
+from jobrunner.engine.functions.reducers import BuiltinReducer, Count, Each, First, Max, Min, Sum, refuse_field
+from jobrunner.engine.functions.total_order import TotalOrder
+from jobrunner.engine.graph.builder import GraphBuilder, is_built_in_reducer, label_of
+from jobrunner.engine.graph.limits import check_call_limits, read_resource_request, read_retry_delay
+from jobrunner.engine.graph.stages import ROLES, FrontEnd, Incremental, JobGraph, Source, Stage, StageFunctions
+from jobrunner.engine.shuffle.kernels.words import WordCounter
+from jobrunner.protocol.run_options import RunOptions, Urls, takes_options
+from jobrunner.protocol.values import BAD_RECORDS_NAME, MAIN_OUTPUT, OUTPUT_NAME, OUTPUT_NAMES
+from jobrunner.support.errors import SpecError
+from jobrunner.support.spec.error_policy import error_policy, refuse_policy
+from jobrunner.support.spec.plan_values import BadRecordPolicy, OnChanged
+
+if TYPE_CHECKING:
+    from jobrunner.client.remote.handle import JobResult
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Step:
+    """A map followed by an optional reduce. Chain steps with `Job(steps=[Step(...), Step(...)])`.
+
+    map:         `map(record)` yields (key, value) pairs, or returns a list of pairs or None.
+    reduce:      `reduce(key, values)` yields output pairs; `values` is a single-pass iterator. May also be a built-in
+                 reducer: Sum(), Count(), Min(), Max(), Mean(), Distinct(), TopK(n), First(), Collect(), Each().
+    combine:     Like `reduce`, but applied to one map task's output before the shuffle. May run zero or more times.
+    partition:   `partition(key, reducers)` returns the zero-based index of the key's reducer. Pass TotalOrder() to
+                 sort the output across all parts.
+    sort_values: Pass each key's values to `reduce` in sorted order. The values must have valid key types.
+    concurrency: Calls of `map` that may be in flight in each task. Defaults to 16 if it is `async def`. Otherwise it
+                 defaults to 1, and concurrent calls run in threads.
+    rate_limit:  Calls of `map` per second, in all tasks together, including retries and speculative attempts.
+
+    Each function may also be a callable object, or a class with `setup`, `__call__` and `close` methods, all three of
+    which may yield pairs. Its `setup_slot` method runs once in each process, and the attributes that it assigns are set
+    on the object of every task. `map` may be async; its results keep the order of the input.
+
+    The job's last function may yield rows instead of pairs: dicts, dataclasses or pydantic models.
+
+    Raises SpecError if an argument is invalid or the arguments are incompatible.
+    """
+
+    map: Callable[..., Any]
+    reduce: Any = None
+    combine: Any = None
+    partition: Callable[..., int] | TotalOrder | None = None
+    sort_values: bool = False
+    concurrency: int | None = None
+    rate_limit: float | None = None
+
+    def __post_init__(self) -> None:
+        if not callable(self.map):
+            raise _invalid("map", self.map, "a function of one record")
+        if is_batch(self.map) and takes_split(self.map):
+            raise SpecError("map: found both @batch and @whole_split, allowed: one of them")
+        if self.reduce is not None and not _can_reduce(self.reduce):
+            raise _invalid("reduce", self.reduce, "a function of key and values, a built-in reducer, or None")
+        if self.combine is not None and not _can_reduce(self.combine):
+            raise _invalid("combine", self.combine, "a function of key and values, a built-in reducer, or None")
+        if self.partition is not None and not callable(self.partition) and not isinstance(self.partition, TotalOrder):
+            allowed = "a function of key and number of reducers, TotalOrder(), or None"
+            raise _invalid("partition", self.partition, allowed)
+        for key in ("reduce", "combine", "partition"):
+            if is_async(getattr(self, key)):
+                raise SpecError(f"{key}: found an async function, allowed: only as map; add a Step that maps the pairs")
+        self._check_builtin_reducers()
+        if isinstance(self.map, WordCounter) and not _may_add(self.reduce):
+            allowed = "Sum(), or a function that adds, because count_words() gives partial counts"
+            raise _invalid("reduce", self.reduce, allowed)
+        if self.reduce is None:
+            for key, value in (("combine", self.combine), ("partition", self.partition)):
+                if value is not None:
+                    raise SpecError(f"{key}: given without reduce, allowed: only together with a reduce function")
+            if self.sort_values:
+                raise SpecError("sort_values: found True without reduce, allowed: only together with a reduce function")
+
+    def _check_builtin_reducers(self) -> None:
+        """Reject combinations that would pass one reducer's partial results to a different function as values."""
+        refuse_field("reduce", self.reduce)
+        refuse_field("combine", self.combine)
+        if self.sort_values and isinstance(self.reduce, BuiltinReducer):
+            reason = "allowed: only with a reduce function, or Collect()"
+            raise SpecError(f"sort_values: found True with {self.reduce}, whose values have no order; {reason}")
+        if isinstance(self.combine, BuiltinReducer) and self.combine != self.reduce:
+            if not isinstance(self.combine, Sum | Count | Min | Max | First):
+                allowed = "a function, Sum(), Count(), Min(), Max() or First()"
+                raise SpecError(f"combine: found {self.combine} with another reduce, allowed: {allowed}")
+            if self.sort_values:
+                raise SpecError(f"combine: found {self.combine} with sort_values, allowed: a function")
+
+
+@dataclass(frozen=True, slots=True)
+class Input:
+    """A fixed job input with its own format and map function, such as `Input("users.csv", Csv(), map=users)`.
+
+    urls:        Files, globs, directories or URLs, as for the `input` of `Job.run`.
+    format:      Input format, as for the `input_format` of Job.
+    map:         Map function for these files. Defaults to the job's.
+    incremental: Read only the files that no earlier job has loaded into the output, a Delta or Iceberg table.
+    on_changed:  With `incremental`, whether a loaded file that has changed fails the job ("fail") or not ("skip").
+
+    Raises SpecError if `incremental` or `on_changed` is invalid.
+    """
+
+    urls: Urls
+    format: InputFormat | str = "text"
+    map: Callable[..., Any] | None = None
+    incremental: bool = field(default=False, kw_only=True)
+    on_changed: OnChanged = field(default="fail", kw_only=True)
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.incremental, bool):
+            raise _invalid("incremental", self.incremental, "True or False")
+        if self.on_changed not in get_args(OnChanged):
+            raise _invalid("on_changed", self.on_changed, "'fail' or 'skip'")
+        if self.on_changed != "fail" and not self.incremental:
+            raise SpecError("on_changed: given without incremental, allowed: only with it")
+
+    @classmethod
+    def from_items(cls, items: Iterable[object], map: Callable[..., Any] | None = None) -> "Input":
+        """Return an input whose records are picklable values, as for the `items` of `Job.run`. Raises SpecError."""
+        from jobrunner.data.formats.values.items import ITEMS_URL, Items
+
+        return cls(ITEMS_URL, Items(items), map)
+
+
+def _calling_module() -> str:
+    """Return the name of the module that is constructing a Job, or "" for code run by `exec`."""
+    frame = sys._getframe(1)
+    while frame.f_back is not None and str(frame.f_globals.get("__name__")).startswith("jobrunner."):
+        frame = frame.f_back
+    name = str(frame.f_globals.get("__name__"))
+    if getattr(sys.modules.get(name), "__dict__", None) is frame.f_globals:
+        return name
+    return ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Job(FrontEnd):
+    """A job definition: a map and a reduce function, or several steps. Constructing a Job does not start it.
+
+        def words(line: str):
+            for word in line.split():
+                yield word, 1
+
+        job = Job(map=words, reduce=Sum())
+        job.run(input="books/", output="counts")
+
+    map, reduce, combine, partition, sort_values: See Step.
+    name:          Name shown by `jobrunner jobs`. Defaults to the name of the job file or the map function.
+    input_format:  With "text", `map` receives each line as a str; with "csv", "jsonl", "parquet", "avro", "orc",
+                   "arrow" or "warc", each record as a dict; with "files", each file as a File. See also Text, Csv,
+                   JsonLines, Parquet, Avro, Orc, Arrow, Warc and SequenceFile. For other data, subclass
+                   FileInputFormat or InputFormat.
+    output_format: "text" (tab-separated key and value), "lines", "csv", "jsonl", "parquet", "arrow", "avro",
+                   "sequence", "hadoop", or an instance of a subclass of OutputFormat. If the last function yields rows
+                   instead of pairs, their fields become the columns of "parquet", "arrow", "avro", "csv" or "jsonl".
+                   See also Parquet(schema=..., partition_by=...). For tables, see Delta, Iceberg and Database.
+    outputs:       Further outputs by name, such as {"rejects": "jsonl"}, which functions write with `named_output`.
+                   Each is a subdirectory of the output, and the job's own result is then in `main/`.
+    steps:         A list of Step, instead of the functions above. Each later step maps the (key, value) pairs of the
+                   previous one; each of its tasks reads one part, in key order.
+    inputs:        A list of Input: fixed inputs, each with its own format or map function.
+    files:         Files to ship with the job. Tasks open "data/stop.txt" as "stop.txt"; "PATH#NAME" sets another name.
+                   Relative paths are resolved against the current directory or the job file's directory.
+    archives:      Like `files`, but each is extracted into a directory named after the archive.
+    requirements:  Path of a requirements.txt, or a list of its lines. Each worker installs the packages once.
+    depends_on:    Files, directories, globs or URLs that the functions read through native code or other programs. A
+                   run with `resume` reuses no task after one of them has changed. They are not shipped.
+    cpus, memory:  Resource request of each map and reduce task, such as 4 and "8GiB" (or a byte count). Defaults to one
+                   slot's share; a task that requests more occupies several slots.
+    gpus:          Number of GPUs per task. CUDA_VISIBLE_DEVICES restricts each task to its own.
+    on_error:      Action when `map` raises for a record: "fail" fails the job, "skip" counts and skips the record, and
+                   "keep" also stores it, for `open_output(url, name="bad_records")`. The job still fails if every call
+                   does, or more than the run's `max_error_rate` allows, or else `input.bad_records_max`.
+    retries:       How often a call of `map` that raises is repeated.
+    retry_delay:   Seconds before the first retry. Each further pause is twice as long, up to 60 s. Defaults to 1.
+    reuse_processes: Allow one process to run several tasks of this job even if the functions keep state, such as a
+                   model in a `functools.cache`. The output must not depend on which tasks ran earlier in the process.
+                   A class with a `setup_slot` method implies this.
+    concurrency:   As in `Step`, for all async map functions, or for the job's only map function if none is async.
+    rate_limit:    Calls per second in the whole job, including retries and speculative attempts. It limits all async
+                   map functions together, or all map functions if none is async. A Step can have its own instead.
+
+    Raises SpecError if an argument is invalid or the arguments are incompatible.
+    """
+
+    map: Callable[..., Any] | None = None
+    reduce: Any = None
+    combine: Any = None
+    name: str = ""
+    partition: Callable[..., int] | TotalOrder | None = None
+    sort_values: bool = False
+    input_format: InputFormat | str = "text"
+    output_format: OutputFormat | str = "text"
+    outputs: Mapping[str, OutputFormat | str] = field(default_factory=dict, hash=False)
+    steps: Sequence[Step] = ()
+    inputs: Sequence[Input] = ()
+    files: Sequence[str | PathLike[str]] = ()
+    archives: Sequence[str | PathLike[str]] = ()
+    requirements: str | PathLike[str] | Sequence[str] = ()
+    depends_on: Sequence[str | PathLike[str]] = ()
+    on_error: BadRecordPolicy = "fail"
+    retries: int = 0
+    retry_delay: float | None = None
+    cpus: float | None = None
+    memory: int | str | None = None
+    gpus: int | None = None
+    reuse_processes: bool = False
+    concurrency: int | None = None
+    rate_limit: float | None = None
+    _module: str = field(default_factory=_calling_module, repr=False, compare=False)  # Workers import it first.
+    _given_graph: JobGraph | None = field(default=None, repr=False)  # Instead of steps. See `from_graph`.
+    graph: JobGraph = field(init=False, repr=False, compare=False)
+
+    function_attributes: ClassVar[tuple[str, ...]] = ROLES
+
+    def __post_init__(self) -> None:
+        resources = read_resource_request(self.cpus, self.memory, self.gpus)
+        main_format = output_format(self.output_format)
+        self._check_arguments()
+        # The graph is built once, so a later change to one of these lists would have no effect.
+        object.__setattr__(self, "inputs", tuple(self.inputs))
+        object.__setattr__(self, "steps", tuple(self.steps))
+        built = self._given_graph
+        if built is None:
+            built = self._chain(self.steps or [self._only_step()], main_format)
+        else:
+            self._check_graph(built)
+        _check_merge(built, main_format)
+        # The options are added here for all front ends, so that `dataclasses.replace` can change them on any job.
+        graph = msgspec.structs.replace(
+            built,
+            outputs={**built.outputs, MAIN_OUTPUT: main_format},
+            named_outputs=self._named_outputs(taken=built.outputs),
+            name=self.name,
+            on_error=self.on_error,
+            retries=self.retries,
+            resources=resources,
+            reuse_processes=self.reuse_processes,
+            files=self.files,
+            archives=self.archives,
+            requirements=self.requirements,
+            depends_on=self.depends_on,
+            module=self._module,
+        )
+        object.__setattr__(self, "graph", graph)
+
+    @classmethod
+    def from_graph(cls, graph: JobGraph, **options: Any) -> "Job":
+        """Return a job for the stages that another front end has built. This method is internal.
+
+        `options` are the arguments of Job that concern the whole job. Raises SpecError.
+        """
+        return cls(_given_graph=graph, output_format=graph.output_format, **options)
+
+    @takes_options(RunOptions)
+    def run(self, **options: Unpack[RunOptions]) -> "JobResult":
+        """Run the job to completion and return its result.
+
+            job.run(input="books/", output="counts")                          # locally, with no setup
+            job.run(input="books/", output="counts", cluster=".jobrunner")    # on a running cluster
+            job.run(items=["a b", "b"], output="counts")                      # records from a list
+            job.run(input="books/", output="counts", ray=True)                # on Ray
+
+        `input` is one location or a list, and `params` is a dict. The output is complete once it contains _SUCCESS.
+
+        Raises SpecError before the job starts if it is invalid, TaskError if it failed, JobKilled if it was killed, and
+        Unavailable or Unknown if no master responded in time. With `job_id`, a run is always safe to repeat.
+        """
+        from jobrunner.client.launch.run import run_from_python  # Workers import Job too, and do not need the client.
+
+        return run_from_python(self, options)
+
+    # --- the stages --------------------------------------------------------------------------------------------------
+
+    def _only_step(self) -> Step:
+        function = self.map
+        if function is None and self.inputs and all(one.map is not None for one in self.inputs):
+            function = self.inputs[0].map
+        if function is None:
+            raise SpecError("map: not given, allowed: a function of one record")
+        return Step(
+            map=function,
+            reduce=self.reduce,
+            combine=self.combine,
+            partition=self.partition,
+            sort_values=self.sort_values,
+        )
+
+    def _sources(self, first: Step) -> tuple[Source, ...]:
+        """Return the `inputs` with their formats and map functions resolved, or one source without URLs."""
+        if not self.inputs:
+            return (_source((), self.input_format, first.map),)
+        sources = []
+        for one in self.inputs:
+            step = first
+            if one.map is not None:
+                step = replace(first, map=one.map)  # Validates this function against the step's other ones.
+            source = _source(one.urls, one.format, step.map)
+            if one.incremental:
+                source = msgspec.structs.replace(source, incremental=Incremental(one.on_changed))
+            sources.append(source)
+        return tuple(sources)
+
+    def _chain(self, steps: Sequence[Step], main_format: OutputFormat) -> JobGraph:
+        """Return a graph with a map stage for each step, followed by a reduce stage if the step has a reduce."""
+        sources = self._sources(steps[0])
+        # The first step has a map function for each source.
+        maps = [[source.map for source in sources], *([step.map] for step in steps[1:])]
+        all_maps = [function for some in maps for function in some]
+        self._check_maps(all_maps)
+        self._check_steps(steps, maps, main_format)
+        has_async = any(map(is_async, all_maps))
+        builder = GraphBuilder()
+        parents: tuple[str, ...] = ()
+        for number, (step, own_maps) in enumerate(zip(steps, maps, strict=True), 1):
+            prefix = f"{number}-" if len(steps) > 1 else ""
+            limits = self._limits_of(step, number, own_maps, has_async=has_async)
+            if all(function is own_maps[0] for function in own_maps):
+                functions = StageFunctions(own_maps[0], limits=limits)
+            else:
+                functions = StageFunctions(step.map, maps=tuple(own_maps), limits=limits)
+            label = label_of(*own_maps, step.combine)
+            last = builder.add(Stage(f"{prefix}map", functions, sources=sources, parents=parents, label=label))
+            if step.reduce is not None:
+                last = builder.reduce(
+                    f"{prefix}reduce",
+                    step.reduce,
+                    last,
+                    combine=step.combine,
+                    partition=step.partition,
+                    sort_values=step.sort_values,
+                    may_coalesce=step.partition is None,
+                    samples_input=bool(sources) and all(sources[0].is_like(other) for other in sources[1:]),
+                )
+            sources = ()
+            parents = (last,)
+        builder.write(last, format=main_format)
+        return builder.build(expects_pairs=True)
+
+    def _limits_of(self, step: Step, number: int, maps: Sequence[object], *, has_async: bool) -> CallLimits | None:
+        """Return the limits on the `maps` of a step, or None if it has none. Steps are numbered from 1."""
+        if step.concurrency:
+            are_blocking = not any(map(is_async, maps))
+        else:
+            are_blocking = not has_async
+        concurrency = step.concurrency or self.concurrency or 0
+        limits = CallLimits(
+            concurrency=concurrency,
+            in_threads=are_blocking and concurrency > 1,
+            retry_delay_s=read_retry_delay(self.retry_delay, retries=self.retries),
+        )
+        if step.rate_limit is not None:
+            return msgspec.structs.replace(limits, rate=float(step.rate_limit), group=number)
+        if self.rate_limit is not None:
+            return msgspec.structs.replace(limits, rate=float(self.rate_limit), is_async_only=has_async)
+        if limits == CallLimits():
+            return None
+        return limits
+
+    def _named_outputs(self, taken: Mapping[str, OutputFormat]) -> dict[str, OutputFormat]:
+        """Return the `outputs` with their formats resolved. Raises SpecError."""
+        if not isinstance(self.outputs, Mapping):
+            raise _invalid("outputs", self.outputs, 'a dict of names and formats, such as {"rejects": "jsonl"}')
+        formats = {name: output_format(format) for name, format in self.outputs.items()}
+        for name, format in formats.items():
+            if not isinstance(name, str) or not OUTPUT_NAME.fullmatch(name) or name in (*taken, BAD_RECORDS_NAME):
+                raise _invalid(
+                    "outputs", name, f"names other than {MAIN_OUTPUT!r} and {BAD_RECORDS_NAME!r}, of {OUTPUT_NAMES}"
+                )
+            if not format.writes_rows():
+                found = f"{name!r} with the format {type(format).__name__}, which writes only pairs"
+                raise SpecError(f'outputs: found {found}, allowed: a format for rows, such as "jsonl" or "parquet"')
+        return formats
+
+    # --- validation --------------------------------------------------------------------------------------------------
+
+    def _check_arguments(self) -> None:
+        if not all(isinstance(one, Input) for one in self.inputs):
+            raise _invalid("inputs", self.inputs, "a list of Input(...)")
+        is_graph = self._given_graph is not None
+        if (self.inputs or is_graph) and self.input_format != "text":
+            raise SpecError("input_format: given together with inputs, allowed: in each Input(..., format)")
+        has_functions = self.sort_values or any(getattr(self, role) is not None for role in ROLES)
+        if (self.steps or is_graph) and has_functions:
+            keys = "map, reduce, combine, partition or sort_values"
+            raise SpecError(f"steps: given together with {keys}, allowed: one or the other")
+        if not all(isinstance(step, Step) for step in self.steps):
+            raise _invalid("steps", self.steps, "a list of Step(...)")
+        for key, paths in (("files", self.files), ("archives", self.archives), ("depends_on", self.depends_on)):
+            if isinstance(paths, str | bytes | PathLike) or not all(isinstance(path, str | PathLike) for path in paths):
+                raise _invalid(key, paths, "a list of paths")
+
+    def _check_graph(self, graph: JobGraph) -> None:
+        """Reject the arguments that only steps can have."""
+        if self.steps:
+            raise SpecError("steps: given for a dataset, allowed: none, because it has its own stages")
+        if self.inputs:
+            raise SpecError("inputs: given for a dataset, allowed: none, because it reads its own sources")
+        maps = [stage.functions.map for stage in graph.stages if not stage.is_reduce]
+        if not any(map(is_fused, maps)):  # Streaming and mrjob get the messages for @whole_split functions.
+            self._check_maps(maps)
+        for name in ("concurrency", "rate_limit", "retry_delay"):
+            if getattr(self, name) is not None:
+                raise SpecError(f"{name}: given for a whole dataset, allowed: for one call, as in map(fn, {name}=10)")
+        if any(map(is_fused, maps)):
+            fix = "pass it to one call of map(), flat_map() or filter()"
+            refuse_policy(error_policy(self.on_error, self.retries), f"for a whole dataset; {fix}")
+
+    def _check_maps(self, maps: Sequence[object]) -> None:
+        check_call_limits(self.concurrency, self.rate_limit, maps)
+        policy = error_policy(self.on_error, self.retries)
+        if any(is_batch(function) or takes_split(function) for function in maps):
+            refuse_policy(policy, "with a map function that takes many records at once")
+
+    def _check_steps(self, steps: Sequence[Step], maps: Sequence[Sequence[object]], main_format: OutputFormat) -> None:
+        for number, step in enumerate(steps[1:], 2):
+            if takes_of(step.map) == "blocks":
+                name = type(step.map).__name__
+                raise SpecError(f"steps: step {number} has {name}, which reads text, allowed: in step 1 only")
+        for step, own_maps in zip(steps, maps, strict=True):
+            check_call_limits(step.concurrency, step.rate_limit, own_maps)
+            if step.rate_limit is not None and self.rate_limit is not None:
+                raise SpecError("rate_limit: given for both the job and a step, allowed: one or the other")
+        last = steps[-1].reduce
+        reason = main_format.rows_required()
+        if reason and isinstance(last, BuiltinReducer | Each):
+            fix = "a reduce function that yields rows, or a further step whose map turns each pair into a row"
+            raise SpecError(f"reduce: found {last}, which gives (key, value) pairs, but {reason}; allowed: {fix}")
+
+
+def _check_merge(graph: JobGraph, format: OutputFormat) -> None:
+    """Raise SpecError unless the stages merge in the way that the format says, or neither merges."""
+    if graph.merge_rule == format.merge_rule():
+        return
+    if graph.merge_rule is not None:
+        fix = "name the table with --output, or pass the other format to to_job()"
+        raise SpecError(f"output_format: found another format for a job that was made to merge into a table; {fix}")
+    fix = 'write jr.read_json(...).flat_map(function).to_job(jr.Delta(mode="merge", on=...)), or use write_delta()'
+    raise SpecError(f"output_format: found mode merge, which only a dataset can plan; {fix}")
+
+
+def _source(urls: Urls, format: InputFormat | str, function: Callable[..., Any]) -> Source:
+    if isinstance(format, str):
+        return Source(urls, input_format(format), function, format_name=format)
+    return Source(urls, input_format(format), function)
+
+
+def _can_reduce(value: object) -> bool:
+    return callable(value) or is_built_in_reducer(value)
+
+
+def _may_add(reduce: object) -> bool:
+    """Return whether a reducer may add up its values. Any function is trusted to."""
+    if isinstance(reduce, BuiltinReducer):
+        return isinstance(reduce, Sum)
+    return reduce is not None
+
+
+def _invalid(key: str, found: object, allowed: str) -> SpecError:
+    return SpecError(f"{key}: found {found!r}, allowed: {allowed}")

@@ -1,0 +1,266 @@
+"""Running a job in this process, one task at a time, so that debuggers and profilers see its functions.
+
+    Job ──► the plan of a real run ──► attempts, stage by stage ──► the output committer
+
+There are no masters and no retries. The input, the shuffle and the commit are those of a real run.
+`testing.run_inline` uses the same functions with lists in place of files.
+"""
+
+import bdb
+import logging
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from pathlib import Path
+
+import msgspec
+
+from jobrunner.client.remote.upload import sentinel
+from jobrunner.client.submission.planning_lock import exclusive
+from jobrunner.client.submission.preparation import prepare
+from jobrunner.client.submission.repeats import unless_repeated
+from jobrunner.commit.committer import OutputCommitter, retract_job
+from jobrunner.commit.directory.disk import RetryPolicy
+from jobrunner.commit.manifest import record_of, report_of
+from jobrunner.commit.registry import committer_for
+from jobrunner.engine.functions.pickling import register_classes
+from jobrunner.engine.functions.random_numbers import generators_borrowed
+from jobrunner.engine.functions.slot_state import new_slot, random_state_kept
+from jobrunner.engine.graph.stages import JobGraph
+from jobrunner.engine.planner.build import BuiltJob
+from jobrunner.engine.planner.plan import JobPlan
+from jobrunner.engine.planner.request import JobRequest
+from jobrunner.engine.runtime.inputs import FILES, TaskStorage
+from jobrunner.engine.runtime.job_code import JobCode
+from jobrunner.engine.runtime.replay import LocalAttempts
+from jobrunner.engine.runtime.user_code import describe_failure, original_error
+from jobrunner.engine.shipping.bundle import open_code
+from jobrunner.engine.shipping.loading.side_files import files_here
+from jobrunner.engine.shipping.packing.isolation import Isolation
+from jobrunner.engine.shipping.packing.pickling import shipped_functions, snapshot_of
+from jobrunner.engine.shipping.packing.snapshot import JobSnapshot
+from jobrunner.protocol.advice import advise
+from jobrunner.protocol.client import JobError, JobState, OutputTotals
+from jobrunner.protocol.run_report import RunOutcome, RunReport
+from jobrunner.protocol.status import JobStatus, base_job_status, base_stage_status
+from jobrunner.protocol.tally import JobTally
+from jobrunner.protocol.worker import MapDone, OutputDone, Winner, Winners
+from jobrunner.support.errors import CommitRefused, Fatal, SpecError, StorageFailed
+from jobrunner.support.ids import AttemptId, StageName
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.system.clock import rfc3339
+
+logger = logging.getLogger(__name__)
+
+_NEEDS_CLUSTER = ("resume", "checkpoint")
+
+
+class LocalJob:
+    """The tasks of a job in this process.
+
+    After `run`, `tally` has the job's counters and notes, and `sealed` the winner of each partition of the output.
+    """
+
+    def __init__(self, job: JobGraph, snapshot: JobSnapshot, code: bytes) -> None:
+        self._job = job
+        self._snapshot = snapshot
+        self._code = code
+        self._isolation = Isolation(snapshot)
+        self.tally = JobTally()
+        self.sealed: dict[AttemptId, OutputDone] = {}
+        self.done: Counter[str] = Counter()  # Finished tasks, by stage.
+        self.tasks: dict[str, int] = {}  # The number of tasks of each stage that has begun.
+        self.attempt: AttemptId | None = None  # The latest to start.
+
+    @contextmanager
+    def entered(self) -> Iterator[None]:
+        """Set up this process as a worker would, with the job's classes and side files."""
+        snapshot = self._snapshot
+        register_classes(snapshot.classes)
+        with (
+            random_state_kept(),  # Each task reseeds the generators.
+            generators_borrowed(snapshot.generators.values()),
+            files_here(open_code(self._code).files),
+        ):
+            yield
+
+    def isolated(self) -> AbstractContextManager[None]:
+        """Return a context for what a cluster would run in a process of its own."""
+        if self._job.keeps_processes:
+            return self._isolation.process()
+        return self._isolation.task()
+
+    def run(self, plan: JobPlan, storage: TaskStorage = FILES) -> None:
+        """Run all tasks, and propagate their errors.
+
+        Raises Fatal where the masters would fail the job, and SpecError if a task leaves state behind.
+        """
+        with tempfile.TemporaryDirectory(prefix="jobrunner-inline-") as home:
+            attempts = LocalAttempts(JobCode(plan, "", shipped_functions(self._job)), Path(home), storage=storage)
+            if self._job.keeps_processes:
+                with self._isolation.process(), new_slot():
+                    self._run_stages(attempts.run, attempts.tasks_of, plan)
+                return
+
+            def run_isolated(attempt: AttemptId, *, schemas: dict[str, str]) -> MapDone | OutputDone:
+                with self._isolation.task():
+                    return attempts.run(attempt, schemas=schemas)
+
+            with new_slot():
+                self._run_stages(run_isolated, attempts.tasks_of, plan)
+            self.attempt = None  # It is unknown which task has changed a large object.
+            self._isolation.check_large_objects()
+
+    def _run_stages(
+        self, run: Callable[..., MapDone | OutputDone], tasks_of: Callable[[StageName], int], plan: JobPlan
+    ) -> None:
+        """As on a cluster, a table is rewritten if a later task widens the schema (see master/apply/transitions.py)."""
+        schemas = dict[str, str]()
+
+        def run_and_seal(attempt: AttemptId) -> MapDone | OutputDone:
+            self.attempt = attempt
+            done = run(attempt, schemas=schemas)
+            if isinstance(done, OutputDone):  # A writer either widens the given schema or raises.
+                self.sealed[msgspec.structs.replace(attempt, attempt=0)] = done
+                schemas.update({file.output: file.schema for file in done.files if file.schema})
+            return done
+
+        for stage in plan.stages:
+            self.tasks[stage.name] = tasks_of(stage.name)
+            for partition in range(self.tasks[stage.name]):
+                done = run_and_seal(AttemptId(plan.job, stage.name, partition, 0))
+                self.tally.add(done)
+                self.done[stage.name] += 1
+                self._check_bad_records(plan)
+            if found := self.tally.confirmed_suspicion(_parents(plan), self.done):
+                self.attempt = AttemptId(plan.job, StageName(found[0]), 0, 0)
+                raise Fatal(found[1])
+        for attempt, done in list(self.sealed.items()):
+            own = {file.output: "" for file in done.files if file.records}
+            own |= {file.output: file.schema for file in done.files if file.schema}
+            if any(schema != schemas.get(output, "") for output, schema in own.items()):
+                self.tally.add(run_and_seal(msgspec.structs.replace(attempt, attempt=1)), is_rerun=True)
+                self._check_bad_records(plan)
+
+    def _check_bad_records(self, plan: JobPlan) -> None:
+        if message := self.tally.bad_records_error(plan.input.count_max):
+            raise Fatal(message)
+        assert self.attempt is not None
+        if self.done[self.attempt.stage] < self.tasks[self.attempt.stage]:
+            return
+        if message := self.tally.failed_calls_error(_parents(plan), self.done, plan.input.max_error_rate):
+            self.attempt = None  # No single task is at fault.
+            raise Fatal(message)
+
+
+def _parents(plan: JobPlan) -> dict[str, list[StageName]]:
+    return {stage.name: [edge.source for edge in stage.edges] for stage in plan.stages}
+
+
+@exclusive()
+def run_in_process(request: JobRequest, settings: Settings, *, slots: int) -> JobStatus:
+    """Run a job to completion for the option `inline`, and return its final status.
+
+    `slots` is the slot count to plan for. Raises SpecError, NothingToRun, and the errors of a commit.
+    """
+    for name in _NEEDS_CLUSTER:
+        if request.options.get(name):
+            raise SpecError(f"inline: given together with {name}, allowed: one of them")
+    if settings.output.external_lock:
+        raise SpecError("inline: found output.external_lock, which only masters can hold, allowed: one of them")
+    settings = msgspec.structs.replace(settings, resume=msgspec.structs.replace(settings.resume, bytes_max=0))
+    with unless_repeated(request, settings), _sample_isolated(request.graph):
+        built = prepare(request, settings, slots=lambda: slots, one_host=True)  # The same tasks as a real run.
+    local = LocalJob(built.graph, snapshot_of(built.graph), built.blobs[built.plan.code])
+    committer = committer_for(built.plan)
+    # On a cluster, the masters repeat a step that raises OSError.
+    retry = RetryPolicy(settings.output.publish_attempts_max, settings.output.retry_ms)
+    with sentinel(built.plan):
+        try:
+            retry.run_unrefusable(committer.set_up, what="set up", url=built.plan.output.url)
+            error = _run_tasks(local, built.plan, settings)
+        except BaseException:
+            committer.clean_up()
+            raise
+    end = error or _publish(committer, local, built.plan, retry)
+    try:
+        committer.clean_up()
+    except StorageFailed as failure:  # As on a cluster, this does not change the job's outcome.
+        logger.warning("job %s: cleanup was abandoned: %s", built.plan.job, failure.message)
+    return _status(built, local, end)
+
+
+@contextmanager
+def _sample_isolated(job: JobGraph) -> Iterator[None]:
+    """Treat the planning as a task if it calls the map function on a sample, since the tasks would see its changes."""
+    if not job.samples_input or job.keeps_processes:
+        yield
+        return
+    isolation = Isolation(JobSnapshot([source.map for source in job.sources], job.module))
+    with isolation.task():
+        yield
+    isolation.check_large_objects()
+
+
+def _run_tasks(local: LocalJob, plan: JobPlan, settings: Settings) -> JobError | None:
+    try:
+        with local.entered():
+            local.run(plan)
+    except KeyboardInterrupt:
+        raise
+    except BaseException as error:  # SystemExit also fails an attempt.
+        if isinstance(original_error(error), bdb.BdbQuit):
+            raise KeyboardInterrupt("the debugger was quit; nothing was written") from None
+        failure = describe_failure(error)
+        task = str(local.attempt.task) if local.attempt else None
+        record = ""
+        if settings.attempt.show_record:
+            record = failure.record
+        return JobError(
+            kind=failure.cause,
+            message=failure.message,
+            task=task,
+            attempt=None,
+            traceback=failure.traceback or None,
+            input=failure.position,
+            record=record,
+        )
+    return None
+
+
+def _publish(committer: OutputCommitter, local: LocalJob, plan: JobPlan, retry: RetryPolicy) -> RunReport | JobError:
+    """Publish the output. If this is interrupted, the staged files stay for `jobrunner recover`."""
+    winners = [
+        Winner(plan.output_partition(done.attempt), done.attempt.attempt, done.token, done.files)
+        for done in local.sealed.values()
+    ]
+    decided = Winners(winners, local.tally.sorted_counters())
+    try:
+        return retry.run(lambda: committer.publish(decided), what="publish", url=plan.output.url)
+    except CommitRefused as error:
+        outcome, report = retract_job(committer, plan)
+        if outcome == "published":
+            return report or report_of(record_of(plan, decided))
+        return JobError("commit_refused", str(error))
+
+
+def _status(built: BuiltJob, local: LocalJob, end: RunReport | JobError) -> JobStatus:
+    submit = built.submit
+    specs = [msgspec.structs.replace(spec, tasks=local.tasks.get(spec.name, spec.tasks)) for spec in submit.stages]
+    stages = [base_stage_status(submit, spec, local.tally, done=local.done[spec.name]) for spec in specs]
+    status = base_job_status(submit, local.tally, JobState.COMMITTED, stages)
+    status = msgspec.structs.replace(
+        status,
+        advice=advise(status),
+        finished_at=rfc3339(time.time_ns() // 1_000_000),
+        cleaned_up=True,
+    )
+    if isinstance(end, JobError):
+        return msgspec.structs.replace(status, state=JobState.FAILED, error=end)
+    files = []
+    if end.outcome is RunOutcome.COMMITTED:
+        files = [file for done in local.sealed.values() for file in done.files]
+    written = OutputTotals(len(files), sum(file.records for file in files), sum(file.bytes for file in files))
+    return msgspec.structs.replace(status, report=end, written=written)

@@ -1,0 +1,241 @@
+"""A job on a cluster that was started for it, embedded or on Ray, and that stops with it.
+
+Ctrl-C kills the job before the cluster stops, so that the job's files are cleaned up.
+"""
+
+import contextlib
+import logging
+import shlex
+import time
+from collections.abc import Callable
+from concurrent.futures import CancelledError
+from functools import cache, partial
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from jobrunner.client.launch.progress import OnStatus, Outcome, wait_for_end
+from jobrunner.client.remote.client import Client
+from jobrunner.client.remote.handle import CLEAN_UP_S, ENDED, JobHandle, add_resume_note
+from jobrunner.client.remote.upload import send
+from jobrunner.client.submission.preparation import prepare
+from jobrunner.client.submission.repeats import unless_repeated
+from jobrunner.engine.planner.request import JobRequest
+from jobrunner.protocol.client import JobState, Keeping
+from jobrunner.protocol.run_options import LaunchOptions
+from jobrunner.protocol.status import JobStatus
+from jobrunner.protocol.values import ResourceRequest
+from jobrunner.support.errors import JobrunnerError, SpecError, Unavailable
+from jobrunner.support.settings.structs import ClusterSection, Settings
+
+if TYPE_CHECKING:
+    from jobrunner.cluster.embedded import EmbeddedCluster
+    from jobrunner.cluster.job_cluster import JobCluster
+    from jobrunner.cluster.ray.job import RayJobCluster, RayRequest
+    from jobrunner.engine.planner.build import BuiltJob
+    from jobrunner.engine.resume.submitter.resumption import KeptWork
+
+logger = logging.getLogger(__name__)
+
+_NOTIFICATIONS_S = 10.0
+_POLL_S = 0.05
+_TOO_LATE = "too late"
+
+
+def prepare_embedded(
+    cluster: "EmbeddedCluster", request: JobRequest, settings: Settings, *, workers: int, slots: int
+) -> "BuiltJob":
+    """Delete the leftovers of killed runs, and plan a job for an embedded cluster. Raises SpecError or NothingToRun."""
+    kept = partial(_cached_work, settings)
+    with unless_repeated(request, settings):
+        built = prepare(request, settings, slots=lambda: slots * workers, one_host=True, kept=kept)
+    _check_fits(built, settings, workers=workers, slots=slots)
+    cluster.begin_job(request.job, built.plan.output.url)
+    cluster.wait_for_masters()
+    return built
+
+
+def prepare_on_ray(
+    stack: contextlib.ExitStack, request: JobRequest, settings: Settings, given: LaunchOptions
+) -> tuple["RayJobCluster", "BuiltJob"]:
+    """Plan a job and start a cluster for it on Ray, which stops with `stack`. Raises SpecError or Unavailable."""
+    from jobrunner.cluster.ray.job import start_job_cluster
+
+    @cache  # Lazy, so that most invalid jobs are refused before Ray is touched.
+    def cluster() -> "RayJobCluster":
+        return stack.enter_context(start_job_cluster(_ray_request(settings, given)))
+
+    with unless_repeated(request, settings):
+        built = prepare(request, settings, slots=lambda: cluster().slots)
+    cluster().begin_job(request.job, built.plan.output.url)
+    return cluster(), built
+
+
+def _ray_request(settings: Settings, given: LaunchOptions) -> "RayRequest":
+    """Return the cluster to start. Sizes that are neither `given` nor changed in the settings fit Ray's free CPUs."""
+    from jobrunner.cluster.ray.job import RayRequest
+
+    section = settings.cluster
+    workers = given.get("workers")
+    if workers is None and section.workers != ClusterSection().workers:
+        workers = section.workers
+    slots = given.get("slots") or settings.worker.slots or None
+    address = given["ray"] if isinstance(given["ray"], str) else ""
+    section = msgspec.structs.replace(section, masters=given.get("masters") or section.masters)
+    return RayRequest(address, msgspec.structs.replace(settings, cluster=section), workers, slots)
+
+
+def _cached_work(settings: Settings, user: str, output: str) -> "KeptWork":
+    """Return the finished work of this user's embedded runs, including those that were killed."""
+    from jobrunner.cluster.run_directory import save_killed_runs
+    from jobrunner.engine.resume.retention import cache_store, expire
+    from jobrunner.engine.resume.submitter.resumption import KeptWork
+
+    save_killed_runs(settings.resume)
+    expire(cache_store().url, settings.resume)
+    return KeptWork([cache_store()])
+
+
+def _check_fits(built: "BuiltJob", settings: Settings, *, workers: int, slots: int) -> None:
+    """Raise SpecError if the per-task resource request fits no worker of the embedded cluster."""
+    resources = built.submit.resources
+    if resources == ResourceRequest():
+        return
+    from jobrunner.master.state.resources import describe_workers, fits_any
+    from jobrunner.worker.resources import worker_capacity
+
+    shapes = []
+    for number in range(workers):
+        capacity, _ = worker_capacity(settings, slots=slots, number=number, workers=workers)
+        shapes.append((slots, capacity))
+    if not fits_any(resources, shapes):
+        raise SpecError(f"cpus, memory, gpus: found {resources} for each task, but {describe_workers(shapes)}")
+
+
+def run_built(cluster: "JobCluster", built: "BuiltJob", on_status: OnStatus | None = None) -> Outcome:
+    """Run the job to completion, keeping the cluster directory unless the job commits.
+
+    On KeyboardInterrupt, kill the job, wait for its cleanup and re-raise. If the job had already committed, the
+    exception's message reports that.
+    """
+    try:
+        status = _send_and_follow(cluster, built, on_status)
+        return _outcome(cluster, built, status)
+    except KeyboardInterrupt as interrupt:
+        if _is_resumable(cluster, built) and _TOO_LATE not in str(interrupt):
+            add_resume_note(interrupt, built.submit.command)
+        raise
+    except (JobrunnerError, CancelledError) as error:
+        if cluster.is_deleted:
+            message = f"{cluster.directory} was deleted while in use by this run's cluster: run the job again"
+            raise Unavailable(message) from error
+        cluster.keep()
+        error.add_note(f"the logs of masters and workers are kept in {cluster.directory}")
+        raise
+
+
+def _send_and_follow(cluster: "JobCluster", built: "BuiltJob", on_status: OnStatus | None) -> JobStatus:
+    settings = cluster.settings
+    client = Client(
+        cluster.addresses, token=cluster.token, cluster_id=cluster.cluster_id, settings=settings, _is_validated=True
+    )
+    with client:
+        handle = send(client, built)
+        has_workers = True
+
+        def abort(reason: str) -> None:
+            nonlocal has_workers
+            has_workers = False
+            if cluster.is_deleted:
+                client.close()  # Abort the wait for the job: no master will respond.
+                return
+            with contextlib.suppress(JobrunnerError, CancelledError):  # The waiting thread gets the same error.
+                handle.kill(reason)
+
+        cluster.on_crash_loop(abort)
+        status = follow_to_clean_up(handle, on_status, has_workers=lambda: has_workers)
+        if settings.notify:
+            _wait_for_notifications(handle)
+        return status
+
+
+def _outcome(cluster: "JobCluster", built: "BuiltJob", status: JobStatus) -> Outcome:
+    """Tell the cluster which of its files are still needed, and return the outcome."""
+    if status.state is JobState.COMMITTED:
+        if built.plan.resume is not None:
+            cluster.job_committed(built.plan.resume.lineage)
+        return Outcome(status, output_format=built.plan.output.format)
+    if cluster.is_deleted:
+        raise Unavailable(f"job {status.id} is {status.state}")
+    cluster.keep()
+    return Outcome(
+        status,
+        cluster_options=f"--dir {shlex.quote(str(cluster.directory))}",
+        is_resumable=_is_resumable(cluster, built),
+        kept=cluster.directory,
+    )
+
+
+def _is_resumable(cluster: "JobCluster", built: "BuiltJob") -> bool:
+    keeps = built.submit.keeps
+    return keeps is Keeping.CHECKPOINT or (keeps is Keeping.WORKERS and cluster.keeps_finished_work)
+
+
+def follow_to_clean_up(handle: JobHandle, on_status: OnStatus | None, has_workers: Callable[[], bool]) -> JobStatus:
+    """Wait for the job to finish, and for its cleanup if `has_workers()`, since cleanup runs on a worker."""
+    try:
+        status = wait_for_end(handle, on_status)
+        if not has_workers():
+            return status
+        return _wait_for_clean_up(handle) or status
+    except SystemExit:  # Ray's handler for SIGTERM raises this.
+        handle.kill("interrupted")
+        _wait_for_clean_up(handle)
+        raise
+    except KeyboardInterrupt as interrupt:
+        handle.kill("interrupted")
+        end = _wait_for_clean_up(handle)
+        if end is None or end.state is not JobState.COMMITTED:
+            raise
+        reason = str(interrupt) or "interrupted"
+        raise KeyboardInterrupt(
+            f"{reason}, {_TOO_LATE}: job {end.id} is committed, its output is {end.output}"
+        ) from None
+
+
+def _wait_for_notifications(handle: JobHandle) -> None:
+    """Wait briefly for the masters to deliver the job's notifications, since they exit with this run."""
+    started = time.monotonic()
+    has_warned = False
+    while pending := handle.status().undelivered:
+        waited_s = time.monotonic() - started
+        names = " and ".join(pending)
+        if waited_s > _NOTIFICATIONS_S:
+            logger.warning("job %s: could not notify %s", handle.id, names)
+            return
+        if waited_s > 1 and not has_warned:
+            has_warned = True
+            logger.warning("job %s: finished; waiting up to %g s to notify %s", handle.id, _NOTIFICATIONS_S, names)
+        time.sleep(_POLL_S)
+
+
+def _wait_for_clean_up(handle: JobHandle) -> JobStatus | None:
+    try:
+        status = handle.ended(CLEAN_UP_S, cleanup=True)
+    except TimeoutError:
+        logger.warning("job %s: cleanup did not finish within %g s", handle.id, CLEAN_UP_S)
+        return None
+    assert status.state in ENDED
+    if status.lock is not None:
+        _wait_for_release(handle)
+    return status
+
+
+def _wait_for_release(handle: JobHandle) -> None:
+    """Wait briefly for the masters to release the job's external lock, since they exit with this run."""
+    started = time.monotonic()
+    while (lock := handle.status().lock) is not None:
+        if time.monotonic() - started > CLEAN_UP_S:
+            logger.warning("job %s: lock %s at %s may remain held for up to 30 s", handle.id, lock.name, lock.service)
+            return
+        time.sleep(_POLL_S)

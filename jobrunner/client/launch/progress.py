@@ -1,0 +1,46 @@
+"""What a run reports to its caller: its start, each change of its status, and its outcome."""
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import msgspec
+
+if TYPE_CHECKING:
+    from jobrunner.client.remote.handle import JobHandle
+    from jobrunner.cluster.job_cluster import JobCluster
+    from jobrunner.data.formats.outputs import OutputFormat
+    from jobrunner.engine.planner.request import JobRequest
+    from jobrunner.protocol.status import JobStatus
+
+
+class Started(msgspec.Struct, frozen=True):
+    """A job whose tasks are about to run."""
+
+    request: "JobRequest"
+    cluster: "JobCluster | None" = None  # Set if the cluster was started for this job.
+
+
+class Outcome(msgspec.Struct, frozen=True):
+    """A job that has ended, and what the user can do next."""
+
+    status: "JobStatus"
+    output_format: "OutputFormat | None" = None
+    cluster_options: str = ""  # The options with which a command finds the job's cluster, such as "--dir .jobrunner".
+    is_resumable: bool = False  # Its finished work is kept.
+    kept: Path | None = None  # The directory of the job's own cluster, which is kept if the job did not commit.
+
+
+OnStatus = Callable[["JobStatus"], None]
+# The tasks run inside the context. Its value receives each new status, or is None to spare the masters the polling.
+Progress = Callable[[Started], AbstractContextManager[OnStatus | None]]
+
+
+def wait_for_end(handle: "JobHandle", on_status: OnStatus | None, timeout_s: float | None = None) -> "JobStatus":
+    """Return the job's final status. Raises TimeoutError after `timeout_s`."""
+    if on_status is None:
+        return handle.ended(timeout_s)
+    for status in handle.watch(timeout_s):
+        on_status(status)
+    return status

@@ -1,0 +1,246 @@
+"""`run_job`, which runs a job to completion for Python and for the command line.
+
+    run_job ─┬─ a running cluster   connect ─► submit ─► wait
+             ├─ inline              plan ─► run each task here ─► commit
+             ├─ Ray                 plan, and start a cluster ─► send ─► wait ─► stop
+             └─ embedded            fork ─► start a cluster, and meanwhile import and plan ─► send ─► wait ─► stop
+
+An embedded cluster is forked before this process has an event loop, threads or the user's code. So this module imports
+nearly everything lazily, and takes the job and the settings as functions, to call them as late as possible.
+"""
+
+import signal
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, nullcontext
+from functools import partial
+from types import FrameType
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from jobrunner.client.launch.progress import OnStatus, Outcome, Progress, Started, wait_for_end
+from jobrunner.client.submission.idle_runs import NothingToRun
+from jobrunner.client.submission.planning_lock import exclusive
+from jobrunner.protocol.run_options import (
+    LaunchOptions,
+    RunOptions,
+    SubmitOptions,
+    check_names,
+    resolve_options,
+    select_options,
+)
+from jobrunner.support.errors import SpecError, Unavailable
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.system.hash_seed import has_hash_seed
+
+if TYPE_CHECKING:
+    from jobrunner.client.remote.client import Client
+    from jobrunner.client.remote.handle import JobHandle, JobResult
+    from jobrunner.engine.graph.stages import FrontEnd, JobGraph
+    from jobrunner.engine.planner.request import JobRequest
+
+# The options that cannot be given together with the first one.
+_EXCLUDED = {
+    "inline": ("cluster", "ray", "masters", "workers"),
+    "ray": ("cluster",),
+    "cluster": ("masters", "workers", "slots"),
+}
+
+
+class Launch(msgspec.Struct, frozen=True, kw_only=True):
+    """A job to run, and the place to run it."""
+
+    options: LaunchOptions  # Only those that were given. The next two fields stand for `settings` and `cluster`.
+    load_settings: Callable[[], Settings]
+    connect: "Callable[[], Client] | None"  # Set to use a running cluster, which has its own settings.
+    load_job: "Callable[[], JobRequest]"
+    forks_tasks: Callable[[], bool]  # Whether the tasks of an embedded cluster are forks of this process.
+    handles_signals: bool = False  # SIGTERM and SIGHUP act like Ctrl-C, unless the job can go on without this process.
+
+
+def run_job(launch: Launch, progress: Progress) -> Outcome:
+    """Run a job until it has committed, failed or been killed.
+
+    Ctrl-C kills the job and stops its cluster, but on a running cluster it only ends the wait, unless the output is
+    temporary.
+
+    Raises SpecError if the job or the options are invalid, and Unavailable or Unknown if no master responds.
+    """
+    options = resolve_options(LaunchOptions, launch.options)
+    _check_combination(launch)
+    if launch.connect is not None:
+        with launch.connect() as client:
+            return _run_on_cluster(client, launch, progress)
+    try:
+        if options["inline"]:
+            return _run_inline(launch, progress)
+        if options["ray"]:
+            return _run_on_ray(launch, progress)
+        return _run_embedded(launch, options, progress)
+    except NothingToRun as idle:
+        return Outcome(idle.status(), output_format=idle.request.graph.output_format)
+
+
+def run_from_python(job: "FrontEnd", given: RunOptions) -> "JobResult":
+    """Implement `Job.run`."""
+    with expecting_run(given):
+        return _run_from_python(job, given)
+
+
+@contextmanager
+def expecting_run(given: Mapping[str, object]) -> Iterator[None]:
+    """Begin to start the embedded cluster of a `Job.run` with these options, while the block prepares the job."""
+    with ExitStack() as stack:
+        if not any(given.get(name) for name in _EXCLUDED):
+            from jobrunner.cluster.prefork import head_start
+
+            with exclusive():  # The workers inherit the working directory.
+                stack.enter_context(head_start(forks_tasks=False))
+        yield
+
+
+def _run_from_python(job: "FrontEnd", given: RunOptions) -> "JobResult":
+    from jobrunner.client.remote.client import Client
+    from jobrunner.client.remote.handle import result_for_python
+    from jobrunner.client.remote.notebook import notebook_progress
+    from jobrunner.client.submission.preparation import make_request
+    from jobrunner.support.settings.loader import checked_settings
+
+    check_names(RunOptions, given)
+    connect = None
+    if (directory := given.get("cluster")) is not None:
+        connect = partial(Client.from_dir, directory, settings=given.get("settings"))
+    launch = Launch(
+        options=select_options(LaunchOptions, given),
+        load_settings=partial(checked_settings, given.get("settings")),
+        connect=connect,
+        load_job=lambda: make_request(job, **select_options(SubmitOptions, given)),
+        forks_tasks=partial(_needs_own_hash_seed, job.graph),
+    )
+    outcome = run_job(launch, lambda started: nullcontext(notebook_progress()))
+    return result_for_python(outcome.status, outcome.cluster_options, is_resumable=outcome.is_resumable)
+
+
+def follow_on_cluster(
+    handle: "JobHandle", on_status: OnStatus | None, *, cluster_options: str, timeout_s: float | None = None
+) -> Outcome:
+    """Wait for a job on a running cluster. After Ctrl-C, or Unavailable for a timeout, the job goes on."""
+    from jobrunner.protocol.status import limit_note_of
+
+    job = f"{handle.id} {cluster_options}".strip()
+    try:
+        status = wait_for_end(handle, on_status, timeout_s)
+    except TimeoutError as error:
+        raise Unavailable(f"{error}; it is still running: wait again, or `jobrunner kill {job}`") from error
+    except KeyboardInterrupt:
+        raise KeyboardInterrupt(
+            f"interrupted; the job is still running: `jobrunner wait {job}` or `jobrunner kill {job}`"
+        ) from None
+    return Outcome(status, cluster_options=cluster_options, is_resumable=not limit_note_of(status))
+
+
+def _check_combination(launch: Launch) -> None:
+    given = {name for name, value in launch.options.items() if value}
+    if launch.connect is not None:
+        given.add("cluster")
+    for name, excluded in _EXCLUDED.items():
+        for other in excluded:
+            if name in given and other in given:
+                raise SpecError(f"{name}: given together with {other}, allowed: one of them")
+
+
+def _run_on_cluster(client: "Client", launch: Launch, progress: Progress) -> Outcome:
+    from jobrunner.client.launch.job_cluster import follow_to_clean_up
+    from jobrunner.client.remote.upload import submit
+    from jobrunner.cluster.run_directory import is_temporary_output
+
+    request = launch.load_job()
+    handle = submit(client, request)
+    with progress(Started(request)) as on_status:
+        if is_temporary_output(request.output):  # The caller deletes it next, so no task of the job may be left.
+            follow_to_clean_up(handle, on_status, has_workers=lambda: True)
+        outcome = follow_on_cluster(handle, on_status, cluster_options=client.connection.options)
+    return msgspec.structs.replace(outcome, output_format=request.graph.output_format)
+
+
+def _run_inline(launch: Launch, progress: Progress) -> Outcome:
+    from jobrunner.client.launch.inline import run_in_process
+    from jobrunner.protocol.host import default_slots
+
+    settings = launch.load_settings()
+    request = launch.load_job()
+    slots = default_slots(settings, slots=launch.options.get("slots"))
+    with _signals_as_interrupts(launch), progress(Started(request)):
+        status = run_in_process(request, settings, slots=slots)
+    return Outcome(status, output_format=request.graph.output_format)
+
+
+def _run_on_ray(launch: Launch, progress: Progress) -> Outcome:
+    from jobrunner.client.launch.job_cluster import prepare_on_ray, run_built
+
+    settings = launch.load_settings()
+    request = launch.load_job()
+    with _signals_as_interrupts(launch), ExitStack() as stack:
+        cluster, built = prepare_on_ray(stack, request, settings, launch.options)
+        with progress(Started(request, cluster)) as on_status:
+            return run_built(cluster, built, on_status)
+
+
+def _run_embedded(launch: Launch, options: LaunchOptions, progress: Progress) -> Outcome:
+    from jobrunner.cluster.embedded import prefork_embedded
+
+    with exclusive():  # The workers inherit the working directory.
+        launcher = prefork_embedded(forks_tasks=launch.forks_tasks())
+    workers = options["workers"]
+    try:
+        from jobrunner.protocol.host import default_slots
+
+        settings = launch.load_settings()
+        slots = default_slots(settings, workers=workers, slots=options["slots"])
+    except BaseException:
+        launcher.discard()
+        raise
+    with (
+        _signals_as_interrupts(launch),
+        launcher.start(settings, masters=options["masters"], workers=workers, slots=slots) as cluster,
+    ):
+        request = launch.load_job()
+        from jobrunner.client.launch.job_cluster import prepare_embedded, run_built
+
+        built = prepare_embedded(cluster, request, settings, workers=workers, slots=slots)
+        with progress(Started(request, cluster)) as on_status:
+            return run_built(cluster, built, on_status)
+
+
+def _needs_own_hash_seed(job: "JobGraph") -> bool:
+    """Return whether tasks must be forks of this program, because they may compare their `hash()` with its values.
+
+    Otherwise they start from a fresh interpreter, as on any cluster, so that their work can be resumed.
+    """
+    from jobrunner.engine.shipping.packing.hash_calls import calls_hash
+
+    return not has_hash_seed() and calls_hash(job)
+
+
+@contextmanager
+def _signals_as_interrupts(launch: Launch) -> Iterator[None]:
+    """Treat SIGTERM and SIGHUP like Ctrl-C, if the launch asks for it, so that the job stops with the command.
+
+    Signals that are already ignored, for example under `nohup`, stay ignored.
+    """
+    if not launch.handles_signals:
+        yield
+        return
+
+    def interrupt(number: int, frame: FrameType | None) -> None:
+        raise KeyboardInterrupt(f"interrupted by {signal.Signals(number).name}")
+
+    handled = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) is not signal.SIG_IGN]
+    before = {number: signal.signal(number, interrupt) for number in handled}
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+        sys.stdout.flush()

@@ -1,0 +1,11 @@
+"""The clients of a running cluster.
+
+client, async_client    `Client` and `AsyncClient`
+submit                  uploading and submitting a planned job
+handle, notebook        a submitted job: its progress, its result and their display in a notebook
+locks, kv, sessions     named locks and the key-value store, and the sessions that own them
+doctor, diagnosis       health checks, and the advice that follows from them
+cluster_connection      the blocking connection to the masters that all of these use
+
+All calls block, except those of AsyncClient. A call whose outcome is indeterminate raises Unknown and can be retried.
+"""

@@ -1,0 +1,96 @@
+"""The asyncio client for a running cluster's locks and key-value store."""
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from os import PathLike
+from types import TracebackType
+from typing import Self
+
+from jobrunner.client.remote.client import Client
+from jobrunner.client.remote.kv import AsyncKv
+from jobrunner.client.remote.locks import AsyncLock, make_lock_handle
+from jobrunner.protocol.locks import LockList, LockOwner
+from jobrunner.support.settings.structs import Settings
+
+
+class AsyncClient:
+    """An asyncio connection to a running cluster. Use it as an async context manager, or call `close`.
+
+        async with AsyncClient.from_dir(".jobrunner") as client:
+            async with client.lock("warehouse/orders", ttl=10) as lock:
+                await load_orders(token=lock.token)  # Cancelled when the lock is in doubt.
+
+    For all other operations, the `client` attribute holds a blocking Client. Call its methods in a thread: `await
+    asyncio.to_thread(client.client.jobs)`.
+    """
+
+    def __init__(
+        self,
+        addresses: str | Sequence[str],
+        *,
+        token: str | None = None,
+        cluster_id: str = "",
+        settings: Settings | Mapping[str, object] | None = None,
+    ) -> None:
+        """Create a client. Arguments and errors are as for Client."""
+        self.client = Client(addresses, token=token, cluster_id=cluster_id, settings=settings)
+
+    @classmethod
+    def from_dir(
+        cls, directory: str | PathLike[str], *, settings: Settings | Mapping[str, object] | None = None
+    ) -> "AsyncClient":
+        """Return a client for the cluster started by `jobrunner cluster up --dir DIRECTORY`. See `Client.from_dir`."""
+        return cls.of(Client.from_dir(directory, settings=settings))
+
+    @classmethod
+    def of(cls, client: Client) -> "AsyncClient":
+        """Wrap `client` in an AsyncClient, which takes ownership and closes it in `close`."""
+        made = cls.__new__(cls)
+        made.client = client
+        return made
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Close the connections, release this client's locks and delete its ephemeral keys."""
+        await asyncio.shield(asyncio.to_thread(self.client.close))
+
+    def lock(
+        self,
+        name: str,
+        *,
+        ttl: float | None = None,
+        wait: float | None = None,
+        shared: bool = False,
+        delay: float | None = None,
+        interrupt: bool = True,
+    ) -> AsyncLock:
+        """Return an async context manager for the lock `name`. See `Client.lock` for arguments and errors.
+
+        With `interrupt`, the task is cancelled when the lock is in doubt or lost, and `async with` raises LockInDoubt
+        or LockLost.
+        """
+        sessions = self.client.lock_sessions
+        handle = make_lock_handle(
+            sessions, self.client.settings.locks, name, ttl=ttl, wait=wait, shared=shared, delay=delay
+        )
+        return AsyncLock(sessions.connection, handle, interrupt=interrupt)
+
+    async def locks(self, prefix: str = "") -> LockList:
+        """List the locks whose names start with `prefix`. See `Client.locks`."""
+        return await asyncio.to_thread(self.client.locks, prefix)
+
+    async def release_lock(self, name: str, *, reason: str) -> list[LockOwner]:
+        """Force-release a lock and return its former holders. See `Client.release_lock`."""
+        return await asyncio.to_thread(self.client.release_lock, name, reason=reason)
+
+    @property
+    def kv(self) -> AsyncKv:
+        """The cluster's key-value store: `await client.kv.put("config/rate", "5")`."""
+        return AsyncKv(self.client.lock_sessions, self.client.settings.locks.ttl_ms)

@@ -1,0 +1,424 @@
+"""The blocking client for a running cluster."""
+
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import datetime
+from os import PathLike
+from pathlib import Path
+from shlex import quote
+from types import TracebackType
+from typing import TYPE_CHECKING, Self, Unpack
+
+import msgspec
+
+from jobrunner.client.remote.cluster_connection import Calls, ClusterConnection, default_token
+from jobrunner.client.remote.handle import JobHandle
+from jobrunner.client.remote.kv import Kv
+from jobrunner.client.remote.locks import Lock, OnDoubt, make_lock_handle
+from jobrunner.client.remote.sessions import Sessions
+from jobrunner.client.remote.upload import submit
+from jobrunner.client.submission.preparation import make_request
+from jobrunner.engine.graph.stages import FrontEnd
+from jobrunner.protocol.client import (
+    FindJobs,
+    GetClusterEvents,
+    JobsFound,
+    JobState,
+    ListJobs,
+    TransferLeadership,
+    Transferred,
+)
+from jobrunner.protocol.cluster import (
+    Draining,
+    DrainWorker,
+    ForgetWorker,
+    GetMasters,
+    GetSlots,
+    MasterList,
+    MasterMember,
+    RemoveMaster,
+    Slots,
+)
+from jobrunner.protocol.locks import ForceRelease, ListLocks, LockList, LockOwner
+from jobrunner.protocol.messages import Ack
+from jobrunner.protocol.run_options import SubmitOptions, check_names, takes_options
+from jobrunner.protocol.status import ClusterHistory, ClusterInfo, JobList, JobStatus, limit_note_of, whole_cluster
+from jobrunner.support.errors import Refused, SpecError, Unavailable, UnknownJob
+from jobrunner.support.ids import JobId, is_job_prefix, parse_job_id
+from jobrunner.support.settings.loader import checked_settings, resolve_settings
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.system.clock import parse_rfc3339
+
+if TYPE_CHECKING:
+    from jobrunner.client.remote.doctor import DoctorReport
+    from jobrunner.engine.resume.submitter.resumption import KeptWork
+
+
+_BACKUP_BYTES_MAX = 1 << 32
+_BACKUP_S = 600.0
+_PAUSE_S = 0.2
+
+
+class Client:
+    """A connection to a running cluster. Use it as a context manager, or call `close`.
+
+        with Client.from_dir(".jobrunner") as client:
+            handle = client.submit(job, input="books/", output="counts")
+            print(handle.wait().output)
+
+    The client connects on first use. Its methods raise Unavailable if no master responds within
+    `limits.connect_timeout_ms` (one minute by default), and Unknown if a request may or may not have been applied.
+    """
+
+    def __init__(
+        self,
+        addresses: str | Sequence[str],
+        *,
+        token: str | None = None,
+        cluster_id: str = "",
+        settings: Settings | Mapping[str, object] | None = None,
+        _is_validated: bool = False,  # Spares our own callers the slow import of the validator.
+    ) -> None:
+        """Create a client for the masters at `addresses`, given as "host:port,host:port" or as a list.
+
+        `token` is the cluster's shared secret. By default it is read from the file named by JOBRUNNER_TOKEN_FILE, or
+        from ./.jobrunner. `settings` is a Settings object or a dict {"section.key": value}.
+
+        Raises SpecError if an address or setting is invalid, or if no token is found.
+        """
+        self.addresses = parse_addresses(addresses)
+        if _is_validated:
+            self.settings = resolve_settings(settings)
+        else:
+            self.settings = checked_settings(settings)
+        if token is None:
+            token = default_token()
+        self._token = token
+        self._cluster_id = cluster_id
+        self.connection = ClusterConnection(
+            self._connect, self.settings.limits, f"--cluster {','.join(self.addresses)}"
+        )
+        self.lock_sessions = Sessions(self.connection)
+
+    @classmethod
+    def from_dir(
+        cls, directory: str | PathLike[str], *, settings: Settings | Mapping[str, object] | None = None
+    ) -> "Client":
+        """Return a client for the cluster started by `jobrunner cluster up --dir DIRECTORY`.
+
+        `settings` defaults to the cluster's settings; a dict {"section.key": value} overrides individual keys.
+        Raises SpecError if `directory` contains no cluster.
+        """
+        from jobrunner.cluster.directory import SETTINGS_FILE, ClusterDir  # Slow to import.
+
+        cluster = ClusterDir.read(Path(directory))
+        if settings is None:
+            settings = cluster.settings()
+        else:
+            settings = checked_settings(settings, cluster.path / SETTINGS_FILE)
+        client = cls(
+            cluster.addresses, token=cluster.token, cluster_id=cluster.cluster_id, settings=settings, _is_validated=True
+        )
+        client.connection.options = f"--dir {quote(str(directory))}"
+        return client
+
+    @classmethod
+    def over(cls, calls: Calls, *, settings: Settings | None = None) -> "Client":
+        """Return a client that sends its requests to `calls`, for tests with a fake cluster."""
+
+        async def connect() -> Calls:
+            return calls
+
+        client = cls("fake:1", token="", settings=settings or Settings(), _is_validated=True)
+        client.connection = ClusterConnection(connect, client.settings.limits)
+        client.lock_sessions = Sessions(client.connection)
+        return client
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close the connections, release this client's locks and delete its ephemeral keys. Jobs keep running."""
+        if self.lock_sessions:
+            self.connection.run(self.lock_sessions.close())
+        self.connection.close()
+
+    @takes_options(SubmitOptions)
+    def submit(self, job: FrontEnd, **options: Unpack[SubmitOptions]) -> JobHandle:
+        """Validate, plan and submit a job, and return its handle. Once this returns, the job survives master crashes.
+
+        Raises SpecError before anything is sent if the job is invalid, and OutputBusy if another job is writing the
+        same output. With `job_id`, it is safe to submit again, also after Unknown: the handle is then that of the
+        earlier run if that is still going on, or that of a finished run if the job has committed.
+        """
+        check_names(SubmitOptions, options)
+        return submit(self, make_request(job, **options))
+
+    def job(self, id: str) -> JobHandle:
+        """Return a handle for a previously submitted job, without contacting the masters.
+
+        `id` is that of a run, as in `JobHandle.id`. Raises SpecError if it is malformed.
+        """
+        try:
+            return JobHandle(self.connection, parse_job_id(id))
+        except ValueError as error:
+            raise SpecError(str(error)) from error
+
+    def find_job(self, text: str, *, stale: bool = False) -> JobId:
+        """Resolve `text` to a full job id. It may be a job id, a UUID, or a job id prefix such as "j-06f0".
+
+        Only a prefix requires a request to the masters; see `jobs` for `stale`. Raises SpecError if `text` is malformed
+        or ambiguous, and UnknownJob if no job matches the prefix.
+        """
+        if not is_job_prefix(text):
+            return self.job(text).id
+        found = self.connection.call(FindJobs(text.lower(), stale), JobsFound)
+        return only_job(text, found.jobs, found.count)
+
+    def jobs(
+        self,
+        *,
+        user: str = "",
+        name: str = "",
+        states: Iterable[JobState | str] = (),
+        since: datetime | None = None,
+        until: datetime | None = None,
+        stale: bool = False,
+    ) -> list[JobStatus]:
+        """Return the status of each retained job that matches all filters, newest first.
+
+        user:         Owner of the job.
+        name:         Glob pattern for the job name, such as "etl-*".
+        states:       Job states to include, such as "running".
+        since, until: Range of submission times; `since` is inclusive and `until` exclusive.
+        stale:        Allow any master to respond. The response may be out of date, but does not require a leader.
+        """
+        request = ListJobs(stale, user=user, name=name, states=tuple(map(JobState, states)))
+        if since is not None:
+            request = msgspec.structs.replace(request, since_ms=round(since.timestamp() * 1000))
+        if until is not None:
+            request = msgspec.structs.replace(request, until_ms=round(until.timestamp() * 1000))
+        page = self.connection.call(request, JobList)
+        jobs = [*page.jobs]
+        while page.next is not None:
+            page = self.connection.call(msgspec.structs.replace(request, after=page.next), JobList)
+            jobs += page.jobs
+        return jobs
+
+    def cluster(self, *, stale: bool = False) -> ClusterInfo:
+        """Return the status of the masters and workers, and job counts by state. See `jobs` for `stale`."""
+        pages = whole_cluster(lambda request: self.connection.request(request, ClusterInfo), stale=stale)
+        return self.connection.run(pages)
+
+    def kept_work(self, user: str, output: str) -> "KeptWork":
+        """Return the workers' stores of finished work, for resuming a job of this user and output. Internal."""
+        from jobrunner.engine.resume.stores import WorkerStore
+        from jobrunner.engine.resume.submitter.resumption import KeptWork
+        from jobrunner.protocol.rpc.tls import certificates_of
+
+        certificates = certificates_of(self.settings.cluster)
+        workers = self.cluster().workers
+        stores = [WorkerStore(one.address, self._token, certificates) for one in workers if one.state != "lost"]
+        jobs = self.jobs(user=user, states=[JobState.COMMITTED])
+        ran = (one for one in jobs if one.stages and not limit_note_of(one))  # Idle runs and trials do not count.
+        committed = (one for one in ran if one.output == output)
+        return KeptWork(stores, max((parse_rfc3339(one.submitted_at) for one in committed), default=-1))
+
+    def cluster_history(self) -> ClusterHistory:
+        """Return the cluster event log: the retained worker and master events, oldest first."""
+        found = self.connection.call(GetClusterEvents(), ClusterHistory)
+        events = [*found.events]
+        while found.next is not None:
+            found = self.connection.call(GetClusterEvents(found.next), ClusterHistory)
+            events += found.events
+        return ClusterHistory(events, found.dropped)
+
+    def drain_worker(self, number: int, *, on: bool = True, reason: str = "") -> Draining:
+        """Stop scheduling new attempts on a worker, or resume with `on=False`.
+
+        Returns the work remaining on the worker. Repeat the call until the worker is drained; it can then be stopped
+        without any task being rerun. Raises Refused if no live worker has this number.
+        """
+        return self.connection.call(DrainWorker(number, on, reason), Draining)
+
+    def forget_worker(self, number: int) -> None:
+        """Remove a permanently lost worker from the worker list. Raises Refused if the worker is live."""
+        self.connection.call(ForgetWorker(number), Ack)
+
+    def doctor(self, urls: Sequence[str] = (), *, timeout: float = 10.0) -> "DoctorReport":
+        """Check the cluster and its access to `urls`, as `jobrunner doctor` does, and return the report.
+
+        `timeout` is in seconds and applies to each connection, worker and URL. Raises SpecError if a URL or the timeout
+        is invalid.
+        """
+        from jobrunner.client.remote.doctor import Doctor, check_arguments  # Slow to import.
+
+        if isinstance(urls, str):
+            urls = [urls]
+        checked = check_arguments(urls, timeout)
+        return self.connection.run(Doctor(self.connection, self.settings, timeout).run(checked))
+
+    def is_shared(self, url: str, *, timeout: float = 10.0) -> bool:
+        """Return whether most worker hosts see the same storage at `url` as this machine.
+
+        Arguments and errors are as for `doctor`.
+        """
+        from jobrunner.client.remote.doctor import Doctor, check_arguments
+
+        (checked,) = check_arguments([url], timeout)
+        return self.connection.run(Doctor(self.connection, self.settings, timeout).is_shared(checked))
+
+    def transfer(self, master: int | None = None) -> int:
+        """Transfer leadership to `master`, by default the follower with the most complete log. Return the leader's id.
+
+        Raises Refused if that master cannot become leader, and Unavailable if it does not take over in time.
+        """
+        if master is None:  # Choose on the client, so that a retried request does not transfer leadership twice.
+            info = self.cluster()
+            others = [one for one in info.masters if one.id != info.leader and one.role != "down"]
+            if not others:
+                raise Refused("no other master is running")
+            master = max(others, key=lambda one: (one.commit_index, -one.id)).id
+        return self.connection.call(TransferLeadership(master), Transferred).leader
+
+    # --- master membership -------------------------------------------------------------------------------------------
+
+    def masters(self) -> list[MasterMember]:
+        """Return the members of the master group. Use `cluster` for their current status."""
+        return self.connection.call(GetMasters(), MasterList).masters
+
+    def remove_master(self, member: str) -> list[MasterMember]:
+        """Permanently remove the master whose UUID is `member`, and return the remaining members.
+
+        Idempotent. Raises MemberRefused if the membership change is not allowed.
+        """
+        return self.connection.call(RemoveMaster(member), MasterList).masters
+
+    def backup(self) -> bytes:
+        """Return a backup of the masters' state, in the file format that `jobrunner masters restore` reads.
+
+        The backup includes everything acknowledged before the call. Jobs keep running. Raises Unavailable if no leader
+        responds in time.
+        """
+        deadline = time.monotonic() + self.settings.limits.connect_timeout_ms / 1000
+        while True:
+            self.cluster()  # Locate the leader, since only it serves backups.
+            try:
+                return self.connection.fetch("/backup", bytes_max=_BACKUP_BYTES_MAX, timeout_s=_BACKUP_S)
+            except Unavailable:
+                if time.monotonic() >= deadline:
+                    raise
+                time.sleep(_PAUSE_S)  # A new leader may be elected soon.
+
+    def slots(self) -> int:
+        """Return the total number of slots on workers that accept new attempts."""
+        return self.connection.call(GetSlots(), Slots).count
+
+    # --- locks and the key-value store -------------------------------------------------------------------------------
+
+    def lock(
+        self,
+        name: str,
+        *,
+        ttl: float | None = None,
+        wait: float | None = None,
+        shared: bool = False,
+        delay: float | None = None,
+        on_doubt: "OnDoubt | None" = None,
+        interrupt: bool = False,
+    ) -> "Lock":
+        """Return a context manager that acquires and releases the lock `name`.
+
+            with client.lock("warehouse/orders", ttl=10, wait=60) as lock:
+                load_orders(token=lock.token)
+
+        ttl:       Lease duration in seconds: without a response from the masters for this long, the lock is no longer
+                   safely held. Defaults to `locks.ttl_ms`.
+        wait:      Seconds to wait for the lock before raising LockBusy. None waits indefinitely; 0 does not wait.
+        shared:    Acquire in shared mode, which excludes only exclusive holders.
+        delay:     Seconds for which the lock stays unavailable if this process dies. Does not apply after a release.
+        on_doubt:  Called with the lock, in another thread, when it is in doubt or lost. Must not use this client.
+        interrupt: Also raise LockInDoubt or LockLost in the `with` body at that point. Main thread only.
+
+        A running job holds the lock "output:URL", where URL is the canonical URL of its output.
+        Raises SpecError if `ttl`, `wait` or `delay` is out of range.
+        """
+        handle = make_lock_handle(
+            self.lock_sessions, self.settings.locks, name, ttl=ttl, wait=wait, shared=shared, delay=delay
+        )
+        return Lock(self.connection, handle, on_doubt=on_doubt, interrupt=interrupt)
+
+    def locks(self, prefix: str = "") -> "LockList":
+        """List the locks whose names start with `prefix` and that are held, awaited, or within their lock delay.
+
+        The result also lists the locks that operators recently force-released.
+        """
+        page = self.connection.call(ListLocks(prefix), LockList)
+        locks = [*page.locks]
+        while page.next is not None:
+            page = self.connection.call(ListLocks(prefix, after=page.next), LockList)
+            locks += page.locks
+        return LockList(locks, page.forced)
+
+    def release_lock(self, name: str, *, reason: str) -> "list[LockOwner]":
+        """Force-release a lock and return its former holders, which find out at their next keepalive.
+
+        One call releases at most 1,000 holders of a shared lock. Raises Refused if the lock is not held, or is held by
+        a job.
+        """
+        lock = next((info for info in self.locks(name).locks if info.name == name), None)
+        if lock is None or not (lock.holders or lock.job):
+            raise Refused(f"lock {name} is not held")
+        if lock.job:
+            raise Refused(f"lock {name} is held by job {lock.job}: kill the job")
+        for holder in lock.holders:
+            assert holder.token is not None
+            self.connection.call(ForceRelease(name, holder.token, reason), Ack)
+        return lock.holders
+
+    @property
+    def kv(self) -> "Kv":
+        """The cluster's key-value store: `client.kv.put("config/rate", "5")`."""
+        return Kv(self.lock_sessions, self.settings.locks.ttl_ms)
+
+    async def _connect(self) -> Calls:
+        from jobrunner.protocol.discovery import connect_masters  # Imports aiohttp, which is slow.
+
+        return connect_masters(
+            self.addresses, cluster_id=self._cluster_id, cluster_token=self._token, settings=self.settings
+        )
+
+
+def parse_addresses(text: str | Sequence[str]) -> tuple[str, ...]:
+    """Parse addresses given as "host:port,host:port" or as a list. Raises SpecError naming the invalid one."""
+    parts = text.split(",") if isinstance(text, str) else text
+    addresses = tuple(part.strip() for part in parts if part.strip())
+    for address in addresses:
+        host, _, port = address.rpartition(":")
+        if not host or not port.isdecimal() or not 0 < int(port) < 65_536:
+            raise SpecError(f"cluster address: found {address!r}, allowed: host:port,host:port,...")
+        if ":" in host and not host.startswith("["):
+            raise SpecError(f"cluster address: found {address!r}, allowed: an IPv6 address in brackets, as [::1]:7100")
+    if not addresses:
+        raise SpecError(f"cluster address: found {text!r}, allowed: host:port,host:port,...")
+    return addresses
+
+
+def only_job(text: str, jobs: Sequence[JobId], count: int) -> JobId:
+    """Return the only job whose id starts with `text`. `jobs` is a subset of the `count` matching jobs.
+
+    Raises UnknownJob if no job matches, and SpecError if several do.
+    """
+    if not count:
+        raise UnknownJob(f"no job {text}", job=text)
+    if count > 1:
+        names = ", ".join(sorted(jobs))
+        if count > len(jobs):
+            names += f" and {count - len(jobs)} more"
+        raise SpecError(f"job: found {text}, which may be {names}; allowed: an unambiguous job id prefix")
+    return jobs[0]

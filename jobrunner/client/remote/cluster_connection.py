@@ -1,0 +1,288 @@
+"""A blocking connection to the masters, and lookup of the cluster token.
+
+Requests run in an event loop on a background thread. The thread starts on first use, so a program can still fork after
+creating a ClusterConnection.
+"""
+
+import asyncio
+import concurrent.futures
+import logging
+import os
+import threading
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, BinaryIO, Generic, Protocol, TypeVar
+
+import msgspec
+
+from jobrunner.support.errors import SpecError, Unavailable
+from jobrunner.support.settings.structs import LimitsSection
+from jobrunner.support.system.event_loop import new_event_loop
+
+if TYPE_CHECKING:
+    from jobrunner.protocol.rpc.transfer import BlobId
+
+logger = logging.getLogger(__name__)
+
+Reply = TypeVar("Reply", bound=msgspec.Struct)
+T = TypeVar("T")
+
+_CLOSE_S = 2.0
+_WARN_AFTER_S = 5.0  # Log a warning if no master has responded after this long.
+_SIGNAL_S = 0.2  # Polling interval, since a signal delivered just before a wait does not interrupt it.
+
+
+class Calls(Protocol):
+    """The methods of rpc.client.MasterClient that a ClusterConnection uses."""
+
+    async def call(self, message: msgspec.Struct, *, deadline_s: float, timeout_s: float) -> object: ...
+    async def fetch(self, path: str, *, bytes_max: int, timeout_s: float) -> bytes: ...
+    async def upload_blob(self, blob: "BlobId", file: BinaryIO, size: int) -> None: ...
+    async def close(self) -> None: ...
+
+
+class ClusterConnection:
+    """A thread-safe, blocking connection to the masters."""
+
+    def __init__(self, connect: Callable[[], Awaitable[Calls]], limits: LimitsSection, options: str = "") -> None:
+        """Create a connection. `options` holds the equivalent CLI options for hints, such as "--dir .jobrunner"."""
+        self.options = options
+        self._connect = connect
+        self._limits = limits
+        self._lock = threading.Lock()
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._thread: threading.Thread | None = None
+        self._calls: asyncio.Task[Calls] | None = None
+        self._has_responded = False
+        self._closed = False
+
+    def call(
+        self, message: msgspec.Struct, reply: type[Reply], *, long_poll_ms: int = 0, deadline_s: float | None = None
+    ) -> Reply:
+        """Send `message` and return the response, which the masters may delay by up to `long_poll_ms`.
+
+        Raises the error returned by the masters, or Unavailable or Unknown if none was reached within `deadline_s`
+        (default: `limits.connect_timeout_ms`).
+        """
+        return self.run(self.request(message, reply, long_poll_ms=long_poll_ms, deadline_s=deadline_s))
+
+    def start(
+        self, message: msgspec.Struct, reply: type[Reply], *, long_poll_ms: int = 0
+    ) -> "concurrent.futures.Future[Reply]":
+        """Send `message` and return a future for the response."""
+        return self.spawn(self.request(message, reply, long_poll_ms=long_poll_ms))
+
+    def fetch(self, path: str, *, bytes_max: int, timeout_s: float) -> bytes:
+        """Return the file that a master serves at `path`. Raises Unavailable, Refused or Denied."""
+        return self.run(self._fetch(path, bytes_max, timeout_s))
+
+    def upload_blob(self, blob: "BlobId", file: BinaryIO, size: int) -> None:
+        """Store a large blob on a commit quorum of the masters. Raises Unavailable, Refused or Denied."""
+
+        async def upload() -> None:
+            calls = await self._connected()
+            await calls.upload_blob(blob, file, size)
+
+        self.run(upload())
+
+    def close(self) -> None:
+        """Cancel pending calls, close the connections and stop the thread. Idempotent."""
+        with self._lock:
+            self._closed = True
+            loop = self._loop
+            thread = self._thread
+            self._loop = None
+            self._thread = None
+        if loop is None or thread is None:
+            return
+        ending = asyncio.run_coroutine_threadsafe(self._end(), loop)
+        try:
+            ending.result(_CLOSE_S)
+        except (concurrent.futures.TimeoutError, concurrent.futures.CancelledError, OSError, Unavailable):
+            pass  # Any remaining connections are closed at process exit.
+        loop.call_soon_threadsafe(loop.stop)
+        thread.join(_CLOSE_S)
+
+    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine in the loop's thread and return its result. An interrupt (Ctrl-C) cancels the coroutine.
+
+        Raises the coroutine's error, or Unavailable after `close`.
+        """
+        task = _BlockingTask(coroutine)
+        loop: asyncio.AbstractEventLoop | None = None
+        try:
+            with self._lock:
+                loop = self._running_loop(coroutine)
+                loop.call_soon_threadsafe(task.begin, loop)
+            task.wait()
+        except BaseException:
+            if loop is not None:
+                loop.call_soon_threadsafe(task.cancel)
+            raise
+        return task.result()
+
+    def spawn(self, coroutine: Coroutine[Any, Any, T]) -> "concurrent.futures.Future[T]":
+        """Start a coroutine in the loop's thread. Raises Unavailable after `close`."""
+        with self._lock:
+            return asyncio.run_coroutine_threadsafe(coroutine, self._running_loop(coroutine))
+
+    def _running_loop(self, coroutine: Coroutine[Any, Any, Any]) -> asyncio.AbstractEventLoop:
+        """Return the loop, starting it if needed. The caller holds the lock.
+
+        After `close`, close `coroutine` and raise Unavailable instead.
+        """
+        if self._closed:
+            coroutine.close()
+            raise Unavailable("the client is closed")
+        if self._loop is None:
+            self._loop = new_event_loop()
+            self._thread = threading.Thread(target=_run, args=(self._loop,), name="jobrunner-client", daemon=True)
+            self._thread.start()
+        return self._loop
+
+    async def awaited(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine as `run` does, from another event loop.
+
+        Cancelling the caller cancels the coroutine, without waiting for it to finish.
+        """
+        return await asyncio.wrap_future(self.spawn(coroutine))
+
+    async def request(
+        self, message: msgspec.Struct, reply: type[Reply], *, long_poll_ms: int = 0, deadline_s: float | None = None
+    ) -> Reply:
+        """Send a request as `call` does, from the loop's thread."""
+        calls = await self._connected()
+        if deadline_s is None:
+            deadline_s = self._limits.connect_timeout_ms / 1000
+        warning_timer = None
+        if not self._has_responded and deadline_s > _WARN_AFTER_S:
+            warning = "no master has responded for %g s; timing out after %g s", _WARN_AFTER_S, deadline_s
+            warning_timer = asyncio.get_running_loop().call_later(
+                _WARN_AFTER_S + long_poll_ms / 1000, logger.warning, *warning
+            )
+        try:
+            response = await calls.call(
+                message,
+                deadline_s=deadline_s + long_poll_ms / 1000,
+                timeout_s=(self._limits.call_timeout_ms + long_poll_ms) / 1000,
+            )
+            self._has_responded = True
+        finally:
+            if warning_timer is not None:
+                warning_timer.cancel()
+        assert isinstance(response, reply), f"{type(message).__name__} got a response of type {type(response).__name__}"
+        return response
+
+    async def _fetch(self, path: str, bytes_max: int, timeout_s: float) -> bytes:
+        calls = await self._connected()
+        return await calls.fetch(path, bytes_max=bytes_max, timeout_s=timeout_s)
+
+    async def _connected(self) -> Calls:
+        if self._calls is None:
+            self._calls = asyncio.ensure_future(self._open())
+        if self._calls.done():
+            return self._calls.result()
+        # Shielded, so that a cancelled caller does not abort the connection attempt that others share.
+        return await asyncio.shield(self._calls)
+
+    async def _open(self) -> Calls:
+        return await self._connect()
+
+    async def _end(self) -> None:
+        opening = self._calls
+        if opening is not None and _has_succeeded(opening):
+            await opening.result().close()
+        others = [task for task in asyncio.all_tasks() if task is not asyncio.current_task()]
+        for task in others:
+            task.cancel()
+        await asyncio.gather(*others, return_exceptions=True)
+
+
+def _has_succeeded(task: "asyncio.Task[T]") -> bool:
+    return task.done() and not task.cancelled() and task.exception() is None
+
+
+class _BlockingTask(Generic[T]):
+    """A coroutine that runs in the loop while another thread blocks on its result.
+
+    It uses a plain lock, because a concurrent.futures.Future would take twice as long as an entire call.
+    """
+
+    def __init__(self, coroutine: Coroutine[Any, Any, T]) -> None:
+        self._coroutine = coroutine
+        self._task: asyncio.Task[T] | None = None
+        self._running = threading.Lock()  # Held until the task finishes.
+        self._running.acquire()
+
+    def begin(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Start the task. Called in the loop's thread."""
+        self._task = loop.create_task(self._coroutine)
+        self._task.add_done_callback(lambda _: self._running.release())
+
+    def cancel(self) -> None:
+        """Cancel the task. Called in the loop's thread."""
+        if self._task is None:
+            self._coroutine.close()
+        else:
+            self._task.cancel()
+
+    def wait(self) -> None:
+        """Block the calling thread until the task finishes."""
+        while not self._running.acquire(timeout=_SIGNAL_S):
+            pass
+
+    def result(self) -> T:
+        """Return the result. Called after `wait`."""
+        assert self._task is not None
+        if self._task.cancelled():
+            raise concurrent.futures.CancelledError
+        return self._task.result()
+
+
+def wait_for(future: "concurrent.futures.Future[T]", timeout_s: float | None = None) -> T:
+    """Return the future's result. Raises TimeoutError after `timeout_s`. An interrupt (Ctrl-C) cancels the future."""
+    try:
+        return future.result(timeout_s)
+    except concurrent.futures.TimeoutError:
+        raise
+    except BaseException:
+        future.cancel()
+        raise
+
+
+def _run(loop: asyncio.AbstractEventLoop) -> None:
+    asyncio.set_event_loop(loop)
+    try:
+        loop.run_forever()
+    finally:
+        loop.close()
+
+
+TOKEN_FILE = "JOBRUNNER_TOKEN_FILE"  # An environment variable.
+HOME = Path(".jobrunner")  # The cluster directory that commands and clients use by default.
+
+
+def read_token(path: Path) -> str:
+    """Return the token in a file. Raises SpecError if the file is empty or cannot be read."""
+    try:
+        token = path.read_text("utf-8").strip()
+    except (OSError, UnicodeDecodeError) as error:
+        raise SpecError(f"token file {path}: cannot be read: {getattr(error, 'strerror', None) or error}") from error
+    if not token:
+        raise SpecError(f"token file {path}: file is empty")
+    return token
+
+
+def default_token(environ: Mapping[str, str] | None = None, home: Path = HOME) -> str:
+    """Return the token from the file named by JOBRUNNER_TOKEN_FILE, or else from the cluster directory `home`.
+
+    Raises SpecError if there is no readable token.
+    """
+    if environ is None:
+        environ = os.environ
+    named = environ.get(TOKEN_FILE)
+    if named:
+        return read_token(Path(named))
+    if not (home / "token").is_file():
+        raise SpecError(f"no token: give token=..., or set {TOKEN_FILE} (there is no {home / 'token'})")
+    return read_token(home / "token")

@@ -1,0 +1,442 @@
+"""JobHandle and JobResult: monitor a submitted job, read its output, or inspect its failure."""
+
+import contextlib
+import logging
+import shlex
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import partial
+
+from jobrunner.client.remote.cluster_connection import ClusterConnection, wait_for
+from jobrunner.commit.open_output import open_output
+from jobrunner.data.storage.filesystem import open_input
+from jobrunner.data.storage.urls import compression_of
+from jobrunner.protocol.client import (
+    NO_ACCESS_ERROR,
+    AttemptInfo,
+    AttemptList,
+    GetAttempts,
+    GetHistory,
+    GetJob,
+    JobState,
+    KillJob,
+    PrioritizeJob,
+    WaitJob,
+)
+from jobrunner.protocol.run_report import RunReport, describe_idle_run
+from jobrunner.protocol.secret_masking import HIDDEN
+from jobrunner.protocol.status import JobHistory, JobStatus, limit_note_of
+from jobrunner.protocol.values import parse_priority
+from jobrunner.support.encoding.terminal import escape_controls
+from jobrunner.support.errors import CorruptData, JobEnded, JobKilled, JobrunnerError, SpecError, TaskError
+from jobrunner.support.ids import JobId, RecordPosition, TaskId
+from jobrunner.support.spec.file_counts import BAD_RECORDS, closing_lines
+from jobrunner.support.spec.params import unread_warnings
+
+logger = logging.getLogger(__name__)
+
+ENDED = frozenset({JobState.COMMITTED, JobState.FAILED, JobState.KILLED})
+CLEAN_UP_S = 10.0  # The documented bound on deleting a finished job's temporary files.
+_NO_VERSION = (1 << 63) - 1  # Higher than any real version, so WaitJob returns early only if the job finishes.
+_WAIT_MS = 10_000  # Long-poll timeout of a single WaitJob request.
+_POLL_S = 0.2  # Polling interval of `watch`.
+_RECORD_BYTES = 200  # Longer records are truncated in error messages.
+
+
+@dataclass(frozen=True, slots=True)
+class JobResult:
+    """The result of a committed job, returned by `Job.run` and `JobHandle.wait`.
+
+        result = job.run(input="books/", output="counts")
+        for line in result.results():
+            print(line)
+
+    Use `jobrunner.open_output(result.output)` to read the output as pairs or as an Arrow table.
+    """
+
+    status: JobStatus
+
+    def __repr__(self) -> str:
+        return f"JobResult({self.id}, {self.status.state.value}, output={self.output!r})"
+
+    def _repr_html_(self) -> str | None:
+        """Render the first output rows as HTML for a notebook."""
+        from jobrunner.client.remote.notebook import output_html
+
+        return output_html(self.status)
+
+    @property
+    def id(self) -> JobId:
+        return self.status.id
+
+    @property
+    def output(self) -> str:
+        """Path or URL of the output directory."""
+        return self.status.output
+
+    @property
+    def report(self) -> RunReport:
+        """The rows that the job has read and written, the table's version, and whether this run has committed."""
+        assert self.status.report is not None
+        return self.status.report
+
+    @property
+    def counters(self) -> dict[str, int]:
+        """The job's final counter values, by name."""
+        return dict(self.status.counters)
+
+    def results(self) -> Iterator[str]:
+        """Yield the output lines in part order, without line terminators.
+
+        Raises CorruptData if parts are missing or another job has replaced the output.
+        """
+        return output_lines(self.status)
+
+
+class JobHandle:
+    """A handle to a job on a running cluster.
+
+        handle = client.submit(job, input="books/", output="counts")
+        result = handle.wait()
+
+    Use `client.job(ID)` to get a handle for a previously submitted job.
+    """
+
+    def __init__(self, connection: ClusterConnection, job: JobId) -> None:
+        self.id = job
+        self._connection = connection
+
+    def __repr__(self) -> str:
+        return f"JobHandle({self.id})"
+
+    def status(self, *, stale: bool = False) -> JobStatus:
+        """Return the job's current state, stages, counters and error.
+
+        With `stale`, any master may respond: the response may be out of date, but does not require a leader.
+        Raises UnknownJob if the cluster has no record of the job.
+        """
+        status = self._connection.call(GetJob(self.id, stale), JobStatus)
+        _delete_unseen_sentinel(status)
+        return status
+
+    def wait(self, timeout: float | None = None) -> JobResult:
+        """Wait for the job to finish and return its result.
+
+        Raises TaskError if the job failed, JobKilled if it was killed, and TimeoutError if it has not finished after
+        `timeout` seconds. A timeout does not stop the job.
+        """
+        from jobrunner.client.remote.notebook import notebook_progress  # Imported lazily: the CLI does not need it.
+
+        show = notebook_progress()
+        if show is None:
+            status = self.ended(timeout)
+        else:
+            for status in self.watch(timeout):
+                show(status)
+        return result_for_python(status, self._connection.options, is_resumable=not limit_note_of(status))
+
+    def ended(self, timeout: float | None = None, *, cleanup: bool = False) -> JobStatus:
+        """Wait for the job to finish and return its final status, whether it committed, failed or was killed.
+
+        With `cleanup`, also wait until its temporary files next to the output are deleted. Raises TimeoutError after
+        `timeout` seconds.
+        """
+        if timeout is None:
+            deadline = None
+        else:
+            deadline = time.monotonic() + timeout
+        while True:
+            if deadline is None:
+                left_s = _WAIT_MS / 1000
+            else:
+                left_s = max(0.0, deadline - time.monotonic())
+            wait_ms = min(_WAIT_MS, round(left_s * 1000))
+            request = WaitJob(self.id, _NO_VERSION, wait_ms, cleanup)
+            status = self._connection.call(request, JobStatus, long_poll_ms=wait_ms)
+            if status.state in ENDED and (status.cleaned_up or not cleanup):
+                _delete_unseen_sentinel(status)
+                return status
+            if deadline is not None and time.monotonic() >= deadline:
+                raise TimeoutError(f"job {self.id} is {status.state} after {timeout:g} s")
+
+    def watch(self, timeout: float | None = None) -> Iterator[JobStatus]:
+        """Yield the job's status whenever it changes, polling every 0.2 s. The last item is the final status.
+
+        Raises TimeoutError after `timeout` seconds.
+        """
+        if timeout is None:
+            deadline = None
+        else:
+            deadline = time.monotonic() + timeout
+        request = WaitJob(self.id, _NO_VERSION, _WAIT_MS)
+        end = self._connection.start(request, JobStatus, long_poll_ms=_WAIT_MS)
+        seen: object = None
+        try:
+            while True:
+                status = wait_for(end) if end.done() else self.status()
+                if (version := (status.version, status.waiting_for, [one.kind for one in status.advice])) != seen:
+                    seen = version
+                    _delete_unseen_sentinel(status)
+                    yield status
+                if status.state in ENDED:
+                    return
+                if deadline is not None and time.monotonic() >= deadline:
+                    raise TimeoutError(f"job {self.id} is {status.state} after {timeout:g} s")
+                if end.done():
+                    end = self._connection.start(request, JobStatus, long_poll_ms=_WAIT_MS)
+                if deadline is None:
+                    left_s = _POLL_S
+                else:
+                    left_s = min(_POLL_S, max(0.0, deadline - time.monotonic()))
+                try:
+                    wait_for(end, left_s)
+                except TimeoutError:
+                    pass
+        finally:
+            end.cancel()
+
+    def kill(self, reason: str = "killed by its owner") -> JobStatus:
+        """Kill the job and return its status.
+
+        Has no effect if the job has finished or is already publishing its output. If publication is still waiting for
+        an external lock, it is aborted, and the job is killed unless its output was already published.
+        Raises UnknownJob if the cluster has no record of the job.
+        """
+        try:
+            return self._connection.call(KillJob(self.id, reason), JobStatus)
+        except JobEnded:
+            return self.status()
+
+    def prioritize(self, priority: str) -> JobStatus:
+        """Change the priority of a queued or running job, and return its status. Has no effect on a finished job.
+
+        `priority` is "very-high", "high", "normal", "low" or "very-low"; any other value raises SpecError.
+        Raises UnknownJob if the cluster has no record of the job.
+        """
+        return self._connection.call(PrioritizeJob(self.id, parse_priority(priority)), JobStatus)
+
+    def counters(self) -> dict[str, int]:
+        """Return the job's current counter values by name, excluding failed and lost attempts."""
+        return self.status().counters
+
+    def results(self) -> Iterator[str]:
+        """Yield the output lines in part order, without line terminators.
+
+        Raises SpecError if the job has not committed, and CorruptData if parts are missing or another job has replaced
+        the output.
+        """
+        return output_lines(self.status())
+
+    def attempts(self, task: TaskId | None = None, *, failed_only: bool = False) -> list[AttemptInfo]:
+        """Return the job's running, unsuccessful and accepted attempts, in start order.
+
+        `task` restricts the list to one task, and `failed_only` to unsuccessful attempts.
+        """
+        page = self._connection.call(GetAttempts(self.id, task, failed_only), AttemptList)
+        attempts = {info.attempt: info for info in page.attempts}  # An attempt may appear on two pages.
+        while page.next:
+            page = self._connection.call(GetAttempts(self.id, task, failed_only, page.next), AttemptList)
+            attempts |= {info.attempt: info for info in page.attempts}
+        return sorted(attempts.values(), key=lambda info: info.token)
+
+    def history(self, task: TaskId | None = None) -> JobHistory:
+        """Return the event history of the job, or of one `task`, with timestamps and reasons.
+
+        Raises UnknownJob if the cluster has no record of the job.
+        """
+        page = self._connection.call(GetHistory(self.id, task), JobHistory)
+        events = [*page.events]
+        while page.next is not None:
+            page = self._connection.call(GetHistory(self.id, task, page.next), JobHistory)
+            events += page.events
+        return JobHistory(of=page.of, now=page.now, events=events, dropped=page.dropped)
+
+
+def result_of(status: JobStatus) -> JobResult:
+    """Return the result of a finished job. Raises TaskError if it failed and JobKilled if it was killed."""
+    if status.state is JobState.COMMITTED:
+        return JobResult(status)
+    error = status.error
+    if status.state is JobState.KILLED:
+        raise JobKilled(f"job {status.id} was killed" + (f": {error.message}" if error else ""), job=status.id)
+    if error is None:
+        raise TaskError(f"job {status.id} failed", job=status.id)
+    where = ""
+    if error.attempt or error.task:
+        where = f" in {error.attempt or error.task}"
+    raise TaskError(
+        f"job {status.id} failed{where}: {error.message}",
+        job=status.id,
+        kind=error.kind,
+        task=error.task,
+        attempt=error.attempt,
+        traceback=error.traceback,
+    )
+
+
+def result_for_python(status: JobStatus, cluster: str, *, is_resumable: bool = True) -> JobResult:
+    """Return `result_of(status)`, logging warnings and annotating errors. The CLI does its own reporting.
+
+    `cluster` holds the CLI options that select the cluster, such as "--dir .jobrunner".
+    """
+    try:
+        result = result_of(status)
+    except (TaskError, JobKilled) as error:
+        _explain(error, status, cluster, is_resumable=is_resumable)
+        raise
+    if reason := describe_idle_run(status.report):
+        logger.warning("%s", reason)
+    for line in reuse_report(status):
+        logger.warning("resume: %s", line)
+    if status.counters.get(BAD_RECORDS):
+        from jobrunner.cluster.run_directory import is_temporary_output
+
+        for line in bad_input_lines(status, output_stays=not is_temporary_output(status.output)):
+            logger.warning("%s", line)
+    for warning in job_warnings(status):
+        logger.warning("%s", warning)
+    return result
+
+
+def bad_input_lines(status: JobStatus, *, output_stays: bool) -> Iterator[str]:
+    """Yield the warnings about the records that a successful job has skipped or could not decode."""
+    return closing_lines(
+        status.counters,
+        bad_records=status.notes.bad_records,
+        undecodable_lines=status.notes.undecodable_lines,
+        failed_calls=status.notes.failed_calls,
+        output_stays=output_stays,
+    )
+
+
+def job_warnings(status: JobStatus) -> Iterator[str]:
+    """Yield the warnings about a successful job's parameters, and those of its tasks."""
+    yield from unread_warnings(status.notes.params_read, status.notes.params_unset)
+    for warning in status.notes.warnings:
+        yield f"on a worker: {warning}"
+
+
+def add_resume_note(error: BaseException, command: str = "") -> None:
+    """Note how to resume a job, given the command that submitted it as `status` shows it."""
+    if not command.startswith(("jobrunner streaming ", "jobrunner mrjob ")):  # They have no --resume.
+        error.add_note(_resume_note(command))
+
+
+def _resume_note(command: str) -> str:
+    if not command.startswith("jobrunner "):
+        return "to reuse its finished tasks, run it again with resume=True"
+    if command.endswith("...") or HIDDEN in command:  # If pasted, it would run with other arguments.
+        return "to reuse its finished tasks, run it again with --resume"
+    words = shlex.split(command)
+    if "--" in words:
+        end = words.index("--")
+    else:
+        end = len(words)
+    kept = [word for word in words[:end] if word != "--resume"]
+    return f"to resume it: {shlex.join([*kept, '--resume', *words[end:]])}"
+
+
+def reuse_report(status: JobStatus) -> Iterator[str]:
+    """Yield lines about the finished work that a job has reused or rejected."""
+    reused = [f"{stage.reused} of {stage.tasks} in {stage.name}" for stage in status.stages if stage.reused]
+    if reused:
+        yield f"reused finished tasks: {', '.join(reused)}"
+    for stage in status.stages:
+        for reason, count in stage.reruns.items():
+            yield f"{stage.name}: {count} of the finished tasks ran again, because {reason}"
+
+
+class WorkerTraceback(Exception):
+    """A traceback of user code on a worker. It is set as an error's `__cause__`, so Python prints it first."""
+
+    def __str__(self) -> str:
+        return f"\n{self.args[0]}"
+
+
+def _explain(error: JobrunnerError, status: JobStatus, cluster: str, *, is_resumable: bool) -> None:
+    """Annotate `error` with the failing record, how to replay and resume, and the remote traceback."""
+    reason = status.error
+    if reason is None:
+        return
+    if reason.input is not None:
+        error.add_note(f"it read {_record_at(reason.input)}{reason.input}")
+    for note in failure_notes(status):
+        error.add_note(note)
+    if reason.attempt is not None and ran_user_code(status, reason.attempt):
+        error.add_note(f"to replay it locally: jobrunner replay {reason.attempt} {cluster}")
+    if is_resumable:
+        add_resume_note(error)
+    if reason.traceback:
+        error.__cause__ = WorkerTraceback(reason.traceback)
+        # IPython calls this hook instead of printing jobrunner's internal frames.
+        notes = getattr(error, "__notes__", ())
+        lines = [reason.traceback.rstrip(), "", f"{type(error).__name__}: {error}", *notes]
+        error.__dict__["_render_traceback_"] = partial(list, lines)
+
+
+def failure_notes(status: JobStatus) -> list[str]:
+    """Return lines that show the failing record, and where the stage is defined if no traceback shows a user's line."""
+    error = status.error
+    if error is None:
+        return []
+    if error.record:
+        notes = [f"the record was {escape_controls(error.record)}"]
+    else:
+        notes = []
+    if error.message.startswith("bdb.BdbQuit"):
+        notes.append("a worker has no terminal: for breakpoint(), run the job with --inline, or inline=True")
+    stages = (stage for stage in status.stages if stage.label and f"/{stage.name}/" in (error.task or ""))
+    return notes + [f"stage {stage.name} runs {stage.label}" for stage in stages if not error.traceback]
+
+
+def ran_user_code(status: JobStatus, attempt: str) -> bool:
+    """Return True for a map or reduce attempt, and False for one that only set up or published the output."""
+    return any(f"/{stage.name}/" in attempt for stage in status.stages)
+
+
+def _record_at(position: RecordPosition) -> str:
+    """Format the record at `position` for an error message, as "'a,b' of ". Return "" unless it is printable text."""
+    if position.offset < 0 or position.row or compression_of(position.url) or position.url.startswith("<"):
+        return ""
+    try:
+        with open_input(position.url) as file:
+            file.seek(position.offset)
+            line = file.readline(_RECORD_BYTES)
+        text = line.decode("utf-8", "ignore" if len(line) == _RECORD_BYTES else "strict").rstrip("\r\n")
+    except (OSError, UnicodeDecodeError):
+        return ""
+    if not text.isprintable():
+        return ""
+    return f"{text!r} of "
+
+
+def output_lines(status: JobStatus) -> Iterator[str]:
+    """Yield a job's output lines in part order.
+
+    Raises SpecError if the job has not committed, and CorruptData if parts are missing or belong to another job.
+    """
+    if status.state is not JobState.COMMITTED:
+        raise SpecError(f"job {status.id} is {status.state}, it has no output")
+    try:
+        output = open_output(status.output)
+    except SpecError as error:
+        raise CorruptData(error.message, url=status.output) from error
+    writer = status.id
+    if status.report is not None and status.report.committed_by is not None:
+        writer = status.report.committed_by
+    if output.job != writer and output.manifest.commit != "table":  # A table has no lines, as `lines` explains.
+        message = f"{status.output} is now the output of job {output.job}: that of job {writer} was replaced"
+        raise CorruptData(message, url=status.output)
+    return output.lines()
+
+
+def _delete_unseen_sentinel(status: JobStatus) -> None:
+    """Delete the output sentinel of a job that failed before setup, since no worker can access it to do so."""
+    is_denied = any(worker.path and status.output.startswith(worker.path) for worker in status.excluded)
+    if not is_denied or status.error is None or status.error.kind != NO_ACCESS_ERROR:
+        return
+    from jobrunner.commit.registry import committer_at
+
+    with contextlib.suppress(OSError, JobrunnerError):
+        committer_at(status.output).open_location(status.output).delete_lone_sentinel(status.id)

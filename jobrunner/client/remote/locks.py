@@ -1,0 +1,445 @@
+"""Lock and AsyncLock: named locks with fencing tokens, for `with` and `async with`.
+
+    acquire ──Granted──► held under a session's lease ──release──► released
+       └─Queued─► in the wait queue until granted, timed out or cancelled
+
+A lock provides mutual exclusion only while its holder's lease is valid: nothing stops a paused process from writing
+after it resumes. Call `lock.check()` before each critical step, and pass `lock.token` to the storage system so that it
+can reject tokens lower than the highest it has seen.
+
+Both classes wrap a LockHandle, whose coroutines run in the ClusterConnection's event loop.
+"""
+
+import asyncio
+import logging
+import signal
+import threading
+from collections.abc import Callable
+from types import FrameType, TracebackType
+from typing import Self
+
+from jobrunner.client.remote.cluster_connection import ClusterConnection
+from jobrunner.client.remote.lease import LeaseState
+from jobrunner.client.remote.sessions import LockSession, Sessions, lease_now
+from jobrunner.protocol.locks import (
+    Acquire,
+    AnyOutcome,
+    AwaitGrant,
+    Busy,
+    Granted,
+    OperationResponse,
+    Queued,
+    Release,
+    Released,
+)
+from jobrunner.support.errors import LockBusy, LockInDoubt, LockLost, Refused, SessionEnded, SpecError, Unavailable
+from jobrunner.support.ids import Token
+from jobrunner.support.settings.structs import LocksSection
+
+logger = logging.getLogger(__name__)
+
+OnDoubt = Callable[["Lock"], None]
+
+_POLL_MS = 5_000
+_POLL_S = 0.02
+_LEAVE_S = 2.0  # After this timeout, leaving the wait queue continues in the background.
+
+
+class LockHandle:
+    """A lock request and, once granted, the held lock."""
+
+    def __init__(
+        self, sessions: Sessions, name: str, *, ttl_ms: int, shared: bool, wait_s: float | None, delay_ms: int
+    ) -> None:
+        """Create a request that waits up to `wait_s` seconds. None waits indefinitely; 0 does not wait."""
+        self.name = name
+        self.shared = shared
+        self._sessions = sessions
+        self._ttl_ms = ttl_ms
+        self._wait_s = wait_s
+        self._delay_ms = delay_ms
+        self._session: LockSession | None = None
+        self._ticket = 0  # Sequence number of the request that acquired the lock.
+        self._token: Token | None = None
+
+    # --- thread-safe methods -----------------------------------------------------------------------------------------
+
+    @property
+    def token(self) -> Token:
+        """The fencing token. Raises LockLost before the first grant."""
+        if self._token is None:
+            raise LockLost(f"lock {self.name} is not held", name=self.name)
+        return self._token
+
+    @property
+    def state(self) -> LeaseState:
+        session = self._session
+        token = self._token
+        if session is None or token is None or session.is_revoked(token):
+            return LeaseState.LOST
+        return session.state
+
+    def check(self) -> None:
+        """Raise LockInDoubt or LockLost unless the lock is currently held."""
+        state = self.state
+        if state is LeaseState.IN_DOUBT:
+            raise LockInDoubt(f"lock {self.name} is in doubt: no master confirmed it in time", name=self.name)
+        if state is LeaseState.LOST:
+            raise LockLost(f"lock {self.name} is lost", name=self.name)
+
+    def lost_in_use(self) -> LockLost:
+        return LockLost(f"lock {self.name} was lost while in use", name=self.name)
+
+    # --- methods that run in the connection's loop -------------------------------------------------------------------
+
+    async def acquire(self, on_change: Callable[[], None]) -> None:
+        """Acquire the lock. `on_change` is called in this loop whenever the lock's state may have changed.
+
+        Raises LockBusy, LockLost, Refused, Unavailable or Unknown. After an error, the request is neither held nor
+        queued.
+        """
+        if self._session is not None:
+            raise Refused(f"this Lock of {self.name} is in use: create a separate Lock for each holder")
+        deadline = None
+        if self._wait_s is not None:
+            deadline = lease_now() + self._wait_s
+        session = await self._sessions.get(self._ttl_ms)
+        ticket = session.next_number()
+        outcome: AnyOutcome | None = None
+        try:
+            request = Acquire(self.name, self.shared, self._wait_s != 0, self._delay_ms)
+            outcome = await session.execute(request, sequence=ticket)
+            while isinstance(outcome, Queued) and (deadline is None or lease_now() < deadline):
+                outcome = await self._await_grant(session, ticket, deadline)
+            if not isinstance(outcome, Granted):
+                raise self._not_granted(outcome)
+        except BaseException:
+            if not isinstance(outcome, Busy):  # A Busy request was never queued.
+                await self._withdraw(session, ticket)
+            raise
+        self._session = session
+        self._ticket = ticket
+        self._token = outcome.token
+        session.add_lock(outcome.token, on_change)
+        await self._wait_until_confirmed()
+
+    async def _await_grant(self, session: LockSession, ticket: int, deadline: float | None) -> AnyOutcome:
+        left_ms = _POLL_MS
+        if deadline is not None:
+            until_deadline_ms = int((deadline - lease_now()) * 1000) + 1
+            left_ms = max(1, min(_POLL_MS, until_deadline_ms))
+        message = AwaitGrant(session.client, self.name, ticket, left_ms)
+        try:
+            response = await self._sessions.connection.request(message, OperationResponse, long_poll_ms=left_ms)
+            return response.outcome
+        except SessionEnded as error:
+            raise LockLost(f"{error}: no longer waiting for lock {self.name}", name=self.name) from error
+
+    def _not_granted(self, outcome: AnyOutcome) -> Refused:
+        if isinstance(outcome, Released):
+            return LockLost(f"lock {self.name}: the request is no longer in the wait queue", name=self.name)
+        if isinstance(outcome, Busy) and outcome.owner:
+            return LockBusy(f"lock {self.name} is not free: {outcome.owner}", name=self.name, owner=outcome.owner)
+        return LockBusy(f"lock {self.name} is not free after {self._wait_s:g} s", name=self.name, owner="")
+
+    async def _withdraw(self, session: LockSession, ticket: int) -> None:
+        """Leave the wait queue, or release the lock if it has been granted in the meantime."""
+        if session.state is LeaseState.LOST:
+            return
+        release = Release(self.name, ticket)
+        try:
+            await session.execute(release, deadline_s=_LEAVE_S)
+        except LockLost:
+            pass
+        except (Unavailable, Refused):
+            session.execute_in_background(release)
+        except asyncio.CancelledError:
+            session.execute_in_background(release)
+            raise
+
+    async def _wait_until_confirmed(self) -> None:
+        """Wait while the session is in doubt, since a grant is valid only under a confirmed lease."""
+        while self.state is LeaseState.IN_DOUBT:
+            await asyncio.sleep(_POLL_S)
+        if self.state is LeaseState.LOST:
+            await self.release()
+            raise LockLost(f"lock {self.name} was lost before it was used", name=self.name)
+
+    async def release(self) -> bool:
+        """Release the lock and return True if it was held continuously until now. Idempotent.
+
+        If the caller is cancelled, the release continues in the background.
+        """
+        session = self._session
+        token = self._token
+        if session is None or token is None:
+            return False
+        self._session = None
+        session.remove_lock(token)
+        if session.is_revoked(token):
+            return False
+        release = Release(self.name, self._ticket)
+        try:
+            return await self._send_release(session, release)
+        except asyncio.CancelledError:
+            session.execute_in_background(release)
+            raise
+
+    async def _send_release(self, session: LockSession, release: Release) -> bool:
+        while session.state is not LeaseState.LOST:
+            try:
+                outcome = await session.execute(release, deadline_s=2 * session.ttl_s)
+                return isinstance(outcome, Released) and outcome.held
+            except LockLost:
+                break
+            except Unavailable:
+                session.abandon()  # The outcome is unknown, so let the lease expire instead.
+            except Refused:  # The session has too many requests in flight. Retry.
+                await asyncio.sleep(_POLL_S)
+        return False
+
+
+def make_lock_handle(
+    sessions: Sessions,
+    section: LocksSection,
+    name: str,
+    *,
+    ttl: float | None,
+    wait: float | None,
+    shared: bool,
+    delay: float | None,
+) -> LockHandle:
+    """Validate the arguments of `Client.lock` (times in seconds) and create a LockHandle. Raises SpecError."""
+    if ttl is None:
+        ttl_ms = section.ttl_ms
+    else:
+        ttl_ms = round(ttl * 1000)
+    if delay is None:
+        delay_ms = section.delay_ms
+    else:
+        delay_ms = round(delay * 1000)
+    if not section.ttl_ms_min <= ttl_ms <= section.ttl_ms_max:
+        low = section.ttl_ms_min / 1000
+        high = section.ttl_ms_max / 1000
+        raise SpecError(f"ttl: found {ttl_ms / 1000:g}, allowed: seconds from {low:g} to {high:g}")
+    if not 0 <= delay_ms <= section.delay_ms_max:
+        raise SpecError(f"delay: found {delay_ms / 1000:g}, allowed: seconds from 0 to {section.delay_ms_max / 1000:g}")
+    if wait is not None and not wait >= 0:
+        raise SpecError(f"wait: found {wait!r}, allowed: seconds from 0, or None")
+    return LockHandle(sessions, name, ttl_ms=ttl_ms, shared=shared, wait_s=wait, delay_ms=delay_ms)
+
+
+class _NamedLock:
+    """Common base class of Lock and AsyncLock."""
+
+    def __init__(self, connection: ClusterConnection, handle: LockHandle) -> None:
+        self._connection = connection
+        self._handle = handle
+        self.name = handle.name
+        self.shared = handle.shared
+
+    @property
+    def token(self) -> Token:
+        """The fencing token, greater than that of any earlier holder. Raises LockLost before the first grant."""
+        return self._handle.token
+
+    @property
+    def state(self) -> LeaseState:
+        """HELD, IN_DOUBT (the lease is unconfirmed but may recover) or LOST (permanently)."""
+        return self._handle.state
+
+    def check(self) -> None:
+        """Raise LockInDoubt or LockLost unless the lock is currently held."""
+        self._handle.check()
+
+
+class Lock(_NamedLock):
+    """A named lock, created by `Client.lock`. Use it as a context manager.
+
+        with client.lock("warehouse/orders", ttl=10, wait=60) as lock:
+            load_orders(token=lock.token)
+
+    A Lock object represents one holder, so competing threads must each create their own.
+    """
+
+    def __init__(
+        self, connection: ClusterConnection, handle: LockHandle, *, on_doubt: OnDoubt | None, interrupt: bool
+    ) -> None:
+        super().__init__(connection, handle)
+        self._on_doubt = on_doubt
+        self._interrupter: _Interrupter | None = None
+        if interrupt:
+            self._interrupter = _Interrupter(handle)
+
+    def acquire(self) -> None:
+        """Acquire the lock, blocking for up to `wait` seconds.
+
+        Raises LockBusy if the wait times out, LockLost if the session expires, Refused if the request is rejected, and
+        Unavailable or Unknown if no master responds.
+        """
+        try:
+            self._connection.run(self._handle.acquire(self._on_change))
+        except Exception:
+            raise
+        except BaseException:  # Ctrl-C may race with the grant.
+            self._connection.spawn(self._handle.release())
+            raise
+
+    def release(self) -> bool:
+        """Release the lock and return True if it was held continuously until now. Idempotent."""
+        return self._connection.run(self._handle.release())
+
+    def _on_change(self) -> None:
+        if self.state is LeaseState.HELD:
+            return
+        if self._interrupter is not None:
+            self._interrupter.interrupt()
+        if self._on_doubt is not None:
+            try:
+                self._on_doubt(self)
+            except Exception:
+                logger.exception("on_doubt of lock %s", self.name)
+
+    def __enter__(self) -> Self:
+        if self._interrupter is not None:
+            self._interrupter.check_thread()
+        self.acquire()
+        if self._interrupter is not None:
+            try:
+                self._interrupter.begin()
+            except BaseException:  # Already in doubt. __exit__ will not be called, so release the lock here.
+                self._interrupter.end()
+                self._connection.spawn(self._handle.release())
+                raise
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        """Release the lock. Raises LockLost if it was lost during the body, unless the body itself raised."""
+        if self._interrupter is not None:
+            self._interrupter.end()
+        if not self.release() and kind is None:
+            raise self._handle.lost_in_use()
+
+
+class _Interrupter:
+    """Signal-based delivery of LockInDoubt or LockLost to a `with` body in the main thread.
+
+    The signal interrupts blocking system calls such as sleep and read. Like Ctrl-C, it cannot interrupt running C code.
+    """
+
+    _SIGNAL = signal.SIGURG  # Ignored by default, so a late signal is harmless.
+
+    def __init__(self, handle: LockHandle) -> None:
+        self._handle = handle
+        self._may_interrupt = False  # True while the body runs, until the first interrupt.
+        self._handler_before: Callable[[int, FrameType | None], object] | int | None = None
+
+    def check_thread(self) -> None:
+        """Raise SpecError outside the main thread, since Python runs signal handlers only there."""
+        if threading.current_thread() is not threading.main_thread():
+            raise SpecError("interrupt: found True in a thread; allowed: only in the main thread")
+
+    def begin(self) -> None:
+        self._handler_before = signal.signal(self._SIGNAL, self._on_signal)
+        self._may_interrupt = True
+        if self._handle.state is not LeaseState.HELD:
+            self.interrupt()
+
+    def interrupt(self) -> None:
+        """Signal the main thread. Called from the connection's thread."""
+        if self._may_interrupt:
+            signal.pthread_kill(threading.main_thread().ident or 0, self._SIGNAL)
+
+    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        if self._may_interrupt and self._handle.state is not LeaseState.HELD:
+            self._may_interrupt = False
+            self._handle.check()
+        if callable(self._handler_before):
+            self._handler_before(number, frame)
+
+    def end(self) -> None:
+        self._may_interrupt = False
+        signal.signal(self._SIGNAL, self._handler_before)
+
+
+class AsyncLock(_NamedLock):
+    """A named lock for asyncio, created by `AsyncClient.lock`. Use it as an async context manager.
+
+        async with client.lock("warehouse/orders", ttl=10) as lock:
+            await load_orders(token=lock.token)
+
+    If the lock is in doubt or lost, the task running the body is cancelled, and `async with` raises LockInDoubt or
+    LockLost instead of CancelledError. Keepalives run in another thread, so a blocked event loop does not lose the
+    lock.
+    """
+
+    def __init__(self, connection: ClusterConnection, handle: LockHandle, *, interrupt: bool) -> None:
+        super().__init__(connection, handle)
+        self._interrupt = interrupt
+        self._body: asyncio.Task[object] | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._cancelled_before = 0
+        self._doubt: LockLost | None = None  # The reason for cancelling the body.
+
+    async def acquire(self) -> None:
+        """Acquire the lock as `Lock.acquire` does. Cancellation removes the request from the wait queue."""
+        self._loop = asyncio.get_running_loop()
+        try:
+            await self._connection.awaited(self._handle.acquire(self._on_change))
+        except asyncio.CancelledError:
+            self._connection.spawn(self._handle.release())  # The grant may race with the cancellation.
+            raise
+
+    async def release(self) -> bool:
+        """Release the lock as `Lock.release` does. The release is shielded from cancellation."""
+        return await asyncio.shield(self._connection.awaited(self._handle.release()))
+
+    def _on_change(self) -> None:
+        assert self._loop is not None
+        try:
+            self._loop.call_soon_threadsafe(self._cancel_body)
+        except RuntimeError:
+            pass  # The loop is closed, so the body is not running.
+
+    def _cancel_body(self) -> None:
+        if self._body is None or self._doubt is not None:
+            return
+        try:
+            self.check()
+        except LockLost as error:
+            self._doubt = error
+            self._body.cancel()
+
+    async def __aenter__(self) -> Self:
+        await self.acquire()
+        if self._interrupt:
+            self._body = asyncio.current_task()
+            self._doubt = None
+            if self._body is not None:
+                self._cancelled_before = self._body.cancelling()
+            self._cancel_body()  # The lock may have been in doubt before `_body` was set.
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        """Release the lock. Raises LockInDoubt or LockLost if it was lost during the body, unless the body raised.
+
+        If the task was also cancelled externally, the CancelledError propagates.
+        """
+        body = self._body
+        self._body = None
+        doubt = self._doubt
+        self._doubt = None
+        cancelled_by_others = False
+        if doubt is not None and body is not None:
+            cancelled_by_others = body.uncancel() > self._cancelled_before
+        if doubt is None:
+            if not await self.release() and kind is None:
+                raise self._handle.lost_in_use()
+            return
+        self._connection.spawn(self._handle.release())  # Not awaited: the masters are unresponsive.
+        if not cancelled_by_others and (kind is None or issubclass(kind, asyncio.CancelledError)):
+            raise doubt from error

@@ -1,0 +1,211 @@
+"""The last two steps of a submission, which need the masters: uploading the blobs, and submitting the job.
+
+submit ─┬─ submission.prepare ──► BuiltJob
+        └─ send ──► JobHandle
+"""
+
+import contextlib
+import io
+import logging
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, BinaryIO, Protocol
+
+import msgspec
+
+from jobrunner.client.remote.cluster_connection import ClusterConnection
+from jobrunner.client.remote.handle import CLEAN_UP_S, ENDED, JobHandle
+from jobrunner.client.submission.idle_runs import NothingToRun
+from jobrunner.client.submission.preparation import prepare
+from jobrunner.client.submission.repeats import locate_output, unless_repeated
+from jobrunner.data.storage.blobs import open_blob
+from jobrunner.data.storage.urls import shown_url
+from jobrunner.engine.planner.request import JobRequest
+from jobrunner.protocol.client import (
+    BlobsHeld,
+    GetJob,
+    HaveBlobs,
+    JobState,
+    ListJobs,
+    PutBlob,
+    Submitted,
+    SubmitWithBlobs,
+)
+from jobrunner.protocol.host import is_loopback
+from jobrunner.protocol.messages import Ack
+from jobrunner.protocol.rpc.transfer import BlobId
+from jobrunner.protocol.status import JobList, JobStatus
+from jobrunner.support.errors import JobrunnerError, OutputBusy, Refused, SpecError, Unknown, UnknownJob
+from jobrunner.support.failpoints import failpoint
+from jobrunner.support.ids import Hash, JobId
+from jobrunner.support.settings.structs import Settings
+
+if TYPE_CHECKING:
+    from jobrunner.engine.planner.build import BuiltJob
+    from jobrunner.engine.resume.submitter.resumption import KeptWork
+    from jobrunner.support.spec.plan_values import CommitPlan
+
+logger = logging.getLogger(__name__)
+
+_SMALL_BLOB_SHARE = 16  # Blobs up to 1/16 of a chunk are sent inline with the job, which saves a round trip.
+_SUBMIT_TRIES = 3
+
+
+class Destination(Protocol):
+    """The cluster that receives a job. `Client` implements this."""
+
+    addresses: tuple[str, ...]
+    connection: ClusterConnection
+    settings: Settings
+
+    def slots(self) -> int: ...
+    def kept_work(self, user: str, output: str) -> "KeptWork": ...
+
+
+def submit(cluster: Destination, request: JobRequest) -> JobHandle:
+    """Submit a job to a running cluster, unless that is running it already. Raises as `prepare` and `send` do."""
+
+    def is_active(other: JobId) -> bool:
+        try:
+            return not cluster.connection.call(GetJob(other), JobStatus).cleaned_up
+        except UnknownJob:
+            return False
+
+    one_host = all(is_loopback(address.rpartition(":")[0]) for address in cluster.addresses)
+    if running := _find_running(cluster, request):
+        return running
+    try:
+        with unless_repeated(request, cluster.settings, is_active):
+            built = prepare(request, cluster.settings, slots=cluster.slots, one_host=one_host, kept=cluster.kept_work)
+    except NothingToRun as idle:
+        cluster.connection.call(idle.submission(), Submitted)
+        return JobHandle(cluster.connection, request.job)
+    try:
+        return send(cluster, built)
+    except OutputBusy:
+        if running := _find_running(cluster, request):  # It was submitted while this one was planned.
+            return running
+        raise
+
+
+def _find_running(cluster: Destination, request: JobRequest) -> JobHandle | None:
+    """Return the unfinished run of the same job: one with this key, input, parameters and output."""
+    if request.key is None:
+        return None
+    query = ListJobs(states=tuple(state for state in JobState if state not in ENDED), repeated_by=request.key)
+    while True:
+        page = cluster.connection.call(query, JobList)
+        for status in page.jobs:
+            if status.output == locate_output(request, cluster.settings):
+                logger.warning("job_id %r is already running as job %s", request.key.text, status.id)
+                return JobHandle(cluster.connection, status.id)
+        if page.next is None:
+            return None
+        query = msgspec.structs.replace(query, after=page.next)
+
+
+def send(cluster: Destination, built: "BuiltJob") -> JobHandle:
+    """Upload the blobs (plan, code and data) that the masters lack, and submit the job.
+
+    Raises Refused if the masters reject the job, and Unknown, with the job id in its `job` field, if the outcome is
+    indeterminate.
+    """
+    failpoint("client.submit.before")
+    message = SubmitWithBlobs(built.submit, _small_blobs(built, cluster.settings))
+    _upload_large(cluster, built)
+    _upload_missing(cluster, built, message)
+    try:
+        with sentinel(built.plan):
+            response = _submit_uploaded(cluster, built, message)
+    except Unknown as error:
+        job = built.submit.job
+        advice = f"`jobrunner status {job}` shows whether the job was accepted"
+        if built.submit.key is not None:
+            advice = "submitting again with the same job_id is safe"
+        raise Unknown(f"{error}; {advice}", job=job) from error
+    failpoint("client.submit.after")
+    return JobHandle(cluster.connection, response.job)
+
+
+# --- upload -----------------------------------------------------------------------------------------------------------
+
+
+def _small_blobs(built: "BuiltJob", settings: Settings) -> dict[Hash, bytes]:
+    bytes_max = settings.limits.chunk_bytes // _SMALL_BLOB_SHARE
+    return {name: built.blobs[name] for name in built.submit.blobs if len(built.blobs[name]) <= bytes_max}
+
+
+def _upload_large(cluster: Destination, built: "BuiltJob") -> None:
+    """Store the blobs that bypass the log on a commit quorum of the masters."""
+    for large in built.submit.large_blobs:
+        with _open_large(built, large.hash) as file:
+            cluster.connection.upload_blob(BlobId(built.submit.job, large.hash), file, large.bytes)
+
+
+def _open_large(built: "BuiltJob", name: Hash) -> BinaryIO:
+    if name in built.blobs:  # The plan.
+        return io.BytesIO(built.blobs[name])
+    return open_blob(name)
+
+
+def _upload_missing(cluster: Destination, built: "BuiltJob", message: SubmitWithBlobs) -> bool:
+    """Upload the blobs that are neither on the masters nor in `message`. Return True if there were any."""
+    chunk_bytes = cluster.settings.limits.chunk_bytes
+    others = [name for name in dict.fromkeys(built.submit.blobs) if name not in message.blobs]
+    if not others:
+        return False
+    missing = cluster.connection.call(HaveBlobs(others), BlobsHeld).missing
+    for name in missing:
+        data = built.blobs[name]
+        for offset in range(0, len(data), chunk_bytes):
+            cluster.connection.call(PutBlob(name, offset, len(data), data[offset : offset + chunk_bytes]), Ack)
+    return bool(missing)
+
+
+# --- submit -----------------------------------------------------------------------------------------------------------
+
+
+@contextlib.contextmanager
+def sentinel(plan: "CommitPlan") -> Iterator[None]:
+    """Write the sentinel with which workers verify that they see the same output (see commit/directory/paths.py).
+
+    Job cleanup deletes the sentinel, unless the body raises a definite rejection. Raises SpecError if writing fails.
+    """
+    from jobrunner.commit.registry import committer_for
+
+    committer = committer_for(plan)
+    try:
+        committer.write_sentinel()
+    except OSError as error:
+        reason = shown_url(error.strerror or str(error))
+        raise SpecError(f"output: cannot write to {shown_url(plan.output.url)}: {reason}") from error
+    try:
+        yield
+    except JobrunnerError as error:
+        if not isinstance(error, Unknown):
+            with contextlib.suppress(OSError):
+                committer.delete_sentinel()
+        raise
+
+
+def _submit_uploaded(cluster: Destination, built: "BuiltJob", message: SubmitWithBlobs) -> Submitted:
+    """Submit the job, retrying a limited number of times after transient refusals."""
+    for _ in range(_SUBMIT_TRIES - 1):
+        try:
+            return cluster.connection.call(message, Submitted)
+        except Refused as refusal:
+            # Order matters: cleaning up a finished job also deletes its code, which this job may share.
+            output_is_free = _wait_for_clean_up(cluster, refusal)
+            if not (_upload_missing(cluster, built, message) or output_is_free):
+                raise
+    return cluster.connection.call(message, Submitted)
+
+
+def _wait_for_clean_up(cluster: Destination, refusal: Refused) -> bool:
+    """Wait for the cleanup of a finished job that still holds the output. Return True if the output is now free."""
+    if not (isinstance(refusal, OutputBusy) and refusal.fields["job"]):
+        return False
+    holder = JobHandle(cluster.connection, JobId(refusal.fields["job"]))
+    try:
+        return holder.status().state in ENDED and bool(holder.ended(CLEAN_UP_S, cleanup=True))
+    except (TimeoutError, UnknownJob):
+        return False

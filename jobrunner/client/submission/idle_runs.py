@@ -1,0 +1,72 @@
+"""Runs that succeed without a job: repeats of a committed job, and loads without new files.
+
+`launch.run` imports this module before it forks a cluster, so the imports are lazy.
+"""
+
+import time
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from jobrunner.support.ids import Hash
+from jobrunner.support.spec.job_key import text_of
+
+if TYPE_CHECKING:
+    from jobrunner.engine.planner.request import JobRequest
+    from jobrunner.protocol.client import SubmitJob
+    from jobrunner.protocol.run_report import RunReport
+    from jobrunner.protocol.status import JobStatus
+
+
+class NothingToRun(Exception):
+    """The run has succeeded without a job. Any step of a submission may raise this, and every launcher handles it."""
+
+    def __init__(self, request: "JobRequest", report: "RunReport") -> None:
+        super().__init__(report.outcome)
+        self.request = request
+        self.report = report
+
+    def submission(self) -> "SubmitJob":
+        """Return the message with which the masters record this run."""
+        from jobrunner.protocol.client import SubmitJob
+        from jobrunner.protocol.secret_masking import mask_params
+
+        request = self.request
+        return SubmitJob(
+            job=request.job,
+            name=request.name,
+            output=self.report.output,
+            plan=Hash(""),
+            code=Hash(""),
+            stages=[],
+            failures_max=1,
+            submitted_ms=time.time_ns() // 1_000_000,
+            user=request.user,
+            params=mask_params({name: str(value) for name, value in request.params.items()}),
+            command=request.command,
+            key=request.key,
+            report=self.report,
+        )
+
+    def status(self) -> "JobStatus":
+        """Return the status that masters would show for this run."""
+        from jobrunner.protocol.client import JobState
+        from jobrunner.protocol.status import base_job_status
+        from jobrunner.protocol.tally import JobTally
+
+        status = base_job_status(self.submission(), JobTally(), JobState.COMMITTED, [])
+        return msgspec.structs.replace(status, finished_at=status.submitted_at, cleaned_up=True, report=self.report)
+
+
+def nothing_new(request: "JobRequest", output: str, table_version: int | None = None) -> NothingToRun:
+    """Return the exception for a run whose incremental input has no new files. `output` is canonical."""
+    from jobrunner.protocol.run_report import RunOutcome, RunReport
+
+    report = RunReport(
+        outcome=RunOutcome.NOTHING_NEW,
+        job_id=text_of(request.key),
+        committed_by=None,
+        output=output,
+        table_version=table_version,
+    )
+    return NothingToRun(request, report)

@@ -1,0 +1,210 @@
+"""The choice of the files that a run's incremental sources read: those that its table has not loaded.
+
+    list the sources ─► drop the files in the table's record ─► compile a dataset for the others ─► NewFiles
+
+Each source is listed here and nowhere else, so the job reads exactly the files that it records. The publisher checks
+the record again (`commit/lakehouse/loaded_files.py`).
+"""
+
+import logging
+import re
+from collections.abc import Iterable, Sequence
+from itertools import combinations
+
+import msgspec
+from msgspec.structs import replace
+
+from jobrunner.client.submission.idle_runs import NothingToRun, nothing_new
+from jobrunner.client.submission.input_check import check_directories
+from jobrunner.client.submission.pipes import pipe_name
+from jobrunner.commit.lakehouse.loaded_files import LoadedFiles, encode_files, file_key, read_loaded_files
+from jobrunner.commit.lakehouse.maintenance import location_of
+from jobrunner.data.formats.inputs import FileInputFormat
+from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, open_table
+from jobrunner.data.formats.lakehouse.table import Address, Snapshot, table_errors
+from jobrunner.data.storage.listing import Listing, list_inputs, refuse_inputs
+from jobrunner.data.storage.urls import canonical_url, shown_url
+from jobrunner.engine.graph.stages import Source
+from jobrunner.engine.planner.request import JobRequest
+from jobrunner.protocol.run_options import parse_urls
+from jobrunner.support.errors import SpecError
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.spec.plan_values import InputFile
+
+logger = logging.getLogger(__name__)
+
+_MODES = ("append", "merge", "overwrite")
+_NAMED_MAX = 4
+_WILDCARD = re.compile(r"[*?\[]")
+
+
+class _Selection(msgspec.Struct, frozen=True):
+    """The arguments of a listing, which sources with the same ones share."""
+
+    urls: tuple[str, ...]
+    as_records: bool
+
+    @classmethod
+    def of(cls, source: Source) -> "_Selection":
+        return cls(parse_urls("input", source.urls), source.format.shows_file_names)
+
+    def list_files(self, settings: Settings, *, warns: bool = True) -> Listing:
+        listing = list_inputs(self.urls, as_records=self.as_records, may_be_empty=True)
+        checked = check_directories(listing, refuses=settings.input.directory_checks == "fail", warns=warns)
+        return Listing(checked.files, missing=listing.missing)
+
+    def may_overlap(self, other: "_Selection") -> bool:
+        return any(a.startswith(b) or b.startswith(a) for a in self._prefixes() for b in other._prefixes())
+
+    def _prefixes(self) -> list[str]:
+        return [canonical_url(_WILDCARD.split(url)[0] or ".") for url in self.urls]
+
+
+class _Difference(msgspec.Struct, frozen=True):
+    """The result of comparing a listing with the record."""
+
+    new: list[InputFile]
+    changed: dict[str, str]  # How each has changed, by URL.
+
+
+def _check_request(request: JobRequest) -> None:
+    """Raise SpecError unless the run can record the files of its incremental sources. Does no I/O."""
+    format = request.graph.output_format
+    if not isinstance(format, LakehouseFormat):
+        raise SpecError(
+            "incremental: found an output that is not a table, allowed: a Delta or Iceberg table, which records the "
+            "files that it has loaded"
+        )
+    if format.mode not in _MODES:
+        raise SpecError(
+            f"incremental: found the mode {format.mode}, allowed: append, merge, or overwrite to start again"
+        )
+    if request.limit:
+        raise SpecError("incremental: given together with limit, which would record files that are not read in full")
+    for source, urls in zip(request.graph.sources, request.input, strict=True):
+        if source.incremental is None:
+            continue
+        if not isinstance(source.format, FileInputFormat):
+            raise SpecError(f"incremental: found {type(source.format.underlying).__name__}, allowed: a format of files")
+        for name in filter(None, map(pipe_name, urls)):
+            raise SpecError(f"incremental: found the pipe {name}, allowed: files, directories, globs or URLs")
+
+
+def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
+    """Return the request with the files of its incremental sources.
+
+    Raises NothingToRun if there are none, and SpecError if a loaded file has changed or the record is damaged.
+    """
+    _check_request(request)
+    graph = request.graph
+    format = graph.output_format
+    assert isinstance(format, LakehouseFormat)
+    address = format.address(request.output)
+    listings = _list_together([_Selection.of(source) for source in graph.sources if source.incremental], settings)
+    with table_errors("write to", address):
+        snapshot = open_table(address).load()
+    loaded = LoadedFiles()
+    if format.mode != "overwrite":
+        loaded = read_loaded_files(address, snapshot)
+    differences = {selection: _compare(listing, loaded) for selection, listing in listings.items()}
+    _check_changes(graph.sources, differences, address)
+    new = [file for difference in differences.values() for file in difference.new]
+    if not new:
+        raise _nothing_new(request, snapshot)
+
+    def with_files(source: Source) -> Source:
+        if source.incremental is None:
+            return source
+        return replace(source, incremental=replace(source.incremental, files=differences[_Selection.of(source)].new))
+
+    graph = graph.with_sources(with_files)
+    if graph.replan is not None:
+        graph = graph.replan(graph, request.output, settings)
+    if snapshot is None and format.row_schema() is None and not any(map(_has_data, graph.sources)):
+        raise _nothing_new(request, snapshot)  # A new table needs columns, so these files wait for the first rows.
+    urls = tuple(parse_urls("input", source.urls) for source in graph.sources)
+    return replace(request, graph=graph, input=urls, new_files=encode_files(new, base=loaded.segment))
+
+
+def _nothing_new(request: JobRequest, snapshot: Snapshot | None) -> NothingToRun:
+    if snapshot is None:
+        return nothing_new(request, location_of(request.output, request.graph.output_format))
+    if snapshot.version < 0:
+        return nothing_new(request, snapshot.location)
+    return nothing_new(request, snapshot.location, snapshot.version)
+
+
+def _has_data(source: Source) -> bool:
+    if source.incremental is None:
+        return False
+    return source.format.one_record_per_file or any(file.bytes for file in source.incremental.files)
+
+
+def _list_together(selections: Iterable[_Selection], settings: Settings) -> dict[_Selection, Listing]:
+    """List the sources so that a file which arrives meanwhile is in the listings of all that select it, or in none.
+
+    Otherwise one source would record the file, and another would never read it.
+    """
+    listings = {selection: selection.list_files(settings) for selection in dict.fromkeys(selections)}
+    stale = {earlier for earlier, later in combinations(listings, 2) if earlier.may_overlap(later)}
+    if not stale:
+        return listings
+    seen = {file.url for listing in listings.values() for file in listing.files}
+    for selection in stale:
+        again = selection.list_files(settings, warns=False)
+        listings[selection] = replace(again, files=tuple(file for file in again.files if file.url in seen))
+    return listings
+
+
+def _compare(listing: Listing, loaded: LoadedFiles) -> _Difference:
+    """Raise SpecError for a path that does not exist, unless files were loaded from it."""
+    unloaded = {file_key(file.url): file for file in listing.files}
+    missing = {file_key(url): problem for url, problem in listing.missing.items()}
+    changed = {}
+    for block in loaded:
+        for key, version in block.items():
+            file = unloaded.pop(key, None)
+            if file is not None and (change := version.change_in(file)):
+                changed[file.url] = change
+        if missing:
+            missing = {url: missing[url] for url in missing.keys() - _with_parents(block)}
+    refuse_inputs(sorted(missing.values()))
+    urls = {file.url for file in unloaded.values()}  # Links may lead to one file, which is then listed several times.
+    return _Difference([file for file in listing.files if file.url in urls], changed)
+
+
+def _with_parents(urls: Iterable[str]) -> set[str]:
+    found = set[str]()
+    for url in urls:
+        while url and url not in found:
+            found.add(url)
+            url = url.rpartition("/")[0]
+    return found
+
+
+def _check_changes(sources: Sequence[Source], differences: dict[_Selection, _Difference], address: Address) -> None:
+    """Raise SpecError if a loaded file has changed, or warn if all sources with such files skip them."""
+    skipped = dict[str, str]()
+    for source in sources:
+        if source.incremental is None:
+            continue
+        changed = differences[_Selection.of(source)].changed
+        if changed and source.incremental.on_changed == "fail":
+            raise SpecError(
+                f"input: {_describe(changed, address)}; deliver corrections under a new name, or ignore changes with "
+                'on_changed="skip" (--on-changed skip)'
+            )
+        skipped |= changed
+    if skipped:
+        logger.warning("input: %s; changed files are skipped", _describe(skipped, address))
+
+
+def _describe(changed: dict[str, str], address: Address) -> str:
+    first, *others = sorted(changed)
+    text = f"{shown_url(first)} has changed since it was loaded into {address} ({changed[first]})"
+    if not others:
+        return text
+    text += f"; also changed: {', '.join(map(shown_url, others[:_NAMED_MAX]))}"
+    if len(others) > _NAMED_MAX:
+        text += f" and {len(others) - _NAMED_MAX} more"
+    return text

@@ -1,0 +1,453 @@
+"""Validation of input files and directories before a job starts.
+
+Each input format validates its own files. Directories are checked here, for being a complete data set.
+"""
+
+import contextlib
+import fnmatch
+import logging
+import os
+import re
+import traceback
+from collections import Counter
+from collections.abc import Container, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache
+
+import msgspec
+from msgspec.structs import replace
+
+import jobrunner
+from jobrunner.commit.directory.paths import SUCCESS
+from jobrunner.commit.manifest import Manifest, Part, decode_manifest
+from jobrunner.commit.object_store.paths import ROOT
+from jobrunner.data.formats.detection import HEAD_BYTES, detect_compression, estimate_text_bytes
+from jobrunner.data.formats.inputs import FileInputFormat, InputFormat, InputSplit, ReadContext
+from jobrunner.data.formats.registry import is_built_in
+from jobrunner.data.storage.blobs import Spools
+from jobrunner.data.storage.filesystem import (
+    ABSENT,
+    has_ranges,
+    is_file_server,
+    open_input,
+    read_exactly,
+    stat_input,
+    storage_errors,
+)
+from jobrunner.data.storage.listing import InputDirectory, Listing, is_hidden, list_names, refuse_inputs
+from jobrunner.data.storage.partition_columns import partition_types
+from jobrunner.data.storage.urls import is_http, is_local, shown_url
+from jobrunner.protocol.values import OUTPUT_NAME
+from jobrunner.support.encoding.checksum import crc32
+from jobrunner.support.errors import CorruptData, JobrunnerError, SpecError
+from jobrunner.support.ids import JOB_ID_PATTERN
+from jobrunner.support.spec.plan_values import UNSIZED, InputFile
+
+logger = logging.getLogger(__name__)
+
+_PACKAGE = os.path.dirname(jobrunner.__file__) + os.sep
+
+
+class StoredFiles:
+    """The `planner.splits.FileProbe` that reads the files."""
+
+    def whole_files(self, files: Sequence[InputFile], format: InputFormat, context: ReadContext) -> set[int]:
+        """Reject files that do not match their format, and return the positions of unsplittable files.
+
+        Without this check, a word count over a ZIP archive would succeed and produce garbage. Raises SpecError.
+        """
+        if not isinstance(format, FileInputFormat) or format.one_record_per_file:
+            return set(range(len(files)))
+        # Without range requests, each split would download the whole file.
+        whole = {n for n, file in enumerate(files) if file.bytes > context.split_bytes and not has_ranges(file.url)}
+        with _errors_of(format):
+            return whole | format.check_files(files, context)
+
+    def split_starts(self, file: InputFile, format: FileInputFormat, context: ReadContext) -> Sequence[int]:
+        return format.split_starts(file, context)
+
+    def compressed_text(self, file: InputFile, codecs: Container[str]) -> tuple[str, int] | None:
+        if is_file_server(file.url) or not has_ranges(file.url):
+            return None
+        try:
+            with open_input(file.url) as stream:
+                codec = detect_compression(read_exactly(stream, HEAD_BYTES), file.url)
+                if codec not in codecs:
+                    return None
+                stream.seek(0)
+                return codec, estimate_text_bytes(stream, file.bytes, codec)
+        except PermissionError:  # Workers may have permissions that this client lacks.
+            return None
+
+
+def list_splits(
+    format: InputFormat, urls: Sequence[str], source: int, context: ReadContext, spools: Spools, *, bytes_max: int
+) -> list[InputFile]:
+    """Return the splits of an input that does not consist of files, as the plan stores them. Raises SpecError.
+
+    The plan holds up to `bytes_max` of their data. The rest is streamed to a large blob.
+    """
+    files: list[InputFile] = []
+    spool = None
+    offsets = dict[int, range]()
+    is_unpinned = not format.underlying.pins_versions
+    with _errors_of(format):
+        for split in format.splits(urls, context):
+            if not (isinstance(split, InputSplit) and isinstance(split.name, str) and isinstance(split.data, bytes)):
+                found = f"{type(format).__name__}.splits() returned {split!r:.200}"
+                raise SpecError(f"input_format: {found}, allowed: InputSplit(name: str, data: bytes)")
+            bytes_max -= len(split.data)
+            if bytes_max < 0:
+                spool = spool or spools.create(f"<input {source + 1}>")
+                offsets[len(files)] = spool.append([split.data])
+                data = b""  # Replaced by a reference below.
+            else:
+                data = split.data
+            name = shown_url(split.name)
+            size = int(split.size)
+            files.append(
+                InputFile(name, UNSIZED, -1, source=source, split=data, text_bytes=size, is_unpinned=is_unpinned)
+            )
+    if spool is not None:
+        spool.finish()
+        for number, stored in offsets.items():
+            files[number] = replace(files[number], split=spool.reference(stored), is_stored=True)
+    return files
+
+
+@contextlib.contextmanager
+def _errors_of(format: InputFormat) -> Iterator[None]:
+    """Convert an exception in a custom format to a SpecError that names the line in the format's code."""
+    try:
+        yield
+    except Exception as error:
+        if isinstance(error, JobrunnerError) or is_built_in(format.underlying):
+            raise
+        frames = traceback.extract_tb(error.__traceback__)
+        own = [frame for frame in frames if not frame.filename.startswith((_PACKAGE, contextlib.__file__))]
+        where = ""
+        if own:
+            where = f" ({own[0].filename}, line {own[0].lineno})"
+        text = shown_url(f"{type(error).__name__}: {error}")
+        raise SpecError(f"input_format: {type(format.underlying).__name__} failed{where}: {text}") from error
+
+
+# The files in an input directory must form a complete data set:
+#
+#     a table with a transaction log    also contains deleted, replaced and uncommitted rows
+#     an unfinished output              lacks some of its files
+#     a jobrunner output                must match its manifest
+#
+# Marker entries identify the kind of directory. The listing already has the entries of the directories it walked, so
+# ordinary input needs few extra requests. For a partition, the parent directories up to the table root are checked too.
+
+
+_REQUESTS_MAX = 16  # Concurrent requests.
+_WARNINGS_MAX = 5
+_CHECKSUM_BYTES_MAX = 64 << 20  # Per output. `jobrunner verify` has no limit.
+_OVERRIDE = "to read the files as they are, use --set input.directory_checks=warn"
+
+# Each named group matches the marker entry of one kind of directory.
+_MARKER = re.compile(
+    r"(?P<delta>_delta_log)|(?P<hudi>\.hoodie(_partition_metadata.*)?)|(?P<stream>_spark_metadata)"
+    r"|(?P<acid>(delete_)?delta_\d{7,}_\d{7,}(_\w+)?|_orc_acid_version)|(?P<iceberg>metadata)|(?P<paimon>snapshot)"
+    r"|(?P<temporary>_temporary|__magic.*)|(?P<staging>\.(spark|hive)-staging.*)|(?P<started>_started_\d+)"
+    r"|(?P<ducklake>ducklake-[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}(-delete)?\.(parquet|puffin))"
+    rf"|(?P<success>{SUCCESS})|(?P<ours>{ROOT})"
+)
+_TABLES = {
+    "delta": "a Delta table",
+    "ducklake": "part of a DuckLake table",
+    "hudi": "a Hudi table",
+    "iceberg": "an Iceberg table",
+    "paimon": "a Paimon table",
+    "acid": "a transactional Hive table",
+    "stream": "the output of a Spark stream",
+}
+_TABLE_FIXES = {
+    "delta": 'read its directory with input_format="delta" or read_delta()',
+    "iceberg": "read it by its identifier with input_format=Iceberg(catalog=...)",
+    "ducklake": "export the table to plain files with DuckDB, which reads its catalog",
+}
+_EXPORT = "export the table to plain files with a tool that reads its log"
+# These markers are common directory names, so their contents must match too.
+_LOG_FILES = {
+    "iceberg": re.compile(r"v?\d+(-.+)?(\.gz)?\.metadata\.json(\.gz)?"),
+    "paimon": re.compile(r"snapshot-\d+"),
+}
+# Also Paimon's buckets, Iceberg's hashes, and the directories of our jobs in a table.
+_PARTITION = re.compile(r".+=.*|bucket-\d+|[01]{4}|[01]{8}|" + JOB_ID_PATTERN)
+_OUR_MANIFEST = re.compile(rb'\s*\{\s*"job":\s*"j-')
+
+
+class _Finding(msgspec.Struct, frozen=True):
+    text: str
+    is_certain: bool = True  # False if the input may be valid, in which case only a warning is logged.
+
+
+def check_directories(listing: Listing, *, refuses: bool, warns: bool = True) -> Listing:
+    """Check the input directories and return the listing, adjusted to the manifests of jobrunner outputs.
+
+    That adds parts that only a manifest lists and the types of partition columns, and removes named outputs.
+
+    Problems raise SpecError if `refuses` is true and are otherwise logged, if `warns` is. Individually named files
+    only cause warnings, unless they cover their whole directories: a shell then probably expanded a glob, so they are
+    treated as one.
+    """
+    checker = _Checker(listing)
+    directories = _with_tables(checker.expanded(listing.directories))
+    if all(is_local(one.url) for one in directories) or any(is_file_server(one.url) for one in directories):
+        results = list(map(checker.check, directories))
+    else:
+        with ThreadPoolExecutor(_REQUESTS_MAX) as pool:
+            results = list(pool.map(checker.check, directories))
+    findings = [finding for some, _ in results for finding in some]
+    problems = list(dict.fromkeys(one.text for one in findings if one.is_certain))
+    if refuses and problems:
+        refuse_inputs([f"{problems[0]} ({_OVERRIDE})", *problems[1:]])
+    warnings = list(dict.fromkeys(finding.text for finding in findings if warns))
+    for text in warnings[:_WARNINGS_MAX]:
+        logger.warning("input %s", text)
+    if len(warnings) > _WARNINGS_MAX:
+        logger.warning("input: %d more warnings about directories", len(warnings) - _WARNINGS_MAX)
+    kept = [file for _, some in results for file in some]
+    if not (kept or checker.skipped or checker.partition_types):
+        return listing
+    files = {(file.source, file.url, file.link): file for file in (*listing.files, *kept)}
+    read = []
+    for file in files.values():
+        skipped = tuple(checker.skipped.get(file.source, ()))
+        if file.url.startswith(skipped):
+            continue
+        if file.url in checker.partition_types:
+            file = replace(file, partition_types=checker.partition_types[file.url])
+        read.append(file)
+    return Listing(tuple(sorted(read, key=lambda file: file.source)))
+
+
+def _with_tables(directories: Sequence[InputDirectory]) -> list[InputDirectory]:
+    """Add the parent directories of partitions."""
+    result = list(directories)
+    seen = {(one.url, bool(one.named)) for one in directories if one.has_input}
+    for directory in result:  # Also visits what this loop appends.
+        parent, _, name = directory.url.rpartition("/")
+        key = (parent, bool(directory.named))
+        if directory.has_input and key not in seen and _PARTITION.fullmatch(name) and not parent.endswith("/"):
+            seen.add(key)
+            result.append(InputDirectory(parent, named=directory.named))
+    return result
+
+
+class _Checker:
+    """Checker for the directories of one listing. Thread-safe."""
+
+    def __init__(self, listing: Listing) -> None:
+        known = {one.url: one.names for one in listing.directories if one.names is not None}
+
+        def names_in(url: str) -> Sequence[str]:
+            if url in known:
+                return known[url]
+            return list_names(url)
+
+        self._names = cache(names_in)
+        self._files = cache(lambda: {file.url: file for file in listing.files})
+        self._visits = cache(lambda: Counter((one.source, one.url) for one in listing.directories))
+        self.skipped: dict[int, list[str]] = {}  # By source, the directories of named outputs, with a trailing slash.
+        self.partition_types: dict[str, tuple[tuple[str, str], ...]] = {}  # By the URL of a part.
+
+    def expanded(self, directories: Sequence[InputDirectory]) -> list[InputDirectory]:
+        """Treat individually named files as a glob if there are several and they cover their directories."""
+        named = [one for one in directories if one.named]
+        if sum(len(one.named) for one in named) < 2 or any(map(self._omits_files, named)):
+            return list(directories)
+        expanded = []
+        for directory in directories:
+            if directory.named:
+                directory = replace(directory, named=frozenset(), pattern="*")
+            expanded.append(directory)
+        return expanded
+
+    def _omits_files(self, directory: InputDirectory) -> bool:
+        suffixes = {os.path.splitext(name)[1] for name in directory.named}
+        others = (name for name in self._names(directory.url) if name not in directory.named and not is_hidden(name))
+        return any(os.path.splitext(name)[1] in suffixes for name in others)
+
+    def check(self, directory: InputDirectory) -> tuple[list[_Finding], list[InputFile]]:
+        """Return a directory's problems, and the parts that only its manifest lists."""
+        kept: list[InputFile] = []
+        with storage_errors(f"input: {directory.url} could not be checked"):
+            names = self._names(directory.url)
+            markers = {str(match.lastgroup): match[0] for match in map(_MARKER.fullmatch, names) if match}
+            findings = list[_Finding]()
+            if directory.has_input:
+                findings += self._tables(directory, markers)
+            if markers.keys() & {"delta", "iceberg"} and findings:
+                markers.pop("ours", None)  # Our directory in a table does not indicate an unfinished output.
+            findings += _unfinished(directory, names, markers)
+            if "success" in markers and (directory.pattern or directory.named):
+                findings += self._output(directory, names, kept)
+            elif directory.has_input and any("=" in name for name in names):
+                self._find_partition_types(directory.url, is_root="success" in markers)
+        if directory.named:  # The user has chosen these files one by one.
+            findings = [replace(finding, is_certain=False) for finding in findings]
+        return findings, kept
+
+    def _tables(self, directory: InputDirectory, markers: dict[str, str]) -> Iterator[_Finding]:
+        logs = [(kind, directory.url, name) for kind, name in markers.items() if kind in _TABLES]
+        parent, _, name = directory.url.rpartition("/")
+        if name == "data" and not parent.endswith("/"):
+            logs.append(("iceberg", parent, "metadata"))
+        for kind, table, log in logs:
+            if kind not in _LOG_FILES or any(map(_LOG_FILES[kind].fullmatch, self._names(f"{table}/{log}"))):
+                yield _Finding(
+                    f"{shown_url(table)} is {_TABLES[kind]} (it has {log}), whose files may also hold deleted, "
+                    f"replaced or uncommitted rows: {_TABLE_FIXES.get(kind, _EXPORT)}"
+                )
+
+    def _output(self, directory: InputDirectory, names: Sequence[str], kept: list[InputFile]) -> Iterator[_Finding]:
+        """Compare a jobrunner output with its manifest, and append parts stored under hidden paths to `kept`."""
+        url = directory.url
+        shown = shown_url(directory.url)
+        with open_input(f"{url}/{SUCCESS}") as file:
+            data = file.read()
+        try:
+            manifest = decode_manifest(data, where=shown)
+        except CorruptData:
+            if _OUR_MANIFEST.match(data):
+                yield _Finding(f"{shown}/{SUCCESS} is damaged, so parts may be missing: restore it")
+            return
+        self._note_partition_types(url, manifest)
+        visible = {name for name in names if not is_hidden(name)}
+        listed = {part.name.partition("/")[0] for part in manifest.all_parts}
+        if len(manifest.outputs) > 1:  # Each output is then a subdirectory.
+            listed.update(manifest.outputs)
+        wanted = set(directory.named or fnmatch.filter(visible | listed, directory.pattern))
+        if directory.pattern == "*":
+            wanted -= self._skip_named_outputs(directory, manifest)
+        parts = [part for part in manifest.all_parts if part.name.partition("/")[0] in wanted]
+        files = self._part_files(url, parts)
+        for part in parts:
+            if not part.path or part.name not in files:
+                continue
+            link = ""
+            if "=" in part.name:  # Partition columns are read from the visible name.
+                link = f"{url}/{part.name}"
+            kept.append(replace(files[part.name], source=directory.source, link=link))
+        wrong = [*_compare_parts(url, parts, files)]
+        wrong += (f"{name} is not listed" for name in sorted(wanted - listed) if self._is_read(f"{url}/{name}"))
+        if any("/" in part.name for part in parts):
+            below = (file.removeprefix(f"{url}/") for file in self._files() if file.startswith(f"{url}/"))
+            nested = wanted & listed
+            wrong += (f"{one} is not listed" for one in below if one.partition("/")[0] in nested and one not in files)
+        if wrong:
+            more = ""
+            if len(wrong) > 1:
+                more = f", and {len(wrong) - 1} more"
+            yield _Finding(
+                f"{shown} disagrees with its manifest {SUCCESS} ({wrong[0]}{more}): restore the output, or run its "
+                f"job again; delete {SUCCESS} if the change is intended"
+            )
+
+    def _skip_named_outputs(self, directory: InputDirectory, manifest: Manifest) -> set[str]:
+        """Exclude the outputs other than the main one, unless the input also names them, and return their names."""
+        url = directory.url
+        visits = self._visits()
+        times = 1
+        if directory.names is not None:
+            times = max(1, visits[directory.source, url])
+        names = {name for name in manifest.outputs[1:] if visits[directory.source, f"{url}/{name}"] <= times}
+        if names:
+            self.skipped.setdefault(directory.source, []).extend(f"{url}/{name}/" for name in names)
+        return names
+
+    def _find_partition_types(self, url: str, *, is_root: bool) -> None:
+        """Look for the manifest of a directory of partitions: its own, or its parent's if it is a named output."""
+        parent, _, name = url.rpartition("/")
+        tolerated: list[type[Exception]] = [*ABSENT, CorruptData]
+        if is_root:
+            root = url
+        elif OUTPUT_NAME.fullmatch(name) and not parent.endswith("/") and not is_http(url):
+            root = parent
+            tolerated.append(PermissionError)  # Permissions may cover only the input.
+        else:
+            return
+        with contextlib.suppress(*tolerated), open_input(f"{root}/{SUCCESS}") as file:
+            self._note_partition_types(root, decode_manifest(file.read(), where=root))
+
+    def _note_partition_types(self, url: str, manifest: Manifest) -> None:
+        columns = {schema.output: manifest.columns_of(schema.output) or {} for schema in manifest.row_schemas}
+        for part in manifest.all_parts:
+            if types := partition_types(part.name, columns.get(part.output, {})):
+                self.partition_types[f"{url}/{part.path or part.name}"] = tuple(types.items())
+
+    def _is_read(self, url: str) -> bool:
+        """Return True if the input includes this file, or any file under this directory."""
+        if is_local(url):
+            url = os.path.realpath(url)
+        return url in self._files() or any(other.startswith(f"{url}/") for other in self._files())
+
+    def _part_files(self, url: str, parts: Sequence[Part]) -> dict[str, InputFile]:
+        """Return the existing part files, keyed by part name."""
+        urls = {part.name: f"{url}/{part.path or part.name}" for part in parts}
+        files = {name: self._files().get(path) for name, path in urls.items()}
+        unlisted = [name for name, file in files.items() if file is None]  # Hidden, missing, or links.
+        if unlisted:
+            with ThreadPoolExecutor(1 if is_file_server(url) else _REQUESTS_MAX) as pool:
+                found = pool.map(_stat_if_present, [urls[name] for name in unlisted])
+                files.update(zip(unlisted, found, strict=True))
+        return {name: file for name, file in files.items() if file is not None}
+
+
+def _stat_if_present(url: str) -> InputFile | None:
+    try:
+        return stat_input(url)
+    except FileNotFoundError:
+        return None
+
+
+def _unfinished(directory: InputDirectory, names: Sequence[str], markers: dict[str, str]) -> Iterator[_Finding]:
+    """Yield evidence that a writer is still active in a directory, or crashed there."""
+
+    def finding(sign: str, *, is_certain: bool, fix: str = "run it again") -> _Finding:
+        is_certain = is_certain and directory.has_input
+        state = "may be unfinished"
+        if is_certain:
+            state = "is unfinished"
+        text = f"{shown_url(directory.url)} {state} (it has {sign}): wait for the job that writes it, or {fix}"
+        return _Finding(text, is_certain)
+
+    if name := markers.get("temporary"):
+        if "success" in markers:  # An append, or a straggler's leftovers.
+            yield finding(name, is_certain=False)
+        else:
+            yield finding(f"{name} and no {SUCCESS}", is_certain=True)
+    if name := markers.get("staging"):  # Often left behind next to complete files.
+        yield finding(name, is_certain=False)
+    if "started" in markers:  # The Databricks commit protocol.
+        ended = {name.replace("_committed_", "_started_") for name in names if name.startswith("_committed_")}
+        started = [name for name in names if name.startswith("_started_") and name not in ended]
+        if started:
+            yield finding(f"{min(started)} and no _committed file for it", is_certain=True)
+    if "ours" in markers and "success" not in markers and not all(map(is_hidden, names)):
+        yield finding(f"{ROOT} and no {SUCCESS}", is_certain=True, fix="finish it with `jobrunner recover`")
+    if directory.pattern:
+        copies = [name for name in names if name.endswith("._COPYING_")]
+        if copies:
+            yield finding(min(copies), is_certain=bool(fnmatch.filter(copies, directory.pattern)))
+
+
+def _compare_parts(url: str, parts: Sequence[Part], files: dict[str, InputFile]) -> Iterator[str]:
+    """Yield mismatches between parts and their files. Only files newer than the manifest are checksummed."""
+    committed_ns = stat_input(f"{url}/{SUCCESS}").mtime_ns
+    budget = _CHECKSUM_BYTES_MAX
+    for part in parts:
+        file = files.get(part.name)
+        if file is None:
+            yield f"{part.name} is missing"
+        elif file.bytes not in (part.bytes, UNSIZED):
+            yield f"{part.name} has {file.bytes} bytes instead of {part.bytes}"
+        elif file.mtime_ns > committed_ns and part.bytes <= budget and part.checksum.startswith("crc32:"):
+            budget -= part.bytes
+            with open_input(file.url) as opened:
+                if f"crc32:{crc32(opened.read(), 0):08x}" != part.checksum:
+                    yield f"{part.name} has a different checksum"

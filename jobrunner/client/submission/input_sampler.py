@@ -1,0 +1,229 @@
+"""Input sampling to choose the cut points (partition boundaries) for TotalOrder().
+
+Before the job runs, its map function is applied to records from evenly spaced input positions. The positions are
+deterministic, so resubmitting a job yields the same cut points. They are stored in the plan.
+The sample grows with the number of reducers.
+"""
+
+import math
+import tempfile
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from itertools import islice
+from typing import TYPE_CHECKING, Any, cast
+
+from jobrunner.data.formats.bad_records import BadRecords
+from jobrunner.data.formats.inputs import RecordReader, open_file_range
+from jobrunner.engine.functions.context import Task, running
+from jobrunner.engine.functions.decorators import PAIR_TABLES
+from jobrunner.engine.functions.keys import encode_key
+from jobrunner.engine.functions.slot_state import new_slot
+from jobrunner.engine.functions.total_order import CUT_BYTES_MAX, PART_KEYS, cut_points
+from jobrunner.engine.functions.user_function import function_name, prepare_map
+from jobrunner.engine.graph.stages import StageFunctions
+from jobrunner.engine.runtime.inputs import MapInput, split_info
+from jobrunner.engine.runtime.map_task import MapRunner
+from jobrunner.engine.runtime.user_code import original_error, summary
+from jobrunner.engine.shuffle.map_side.batch_rows import column_keys, table_chunks
+from jobrunner.engine.shuffle.map_side.buffer import chunks, counted_keys, unzip
+from jobrunner.support.errors import JobrunnerError, SpecError
+from jobrunner.support.ids import AttemptId, JobId, RecordPosition, StageName
+from jobrunner.support.spec.params import Params
+from jobrunner.support.spec.plan_values import FileRange, InputFile, InputPlan
+
+if TYPE_CHECKING:
+    from jobrunner.data.formats.textual.lines import BatchReader
+
+SAMPLES = 128  # At least. With more reducers, there is one for each.
+SAMPLE_BYTES = 16_384
+SAMPLE_ROWS_MAX = 2_000  # Records per sample, unless there are few samples for many reducers.
+_KEYS_MAX = 200_000  # At least. With many reducers, the limit is `_PART_KEYS` for each.
+_PART_KEYS = 2 * PART_KEYS
+_KEY_BYTES_MAX = 256 << 20  # For all keys, which are thinned evenly to fit.
+_KEY_OVERHEAD_BYTES = 48
+_PARTS_PER_FILE = SAMPLE_ROWS_MAX // _PART_KEYS  # Opening a file that cannot be cut is worth more rows.
+
+
+def sample_cuts(
+    functions: StageFunctions,
+    plan: InputPlan,
+    files: Sequence[InputFile],
+    *,
+    reducers: int,
+    job: JobId,
+    params: Params,
+    whole_files: bool,
+) -> list[bytes]:
+    """Return the encoded first key of each partition but the first. Runs the map function in this process.
+
+    `whole_files` means that some files are unsplittable.
+    Raises SpecError if the map function raises or the input cannot be read.
+    """
+    whole_files = whole_files or getattr(plan.format, "has_large_blocks", True)
+    sizes = [abs(file.bytes) for file in files]  # UNSIZED is -1.
+    ranges = plan_samples(sizes, whole_files=whole_files, reducers=reducers)
+    rows_max = max(SAMPLE_ROWS_MAX, _PART_KEYS * reducers // max(1, len(ranges)))
+    open_sample = partial(_SampledInput, plan, files, ranges, rows_max)
+    return cuts_of_sample(functions, plan, open_sample, reducers=reducers, job=job, params=params)
+
+
+def cuts_of_sample(
+    functions: StageFunctions,
+    plan: InputPlan,
+    open_sample: Callable[[Task, BadRecords], MapInput],
+    *,
+    reducers: int,
+    job: JobId,
+    params: Params,
+) -> list[bytes]:
+    """Map a sample in one task, and return the cut points of its keys. Raises SpecError."""
+    try:
+        with tempfile.TemporaryDirectory(prefix="jobrunner-sample-") as scratch:
+            task = Task(AttemptId(job, StageName("map"), 0, 0), params, scratch)
+            task.write_named = lambda name, row: None  # The tasks write these rows.
+            with running(task), new_slot():
+                bad = BadRecords(plan, quiet=True)  # The tasks report bad records.
+                mapped = MapRunner(open_sample(task, bad), prepare_map(functions), task, name="sample")
+                keys = _thinned(_mapped_keys(mapped), reducers)
+    except Exception as caught:
+        error = original_error(caught)
+        if isinstance(error, JobrunnerError):
+            raise SpecError(f"partition: no sample of the input for TotalOrder(): {error}") from error
+        name = function_name(functions.map)
+        raise SpecError(f"partition: map {name} failed on a sample for TotalOrder(): {summary(error)}") from error
+    return cut_points(keys, reducers)
+
+
+def _thinned(keys: Iterator[bytes], reducers: int) -> list[bytes]:
+    """Return evenly spaced keys that fit in memory. A map function may emit any number of them, even without end."""
+    keys_max = max(_KEYS_MAX, _PART_KEYS * reducers)
+    read_max = _KEYS_MAX * max(1, math.ceil(reducers / SAMPLES))
+    sample: list[bytes] = []
+    sample_bytes = 0
+    stride = 1
+    for number, key in enumerate(islice(keys, read_max)):
+        if number % stride:
+            continue
+        sample.append(key[:CUT_BYTES_MAX])
+        sample_bytes += len(sample[-1]) + _KEY_OVERHEAD_BYTES
+        if len(sample) > keys_max or sample_bytes > _KEY_BYTES_MAX:
+            sample = sample[::2]
+            sample_bytes = sum(map(len, sample)) + _KEY_OVERHEAD_BYTES * len(sample)
+            stride *= 2
+    return sample
+
+
+def plan_samples(sizes: Sequence[int], *, whole_files: bool, reducers: int = 1) -> list[FileRange]:
+    """Return the byte ranges to sample: whole files if they are small or unsplittable, else evenly spaced ranges."""
+    total = sum(sizes)
+    samples = max(SAMPLES, reducers)
+    if whole_files or total <= SAMPLES * SAMPLE_BYTES:
+        files = [FileRange(number, 0, size) for number, size in enumerate(sizes) if size]
+        stride = max(1, math.ceil(len(files) / max(SAMPLES, reducers // _PARTS_PER_FILE)))
+        return files[::stride]
+    length = max(1, min(SAMPLE_BYTES, total // samples))
+    ranges = []
+    file = 0
+    before = 0
+    for number in range(samples):
+        at = total * number // samples
+        while at >= before + sizes[file]:
+            before += sizes[file]
+            file += 1
+        start = at - before
+        ranges.append(FileRange(file, start, min(length, sizes[file] - start)))
+    return ranges
+
+
+class _SampledInput:
+    """The first records of each sampled range, as the input of a map attempt."""
+
+    bytes = 0
+
+    def __init__(
+        self,
+        plan: InputPlan,
+        files: Sequence[InputFile],
+        ranges: list[FileRange],
+        rows_max: int,
+        task: Task,
+        bad: BadRecords,
+    ) -> None:
+        self._plan = plan
+        self._files = files
+        self._ranges = ranges
+        self._rows_max = rows_max
+        self._task = task
+        self.bad = bad
+        if ranges:  # For setup() and close(). A wrong file name can only skew the partition sizes.
+            task.split = split_info(files, ranges[0])
+
+    def records(self) -> Iterator[RecordReader]:
+        return self._open(batches=False)
+
+    def batches(self) -> Iterator[RecordReader]:
+        return self._open(batches=True)
+
+    def _open(self, *, batches: bool) -> Iterator[RecordReader]:
+        for file_range in self._ranges:
+            self._task.split = split_info(self._files, file_range)
+            source = open_file_range(self._plan, self._files, file_range, {}, self.bad.unread, batches=batches)
+            yield _FirstRecords(source, self._rows_max)
+
+    def counters(self, records: int) -> dict[str, int]:
+        return {}
+
+    def undecodable_lines(self) -> dict[str, int]:
+        return {}
+
+
+class _FirstRecords(RecordReader):
+    """The first records of a source."""
+
+    def __init__(self, source: RecordReader, count: int) -> None:
+        self._source = source
+        self._count = count
+
+    def position(self, record: int) -> RecordPosition | None:
+        return self._source.position(record)
+
+    def positions(self, count: int) -> RecordReader:
+        return self._source.positions(count)
+
+    def __iter__(self) -> Iterator[Any]:
+        return _first(self._source, self._count)
+
+    def batches(self) -> Iterator[Any]:
+        return _first(self._source.batches(), self._count)
+
+    def blocks(self) -> Iterator[bytes]:
+        yield from cast("BatchReader", self._source).blocks()
+
+
+def _first(parts: Iterable[Any], count: int) -> Iterator[Any]:
+    left = count
+    for part in parts:
+        yield part[:left]
+        left -= len(part)
+        if left <= 0:
+            break
+
+
+def _mapped_keys(source: MapRunner) -> Iterator[bytes]:
+    """Yield the encoded key of each pair that a map function emits.
+
+    Raises UnsupportedKey, BadPair, or any error from the function.
+    """
+    with source.locate_errors():
+        if source.gives in PAIR_TABLES:
+            for table in source.results():
+                keys_only = "value" not in table.schema.names
+                for column, _ in table_chunks(table, bytes_max=1 << 24, keys_only=keys_only):
+                    yield from column_keys(column).encoded.to_pylist()
+            return
+        for pairs in chunks(source.results()):
+            if source.function.counted:
+                keys = counted_keys(pairs)
+            else:
+                keys, _ = unzip(pairs)
+            yield from map(encode_key, keys)

@@ -1,0 +1,46 @@
+"""The digests that tell a repeat of a job from another job with the same `job_id`."""
+
+import hashlib
+from collections.abc import Sequence
+
+import msgspec
+
+from jobrunner.client.submission.planning_lock import exclusive
+from jobrunner.data.formats.database.format import Database
+from jobrunner.data.formats.inputs import InputFormat
+from jobrunner.engine.graph.stages import JobGraph
+from jobrunner.engine.planner.request import JobRequest
+from jobrunner.engine.shipping.packing.snapshot import JobSnapshot
+from jobrunner.support.spec.job_key import JobKey
+
+
+def make_key(text: str, request: JobRequest) -> JobKey:
+    """Return the key of a request. It reads no input, since that may be gone when the job is repeated."""
+    # The order of a dataset's sources depends on their sizes.
+    inputs = sorted({name for urls, format in request.sources() for name in _input_names(urls, format.underlying)})
+    params = sorted((name, str(value)) for name, value in request.params.items())
+    return JobKey(
+        text=text, inputs=_digest(inputs), params=_digest([params, request.limit]), code=_code_digest(request.graph)
+    )
+
+
+def _input_names(urls: Sequence[str], format: InputFormat) -> Sequence[str]:
+    """The URL and the query of a database tell one input from another, as a path does."""
+    if isinstance(format, Database):
+        return [f"{format.url} {relation.sql}" for relation in format.relations(urls)]
+    return urls
+
+
+@exclusive()
+def _code_digest(graph: JobGraph) -> str:
+    """Hash the user's code and the values that it can reach."""
+    functions = list(graph.user_functions())
+    snapshot = JobSnapshot(functions, graph.module)
+    parts = {snapshot.fingerprint(part).hex() for part in (*snapshot.codes, *snapshot.values())}
+    # Names stand for the functions of installed packages. A dataset has built-in ones that depend on its input.
+    names = graph.recipe or [getattr(function, "__qualname__", type(function).__name__) for function in functions]
+    return _digest([sorted(parts), names])
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(msgspec.json.encode(value)).hexdigest()[:32]

@@ -1,0 +1,100 @@
+"""Pre-run cleanup: delete what killed runs and ended jobs have staged, and warn about leftovers that may be needed."""
+
+import logging
+import shlex
+from collections.abc import Callable
+from typing import TYPE_CHECKING, cast
+
+from jobrunner.client.submission.planning_lock import exclusive
+from jobrunner.cluster.run_directory import forget_job, killed_runs_of
+from jobrunner.commit.directory.checks import canonical_output
+from jobrunner.commit.recovery import Leftover, OutputLocation
+from jobrunner.commit.registry import DATABASE, choose_committer, committer_named
+from jobrunner.data.formats.registry import is_database, is_table
+from jobrunner.data.storage.filesystem import use_config_dir
+from jobrunner.data.storage.urls import canonical_url, is_local, refuse_password, shown_url
+from jobrunner.support.errors import JobrunnerError
+from jobrunner.support.ids import JobId
+from jobrunner.support.settings.structs import Settings
+
+if TYPE_CHECKING:
+    from jobrunner.data.formats.database.format import Database
+
+logger = logging.getLogger(__name__)
+
+_NAMED_MAX = 5
+
+
+@exclusive()
+def clean_up_leftovers(
+    url: str,
+    job: JobId,
+    settings: Settings,
+    is_active: Callable[[JobId], bool] = lambda job: False,
+    *,
+    format: object = None,
+) -> None:
+    """Clean up an output location for `job`. The jobs for which `is_active` holds clean up after themselves.
+
+    Leftovers never block a job, so errors are ignored here and reported by output validation.
+    """
+    try:
+        use_config_dir(settings.storage.config_dir)
+        refuse_password(url, "output")
+        if is_table(format):
+            from jobrunner.commit.lakehouse.maintenance import TableLocation, location_of
+
+            output = location_of(url, format)
+            location: OutputLocation = TableLocation(output)
+        elif is_database(format):
+            output = cast("Database", format).output_url(url)
+            location = committer_named(DATABASE).open_location(output)
+        else:
+            if is_local(url):
+                output = canonical_output(url)
+            else:
+                output = canonical_url(url)
+            location = choose_committer(output, settings.output.commit).open_location(output)
+        _discard_killed(location, output)
+        leftovers = [one for one in location.leftovers() if one.job != job]
+        active = {one.job for one in leftovers if one.job and is_active(one.job)}
+        others = [one.job for one in leftovers if one.job and one.job not in active]
+        deleted = [other for other in others if _delete_if_over(location, other)]
+        if deleted:  # Their unfinished uploads are gone too.
+            leftovers = [one for one in location.leftovers() if one.job != job]
+    except (JobrunnerError, OSError) as error:
+        logger.debug("output %s: cannot look for leftovers: %s", shown_url(url), error)
+        return
+    shown = shown_url(output)
+    if active:  # Unfinished uploads carry no job id and may be theirs.
+        leftovers = [one for one in leftovers if one.job and one.job not in active]
+    for one in leftovers[:_NAMED_MAX]:
+        logger.warning("output %s: %s", shown, _describe(one, shlex.quote(shown)))
+    if len(leftovers) > _NAMED_MAX:
+        logger.warning("output %s: `jobrunner gc` lists %d more", shown, len(leftovers) - _NAMED_MAX)
+
+
+def _discard_killed(location: OutputLocation, output: str) -> None:
+    for path, killed in killed_runs_of(output):
+        location.discard(killed.job)
+        forget_job(path)
+
+
+def _delete_if_over(location: OutputLocation, job: JobId) -> bool:
+    try:
+        return location.delete_if_over(job)
+    except (JobrunnerError, OSError) as error:  # The files may belong to another user. They are then reported.
+        logger.debug("job %s: cannot delete its leftovers: %s", job, error)
+        return False
+
+
+def _describe(leftover: Leftover, output: str) -> str:
+    gc = f"`jobrunner gc {output} --delete`"
+    if not leftover.job:
+        return f"there are {len(leftover.uploads)} unfinished uploads; if no other job runs there, {gc} deletes them"
+    if leftover.is_decided:
+        return (
+            f"job {leftover.job} has not finished its commit. Its files in {leftover.path} are kept, with any output "
+            f"that it replaces: see `jobrunner recover {output}` and `jobrunner gc {output}`"
+        )
+    return f"job {leftover.job} has staged files in {leftover.path}; if it no longer runs, {gc} deletes them"

@@ -1,0 +1,510 @@
+"""The steps from a job and its options to a plan that the masters accept. Each builds one value from the previous ones.
+
+    make_request   job, options ─► JobRequest
+    prepare        JobRequest ─► OutputTarget ─► Division ─► Code ─► Shuffling ─► JobPlan ─► BuiltJob
+
+Neither needs a running cluster, so both run while an embedded cluster starts. `client/remote/upload.py` then sends the
+result.
+
+Most imports are lazy: commands that submit no job do not need them, and in `jobrunner run` they overlap with master
+startup.
+"""
+
+import getpass
+import logging
+import os
+import re
+import secrets
+import sys
+import time
+from collections.abc import Callable
+from functools import cache
+from itertools import chain
+from typing import TYPE_CHECKING, Unpack, cast
+
+import msgspec
+
+from jobrunner.client.submission.pipes import pipe_name, store_pipe
+from jobrunner.client.submission.planning_lock import exclusive
+from jobrunner.client.submission.trial import check_trial_output, trial_division
+from jobrunner.data.formats.inputs import FileInputFormat, InputFormat
+from jobrunner.data.formats.registry import is_database, is_table, require_extras
+from jobrunner.data.formats.values.items import ITEMS_URL, Items
+from jobrunner.data.storage.blobs import Spools
+from jobrunner.data.storage.filesystem import ABSENT, open_input, storage_errors, use_config_dir
+from jobrunner.data.storage.urls import canonical_url, refuse_ray_working_directory, shown_url
+from jobrunner.engine.functions.random_numbers import draw_seeds
+from jobrunner.engine.functions.total_order import cut_points
+from jobrunner.engine.graph.stages import FrontEnd, Incremental, JobGraph, Source
+from jobrunner.engine.planner.request import JobRequest, job_settings
+from jobrunner.engine.planner.splits import Division, SplitRequest, plan_splits, read_context
+from jobrunner.engine.planner.workloads import workloads_of
+from jobrunner.engine.shipping.loading.importing import refuse_during_import
+from jobrunner.engine.shipping.packing.pickling import pack_job, snapshot_of
+from jobrunner.protocol.client import SOURCES_MAX
+from jobrunner.protocol.run_options import SubmitOptions, check_utf8, parse_urls, resolve_options
+from jobrunner.protocol.secret_masking import program_command
+from jobrunner.protocol.values import MAIN_OUTPUT
+from jobrunner.support.error_text import shown_value
+from jobrunner.support.errors import JobrunnerError, SpecError
+from jobrunner.support.ids import new_job_id
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.spec.params import refuse_read_outside
+from jobrunner.support.system.portability import machine_bytes
+
+if TYPE_CHECKING:
+    from jobrunner.commit.committer import OutputCommitter, OutputRequest
+    from jobrunner.engine.planner.build import BuiltJob
+    from jobrunner.engine.planner.plan import JobPlan
+    from jobrunner.engine.resume.submitter.resumption import KeptWork, Resumption
+    from jobrunner.support.spec.plan_values import InputFile, OutputTarget
+
+logger = logging.getLogger(__name__)
+
+_REDUCERS_MAX = 1_000_000
+_NAME = re.compile(r"[^\x00-\x1f\x7f]{1,200}")
+_machine_bytes = cache(machine_bytes)  # Reading the cgroup limits would be a tenth of a small submission.
+
+
+def make_request(job: FrontEnd, *, command: str | None = None, **given: Unpack[SubmitOptions]) -> JobRequest:
+    """Validate the options of a run against the job, and give the run its id. Raises SpecError.
+
+    `command` is the submitting command that `status` displays. It defaults to this program, without its arguments.
+    """
+    refuse_during_import()
+    if not isinstance(job, FrontEnd):
+        raise SpecError(f"job: found {job!r}, allowed: a Job, as Job(map=...)")
+    options = resolve_options(SubmitOptions, given)
+    refuse_read_outside(options["params"] or ())
+    graph = job.graph.with_reducers(options["reducers"])
+    graph = _with_incremental(_with_given_input(graph, options), options)
+    graph = msgspec.structs.replace(graph, max_error_rate=options["max_error_rate"])
+    if "if_exists" in given and is_table(graph.output_format):
+        allowed = "none with a table, whose format has a mode, as in Delta(mode='overwrite')"
+        raise SpecError(f"--if-exists: found {options['if_exists']}, allowed: {allowed}")
+    if "if_exists" in given and is_database(graph.output_format):
+        allowed = "none with a database, whose format has a mode, as in mode='overwrite'"
+        raise SpecError(f"--if-exists: found {options['if_exists']}, allowed: {allowed}")
+    _check_reducers(graph, options["reducers"])
+    output = os.fspath(options["output"])
+    if not output:
+        raise SpecError("output: found '', allowed: a path or URL of a directory")
+    if command is None:
+        command = program_command(sys.argv)
+    request = JobRequest(
+        graph=graph,
+        options=options,
+        job=new_job_id(_now_ms(), secrets.randbits(80)),
+        name=_job_name(graph, options["name"]),
+        input=tuple(_urls_of(source) for source in graph.sources),
+        output=output,
+        user=options["user"] or this_user(),
+        command=command,
+    )
+    if options["job_id"] is None:
+        return request
+    from jobrunner.client.submission.job_keys import make_key
+
+    return msgspec.structs.replace(request, key=make_key(options["job_id"], request))
+
+
+@exclusive()
+@storage_errors("cannot plan the job")
+def prepare(
+    request: JobRequest,
+    settings: Settings,
+    *,
+    slots: Callable[[], int],
+    one_host: bool = False,
+    kept: "Callable[[str, str], KeptWork] | None" = None,
+) -> "BuiltJob":
+    """Check a run's output, list its input, pack its code and plan it.
+
+    `slots` returns the cluster's slot count and is called only if the plan depends on it. `one_host` means that all
+    workers run on this machine. `kept` returns the cluster's finished work for a user and an output, to resume from.
+
+    Raises SpecError, for example for missing inputs (reported together), an existing output or an unpicklable function.
+    """
+    from jobrunner.engine.planner.build import Code, Shuffling, build_job, build_plan
+
+    settings = job_settings(request.graph, settings)
+    use_config_dir(settings.storage.config_dir)
+    require_extras([*(format.underlying for _, format in request.sources()), *request.graph.outputs.values()])
+
+    request = _with_final_stages(request, settings)
+    graph = request.graph
+    target = _check_output(request, settings)
+    resumption = _resumption(request, target.url, settings, kept)
+    planned_slots = resumption.planned_slots(slots)
+    if request.limit:
+        check_trial_output(request, target)
+
+    spools = Spools(settings.limits.job_data_bytes_max)
+    division = _divide_input(request, settings, planned_slots, spools)
+
+    snapshot = snapshot_of(graph)
+    bundle = pack_job(graph, spools, snapshot=snapshot, bytes_max=settings.limits.job_bytes_max)
+    resumption.read_code(graph, snapshot, bundle)
+
+    reducers = request.options["reducers"] or 0
+    if graph.has_reduce and not reducers:
+        input_bytes = 0  # A trial reads next to nothing.
+        if not request.limit:
+            input_bytes = division.data_bytes
+        reducers = resumption.planned_reducers(input_bytes, slots=planned_slots(), tasks_max=settings.limits.tasks_max)
+    cuts = resumption.earlier_cuts(graph, reducers) or _sample_cuts(request, division, bundle, reducers)
+    shuffling = Shuffling(reducers=reducers, cuts=cuts, host_bytes=_machine_bytes() if one_host else 0)
+    if graph.has_reduce and not request.options["reducers"]:
+        shuffling = msgspec.structs.replace(shuffling, slots=planned_slots())
+
+    code = Code(bundle=bundle, spools=spools, seeds=draw_seeds())
+    plan = resumption.complete(build_plan(request, settings, target, division, code, shuffling))
+    if len(plan.inputs) + len(plan.splits) > settings.limits.plan_entries_max:
+        from jobrunner.client.submission.stored_listing import with_stored_listing
+
+        plan = with_stored_listing(plan, spools)
+    sources = _shown_sources(request)
+    built = build_job(request, settings, plan, code, shown_sources=sources, submitted_ms=_now_ms())
+    refuse_read_outside(request.params)  # Planning has called the methods of custom formats.
+    _warn_about(request, plan)
+    if settings.input.locality and not one_host:
+        return _located(built, settings)
+    return built
+
+
+def this_user() -> str:
+    """Return the name under which jobs are submitted by default."""
+    try:
+        return getpass.getuser()
+    except (OSError, KeyError, ImportError):  # A container's user may have no name.
+        return ""
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
+# --- the request ------------------------------------------------------------------------------------------------------
+
+
+def _with_given_input(graph: JobGraph, options: SubmitOptions) -> JobGraph:
+    """Return the graph that reads the option `input` or `items`, if one is given. Raises SpecError."""
+    urls = cast(tuple[str, ...], options["input"])
+    own = graph.sources[0]
+    if options["items"] is not None:
+        if urls or not graph.has_uniform_inputs:
+            other = "input" if urls else "the job's own inputs"
+            raise SpecError(f"items: given together with {other}, allowed: Job(inputs=[Input.from_items(...), ...])")
+        return graph.with_source(Source(ITEMS_URL, Items(options["items"]), own.map))
+    if not urls:
+        return graph
+    if not graph.has_uniform_inputs:
+        reason = "because the job's own inputs have several formats or map functions"
+        raise SpecError(f"input: found {urls[0]}, allowed: none, {reason}")
+    if isinstance(own.format, Items):
+        raise SpecError(f"input: found {urls[0]}, allowed: none, because the job reads its own items")
+    return graph.with_source(msgspec.structs.replace(own, urls=urls))
+
+
+def _with_incremental(graph: JobGraph, options: SubmitOptions) -> JobGraph:
+    """Return the graph with the options `incremental` and `on_changed` applied to its sources. Raises SpecError."""
+    if options["incremental"]:
+        if len(graph.sources) > 1:
+            allowed = "incremental=True on those that it applies to"
+            raise SpecError(f"incremental: given for a job with several inputs of its own, allowed: {allowed}")
+        (source,) = graph.sources
+        graph = graph.with_source(msgspec.structs.replace(source, incremental=source.incremental or Incremental()))
+    on_changed = options["on_changed"]
+    if on_changed is None:
+        return graph
+    if not graph.is_incremental:
+        raise SpecError("on_changed: given without incremental, allowed: only with it")
+
+    def change(source: Source) -> Source:
+        if source.incremental is None:
+            return source
+        return msgspec.structs.replace(source, incremental=Incremental(on_changed))
+
+    return graph.with_sources(change)
+
+
+def _urls_of(source: Source) -> tuple[str, ...]:
+    urls = parse_urls("input", source.urls) or source.format.own_urls
+    if not urls:
+        raise SpecError("input: found none, allowed: at least one file, glob, directory or URL, or items")
+    if "" in urls:
+        raise SpecError(f"inputs.{urls.index('')}: found '', allowed: at least one file, glob, directory or URL")
+    return urls
+
+
+def _check_reducers(graph: JobGraph, reducers: int | None) -> None:
+    if reducers is None:
+        return
+    if reducers > _REDUCERS_MAX:
+        allowed = f"an integer from 1 to {_REDUCERS_MAX} (with a reduce; a map-only job has none)"
+        raise SpecError(f"reducers: found {reducers}, allowed: {allowed}")
+    if graph.has_reduce and not reducers:
+        raise SpecError("reducers: found 0, allowed: at least 1, because the job has a reduce function")
+    is_dataset = graph.replan is not None  # It has the stages for as many parts, which may be one map task.
+    if reducers and not graph.has_reduce and not is_dataset:
+        raise SpecError(f"reducers: found {reducers}, allowed: none, because the job has no reduce function")
+
+
+def _job_name(graph: JobGraph, given: str) -> str:
+    """Return the job's own name, or else the `given` one, or else that of its map function. Raises SpecError."""
+    function = graph.first_map
+    function_name = getattr(function, "__name__", None) or type(function).__name__
+    name = graph.name or given or str(function_name).strip("<>")
+    if not isinstance(name, str) or not _NAME.fullmatch(name):
+        allowed = "text of 1 to 200 characters without control characters"
+        raise SpecError(f"name: found {shown_value(name)}, allowed: {allowed}")
+    check_utf8("name", [name])
+    return name
+
+
+# --- the output -------------------------------------------------------------------------------------------------------
+
+
+def choose_output(request: JobRequest, settings: Settings) -> "tuple[type[OutputCommitter], OutputRequest]":
+    """Return the committer of a job's output, and what the job asks of it. Raises SpecError."""
+    from jobrunner.commit.committer import OutputRequest
+    from jobrunner.commit.registry import DATABASE, TABLE, choose_committer, committer_named
+    from jobrunner.data.formats.database.address import is_database_url
+
+    graph = request.graph
+    use_config_dir(settings.storage.config_dir)
+    require_extras([graph.output_format])
+    if is_table(graph.output_format):
+        committer = committer_named(TABLE)
+    elif is_database(graph.output_format):
+        committer = committer_named(DATABASE)
+    elif is_database_url(request.output):
+        raise SpecError("output: found the URL of a database, allowed only with write_database or the format Database")
+    else:
+        committer = choose_committer(request.output, settings.output.commit)
+    files = tuple(chain.from_iterable(_file_urls(request)))
+    others = list[tuple[str, InputFormat]]()
+    for urls, format in request.sources():
+        if not isinstance(format, FileInputFormat):
+            others += [(url, format.underlying) for url in urls]
+    wanted = OutputRequest(
+        url=request.output,
+        if_exists=request.options["if_exists"],
+        inputs=files,
+        job=request.job,
+        format=graph.output_format,
+        sources=tuple(others),
+        is_trial=bool(request.limit),
+        needs_lock=bool(settings.output.external_lock),
+        schema=graph.schemas.get(MAIN_OUTPUT, ""),
+    )
+    return committer, wanted
+
+
+def _check_output(request: JobRequest, settings: Settings) -> "OutputTarget":
+    """Check that the job may write its output. Return its canonical URL and its committer."""
+    if settings.output.external_lock:
+        from jobrunner.master.external_locks.address import parse_external_lock
+
+        parse_external_lock(settings.output.external_lock)
+    graph = request.graph
+    _check_table_is_alone(graph)
+    _check_database_is_alone(graph, settings)
+    committer, wanted = choose_output(request, settings)
+    target = committer.validate(wanted)
+    refuse_ray_working_directory("output", target.url)
+    if wanted.if_exists == "replace":
+        _check_partitioning(graph, target.url)
+    return target
+
+
+def _check_table_is_alone(graph: JobGraph) -> None:
+    """Reject other outputs beside a table, since no transaction would cover both."""
+    formats = {**graph.outputs, **graph.named_outputs}
+    if not any(map(is_table, formats.values())):
+        return
+    if len(formats) > 1:
+        found = ", ".join(formats)
+        raise SpecError(f"outputs: found {found}, allowed: no named outputs together with a Delta or Iceberg table")
+
+
+def _check_database_is_alone(graph: JobGraph, settings: Settings) -> None:
+    formats = {**graph.outputs, **graph.named_outputs}
+    if not any(map(is_database, formats.values())):
+        return
+    if len(formats) > 1:
+        raise SpecError(f"outputs: found {', '.join(formats)}, allowed: no named outputs together with a database")
+    if graph.keeps_bad_records or settings.input.bad_records == "keep":
+        allowed = "fail or skip, because a database has no place for kept records"
+        raise SpecError(f"input.bad_records, on_error: found keep, allowed: {allowed}")
+
+
+def _check_partitioning(graph: JobGraph, url: str) -> None:
+    """Refuse to replace partitions that the job cannot write again. The publisher checks their values."""
+    from jobrunner.commit.directory.paths import SUCCESS
+    from jobrunner.commit.manifest import decode_manifest, describe_dropped, partitions_of
+    from jobrunner.data.storage.partition_columns import path_columns
+
+    try:
+        with open_input(f"{url}/{SUCCESS}") as file:
+            manifest = decode_manifest(file.read(), where=url)
+        old = partitions_of((part.output, part.name) for part in manifest.files)
+    except (*ABSENT, JobrunnerError):  # There is no output, or not one of a committer that writes a manifest.
+        return
+    formats = {**graph.outputs, **graph.named_outputs}
+    columns = {name: list(format.partitioning()) for name, format in formats.items()}
+    dropped = [name for (output, key), name in old.items() if list(path_columns(key)) != columns.get(output)]
+    if dropped:
+        raise SpecError(f"output: {describe_dropped(shown_url(url), dropped)}")
+
+
+def _resumption(
+    request: JobRequest, output: str, settings: Settings, kept: "Callable[[str, str], KeptWork] | None"
+) -> "Resumption":
+    """Check the checkpoint, and look for finished work if the run resumes."""
+    from jobrunner.engine.resume.submitter.resumption import KeptWork, Resumption, check_checkpoint, scope_for
+
+    options = request.options
+    if request.limit and (options["resume"] or options["checkpoint"]):
+        raise SpecError("limit: given together with resume or checkpoint, allowed: one of them")
+    if options["ignore_code_changes"] and not options["resume"]:
+        raise SpecError("ignore_code_changes: given without resume, allowed: only with it")
+    keeping = settings.resume
+    if request.limit:  # No later run can use the work of a trial.
+        keeping = msgspec.structs.replace(keeping, bytes_max=0)
+    checkpoint = ""
+    if options["checkpoint"]:
+        checkpoint = check_checkpoint(os.fspath(options["checkpoint"]), output)
+    work = None
+    if options["resume"]:
+        work = kept(request.user, output) if kept else KeptWork()
+    scope = scope_for(request.user, output, request.name)
+    return Resumption(scope, keeping, checkpoint, work, ignores_code=options["ignore_code_changes"])
+
+
+# --- the input --------------------------------------------------------------------------------------------------------
+
+
+def _with_final_stages(request: JobRequest, settings: Settings) -> JobRequest:
+    """Choose the files of incremental sources, and compile a dataset whose sources could not be read before."""
+    graph = request.graph
+    if graph.is_incremental:
+        from jobrunner.client.submission.incremental import with_new_files
+
+        return with_new_files(request, settings)
+    if graph.replan is None:
+        return request
+    graph = graph.replan(graph, request.output, settings)
+    return msgspec.structs.replace(request, graph=graph, input=tuple(map(_urls_of, graph.sources)))
+
+
+def _divide_input(request: JobRequest, settings: Settings, slots: Callable[[], int], spools: Spools) -> Division:
+    """List the input, check that its files match their formats, and divide it into splits."""
+    from jobrunner.client.submission.input_check import StoredFiles
+
+    splitting = SplitRequest(
+        workloads=workloads_of(request.graph),
+        section=settings.input,
+        slots=slots,
+        mappers=request.options["mappers"],
+        slots_max=request.options["slots_max"],
+        tasks_max=settings.limits.tasks_max,
+    )
+    files = _list_input(request, settings, splitting, spools)
+    division = plan_splits(files, splitting, StoredFiles())
+    if request.limit:
+        return trial_division(request, division)
+    return division
+
+
+def _list_input(request: JobRequest, settings: Settings, splitting: SplitRequest, spools: Spools) -> "list[InputFile]":
+    """Return the files of all sources, sorted by source. For a source without files, each split counts as one."""
+    from jobrunner.client.submission.input_check import check_directories, list_splits
+    from jobrunner.data.storage.listing import list_sources
+    from jobrunner.engine.planner.build import logged_bytes_max
+
+    sources = request.graph.sources
+    by_name = {index for index, source in enumerate(sources) if source.format.shows_file_names}
+    file_urls = _file_urls(request)
+    chosen = {index: source.incremental.files for index, source in enumerate(sources) if source.incremental}
+    for index in chosen:
+        file_urls[index] = ()
+    pipes = [url for url in chain.from_iterable(file_urls) if pipe_name(url)]
+    if pipes:  # Fail for a missing file before consuming a pipe.
+        list_sources([[url for url in urls if url not in pipes] for urls in file_urls])
+    stored = {url: store_pipe(url, spools) for url in pipes}
+    listing = list_sources(file_urls, of_records=by_name, stored=stored)
+    listed = check_directories(listing, refuses=settings.input.directory_checks == "fail").files
+    files = list["InputFile"]()
+    bytes_max = logged_bytes_max(settings.limits)
+    for index, (urls, format) in enumerate(request.sources()):
+        if isinstance(format, FileInputFormat):
+            own = [file for file in listed if file.source == index]
+            own += [msgspec.structs.replace(file, source=index) for file in chosen.get(index, ())]
+            files += format.choose_files(own, read_context(settings.input, 0))
+        else:
+            context = read_context(settings.input, splitting.wanted_tasks(index))
+            context = msgspec.structs.replace(context, scan_tasks=splitting.scan_tasks, grown=splitting.split_bytes)
+            files += list_splits(format, urls, index, context, spools, bytes_max=bytes_max)
+    check_utf8("input", [file.url for file in files])
+    return files
+
+
+def _file_urls(request: JobRequest) -> list[tuple[str, ...]]:
+    """Return the URLs of each source, or none for a source that does not consist of files."""
+    return [urls if isinstance(format, FileInputFormat) else () for urls, format in request.sources()]
+
+
+def _sample_cuts(request: JobRequest, division: Division, bundle: bytes, reducers: int) -> list[bytes] | None:
+    """Return the encoded partition boundaries, or None unless the submitter samples the input for TotalOrder()."""
+    graph = request.graph
+    if not graph.samples_input:
+        return None
+    if request.limit:  # A sample would pass further records to the map function. One reducer gets all keys instead.
+        return cut_points((), reducers)
+    from jobrunner.client.submission.input_sampler import sample_cuts
+    from jobrunner.engine.planner.build import input_plans
+    from jobrunner.engine.shipping.bundle import open_code
+    from jobrunner.engine.shipping.loading.side_files import files_here
+
+    with files_here(open_code(bundle).files):
+        return sample_cuts(
+            graph.stages[0].functions,
+            input_plans(graph, division.section)[0],
+            division.files,
+            reducers=reducers,
+            job=request.job,
+            params=request.params,
+            whole_files=division.has_whole_files,
+        )
+
+
+def _shown_sources(request: JobRequest) -> tuple[str, ...]:
+    """Return the first input URLs for `status`. Paths are made absolute, since they are viewed from elsewhere."""
+    shown = list[str]()
+    for urls, format in request.sources():
+        for url in urls[: SOURCES_MAX - len(shown)]:
+            if isinstance(format, FileInputFormat):
+                url = pipe_name(url) or canonical_url(url)
+            shown.append(shown_url(url))
+    return tuple(shown)
+
+
+# --- the result -------------------------------------------------------------------------------------------------------
+
+
+def _warn_about(request: JobRequest, plan: "JobPlan") -> None:
+    mappers = request.options["mappers"]
+    if mappers and 2 * len(plan.splits) <= mappers:
+        logger.warning("mappers: %d requested, but the input can only be divided into %d", mappers, len(plan.splits))
+    if plan.output.not_promised:
+        logger.warning("output %s: %s", shown_url(plan.output.url), "; ".join(plan.output.not_promised))
+
+
+def _located(built: "BuiltJob", settings: Settings) -> "BuiltJob":
+    """Return the job annotated with the hosts that store its splits."""
+    from jobrunner.data.storage.locations import locate_files
+    from jobrunner.engine.planner.build import with_locations
+
+    extents = locate_files(built.plan.inputs)
+    return with_locations(built, extents, bytes_max=settings.limits.job_bytes_max)

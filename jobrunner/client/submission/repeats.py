@@ -1,0 +1,81 @@
+"""The check for an earlier run of a job with a `job_id`, which comes before any other.
+
+    finish a decided commit with the key ─► clean up leftovers ─► is the key committed? ─► no: plan the job
+                                                                                        └► yes: NothingToRun
+
+This only saves work. Safety comes from the committers, which refuse to publish a key a second time.
+"""
+
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from jobrunner.client.submission.idle_runs import NothingToRun
+from jobrunner.client.submission.planning_lock import exclusive
+from jobrunner.client.submission.preparation import choose_output
+from jobrunner.data.storage.urls import shown_url
+from jobrunner.engine.planner.request import JobRequest
+from jobrunner.protocol.run_report import Commit
+from jobrunner.support.errors import SpecError
+from jobrunner.support.ids import JobId
+from jobrunner.support.settings.structs import Settings
+
+logger = logging.getLogger(__name__)
+
+
+@contextmanager
+def unless_repeated(
+    request: JobRequest, settings: Settings, is_active: Callable[[JobId], bool] = lambda job: False
+) -> Iterator[None]:
+    """Settle what earlier runs have left at the output, and enter the block that plans the job.
+
+    Raises NothingToRun if the job's key is committed, and SpecError if that was another job. `is_active` tells which
+    jobs clean up after themselves.
+    """
+    from jobrunner.client.submission.leftovers import clean_up_leftovers
+
+    commit = _find_commit(request, settings)
+    clean_up_leftovers(request.output, request.job, settings, is_active, format=request.graph.output_format)
+    _end_if_committed(request, commit)
+    try:
+        yield
+    except (SpecError, NothingToRun):  # Another run may have committed meanwhile, and so created the output.
+        _end_if_committed(request, _find_commit(request, settings))
+        raise
+
+
+def locate_output(request: JobRequest, settings: Settings) -> str:
+    """Return the canonical URL of a request's output, without checking that it can be written. Raises SpecError."""
+    committer, wanted = choose_output(request, settings)
+    return committer.locate(wanted)
+
+
+@exclusive()
+def _find_commit(request: JobRequest, settings: Settings) -> Commit | None:
+    if request.key is None:
+        return None
+    committer, wanted = choose_output(request, settings)
+    try:
+        return committer.find_commit(wanted, request.key.text)
+    except OSError as error:
+        reason = shown_url(error.strerror or str(error))
+        raise SpecError(f"output: cannot look for the job_id at {shown_url(request.output)}: {reason}") from error
+
+
+def _end_if_committed(request: JobRequest, commit: Commit | None) -> None:
+    key = request.key
+    if key is None or commit is None:
+        return
+    report = commit.report
+    earlier = commit.key or key
+    if not key.is_repeat_of(earlier):
+        other = "other parameters, or another limit"
+        if key.inputs != earlier.inputs:
+            other = "other input paths"
+        raise SpecError(
+            f"job_id: {key.text!r} was committed to {shown_url(report.output)} by job {report.committed_by} with "
+            f"{other}; give the same ones to repeat that job, or another job_id for different work"
+        )
+    if key.code != earlier.code:
+        logger.warning("job_id %r was committed with other code; the current code has not run", key.text)
+    raise NothingToRun(request, report.repeated())

@@ -1,0 +1,76 @@
+"""Trial runs with the option `limit`, which read only the first records of each source.
+
+A trial has the splits of a full run, up to the one with the last record. The submitter finds that split by counting
+records. So functions see the same files in the same tasks as they will later.
+"""
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from jobrunner.data.storage.urls import shown_url
+from jobrunner.engine.functions.decorators import takes_of
+from jobrunner.engine.planner.request import JobRequest
+from jobrunner.engine.planner.splits import Division
+from jobrunner.support.errors import JobrunnerError, SpecError
+from jobrunner.support.spec.plan_values import FileRange, InputFile, InputPlan, OutputTarget
+
+
+def check_trial_output(request: JobRequest, target: OutputTarget) -> None:
+    """Raise SpecError if a trial would replace the result of a full run."""
+    from jobrunner.commit.reader import NoOutput, open_output
+
+    if request.options["if_exists"] == "error":  # Also for a table, whose committer lets a trial only create one.
+        return
+    try:
+        is_trial = bool(open_output(target.url).manifest.limit)
+    except NoOutput:
+        return
+    if not is_trial:
+        raise SpecError(
+            f"limit: {shown_url(target.url)} has the result of a full run, which a trial must not replace; choose "
+            "another output"
+        )
+
+
+def trial_division(request: JobRequest, division: Division) -> Division:
+    """Return the first splits of each source, which hold the records that a trial reads. Raises SpecError."""
+    from jobrunner.engine.planner.build import input_plans
+
+    first_splits = []
+    last_records = []
+    plans = input_plans(request.graph, division.section)
+    for source, plan, splits in zip(request.graph.sources, plans, division.splits, strict=True):
+        batches = takes_of(source.map) != "records"
+        kept = 1
+        left = request.limit
+        for split in splits[:-1]:
+            count = _count(plan, division.files, split, left, batches=batches)
+            if count >= left:
+                break
+            kept += 1
+            left -= count
+        first_splits.append(splits[:kept])
+        last_records.append(left)
+    return replace(division, splits=first_splits, last_records=last_records)
+
+
+def _count(plan: InputPlan, files: Sequence[InputFile], split: list[FileRange], most: int, *, batches: bool) -> int:
+    from jobrunner.data.formats.limit import RecordBudget
+    from jobrunner.engine.runtime.user_code import summary
+
+    budget = RecordBudget(most)
+    try:
+        for file_range in split:
+            if budget.left:
+                reader = budget.open_file_range(plan, files, file_range, {}, lambda *bad: None, batches=batches)
+                parts = reader.batches() if batches else reader
+                for _ in parts:
+                    pass
+    except Exception as error:  # A custom format is user code.
+        if isinstance(error, JobrunnerError):
+            reason = error.message
+        else:
+            reason = summary(error)
+        raise SpecError(f"limit: cannot count the first records of the input: {reason}") from error
+    return most - budget.left

@@ -1,0 +1,82 @@
+"""An early start for the fork server of an embedded cluster.
+
+The fork server has the most to import. It depends on neither the job nor the settings, so it can do that on another
+core while the command line is parsed or a dataset is planned.
+"""
+
+import contextlib
+import os
+import signal
+from collections.abc import Iterator
+from contextvars import ContextVar
+
+import msgspec
+
+from jobrunner.engine.shipping.loading.importing import refuse_during_import
+from jobrunner.support.errors import SpecError
+from jobrunner.support.system import portability
+from jobrunner.support.system.gc_pause import gc_paused
+from jobrunner.worker.process.forkserver import ForkServerHandle, start_fork_server
+
+
+class _Waiting(msgspec.Struct, frozen=True):
+    fork_server: ForkServerHandle
+    forks_tasks: bool
+
+
+_waiting: ContextVar[_Waiting | None] = ContextVar("waiting_fork_server", default=None)
+
+
+@contextlib.contextmanager
+def head_start(*, forks_tasks: bool) -> Iterator[None]:
+    """Start the fork server for a run that is expected in the block. It is killed at the end if no run has taken it."""
+    if _waiting.get() is None:
+        with contextlib.suppress(SpecError):  # A run that needs a fork server raises this again.
+            _waiting.set(_Waiting(_start(forks_tasks), forks_tasks))
+    try:
+        yield
+    finally:
+        _discard()
+
+
+def take_fork_server(*, forks_tasks: bool) -> ForkServerHandle:
+    """Return the fork server that had a head start, if it fits, or else a new one. Raises SpecError.
+
+    With `forks_tasks`, tasks share this process's hash seed and the modules that it has imported, where that is safe.
+    """
+    waiting = _waiting.get()
+    if waiting is not None and waiting.forks_tasks == forks_tasks:
+        _waiting.set(None)
+        return waiting.fork_server
+    _discard()
+    return _start(forks_tasks)
+
+
+def _start(forks_tasks: bool) -> ForkServerHandle:
+    refuse_during_import()
+    if forks_tasks and portability.can_fork():
+        with gc_paused():
+            import_for_all()
+    return start_fork_server(one_job=True, may_fork=forks_tasks)
+
+
+def _discard() -> None:
+    waiting = _waiting.get()
+    if waiting is None:
+        return
+    _waiting.set(None)
+    waiting.fork_server.close()
+    with contextlib.suppress(ProcessLookupError, ChildProcessError):
+        os.kill(waiting.fork_server.pid, signal.SIGKILL)
+        os.waitpid(waiting.fork_server.pid, 0)
+
+
+def import_for_all() -> None:
+    """Import the modules shared by the fork server and the other processes. None imports numpy or Arrow."""
+    import jobrunner.commit.registry
+    import jobrunner.engine.functions.pickling
+    import jobrunner.engine.shipping.bundle
+    import jobrunner.protocol.secret_masking
+    import jobrunner.worker.core.attempts
+
+    assert jobrunner.Job is not None  # Triggers the lazy import, which nearly every job needs.

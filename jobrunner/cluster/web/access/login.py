@@ -1,0 +1,155 @@
+"""Browser sign-in and sign-out: a ticket or access token is exchanged for a cookie.
+
+    POST tickets {"role": "operate", "user": "etl"}   returns {"ticket": …}; requires the cluster token
+    POST login {"ticket": …} or {"token": …}          sets the cookie; returns {"role": "operate", "user": "etl"}
+    GET login                                         returns the caller's role and user; role "none" if anonymous
+    DELETE login                                      deletes the cookie
+
+`jobrunner ui` puts the ticket in the URL fragment, which is never sent to a server or logged. A ticket is single-use,
+expires after a minute by default, and is valid only in the process that issued it.
+
+The cookie is HttpOnly and SameSite=Strict.
+"""
+
+import math
+import secrets
+from typing import Annotated, TypeVar
+
+import msgspec
+from aiohttp import web
+
+from jobrunner.cluster.web.access.authorization import (
+    ANONYMOUS,
+    COOKIE_S,
+    Authorizer,
+    Caller,
+    Grant,
+    GrantKind,
+    WebRole,
+    check_user,
+    is_secure,
+)
+from jobrunner.support.errors import Denied, SpecError
+
+LOGIN = "/login"
+TICKETS = "/tickets"
+TICKET_S = 60
+_TICKETS_MAX = 1_000
+_Body = TypeVar("_Body", bound=msgspec.Struct)
+
+
+class LoginView(msgspec.Struct, frozen=True):
+    role: str
+    user: str
+
+
+class LoginProof(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Login credentials: either a ticket or a token."""
+
+    ticket: str = ""
+    token: str = ""
+
+
+class TicketBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    role: str
+    user: str
+    seconds: Annotated[int, msgspec.Meta(ge=1, le=600)] = TICKET_S  # Ticket lifetime.
+
+
+class TicketView(msgspec.Struct, frozen=True):
+    ticket: str
+
+
+class Login:
+    def __init__(self, authorizer: Authorizer) -> None:
+        self._authorizer = authorizer
+        self._tickets: dict[str, tuple[float, Caller]] = {}  # Ticket -> (expiry, caller), oldest first.
+
+    def make_ticket(self, caller: Caller, life_s: int = TICKET_S) -> str:
+        """Return a ticket that signs a browser in as `caller`."""
+        now = self._authorizer.wall()
+        self._tickets = {text: value for text, value in self._tickets.items() if value[0] > now}
+        if len(self._tickets) >= _TICKETS_MAX:
+            del self._tickets[next(iter(self._tickets))]
+        ticket = secrets.token_urlsafe(16)
+        self._tickets[ticket] = now + life_s, caller
+        return ticket
+
+    def accept_ticket(self, ticket: str, caller: Caller) -> None:
+        """Accept a ticket that was made elsewhere. It is single-use, but does not expire."""
+        self._tickets[ticket] = math.inf, caller
+
+    async def handle_tickets(self, request: web.Request, caller: Caller) -> web.Response:
+        """Handle POST /tickets. Raises Denied or SpecError."""
+        if caller != Caller(WebRole.OPERATE):  # Anyone else could impersonate a user or outlive their token.
+            raise Denied("tickets require the cluster token")
+        params = await _read(request, TicketBody)
+        roles = [role.name.lower() for role in WebRole if role is not WebRole.NONE]
+        if params.role not in roles:
+            raise SpecError(f"role: found {params.role}, allowed: {', '.join(roles)}")
+        wanted = Caller(WebRole[params.role.upper()], check_user(params.user))
+        return _json(TicketView(self.make_ticket(wanted, params.seconds)))
+
+    async def handle_login(self, request: web.Request) -> web.Response:
+        """Handle a request to LOGIN, which has passed the origin check but is not authenticated.
+
+        Raises Denied or SpecError.
+        """
+        authorizer = self._authorizer
+        if request.method in ("GET", "HEAD"):
+            return _show(await authorizer.caller(request.headers, request.cookies))
+        if request.method == "DELETE":
+            return self._set_cookie(request, _show(ANONYMOUS), "", 0)
+        if request.method != "POST":
+            raise SpecError(f"method: found {request.method}, allowed: GET, POST, DELETE")
+        proof = await _read(request, LoginProof)
+        caller, expires_s = await self._check(proof)
+        grant = Grant(
+            kind=GrantKind.COOKIE,
+            role=caller.role,
+            user=caller.user,
+            generation=await authorizer.generation(caller.user),
+            expires_s=int(expires_s),
+        )
+        return self._set_cookie(
+            request, _show(caller), authorizer.signer.sign(grant), int(expires_s - authorizer.wall())
+        )
+
+    async def _check(self, proof: LoginProof) -> tuple[Caller, float]:
+        """Return the caller and the cookie's expiry, which is no later than the token's. Raises Denied."""
+        authorizer = self._authorizer
+        now = self._authorizer.wall()
+        if proof.ticket:
+            expires_s, caller = self._tickets.pop(proof.ticket, (0.0, ANONYMOUS))
+            if expires_s <= now:
+                raise Denied("this sign-in link was already used or has expired: run `jobrunner ui` again")
+            return caller, now + COOKIE_S
+        caller = await authorizer.caller_of_token(proof.token)
+        expires_s = now + COOKIE_S
+        if caller.user:
+            expires_s = min(expires_s, authorizer.signer.read(GrantKind.TOKEN, proof.token, now).expires_s)
+        return caller, expires_s
+
+    def _set_cookie(self, request: web.Request, response: web.Response, value: str, seconds: int) -> web.Response:
+        secure = is_secure(request)
+        if secure:
+            name = f"__Host-{self._authorizer.cookie}"
+        else:
+            name = self._authorizer.cookie
+        response.set_cookie(name, value, max_age=seconds, path="/", httponly=True, samesite="Strict", secure=secure)
+        return response
+
+
+def _show(caller: Caller) -> web.Response:
+    return _json(LoginView(caller.role.name.lower(), caller.user))
+
+
+def _json(view: msgspec.Struct) -> web.Response:
+    return web.Response(body=msgspec.json.encode(view), content_type="application/json")
+
+
+async def _read(request: web.Request, kind: type[_Body]) -> _Body:
+    try:
+        return msgspec.json.decode(await request.read(), type=kind)
+    except msgspec.MsgspecError as error:
+        raise SpecError(f"body: {error}") from None

@@ -1,0 +1,205 @@
+"""REST dispatch and response caching for requests that frontend.py has authenticated.
+
+request ──► route in rest.py ──► JSON
+                 └──► errors: application/problem+json (RFC 9457)
+"""
+
+import asyncio
+import gzip
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
+from contextlib import asynccontextmanager
+
+import msgspec
+from aiohttp import web
+
+from jobrunner.cluster.web.access.authorization import Caller, check_again
+from jobrunner.cluster.web.api.rest import TABLE
+from jobrunner.cluster.web.api.routes import API, Route, StreamResult, TextResponse, from_body, from_query
+from jobrunner.cluster.web.api.source import Source
+from jobrunner.cluster.web.servers.frontend import problem
+from jobrunner.protocol.status import JobStatus, public_form
+from jobrunner.support.errors import Denied, JobrunnerError, Refused, SpecError, Unavailable, UnknownJob
+from jobrunner.support.system.clock import DurationCounts
+
+# Identical requests, such as those from users viewing the same job, share one response.
+#
+# A client that follows events sends the log index of the last one in the `jobrunner-index` header. A cached response
+# built at or after that index reflects everything the client has seen. Requests without the header bypass the cache.
+
+_SHARED_S = 1.0  # Maximum staleness of values that change without a log entry, such as the time left.
+_SHARED_MAX = 64
+
+
+class EncodedResponse(msgspec.Struct, frozen=True):
+    body: bytes
+    headers: dict[str, str]
+
+
+class _CacheEntry(msgspec.Struct, frozen=True):
+    index: int
+    at: float
+    response: asyncio.Task[EncodedResponse]
+
+
+class ResponseCache:
+    def __init__(self, index: Callable[[], int]) -> None:
+        """Create a cache. `index` returns the last log index that a fresh response would reflect."""
+        self._index = index
+        self._entries: dict[str, _CacheEntry] = {}
+
+    async def get(
+        self, key: str, min_index: int, make: Callable[[], Coroutine[None, None, EncodedResponse]]
+    ) -> EncodedResponse:
+        """Return the cached response for `key` if it reflects log entry `min_index`; otherwise call `make`."""
+        now = asyncio.get_running_loop().time()
+        made = self._entries.get(key)
+        if made is None or made.index < min_index or now - made.at > _SHARED_S or _has_failed(made.response):
+            self._entries.pop(key, None)
+            made = self._entries[key] = _CacheEntry(self._index(), now, asyncio.create_task(make()))
+            if len(self._entries) > _SHARED_MAX:
+                del self._entries[next(iter(self._entries))]
+        return await asyncio.shield(made.response)  # One caller's cancellation must not affect the others.
+
+
+def _has_failed(result: asyncio.Task[EncodedResponse]) -> bool:
+    return result.done() and (result.cancelled() or result.exception() is not None)
+
+
+BUSY_MAX = 8  # Maximum concurrent requests, to leave the master time for its other work.
+_BUSY_S = 2.0  # How long further requests wait before they are rejected.
+_RETRY_S = 1
+_COMPRESS_BYTES_MIN = 4096
+_GZIP_LEVEL = 1  # Fastest. Higher levels barely shrink task columns.
+INDEX = "jobrunner-index"  # The last log entry reflected in a response or seen by a client.
+_STATUSES: dict[type[JobrunnerError], int] = {  # The first matching class wins.
+    SpecError: 400,
+    UnknownJob: 404,
+    Denied: 403,
+    Refused: 409,
+    Unavailable: 503,
+    JobrunnerError: 500,
+}
+
+
+class App:
+    def __init__(self, source: Source) -> None:
+        self._source = source
+        self.times: dict[tuple[str, str], DurationCounts] = {}  # By route and status, excluding streams.
+        self._busy = asyncio.Semaphore(BUSY_MAX)
+        self._shared = ResponseCache(source.index)
+
+    async def handle(self, request: web.Request, caller: Caller) -> web.StreamResponse:
+        """Handle a request, converting errors to problem responses."""
+        routes: Mapping[str, Route] = {}
+        if request.path.startswith(f"{API}/"):
+            routes, values = TABLE.find(request.path.removeprefix(API))
+        if not routes:
+            return problem(404, "UnknownPath", f"there is no {request.path}")
+        route = routes.get("GET" if request.method == "HEAD" else request.method)
+        if route is None:
+            allowed = ", ".join(routes)
+            result = problem(405, "UnknownMethod", f"method: found {request.method}, allowed: {allowed}")
+            result.headers["Allow"] = allowed
+            return result
+        began = time.perf_counter()
+        try:
+            response = await self._call(request, route, values, caller)
+        except JobrunnerError as error:
+            response = problem_of(error)
+        if not response.prepared:
+            times = self.times.setdefault((route.path, str(response.status)), DurationCounts())
+            times.add(time.perf_counter() - began)
+        return response
+
+    async def _call(
+        self, request: web.Request, route: Route, values: dict[str, str], caller: Caller
+    ) -> web.StreamResponse:
+        if caller.role < route.role:
+            found = caller.role.name.lower()
+            needed = route.role.name.lower()
+            raise Denied(f"role: found {found}, needed: {needed}")
+        if request.method == "POST":
+            params = from_body(route.parameters, values, await request.read())
+            await check_again(request)  # The caller decides how long the body takes.
+        else:
+            query = {name: request.query.getall(name) for name in request.query}
+            params = from_query(route.parameters, values, query)
+
+        async def handle() -> msgspec.Struct | TextResponse | StreamResult:
+            if route.waits:  # It would hold a permit for a long time without using the master.
+                return await route.handler(self._source, params, caller)
+            async with self._acquire_permit():
+                return await route.handler(self._source, params, caller)
+
+        if isinstance(route.response, str):
+            result = await handle()
+            if isinstance(result, StreamResult):
+                return await result.serve(request)
+            assert isinstance(result, TextResponse)
+            return _text_response(route.response, result)
+
+        return await self._cached(request, route, handle)
+
+    async def _cached(
+        self,
+        request: web.Request,
+        route: Route,
+        handle: Callable[[], Awaitable[msgspec.Struct | TextResponse | StreamResult]],
+    ) -> web.Response:
+        """Return the result of `handle` as JSON, or a sufficiently recent cached response."""
+        accepts_gzip = "gzip" in request.headers.get("Accept-Encoding", "")
+        min_index = request.headers.get(INDEX, "")
+
+        async def make() -> EncodedResponse:
+            headers = {}
+            if index := self._source.index():
+                headers[INDEX] = str(index)
+            result = await handle()
+            if route.created:
+                assert isinstance(result, JobStatus)
+                headers["Location"] = f"jobs/{result.id}"  # Relative, because a proxy may add a path prefix.
+            body = msgspec.json.encode(public_form(result))
+            if accepts_gzip and len(body) >= _COMPRESS_BYTES_MIN:
+                headers["Content-Encoding"] = "gzip"
+                body = await asyncio.to_thread(gzip.compress, body, _GZIP_LEVEL)
+            return EncodedResponse(body, headers)
+
+        if route.method == "GET" and min_index.isdecimal():  # Responses do not depend on the caller's identity.
+            made = await self._shared.get(f"{accepts_gzip} {request.path_qs}", int(min_index[:19]), make)
+        else:
+            made = await make()
+        headers = {"Cache-Control": "no-store", **made.headers}
+        status = 201 if route.created else 200
+        return web.Response(status=status, body=made.body, content_type="application/json", headers=headers)
+
+    @asynccontextmanager
+    async def _acquire_permit(self) -> AsyncIterator[None]:
+        """Acquire a permit under the concurrency limit. Raises Unavailable on timeout."""
+        try:
+            async with asyncio.timeout(_BUSY_S):
+                await self._busy.acquire()
+        except TimeoutError:
+            raise Unavailable(f"{BUSY_MAX} other requests are in progress: retry later") from None
+        try:
+            yield
+        finally:
+            self._busy.release()
+
+
+def _text_response(kind: str, result: TextResponse) -> web.Response:
+    headers = {"Cache-Control": "no-store", **result.headers}
+    charset = "utf-8" if kind.startswith("text/") else None
+    # zlib_executor_size=0 compresses in a thread, off the master's event loop.
+    response = web.Response(body=result.body, content_type=kind, charset=charset, headers=headers, zlib_executor_size=0)
+    if not isinstance(result.body, bytes) or len(result.body) >= _COMPRESS_BYTES_MIN:
+        response.enable_compression()
+    return response
+
+
+def problem_of(error: JobrunnerError) -> web.Response:
+    status = next(status for kind, status in _STATUSES.items() if isinstance(error, kind))
+    result = problem(status, type(error).__name__, str(error))
+    if status == 503:
+        result.headers["Retry-After"] = str(_RETRY_S)
+    return result

@@ -1,0 +1,131 @@
+"""Generation of the OpenAPI 3.1 document from the route table.
+
+`python -m jobrunner.cluster.web.api.rest FILE` writes it. A test compares the file with the table, so that every API
+change is visible.
+"""
+
+import re
+from typing import Any
+
+import msgspec
+
+from jobrunner.cluster.web.api.routes import API, Route, Table
+from jobrunner.protocol.values import Message
+
+_REF = "#/components/schemas/{name}"
+_PROBLEMS = {
+    400: "Invalid parameter. `detail` names it and lists the allowed values.",
+    401: "Missing or invalid token.",
+    403: "The caller's role does not permit this operation.",
+    404: "Not found, or no longer retained by the masters.",
+    409: "The request conflicts with the cluster's current state.",
+    503: "Temporarily unavailable. Retry after `Retry-After` seconds.",
+}
+
+
+class ProblemView(msgspec.Struct, frozen=True):
+    """An error (RFC 9457). `kind` is its class in jobrunner.support.errors, and `detail` explains how to fix it."""
+
+    title: str
+    status: int
+    detail: str
+    kind: str
+
+
+def document(table: Table) -> bytes:
+    """Return the document as JSON."""
+    responses = [route.response for route in table.routes if not isinstance(route.response, str)]
+    kinds = [route.parameters for route in table.routes]
+    _, schemas = msgspec.json.schema_components(kinds, ref_template=_REF)
+    inputs = {kind: schemas.pop(kind.__name__) for kind in {*kinds}}
+    _, response_schemas = msgspec.json.schema_components([ProblemView, *responses], ref_template=_REF)
+    for name, schema in response_schemas.items():
+        schemas[name] = _as_response(schema)
+    paths: dict[str, dict[str, Any]] = {}
+    for route in table.routes:
+        paths.setdefault(route.path, {})[route.method.lower()] = _operation(table, route, inputs[route.parameters])
+    return msgspec.json.encode(
+        {
+            "openapi": "3.1.0",
+            "info": {
+                "title": "jobrunner",
+                "version": "1",
+                "description": "Manage a cluster's jobs, workers, masters and locks. Any master serves this API.",
+            },
+            "servers": [{"url": f"..{API}"}],
+            "security": [{"token": []}],
+            "paths": paths,
+            "components": {
+                "schemas": schemas,
+                "responses": {f"Problem{status}": _problem(text) for status, text in _PROBLEMS.items()},
+                "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
+            },
+        }
+    )
+
+
+def _as_response(schema: dict[str, Any]) -> dict[str, Any]:
+    """Adapt the schema of a struct to its `public_form`, which has no tag and omits no field."""
+    if "properties" not in schema:
+        return schema
+    schema.pop("additionalProperties", None)  # Responses may gain fields at any time.
+    fields = schema["properties"]
+    fields.pop(Message.__struct_config__.tag_field, None)
+    for field in fields.values():
+        field.pop("default", None)
+    return {**schema, "required": list(fields)}
+
+
+def _problem(text: str) -> dict[str, Any]:
+    schema = {"$ref": _REF.format(name=ProblemView.__name__)}
+    return {"description": text, "content": {"application/problem+json": {"schema": schema}}}
+
+
+def _operation(table: Table, route: Route, inputs: dict[str, Any]) -> dict[str, Any]:
+    title, _, more = _text(route.handler.__doc__).partition("\n")
+    operation: dict[str, Any] = {
+        "operationId": route.handler.__name__,
+        "summary": title.rstrip("."),
+        "description": f"{more.strip()}\n\nRequired role: {route.role.name.lower()}.".strip(),
+    }
+    required = inputs.get("required", [])
+    own = {name: schema for name, schema in inputs["properties"].items() if name not in route.path_names}
+    operation["parameters"] = [
+        _parameter("path", name, inputs["properties"][name], required=True) for name in route.path_names
+    ]
+    if route.method == "GET":
+        operation["parameters"] += [_parameter("query", name, own[name], required=name in required) for name in own]
+    else:
+        needed = [name for name in required if name in own]
+        body = {"type": "object", "properties": own, "required": needed, "additionalProperties": False}
+        operation["requestBody"] = {"required": bool(needed), "content": {"application/json": {"schema": body}}}
+    if isinstance(route.response, str):
+        kind = route.response
+        schema = {}
+    else:
+        kind = "application/json"
+        schema = {"$ref": _REF.format(name=route.response.__name__)}
+    response = {"description": "Success.", "content": {kind: {"schema": schema}}}
+    success = "200"
+    if route.created:
+        success = "201"
+        response["headers"] = {
+            "Location": {"schema": {"type": "string"}, "description": "URL of the created resource."}
+        }
+    problems = {str(status): {"$ref": f"#/components/responses/Problem{status}"} for status in _PROBLEMS}
+    operation["responses"] = {success: response, **problems}
+    return operation
+
+
+def _parameter(location: str, name: str, schema: dict[str, Any], *, required: bool) -> dict[str, Any]:
+    schema = dict(schema)
+    description = schema.pop("description", "")
+    found = {"name": name, "in": location, "required": required, "schema": schema}
+    if description:
+        return {**found, "description": description}
+    return found
+
+
+def _text(docstring: str | None) -> str:
+    """Return a docstring with its indentation removed."""
+    return re.sub(r"\n +", "\n", docstring or "").strip()

@@ -1,0 +1,595 @@
+"""The REST handlers, which translate parameters into requests to the masters."""
+
+import asyncio
+import sys
+from typing import Annotated, Literal, TypeVar
+
+import msgspec
+
+from jobrunner.cluster.web.access.authorization import Caller, WebRole
+from jobrunner.cluster.web.api.events import STREAMS
+from jobrunner.cluster.web.api.openapi import document
+from jobrunner.cluster.web.api.routes import NoParameters, Parameters, Route, StreamResult, Table, TextResponse
+from jobrunner.cluster.web.api.source import Source
+from jobrunner.cluster.web.api.submission import JobText, SubmitBody, submit_at_worker
+from jobrunner.cluster.web.api.trace import trace_file
+from jobrunner.cluster.web.api.views import AttemptsView, AttemptView, PartsView, attempt_view, part_views
+from jobrunner.protocol.client import (
+    AttemptInfo,
+    AttemptList,
+    GetAttempts,
+    GetCluster,
+    GetClusterEvents,
+    GetColumns,
+    GetHistory,
+    GetJob,
+    JobState,
+    KillJob,
+    ListJobs,
+    PrioritizeJob,
+    TransferLeadership,
+    Transferred,
+)
+from jobrunner.protocol.cluster import Draining, DrainWorker
+from jobrunner.protocol.locks import ForceRelease, ListLocks, LockList
+from jobrunner.protocol.messages import Ack
+from jobrunner.protocol.rpc.tls import certificates_of
+from jobrunner.protocol.status import (
+    ClusterHistory,
+    ClusterInfo,
+    JobHistory,
+    JobList,
+    JobStatus,
+    TaskColumns,
+    whole_cluster,
+)
+from jobrunner.protocol.values import Message, Priority
+from jobrunner.protocol.worker import GetWinners, Winners
+from jobrunner.support.errors import Denied, JobEnded, Refused, SpecError, UnknownTask
+from jobrunner.support.ids import AttemptId, JobId, StageName, TaskId, parse_job_id, parse_path
+
+# --- Prometheus HTTP service discovery -------------------------------------------------------------------------------
+
+
+class TargetGroup(msgspec.Struct, frozen=True):
+    """Scrape targets that share labels. Prometheus adds the labels to all of their metrics."""
+
+    targets: list[str]
+    labels: dict[str, str]
+
+
+async def get_targets(source: Source, params: NoParameters, caller: Caller) -> TextResponse:
+    """List masters and workers as Prometheus scrape targets.
+
+    Masters that are down are included so that the outage is visible. Lost workers are omitted because they may have
+    been replaced.
+    """
+    info = await whole_cluster(source.call, stale=True)
+    common = {"cluster": info.cluster_id[:8]}
+    if certificates_of(source.settings.cluster):
+        common["__scheme__"] = "https"
+    groups = [TargetGroup([one.address], {**common, "master": str(one.id)}) for one in info.masters]
+    groups += [
+        TargetGroup([one.address], {**common, "worker": str(one.id)}) for one in info.workers if one.state != "lost"
+    ]
+    return TextResponse(msgspec.json.encode(groups))
+
+
+# --- shared definitions ----------------------------------------------------------------------------------------------
+
+_STEP = 25  # Rows built per step before yielding to the master's other work.
+ResponseT = TypeVar("ResponseT", bound=Message)
+Limit = Annotated[int, msgspec.Meta(ge=1, le=1000, description="Maximum number of results. Use `next` to fetch more.")]
+Fresh = Annotated[
+    bool,
+    msgspec.Meta(description="Read from the leader. By default any master responds, possibly with stale data."),
+]
+Number = Annotated[int, msgspec.Meta(ge=0, le=2**31 - 1)]
+Reason = Annotated[str, msgspec.Meta(max_length=500, description="Reason, visible to other users.")]
+
+
+async def call_masters(source: Source, message: Message, kind: type[ResponseT]) -> ResponseT:
+    found = await source.call(message)
+    assert isinstance(found, kind), f"{type(message).__name__} got a response of type {type(found).__name__}"
+    return found
+
+
+# --- jobs ------------------------------------------------------------------------------------------------------------
+
+
+class JobsQuery(Parameters, frozen=True):
+    state: tuple[JobState, ...] = ()
+    name: Annotated[str, msgspec.Meta(description="Glob pattern, such as etl-*.")] = ""
+    user: str = ""
+    limit: Limit = 100
+    after: Annotated[str, msgspec.Meta(description="`next` from the previous page.")] = ""
+    fresh: Fresh = False
+
+
+class JobPath(Parameters, frozen=True):
+    job: JobText
+    fresh: Fresh = False
+
+    @property
+    def id(self) -> JobId:
+        return parse_job_id(self.job)
+
+
+async def list_jobs(source: Source, params: JobsQuery, caller: Caller) -> JobList:
+    """List jobs, newest first."""
+    after = _job_id(params.after) if params.after else None
+    found: list[JobStatus] = []
+    while len(found) < params.limit:
+        limit = min(_STEP, params.limit - len(found))
+        query = ListJobs(
+            stale=not params.fresh, after=after, user=params.user, name=params.name, states=params.state, limit=limit
+        )
+        page = await call_masters(source, query, JobList)
+        found += page.jobs
+        after = page.next
+        if after is None:
+            break
+        await asyncio.sleep(0)
+    return JobList(found, after)
+
+
+def _job_id(text: str) -> JobId:
+    try:
+        return parse_job_id(text)
+    except ValueError as error:
+        raise SpecError(f"after: {error}") from None
+
+
+async def submit_job(source: Source, params: SubmitBody, caller: Caller) -> JobStatus:
+    """Submit a job.
+
+    A worker imports the job's module and lists the input. After a 503 error, retry with the same id.
+    Submitting on behalf of another user requires the cluster token.
+    """
+    if caller.user and params.user not in ("", caller.user):  # Only the cluster token has no user.
+        raise Denied(f"user: found {params.user}, allowed: {caller.user}")
+    id = await submit_at_worker(source, msgspec.structs.replace(params, user=params.user or caller.user))
+    return await call_masters(source, GetJob(id), JobStatus)
+
+
+async def get_job(source: Source, params: JobPath, caller: Caller) -> JobStatus:
+    """Get a job."""
+    return await call_masters(source, GetJob(params.id, stale=not params.fresh), JobStatus)
+
+
+def check_owner(caller: Caller, owner: str) -> None:
+    """Raise Denied unless the caller may modify a job belonging to `owner`."""
+    if caller.role < WebRole.OPERATE and caller.user != owner:
+        raise Denied(
+            f"this job belongs to {owner or 'nobody'}: found user {caller.user}, needed: its user or an operator"
+        )
+
+
+class KillBody(Parameters, frozen=True):
+    job: JobText
+    reason: Reason = ""
+
+
+async def kill_job(source: Source, params: KillBody, caller: Caller) -> JobStatus:
+    """Kill a job and delete its partial output.
+
+    A finished job is left unchanged. Callers with the submit role can kill only their own jobs.
+    """
+    id = parse_job_id(params.job)
+    check_owner(caller, (await call_masters(source, GetJob(id), JobStatus)).user)
+    reason = f"killed by {caller.user or 'an operator'}"
+    if params.reason:
+        reason += f": {params.reason}"
+    status = await call_masters(source, KillJob(id, reason), JobStatus)
+    if status.state is JobState.COMMITTING and not status.commit_lacks_lock:
+        raise JobEnded(f"job {id} is committing: it is too late to kill it", job=id, state=status.state)
+    return status
+
+
+class PriorityBody(Parameters, frozen=True):
+    job: JobText
+    priority: Priority
+
+
+async def set_priority(source: Source, params: PriorityBody, caller: Caller) -> JobStatus:
+    """Change the priority of a queued or running job.
+
+    Callers with the submit role can change only their own jobs.
+    """
+    id = parse_job_id(params.job)
+    check_owner(caller, (await call_masters(source, GetJob(id), JobStatus)).user)
+    return await call_masters(source, PrioritizeJob(id, params.priority), JobStatus)
+
+
+# --- job details -----------------------------------------------------------------------------------------------------
+
+
+class HistoryQuery(JobPath, frozen=True):
+    task: Annotated[str, msgspec.Meta(description="Only job-level events and those of this task, such as map/17.")] = ""
+    limit: Limit = 1000
+    after: Number = 0
+
+
+async def get_history(source: Source, params: HistoryQuery, caller: Caller) -> JobHistory:
+    """Get the event history of a job or one of its tasks."""
+    task = _task(params.id, params.task)
+    query = GetHistory(params.id, task, params.after, stale=not params.fresh, limit=params.limit)
+    return await call_masters(source, query, JobHistory)
+
+
+def _task(job: JobId, text: str) -> TaskId | None:
+    if not text:
+        return None
+    try:
+        found = parse_path(f"{job}/{text}")
+    except ValueError:
+        found = None
+    if not isinstance(found, TaskId):
+        raise SpecError(f"task: found {text}, allowed: STAGE/NUMBER, such as map/17")
+    return found
+
+
+class AttemptsQuery(JobPath, frozen=True):
+    task: Annotated[str, msgspec.Meta(description="Only attempts of this task, such as map/17.")] = ""
+    failed: Annotated[bool, msgspec.Meta(description="Only attempts that ended without a result.")] = False
+    limit: Limit = 1000
+    after: Annotated[str, msgspec.Meta(description="`next` from the previous page.")] = ""
+
+
+async def list_attempts(source: Source, params: AttemptsQuery, caller: Caller) -> AttemptsView:
+    """List attempts that are running, were accepted, or ended without a result."""
+    task = _task(params.id, params.task)
+    found: list[AttemptView] = []
+    after = params.after
+    dropped = 0
+    while len(found) < params.limit:
+        limit = min(_STEP, params.limit - len(found))
+        query = GetAttempts(params.id, task, params.failed, after, stale=not params.fresh, limit=limit)
+        page = await call_masters(source, query, AttemptList)
+        found += map(attempt_view, page.attempts)
+        after = page.next
+        dropped = page.dropped
+        if not after:
+            break
+        await asyncio.sleep(0)
+    return AttemptsView(found, dropped, after or None)
+
+
+class PartsQuery(JobPath, frozen=True):
+    after: Number = 0
+
+
+async def list_parts(source: Source, params: PartsQuery, caller: Caller) -> PartsView:
+    """List a job's output files."""
+    status = await call_masters(source, GetJob(params.id, stale=not params.fresh), JobStatus)
+    if status.state is not JobState.COMMITTED:
+        return PartsView([], None)
+    page = await call_masters(source, GetWinners(params.id, params.after, stale=not params.fresh), Winners)
+    after = None
+    if page.more:
+        after = params.after + len(page.winners)
+    return PartsView(part_views(page.winners), after)
+
+
+class ColumnsQuery(JobPath, frozen=True, kw_only=True):
+    stage: str
+    from_: Number = msgspec.field(default=0, name="from")
+
+
+async def get_columns(source: Source, params: ColumnsQuery, caller: Caller) -> TaskColumns:
+    """Get the timing, worker and bytes read and written for each task of a stage."""
+    query = GetColumns(params.id, StageName(params.stage), params.from_, stale=not params.fresh)
+    return await call_masters(source, query, TaskColumns)
+
+
+async def get_trace(source: Source, params: JobPath, caller: Caller) -> TextResponse:
+    """Download a job's timeline for https://ui.perfetto.dev."""
+    status = await call_masters(source, GetJob(params.id, stale=not params.fresh), JobStatus)
+    name = f'attachment; filename="{status.id}.trace.json"'
+    return TextResponse(await trace_file(source, status), {"Content-Disposition": name})
+
+
+class LogQuery(JobPath, frozen=True, kw_only=True):
+    stage: str
+    partition: Number
+    attempt: Number
+    stream: Literal["stdout", "stderr", "traceback"] = "stderr"
+    offset: Annotated[int, msgspec.Meta(description="Byte offset. If negative, it counts from the end.")] = 0
+
+
+async def get_log(source: Source, params: LogQuery, caller: Caller) -> TextResponse:
+    """Get a chunk of an attempt's log.
+
+    The response is empty at the end of the log. The `jobrunner-log-from` header gives the source: worker, store or tail
+    (the final lines of a failed attempt, kept by the masters). `jobrunner-log-offset` is the chunk's offset and
+    `jobrunner-log-size` the size of the whole log, both in bytes.
+    """
+    id = AttemptId(params.id, StageName(params.stage), params.partition, params.attempt)
+    info = await _attempt(source, id, fresh=params.fresh)
+    chunk = await source.log(info, params.stream, params.offset)
+    headers = {"from": chunk.origin, "offset": str(chunk.offset), "size": str(chunk.total)}
+    return TextResponse(chunk.data, {f"jobrunner-log-{name}": value for name, value in headers.items()})
+
+
+async def _attempt(source: Source, id: AttemptId, *, fresh: bool) -> AttemptInfo:
+    """Return an attempt. Raises UnknownJob."""
+    after = ""
+    while True:
+        page = await call_masters(source, GetAttempts(id.job, id.task, after=after, stale=not fresh), AttemptList)
+        for info in page.attempts:
+            if info.attempt == id:
+                return info
+        after = page.next
+        if not after:
+            raise UnknownTask(f"attempt {id} is unknown: it has not started or is no longer retained")
+
+
+# --- clusters --------------------------------------------------------------------------------------------------------
+
+
+class ClusterQuery(Parameters, frozen=True):
+    fresh: Fresh = False
+
+
+class WorkersQuery(ClusterQuery, frozen=True):
+    after: Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1, description="`next` of the previous page.")] | None = None
+
+
+async def get_cluster(source: Source, params: WorkersQuery, caller: Caller) -> ClusterInfo:
+    """Get the masters, a page of the workers, and job counts by state."""
+    return await call_masters(source, GetCluster(stale=not params.fresh, after=params.after), ClusterInfo)
+
+
+class ClusterEventsQuery(ClusterQuery, frozen=True):
+    after: Number = 0
+
+
+async def get_cluster_history(source: Source, params: ClusterEventsQuery, caller: Caller) -> ClusterHistory:
+    """Get the cluster event log."""
+    return await call_masters(source, GetClusterEvents(params.after, stale=not params.fresh), ClusterHistory)
+
+
+class WorkerBody(Parameters, frozen=True):
+    worker: Number
+    reason: Reason = ""
+
+
+async def drain_worker(source: Source, params: WorkerBody, caller: Caller) -> Draining:
+    """Stop assigning new attempts to a worker.
+
+    Repeat the request until the response reports that the worker is drained.
+    """
+    return await call_masters(source, DrainWorker(params.worker, reason=params.reason), Draining)
+
+
+async def resume_worker(source: Source, params: WorkerBody, caller: Caller) -> Draining:
+    """Resume assigning attempts to a worker."""
+    return await call_masters(source, DrainWorker(params.worker, on=False, reason=params.reason), Draining)
+
+
+class MasterBody(Parameters, frozen=True):
+    master: Number
+    reason: Reason = ""
+
+
+async def transfer_leadership(source: Source, params: MasterBody, caller: Caller) -> Transferred:
+    """Transfer leadership to a master.
+
+    Responds once that master is the leader.
+    """
+    return await call_masters(source, TransferLeadership(params.master), Transferred)
+
+
+# --- locks -----------------------------------------------------------------------------------------------------------
+
+
+class LocksQuery(Parameters, frozen=True):
+    prefix: str = ""
+    limit: Limit = 1000
+    after: Annotated[str, msgspec.Meta(description="`next` from the previous page.")] = ""
+
+
+async def list_locks(source: Source, params: LocksQuery, caller: Caller) -> LockList:
+    """List locks with their holders and waiters."""
+    page = await call_masters(source, ListLocks(params.prefix, params.after), LockList)
+    if len(page.locks) > params.limit:
+        locks = page.locks[: params.limit]
+        return LockList(locks, page.forced, next=locks[-1].name)
+    return page
+
+
+class ReleaseBody(Parameters, frozen=True):
+    name: str
+    reason: Annotated[str, msgspec.Meta(min_length=1, max_length=500, description="Reason, visible to other users.")]
+    token: Annotated[
+        int, msgspec.Meta(ge=0, description="Release only the holder with this fencing token, or 0 for all.")
+    ] = 0
+
+
+async def release_lock(source: Source, params: ReleaseBody, caller: Caller) -> LockList:
+    """Forcibly release a lock.
+
+    The holders find out shortly afterwards. The response shows the lock as it was before the release.
+    """
+    page = await call_masters(source, ListLocks(params.name), LockList)
+    found = [info for info in page.locks if info.name == params.name]
+    if found and found[0].job:
+        raise Refused(f"lock {params.name} is held by job {found[0].job}: kill the job")
+    holders = [one.token for info in found for one in info.holders if one.token and params.token in (0, one.token)]
+    if not holders:
+        message = f"lock {params.name} is not held"
+        if params.token:
+            message += f" with token {params.token}"
+        raise Refused(message)
+    for token in holders:
+        await call_masters(source, ForceRelease(params.name, token, params.reason), Ack)
+    return LockList(found, page.forced)
+
+
+# --- events and OpenAPI ----------------------------------------------------------------------------------------------
+
+
+class EventsQuery(Parameters, frozen=True):
+    job: Annotated[JobText | None, msgspec.Meta(description="Only events of this job.")] = None
+
+
+async def follow_events(source: Source, params: EventsQuery, caller: Caller) -> StreamResult:
+    """Stream changes as Server-Sent Events.
+
+    - `reset`: reload everything. Sent first, unless the stream resumes from `Last-Event-ID`, which works on any master.
+    - `jobs`: {"jobs": [...]} with the id, version, state and stages of each changed job. A stage is an array of name,
+      tasks, done, running and failed.
+    - `cluster`: a worker joined or left, or the leader changed.
+
+    If `job` is given, these replace `jobs` and `cluster`:
+
+    - `job`: the job changed.
+    - `history`: {"events": [...]} with the job's new history events. The first contains the whole retained history.
+    """
+    if params.job is None:
+        job = None
+    else:
+        job = parse_job_id(params.job)
+    return StreamResult(lambda request: STREAMS.serve(request, source, job))
+
+
+async def get_openapi(source: Source, params: NoParameters, caller: Caller) -> TextResponse:
+    """Get this OpenAPI document."""
+    return TextResponse(await asyncio.to_thread(document, TABLE))
+
+
+_TEXT = "text/plain"
+_SUBMIT = WebRole.SUBMIT
+_OPERATE = WebRole.OPERATE
+
+TABLE = Table(
+    (
+        Route(method="GET", path="/jobs", parameters=JobsQuery, response=JobList, handler=list_jobs),
+        Route(
+            method="POST",
+            path="/jobs",
+            parameters=SubmitBody,
+            response=JobStatus,
+            handler=submit_job,
+            role=_SUBMIT,
+            created=True,
+            waits=True,
+        ),
+        Route(method="GET", path="/jobs/{job}", parameters=JobPath, response=JobStatus, handler=get_job),
+        Route(
+            method="GET", path="/jobs/{job}/history", parameters=HistoryQuery, response=JobHistory, handler=get_history
+        ),
+        Route(
+            method="GET",
+            path="/jobs/{job}/attempts",
+            parameters=AttemptsQuery,
+            response=AttemptsView,
+            handler=list_attempts,
+        ),
+        Route(
+            method="GET",
+            path="/jobs/{job}/attempts/{stage}/{partition}/{attempt}/log",
+            parameters=LogQuery,
+            response=_TEXT,
+            handler=get_log,
+            waits=True,
+        ),
+        Route(
+            method="GET",
+            path="/jobs/{job}/stages/{stage}/columns",
+            parameters=ColumnsQuery,
+            response=TaskColumns,
+            handler=get_columns,
+        ),
+        Route(method="GET", path="/jobs/{job}/parts", parameters=PartsQuery, response=PartsView, handler=list_parts),
+        Route(
+            method="GET", path="/jobs/{job}/trace", parameters=JobPath, response="application/json", handler=get_trace
+        ),
+        Route(
+            method="POST",
+            path="/jobs/{job}/kill",
+            parameters=KillBody,
+            response=JobStatus,
+            handler=kill_job,
+            role=_SUBMIT,
+            waits=True,
+        ),
+        Route(
+            method="POST",
+            path="/jobs/{job}/priority",
+            parameters=PriorityBody,
+            response=JobStatus,
+            handler=set_priority,
+            role=_SUBMIT,
+            waits=True,
+        ),
+        Route(
+            method="GET",
+            path="/cluster",
+            parameters=WorkersQuery,
+            response=ClusterInfo,
+            handler=get_cluster,
+            waits=True,
+        ),
+        Route(
+            method="GET",
+            path="/cluster/history",
+            parameters=ClusterEventsQuery,
+            response=ClusterHistory,
+            handler=get_cluster_history,
+        ),
+        Route(
+            method="POST",
+            path="/workers/{worker}/drain",
+            parameters=WorkerBody,
+            response=Draining,
+            handler=drain_worker,
+            role=_OPERATE,
+            waits=True,
+        ),
+        Route(
+            method="POST",
+            path="/workers/{worker}/resume",
+            parameters=WorkerBody,
+            response=Draining,
+            handler=resume_worker,
+            role=_OPERATE,
+            waits=True,
+        ),
+        Route(
+            method="POST",
+            path="/masters/{master}/lead",
+            parameters=MasterBody,
+            response=Transferred,
+            handler=transfer_leadership,
+            role=_OPERATE,
+            waits=True,
+        ),
+        Route(method="GET", path="/locks", parameters=LocksQuery, response=LockList, handler=list_locks, waits=True),
+        Route(
+            method="POST",
+            path="/locks/release",
+            parameters=ReleaseBody,
+            response=LockList,
+            handler=release_lock,
+            role=_OPERATE,
+            waits=True,
+        ),
+        Route(method="GET", path="/targets", parameters=NoParameters, response="application/json", handler=get_targets),
+        Route(
+            method="GET", path="/events", parameters=EventsQuery, response="text/event-stream", handler=follow_events
+        ),
+        Route(
+            method="GET",
+            path="/openapi.json",
+            parameters=NoParameters,
+            response="application/json",
+            handler=get_openapi,
+        ),
+    )
+)
+
+
+if __name__ == "__main__":
+    with open(sys.argv[1], "wb") as file:
+        file.write(msgspec.json.format(document(TABLE), indent=1) + b"\n")

@@ -1,0 +1,116 @@
+"""The REST route table, which drives dispatch, role and parameter checks, and the OpenAPI document.
+
+path under /api/v1 ──► Route ──► parameter struct ──► handler ──► response struct ──► JSON
+"""
+
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from typing import Any
+
+import msgspec
+from aiohttp import web
+
+from jobrunner.cluster.web.access.authorization import Caller, WebRole
+from jobrunner.cluster.web.api.source import Source
+from jobrunner.support.errors import SpecError
+
+API = "/api/v1"
+
+
+class Parameters(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Request parameters. Fields that are not in the path come from the query string or, for POST, the JSON body."""
+
+
+class NoParameters(Parameters, frozen=True):
+    pass
+
+
+class TextResponse(msgspec.Struct, frozen=True):
+    """A raw response. `body` may be streamed in chunks."""
+
+    body: bytes | AsyncIterator[bytes]
+    headers: dict[str, str] = {}
+
+
+class StreamResult(msgspec.Struct, frozen=True):
+    """A response that streams until the client disconnects."""
+
+    serve: Callable[[web.Request], Awaitable[web.StreamResponse]]
+
+
+Handler = Callable[[Source, Any, Caller], Awaitable[msgspec.Struct | TextResponse | StreamResult]]
+
+
+class Route(msgspec.Struct, frozen=True):
+    """A REST route. `path` is relative to API, with parameters in braces. `response` is a struct or a media type.
+
+    The first line of the handler's docstring becomes the OpenAPI summary.
+    """
+
+    method: str
+    path: str
+    parameters: type[Parameters]
+    response: type[msgspec.Struct] | str
+    handler: Handler
+    role: WebRole = WebRole.VIEW
+    created: bool = False  # Creates a resource at PATH/ID: respond with 201 and `Location`.
+    waits: bool = False  # Mostly waits on other processes, so it is exempt from the concurrency limit.
+
+    @property
+    def path_names(self) -> list[str]:
+        return re.findall(r"\{(\w+)\}", self.path)
+
+
+class Table:
+    """A lookup of routes by path."""
+
+    def __init__(self, routes: Sequence[Route]) -> None:
+        self.routes = routes
+        self._patterns: dict[re.Pattern[str], dict[str, Route]] = {}
+        for route in routes:
+            pattern = re.compile(re.sub(r"\{(\w+)\}", r"(?P<\1>[^/]+)", route.path))
+            self._patterns.setdefault(pattern, {})[route.method] = route
+
+    def find(self, path: str) -> tuple[Mapping[str, Route], dict[str, str]]:
+        """Return the matching routes by method and the path parameters. Both are empty for an unknown path."""
+        for pattern, routes in self._patterns.items():
+            if match := pattern.fullmatch(path):
+                return routes, match.groupdict()
+        return {}, {}
+
+
+def from_query(kind: type[Parameters], path: Mapping[str, str], query: Mapping[str, list[str]]) -> Parameters:
+    """Parse path and query parameters. Raises SpecError naming the invalid one."""
+    fields = {field.encode_name: field for field in msgspec.structs.fields(kind)}
+    given: dict[str, object] = dict(path)
+    for name, texts in query.items():
+        if name in path or name not in fields:
+            allowed = ", ".join(name for name in fields if name not in path)
+            raise SpecError(f"query: found {name}, allowed: {allowed or 'nothing'}")
+        many = isinstance(fields[name].default, tuple)
+        if not many and len(texts) > 1:
+            raise SpecError(f"{name}: found {len(texts)} values, allowed: one")
+        given[name] = texts if many else texts[0]
+    return _convert(given, kind)
+
+
+def from_body(kind: type[Parameters], path: Mapping[str, str], body: bytes) -> Parameters:
+    """Parse path parameters and a JSON body, treating a missing body as `{}`. Raises SpecError."""
+    try:
+        given = msgspec.json.decode(body or b"{}", type=dict[str, object])
+    except (msgspec.MsgspecError, RecursionError, ValueError) as error:
+        raise SpecError(f"body: {error}") from None
+    for name in path:
+        if name in given:
+            raise SpecError(f"body: found {name}, which is already in the path")
+    return _convert({**given, **path}, kind)
+
+
+def _convert(given: dict[str, object], kind: type[Parameters]) -> Parameters:
+    try:
+        return msgspec.convert(given, kind, strict=False)  # Numbers in a path or query arrive as strings.
+    except msgspec.ValidationError as error:
+        text, _, location = str(error).partition(" - at `$.")
+        if location:
+            text = f"{location.rstrip('`')}: {text}"
+        raise SpecError(text) from None

@@ -1,0 +1,103 @@
+"""The data source behind the web UI and REST API, and helpers for reading attempt logs."""
+
+import asyncio
+import contextlib
+from collections.abc import Iterable
+from itertools import islice
+from typing import Literal, Protocol
+from urllib.parse import urlencode
+
+import aiohttp
+import msgspec
+from msgspec.structs import replace
+
+from jobrunner.protocol.client import AttemptInfo
+from jobrunner.protocol.rpc.dialer import Session
+from jobrunner.protocol.values import Message
+from jobrunner.support.errors import Unavailable
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.system.files import start_of
+
+LogOrigin = Literal["worker", "store", "tail"]  # "tail": the final bytes of a failed attempt, kept by the masters.
+
+
+class LogChunk(msgspec.Struct, frozen=True):
+    """A chunk of an attempt's log starting at `offset`. `total` is the size of the whole log. Both are in bytes."""
+
+    data: bytes
+    offset: int
+    total: int
+    origin: LogOrigin
+
+
+class Source(Protocol):
+    """The interface that routes require from their host process: a master or `jobrunner ui`."""
+
+    settings: Settings
+    cluster_id: str
+    http: Session  # For requests to workers, with the cluster's credentials.
+
+    async def call(self, message: Message) -> Message:
+        """Return the response to a client request.
+
+        A request with `stale` set is served immediately, possibly from stale data; all others go to the leader. Raises
+        errors from errors.py, but never NotLeader.
+        """
+        ...
+
+    async def log(self, info: AttemptInfo, stream: str, offset: int) -> LogChunk:
+        """Return a chunk of the log starting at byte `offset`. `stream` is stdout, stderr or traceback.
+
+        A negative offset counts from the end. The chunk is empty at the end of the log.
+        """
+        ...
+
+    def index(self) -> int:
+        """Return the index of the last log entry reflected in responses, or 0 if unknown."""
+        ...
+
+
+_OTHERS_MAX = 2  # Number of other workers to try for the log of an unreachable one.
+
+
+async def read_log(source: Source, info: AttemptInfo, stream: str, offset: int, others: Iterable[str] = ()) -> LogChunk:
+    """Implement Source.log.
+
+    `others` are the addresses of workers that can read `worker.logs_url`, if it is set.
+    """
+    for worker in (info.worker, *islice(others, _OTHERS_MAX)):
+        with contextlib.suppress(Unavailable):
+            return await log_of_worker(source, replace(info, worker=worker), stream, offset)
+    return retained_log(info, stream, offset)
+
+
+async def log_of_worker(source: Source, info: AttemptInfo, stream: str, offset: int) -> LogChunk:
+    """Fetch a log chunk from the attempt's worker. Raises Unavailable if the worker or the log is gone."""
+    if not info.worker:
+        raise Unavailable(f"attempt {info.attempt}: its worker is gone")
+    http = source.http
+    url = http.url(info.worker, f"/logs/{info.attempt}?{urlencode({'stream': stream, 'offset': offset})}")
+    try:
+        async with asyncio.timeout(source.settings.probe_timeout_s), http.client.get(url) as response:
+            if response.status == 404 and info.state == "running":  # No output yet.
+                return LogChunk(b"", 0, 0, "worker")
+            if response.status != 200:
+                raise Unavailable(f"{info.worker} has no log of {info.attempt}")
+            began, total = (int(response.headers[f"jobrunner-log-{name}"]) for name in ("offset", "size"))
+            origin: LogOrigin = "store" if response.headers.get("jobrunner-log-from") == "store" else "worker"
+            return LogChunk(await response.read(), began, total, origin)
+    except (TimeoutError, aiohttp.ClientError, OSError) as error:
+        raise Unavailable(f"{info.worker}: {error}") from error
+
+
+def retained_log(info: AttemptInfo, stream: str, offset: int) -> LogChunk:
+    """Return a chunk of the log tail or traceback that the masters keep for a failed attempt."""
+    if stream == "traceback":
+        text = info.traceback
+    elif stream == "stderr":
+        text = info.tail
+    else:
+        text = ""
+    data = text.encode()
+    began = start_of(offset, len(data))
+    return LogChunk(data[began:], began, len(data), "tail")

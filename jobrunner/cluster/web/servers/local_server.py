@@ -1,0 +1,62 @@
+"""The web UI and REST API served locally by `jobrunner ui`, as an ordinary client of the masters."""
+
+import secrets
+from collections.abc import Sequence
+
+from jobrunner.cluster.web.access.authorization import Authorizer, Caller
+from jobrunner.cluster.web.api.app import App
+from jobrunner.cluster.web.api.source import LogChunk, read_log
+from jobrunner.cluster.web.servers.frontend import FrontEnd, HealthCheck, UiServer
+from jobrunner.protocol.client import AttemptInfo
+from jobrunner.protocol.discovery import connect_masters
+from jobrunner.protocol.status import whole_cluster
+from jobrunner.protocol.values import Message
+from jobrunner.support.settings.structs import Settings
+
+
+class ClientSource:
+    """A Source backed by a client connection (see source.py)."""
+
+    def __init__(self, addresses: Sequence[str], cluster_token: str, cluster_id: str, settings: Settings) -> None:
+        self.settings = settings
+        self.cluster_id = cluster_id
+        self.masters = connect_masters(addresses, cluster_id=cluster_id, cluster_token=cluster_token, settings=settings)
+        self.http = self.masters.session
+
+    async def call(self, message: Message) -> Message:
+        response = await self.masters.call(message, deadline_s=self.settings.limits.call_timeout_ms / 1000)
+        assert isinstance(response, Message)
+        return response
+
+    async def log(self, info: AttemptInfo, stream: str, offset: int) -> LogChunk:
+        return await read_log(self, info, stream, offset, await self._readers_of_store())
+
+    async def _readers_of_store(self) -> list[str]:
+        """Return the workers that can read worker.logs_url."""
+        if not self.settings.worker.logs_url:
+            return []
+        cluster = await whole_cluster(self.call, stale=True)
+        return [worker.address for worker in cluster.workers if worker.state != "lost"]
+
+    def index(self) -> int:
+        return 0
+
+
+async def serve_ui(source: ClientSource, caller: Caller, *, port: int, ticket_s: int) -> tuple[UiServer, str, str]:
+    """Serve the web UI on loopback. Return the server, its "host:port" and a ticket for `caller`.
+
+    Cookies are signed with a per-process secret, so they are useless to any other process. Raises SpecError.
+    """
+
+    async def generation(user: str) -> int:
+        return 0
+
+    authorizer = Authorizer(
+        cluster_id=secrets.token_hex(4), cluster_token=secrets.token_hex(32), host_names=(), generation=generation
+    )
+    frontend = FrontEnd(
+        authorizer, App(source).handle, health=lambda: [HealthCheck("masters", ok=bool(source.masters.connected))]
+    )
+    server = UiServer(frontend)
+    address = await server.start("127.0.0.1", port)
+    return server, address, frontend.login.make_ticket(caller, ticket_s)

@@ -1,0 +1,148 @@
+"""The web UI and REST API on a master. Any master serves requests, forwarding to the leader only when necessary."""
+
+from aiohttp import web
+
+from jobrunner.cluster.web.access.authorization import READS, Authorizer, Caller, WebRole, generation_key
+from jobrunner.cluster.web.access.run_link import RUN_USER, run_ticket
+from jobrunner.cluster.web.api.app import App
+from jobrunner.cluster.web.api.source import LogChunk, read_log
+from jobrunner.cluster.web.monitoring.master_metrics import master_metrics
+from jobrunner.cluster.web.monitoring.metrics import METRICS, metrics_response
+from jobrunner.cluster.web.servers.frontend import FrontEnd, HealthCheck, SharedUiServer
+from jobrunner.master.service.server import MasterParts
+from jobrunner.protocol.client import AttemptInfo, GetCluster
+from jobrunner.protocol.discovery import connect_masters
+from jobrunner.protocol.rpc.client import MasterClient
+from jobrunner.protocol.values import Message
+from jobrunner.support.errors import NotLeader, Unavailable
+
+_BEHIND_MAX = 10_000  # Maximum number of unapplied entries for a master to be ready.
+_STALE_S_MAX = 10.0
+
+
+class MasterSource:
+    """A Source backed by this master (see source.py)."""
+
+    def __init__(self, parts: MasterParts) -> None:
+        self.settings = parts.config.settings
+        self.cluster_id = parts.config.cluster_id
+        self.http = parts.http
+        self._parts = parts
+        self._leader: MasterClient | None = None
+
+    async def call(self, message: Message) -> Message:
+        if isinstance(message, GetCluster) and self._follows():  # Only the leader knows the workers' health.
+            try:
+                return await self._call_leader(GetCluster(after=message.after))
+            except Unavailable:
+                pass
+        try:
+            response = await self._parts.requests.handle(message)
+        except NotLeader:
+            return await self._call_leader(message)
+        assert isinstance(response, Message)
+        return response
+
+    def _follows(self) -> bool:
+        """Return whether another master is known to be the leader."""
+        try:
+            self._parts.master.leading()
+        except NotLeader as error:
+            return bool(error.fields["leader"])
+        return False
+
+    async def _call_leader(self, message: Message) -> Message:
+        timeout_s = 2 * self.settings.probe_timeout_s  # The leader may have to probe other masters in turn.
+        response = await self._connection().call(message, deadline_s=timeout_s, timeout_s=timeout_s)
+        assert isinstance(response, Message)
+        return response
+
+    def _connection(self) -> MasterClient:
+        """Return the client used to forward requests to the leader."""
+        if self._leader is None:
+            config = self._parts.config
+            roster = self._parts.roster
+            addresses = [*roster.other_addresses(), roster.own_address]
+            self._leader = connect_masters(
+                addresses, cluster_id=config.cluster_id, cluster_token=config.cluster_token, settings=config.settings
+            )
+        return self._leader
+
+    async def log(self, info: AttemptInfo, stream: str, offset: int) -> LogChunk:
+        addresses = []
+        if self.settings.worker.logs_url:
+            addresses = [one.address for one in self._parts.master.state.sessions.live.values()]
+        return await read_log(self, info, stream, offset, addresses)
+
+    def index(self) -> int:
+        return self._parts.driver.status().applied_index
+
+    async def close(self) -> None:
+        if self._leader is not None:
+            await self._leader.close()
+
+
+class MasterWebHandler:
+    """The master's WebHandler (see rpc/server.py)."""
+
+    def __init__(self, parts: MasterParts) -> None:
+        self._parts = parts
+        self._source = MasterSource(parts)
+        settings = parts.config.settings
+        roster = parts.roster
+        authorizer = Authorizer(
+            cluster_id=parts.config.cluster_id,
+            cluster_token=parts.config.cluster_token,
+            host_names=[
+                *settings.web.hosts.split(","),
+                roster.own_address,
+                *roster.other_addresses(),
+            ],
+            generation=self._generation,
+        )
+        self._app = App(self._source)
+        self._frontend = FrontEnd(authorizer, self._handle, health=self._health)
+        ticket = run_ticket(parts.config.cluster_token, parts.config.master_id)
+        self._frontend.login.accept_ticket(ticket, Caller(WebRole.VIEW, RUN_USER))
+        self._frontend.on_authenticated.append(parts.server.mark_authenticated)
+        self._team = SharedUiServer(self._frontend, settings.web) if settings.web.listen else None
+
+    async def handle(self, request: web.Request) -> web.StreamResponse:
+        return await self._frontend.handle(request)
+
+    async def _handle(self, request: web.Request, caller: Caller) -> web.StreamResponse:
+        if request.path == METRICS and request.method in READS:
+            return await metrics_response(request, await master_metrics(self._parts, self._app.times))
+        return await self._app.handle(request, caller)
+
+    async def _generation(self, user: str) -> int:
+        """Return the generation of a user's tokens from this master's local state. Raises Unavailable."""
+        is_personal = bool(user)  # A cookie from the cluster token has no user, and cannot be revoked.
+        if is_personal and self._is_stale():
+            raise Unavailable(
+                "this master is out of touch with a leader and may have missed a revocation, so it accepts no "
+                "personal token: ask another master, or use the cluster token"
+            )
+        keys = self._parts.master.state.service.keys
+        found = keys.read(generation_key(user), exact=True, after="", bytes_max=1024).items
+        return found[0].modified if found else 0
+
+    def _is_stale(self) -> bool:
+        return self._parts.driver.stale_s() >= _STALE_S_MAX
+
+    def _health(self) -> list[HealthCheck]:
+        status = self._parts.driver.status()
+        is_voter = any(one.id == self._parts.config.member for one in status.members.voters)
+        return [
+            HealthCheck("event loop", ok=True, critical=True),  # Implied by handling this request.
+            HealthCheck("disk", ok=not status.disk_hangs, critical=True),
+            HealthCheck("leader", ok=status.leader is not None and not self._is_stale()),
+            HealthCheck("log", ok=status.behind <= _BEHIND_MAX),
+            HealthCheck("shipped data", ok=not self._parts.master.has_backlog()),
+            HealthCheck("voter", ok=is_voter),
+        ]
+
+    async def close(self) -> None:
+        if self._team is not None:
+            await self._team.close()
+        await self._source.close()

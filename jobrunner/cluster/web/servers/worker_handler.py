@@ -1,0 +1,112 @@
+"""A worker's HTTP endpoints: probes, metrics and job submission (see submission.py). Workers serve no web UI."""
+
+import asyncio
+import time
+from collections.abc import Iterable
+
+from aiohttp import web
+from prometheus_client.core import Metric
+
+from jobrunner.cluster.web.access.authorization import READS, Authorizer, Caller, WebRole, generation_key
+from jobrunner.cluster.web.api.submission import PATH, handle_submit
+from jobrunner.cluster.web.monitoring.metrics import METRICS, build_info, counter, gauge, metrics_response
+from jobrunner.cluster.web.servers.frontend import FrontEnd, HealthCheck, refuse
+from jobrunner.protocol.locks import Keys, ReadKeys
+from jobrunner.protocol.worker import LossKind
+from jobrunner.support.errors import JobrunnerError, SpecError
+from jobrunner.worker.daemon.master_session import measure_load
+from jobrunner.worker.daemon.server import WorkerParts
+
+
+async def worker_metrics(parts: WorkerParts) -> Iterable[Metric]:
+    config = parts.config
+    totals = parts.totals
+    load = await asyncio.to_thread(measure_load, config.directory, config.capacity.memory_bytes)
+    busy = sum(1 for _ in parts.core.running())
+    seconds: dict[tuple[str, ...], float] = {}
+    moved: dict[tuple[str, ...], float] = {}
+    for kind, phases in totals.phase_us.items():
+        seconds |= {(kind.value, phase): us / 1e6 for phase, us in phases.items()}
+    for kind, phases in totals.phase_bytes.items():
+        moved |= {(kind.value, phase): count for phase, count in phases.items()}
+    return [
+        build_info(),
+        gauge("worker_session_start_time_seconds", "Start time of the worker's session with the masters.",
+              totals.session_began),
+        gauge("worker_slots", "Slots of this worker.", {("busy",): busy, ("free",): config.slots - busy}, ("state",)),
+        gauge("worker_memory_bytes", "Memory used by this worker and its attempts.", load.memory_bytes),
+        gauge("worker_memory_limit_bytes", "Memory limit for all attempts, or 0 if unlimited.", load.memory_max_bytes),
+        gauge("worker_disk_free_bytes", "Free space on the map output disk.", load.disk_free_bytes),
+        gauge("worker_disk_size_bytes", "Size of the map output disk.", load.disk_total_bytes),
+        counter("phase_seconds", "Time that successful attempts spent in each phase.", seconds, ("kind", "phase")),
+        counter("phase_bytes", "Bytes read or written by successful attempts, by phase.", moved, ("kind", "phase")),
+        counter("shuffle_served_bytes", "Bytes of map output served to other workers.", totals.served_bytes),
+        counter("shuffle_fetch_failures", "Times that an attempt could not read map output.",
+                {(kind,): totals.lost_inputs.get(kind, 0) for kind in LossKind}, ("kind",)),
+    ]  # fmt: skip
+
+
+_KNOWN_S = 10.0  # A revoked token may still be accepted for this long.
+_KNOWN_MAX = 1_000
+
+
+class WorkerWebHandler:
+    """The worker's WebHandler (see rpc/server.py)."""
+
+    def __init__(self, parts: WorkerParts) -> None:
+        self._parts = parts
+        self._generations: dict[str, tuple[float, int]] = {}  # User -> (fetch time, generation).
+        self._submitting = asyncio.Lock()
+        config = parts.config
+        authorizer = Authorizer(
+            cluster_id=config.cluster_id,
+            cluster_token=config.cluster_token,
+            host_names=[config.host, config.advertised_host, *config.settings.web.hosts.split(",")],
+            generation=self._generation,
+        )
+        self._frontend = FrontEnd(authorizer, self._handle, health=self._health, has_page=False)
+        self._frontend.on_authenticated.append(parts.server.mark_authenticated)
+
+    async def handle(self, request: web.Request) -> web.StreamResponse:
+        return await self._frontend.handle(request)
+
+    async def close(self) -> None:
+        pass
+
+    async def _handle(self, request: web.Request, caller: Caller) -> web.StreamResponse:
+        if request.path == METRICS and request.method in READS:
+            return await metrics_response(request, await worker_metrics(self._parts))
+        if (request.method, request.path) == ("POST", PATH) and caller.role is WebRole.OPERATE and not caller.user:
+            if self._submitting.locked():
+                return web.Response(status=503, text="this worker is submitting another job")
+            async with self._submitting:
+                masters = self._parts.masters.addresses
+                status, text = await handle_submit(self._parts.config, masters, await request.read())
+                return web.Response(status=status, text=text)
+        return refuse(404, SpecError(f"a worker has no {request.path}: ask a master"))
+
+    def _health(self) -> list[HealthCheck]:
+        return [
+            HealthCheck("event loop", ok=True, critical=True),  # Implied by handling this request.
+            HealthCheck("session", ok=bool(self._parts.core.session)),
+        ]
+
+    async def _generation(self, user: str) -> int:
+        """Return the generation of a user's tokens.
+
+        If no master responds, fall back to the cached value: metrics matter most during an outage.
+        """
+        fetched_at, known = self._generations.get(user, (float("-inf"), 0))
+        if time.monotonic() - fetched_at < _KNOWN_S:
+            return known
+        try:
+            request = ReadKeys(generation_key(user), exact=True)
+            keys = await self._parts.masters.call(request, deadline_s=self._parts.config.settings.probe_timeout_s)
+        except JobrunnerError:
+            return known
+        assert isinstance(keys, Keys)
+        if len(self._generations) >= _KNOWN_MAX:
+            self._generations.clear()
+        known = keys.items[0].modified if keys.items else 0
+        self._generations[user] = time.monotonic(), known
+        return known

@@ -1,0 +1,337 @@
+"""The steps of a job that writes to a Delta or Iceberg table, and the checks before its submission."""
+
+import contextlib
+import errno
+import os
+import uuid
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, Literal
+
+from msgspec.structs import replace
+
+from jobrunner.commit.committer import OutputCommitter, OutputRequest
+from jobrunner.commit.directory.attempt import AttemptWriters, OutputWriter
+from jobrunner.commit.directory.disk import FileSink
+from jobrunner.commit.lakehouse.directory import open_directory
+from jobrunner.commit.lakehouse.merges import plan_merge
+from jobrunner.commit.lakehouse.protocol import TableJob, check_creatable
+from jobrunner.commit.listing import summarize
+from jobrunner.commit.manifest import record_of, report_of
+from jobrunner.commit.nesting import refuse_nested
+from jobrunner.commit.object_store.paths import ROOT
+from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, open_table, require_library
+from jobrunner.data.formats.lakehouse.table import OVERWRITING, Address, Target, table_errors
+from jobrunner.data.formats.lazy_imports import row_values
+from jobrunner.data.formats.registry import load_format
+from jobrunner.data.storage.filesystem import exists
+from jobrunner.data.storage.urls import is_local, shown_url
+from jobrunner.protocol.run_report import Commit, RunOutcome, RunReport
+from jobrunner.protocol.values import MAIN_OUTPUT, RESERVED_OUTPUTS, OutputFile
+from jobrunner.protocol.worker import Winners
+from jobrunner.support.errors import CommitRefused, CorruptData, Refused, SpecError, StageGone, StorageFailed
+from jobrunner.support.failpoints import failpoint
+from jobrunner.support.ids import JobId
+from jobrunner.support.spec.plan_values import CommitPlan, OutputTarget
+
+if TYPE_CHECKING:
+    from jobrunner.commit.reader import VerifyReport
+    from jobrunner.commit.recovery import OutputLocation
+
+
+class TableCommitter(OutputCommitter):
+    """A committer that adds the winners' files to a table in one transaction. The output format selects it."""
+
+    def __init__(self, plan: CommitPlan) -> None:
+        self._plan = plan
+        self._target: Target = load_format(plan.output.format).target
+        self._directory = open_directory(plan.output.url)
+        self._job = TableJob(self._directory, self._target.address, plan.job, plan.output_settings)
+
+    @classmethod
+    def supports(cls, url: str) -> bool:
+        return False  # Never by URL alone.
+
+    @classmethod
+    def validate(cls, request: OutputRequest) -> OutputTarget:
+        from jobrunner.data.formats.lakehouse.writer import plan_layout, written_layout
+
+        format = request.format
+        assert isinstance(format, LakehouseFormat)
+        address = format.address(request.url)
+        with table_errors("write to", address):
+            table = open_table(address)
+            snapshot = table.load()
+            if snapshot:
+                location = snapshot.location
+            else:
+                location = table.new_location()
+            mode = format.mode
+            if request.is_trial:  # It must not change a table, even one that appears while it runs.
+                mode = "error"
+            if snapshot and mode == "error" and not snapshot.is_placeholder():
+                if request.is_trial:
+                    raise SpecError(f"limit: {address} exists, and a trial must not change it; choose another output")
+                raise SpecError(
+                    f"output: {address} exists; set mode to append, merge, overwrite or overwrite_partitions"
+                )
+            layout = None
+            if snapshot:
+                layout = snapshot.layout(format.mode)
+            overwrites_input = format.mode in OVERWRITING and location in _input_locations(request)
+        read_version = None
+        if snapshot and overwrites_input:
+            read_version = snapshot.version
+        target = Target(
+            address=address,
+            mode=mode,
+            partition=format.partition_fields(),
+            layout=layout,
+            read_version=read_version,
+            schema_mode=format.schema_mode,
+        )
+        derived = None
+        if request.schema:
+            derived = row_values.decode_arrow_schema(request.schema)
+        declared = format.row_schema()
+        rule = format.merge_rule()
+        if rule is not None and declared is not None:
+            declared = rule.stored_schema(declared)
+        target = plan_layout(target, declared=declared, derived=derived)
+        if target.rows is not None:
+            check_creatable(address, written_layout(target, ()))
+        merge_files = b""
+        with table_errors("write to", address):
+            _check_location(address, location, request, is_new=snapshot is None)
+            if rule is not None and not request.is_trial:
+                target, merge_files = plan_merge(target, rule, snapshot)
+        return OutputTarget(location, "table", format=format.bound_to(target), merge_files=merge_files)
+
+    @classmethod
+    def locate(cls, request: OutputRequest) -> str:
+        from jobrunner.commit.lakehouse.maintenance import location_of
+
+        return location_of(request.url, request.format)
+
+    @classmethod
+    def find_commit(cls, request: OutputRequest, key: str) -> Commit | None:
+        from jobrunner.commit.lakehouse.maintenance import TableLocation
+
+        assert isinstance(request.format, LakehouseFormat)
+        address = request.format.address(request.url)
+        location = TableLocation(cls.locate(request))
+        if not request.needs_lock:
+            location.finish_key(address, key)
+        return location.find_commit(address, key)
+
+    @classmethod
+    def recognizes(cls, url: str) -> bool:
+        from jobrunner.commit.lakehouse.maintenance import find_table
+
+        return find_table(url) is not None
+
+    @classmethod
+    def open_location(cls, url: str) -> "OutputLocation":
+        from jobrunner.commit.lakehouse.maintenance import TableLocation, location_of
+
+        return TableLocation(location_of(url))
+
+    @classmethod
+    def verify(cls, url: str) -> "VerifyReport":
+        from jobrunner.commit.lakehouse.maintenance import verify_table
+
+        return verify_table(url)
+
+    def check_resumable(self, earlier: Iterable[JobId]) -> None:
+        address = self._target.address
+        if self._target.mode != "append":
+            return
+        with table_errors("read", address):
+            snapshot = open_table(address).load()
+            for id in earlier:
+                job = TableJob(self._directory, address, id, self._plan.output_settings)
+                outcome = snapshot.outcome(id) if snapshot else None
+                if outcome == "committed":
+                    raise SpecError(
+                        f"resume: job {id} was interrupted after it had appended its rows to {address}, so there is "
+                        "nothing to resume; a run without --resume would append them again"
+                    )
+                if outcome is None and self._directory.exists(job.record_path) and self._directory.exists(job.gate):
+                    fix = f"`jobrunner recover {shown_url(self._directory.url)}` finishes it"
+                    raise SpecError(f"resume: job {id} has an unfinished commit to {address}; {fix}")
+
+    def write_sentinel(self) -> None:
+        self._job.write_sentinels()
+
+    def delete_sentinel(self) -> None:
+        self.clean_up()
+
+    def prove_access(self) -> None:
+        self._job.prove_access()
+
+    def check_writable(self, *, thorough: bool) -> None:
+        catalog = self._target.address.catalog_file
+        for path in (self._directory.url, os.path.dirname(catalog), catalog):
+            if is_local(path) and os.path.exists(path) and not os.access(path, os.W_OK):
+                raise OSError(errno.EACCES, os.strerror(errno.EACCES), path)
+        if thorough and not is_local(self._directory.url):
+            probe = f"{self._job.staging}/probe-{uuid.uuid4().hex}"
+            self._directory.put(probe, b"probe")
+            self._directory.delete(probe)
+
+    def set_up(self) -> None:
+        self.prove_access()
+        try:  # Fail before any work, instead of at the commit.
+            require_library(self._target.address.kind, where="on this worker")
+            if self._target.address.kind == "iceberg" and not self._target.address.catalog_file:
+                with table_errors("open, on this worker,", self._target.address):
+                    open_table(self._target.address).load()
+        except SpecError as error:
+            raise CommitRefused(error.message, url=self._directory.url) from error
+
+    def open_attempt(self, partition: int, attempt: int, token: int) -> "TableAttempt":
+        job = self._job
+        job.check_gate()
+        claim = f"{job.staging}/attempts/{token}"
+        if not self._directory.claim(claim):
+            raise Refused(f"{shown_url(self._directory.url)}/{claim} exists: this attempt has run before")
+        try:
+            job.check_gate()  # Cleanup may have deleted the claim of an earlier run of this attempt.
+        except StageGone:
+            self._directory.delete(claim)
+            self._directory.prune(job.staging)
+            raise
+        return TableAttempt(job, token)
+
+    def discard_attempt(self, partition: int, attempt: int, token: int) -> None:
+        for path in self._job.written_files():
+            if os.path.splitext(path)[0].endswith(f"-{token}"):
+                self._directory.delete(path)
+
+    def publish(self, winners: Winners) -> RunReport:
+        self.prove_access()
+        record = record_of(self._plan, winners)
+        report = report_of(record)
+        if self._waits_for_rows(report):
+            return replace(report, outcome=RunOutcome.NOTHING_NEW, committed_by=None)
+        try:
+            self._job.publish(self._target, record)
+        except (CommitRefused, CorruptData):
+            self.prove_access()
+            raise
+        commit = self._job.stored_commit()
+        if commit is None:  # The table has just been deleted.
+            return report
+        return commit.report
+
+    def _waits_for_rows(self, report: RunReport) -> bool:
+        """Return True for a first incremental load without columns for the table. A later one reads its files again."""
+        has_columns = self._target.layout is not None or self._target.rows is not None
+        has_records = bool(report.rows_inserted or report.rows_rejected)
+        return self._plan.output.new_files is not None and not has_columns and not has_records
+
+    def stored_commit(self) -> Commit | None:
+        from jobrunner.commit.lakehouse.maintenance import TableLocation
+
+        key = self._plan.output.key
+        with self._unrefusable():
+            commit = self._job.stored_commit()
+            if commit is not None or key is None:
+                return commit
+            # A catalog that rejects the job must fail it. A repeat then finds out whether the key is committed.
+            with contextlib.suppress(SpecError):
+                return TableLocation(self._directory.url).find_commit(self._target.address, key.text)
+            return None
+
+    def retract(self) -> Literal["withdrawn", "published"]:
+        with self._unrefusable():
+            self.prove_access()
+            outcome = self._job.settle(accepts_rejection=True)
+            if outcome == "committed":
+                return "published"
+            return "withdrawn"
+
+    def clean_up(self) -> bool:
+        with self._unrefusable():
+            return self._job.clean_up()
+
+    @contextlib.contextmanager
+    def _unrefusable(self) -> Iterator[None]:
+        """Report the failure of a mandatory step so that the masters repeat it."""
+        try:
+            yield
+        except (CommitRefused, SpecError, OSError) as error:
+            raise StorageFailed(shown_url(str(error)), url=self._directory.url) from error
+
+
+class TableAttempt(AttemptWriters):
+    """The files of one attempt, at their final paths."""
+
+    def __init__(self, job: TableJob, token: int) -> None:
+        super().__init__()
+        self._job = job
+        self._token = token
+        self._paths: list[str] = []
+
+    def create(self, file_name: str, output: str = MAIN_OUTPUT) -> OutputWriter:
+        assert not self._is_sealed and output in (MAIN_OUTPUT, *RESERVED_OUTPUTS), output
+        path = self._job.data_path(file_name, self._token)
+        sink = self._job.directory.open_new(path)
+        local_path = ""
+        if isinstance(sink, FileSink) and sink.path:
+            local_path = sink.path
+        writer = OutputWriter(sink, file_name, local_path)
+        self._writers[file_name] = (output, writer)
+        self._paths.append(path)
+        return writer
+
+    def seal(self) -> list[OutputFile]:
+        files = self._finish_files()
+        self._job.directory.sync_names(self._paths)
+        files = summarize(files, lambda data: self._job.directory.put(self._job.listing_path(self._token), data))
+        self._job.check_gate()  # Cleanup may be over, in which case nobody else deletes the files.
+        self._is_sealed = True
+        failpoint("table.attempt.written")
+        return files
+
+    def _delete_files(self) -> None:
+        for path in self._paths:
+            self._job.directory.delete(path)
+        if not self._job.directory.exists(self._job.gate):
+            self._job.directory.delete(self._job.listing_path(self._token))
+            self._job.directory.prune(self._job.staging)
+            self._job.prune()
+
+
+def _input_locations(request: OutputRequest) -> Iterator[str]:
+    """Yield the directories of the tables that the job reads, which identify them however they were named."""
+    for url, format in request.sources:
+        if isinstance(format, LakehouseFormat):
+            snapshot = open_table(format.address(url)).load()
+            if snapshot:
+                yield snapshot.location
+
+
+def _check_location(address: Address, location: str, request: OutputRequest, *, is_new: bool) -> None:
+    """Check that files can be written there, and that a new Delta table does not adopt a directory with other files."""
+    names = []  # Of the entries that a new table would adopt.
+    if is_local(location):
+        from jobrunner.commit.directory.checks import check_placement
+
+        if is_new or not exists(location):  # With write.metadata.path, only data files create it.
+            check_placement(location, request.inputs)
+        elif not os.access(location, os.W_OK | os.X_OK):
+            raise SpecError(f"output: no permission to write in {location}")
+        if is_new and exists(location):
+            names = sorted(os.listdir(location))
+    else:
+        from jobrunner.commit.object_store.checks import probe_location
+
+        found = probe_location(location, request.inputs)
+        if address.kind == "delta" and not found.create:
+            raise SpecError(f"output: {address} is on a store without conditional writes, so commits could be lost")
+        if is_new:
+            refuse_nested(location)
+            names = [path.partition("/")[0] for path in open_directory(location).files("")]
+    foreign = [name for name in names if name not in (ROOT, "_delta_log") and not name.startswith("j-")]
+    if foreign and address.kind == "delta":  # A vacuum would delete them.
+        raise SpecError(f"output: {shown_url(location)} is neither a Delta table nor empty (it has {foreign[0]})")

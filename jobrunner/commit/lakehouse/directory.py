@@ -1,0 +1,197 @@
+"""File operations in a table's directory. Paths are relative to it, and all methods raise OSError."""
+
+import contextlib
+import errno
+import os
+from collections.abc import Callable, Iterable, Iterator
+from typing import Protocol, TypeVar
+
+from jobrunner.commit.directory.disk import PosixDisk, SinkLike
+from jobrunner.data.storage.capabilities import open_store
+from jobrunner.data.storage.filesystem import raise_unless_absent
+from jobrunner.data.storage.object_store import ManifestStore, create_or_read
+from jobrunner.data.storage.urls import is_local
+from jobrunner.support.system.files import write_atomically
+
+T = TypeVar("T")
+
+_CREATE_TRIES = 10
+
+
+class TableDirectory(Protocol):
+    url: str
+
+    def exists(self, path: str) -> bool: ...
+    def read(self, path: str) -> bytes: ...
+    def put(self, path: str, data: bytes) -> None:
+        """Create or replace a file, atomically and durably."""
+        ...
+
+    def claim(self, path: str) -> bool:
+        """Create a file. Return False if it exists."""
+        ...
+
+    def open_new(self, path: str) -> SinkLike: ...
+    def sync_names(self, paths: Iterable[str]) -> None:
+        """Make the directory entries of files from `open_new` durable."""
+        ...
+
+    def files(self, directory: str) -> list[str]:
+        """Return the files at any depth below a directory, which may not exist."""
+        ...
+
+    def names(self, directory: str) -> list[str]:
+        """Return the names in a directory, which may not exist. They include those of empty directories."""
+        ...
+
+    def delete(self, path: str) -> None:
+        """Delete a file, if it exists."""
+        ...
+
+    def prune(self, directory: str) -> None:
+        """Remove the empty directories in and above a directory, and abort the unfinished uploads in it."""
+        ...
+
+
+def open_directory(url: str) -> TableDirectory:
+    if is_local(url):
+        return _LocalDirectory(url)
+    return _StoreDirectory(url)
+
+
+class _LocalDirectory:
+    """Others may write to a table, so no symbolic link in it is followed to create, list or delete files."""
+
+    def __init__(self, url: str) -> None:
+        self.url = url
+        self._disk = PosixDisk()
+
+    def exists(self, path: str) -> bool:
+        parent, name = os.path.split(f"{self.url}/{path}")
+        try:
+            os.close(os.open(parent, os.O_RDONLY | os.O_DIRECTORY))  # NFS clients then discard cached lookups.
+            return self._disk.stat(f"{parent}/{name}") is not None
+        except (FileNotFoundError, NotADirectoryError):
+            return False
+
+    def read(self, path: str) -> bytes:
+        return self._disk.read(f"{self.url}/{path}")
+
+    def put(self, path: str, data: bytes) -> None:
+        self._create(path, lambda full: write_atomically(full, data))
+        self.sync_names([path])
+
+    def claim(self, path: str) -> bool:
+        try:
+            self.open_new(path).close()
+        except FileExistsError:
+            return False
+        return True
+
+    def open_new(self, path: str) -> SinkLike:
+        return self._create(path, self._disk.open_new)
+
+    def _create(self, path: str, create: Callable[[str], T]) -> T:
+        """Create a file and its parents, which another job may prune in between."""
+        self._refuse_links(os.path.dirname(path))
+        full = f"{self.url}/{path}"
+        for _ in range(_CREATE_TRIES):
+            with contextlib.suppress(FileNotFoundError):
+                return create(full)
+            with contextlib.suppress(FileNotFoundError):
+                if not os.path.isdir(self.url):
+                    self._disk.make_parents(self.url)
+                os.makedirs(os.path.dirname(full), exist_ok=True)
+        return create(full)
+
+    def sync_names(self, paths: Iterable[str]) -> None:
+        for directory in sorted({parent for path in paths for parent in _parents(path)}, reverse=True):
+            with contextlib.suppress(FileNotFoundError):  # The job has ended, which the caller detects.
+                self._disk.sync_directory(f"{self.url}/{directory}")
+
+    def files(self, directory: str) -> list[str]:
+        self._refuse_links(directory)
+        found = os.walk(f"{self.url}/{directory}", onerror=raise_unless_absent)
+        return sorted(f"{root}/{name}".removeprefix(f"{self.url}/") for root, _, names in found for name in names)
+
+    def names(self, directory: str) -> list[str]:
+        try:
+            return self._disk.list(f"{self.url}/{directory}")
+        except (FileNotFoundError, NotADirectoryError):
+            return []
+
+    def delete(self, path: str) -> None:
+        directory, name = os.path.split(path)
+        with contextlib.suppress(FileNotFoundError), self._opened(directory) as descriptor:
+            os.unlink(name, dir_fd=descriptor)
+
+    def prune(self, directory: str) -> None:
+        self._refuse_links(directory)
+        inside = [root for root, _, _ in os.walk(f"{self.url}/{directory}", topdown=False)]
+        for path in (*inside, *(f"{self.url}/{parent}" for parent in _parents(directory))):
+            with contextlib.suppress(OSError):
+                os.rmdir(path)
+
+    def _refuse_links(self, directory: str) -> None:
+        for path in (directory, *_parents(directory)):
+            if path and os.path.islink(f"{self.url}/{path}"):
+                raise OSError(errno.ELOOP, f"{path} is a symbolic link, which may lead out of the table", self.url)
+
+    @contextlib.contextmanager
+    def _opened(self, directory: str) -> Iterator[int]:
+        """Open a directory one component at a time, so that nobody can exchange one for a link after the check."""
+        self._refuse_links(directory)
+        with contextlib.ExitStack() as stack:
+            descriptor = os.open(self.url, os.O_RDONLY | os.O_DIRECTORY)
+            stack.callback(os.close, descriptor)
+            for name in filter(None, directory.split("/")):
+                descriptor = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=descriptor)
+                stack.callback(os.close, descriptor)
+            yield descriptor
+
+
+def _parents(path: str) -> Iterable[str]:
+    """Yield the directories above a relative path, ending with ""."""
+    while path:
+        path = os.path.dirname(path)
+        yield path
+
+
+class _StoreDirectory:
+    def __init__(self, url: str) -> None:
+        self.url = url
+        self._store, self._root = open_store(url)
+
+    def exists(self, path: str) -> bool:
+        return self._store.head(f"{self._root}/{path}") is not None
+
+    def read(self, path: str) -> bytes:
+        return self._store.read(f"{self._root}/{path}")[0]
+
+    def put(self, path: str, data: bytes) -> None:
+        self._store.put(f"{self._root}/{path}", data)
+
+    def claim(self, path: str) -> bool:
+        data = os.urandom(16).hex().encode()
+        return create_or_read(self._store, f"{self._root}/{path}", data)[0] == data
+
+    def open_new(self, path: str) -> SinkLike:
+        return ManifestStore(self._store).stage(f"{self._root}/{path}", f"{self._root}/{path}", {})
+
+    def sync_names(self, paths: Iterable[str]) -> None:
+        pass
+
+    def files(self, directory: str) -> list[str]:
+        below = f"{self._root}/{directory}".rstrip("/")
+        return [path.removeprefix(f"{self._root}/") for path in self._store.list_files(below)]
+
+    def names(self, directory: str) -> list[str]:
+        relative = (path.removeprefix(f"{directory}/") for path in self.files(directory))
+        return sorted({path.partition("/")[0] for path in relative})
+
+    def delete(self, path: str) -> None:
+        self._store.delete(f"{self._root}/{path}")
+
+    def prune(self, directory: str) -> None:
+        for upload in self._store.uploads(f"{self._root}/{directory}"):
+            self._store.withdraw(upload)

@@ -1,0 +1,36 @@
+"""The keys of the jobs that a table has committed.
+
+The transaction that adds a job's rows also sets a named version for its key, so a table can neither commit a key twice
+nor forget it. The number is the end of the job's id, which leads to the manifest with the job's report.
+"""
+
+import hashlib
+
+from jobrunner.data.formats.lakehouse.table import Address, Snapshot
+from jobrunner.support.errors import SpecError
+from jobrunner.support.ids import JobId, job_number
+from jobrunner.support.spec.job_key import JobKey
+
+_NUMBER_MASK = 2**63 - 1  # A version is a signed 64-bit integer.
+
+
+def key_name(text: str) -> str:
+    """Return the name of a key's version. It is a hash, because catalogs limit the names of properties."""
+    return f"key.{hashlib.sha256(text.encode()).hexdigest()[:32]}"
+
+
+def key_number(job: JobId) -> int:
+    return job_number(job) & _NUMBER_MASK
+
+
+def key_versions(job: JobId, key: JobKey | None) -> dict[str, int]:
+    """Return the versions that the transaction of a job sets."""
+    if key is None:
+        return {}
+    return {key_name(key.text): key_number(job)}
+
+
+def check_key(key: JobKey | None, snapshot: Snapshot | None, address: Address) -> None:
+    """Raise SpecError if the key is committed in this version, which has no mark of the caller's job."""
+    if key is not None and snapshot is not None and snapshot.version_of(key_name(key.text)) is not None:
+        raise SpecError(f"another job has committed the job_id {key.text!r} to {address}")

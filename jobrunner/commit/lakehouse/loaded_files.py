@@ -1,0 +1,270 @@
+"""A table's record of the files that incremental sources have loaded into it.
+
+    the table's versions ──► loaded/RECORD/SEGMENT ──► older segments, each more than twice as large as the next
+
+Segments are immutable. A publisher writes a new one, and its transaction then names that segment as the newest, so the
+record changes together with the rows. The new segment absorbs the small ones before it. A record of n files therefore
+has at most log2(n) + 1 segments, and a file is rewritten only O(log n) times.
+
+A segment's number has its generation in the high bits, and random low bits, since several publishers may try to write
+the same generation. Once the table has reached a generation, no unused segment up to it can ever be used.
+
+RECORD is a number that the first load chooses. It tells apart tables that have had the same directory.
+
+Source: Bentley and Saxe, Decomposable searching problems I: static-to-dynamic transformation, 1980.
+"""
+
+import hashlib
+import logging
+import secrets
+import zlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import islice
+
+import msgspec
+
+from jobrunner.commit.lakehouse.directory import open_directory
+from jobrunner.commit.object_store.paths import ROOT
+from jobrunner.data.formats.lakehouse.formats import open_table
+from jobrunner.data.formats.lakehouse.table import Address, Snapshot, Target, table_errors
+from jobrunner.data.storage.urls import shown_url
+from jobrunner.support.errors import SpecError
+from jobrunner.support.ids import JobId
+from jobrunner.support.spec.plan_values import UNSIZED, InputFile, NewFiles
+
+logger = logging.getLogger(__name__)
+
+LOADED = f"{ROOT}/table/loaded"
+
+# The names of the table's versions.
+_RECORD = "loaded.record"
+_SEGMENT = "loaded.segment"
+
+_RANDOM_BITS = 36
+_BLOCK_FILES = 10_000
+_GROWTH = 2
+_DIGEST_BYTES = 32
+_READS_MAX = 20  # Each commit by another job may force a reader to start again.
+
+
+class FileVersion(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    bytes: int
+    mtime_ns: int
+    etag: str
+
+    def change_in(self, file: InputFile) -> str:
+        """Describe how a file differs from this version, or return "". What the store does not report is ignored."""
+        if file.bytes != self.bytes and UNSIZED not in (file.bytes, self.bytes):
+            return f"it had {self.bytes} bytes and has {file.bytes}"
+        if file.etag and self.etag:
+            if file.etag != self.etag:
+                return "it has another ETag"
+        elif file.mtime_ns != self.mtime_ns and -1 not in (file.mtime_ns, self.mtime_ns):
+            return "it has another modification time"
+        return ""
+
+
+class _Link(msgspec.Struct, frozen=True):
+    number: int
+    files: int
+
+
+class _Segment(msgspec.Struct, frozen=True):
+    number: int
+    files: int
+    blocks: list[bytes]  # Each is a compressed dict of versions by `file_key`.
+    older: list[_Link]  # All other segments of the record, from the oldest.
+
+
+class _Unreadable(Exception):
+    """A part of the record is missing or damaged, or a later commit has replaced it."""
+
+
+_block_decoder = msgspec.msgpack.Decoder(dict[str, FileVersion])
+
+
+def file_key(url: str) -> str:
+    """Return the name under which a file is recorded. It is the URL, with a hash in place of any secrets."""
+    if "?" not in url:
+        return url
+    shown = shown_url(url)
+    if shown == url:
+        return url
+    return f"{shown}#{hashlib.sha256(url.encode()).hexdigest()}"
+
+
+def encode_files(files: Iterable[InputFile], *, base: int | None) -> NewFiles:
+    """Return the files as a plan carries them. `base` is the `LoadedFiles.segment` that lacks them."""
+    versions = {file_key(file.url): FileVersion(file.bytes, file.mtime_ns, file.etag) for file in files}
+    entries = iter(versions.items())
+    blocks = []
+    while block := dict(islice(entries, _BLOCK_FILES)):
+        blocks.append(zlib.compress(msgspec.msgpack.encode(block), 1))
+    return NewFiles(blocks=tuple(blocks), count=len(versions), base=base)
+
+
+def _decode_blocks(blocks: Iterable[bytes]) -> Iterator[Mapping[str, FileVersion]]:
+    for block in blocks:
+        yield _block_decoder.decode(zlib.decompress(block))
+
+
+class LoadedFiles(msgspec.Struct, frozen=True):
+    """The content of a record. It stays compressed, so that it takes much less memory than a listing of its files."""
+
+    segment: int | None = None  # The newest, or None if nothing has been loaded.
+    blocks: Sequence[bytes] = ()
+
+    def __iter__(self) -> Iterator[Mapping[str, FileVersion]]:
+        """Yield the versions of the loaded files by `file_key`, a limited number at a time."""
+        return _decode_blocks(self.blocks)
+
+
+def read_loaded_files(address: Address, snapshot: Snapshot | None) -> LoadedFiles:
+    """Return the record in this version of a table, or in a later one. Raises SpecError unless it is complete."""
+    with table_errors("read the record of loaded files of", address):
+        for _ in range(_READS_MAX):
+            if snapshot is None:
+                return LoadedFiles()
+            record = _Record(snapshot)
+            try:
+                return record.read()
+            except _Unreadable as error:
+                snapshot = open_table(address).load()
+                if snapshot is not None and snapshot.version_of(_SEGMENT) == record.segment:
+                    raise _damaged(address, error) from None
+    raise SpecError(f"{address}: other jobs keep replacing its record of loaded files: run the job again")
+
+
+def _damaged(address: Address, error: _Unreadable) -> SpecError:
+    return SpecError(
+        f"{address} has lost its record of loaded files, so new files cannot be told from old ones: {error}; "
+        'restore it, or load all files again with mode="overwrite"'
+    )
+
+
+def check_not_loaded(target: Target, new_files: NewFiles | None, snapshot: Snapshot | None) -> None:
+    """Raise SpecError if another job has loaded one of the files since this job was planned."""
+    if new_files is None or snapshot is None or target.mode == "overwrite":
+        return
+    address = target.address
+    segment = snapshot.version_of(_SEGMENT)
+    if segment == new_files.base:
+        return
+    if segment is None:
+        raise SpecError(f"{address} has lost its record of loaded files while the job ran")
+    own = {key for block in _decode_blocks(new_files.blocks) for key in block}
+    for block in read_loaded_files(address, snapshot):
+        if both := own.intersection(block):
+            raise SpecError(f"another job has loaded {min(both)} into {address} while this one ran: run the job again")
+
+
+def write_segment(
+    location: str, snapshot: Snapshot | None, job: JobId, new_files: NewFiles, *, replaces: bool
+) -> dict[str, int]:
+    """Store the record with the new files, or with only those if it `replaces` the old one.
+
+    Return the versions with which a commit on `snapshot` makes it the table's record. Raises an exception other than
+    JobrunnerError if a later commit has deleted a segment, like any commit that loses a race.
+    """
+    record_id = _record_id_of(job)
+    generation = 1
+    older = list[_Link]()
+    blocks = list(new_files.blocks)
+    files = new_files.count
+    record = snapshot and _Record(snapshot)
+    if record and record.id is not None and record.segment is not None:
+        record_id = record.id
+        generation += _generation_of(record.segment)
+        if not replaces:
+            older = record.links()
+        while older and older[-1].files <= _GROWTH * files:
+            absorbed = record.read_segment(older.pop().number)
+            blocks = absorbed.blocks + blocks
+            files += absorbed.files
+    number = generation << _RANDOM_BITS | secrets.randbits(_RANDOM_BITS)
+    data = msgspec.msgpack.encode(_Segment(number=number, files=files, blocks=blocks, older=older))
+    open_directory(location).put(f"{LOADED}/{record_id}/{number}", hashlib.sha256(data).digest() + data)
+    return {_RECORD: record_id, _SEGMENT: number}
+
+
+def tidy_record(address: Address, job: JobId) -> None:
+    """Delete unused segments after a job has ended. An error only leaves them to the next job."""
+    try:
+        with table_errors("tidy the record of loaded files of", address):
+            snapshot = open_table(address).load()
+            if snapshot is not None and snapshot.outcome(job):
+                _Record(snapshot).tidy(job)
+    except SpecError as error:
+        logger.warning("%s", error.message)
+
+
+def _record_id_of(job: JobId) -> int:
+    """Return the id of the record that a job starts if the table has none."""
+    return int.from_bytes(hashlib.sha256(job.encode()).digest()[:7])
+
+
+def _generation_of(segment: int) -> int:
+    return segment >> _RANDOM_BITS
+
+
+class _Record:
+    """The files of the record that one version of a table names. The methods raise _Unreadable and OSError."""
+
+    def __init__(self, snapshot: Snapshot) -> None:
+        self.id = snapshot.version_of(_RECORD)
+        self.segment = snapshot.version_of(_SEGMENT)
+        self._directory = open_directory(snapshot.location)
+        # Another engine can drop a table's versions. This file tells that from a table that never had a record.
+        self._witness = f"{LOADED}/table-{hashlib.sha256(snapshot.table_id.encode()).hexdigest()[:32]}"
+
+    def read(self) -> LoadedFiles:
+        if self.segment is None:
+            if self.id is not None or self._directory.exists(self._witness):
+                raise _Unreadable(f"its metadata no longer has jobrunner.{_SEGMENT}")
+            return LoadedFiles()
+        newest = self.read_segment(self.segment)
+        segments = [*(self.read_segment(link.number) for link in newest.older), newest]
+        return LoadedFiles(self.segment, [block for segment in segments for block in segment.blocks])
+
+    def links(self) -> list[_Link]:
+        """Return all segments, from the oldest."""
+        if self.segment is None:
+            return []
+        newest = self.read_segment(self.segment)
+        return [*newest.older, _Link(number=newest.number, files=newest.files)]
+
+    def read_segment(self, number: int) -> _Segment:
+        if self.id is None:
+            raise _Unreadable(f"its metadata no longer has jobrunner.{_RECORD}")
+        path = f"{LOADED}/{self.id}/{number}"
+        shown = f"{shown_url(self._directory.url)}/{path}"
+        try:
+            stored = self._directory.read(path)
+        except FileNotFoundError:
+            raise _Unreadable(f"{shown} is missing") from None
+        data = stored[_DIGEST_BYTES:]
+        if hashlib.sha256(data).digest() != stored[:_DIGEST_BYTES]:
+            raise _Unreadable(f"{shown} is damaged")
+        segment = msgspec.msgpack.decode(data, type=_Segment)
+        if segment.number != number:
+            raise _Unreadable(f"{shown} is a copy of another file")
+        return segment
+
+    def tidy(self, job: JobId) -> None:
+        """`job` must have its mark in this version of the table."""
+        if _record_id_of(job) != self.id:  # It may have tried to start a record.
+            unused = f"{LOADED}/{_record_id_of(job)}"
+            for path in self._directory.files(unused):
+                self._directory.delete(path)
+            self._directory.prune(unused)
+        if self.segment is None:
+            return
+        if not self._directory.exists(self._witness):
+            self._directory.put(self._witness, b"This table has a record of loaded files.\n")
+        try:
+            used = {link.number for link in self.links()}
+        except _Unreadable:  # A later job has tidied it, or the next one refuses it.
+            return
+        for name in self._directory.names(f"{LOADED}/{self.id}"):
+            if name.isdecimal() and int(name) not in used and _generation_of(int(name)) <= _generation_of(self.segment):
+                self._directory.delete(f"{LOADED}/{self.id}/{name}")

@@ -1,0 +1,379 @@
+"""`recover`, `gc`, `verify` and `open_output` for tables. They take the URL of the table's directory.
+
+The sentinels and manifests there name the catalog and the identifier of an Iceberg table.
+"""
+
+import contextlib
+import re
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, cast
+
+from jobrunner.commit.bad_records import KeptRecords, kept_records
+from jobrunner.commit.lakehouse.directory import TableDirectory, open_directory
+from jobrunner.commit.lakehouse.keys import check_key, key_name, key_number
+from jobrunner.commit.lakehouse.loaded_files import check_not_loaded, read_loaded_files
+from jobrunner.commit.lakehouse.protocol import (
+    COMMITS,
+    KEPT,
+    STAGING,
+    TableJob,
+    TableManifest,
+    TableRecord,
+    check_table,
+    read_json,
+)
+from jobrunner.commit.manifest import Manifest, Part, commit_of
+from jobrunner.commit.reader import Output, VerifyReport, part_problems
+from jobrunner.commit.recovery import Leftover, Recovered, RecoveryOutcome
+from jobrunner.data.formats.inputs import rows_of
+from jobrunner.data.formats.lakehouse.formats import (
+    Iceberg,
+    LakehouseFormat,
+    is_identifier,
+    load_snapshot,
+    open_table,
+    stored_address,
+    trusted_address,
+)
+from jobrunner.data.formats.lakehouse.table import OVERWRITING, Address, table_errors
+from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.data.formats.registry import input_format
+from jobrunner.data.storage.filesystem import exists, is_directory, stat_input
+from jobrunner.data.storage.urls import canonical_url, shown_url
+from jobrunner.protocol.run_report import Commit, RunOutcome, RunReport
+from jobrunner.support.errors import CommitRefused, CorruptData, SpecError, StageGone
+from jobrunner.support.ids import JOB_ID_PATTERN, JobId
+from jobrunner.support.settings.structs import OutputSection
+from jobrunner.support.spec.job_key import text_of
+
+if TYPE_CHECKING:
+    import pyarrow.dataset as ds
+
+    from jobrunner.data.formats.lakehouse.scan import Scan
+
+_JOB_ID = re.compile(JOB_ID_PATTERN)
+_NO_JOB = Manifest(job=JobId(""), parts=[], counters={}, inputs=[], commit="table")
+_LAST_JOB_DIRECTORY = re.compile(r"/(j-\w{26})/(?!.*/j-\w{26}/)")
+
+
+def find_table(url: str) -> Address | None:
+    """Return the table in a directory, or the one with this identifier in the default catalog. Raises OSError."""
+    if is_identifier(url) and not exists(url):
+        with contextlib.suppress(SpecError):
+            address = Iceberg().address(url)
+            with table_errors("read", address):
+                if not open_table(address).load():
+                    return None
+                return address
+        return None
+    url = canonical_url(url)
+    if is_directory(f"{url}/_delta_log"):
+        return Address("delta", url)
+    if not is_directory(f"{url}/{STAGING.rpartition('/')[0]}"):
+        return None
+    directory = open_directory(url)
+    sentinels = (path for path in directory.files(STAGING) if path.endswith("/SUBMITTED"))
+    submitted = (_submitted_address(directory, sentinel) for sentinel in sentinels)
+    found = stored_address(url) or next(filter(None, submitted), None)
+    if found is not None and found.kind == "iceberg":
+        return found
+    return Address("delta", url)
+
+
+def _submitted_address(directory: TableDirectory, sentinel: str) -> Address | None:
+    address = read_json(directory, sentinel, Address)
+    if address is None:
+        return None
+    return trusted_address(address, f"{directory.url}/{sentinel}")
+
+
+def location_of(url: str, format: object = None) -> str:
+    """Return the directory of the table that the user calls `url`. With `format`, it need not exist yet."""
+    table_format = _table_format(format)
+    if not is_identifier(url):
+        return canonical_url(url)
+    is_path = table_format.kind == "delta" if table_format else exists(url)
+    if is_path:
+        return canonical_url(url)
+    address = (table_format or Iceberg()).address(url)
+    with table_errors("read", address):
+        table = open_table(address)
+        snapshot = table.load()
+        if snapshot:
+            return snapshot.location
+        return table.new_location()
+
+
+def _table_format(format: object) -> LakehouseFormat | None:
+    if format is None:
+        return None
+    return cast(LakehouseFormat, input_format(format))
+
+
+class TableLocation:
+    """The files that jobs have left at a table. Implements OutputLocation."""
+
+    def __init__(self, url: str) -> None:
+        self._directory = open_directory(url)
+
+    def leftovers(self) -> list[Leftover]:
+        leftovers = []
+        for name in self._directory.names(STAGING):
+            if not _JOB_ID.fullmatch(name):  # The name becomes part of the paths that a cleanup deletes.
+                continue
+            job = self._job(JobId(name))
+            count = len(job.unlisted_files()) + len(self._directory.files(job.staging))
+            path = f"{shown_url(self._directory.url)}/{job.data}"
+            leftovers.append(Leftover(job.job, count, is_decided=not _obstacle(job, job.record()), path=path))
+        return leftovers
+
+    def delete(self, leftover: Leftover) -> None:
+        self._job(leftover.job).clean_up()
+
+    def discard(self, job: JobId) -> None:
+        if self.delete_if_over(job):
+            return
+        dead = self._job(job)
+        if dead.record() is None or not self._directory.exists(dead.gate):
+            dead.clean_up()
+
+    def delete_if_over(self, job: JobId) -> bool:
+        staging = f"{STAGING}/{job}"
+        if not self._directory.files(staging):
+            self._directory.prune(staging)  # Unlike a cleanup, this cannot stop a job that is being submitted.
+            return True
+        staged = self._job(job)
+        if not staged.is_committed():
+            return False
+        staged.clean_up()
+        return True
+
+    def delete_lone_sentinel(self, job: JobId) -> None:
+        if self._directory.files(f"{STAGING}/{job}") and not self._job(job).written_files():
+            self.discard(job)
+
+    def recover(self) -> list[Recovered]:
+        return [self._recover(self._job(leftover.job)) for leftover in self.leftovers()]
+
+    def finish_key(self, address: Address, key: str) -> None:
+        """Finish the decided commits of jobs with this key, unless the table no longer accepts them."""
+        for name in sorted(filter(_JOB_ID.fullmatch, self._directory.names(STAGING))):
+            job = TableJob(self._directory, address, JobId(name), OutputSection())
+            # A damaged job cannot be finished, and the table's own check of the key makes another run safe.
+            with contextlib.suppress(CorruptData, StageGone):
+                stored = job.record()
+                # Without its gate, a job is being retracted, and its cluster may still need the sentinel.
+                if stored and text_of(stored.record.key) == key and self._directory.exists(job.gate):
+                    self._recover(job)
+
+    def find_commit(self, address: Address, key: str) -> Commit | None:
+        """Return the job that has committed a key to the table. Raises SpecError, StorageFailed or OSError."""
+        with table_errors("read", address):
+            snapshot = open_table(address).load()
+            if snapshot is None:
+                return None
+            number = snapshot.version_of(key_name(key))
+        if number is None:
+            return None
+        # In this order, because a job writes its manifest before it deletes its staging files.
+        files = [*self._directory.names(STAGING), *self._directory.names(COMMITS)]
+        names = filter(_JOB_ID.fullmatch, (file.removesuffix(".json") for file in files))
+        for id in map(JobId, names):
+            if key_number(id) != number:
+                continue
+            job = TableJob(self._directory, address, id, OutputSection())
+            stored = job.committed_manifest()
+            if stored is None:
+                continue
+            version = stored.version
+            if version is None:
+                version = job.committed_version()
+            return commit_of(stored.manifest, self._directory.url, version)
+        return Commit(None, _lost_report(self._directory.url, key))
+
+    def _recover(self, job: TableJob) -> Recovered:
+        url = self._directory.url
+        stored = job.record()
+        if not self._directory.exists(job.manifest_path):
+            if stored is None:
+                detail = f"{shown_url(url)}/{job.staging} has no COMMIT.json"
+                return Recovered(job.job, url, RecoveryOutcome.UNDECIDED, detail)
+            if self._directory.exists(job.gate):
+                job.prove_access()
+                try:
+                    if obstacle := _obstacle(job, stored):
+                        raise CommitRefused(obstacle, url=url)
+                    job.publish(stored.target, stored.record)
+                except CommitRefused as error:
+                    return Recovered(job.job, url, RecoveryOutcome.REFUSED, error.message)
+        job.clean_up()
+        if self._directory.exists(job.manifest_path):
+            return Recovered(job.job, url, RecoveryOutcome.PUBLISHED)
+        return Recovered(job.job, url, RecoveryOutcome.WITHDRAWN)
+
+    def _job(self, job: JobId) -> TableJob:
+        url = self._directory.url
+        address = _submitted_address(self._directory, f"{STAGING}/{job}/SUBMITTED") or find_table(url)
+        if address is None or address.kind == "delta":  # The table may be mounted at another path here.
+            address = Address("delta", url)
+        return TableJob(self._directory, address, job, OutputSection())
+
+
+def _lost_report(url: str, key: str) -> RunReport:
+    """Return the report of a committed job whose manifest has been deleted."""
+    return RunReport(
+        outcome=RunOutcome.COMMITTED,
+        job_id=key,
+        committed_by=None,
+        output=url,
+        rows_read=None,
+        rows_inserted=None,
+        rows_updated=None,
+        rows_deleted=None,
+        rows_rejected=None,
+    )
+
+
+def _obstacle(job: TableJob, stored: TableRecord | None) -> str:
+    """Return why `recover` cannot publish a job, or "". `gc` may delete the job in that case."""
+    if stored is None or not job.directory.exists(job.gate):
+        return "it is not being published"
+    with table_errors("read", job.address):
+        snapshot = open_table(job.address).load()
+        if snapshot is not None and snapshot.outcome(job.job):
+            return ""
+        try:
+            check_key(stored.record.key, snapshot, job.address)
+            check_table(stored.target, stored.layout, snapshot, job.directory.url, job.job, stored.footprint)
+            check_not_loaded(stored.target, stored.record.new_files, snapshot)
+        except SpecError as error:
+            return f"{error.message}; `jobrunner gc --delete` deletes the files of this run"
+    if (
+        stored.target.mode in OVERWRITING
+        and snapshot is not None
+        and not snapshot.is_unchanged_since(stored.version, job.job)
+    ):
+        return f"{job.address} has newer commits, which the job would overwrite; `jobrunner gc --delete` abandons it"
+    return ""
+
+
+class TableOutput(Output, frozen=True, kw_only=True):
+    """The rows of a table's snapshot, whichever jobs wrote them. `manifest` is that of the last job, if any."""
+
+    scan: "Scan"
+
+    @property
+    def columns(self) -> list[str] | None:
+        return list(self.scan.schema.names)
+
+    def __iter__(self) -> Iterator[Any]:
+        from jobrunner.data.formats.lakehouse.scan import read_scan
+
+        return (row for batch in read_scan(self.scan) for row in rows_of(batch))
+
+    def lines(self) -> Iterator[str]:
+        raise SpecError(f"{shown_url(self.url)} is a table, which has no lines: iterate over open_output(url)")
+
+    def _batch_reader(self) -> "pa.RecordBatchReader":
+        from jobrunner.data.formats.lakehouse.scan import read_scan
+
+        return pa.RecordBatchReader.from_batches(self.scan.schema, read_scan(self.scan))
+
+    def arrow(self, **options: Any) -> "ds.Dataset":
+        """Return a pyarrow.dataset.Dataset that holds all rows in memory."""
+        import pyarrow.dataset
+
+        return pyarrow.dataset.dataset(self._batch_reader().read_all(), **options)
+
+
+def open_table_output(url: str, given: object = None) -> TableOutput | None:
+    """Open the table that a format or else `find_table` finds, or return None. Raises SpecError, OSError."""
+    format = _table_format(given)
+    address = _address_of(url, format)
+    if address is None:
+        return None
+    with table_errors("read", address):
+        snapshot = load_snapshot(address, format.pinned if format else None)
+        scan = snapshot.scan().select(format.columns if format else ())
+        manifests = _manifests(open_directory(snapshot.location), scan)
+    if not manifests:  # Other programs wrote all the files.
+        manifests = [_NO_JOB]
+    return TableOutput(snapshot.location, manifests[-1], scan=scan)
+
+
+def open_kept_records(url: str, given: object = None) -> KeptRecords | None:
+    """Like `open_table_output`, for the records that all committed jobs have kept."""
+    address = _address_of(url, _table_format(given))
+    if address is None:
+        return None
+    with table_errors("read", address):
+        directory = open_directory(load_snapshot(address, None).location)
+    names = filter(_JOB_ID.fullmatch, directory.names(KEPT))
+    stored = (TableJob(directory, address, JobId(name), OutputSection()).committed_manifest() for name in names)
+    in_order = sorted(filter(None, stored), key=lambda one: one.committed_ms)
+    return kept_records(directory.url, [one.manifest for one in in_order] or [_NO_JOB])
+
+
+def _address_of(url: str, format: LakehouseFormat | None) -> Address | None:
+    if format:
+        return format.address(url)
+    return find_table(url)
+
+
+def _manifests(directory: TableDirectory, scan: "Scan") -> list[Manifest]:
+    """Return the manifests of the jobs that have files in a snapshot, in the order of their commits."""
+    matches = (_LAST_JOB_DIRECTORY.search(file.url) for file in scan.files)
+    jobs = {match[1] for match in matches if match}
+    stored = (read_json(directory, f"{COMMITS}/{job}.json", TableManifest) for job in sorted(jobs))
+    in_order = sorted(filter(None, stored), key=lambda one: one.committed_ms)
+    return [one.manifest for one in in_order]
+
+
+def _find_part(url: str, parts: dict[str, Part]) -> Part | None:
+    """Return the part that a job wrote at this URL: below JOB/ in a Delta table, or data/JOB/ in an Iceberg table."""
+    start = url.rfind("/j-")
+    if start < 0:
+        return None
+    path = url[start + 1 :]
+    return parts.get(path) or parts.get(f"data/{path}")
+
+
+def _record_problems(url: str) -> list[str]:
+    address = find_table(url)
+    assert address is not None
+    try:
+        with table_errors("read", address):
+            read_loaded_files(address, open_table(address).load())
+    except SpecError as error:
+        return [error.message]
+    return []
+
+
+def verify_table(url: str) -> VerifyReport:
+    """Check that the files of the current snapshot have their sizes, and those that jobs wrote their checksums."""
+    try:
+        output = open_table_output(url)
+    except SpecError as error:
+        return VerifyReport(url, problems=[error.message])
+    assert output is not None
+    scan = output.scan
+    problems = list[str]()
+    manifests = _manifests(open_directory(output.url), scan)
+    parts = {part.path: part for manifest in manifests for part in manifest.parts}
+    for file in scan.files:
+        part = _find_part(file.url, parts)
+        if part is not None:
+            problems += part_problems(output.url, part, counts_lines=False)
+            continue
+        try:
+            size = stat_input(file.url).bytes
+            if size != file.bytes:
+                problems.append(f"{shown_url(file.url)} has {size} bytes, not {file.bytes}")
+        except FileNotFoundError:
+            problems.append(f"{shown_url(file.url)} is missing")
+    problems += _record_problems(url)
+    records = sum(file.records for file in scan.files)
+    size = sum(file.bytes for file in scan.files)
+    return VerifyReport(
+        path=output.url, job=output.job or None, parts=len(scan.files), records=records, bytes=size, problems=problems
+    )

@@ -1,0 +1,110 @@
+"""The committer's part of a merge: the files that its tasks search, and its conflicts with other writers.
+
+A merge reads one version of the table, and may commit on a later one if it would have had the same result there. That
+is so if the files that hold its keys are unchanged, and no file that is new or changed can hold one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+import msgspec
+from msgspec.structs import replace
+
+from jobrunner.data.formats.lakehouse.formats import load_snapshot
+from jobrunner.data.formats.lakehouse.table import Footprint, MergeRule, Snapshot, Target, table_errors
+from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.data.storage.urls import shown_url
+from jobrunner.support.errors import CorruptData, SpecError
+
+if TYPE_CHECKING:
+    from jobrunner.data.formats.lakehouse.scan import ScanFile
+
+_Rows = tuple[bytes, tuple[str, ...]]  # With a file's URL, this determines its live rows.
+
+
+def plan_merge(target: Target, rule: MergeRule, snapshot: Snapshot | None) -> tuple[Target, bytes]:
+    """Return the target of a merge, and its encoded `TableFiles`. Raises SpecError, and the library's errors."""
+    from jobrunner.data.formats.lakehouse.merging import NO_FILES, table_files
+
+    if snapshot is None or target.schema_mode is not None:
+        _check_declared(target, rule)
+    if snapshot is None:
+        return replace(target, merge=rule), msgspec.msgpack.encode(NO_FILES)
+    files = table_files(snapshot, rule.on)
+    files.scan.check_decodable()
+    _check_columns(target, rule, files.scan.schema)
+    return replace(target, merge=rule, merged_version=snapshot.version), msgspec.msgpack.encode(files)
+
+
+def _check_declared(target: Target, rule: MergeRule) -> None:
+    rows = target.rows
+    for option, name in rule.compared_columns():
+        if rows is not None and name not in rows.names:
+            raise SpecError(f"{option}: found {name!r}, allowed: a column of the schema: {', '.join(rows.names)}")
+
+
+def _check_columns(target: Target, rule: MergeRule, schema: pa.Schema) -> None:
+    for option, name in rule.compared_columns():
+        if name in schema.names:
+            if schema.field(name).type.num_fields:
+                found = f"{name!r} of type {schema.field(name).type}"
+                raise SpecError(f"{option}: found {found}, allowed: a column that is not a list, a map or a struct")
+        elif option == "on" or target.schema_mode is None:
+            allowed = f"a column of {target.address}: {', '.join(schema.names)}"
+            if option == "sequence_by":
+                allowed += '; schema_mode="merge" adds a new one'
+            raise SpecError(f"{option}: found {name!r}, allowed: {allowed}")
+
+
+def united_footprint(files: Iterable[bytes]) -> Footprint:
+    """Combine the content of the tasks' files, in which each line is a Footprint. Raises CorruptData."""
+    keys = None
+    replaced = []
+    kept = []
+    for data in files:
+        try:
+            footprints = msgspec.json.Decoder(Footprint).decode_lines(data)
+        except msgspec.MsgspecError as error:
+            raise CorruptData(f"the list of the files that a merge replaces is damaged: {error}") from error
+        for footprint in footprints:
+            replaced += footprint.replaced
+            kept += footprint.kept
+            if footprint.keys is not None:  # Only one task reports them.
+                keys = footprint.keys
+    return Footprint(keys, replaced, kept)
+
+
+def check_merge(target: Target, footprint: Footprint, snapshot: Snapshot) -> None:
+    """Raise SpecError if another writer may have changed the result of a merge since its submission."""
+    if target.merge is None or footprint.keys is None or snapshot.version == target.merged_version:
+        return
+    from jobrunner.data.formats.lakehouse.merging import table_files
+
+    with table_errors("look for the changes of other writers in", target.address):
+        before = _rows_at_submission(target)
+        current = table_files(snapshot, target.merge.on)
+    after = {file.url: _rows_of(file) for file in current.scan.files}
+    ending = "while the job ran, and merging would lose that change: run the job again"
+    for url in (*footprint.replaced, *footprint.kept):
+        if after.get(url) != before[url]:
+            raise SpecError(f"another writer changed rows of {target.address} in {shown_url(url)} {ending}")
+    for number in current.candidates(footprint.keys):
+        url = current.scan.files[number].url
+        if before.get(url) != after[url]:
+            raise SpecError(
+                f"another writer added {shown_url(url)} to {target.address} while the job ran, and its rows may have "
+                "the same keys: run the job again"
+            )
+
+
+def _rows_at_submission(target: Target) -> dict[str, _Rows]:
+    if target.merged_version is None or target.merged_version < 0:
+        return {}
+    scan = load_snapshot(target.address, target.merged_version).scan()
+    return {file.url: _rows_of(file) for file in scan.files}
+
+
+def _rows_of(file: ScanFile) -> _Rows:
+    return file.deletion_vector, file.position_deletes

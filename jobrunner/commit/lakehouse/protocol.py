@@ -1,0 +1,569 @@
+"""The transactions that publish or abort a job in a table, and the cleanup afterwards.
+
+A job commits at most one transaction, which leaves its mark in the table: "committed" or "aborted". Every process looks
+for the mark and commits on the very version in which it looked, so of two racing processes only one succeeds. After any
+error it loads the table and looks again, which is also how a successor continues after a crash.
+
+    publish:  load ─► no mark? ─► check the files ─► write COMMIT.json ─► GATE exists? ─► commit files and mark
+    abort:    delete GATE ─► COMMIT.json exists? ─► load ─► no mark? ─► commit only the mark ─► delete the files
+
+Publishing writes before it reads, and so does aborting, so at least one of them sees the other. Either the publisher
+stops at the gate, or the abort fences it with a commit. A job that never reached its commit leaves the table untouched.
+
+No error proves that a request was not applied, or will not be: a gateway may have sent it twice. Only the mark does, so
+nothing that a transaction refers to is deleted before the table has one. A catalog that rejects all commits rejects the
+fence too. So each transaction records its state, which tells an abort what it may do without a fence:
+
+    ended      nothing can happen     the job fails, and its files are deleted
+    rejected   a copy may be applied  the job fails, and keeps its files
+    open       it may be applied      the outcome is unknown
+"""
+
+import contextlib
+import os
+import random
+import re
+import time
+import uuid
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache
+from typing import TypeVar
+
+import msgspec
+
+from jobrunner.commit.lakehouse.directory import TableDirectory
+from jobrunner.commit.lakehouse.keys import check_key, key_versions
+from jobrunner.commit.lakehouse.loaded_files import check_not_loaded, tidy_record, write_segment
+from jobrunner.commit.lakehouse.merges import check_merge, united_footprint
+from jobrunner.commit.manifest import (
+    CommitRecord,
+    Manifest,
+    Part,
+    check_files,
+    check_paths,
+    commit_of,
+    make_manifest,
+    with_all_files,
+)
+from jobrunner.commit.object_store.paths import ROOT
+from jobrunner.data.formats.lakehouse.formats import ADDRESS_FILE, open_table
+from jobrunner.data.formats.lakehouse.table import (
+    Address,
+    Change,
+    DataFile,
+    Footprint,
+    Layout,
+    Mark,
+    Outcome,
+    Snapshot,
+    Target,
+    TransactionState,
+    describe_error,
+    table_errors,
+)
+from jobrunner.data.storage.filesystem import REQUESTS_MAX
+from jobrunner.data.storage.urls import is_local, shown_url
+from jobrunner.protocol.run_report import Commit
+from jobrunner.protocol.values import BAD_RECORDS, FOOTPRINT
+from jobrunner.support.errors import CommitRefused, CorruptData, JobrunnerError, SpecError, StageGone, StorageFailed
+from jobrunner.support.failpoints import failpoint
+from jobrunner.support.ids import JobId
+from jobrunner.support.settings.structs import OutputSection
+from jobrunner.support.system.files import write_atomically
+
+T = TypeVar("T")
+
+STAGING = f"{ROOT}/table/staging"
+COMMITS = f"{ROOT}/table/commits"
+KEPT = f"{ROOT}/table/bad_records"  # Vacuuming and the removal of orphan files leave hidden directories alone.
+
+_CONFLICTS_MAX = 200  # Commits that other writers may win before a job gives up.
+_BACKOFF_S = 0.02
+_BACKOFF_MAX_S = 2.0
+_STATE_FILE = re.compile(r"/(?P<transaction>[0-9a-f-]{36})\.(?P<state>open|rejected|ended)$")
+
+
+class TableRecord(msgspec.Struct, frozen=True):
+    """COMMIT.json: everything that is needed to publish a job without its masters."""
+
+    target: Target
+    record: CommitRecord
+    layout: Layout  # Of the job's files.
+    version: int | None  # The table's version when the publication started.
+    footprint: Footprint = Footprint()
+
+    def __post_init__(self) -> None:
+        check_files(self.record.winners, where=f"the record of {self.record.job}")
+
+
+class TableManifest(msgspec.Struct, frozen=True):
+    """The files that a committed job added to a table."""
+
+    manifest: Manifest
+    committed_ms: int
+    version: int | None = None  # Of the table. None if its history had expired before this file was written.
+
+    def __post_init__(self) -> None:
+        check_paths(self.manifest, where=f"the manifest of {self.manifest.job}")
+
+
+def read_json(directory: TableDirectory, path: str, kind: type[T]) -> T | None:
+    """Return one of our files, or None if it does not exist. Raises CorruptData."""
+    try:
+        if not directory.exists(path):
+            return None
+        return msgspec.json.decode(directory.read(path), type=kind)
+    except FileNotFoundError:
+        return None
+    except msgspec.MsgspecError as error:
+        url = f"{directory.url}/{path}"
+        raise CorruptData(f"{shown_url(url)} is damaged: {error}", url=url) from error
+
+
+class TableJob:
+    """One job's files at a table. Any process may repeat any method at any time."""
+
+    def __init__(self, directory: TableDirectory, address: Address, job: JobId, settings: OutputSection) -> None:
+        self.directory = directory
+        self.address = address
+        self.job = job
+        self._settings = settings
+        self.staging = f"{STAGING}/{job}"
+        self.manifest_path = f"{COMMITS}/{job}.json"
+        self.sentinel = f"{self.staging}/SUBMITTED"
+        self.gate = f"{self.staging}/GATE"
+        self.record_path = f"{self.staging}/COMMIT.json"
+        self._transactions = f"{self.staging}/transactions"
+        if address.kind == "iceberg":
+            self.data = f"data/{job}"
+        else:
+            self.data = job
+        self.kept = f"{KEPT}/{job}"
+        # A host that has its own file at the path of a SQLite catalog would commit to that one.
+        self._catalog_sentinel = address.catalog_file and f"{address.catalog_file}.{job}"
+
+    def data_path(self, name: str, token: int) -> str:
+        """Return the path of an attempt's file, given its name in an output directory."""
+        stem, extension = os.path.splitext(name)
+        if name.startswith(f"{BAD_RECORDS}/"):
+            return f"{self.kept}/{os.path.basename(stem)}-{token}{extension}"
+        if name.startswith(f"{FOOTPRINT}/"):
+            return f"{self.staging}/attempts/{token}.footprint"
+        return f"{self.data}/{name.removesuffix('.parquet')}-{token}.parquet"
+
+    def written_files(self) -> list[str]:
+        """Return the files of all attempts."""
+        return [*self.directory.files(self.data), *self.directory.files(self.kept)]
+
+    def prune(self) -> None:
+        """Remove the empty directories and unfinished uploads of all attempts."""
+        self.directory.prune(self.data)
+        self.directory.prune(self.kept)
+
+    def listing_path(self, token: int) -> str:
+        return f"{self.staging}/attempts/{token}.files"
+
+    def record(self) -> TableRecord | None:
+        return read_json(self.directory, self.record_path, TableRecord)
+
+    def stored_commit(self) -> Commit | None:
+        """Return what the job's manifest says, or None if there is none. Raises CorruptData."""
+        stored = read_json(self.directory, self.manifest_path, TableManifest)
+        if stored is None:
+            return None
+        return commit_of(stored.manifest, self.directory.url, stored.version)
+
+    # --- sentinels ---
+
+    def write_sentinels(self) -> None:
+        self.directory.put(self.sentinel, msgspec.json.encode(self.address))
+        self.directory.put(self.gate, b"open")
+        if self._catalog_sentinel:
+            os.makedirs(os.path.dirname(self._catalog_sentinel), exist_ok=True)
+            write_atomically(self._catalog_sentinel, b"")
+
+    def prove_access(self) -> None:
+        """Raise StageGone unless this host sees the table's directory and its catalog, or the job's manifest."""
+        has_sentinel = self.directory.exists(self.sentinel)
+        if has_sentinel and (not self._catalog_sentinel or os.path.exists(self._catalog_sentinel)):
+            return
+        if not self.directory.exists(self.manifest_path):
+            if has_sentinel:
+                what = f"the SQLite catalog {self.address.catalog_file}"
+            else:
+                what = shown_url(self.directory.url)
+            raise StageGone(f"{what} is not the one that the submitter saw", url=self.directory.url)
+
+    def check_gate(self) -> None:
+        if not self.directory.exists(self.gate):
+            raise StageGone(f"{self.address}: job {self.job} is over", url=self.directory.url)
+
+    # --- publishing ---
+
+    def publish(self, target: Target, record: CommitRecord) -> None:
+        """Commit the winners' files unless that has happened. Raises CommitRefused, CorruptData, StorageFailed."""
+        if self.directory.exists(self.manifest_path):
+            return
+        try:
+            record = with_all_files(record, lambda winner: self.directory.read(self.listing_path(winner.token)))
+        except FileNotFoundError as error:
+            if self.directory.exists(self.manifest_path):  # Another publisher has finished, and so has the cleanup.
+                return
+            self._refuse_if_aborted()
+            raise CorruptData(f"{shown_url(str(error.filename))} is missing", url=self.directory.url) from error
+        manifest = self._manifest(record)
+        inspect = cache(lambda: self._inspect(target, record, manifest))
+        read_footprint = cache(lambda: self._footprint(record))
+        new_version = None
+
+        def commit(snapshot: Snapshot | None, mark: Mark) -> None:
+            nonlocal new_version
+            failpoint("table.publish.loaded")
+            self._refuse_if_aborted()
+            check_key(record.key, snapshot, self.address)
+            layout, files = inspect()
+            footprint = read_footprint()
+            new_layout = check_table(target, layout, snapshot, self.directory.url, self.job, footprint)
+            check_not_loaded(target, record.new_files, snapshot)
+            if not self.directory.exists(self.record_path):
+                table_record = TableRecord(target, record, layout, _version_of(snapshot), footprint)
+                self.directory.put(self.record_path, msgspec.json.encode(table_record))
+            versions = {**key_versions(self.job, record.key), **self._write_loaded_files(target, record, snapshot)}
+            change = Change(target.mode, files, footprint.replaced, new_layout=new_layout, versions=versions)
+            failpoint("table.publish.recorded")
+            with self._open_transaction(mark.transaction):
+                self._refuse_if_aborted()
+                failpoint("table.publish.before")
+                if snapshot is None:
+                    new_version = open_table(self.address).create(mark, layout, self.directory.url, change)
+                else:
+                    new_version = snapshot.commit(mark, change)
+            failpoint("table.publish.after")
+
+        if self._transact(commit, "committed") == "aborted":
+            raise CommitRefused(f"{self.address}: job {self.job} was aborted", url=self.directory.url)
+        if record.new_files is not None:
+            tidy_record(self.address, self.job)
+        self._write_manifest(manifest, new_version)
+
+    def _write_loaded_files(self, target: Target, record: CommitRecord, snapshot: Snapshot | None) -> dict[str, int]:
+        """Return the versions that add the job's incremental input to the table's record of loaded files."""
+        if record.new_files is None:
+            return {}
+        replaces = target.mode == "overwrite"
+        return write_segment(self.directory.url, snapshot, self.job, record.new_files, replaces=replaces)
+
+    @contextlib.contextmanager
+    def _open_transaction(self, transaction: uuid.UUID) -> Iterator[None]:
+        """Record that a transaction may take effect at any time, and then what an error tells about it."""
+        path = self._record_state(transaction, "open")
+        try:
+            yield
+        except (CommitRefused, SpecError):  # No request was sent.
+            self.directory.delete(path)
+            raise
+        except Exception as error:
+            self._record_state(transaction, open_table(self.address).state_after(error))
+            raise
+
+    def _record_state(self, transaction: uuid.UUID, state: TransactionState) -> str:
+        path = f"{self._transactions}/{transaction}.{state}"
+        self.directory.put(path, state.encode())
+        return path
+
+    def _recorded_states(self) -> dict[uuid.UUID, str]:
+        """Return the last state of each transaction."""
+        states: dict[uuid.UUID, str] = {}
+        for path in self.directory.files(self._transactions):
+            match = _STATE_FILE.search(path)
+            if match is None:  # A temporary file.
+                continue
+            transaction = uuid.UUID(match["transaction"])
+            if states.get(transaction, "open") == "open":
+                states[transaction] = match["state"]
+        return states
+
+    def _refuse_if_aborted(self) -> None:
+        if not self.directory.exists(self.gate):
+            if not self.directory.exists(self.sentinel):  # Cleanup has finished, and will not delete a late record.
+                self._delete_staging()
+            raise CommitRefused(f"{self.address}: job {self.job} was aborted", url=self.directory.url)
+
+    def _manifest(self, record: CommitRecord) -> Manifest:
+        manifest = make_manifest(record, lambda winner, file: self.data_path(file.file, winner.token))
+        return msgspec.structs.replace(manifest, parts=[part for part in manifest.parts if part.records])
+
+    def _write_manifest(self, manifest: Manifest, version: int | None = None) -> None:
+        """Write the manifest of a committed job. Only the process that made the commit knows its `version`."""
+        if self.directory.exists(self.manifest_path):
+            return
+        if version is None:
+            version = self.committed_version()
+        self.directory.put(ADDRESS_FILE, msgspec.json.encode(self.address))
+        stored = TableManifest(manifest, time.time_ns() // 1_000_000, version)
+        self.directory.put(self.manifest_path, msgspec.json.encode(stored))
+
+    def committed_version(self) -> int | None:
+        """Search the table for the version with the job's rows. Raises StorageFailed."""
+        try:
+            with table_errors("read", self.address):
+                snapshot = open_table(self.address).load()
+                if snapshot is None:
+                    return None
+                return snapshot.version_committed_by(self.job)
+        except SpecError as error:
+            raise StorageFailed(error.message, url=self.directory.url) from error
+
+    def _inspect(self, target: Target, record: CommitRecord, manifest: Manifest) -> tuple[Layout, list[DataFile]]:
+        """Read the footers of the winners' files, and check them against the manifest and the layout."""
+        from jobrunner.data.formats.lakehouse.writer import inspect_file, written_layout
+
+        layout = written_layout(target, [file.schema for winner in record.winners for file in winner.files])
+        check_creatable(target.address, layout)
+
+        def inspect(part: Part) -> DataFile:
+            return inspect_file(
+                self.directory.url, part.path, target.address.kind, layout, size=part.bytes, records=part.records
+            )
+
+        with self._thread_pool() as pool:
+            return layout, list(pool.map(inspect, manifest.parts))
+
+    def _footprint(self, record: CommitRecord) -> Footprint:
+        """Read what the winners of a merge have reported. Raises CorruptData, OSError."""
+        sizes = {}
+        for winner in record.winners:
+            for file in winner.files:
+                if file.output == FOOTPRINT:
+                    sizes[self.data_path(file.file, winner.token)] = file.bytes
+
+        def read(path: str) -> bytes:
+            data = self.directory.read(path)
+            if len(data) != sizes[path]:
+                raise CorruptData(f"{shown_url(self.directory.url)}/{path} is damaged", url=self.directory.url)
+            return data
+
+        with self._thread_pool() as pool:
+            return united_footprint(pool.map(read, sizes))
+
+    def _transact(self, commit: Callable[[Snapshot | None, Mark], None], outcome: Outcome) -> Outcome:
+        """Call `commit` on the latest version until the table has a mark of the job, and return that mark."""
+        failures = conflicts = 0
+        error: Exception | None = None
+        tried: int | None = None
+        transactions: list[uuid.UUID] = []
+        while True:
+            try:
+                snapshot = open_table(self.address).load()
+                if snapshot is not None and (found := snapshot.outcome(self.job)):
+                    if transactions and not self.directory.exists(self.sentinel):  # Cleanup has missed their files.
+                        snapshot.delete_unapplied(self.job, transactions)
+                        self._delete_staging()
+                    return found
+                version = _version_of(snapshot)
+                if isinstance(error, JobrunnerError):  # A refusal stands unless another process has decided the job.
+                    break
+                if error is not None and version != tried and conflicts < _CONFLICTS_MAX:
+                    failures -= 1  # Another writer has committed, so the error was a lost race.
+                    conflicts += 1
+                tried = version
+                transactions.append(uuid.uuid4())
+                commit(snapshot, Mark(self.job, outcome, transactions[-1]))
+                return outcome
+            except StorageFailed:
+                raise
+            except Exception as raised:  # A lost race raises many kinds of errors, even ValueError.
+                error = raised
+                failures += 1
+            if failures > self._settings.publish_attempts_max:
+                break
+            if not isinstance(error, JobrunnerError):
+                time.sleep(self._pause_s(failures=failures, conflicts=conflicts))
+        if isinstance(error, CommitRefused | CorruptData):
+            raise error
+        if isinstance(error, SpecError):
+            reason = error.message
+        else:
+            reason = f"{self.address}: {describe_error(error)}"
+        raise CommitRefused(f"cannot commit: {reason}", url=self.directory.url) from error
+
+    def _pause_s(self, *, failures: int, conflicts: int) -> float:
+        """Return the pause before the next try. A first failure may be a lost race, after which writers spread out."""
+        if failures > 1:
+            return self._settings.retry_ms / 1000
+        backoff_s = min(_BACKOFF_MAX_S, _BACKOFF_S * 2 ** min(conflicts, 8))
+        return random.SystemRandom().uniform(0, backoff_s)
+
+    # --- aborting and cleaning up ---
+
+    def settle(self, *, accepts_rejection: bool = False) -> Outcome:
+        """Make the job's outcome final: abort it, unless it is committed. Raises CommitRefused if it stays unknown.
+
+        With `accepts_rejection`, a job whose transactions were all rejected counts as aborted even without a fence.
+        """
+        self.directory.delete(self.gate)
+        failpoint("table.abort.closed")
+        # In this order, because cleanup writes the manifest before it deletes the record.
+        stored = self.record()
+        if self.directory.exists(self.manifest_path):
+            return "committed"
+        if stored is None or not self.directory.exists(self.sentinel):  # No transaction can be under way.
+            if self.directory.exists(self.manifest_path):
+                return "committed"
+            return "aborted"
+
+        def fence(snapshot: Snapshot | None, mark: Mark) -> None:
+            self.prove_access()
+            found_id = snapshot.table_id if snapshot else ""
+            if stored.layout.table_id not in ("", found_id):  # Under another name, the table may have the job's files.
+                raise SpecError(
+                    f"{self.address} was renamed, dropped or replaced during the commit: give it its name back, or "
+                    f"if it is gone, delete {self.data} and {self.staging} in {shown_url(self.directory.url)}"
+                )
+            self._record_state(mark.transaction, "ended")  # It adds no data files, so it needs no fence itself.
+            failpoint("table.abort.before")
+            table = open_table(self.address)
+            try:
+                if snapshot is None:  # Only the table's existence stops a publisher that creates it.
+                    table.create(mark, stored.layout, self.directory.url, Change("append", []))
+                else:
+                    snapshot.commit(mark, Change("append", []))
+            except Exception as error:
+                if table.state_after(error) == "rejected":  # Retries would only delay the job's failure.
+                    raise SpecError(f"{self.address}: {describe_error(error)}") from error
+                raise
+
+        # In this order, because the cleanup after a commit deletes these files too.
+        states = set(self._recorded_states().values())
+        needs_fence = "open" in states or ("rejected" in states and not accepts_rejection)
+        try:
+            outcome = self._transact(fence, "aborted")
+        except CommitRefused:
+            if needs_fence:
+                raise
+            self.prove_access()
+            outcome = self._mark() or "aborted"
+        if stored.record.new_files is not None:
+            tidy_record(self.address, self.job)
+        if outcome == "committed":
+            self._write_manifest(self._manifest(stored.record))
+        return outcome
+
+    def clean_up(self) -> bool:
+        """Settle the job, and delete its files other than committed ones. Return True if its sentinel existed."""
+        had_sentinel = self.directory.exists(self.sentinel)
+        if had_sentinel:
+            self.prove_access()
+        outcome = self.settle()
+        failpoint("table.cleanup.settled")
+        self._delete_unapplied()
+        unlisted = self.unlisted_files()
+        if unlisted and not self._has_lost_manifest():
+            self._delete(unlisted)
+        self.prune()
+        failpoint("table.cleanup.deleted")
+        if outcome == "committed":  # The manifest now proves access, and later only the staging files lead here.
+            self._delete_catalog_sentinel()
+        self._delete_staging()
+        self._delete_catalog_sentinel()
+        return had_sentinel
+
+    def _delete_unapplied(self) -> None:
+        """Delete the metadata files of the transactions that did not write the mark."""
+        transactions = self._recorded_states().keys()
+        if len(transactions) < 2:
+            return
+        with table_errors("clean up", self.address):
+            snapshot = open_table(self.address).load()
+            if snapshot is not None:
+                snapshot.delete_unapplied(self.job, transactions)
+
+    def _delete_staging(self) -> None:
+        self._delete([path for path in self.directory.files(self.staging) if path != self.sentinel])
+        self.directory.delete(self.sentinel)
+        self.directory.prune(self.staging)
+
+    def _delete_catalog_sentinel(self) -> None:
+        if self._catalog_sentinel:
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(self._catalog_sentinel)
+
+    def is_committed(self) -> bool:
+        if self.directory.exists(self.manifest_path):
+            return True
+        return self.directory.exists(self.record_path) and self._mark() == "committed"
+
+    def committed_manifest(self) -> TableManifest | None:
+        """Return the job's manifest if it has committed, even if its publisher died before storing that."""
+        unfinished = self.record()  # Read first, because cleanup writes the manifest before it deletes the record.
+        stored = read_json(self.directory, self.manifest_path, TableManifest)
+        if stored is None and unfinished is not None and self._mark() == "committed":
+            return TableManifest(self._manifest(unfinished.record), time.time_ns() // 1_000_000)
+        return stored
+
+    def unlisted_files(self) -> list[str]:
+        """Return the job's data files that its manifest, if it has one, does not list."""
+        stored = read_json(self.directory, self.manifest_path, TableManifest)
+        if stored:
+            kept = {part.path for part in stored.manifest.files}
+        else:
+            kept = set()
+        return [path for path in self.written_files() if path not in kept]
+
+    def _has_lost_manifest(self) -> bool:
+        """Return True if the job is committed although somebody has deleted its manifest."""
+        return not self.directory.exists(self.manifest_path) and self._mark() == "committed"
+
+    def _mark(self) -> Outcome | None:
+        with table_errors("read", self.address):
+            snapshot = open_table(self.address).load()
+            if not snapshot:
+                return None
+            return snapshot.outcome(self.job)
+
+    def _delete(self, paths: list[str]) -> None:
+        with self._thread_pool() as pool:
+            list(pool.map(self.directory.delete, paths))
+
+    def _thread_pool(self) -> ThreadPoolExecutor:
+        """Return threads for many small requests. Only a remote store gains from more than one."""
+        return ThreadPoolExecutor(1 if is_local(self.directory.url) else REQUESTS_MAX)
+
+
+def _version_of(snapshot: Snapshot | None) -> int | None:
+    if snapshot is None:
+        return None
+    return snapshot.version
+
+
+def check_creatable(address: Address, layout: Layout) -> None:
+    """Raise SpecError if the library rejects the layout of a new table. At the commit, that would block the abort."""
+    if not layout.table_id:
+        with table_errors("create", address):
+            open_table(address).check_new(layout)
+
+
+def check_table(
+    target: Target, written: Layout, snapshot: Snapshot | None, location: str, job: JobId, footprint: Footprint
+) -> Layout | None:
+    """Raise SpecError unless the job's files still belong in this version of the table. Return `Change.new_layout`."""
+    from jobrunner.data.formats.lakehouse.evolution import next_layout
+
+    address = target.address
+    if snapshot is None:
+        if written.table_id:
+            raise SpecError(f"{address} was dropped while the job ran")
+        return None
+    if target.mode == "error" and not snapshot.is_placeholder():
+        raise SpecError(f"{address} was created while the job ran, and the mode is error")
+    current = snapshot.layout(target.mode)
+    if snapshot.location != location or written.table_id not in ("", current.table_id):
+        raise SpecError(f"{address} was replaced or moved while the job ran")
+    if target.read_version is not None and not snapshot.is_unchanged_since(target.read_version, job):
+        raise SpecError(f"{address} changed after the job read it, and overwriting would lose that: run the job again")
+    if current.partition != written.partition:
+        raise SpecError(f"the partitioning of {address} changed while the job ran: run the job again")
+    new_layout = next_layout(target, written, current)
+    check_merge(target, footprint, snapshot)
+    return new_layout

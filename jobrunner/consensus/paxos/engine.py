@@ -1,0 +1,93 @@
+"""The Paxos engine: the shared replication engine with ballot leader election and a prepare phase."""
+
+import msgspec
+
+from jobrunner.consensus.core.engine import Engine
+from jobrunner.consensus.core.messages import Message, ReplicationMessage
+from jobrunner.consensus.core.roles import Follower, Leader
+from jobrunner.consensus.paxos import ballot_election, prepare
+from jobrunner.consensus.paxos.messages import (
+    BallotReply,
+    BallotRequest,
+    ElectionMessage,
+    Fetch,
+    Prepare,
+    Promise,
+    Suffix,
+)
+from jobrunner.consensus.paxos.state import Electing, PaxosState, Preparing, Promised
+from jobrunner.support.ids import MemberId
+
+
+class PaxosEngine(PaxosState, Engine):
+    decoder = msgspec.msgpack.Decoder(ReplicationMessage | ElectionMessage)
+
+    def campaign(self) -> None:
+        if isinstance(self.role, Follower):
+            ballot_election.start(self)
+
+    def tick(self, elapsed_ms: int = 0) -> None:
+        super().tick(elapsed_ms)
+        if isinstance(self.role, Leader):
+            ballot_election.offer_handover(self, self.role)
+
+    def on_leader_known(self) -> None:
+        if isinstance(self.role, Leader):  # The previous leader may be a preferred one that is shutting down.
+            ballot_election.postpone_handover(self)
+
+    def on_deadline(self) -> None:
+        match self.role:
+            case Electing() as role:
+                ballot_election.send_heartbeats(self, role)
+            case Preparing() as role:
+                prepare.retry(self, role)
+            case _:
+                ballot_election.start(self)
+
+    def on_peer_gone(self, member: MemberId) -> None:
+        self.replies.pop(member, None)
+        match self.role:
+            case Preparing() as role:
+                prepare.on_acceptor_gone(self, role, member)
+            case Follower(leader=leader) if leader == member:
+                ballot_election.start(self)
+            case Promised() if self.vote == member:
+                ballot_election.start(self)
+
+    def on_peer_connected(self, member: MemberId) -> None:
+        match self.role:
+            case Electing():
+                ballot_election.request_ballot(self, member)
+            case Preparing() if member in self.voters:
+                prepare.request_promise(self, member)
+
+    def on_handover(self) -> None:
+        ballot_election.start_handover(self)
+
+    def on_saved(self, *, installed: bool) -> None:
+        if isinstance(self.role, Preparing):
+            if installed:
+                self.role.donor = None  # Fetch the entries after the snapshot now.
+            prepare.advance(self, self.role)
+
+    def on_election_message(self, sender: MemberId, message: Message) -> None:
+        role = self.role
+        match message:
+            case BallotRequest() | Prepare() if self._is_removed(sender) and message.end <= self.log_end:
+                pass  # Only a more up-to-date log than the local one could make the sender a member.
+            case BallotRequest():
+                ballot_election.on_request(self, sender)
+            case BallotReply():
+                ballot_election.on_reply(self, sender, message)
+            case Prepare():
+                prepare.on_prepare(self, sender, message)
+            case Fetch():
+                prepare.on_fetch(self, sender, message)
+            case Promise() if isinstance(role, Preparing) and message.term == self.term:
+                prepare.on_promise(self, role, sender, message)
+            case Suffix() if isinstance(role, Preparing) and message.term == self.term:
+                prepare.on_suffix(self, role, sender, message)
+
+    def _is_removed(self, member: MemberId) -> bool:
+        """Return whether `member` is unknown or removed for good. An uncommitted removal may be rolled back."""
+        return member not in self.members and member not in self.log.memberships.at(self.commit_index).members

@@ -1,0 +1,210 @@
+"""Tracking of skipped records: those that cannot be parsed, and those for which a function raised.
+
+reader, Guard ──► BadRecords ──► counters and notes, the attempt's log, and rows if the job keeps them
+"""
+
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from itertools import groupby, repeat
+from typing import TYPE_CHECKING, BinaryIO
+
+import msgspec
+
+from jobrunner.data.formats.detection import escape_surrogates, open_text
+from jobrunner.data.formats.outputs import OutputFormat, RowWriter
+from jobrunner.data.formats.textual.lines import BLOCK_BYTES, SKIPPED_CHARS_MAX, LineFormat
+from jobrunner.data.formats.values.fields import as_row
+from jobrunner.data.storage.filesystem import open_input, read_exactly
+from jobrunner.data.storage.urls import shown_url
+from jobrunner.support.errors import Fatal
+from jobrunner.support.ids import RecordPosition
+from jobrunner.support.spec.error_policy import ErrorPolicy
+from jobrunner.support.spec.file_counts import BAD_RECORDS, KEPT, UNREADABLE, count_file
+from jobrunner.support.spec.notes import TEXT_CHARS_MAX, CallCounts, add_counts
+from jobrunner.support.spec.plan_values import InputPlan
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+_LOGGED_MAX = 10  # Bad records logged per attempt.
+_HELD_BYTES_MAX = 16 << 20  # Each flush scans the file for line numbers, so flushes should be rare.
+_ENTRY_BYTES = 300  # The memory of a kept record apart from its texts.
+_NOWHERE = RecordPosition("", -1)
+_NUMBERED_BYTES_MAX = 1 << 32  # Line numbers require a scan from the start, so they are omitted past this offset.
+
+
+class _KeptRecord(msgspec.Struct, frozen=True):
+    position: RecordPosition
+    function: str  # "" if the record could not be parsed.
+    plan: InputPlan
+    reason: str
+    record: bytes  # As JSON.
+    is_cut: bool
+
+
+class BadRecords:
+    """The bad records of one attempt. `plan` applies to the current file. The first few are logged unless `quiet`.
+
+    `store` receives the kept records as rows for KeptRecordFormat: on `flush`, and whenever too many are held.
+    """
+
+    def __init__(self, plan: InputPlan, *, quiet: bool = False) -> None:
+        self.plan = plan
+        self.store: Callable[[list[dict[str, str]]], None] = lambda rows: None
+        self._quiet = quiet
+        self.counters: dict[str, int] = {}
+        self.by_file: dict[str, int] = {}
+        self.calls: dict[str, CallCounts] = {}
+        self._held: list[_KeptRecord] = []
+        self._held_bytes = 0
+
+    def calls_of(self, policy: ErrorPolicy) -> CallCounts:
+        """Return the counts of a function, to which the caller adds its records."""
+        return self.calls.setdefault(policy.name, CallCounts(are_kept=policy.on_error == "keep"))
+
+    def unread(self, position: RecordPosition, text: str, reason: str) -> None:
+        """Add a record that cannot be parsed. Raises Fatal if there are too many bad records."""
+        add_counts(self.counters, {UNREADABLE: 1})
+        self._count(position, reason)
+        if self.plan.bad_records == "keep":
+            self._keep(position, text, function="", reason=reason)
+
+    def failed(self, policy: ErrorPolicy, position: RecordPosition | None, record: object, reason: str) -> None:
+        """Add a record for which a function raised. Raises Fatal if there are too many bad records."""
+        counts = self.calls_of(policy)
+        counts.failed += 1
+        counts.reason = counts.reason or " ".join(reason[:TEXT_CHARS_MAX].split())
+        self._count(position, reason)
+        if policy.on_error == "keep":
+            self._keep(position or _NOWHERE, record, function=policy.name, reason=reason)
+
+    def _count(self, position: RecordPosition | None, reason: str) -> None:
+        add_counts(self.counters, {BAD_RECORDS: 1})
+        count = self.counters[BAD_RECORDS]
+        if position:
+            count_file(self.by_file, shown_url(position.url), 1)
+        if count <= _LOGGED_MAX and not self._quiet:
+            print(f"skipped: {_describe_position(position)}: {reason}", file=sys.stderr)
+        if 0 < self.plan.count_max < count:
+            most = f"more than input.bad_records_max = {self.plan.count_max} bad records"
+            raise Fatal(f"{most}; the last one is {_describe_position(position)}: {reason}")
+
+    def _keep(self, position: RecordPosition, record: object, *, function: str, reason: str) -> None:
+        encoded, is_cut = _encode_record(record)
+        kept = _KeptRecord(
+            position=position, function=function, plan=self.plan, reason=reason, record=encoded, is_cut=is_cut
+        )
+        self._held.append(kept)
+        self._held_bytes += len(encoded) + len(reason) + _ENTRY_BYTES
+        add_counts(self.counters, {KEPT: 1})
+        if self._held_bytes >= _HELD_BYTES_MAX:
+            self.flush()
+
+    def flush(self) -> None:
+        """Pass the records that are held to `store`, ordered by file and position."""
+        held = sorted(self._held, key=lambda one: (one.position.url, one.position.offset, one.function))
+        self._held = []
+        self._held_bytes = 0
+        rows = []
+        for url, group in groupby(held, key=lambda one: one.position.url):
+            kept = list(group)
+            lines: Iterable[int | None] = repeat(None)
+            if url:
+                offsets = [one.position.offset for one in kept]
+                lines = line_numbers(url, kept[0].plan.format.underlying, offsets, encoding=kept[0].plan.encoding)
+            rows += [{"json": _as_json(one, line)} for line, one in zip(lines, kept, strict=False)]
+        if rows:
+            self.store(rows)
+
+
+class KeptRecordFormat(OutputFormat):
+    """The format of the reserved output. Its rows are JSON already, because no bad record may fail to be written."""
+
+    extension = ".jsonl"
+
+    def open_rows(self, stream: BinaryIO, schema: "pa.Schema") -> RowWriter:
+        return _KeptRecordWriter(stream)
+
+
+class _KeptRecordWriter(RowWriter):
+    def __init__(self, stream: BinaryIO) -> None:
+        self._stream = stream
+
+    def write(self, row: dict[str, str]) -> None:
+        self._stream.write(row["json"].encode() + b"\n")
+
+
+def _describe_position(position: RecordPosition | None) -> str:
+    if not position:
+        return "a record without a source file"
+    if not position.place:
+        return f"a record of {shown_url(position.url)}"
+    return f"the record at {shown_url(position.url)}, {position.place}"
+
+
+def _encode_record(record: object) -> tuple[bytes, bool]:
+    """Return a record as JSON, and whether it was cut. One that is too long or not JSON-serializable becomes text."""
+    with suppress(Exception):  # Lone surrogates raise ValueError, and the conversion of an object may be user code.
+        encoded = msgspec.json.encode(record, enc_hook=_serializable)
+        if len(encoded) <= SKIPPED_CHARS_MAX or len(encoded.decode()) <= SKIPPED_CHARS_MAX:
+            return encoded, False
+    shown = f"an object of type {type(record).__name__}"
+    if isinstance(record, str):
+        shown = record
+    else:
+        with suppress(Exception):
+            shown = repr(record)
+    return msgspec.json.encode(escape_surrogates(shown[:SKIPPED_CHARS_MAX])), len(shown) > SKIPPED_CHARS_MAX
+
+
+def _serializable(value: object) -> object:
+    return as_row(value) or repr(value)
+
+
+def _as_json(kept: _KeptRecord, line: int | None) -> str:
+    offset = kept.position.offset
+    if kept.position.row is not None:  # Its offset is only that of its row group.
+        offset = -1
+        line = kept.position.row
+    entry = {
+        "function": kept.function or None,
+        "file": escape_surrogates(shown_url(kept.position.url)) or None,
+        "byte": offset if offset >= 0 else None,
+        "line": line,
+        "reason": escape_surrogates(kept.reason),
+        "record": msgspec.Raw(kept.record),
+    }
+    if kept.is_cut:
+        entry["is_cut"] = True
+    return msgspec.json.encode(entry).decode()
+
+
+def line_numbers(url: str, format: object, offsets: Iterable[int], *, encoding: str) -> Iterator[int | None]:
+    """Yield the 1-based number of the line that starts at each offset. `offsets` must be ascending.
+
+    Yields None if the format is not line-based or the offset is too large.
+    """
+    if not isinstance(format, LineFormat):
+        yield from (None for _ in offsets)
+        return
+    with open_input(url) as file:
+        text = open_text(file, url, encoding=format.encoding or encoding)
+        position = text.first
+        line = 1
+        data = text.ahead
+        before = b""
+        for offset in offsets:
+            if not 0 <= offset <= _NUMBERED_BYTES_MAX:
+                yield None
+                continue
+            while position < offset:
+                data = data or read_exactly(text.file, BLOCK_BYTES)
+                some = data[: offset - position]
+                data = data[offset - position :]
+                if not some:
+                    break  # The file was truncated; its reader will report that.
+                line += format.count_line_ends(some, before)
+                position += len(some)
+                before = some[-1:]
+            yield line

@@ -1,0 +1,193 @@
+"""Fixed-length records without separators, read as bytes or as (key, value) pairs of bytes.
+
+A record belongs to the byte range in which it starts. A file whose size is not a multiple of the length is corrupt.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, BinaryIO
+
+import msgspec
+
+from jobrunner.data.formats.inputs import (
+    ByteRange,
+    RecordReader,
+    SeekingFormat,
+    changed,
+)
+from jobrunner.data.formats.lazy_imports import arrow, np, pa
+from jobrunner.data.formats.outputs import (
+    BadOutput,
+    ChunkedWriter,
+    OutputFormat,
+    RecordWriter,
+    StoredPart,
+)
+from jobrunner.data.formats.textual.text import (
+    as_binary,
+    as_bytes,
+)
+from jobrunner.support.errors import BadInput, SpecError
+from jobrunner.support.ids import RecordPosition
+from jobrunner.support.spec.plan_values import InputFile
+
+if TYPE_CHECKING:
+    import numpy.typing as npt
+
+BLOCK_BYTES = 1 << 22
+_CELLS_BYTES = 1 << 18
+
+
+class Records(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True):
+    """Records of `length` bytes without separators. The first `key` bytes are the key; 0 means no key."""
+
+    length: int
+    key: int = 0
+
+    extension = ".bin"
+
+    def __post_init__(self) -> None:
+        if type(self.length) is not int or not 1 <= self.length <= 1 << 20:
+            raise SpecError(f"Records: found a length of {self.length!r}, allowed: 1 to {1 << 20} bytes")
+        if type(self.key) is not int or not 0 <= self.key <= self.length:
+            raise SpecError(f"Records: found a key of {self.key!r}, allowed: 0 to {self.length} bytes")
+
+    def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
+        return RecordsReader(stream, byte_range, self)
+
+    def partition_columns(self, file: InputFile) -> dict[str, str]:
+        return {}
+
+    def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
+        return RecordsWriter(stream, self.length)
+
+    def reader(self) -> None:
+        return None
+
+    def read_back(self, part: StoredPart) -> Iterator[Any]:
+        raise part.unreadable("fixed-length records do not mark the end of the key; read them with open(part)")
+
+
+class RecordsReader(RecordReader):
+    """A source of record lists or batches. `position` refers to the most recently yielded one."""
+
+    def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: Records) -> None:
+        self._stream = stream
+        self._range = byte_range
+        self._length = options.length
+        self._key = options.key
+        self._offset = 0
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        length = self._length
+        key = self._key
+        for data in self._blocks():
+            records = [data[at : at + length] for at in range(0, len(data), length)]
+            if key:
+                yield [(record[:key], record[key:]) for record in records]
+            else:
+                yield records
+
+    def batches(self) -> Iterator[pa.RecordBatch]:
+        """Yield non-empty record batches with the columns `key` and `value`, or the single column `record`."""
+        for data in self._blocks():
+            cells = np.frombuffer(data, np.uint8).reshape(-1, self._length)
+            if self._key:
+                columns = [_fixed(cells[:, : self._key]), _fixed(cells[:, self._key :])]
+                yield pa.RecordBatch.from_arrays(columns, names=["key", "value"])
+            else:
+                yield pa.RecordBatch.from_arrays([_fixed(cells)], names=["record"])
+
+    def position(self, record: int) -> RecordPosition:
+        """Return the position of a record, given its index in the last list or batch."""
+        return RecordPosition(self._range.file.url, self._offset + record * self._length)
+
+    def _blocks(self) -> Iterator[bytes]:
+        """Yield blocks of whole records. Raises InputChanged, BadInput, OSError."""
+        planned = self._range.file
+        length = self._length
+        if excess := planned.bytes % length:
+            why = f"{planned.bytes} bytes is not a multiple of the record length {length}"
+            raise BadInput(f"{planned.url}: {why}", url=planned.url, offset=planned.bytes - excess)
+        start = -(-self._range.start // length) * length  # Rounded up to a record boundary.
+        end = -(-self._range.end // length) * length
+        size = max(1, BLOCK_BYTES // length) * length
+        self._stream.seek(start)
+        for at in range(start, end, size):
+            self._offset = at
+            wanted = min(size, end - at)
+            data = self._stream.read(wanted)
+            if len(data) < wanted:
+                raise changed(planned.url, f"ends at {at + len(data)} of {planned.bytes} bytes")
+            yield data
+
+
+def _fixed(cells: npt.NDArray[np.uint8]) -> pa.Array:
+    """Convert a two-dimensional byte array to a binary column."""
+    rows, width = cells.shape
+    if width == 0:
+        return pa.array([b""] * rows, pa.binary())
+    if not cells.flags.c_contiguous:
+        cells = arrow.copy_cells(cells, np.empty(cells.shape, np.uint8))
+        cells.flags.writeable = False  # The shuffle then need not copy them.
+    return pa.Array.from_buffers(pa.binary(width), rows, [None, pa.py_buffer(cells)])
+
+
+class RecordsWriter(ChunkedWriter):
+    """A writer of one fixed-length record per pair: the key's bytes followed by the value's."""
+
+    accepts_cells = True
+
+    def __init__(self, file: BinaryIO, length: int) -> None:
+        super().__init__(file)
+        self._length = length
+        self._rows_max = -(-_CELLS_BYTES // length)
+        self._cells = np.empty((self._rows_max, length), np.uint8)  # Sized to fit in the CPU cache.
+
+    def _form(self, key: Any, value: Any) -> bytes:
+        record = as_bytes(key) + as_bytes(value)
+        if len(record) != self._length:
+            pair = key, value
+            raise BadOutput(f"{pair!r:.200} produces a record of {len(record)} bytes, expected {self._length}")
+        return record
+
+    def _write_chunk(self, forms: list[bytes]) -> None:
+        self._file.write(b"".join(forms))
+
+    def write_columns(self, keys: pa.Array, values: pa.Array) -> bool:
+        key_cells = _cells(keys)
+        value_cells = _cells(values)
+        if key_cells is None or value_cells is None:
+            return False
+        return self.write_cells(key_cells, value_cells)
+
+    def write_cells(self, keys: npt.NDArray[np.uint8], values: npt.NDArray[np.uint8]) -> bool:
+        width = keys.shape[1]
+        if width + values.shape[1] != self._length:
+            return False
+        for start in range(0, len(keys), self._rows_max):
+            some = slice(start, start + self._rows_max)
+            cells = self._cells[: len(keys[some])]
+            arrow.copy_cells(keys[some], cells[:, :width])
+            arrow.copy_cells(values[some], cells[:, width:])
+            self._file.write(cells.data.cast("B"))
+        return True
+
+
+def _cells(column: pa.Array) -> npt.NDArray[np.uint8] | None:
+    """View equal-length strings or bytes as a two-dimensional uint8 array. Return None for other columns."""
+    if pa.types.is_null(column.type):
+        return np.empty((len(column), 0), np.uint8)
+    column = as_binary(column)
+    if column is None or not len(column):
+        return None
+    offsets = np.frombuffer(column.buffers()[1], np.int32)[column.offset : column.offset + len(column) + 1]
+    width = int(offsets[1] - offsets[0])
+    if not (np.diff(offsets) == width).all():
+        return None
+    if width:
+        raw = np.frombuffer(column.buffers()[2], np.uint8)
+    else:
+        raw = np.empty(0, np.uint8)
+    return raw[offsets[0] : offsets[0] + width * len(column)].reshape(len(column), width)

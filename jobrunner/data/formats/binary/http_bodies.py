@@ -1,0 +1,112 @@
+"""Decoding of archived HTTP bodies: chunks, and the compression that the server applied.
+
+The WARC libraries return a damaged body as if it were the page. Here, every decoder reports where its input is
+incomplete (EOFError) or invalid (ValueError).
+"""
+
+import re
+import zlib
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+
+from jobrunner.data.formats.lazy_imports import pa
+
+GZIP_MAGIC = b"\x1f\x8b\x08"
+_CHUNK_HEADER = re.compile(rb"[ \t]*([0-9a-fA-F]{1,16})[ \t]*(?:;[^\r\n]*)?\r?\n")
+_CUT_CHUNK_HEADER = re.compile(rb"[ \t]*[0-9a-fA-F]{0,16}[ \t]*(?:;[^\r\n]*)?\r?")
+# Servers send these, and browsers ignore them.
+_NO_CODING = ("", "identity", "none", "binary", "8bit", "utf-8", "utf8")
+_READ_BYTES = 1 << 12  # Arrow discards what it has decompressed in a read that fails.
+
+
+def decode_body(body: bytes, headers: Mapping[str, str], *, bytes_max: int) -> tuple[bytes, str]:
+    """Undo the transfer and content codings of a body. `headers` have names in lower case.
+
+    Return the result, and why it is only the start of the content, or "" if it is complete. Raises ValueError if the
+    body is invalid, has an unknown coding, or decodes to more than `bytes_max` bytes.
+    """
+    names = f"{headers.get('content-encoding', '')},{headers.get('transfer-encoding', '')}".lower()
+    codings = [name for name in map(str.strip, names.split(",")) if name not in _NO_CODING]
+    length = headers.get("content-length", "").partition(",")[0]
+    missing = ""
+    if "chunked" not in codings and length.isdecimal() and len(body) < int(length):
+        missing = f"the HTTP body has {len(body)} of {length} bytes"
+    for coding in reversed(codings):
+        if coding not in _DECODERS:
+            raise ValueError(f"the HTTP body has the encoding {coding!r:.50}, allowed: {', '.join(_DECODERS)}")
+        decoded = bytearray()
+        try:
+            for data in _DECODERS[coding](body, bytes_max + 1):
+                decoded += data
+                if len(decoded) > bytes_max:
+                    raise ValueError(f"it decodes to more than input.line_bytes_max = {bytes_max} bytes")
+        except EOFError:
+            missing = missing or f"the HTTP body ({coding}) is incomplete"
+        except (ValueError, zlib.error) as error:
+            raise ValueError(f"the HTTP body ({coding}) cannot be decoded: {error}") from error
+        body = bytes(decoded)
+    return body, missing
+
+
+# Some crawlers store the decoded body under the original headers. That is detectable for chunks and gzip.
+
+
+def _chunks(body: bytes, size_max: int) -> Iterator[bytes]:
+    at = 0
+    while header := _CHUNK_HEADER.match(body, at):
+        if not (size := int(header[1], 16)):
+            return  # Trailer fields may follow.
+        at = header.end() + size
+        yield body[header.end() : at]
+        if body[at : at + 2] in (b"", b"\r"):
+            raise EOFError
+        if not body.startswith((b"\r\n", b"\n"), at):
+            raise ValueError("a chunk is longer than its size")
+        at = body.index(b"\n", at) + 1
+    if _CUT_CHUNK_HEADER.fullmatch(body, at):
+        raise EOFError
+    if at:
+        raise ValueError("a chunk has no size")
+    yield body
+
+
+def _gzip(body: bytes, size_max: int) -> Iterator[bytes]:
+    if GZIP_MAGIC.startswith(body):
+        raise EOFError
+    if not body.startswith(GZIP_MAGIC[:2]):
+        yield body
+    while body.startswith(GZIP_MAGIC[:2]):  # Browsers ignore other data after the last member.
+        stream = zlib.decompressobj(16 + zlib.MAX_WBITS)
+        yield stream.decompress(body, size_max)
+        if not stream.eof:
+            raise EOFError
+        body = stream.unused_data
+
+
+def _deflate(body: bytes, size_max: int) -> Iterator[bytes]:
+    """Decode zlib data, as the standard specifies, or raw deflate data, as some servers send."""
+    has_header = len(body) > 1 and body[0] & 0x0F == zlib.DEFLATED and int.from_bytes(body[:2]) % 31 == 0
+    stream = zlib.decompressobj(zlib.MAX_WBITS if has_header else -zlib.MAX_WBITS)
+    yield stream.decompress(body, size_max)
+    if not stream.eof:
+        raise EOFError
+
+
+def _by_arrow(codec: str, body: bytes, size_max: int) -> Iterator[bytes]:
+    stream = pa.CompressedInputStream(pa.BufferReader(body), codec)
+    try:
+        yield from iter(partial(stream.read, _READ_BYTES), b"")
+    except OSError as error:
+        if "Truncated" in str(error):
+            raise EOFError(str(error)) from error
+        raise ValueError(str(error)) from error
+
+
+_DECODERS: dict[str, Callable[[bytes, int], Iterator[bytes]]] = {
+    "chunked": _chunks,
+    "gzip": _gzip,
+    "x-gzip": _gzip,
+    "deflate": _deflate,
+    "br": partial(_by_arrow, "brotli"),
+    "zstd": partial(_by_arrow, "zstd"),
+}

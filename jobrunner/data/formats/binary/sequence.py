@@ -1,0 +1,436 @@
+"""Hadoop SequenceFiles of (key, value) pairs.
+
+    header        key and value classes, codec, a sync marker of 16 random bytes
+    segments      records, or one compressed block of records, separated by ff ff ff ff and the sync marker
+
+A segment belongs to the byte range in which it starts, so several map tasks can read one large file. Based on Hadoop's
+SequenceFile, format version 6.
+"""
+
+from __future__ import annotations
+
+import io
+import struct
+import zlib
+from collections.abc import Callable, Iterator
+from typing import Any, BinaryIO
+
+import msgspec
+
+from jobrunner.data.formats.detection import require_magic
+from jobrunner.data.formats.inputs import (
+    ByteRange,
+    RecordReader,
+    SeekingFormat,
+)
+from jobrunner.data.formats.lazy_imports import arrow, compression, pa
+from jobrunner.data.formats.markers import find_marker, sync_marker
+from jobrunner.data.formats.outputs import BadOutput, OutputFormat, RecordWriter, RowWriter
+from jobrunner.data.formats.tabular.tables import open_pairs
+from jobrunner.data.storage.urls import shown_url
+from jobrunner.support.errors import BadInput, SpecError
+from jobrunner.support.ids import RecordPosition
+from jobrunner.support.spec.plan_values import InputFile
+
+MAGIC = b"SEQ\x06"
+_INT = struct.Struct(">i")
+_ESCAPE = b"\xff\xff\xff\xff"
+_MARK_BYTES = 16
+_RECORDS = 4_096  # Records per list. A compressed block always yields one list, regardless of size.
+_BLOCK_BYTES = 1 << 20  # Of the records in a block that is written, as in Hadoop.
+CODECS = {
+    "DefaultCodec": "deflate",
+    "DeflateCodec": "deflate",
+    "GzipCodec": "gzip",
+    "BZip2Codec": "bz2",
+    "SnappyCodec": "snappy",
+    "Lz4Codec": "lz4_hadoop",
+    "ZStandardCodec": "zstd",
+}
+
+
+class SequenceFile(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True, kw_only=True, omit_defaults=True):
+    """Pairs of Hadoop's Text, numbers, BytesWritable and NullWritable. Output is compressed in blocks, with zlib.
+
+    key_class, value_class: For output, the name of a Writable, such as "IntWritable". By default, the values decide:
+                            Text, BytesWritable, LongWritable, DoubleWritable, BooleanWritable or NullWritable.
+    """
+
+    key_class: str = ""
+    value_class: str = ""
+
+    extension = ".seq"
+    head_bytes = 4_096  # Enough for the header, including its class names.
+    description = "SequenceFiles"
+
+    def __post_init__(self) -> None:
+        for option, name in (("key_class", self.key_class), ("value_class", self.value_class)):
+            if name not in ("", *_ENCODERS):
+                raise SpecError(f"SequenceFile: found {option} {name!r}, allowed: {', '.join(_ENCODERS)}")
+
+    def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
+        return open_pairs(stream, schema, self._open_blocks)
+
+    def _open_blocks(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
+        """Choose the classes by the column types that all parts share, since Hadoop's readers expect one pair."""
+        wanted = (self.key_class, self.value_class)
+        return _BlockWriter(stream, list(map(_class_of, schema, wanted)))
+
+    def reading_hint(self, parts: str) -> str:
+        return f"spark.sparkContext.sequenceFile('{parts}')"
+
+    def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
+        return SequenceReader(stream, byte_range)
+
+    def validate(self, file: InputFile, head: bytes) -> None:
+        require_magic(head, MAGIC[:3], what="a SequenceFile")
+        try:
+            header = read_header(io.BytesIO(head))
+        except (EOFError, ValueError, struct.error) as error:
+            raise ValueError(f"not a SequenceFile: {error}") from error
+        for name, allowed in ((header.key, WRITABLES), (header.value, WRITABLES), (header.codec, CODECS)):
+            if name and name not in allowed:
+                raise ValueError(f"a SequenceFile with {name}; supported: {', '.join(allowed)}")
+
+    def partition_columns(self, file: InputFile) -> dict[str, str]:
+        return {}
+
+
+class SequenceHeader(msgspec.Struct, frozen=True):
+    """A SequenceFile header. Class and codec names omit the package."""
+
+    key: str
+    value: str
+    blocks: bool  # Block compression rather than per-record compression.
+    codec: str  # "" if uncompressed.
+    mark: bytes
+    end: int  # Offset of the first record.
+
+
+class SequenceReader(RecordReader):
+    """A reader of lists of pairs or record batches. `position` refers to the current segment."""
+
+    def __init__(self, stream: BinaryIO, byte_range: ByteRange) -> None:
+        self.url = byte_range.file.url
+        self._stream = stream
+        self._range = byte_range
+        self._bytes_max = byte_range.context.line_bytes_max
+        self._segment = 0
+
+    def position(self, record: int) -> RecordPosition:
+        return RecordPosition(self.url, self._segment)
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        """Yield lists of pairs. Raises InputChanged, BadInput, BadCompression, OSError."""
+        try:
+            yield from self._read(self._stream)
+        except (EOFError, ValueError, struct.error) as error:
+            raise self._bad(f"corrupt or truncated: {error}") from error
+
+    def batches(self) -> Iterator[pa.RecordBatch]:
+        """Yield non-empty record batches with the columns `key` and `value`."""
+        for pairs in self:
+            keys = _column([key for key, _ in pairs])
+            values = _column([value for _, value in pairs])
+            yield pa.record_batch([keys, values], ["key", "value"])
+
+    def _read(self, file: BinaryIO) -> Iterator[list[Any]]:
+        header = read_header(file)
+        read_key = self._reader(header.key)
+        read_value = self._reader(header.value)
+        if self._range.start > 0 and not self._find_segment(file, header):
+            return
+        unpack = self._unpacker(header)
+        segments = _blocks if header.blocks else _records
+        for keys, values in segments(file, header, self._range.end, self, unpack):
+            yield list(zip(map(read_key, keys), map(read_value, values), strict=True))
+
+    def _find_segment(self, file: BinaryIO, header: SequenceHeader) -> bool:
+        """Seek to the first segment that starts in the byte range. Return False if there is none."""
+        start = max(self._range.start, header.end)
+        segment = find_marker(file, _ESCAPE + header.mark, start=start, end=self._range.end)
+        if segment is None:
+            return False
+        self._segment = file.seek(segment)
+        return True
+
+    def _reader(self, name: str) -> Callable[[bytes], object]:
+        if name not in WRITABLES:
+            raise self._bad(f"holds {name}, allowed: {', '.join(WRITABLES)}")
+        return WRITABLES[name]
+
+    def _unpacker(self, header: SequenceHeader) -> Callable[[bytes], bytes]:
+        if not header.codec:
+            return bytes
+        if header.codec not in CODECS:
+            raise self._bad(f"is compressed by {header.codec}, allowed: {', '.join(CODECS)}")
+        kind = CODECS[header.codec]
+        url = self.url
+
+        def unpack(data: bytes) -> bytes:
+            if not data:
+                return b""
+            return compression.DecompressedFile(io.BytesIO(data), url, kind).read()
+
+        return unpack
+
+    def take(self, file: BinaryIO, size: int) -> bytes:
+        """Read the bytes of a record or compressed block. Raises EOFError, ValueError, BadInput."""
+        if size < 0:
+            raise ValueError(f"invalid length {size}")
+        if size > self._bytes_max:
+            raise self._bad(f"a record has {size} bytes, more than input.line_bytes_max = {self._bytes_max}")
+        data = file.read(size)
+        if len(data) < size:
+            raise EOFError(f"unexpected end of file in a record of {size} bytes")
+        return data
+
+    def begins(self, segment: int) -> None:
+        self._segment = segment
+
+    def _bad(self, why: str) -> BadInput:
+        text = f"{shown_url(self.url)}: SequenceFile, from byte {self._segment}: {why}"
+        return BadInput(text, url=self.url, offset=self._segment)
+
+
+def _column(values: list[Any]) -> pa.Array:
+    """Convert the values of one Writable, which all have the same type."""
+    if type(values[0]) is str:
+        return arrow.text_column(values)
+    return pa.array(values)
+
+
+_Segments = Iterator[tuple[list[bytes], list[bytes]]]
+
+
+def _records(
+    file: BinaryIO, header: SequenceHeader, end: int, reader: SequenceReader, unpack: Callable[[bytes], bytes]
+) -> _Segments:
+    """Yield keys and values up to the first segment that starts at or after `end`."""
+    keys: list[bytes] = []
+    values: list[bytes] = []
+    while head := file.read(_INT.size):
+        length = _INT.unpack(head)[0]
+        if length == -1:
+            segment = file.tell() - _INT.size
+            _check_mark(file, header)
+            if segment >= end:
+                break
+            if keys:
+                yield keys, values
+                keys = []
+                values = []
+            reader.begins(segment)
+            continue
+        key_length = _INT.unpack(reader.take(file, _INT.size))[0]
+        keys.append(reader.take(file, key_length))
+        values.append(unpack(reader.take(file, length - key_length)))
+        if len(keys) >= _RECORDS:
+            yield keys, values
+            keys = []
+            values = []
+    if keys:
+        yield keys, values
+
+
+def _blocks(
+    file: BinaryIO, header: SequenceHeader, end: int, reader: SequenceReader, unpack: Callable[[bytes], bytes]
+) -> _Segments:
+    """Like `_records`, for blocks: a record count, then key lengths, keys, value lengths and values."""
+    while head := file.read(_INT.size):
+        segment = file.tell() - _INT.size
+        if head != _ESCAPE:
+            raise ValueError("missing sync marker before a block")
+        _check_mark(file, header)
+        if segment >= end:
+            return
+        reader.begins(segment)
+        count = _read_vint(file)
+        key_lengths, keys, value_lengths, values = [unpack(reader.take(file, _read_vint(file))) for _ in range(4)]
+        if count:
+            yield _cut(keys, key_lengths, count), _cut(values, value_lengths, count)
+
+
+def _check_mark(file: BinaryIO, header: SequenceHeader) -> None:
+    if file.read(_MARK_BYTES) != header.mark:
+        raise ValueError("sync marker does not match the header")
+
+
+def _cut(data: bytes, lengths: bytes, count: int) -> list[bytes]:
+    sizes = io.BytesIO(lengths)
+    at = 0
+    parts = []
+    for _ in range(count):
+        size = _read_vint(sizes)
+        parts.append(data[at : at + size])
+        at += size
+    if at != len(data):
+        raise ValueError(f"{at} bytes of records in {len(data)}")
+    return parts
+
+
+def read_header(file: BinaryIO) -> SequenceHeader:
+    """Read the header. Raises EOFError, ValueError or struct.error unless the file is a version 6 SequenceFile."""
+    if file.read(len(MAGIC)) != MAGIC:
+        raise ValueError("missing version 6 header")
+    key = _last_name(file)
+    value = _last_name(file)
+    packed, blocks = file.read(2)
+    codec = ""
+    if packed:
+        codec = _last_name(file)
+    (metadata_pairs,) = _INT.unpack(file.read(_INT.size))
+    for _ in range(2 * metadata_pairs):
+        file.read(_read_vint(file))
+    mark = file.read(_MARK_BYTES)
+    if len(mark) < _MARK_BYTES:
+        raise EOFError("unexpected end of file in the header")
+    return SequenceHeader(key=key, value=value, blocks=bool(blocks), codec=codec, mark=mark, end=file.tell())
+
+
+def _last_name(file: BinaryIO) -> str:
+    return file.read(_read_vint(file)).decode().rpartition(".")[2]
+
+
+def _read_vint(file: BinaryIO) -> int:
+    """Read a Hadoop variable-length integer: one byte, or a sign and length byte followed by the value."""
+    head = file.read(1)
+    if not head:
+        raise EOFError("unexpected end of file in an integer")
+    first = head[0]
+    if first > 127:  # Java's bytes are signed.
+        first -= 256
+    if first >= -112:
+        return first
+    if first < -120:
+        return ~int.from_bytes(file.read(-120 - first), "big")
+    return int.from_bytes(file.read(-112 - first), "big")
+
+
+def _text(data: bytes) -> str:
+    """Decode a length-prefixed string."""
+    first = data[0]
+    start = 1
+    if first >= 128:  # The length follows in further bytes, as in `_read_vint`.
+        start += 256 - 112 - first
+    return data[start:].decode("utf-8", "surrogateescape")
+
+
+def _fixed(form: str) -> Callable[[bytes], object]:
+    unpack = struct.Struct(form).unpack
+    return lambda data: unpack(data)[0]
+
+
+WRITABLES: dict[str, Callable[[bytes], object]] = {
+    "Text": _text,
+    "BytesWritable": lambda data: data[_INT.size :],
+    "IntWritable": _fixed(">i"),
+    "LongWritable": _fixed(">q"),
+    "ShortWritable": _fixed(">h"),
+    "ByteWritable": _fixed(">b"),
+    "VIntWritable": lambda data: _read_vint(io.BytesIO(data)),
+    "VLongWritable": lambda data: _read_vint(io.BytesIO(data)),
+    "FloatWritable": _fixed(">f"),
+    "DoubleWritable": _fixed(">d"),
+    "BooleanWritable": _fixed(">?"),
+    "NullWritable": lambda data: None,
+}
+
+
+# --- writing ---------------------------------------------------------------------------------------------------------
+
+
+def _class_of(column: pa.Field, wanted: str) -> str:
+    """Return the name of the Writable for the keys or values. `wanted` is the user's choice. Raises BadOutput."""
+    kind = str(column.type)
+    fitting = [name for name, (kinds, _) in _ENCODERS.items() if kind in kinds]
+    if wanted and (wanted in fitting or kind == "null"):  # A part without pairs has no types.
+        return wanted
+    if wanted or not fitting:
+        subject = "no Writable can"
+        if wanted:
+            subject = f"{wanted} cannot"
+        fix = "convert it to text or bytes, or write Avro or Parquet"
+        if fitting:
+            fix = f"allowed: {', '.join(fitting)}"
+        raise BadOutput(f"SequenceFile: {subject} hold a {column.name} of type {kind}; {fix}")
+    return fitting[0]
+
+
+class _BlockWriter(RowWriter):
+    """A writer of batches with a key and a value column. Methods raise BadOutput."""
+
+    def __init__(self, file: BinaryIO, classes: list[str]) -> None:
+        self._file = file
+        self._classes = classes
+        self._mark = b""  # Set once the header is written.
+
+    def write_batch(self, batch: pa.RecordBatch) -> None:
+        rows = max(1, len(batch) * _BLOCK_BYTES // max(1, batch.nbytes))
+        for start in range(0, len(batch), rows):
+            keys, values = map(_encode, batch.slice(start, rows).columns, self._classes, batch.column_names)
+            buffers = []
+            for encoded in (keys, values):
+                lengths = b"".join(map(_vint, map(len, encoded)))
+                buffers += [zlib.compress(lengths), zlib.compress(b"".join(encoded))]
+            block = _vint(len(keys)) + b"".join(_vint(len(data)) + data for data in buffers)
+            self._write_header(block)
+            self._file.write(_ESCAPE + self._mark + block)
+
+    def close(self) -> None:
+        self._write_header(b"")
+
+    def _write_header(self, first_block: bytes) -> None:
+        if self._mark:
+            return
+        self._mark = sync_marker(first_block)
+        names = (*self._classes, "compress.DefaultCodec")
+        key, value, codec = (_encode_text(f"org.apache.hadoop.io.{name}") for name in names)
+        flags = bytes([True, True])  # Compressed, and in blocks.
+        metadata_pairs = _INT.pack(0)
+        self._file.write(MAGIC + key + value + flags + codec + metadata_pairs + self._mark)
+
+
+def _encode(column: pa.ChunkedArray, name: str, what: str) -> list[bytes]:
+    """Serialize a column as the Writable `name`. `what` is "key" or "value". Raises BadOutput."""
+    if column.null_count and name != "NullWritable":
+        raise BadOutput(f"SequenceFile: a {what} is None, which a {name} cannot hold; yield a {what} in every pair")
+    _, encode = _ENCODERS[name]
+    try:
+        return list(map(encode, column.to_pylist()))
+    except (struct.error, OverflowError) as error:
+        raise BadOutput(f"SequenceFile: a {what} does not fit the class {name}: {error}") from error
+
+
+def _vint(number: int) -> bytes:
+    """Encode a Hadoop variable-length integer."""
+    if -112 <= number <= 127:
+        return bytes([number & 0xFF])
+    if number < 0:
+        magnitude = ~number
+        base = -120
+    else:
+        magnitude = number
+        base = -112
+    size = (magnitude.bit_length() + 7) // 8
+    return bytes([(base - size) & 0xFF]) + magnitude.to_bytes(size, "big")
+
+
+def _encode_text(text: str) -> bytes:
+    data = text.encode()
+    return _vint(len(data)) + data
+
+
+# The Arrow types that each class can hold, and its encoder. The first class for a type is its default.
+_ENCODERS: dict[str, tuple[tuple[str, ...], Callable[[Any], bytes]]] = {
+    "Text": (("string",), _encode_text),
+    "BytesWritable": (("binary",), lambda data: _INT.pack(len(data)) + data),
+    "LongWritable": (("int64",), struct.Struct(">q").pack),
+    "IntWritable": (("int64",), _INT.pack),
+    "ShortWritable": (("int64",), struct.Struct(">h").pack),
+    "VLongWritable": (("int64",), _vint),
+    "DoubleWritable": (("double",), struct.Struct(">d").pack),
+    "FloatWritable": (("double",), struct.Struct(">f").pack),
+    "BooleanWritable": (("bool",), struct.Struct(">?").pack),
+    "NullWritable": (("null",), lambda _: b""),
+}

@@ -1,0 +1,191 @@
+"""Files as records: a map function receives a `File`, and decides how much of it to read."""
+
+import errno
+import io
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import IO, Any, BinaryIO, Literal, cast, overload
+
+import msgspec
+
+from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, ReadContext, RecordReader, check_unchanged
+from jobrunner.data.storage.filesystem import open_input, read_exactly
+from jobrunner.data.storage.urls import shown_url
+from jobrunner.support.errors import StorageFailed
+from jobrunner.support.ids import RecordPosition
+from jobrunner.support.spec.plan_values import UNSIZED, InputFile
+
+_BUFFER_BYTES = 1 << 16
+
+
+class File:
+    """An input file, as `Files()` passes it to a map function. Nothing is loaded before `read` or `open`.
+
+    It can be a value in a pair. Only its path and version are shuffled, so a reduce function can still read it.
+    Reading fails the job if the file has changed since submission. Storage errors name the file and are retried.
+    """
+
+    __slots__ = ("_planned",)
+
+    def __init__(self, planned: InputFile) -> None:
+        self._planned = planned
+
+    @property
+    def path(self) -> str:
+        """The absolute path, with symbolic links unresolved, or the URL."""
+        return self._planned.link or self._planned.url
+
+    @property
+    def size(self) -> int:
+        """The size in bytes. If the store does not report it, the file is read to find out."""
+        if self._planned.bytes != UNSIZED:
+            return self._planned.bytes
+        with self.open() as stream:
+            return sum(map(len, iter(lambda: stream.read(_BUFFER_BYTES), b"")))
+
+    def read(self) -> bytes:
+        """Return the whole content as it is stored. A compressed file is not decompressed."""
+        planned = self._planned
+        if planned.url.startswith("/") and (data := _read_local(planned)) is not None:
+            return data
+        with _storage_errors(planned):
+            with open_input(planned.url) as stream:
+                if planned.bytes == UNSIZED:
+                    data = stream.read()
+                else:
+                    data = read_exactly(stream, planned.bytes)
+            check_unchanged(planned)
+            if len(data) < planned.bytes:
+                raise OSError(errno.EIO, f"received {len(data)} of {planned.bytes} bytes")
+        return data
+
+    @overload
+    def open(self, mode: Literal["rb"] = "rb") -> BinaryIO: ...
+    @overload
+    def open(self, mode: Literal["r", "rt"], **options: Any) -> io.TextIOWrapper: ...
+    def open(self, mode: str = "rb", **options: Any) -> IO[Any]:
+        """Return a buffered, seekable stream, to be used in a `with` statement.
+
+        With mode "r", it is a text stream, and `options` are `encoding` (default: UTF-8), `errors` and `newline`.
+        """
+        if mode not in ("r", "rt") and (mode != "rb" or options):
+            raise ValueError(f"{self!r}.open(): found mode {mode!r}, allowed: 'rb' without options, or 'r'")
+        with _storage_errors(self._planned):
+            check_unchanged(self._planned)
+            raw = _CheckedFile(open_input(self._planned.url), self._planned, self.path)
+        stream = io.BufferedReader(raw, _BUFFER_BYTES)
+        if mode == "rb":
+            return cast(BinaryIO, stream)
+        return io.TextIOWrapper(stream, **{"encoding": "utf-8", **options})
+
+    def __repr__(self) -> str:
+        return f"File({shown_url(self.path)!r})"
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, File) and self._planned == other._planned
+
+    def __hash__(self) -> int:
+        return hash(self._planned)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return File, (self._planned,)
+
+
+def _read_local(planned: InputFile) -> bytes | None:
+    """Read a local file with four system calls. Return None if anything is unusual, for the caller to diagnose."""
+    try:
+        descriptor = os.open(planned.url, os.O_RDONLY)
+        try:
+            data = os.read(descriptor, max(0, planned.bytes))
+            status = os.fstat(descriptor)
+        finally:
+            os.close(descriptor)
+    except OSError:
+        return None
+    if len(data) == status.st_size == planned.bytes and status.st_mtime_ns == planned.mtime_ns:
+        return data
+    return None
+
+
+@contextmanager
+def _storage_errors(planned: InputFile) -> Iterator[None]:
+    """Convert OSError, which `on_error` would blame on the record, to InputChanged or StorageFailed."""
+    try:
+        try:
+            yield
+        except OSError:
+            check_unchanged(planned)
+            raise
+    except OSError as error:
+        url = shown_url(planned.url)
+        raise StorageFailed(f"{url} cannot be read: {shown_url(error.strerror or str(error))}", url=url) from error
+
+
+class _CheckedFile(io.RawIOBase):
+    """An open input file that checks its version again at EOF, or else when it is closed."""
+
+    def __init__(self, file: BinaryIO, planned: InputFile, name: str) -> None:
+        self.name = name
+        self._file = file
+        self._planned = planned
+        self._is_checked = True
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def fileno(self) -> int:
+        return self._file.fileno()
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        return self._file.seek(offset, whence)
+
+    def readinto(self, buffer: Any) -> int:
+        with _storage_errors(self._planned):
+            count: int = cast(Any, self._file).readinto(buffer)
+        if count:
+            self._is_checked = False
+        else:
+            self._check()
+        return count
+
+    def close(self) -> None:
+        self._file.close()
+        super().close()
+        self._check()
+
+    def _check(self) -> None:
+        if not self._is_checked:
+            self._is_checked = True
+            with _storage_errors(self._planned):
+                check_unchanged(self._planned)
+
+
+class Files(msgspec.Struct, FileInputFormat, frozen=True):
+    """One record per file, as a `File`. The content may be anything: empty, binary, or compressed."""
+
+    one_record_per_file = True
+    has_large_blocks = True
+
+    def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
+        return set(range(len(files)))
+
+    def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
+        return self.open_unread(byte_range.file)
+
+    def open_unread(self, file: InputFile) -> RecordReader:
+        return _OneFile(File(file))
+
+
+class _OneFile(RecordReader):
+    def __init__(self, file: File) -> None:
+        self._file = file
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        return iter([[self._file]])
+
+    def position(self, record: int) -> RecordPosition:
+        return RecordPosition(self._file.path, -1)

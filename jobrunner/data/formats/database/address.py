@@ -1,0 +1,173 @@
+"""The names of databases and of their tables, and the errors of their drivers."""
+
+import os
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Literal
+from urllib.parse import unquote
+
+import msgspec
+
+from jobrunner.data.storage.urls import shown_url
+from jobrunner.support.errors import SpecError
+from jobrunner.support.extras import Extra
+
+Kind = Literal["postgresql", "sqlite"]
+
+EXTRAS: dict[Kind, Extra] = {"postgresql": Extra("postgresql", ("psycopg",)), "sqlite": Extra("sqlite", ("sqlite3",))}
+
+_ALLOWED = "postgresql://USER@HOST:PORT/DATABASE, sqlite:///relative/path or sqlite:////absolute/path"
+# SQLAlchemy's URLs also name a driver, as in postgresql+psycopg2://.
+_URL = re.compile(r"(?P<scheme>postgres(?:ql)?|sqlite)(?:\+\w+)?://(?P<rest>[^\0]*)", re.IGNORECASE)
+# The second form is a password with a slash that was not escaped. The lookahead tells it from a port.
+_USER_PASSWORD = re.compile(r"[^/]*:[^/]*@|[^/@\[]*:(?!\d*[/?,])[^@]*@")
+_SECRET_PARAMETER = re.compile(r"[?&]\s*\w*(?:password|passwd|pwd|secret|_key)\s*=", re.IGNORECASE)
+_NAME_PART = r'"(?:[^"]|"")+"|[^."][^.]*'
+_TABLE = re.compile(rf"(?:(?P<schema>{_NAME_PART})\.)?(?P<name>{_NAME_PART})")
+_QUOTED = re.compile(r'"(?:[^"]|"")+"')
+_POSTGRESQL_NAME_BYTES_MAX = 63  # The server cuts a longer name short without an error.
+_DRIVERS = ("psycopg", "sqlite3")
+_SQLITE_TRANSIENT = ("SQLITE_BUSY", "SQLITE_LOCKED", "SQLITE_IOERR", "SQLITE_CANTOPEN", "SQLITE_FULL")
+
+
+class Address(msgspec.Struct, frozen=True):
+    """A database. `url` has no password. For SQLite, `path` is the absolute path of the file."""
+
+    kind: Kind
+    url: str
+    path: str = ""
+
+    def __str__(self) -> str:
+        return shown_url(self.url)
+
+
+def is_database_url(text: str) -> bool:
+    return bool(_URL.fullmatch(text))
+
+
+def parse_address(text: object) -> Address:
+    """Parse a URL. Raises SpecError, whose message never repeats text that may hold a password."""
+    if not isinstance(text, str):
+        raise SpecError(f"database: found a value of type {type(text).__name__}, allowed: {_ALLOWED}")
+    match = _URL.fullmatch(text)
+    if match is None:
+        found = "text that is not a URL"
+        if scheme := re.match(r"[\w+:]+://", text):
+            found = f"a URL that starts with {scheme[0]}"
+        raise SpecError(f"database: found {found}, allowed: {_ALLOWED}")
+    rest = match["rest"]
+    if _USER_PASSWORD.match(rest) or _SECRET_PARAMETER.search(unquote(rest)):
+        raise SpecError(
+            "database: the URL contains a password, which would be stored with the job; remove it, and set "
+            "PGPASSWORD or write ~/.pgpass for the submitter and for every worker"
+        )
+    if match["scheme"].lower() == "sqlite":
+        return _sqlite_address(rest)
+    return Address("postgresql", f"postgresql://{rest}")
+
+
+def _sqlite_address(rest: str) -> Address:
+    """As in SQLAlchemy and pyiceberg, the path follows the third slash."""
+    host, _, path = rest.partition("/")
+    if host or path in ("", ":memory:") or re.search(r"\?\w+=", path):
+        allowed = "a file without options, as sqlite:///relative/path or sqlite:////absolute/path"
+        raise SpecError(f"database: found {shown_url(f'sqlite://{rest}')}, allowed: {allowed}")
+    path = os.path.realpath(os.path.expanduser(path))
+    return Address("sqlite", f"sqlite:///{path}", path)
+
+
+# --- tables ----------------------------------------------------------------------------------------------------------
+
+
+def quoted(name: str) -> str:
+    """Return an identifier as SQL, for both kinds of database."""
+    escaped = name.replace('"', '""')
+    return f'"{escaped}"'
+
+
+class TableName(msgspec.Struct, frozen=True):
+    """The exact name of a table. With an empty `schema`, the database looks for it."""
+
+    schema: str
+    name: str
+
+    @property
+    def sql(self) -> str:
+        return ".".join(map(quoted, self._parts))
+
+    def __str__(self) -> str:
+        """Return text that `parse_table` accepts."""
+        if any("." in part or '"' in part for part in self._parts):
+            return self.sql
+        return ".".join(self._parts)
+
+    @property
+    def _parts(self) -> list[str]:
+        return [part for part in (self.schema, self.name) if part]
+
+
+class Relation(msgspec.Struct, frozen=True):
+    """A table or query to read: its name in messages, and its SQL in a FROM clause."""
+
+    name: str
+    sql: str
+
+    @property
+    def is_query(self) -> bool:
+        return self.sql.startswith("(")
+
+
+def parse_table(text: object, kind: Kind) -> TableName:
+    """Parse `name` or `schema.name`. Case is kept, and only a part with a dot needs double quotes. Raises SpecError."""
+    match = None
+    if isinstance(text, str) and "\0" not in text and not is_database_url(text):
+        match = _TABLE.fullmatch(text)
+    if match is None:
+        allowed = "NAME or SCHEMA.NAME, with double quotes around a part that has a dot"
+        raise SpecError(f"table: found {shown_url(repr(text))}, allowed: {allowed}")
+    table = TableName(schema=_unquoted(match["schema"] or ""), name=_unquoted(match["name"]))
+    longest = max(len(part.encode(errors="replace")) for part in (table.schema, table.name))
+    if kind == "postgresql" and longest > _POSTGRESQL_NAME_BYTES_MAX:
+        raise SpecError(f"table: found {text!r}, allowed: names of at most {_POSTGRESQL_NAME_BYTES_MAX} bytes")
+    return table
+
+
+def _unquoted(part: str) -> str:
+    if _QUOTED.fullmatch(part):
+        return part[1:-1].replace('""', '"')
+    return part
+
+
+# --- errors ----------------------------------------------------------------------------------------------------------
+
+
+class DatabaseError(SpecError):
+    """An error of a driver. The field `is_transient` is true if another try, or another host, may succeed."""
+
+
+@contextmanager
+def database_errors(address: Address, action: str) -> Iterator[None]:
+    """Convert the errors of the drivers to a DatabaseError of one line. `action` completes "cannot ..."."""
+    try:
+        yield
+    except Exception as error:
+        if type(error).__module__.partition(".")[0] not in _DRIVERS:
+            raise
+        message = f"cannot {action} in {address}: {_reason(error)}"
+        raise DatabaseError(message, is_transient=_is_transient(error)) from error
+
+
+def _reason(error: Exception) -> str:
+    diagnostic = getattr(error, "diag", None)
+    reason = getattr(diagnostic, "message_primary", None) or str(error)
+    reason = " ".join(reason.split())
+    if getattr(error, "sqlstate", None) is None and "password" in reason:
+        reason += "; set PGPASSWORD or write ~/.pgpass for the submitter and for every worker"
+    return reason
+
+
+def _is_transient(error: Exception) -> bool:
+    if type(error).__module__ == "sqlite3":
+        return getattr(error, "sqlite_errorname", "").startswith(_SQLITE_TRANSIENT)
+    return any(base.__name__ == "OperationalError" for base in type(error).__mro__)

@@ -1,0 +1,26 @@
+"""Connections to PostgreSQL. libpq finds the password, in PGPASSWORD or in ~/.pgpass."""
+
+import os
+
+import psycopg
+from psycopg.conninfo import conninfo_to_dict
+from psycopg.rows import TupleRow
+
+from jobrunner.data.formats.database.address import Address
+
+Connection = psycopg.Connection[TupleRow]
+
+_CONNECT_TIMEOUT_S = 30
+
+
+def connect(address: Address) -> Connection:
+    """Return a connection in autocommit mode, whose text is UTF-8. Raises psycopg's errors."""
+    own_timeout = conninfo_to_dict(address.url).get("connect_timeout") or os.environ.get("PGCONNECT_TIMEOUT")
+    return psycopg.connect(
+        address.url,
+        autocommit=True,
+        prepare_threshold=None,  # A pool such as PgBouncer may give each transaction another session.
+        client_encoding="UTF8",
+        connect_timeout=own_timeout or _CONNECT_TIMEOUT_S,
+        fallback_application_name="jobrunner",
+    )

@@ -1,0 +1,245 @@
+"""The binary format of PostgreSQL's COPY, decoded a column at a time.
+
+Unlike text, it is exact and depends on no setting of the session. All integers are big-endian.
+
+    row     int16 number of values, then the values
+    value   int32 length, which is -1 for NULL, then that many bytes
+    array   int32 dimensions, int32 flags, int32 type, for each dimension int32 length and int32 first index, the values
+
+Source: the section "Binary Format" of COPY in PostgreSQL's manual, and the function array_send.
+"""
+
+import struct
+from collections.abc import Iterator
+from typing import NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+
+from jobrunner.data.formats.database.source import Misfit
+from jobrunner.data.formats.values import text_types
+from jobrunner.support.encoding.arrow import Bytes, Integers, number_column, numpy_type
+
+HEADER_BYTES = 19
+TRAILER = b"\xff\xff"
+
+_PADDING = bytes(128)  # A NULL at the end is read as if it had a value.
+_DAY_US = 86_400_000_000
+_EPOCH_DAYS = 10_957  # PostgreSQL counts from 2000, and Arrow from 1970.
+_INT32 = np.iinfo(np.int32)
+_INT64 = np.iinfo(np.int64)
+_LENGTH = struct.Struct(">i")
+_ARROW_INTERVAL = np.dtype([("months", "i4"), ("days", "i4"), ("nanoseconds", "i8")])
+_INFINITY = (
+    "holds infinity, or a time too far away for Arrow; read it with a query that has "
+    "CASE WHEN isfinite(column) THEN column END or column::text"
+)
+_LONG_INTERVAL = "holds an interval that is too long for Arrow; read it with a query that has column::text"
+
+Mask = npt.NDArray[np.bool_]
+
+
+class Cells(NamedTuple):
+    """Values in a buffer, in the order in which it has them. A length of -1 stands for NULL."""
+
+    data: Bytes
+    starts: Integers
+    lengths: Integers
+
+    @property
+    def is_valid(self) -> Mask:
+        return self.lengths >= 0
+
+    def numbers(self, stored: npt.DTypeLike, offset: int = 0) -> npt.NDArray[np.generic]:
+        """Return the item at `offset` in each value, and zero for NULL."""
+        items = _items_at(self.data, self.starts + offset, stored)
+        items[~self.is_valid] = 0
+        return items
+
+    def integers(self, stored: str, offset: int = 0) -> Integers:
+        return self.numbers(stored, offset).astype(np.int64)
+
+
+def columns_of(rows: bytearray, row_starts: list[int], count: int) -> Iterator[Cells]:
+    """Yield the `count` columns of whole rows. The buffer must not be used again."""
+    rows += _PADDING
+    data = np.frombuffer(rows, np.uint8)
+    positions = np.array(row_starts, np.int64) + 2
+    for _ in range(count):
+        cells = _cells_at(data, positions)
+        yield cells
+        positions = cells.starts + np.maximum(cells.lengths, 0)
+
+
+def _items_at(data: Bytes, positions: Integers, stored: npt.DTypeLike) -> npt.NDArray[np.generic]:
+    """Gather items that start at any byte, through a view in which they overlap."""
+    count = len(data) - np.dtype(stored).itemsize + 1
+    overlapping = np.ndarray((count,), stored, buffer=data, strides=(1,))
+    return overlapping[positions]
+
+
+def _cells_at(data: Bytes, positions: Integers) -> Cells:
+    lengths = _items_at(data, positions, ">i4").astype(np.int64)
+    return Cells(data, positions + 4, lengths)
+
+
+def decode(cells: Cells, kind: pa.DataType) -> pa.Array:
+    """Convert values to a candidate of their type. Decimals must have been sent as text. Raises Misfit."""
+    if pa.types.is_list(kind):
+        return _lists(cells, kind)
+    if kind in (pa.string(), pa.binary()):
+        return _bytes(cells).view(kind)
+    if kind == pa.json_():
+        return pa.ExtensionArray.from_storage(kind, decode(cells, pa.string()))
+    if kind == pa.uuid():
+        return pa.ExtensionArray.from_storage(kind, _array(cells, cells.numbers("(2,)u8"), kind.storage_type))
+    if pa.types.is_decimal(kind):
+        return _decimals(decode(cells, pa.string()), kind)
+    if pa.types.is_boolean(kind):
+        return _array(cells, _bits(cells.integers("u1") != 0), kind)
+    if pa.types.is_temporal(kind):
+        return _array(cells, _ticks(cells, kind), kind)
+    native = numpy_type(kind)
+    return _array(cells, cells.numbers(native.newbyteorder(">")).astype(native), kind)
+
+
+def _bits(mask: Mask) -> Bytes:
+    return np.packbits(mask, bitorder="little")
+
+
+def _validity(cells: Cells) -> pa.Buffer | None:
+    is_valid = cells.is_valid
+    if is_valid.all():
+        return None
+    return pa.py_buffer(_bits(is_valid))
+
+
+def _array(cells: Cells, values: npt.NDArray[np.generic], kind: pa.DataType) -> pa.Array:
+    return pa.Array.from_buffers(kind, len(cells.starts), [_validity(cells), pa.py_buffer(values.tobytes())])
+
+
+def _bytes(cells: Cells) -> pa.Array:
+    """View the buffer as values with gaps between them, and copy the values."""
+    count = len(cells.starts)
+    if not count:
+        return pa.nulls(0, pa.binary())
+    ends = cells.starts + np.maximum(cells.lengths, 0)
+    offsets = np.column_stack([cells.starts, ends]).astype(np.int32)
+    buffers = [None, pa.py_buffer(offsets.tobytes()), pa.py_buffer(cells.data)]
+    with_gaps = pa.Array.from_buffers(pa.binary(), 2 * count - 1, buffers)
+    values = with_gaps.take(number_column(np.arange(0, 2 * count, 2)))
+    return pa.Array.from_buffers(pa.binary(), count, [_validity(cells), *values.buffers()[1:]])
+
+
+def _decimals(numbers: pa.Array, kind: pa.DataType) -> pa.Array:
+    try:
+        return text_types.parse_texts(numbers, kind)
+    except text_types.Misfit as misfit:
+        fix = "column::numeric(precision, scale)"
+        if misfit.text[-1].isalpha():
+            fix = f"NULLIF(column, '{misfit.text}')"
+        raise Misfit(
+            f"holds {misfit.text:.100}, which does not fit {kind}; read it with a query that has {fix}, "
+            "column::float8 or column::text"
+        ) from None
+
+
+# --- times -----------------------------------------------------------------------------------------------------------
+
+
+def _ticks(cells: Cells, kind: pa.DataType) -> npt.NDArray[np.generic]:
+    """Return what Arrow stores for dates, times, timestamps and intervals."""
+    if pa.types.is_date(kind):
+        days = cells.integers(">i4")
+        if ((days == _INT32.min) | (days == _INT32.max)).any():
+            raise Misfit(_INFINITY)
+        return (days + _EPOCH_DAYS).astype(np.int32)
+    microseconds = cells.integers(">i8")
+    if pa.types.is_timestamp(kind):
+        epoch = _EPOCH_DAYS * _DAY_US
+        if ((microseconds == _INT64.min) | (microseconds > _INT64.max - epoch)).any():
+            raise Misfit(_INFINITY)
+        return microseconds + epoch
+    if pa.types.is_time(kind):
+        if (microseconds == _DAY_US).any():
+            raise Misfit("holds 24:00:00, which Arrow lacks; read it with a query that has column::interval")
+        return microseconds
+    days = cells.integers(">i4", 8)
+    months = cells.integers(">i4", 12)
+    if pa.types.is_duration(kind):
+        return _durations(months=months, days=days, microseconds=microseconds)
+    if (np.abs(microseconds.astype(np.float64)) * 1_000 >= _INT64.max).any():
+        raise Misfit(_LONG_INTERVAL)
+    return np.rec.fromarrays([months, days, microseconds * 1_000], dtype=_ARROW_INTERVAL)
+
+
+def _durations(*, months: Integers, days: Integers, microseconds: Integers) -> Integers:
+    if months.any():
+        raise Misfit(
+            "holds an interval with months, which have no fixed length; read it with a query that has column::text "
+            "or extract(epoch FROM column)"
+        )
+    sizes = np.abs(days.astype(np.float64)) * _DAY_US + np.abs(microseconds.astype(np.float64))
+    if (sizes >= _INT64.max).any():
+        raise Misfit(_LONG_INTERVAL)
+    return days * _DAY_US + microseconds
+
+
+# --- arrays ----------------------------------------------------------------------------------------------------------
+
+
+def _lists(cells: Cells, kind: pa.DataType) -> pa.Array:
+    levels = [kind]
+    while pa.types.is_list(levels[-1].value_type):
+        levels.append(levels[-1].value_type)
+    shapes = _shapes(cells, len(levels))
+    header_bytes = 12 + 8 * len(levels)
+    items = _items(cells, header_bytes, counts=shapes.prod(axis=0))
+    array = decode(items, levels[-1].value_type)
+    for depth in reversed(range(len(levels))):
+        lists_in_row = shapes[:depth].prod(axis=0)
+        ends = np.cumsum(np.repeat(shapes[depth], lists_in_row))
+        offsets = np.concatenate([[0], ends]).astype(np.int32)
+        validity = None
+        if not depth:
+            validity = _validity(cells)
+        array = pa.Array.from_buffers(levels[depth], len(ends), [validity, pa.py_buffer(offsets)], children=[array])
+    return array
+
+
+def _shapes(cells: Cells, depth: int) -> Integers:
+    """Return the lengths of the arrays, with the shape (depth, rows). They are 0 for NULL and for an empty array."""
+    dimensions = cells.integers(">i4")
+    has_items = dimensions > 0
+    others = dimensions[has_items & (dimensions != depth)]
+    if len(others):
+        raise Misfit(
+            f"holds arrays with different numbers of dimensions, {depth} and {others[0]}; read it with a query that "
+            "has to_jsonb(column)"
+        )
+    shapes = np.array([cells.integers(">i4", 12 + 8 * level) for level in range(depth)])
+    first_indexes = np.array([cells.integers(">i4", 16 + 8 * level) for level in range(depth)])
+    if (first_indexes[:, has_items] != 1).any():
+        raise Misfit("holds an array whose first index is not 1; read it with a query that has column[:]")
+    shapes[:, ~has_items] = 0
+    return shapes
+
+
+def _items(arrays: Cells, header_bytes: int, *, counts: Integers) -> Cells:
+    """Find the items of all arrays. Only if their sizes differ within an array must they be visited one by one."""
+    firsts = arrays.starts + header_bytes
+    steps = (arrays.lengths - header_bytes) // np.maximum(counts, 1)
+    numbers = np.arange(counts.sum()) - np.repeat(np.cumsum(counts) - counts, counts)
+    item_steps = np.repeat(steps, counts)
+    guessed = _cells_at(arrays.data, np.repeat(firsts, counts) + numbers * item_steps)
+    if np.array_equal(4 + np.maximum(guessed.lengths, 0), item_steps):
+        return guessed
+    data = arrays.data.data
+    positions = []
+    for position, count in zip(firsts.tolist(), counts.tolist(), strict=True):
+        for _ in range(count):
+            positions.append(position)
+            (length,) = _LENGTH.unpack_from(data, position)
+            position += 4 + max(length, 0)
+    return _cells_at(arrays.data, np.array(positions, np.int64))

@@ -1,0 +1,254 @@
+"""Reading from PostgreSQL: its types, and its SQL for ranges and filters."""
+
+import math
+import re
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import closing, contextmanager
+from datetime import date, datetime, time
+from decimal import Decimal
+from functools import partial
+
+import pyarrow as pa
+from psycopg.pq import TransactionStatus
+
+from jobrunner.data.formats.database.address import Address, Relation
+from jobrunner.data.formats.database.postgresql import Connection, connect
+from jobrunner.data.formats.database.postgresql_binary import HEADER_BYTES, TRAILER, columns_of, decode
+from jobrunner.data.formats.database.source import (
+    BATCH_BYTES,
+    BATCH_ROWS,
+    Axis,
+    Column,
+    Fetched,
+    Misfit,
+    Source,
+    text_constant,
+)
+
+# The candidates of each type, by its name in pg_type.
+_TYPES = {
+    "bool": [pa.bool_()],
+    "int2": [pa.int16()],
+    "int4": [pa.int32()],
+    "int8": [pa.int64()],
+    "float4": [pa.float32()],
+    "float8": [pa.float64()],
+    "numeric": [pa.decimal128(38, 18), pa.decimal256(76, 38), pa.decimal256(76, 0)],
+    "bytea": [pa.binary()],
+    "date": [pa.date32()],
+    "time": [pa.time64("us")],
+    "timestamp": [pa.timestamp("us")],
+    "timestamptz": [pa.timestamp("us", "UTC")],
+    "interval": [pa.duration("us"), pa.month_day_nano_interval()],
+    "uuid": [pa.uuid()],
+    "json": [pa.json_()],
+    "jsonb": [pa.json_()],
+    **{name: [pa.string()] for name in ("text", "varchar", "bpchar", "char", "name", "citext", "enum", "timetz")},
+}
+_SENT_AS_TEXT = ("numeric", "jsonb", "char", "name", "citext", "enum", "timetz")
+_NUMERIC = re.compile(r"numeric\((?P<precision>\d+),(?P<scale>-?\d+)\)")
+_UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_DIMENSIONS_MAX = 6  # PostgreSQL's limit.
+_DECIMAL128_DIGITS = 38
+_DECIMAL256_DIGITS = 76
+_FLOAT_INTEGER_MAX = 1 << 53
+_OFFSET_S_MAX = 15 * 3_600  # PostgreSQL refuses zones that are much further from UTC.
+
+# Shared and parallel scans return the rows of an unchanged table in another order each time. A task that runs again
+# would then have another result. The time zone stays the server's, because a query may depend on it.
+_BEGIN = """
+    BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY;
+    SET LOCAL synchronize_seqscans = off;
+    SET LOCAL max_parallel_workers_per_gather = 0;
+    SET LOCAL standard_conforming_strings = on;
+    SET LOCAL extra_float_digits = 3
+"""
+_FIND_TYPE = """
+    SELECT typname::text, typnamespace::regnamespace::text, typtype::text, typcategory::text, typelem, typbasetype,
+        typtypmod
+    FROM pg_catalog.pg_type WHERE oid = %s
+"""
+
+
+@contextmanager
+def open_source(address: Address, relation: Relation) -> Iterator[Source]:
+    """The transaction never commits, which also undoes the few writes that READ ONLY allows."""
+    with closing(connect(address)) as connection:
+        connection.execute(_BEGIN)
+        yield _PostgresqlSource(relation, connection)
+        if connection.info.transaction_status == TransactionStatus.INTRANS:
+            connection.rollback()  # A pool discards the server's connection if a client leaves in a transaction.
+
+
+class _PostgresqlSource(Source):
+    def __init__(self, relation: Relation, connection: Connection) -> None:
+        super().__init__(relation)
+        self._connection = connection
+        self._type_names: dict[tuple[int, int], str] = {}
+
+    def declared_types(self) -> list[tuple[str, str]]:
+        # Binary results need the extended protocol, which refuses a query that hides a second statement. All other
+        # statements with the query come after this one, whose locks also keep the columns from changing.
+        result = self._connection.execute(f"SELECT * FROM {self.sql} LIMIT 0", binary=True).pgresult
+        assert result is not None
+        declared = []
+        for number in range(result.nfields):
+            name = result.fname(number) or b""
+            declared.append((name.decode(), self._type_name(result.ftype(number), result.fmod(number))))
+        return declared
+
+    def _type_name(self, oid: int, modifier: int) -> str:
+        """Return a name such as int4, numeric(10,2) or text[]. A domain has the name of its base type."""
+        if (oid, modifier) not in self._type_names:
+            self._type_names[oid, modifier] = self._find_type_name(oid, modifier)
+        return self._type_names[oid, modifier]
+
+    def _find_type_name(self, oid: int, modifier: int) -> str:
+        (row,) = self._connection.execute(_FIND_TYPE, [oid]).fetchall()
+        name, schema, sort, category, item, base, base_modifier = row
+        if sort == "d":
+            return self._type_name(base, base_modifier)
+        if sort == "e":
+            return "enum"
+        if category == "A":
+            return f"{self._type_name(item, modifier)}[]"
+        if schema != "pg_catalog" and (name, category) != ("citext", "S"):
+            return f"{schema}.{name}"
+        if name == "numeric" and modifier >= 0:
+            precision, low_bits = divmod(modifier - 4, 1 << 16)
+            scale = (low_bits ^ 1024) - 1024  # A signed number of 11 bits.
+            return f"numeric({precision},{scale})"
+        return str(name)
+
+    def candidates(self, declared: str) -> Sequence[pa.DataType]:
+        kinds = _item_candidates(declared.removesuffix("[]"))
+        if not kinds:
+            raise Misfit(f"has the type {declared}, which Arrow lacks; read it with a query that has column::text")
+        if not declared.endswith("[]"):
+            return kinds
+        lists = []
+        for _ in range(_DIMENSIONS_MAX):  # PostgreSQL does not enforce the declared number.
+            kinds = list(map(pa.list_, kinds))
+            lists += kinds
+        return lists
+
+    def fetch(self, columns: Sequence[Column], clause: str) -> Generator[Fetched, None, None]:
+        selected = ", ".join(map(_sent, columns))
+        statement = f"COPY (SELECT {selected} FROM {self.sql} {clause}) TO STDOUT (FORMAT binary)"
+        with self._connection.cursor().copy(statement) as copy:
+            data = bytearray()
+            starts: list[int] = []
+            skipped = HEADER_BYTES
+            for message in copy:  # Each message is a row. The first also has the header.
+                row = message[skipped:]
+                skipped = 0
+                if row != TRAILER:
+                    starts.append(len(data))
+                    data += row
+                if len(data) >= BATCH_BYTES or len(starts) == BATCH_ROWS:
+                    yield _fetched(data, starts, len(columns))
+                    data = bytearray()
+                    starts = []
+        if starts:
+            yield _fetched(data, starts, len(columns))
+
+    def axis(self, column: Column) -> Axis | None:
+        kind = column.kind
+        number = "{}"
+        constant = "{}"
+        finite = f"{column.sql} > '-infinity' AND {column.sql} < 'infinity'"  # NaN is above infinity.
+        if pa.types.is_integer(kind) or pa.types.is_time(kind):
+            finite = "true"
+        if pa.types.is_date(kind):
+            number = "{} - date 'epoch'"
+            constant = "date 'epoch' + {}"
+        elif pa.types.is_timestamp(kind):
+            number = "extract(epoch FROM {})"
+            constant = f"{column.declared} 'epoch' + interval '{{}} seconds'"
+        elif pa.types.is_time(kind):
+            number = "extract(epoch FROM {})"
+            constant = "time '00:00' + interval '{} seconds'"
+        bounds = [f"({number.format(f'{end}({column.sql})')})::text" for end in ("min", "max")]
+        query = f"SELECT {', '.join(bounds)} FROM {self.sql} WHERE {finite}"
+        ((low, high),) = self._connection.execute(query, binary=True).fetchall()
+        if low is None:
+            return None
+        is_whole = pa.types.is_integer(kind) or pa.types.is_date(kind)
+        return Axis(column.sql, low=Decimal(low), high=Decimal(high), constant=constant.format, is_whole=is_whole)
+
+    def comparison(self, column: Column, symbol: str, values: Sequence[object]) -> str | None:
+        subject = column.sql
+        if column.kind in (pa.string(), pa.uuid()):
+            # A collation may order text in any way, and may find different texts equal, but never equal ones different.
+            if symbol not in ("=", "IN"):
+                return None
+            subject = _sent(column)
+        constants = [self._constant(column.kind, value) for value in values]
+        if None in constants:
+            return None
+        return f"{subject} {symbol} ({', '.join(map(str, constants))})"
+
+    def _constant(self, kind: pa.DataType, value: object) -> str | None:
+        """Return the SQL of a value that PostgreSQL compares with such a column without rounding either, or None."""
+        if type(value) is str:
+            is_storable = value.isascii() or self._connection.info.parameter_status("server_encoding") == "UTF8"
+            is_text = kind == pa.string() and value.isprintable() and is_storable
+            if is_text or (kind == pa.uuid() and _UUID.fullmatch(value)):
+                return text_constant(value)
+        elif type(value) is bool:
+            if pa.types.is_boolean(kind):
+                return str(value)
+        elif pa.types.is_integer(kind) or pa.types.is_decimal(kind):
+            if type(value) is int or type(value) is Decimal:
+                return f"{Decimal(value):f}"
+        elif pa.types.is_floating(kind):
+            # NaN is the greatest float in PostgreSQL, so > and >= only keep more rows.
+            is_small_integer = type(value) is int and abs(value) <= _FLOAT_INTEGER_MAX
+            if is_small_integer or (type(value) is float and math.isfinite(value)):
+                return f"float8 '{value!r}'"
+        else:
+            return _time_constant(kind, value)
+        return None
+
+
+def _item_candidates(declared: str) -> list[pa.DataType]:
+    numeric = _NUMERIC.fullmatch(declared)
+    if numeric is None:
+        return _TYPES.get(declared, [])
+    declared_scale = int(numeric["scale"])  # It may be negative, or exceed the precision.
+    scale = max(declared_scale, 0)
+    precision = scale + max(int(numeric["precision"]) - declared_scale, 0)
+    if precision <= _DECIMAL128_DIGITS:
+        return [pa.decimal128(precision, scale)]
+    if precision <= _DECIMAL256_DIGITS:
+        return [pa.decimal256(precision, scale)]
+    return _TYPES["numeric"]
+
+
+def _sent(column: Column) -> str:
+    """Return the SQL for a column in the form that `decode` expects."""
+    item_type = column.declared.removesuffix("[]").partition("(")[0]
+    if item_type not in _SENT_AS_TEXT:
+        return column.sql
+    if column.declared.endswith("[]"):
+        return f"{column.sql}::text[]"
+    return f"{column.sql}::text"
+
+
+def _fetched(data: bytearray, starts: list[int], count: int) -> Fetched:
+    return Fetched(len(starts), [partial(decode, cells) for cells in columns_of(data, starts, count)])
+
+
+def _time_constant(kind: pa.DataType, value: object) -> str | None:
+    if type(value) is date and pa.types.is_date(kind):
+        return f"date '{value}'"
+    if type(value) is time and pa.types.is_time(kind):
+        return f"time '{value}'"
+    if type(value) is not datetime or not pa.types.is_timestamp(kind):
+        return None
+    offset = value.utcoffset()
+    if offset is None and not kind.tz:
+        return f"timestamp '{value}'"
+    if offset is not None and kind.tz and not offset.microseconds and abs(offset.total_seconds()) <= _OFFSET_S_MAX:
+        return f"timestamptz '{value}'"
+    return None

@@ -1,0 +1,88 @@
+"""The splits of a table or query, and the tasks that read them.
+
+    submitter   open_source ─► columns() ─► plan_splits: a `_Read` for each range
+    task        read_split ─► open_source ─► batches
+
+Each of these steps has a connection and a transaction of its own. No snapshot is shared, because it would end with the
+connection that holds it, and a job must outlive its submitter and any worker.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+import msgspec
+import pyarrow as pa
+
+from jobrunner.data.formats.database.address import Address, DatabaseError, Relation, database_errors
+from jobrunner.data.formats.database.source import ALWAYS, Column, Source, schema_of
+from jobrunner.data.formats.inputs import InputSplit
+from jobrunner.support.errors import BadInput, SpecError, StorageFailed
+from jobrunner.support.extras import install_command
+
+
+class _Read(msgspec.Struct, frozen=True):
+    """The data of a split. `declared` has the type in the database of each column of the serialized `schema`."""
+
+    relation: Relation
+    schema: bytes
+    declared: list[str]
+    condition: str
+
+
+@contextmanager
+def open_source(address: Address, relation: Relation) -> Iterator[Source]:
+    """Connect for reading. The errors of the driver, also inside the context, become DatabaseError."""
+    if not hasattr(pa, "json_"):
+        raise SpecError(f"the format Database needs a newer pyarrow: {install_command(address.kind)}")
+    if address.kind == "postgresql":
+        from jobrunner.data.formats.database.postgresql_source import open_source as open_own
+    else:
+        from jobrunner.data.formats.database.sqlite_source import open_source as open_own
+
+    action = f"read {relation.name}"
+    if relation.is_query:
+        action += ", which must be one SELECT,"
+    with database_errors(address, action):
+        with open_own(address, relation) as source:
+            yield source
+
+
+def plan_splits(
+    source: Source,
+    columns: Sequence[Column],
+    *,
+    partition_on: str | None,
+    tasks: int,
+    condition: str = ALWAYS,
+) -> list[InputSplit]:
+    """Return from 1 to `tasks` splits for the rows that satisfy an SQL condition. Raises SpecError."""
+    for column in columns:
+        if column.problem:
+            raise SpecError(f"input: {source.describe(column, column.problem)}")
+    ranges = [ALWAYS]
+    if partition_on is not None:
+        ranges = source.ranges(partition_on, tasks)
+    schema = bytes(schema_of(columns).serialize())
+    declared = [column.declared for column in columns]
+    splits = []
+    for number, own in enumerate(ranges, 1):
+        name = source.relation.name
+        if len(ranges) > 1:
+            name += f", range {number} of {len(ranges)}"
+        read = _Read(source.relation, schema=schema, declared=declared, condition=f"({own}) AND ({condition})")
+        splits.append(InputSplit(name, msgspec.msgpack.encode(read)))
+    return splits
+
+
+def read_split(address: Address, split: InputSplit) -> Iterator[pa.RecordBatch]:
+    """Yield the rows of a split as they are now. Raises BadInput, or StorageFailed if another try may succeed."""
+    read = msgspec.msgpack.decode(split.data, type=_Read)
+    schema = pa.ipc.read_schema(pa.py_buffer(read.schema))
+    columns = [Column(field.name, own, field.type) for field, own in zip(schema, read.declared, strict=True)]
+    try:
+        with open_source(address, read.relation) as source:
+            yield from source.batches(columns, f"WHERE {read.condition}")
+    except DatabaseError as error:
+        if error.fields["is_transient"]:
+            raise StorageFailed(error.message) from None
+        raise BadInput(error.message, url=split.name, offset=0) from None

@@ -1,0 +1,228 @@
+"""The rows of a table or query: what PostgreSQL and SQLite must each provide, and how rows are read with that.
+
+A declared type does not always determine the Arrow type. It then has several *candidates*, of which the first that fits
+a sample of the rows wins. Every later value is checked too, so a value is either exact or an error.
+"""
+
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import closing
+from decimal import ROUND_FLOOR, Context, Decimal, localcontext
+from itertools import pairwise
+from typing import NamedTuple
+
+import pyarrow as pa
+
+from jobrunner.data.formats.database.address import Relation, quoted
+from jobrunner.data.formats.tabular.widening import batch_of
+from jobrunner.support.error_text import nearest
+from jobrunner.support.errors import BadInput, SpecError
+
+SAMPLE_ROWS = 10_000
+BATCH_BYTES = 8 << 20  # A batch ends with the row that reaches this size.
+BATCH_ROWS = 1 << 16
+ALWAYS = "1 = 1"
+
+_ROUNDING = Context(prec=100, rounding=ROUND_FLOOR)
+# Cuts with few digits stay in order when a database converts them to floats, and never underflow.
+_FRACTION_DIGITS = 12
+_FRACTION_UNIT = Decimal("1e-9")
+
+
+class Misfit(Exception):
+    """A value that an Arrow type cannot hold exactly. The message says which, and how a query can convert it."""
+
+
+class Column(NamedTuple):
+    """A column with its type in the database and in Arrow. If it cannot be read, `problem` says why."""
+
+    name: str
+    declared: str
+    kind: pa.DataType
+    problem: str = ""
+
+    @property
+    def sql(self) -> str:
+        return f"source.{quoted(self.name)}"  # SQLite would take an unknown name alone for a string.
+
+
+class Fetched(NamedTuple):
+    """Some rows. Each of `columns` converts the values of one column to a given type, or raises Misfit."""
+
+    rows: int
+    columns: Sequence[Callable[[pa.DataType], pa.Array]]
+
+
+class Axis(NamedTuple):
+    """The finite values of a column as numbers from `low` to `high`.
+
+    subject:  The SQL expression that ranges compare.
+    constant: Returns the SQL for the value at a number. It must keep their order.
+    is_whole: True if `constant` takes only integers.
+    """
+
+    subject: str
+    low: Decimal
+    high: Decimal
+    constant: Callable[[str], str]
+    is_whole: bool
+
+
+class Source:
+    """A table or query on an open connection that cannot write. Methods raise the driver's errors."""
+
+    def __init__(self, relation: Relation) -> None:
+        self.relation = relation
+        self.name = relation.name
+        self.sql = f"{relation.sql} AS source"
+
+    # --- what each database implements ---
+
+    def declared_types(self) -> list[tuple[str, str]]:
+        """Return the name and the declared type of each column, without running the query."""
+        raise NotImplementedError
+
+    def candidates(self, declared: str) -> Sequence[pa.DataType]:
+        """Return the Arrow types that a column may get, the preferred first. Raises Misfit if there are none."""
+        raise NotImplementedError
+
+    def fetch(self, columns: Sequence[Column], clause: str) -> Generator[Fetched, None, None]:
+        """Yield the rows in bounded memory. `clause` follows FROM. The same table gives the same order."""
+        raise NotImplementedError
+
+    def sample(self, columns: Sequence[Column]) -> Iterator[Fetched]:
+        """Yield rows that decide between the candidates of these columns."""
+        return self.fetch(columns, f"LIMIT {SAMPLE_ROWS}")
+
+    def axis(self, column: Column) -> Axis | None:
+        """Return None if the column has no finite value. Its type is one of numbers, dates or times."""
+        raise NotImplementedError
+
+    def comparison(self, column: Column, symbol: str, values: Sequence[object]) -> str | None:
+        """Return a condition that holds at least wherever a dataset finds the comparison true, or None.
+
+        `symbol` is a comparison operator of SQL with one value, or IN with any number. No value is None.
+        """
+        raise NotImplementedError
+
+    # --- columns ---
+
+    def columns(self, wanted: Sequence[str]) -> list[Column]:
+        """Return the columns with these names, or all of them if there are none. Raises SpecError."""
+        declared = self.declared_types()
+        names = [name for name, _ in declared]
+        for name in wanted or names:
+            if name not in names:
+                raise SpecError(f"input: {self.name} has no column {name!r}{nearest(name, names)}")
+            if names.count(name) > 1:
+                raise SpecError(f"input: {self.name} has several columns named {name!r}; rename them with AS")
+        types = dict(declared)
+        columns = [self._unsampled(name, types[name]) for name in wanted or names]
+        undecided = [one for one in columns if not one.problem and len(self.candidates(one.declared)) > 1]
+        decided = self._decided(undecided)
+        return [decided.get(column.name, column) for column in columns]
+
+    def _unsampled(self, name: str, declared: str) -> Column:
+        try:
+            return Column(name, declared, self.candidates(declared)[0])
+        except Misfit as misfit:
+            return Column(name, declared, pa.null(), problem=str(misfit))
+
+    def _decided(self, columns: Sequence[Column]) -> dict[str, Column]:
+        """Give each column its first candidate that fits the sample, or else the problem with the first of all."""
+        if not columns:
+            return {}
+        remaining = {column.name: list(self.candidates(column.declared)) for column in columns}
+        problems: dict[str, str] = {}
+        for fetched in self.sample(columns):
+            for column, convert in zip(columns, fetched.columns, strict=True):
+                for kind in remaining[column.name].copy():
+                    try:
+                        convert(kind)
+                    except Misfit as misfit:
+                        remaining[column.name].remove(kind)
+                        if kind == column.kind:
+                            problems[column.name] = str(misfit)
+        decided = {}
+        for column in columns:
+            if kinds := remaining[column.name]:
+                decided[column.name] = column._replace(kind=kinds[0])
+            else:
+                decided[column.name] = column._replace(problem=problems[column.name])
+        return decided
+
+    def changed_column(self, planned: Sequence[Column]) -> str:
+        """Describe the first column that is gone or has another declared type, or return ""."""
+        types = dict(self.declared_types())
+        for column in planned:
+            if column.name not in types:
+                return f"{self.name} no longer has the column {column.name!r}"
+            if types[column.name] != column.declared:
+                return f"column {column.name!r} of {self.name} was {column.declared}, and is now {types[column.name]}"
+        return ""
+
+    def describe(self, column: Column, problem: str) -> str:
+        return f"column {column.name!r} of {self.name} {problem}, or leave the column out"
+
+    # --- rows ---
+
+    def ranges(self, name: str, count: int) -> list[str]:
+        """Return up to `count` conditions on a column, of which any row satisfies exactly one. Raises SpecError.
+
+        The first and the last are open, so they also cover infinities and values that are added later. The last has
+        the nulls, and NaN, which PostgreSQL sorts after all numbers.
+        """
+        (column,) = self.columns([name])
+        if not _has_axis(column.kind):
+            found = f"{name!r} of type {column.declared or column.kind}"
+            raise SpecError(f"partition_on: found {found}, allowed: a column of numbers, dates, timestamps or times")
+        axis = None
+        if count > 1:
+            axis = self.axis(column)
+        if axis is None or axis.low >= axis.high:
+            return [ALWAYS]
+        cuts = [axis.constant(f"{cut:f}") for cut in _cuts(axis, count)]
+        subject = axis.subject
+        inner = [f"{subject} > {low} AND {subject} <= {high}" for low, high in pairwise(cuts)]
+        return [f"{subject} <= {cuts[0]}", *inner, f"{subject} > {cuts[-1]} OR {column.sql} IS NULL"]
+
+    def batches(self, columns: Sequence[Column], clause: str) -> Iterator[pa.RecordBatch]:
+        """Yield the rows in the planned types. Raises BadInput."""
+        if change := self.changed_column(columns):
+            raise BadInput(f"{change}; columns must not change while the job runs", url=self.name, offset=0)
+        schema = schema_of(columns)
+        with closing(self.fetch(columns, clause)) as chunks:
+            for fetched in chunks:
+                arrays = []
+                for column, convert in zip(columns, fetched.columns, strict=True):
+                    try:
+                        arrays.append(convert(column.kind))
+                    except Misfit as misfit:
+                        raise BadInput(self.describe(column, str(misfit)), url=self.name, offset=0) from None
+                yield batch_of(arrays, schema, rows=fetched.rows)
+
+
+def schema_of(columns: Sequence[Column]) -> pa.Schema:
+    return pa.schema([(column.name, column.kind) for column in columns])
+
+
+def text_constant(text: str) -> str:
+    """Return a string as standard SQL."""
+    escaped = text.replace("'", "''")
+    return f"'{escaped}'"
+
+
+def _has_axis(kind: pa.DataType) -> bool:
+    numbers = (pa.types.is_integer, pa.types.is_floating, pa.types.is_decimal)
+    return any(test(kind) for test in (*numbers, pa.types.is_date, pa.types.is_timestamp, pa.types.is_time))
+
+
+def _cuts(axis: Axis, count: int) -> list[Decimal]:
+    """Return from 1 to `count - 1` increasing numbers below `axis.high`, evenly spaced."""
+    with localcontext(_ROUNDING) as context:
+        step = (axis.high - axis.low) / count
+        exact = [axis.low + step * number for number in range(1, count)]
+        if axis.is_whole or step >= 1:
+            return sorted({cut.to_integral_value() for cut in exact})
+        rounded = [(cut / _FRACTION_UNIT).to_integral_value() * _FRACTION_UNIT for cut in exact]
+        context.prec = _FRACTION_DIGITS
+        return sorted(set(map(context.plus, rounded)))

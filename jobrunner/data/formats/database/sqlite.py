@@ -1,0 +1,19 @@
+"""Connections to SQLite files."""
+
+import os
+import sqlite3
+from typing import Literal
+from urllib.parse import quote
+
+from jobrunner.data.formats.database.address import Address, DatabaseError
+
+_BUSY_TIMEOUT_S = 60
+
+
+def connect(address: Address, *, mode: Literal["ro", "rw", "rwc"]) -> sqlite3.Connection:
+    """Return a connection in autocommit mode. Only "rwc" creates the file. Raises DatabaseError, sqlite3's errors."""
+    if mode != "rwc" and not os.path.exists(address.path):
+        hint = "an absolute path takes four slashes, as in sqlite:////data/shop.db, and every worker must see the file"
+        raise DatabaseError(f"the SQLite database {address.path} does not exist; {hint}", is_transient=True)
+    uri = f"file:{quote(os.fsencode(address.path))}?mode={mode}"
+    return sqlite3.connect(uri, uri=True, timeout=_BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False)

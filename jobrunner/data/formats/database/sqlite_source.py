@@ -1,0 +1,260 @@
+"""Reading from SQLite: its types, and its SQL for ranges and filters.
+
+SQLite stores an integer, a float, text or bytes in any column, whatever type that declares. So the declared type is
+only the first candidate, and the types of those four classes follow.
+"""
+
+import re
+import sqlite3
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import closing, contextmanager
+from datetime import date
+from decimal import Decimal
+from functools import partial
+from operator import length_hint
+
+import pyarrow as pa
+
+from jobrunner.data.formats.database.address import Address, Relation
+from jobrunner.data.formats.database.source import (
+    BATCH_BYTES,
+    BATCH_ROWS,
+    SAMPLE_ROWS,
+    Axis,
+    Column,
+    Fetched,
+    Misfit,
+    Source,
+    text_constant,
+)
+from jobrunner.data.formats.database.sqlite import connect
+from jobrunner.data.formats.values import text_types
+from jobrunner.data.formats.values.rows import column_of
+from jobrunner.data.formats.values.types import NoColumn
+from jobrunner.support.encoding.arrow import text_column
+
+_STORED = (pa.string(), pa.int64(), pa.float64(), pa.binary())
+_LOCAL_OR_INSTANT = [pa.timestamp("us"), pa.timestamp("us", "UTC")]
+# By the first word of the declared type.
+_NAMED = {
+    "BOOL": [pa.bool_()],
+    "BOOLEAN": [pa.bool_()],
+    "DATE": [pa.date32()],
+    "TIME": [pa.time64("us")],
+    "DATETIME": _LOCAL_OR_INSTANT,
+    "TIMESTAMP": _LOCAL_OR_INSTANT,
+    "TIMESTAMPTZ": _LOCAL_OR_INSTANT[::-1],
+    "INTERVAL": [pa.duration("us")],
+    "UUID": [pa.uuid()],
+    "JSON": [pa.json_()],
+}
+# SQLite's rules for the affinity of a column, in their order: https://sqlite.org/datatype3.html
+_AFFINITIES = (
+    ("INT", pa.int64()),
+    ("CHAR|CLOB|TEXT", pa.string()),
+    ("BLOB", pa.binary()),
+    ("REAL|FLOA|DOUB", pa.float64()),
+)
+_DECIMAL = re.compile(r"(DECIMAL|NUMERIC)[A-Z_ ]*\(\s*(?P<precision>\d+)\s*(,\s*(?P<scale>\d+)\s*)?\)")
+_RENAMED = re.compile(r"(?P<name>.*):\d+", re.DOTALL)  # How a view tells columns of one name apart.
+_DECIMAL128_DIGITS = 38
+_DECIMAL256_DIGITS = 76
+_INTEGERS = range(-(1 << 63), 1 << 63)
+_VALUE_BYTES = 32  # What Python needs for a value, besides its text or bytes.
+_NUMBER = "CAST({} AS NUMERIC)"  # SQLite would compare a bare number with a TEXT column as text.
+_ERRORS = (NoColumn, text_types.Misfit, pa.ArrowInvalid)
+
+
+@contextmanager
+def open_source(address: Address, relation: Relation) -> Iterator[Source]:
+    with closing(connect(address, mode="ro")) as connection:
+        connection.execute("BEGIN")
+        yield _SqliteSource(relation, connection)
+
+
+class _SqliteSource(Source):
+    def __init__(self, relation: Relation, connection: sqlite3.Connection) -> None:
+        super().__init__(relation)
+        self._connection = connection
+
+    def declared_types(self) -> list[tuple[str, str]]:
+        """The driver hides the declared types of a query, but a view shows them. A temporary one changes no file."""
+        self._connection.execute(f"CREATE TEMP VIEW IF NOT EXISTS jobrunner_source AS SELECT * FROM {self.sql}")
+        found = self._connection.execute("SELECT name, type FROM pragma_table_info('jobrunner_source')").fetchall()
+        names = {name for name, _ in found}
+        declared = []
+        for name, kind in found:
+            renamed = _RENAMED.fullmatch(name)
+            if renamed and renamed["name"] in names and self.relation.is_query:
+                name = renamed["name"]
+            declared.append((name, kind.upper()))
+        return declared
+
+    def candidates(self, declared: str) -> Sequence[pa.DataType]:
+        first_word = re.split(r"\W", declared)[0]
+        kinds = [*_decimal_type(declared), *_NAMED.get(first_word, []), *_affinity(declared), *_STORED]
+        if first_word in ("DECIMAL", "NUMERIC"):  # SQLite stores 2.0 as an integer, and the next value may be 2.5.
+            kinds.insert(len(_decimal_type(declared)), pa.float64())
+        return list(dict.fromkeys(kinds))
+
+    def fetch(self, columns: Sequence[Column], clause: str) -> Generator[Fetched, None, None]:
+        selected = ", ".join(column.sql for column in columns) or "NULL"
+        row_bytes = _VALUE_BYTES * len(columns)
+        rows = []
+        size = 0
+        for row in self._connection.execute(f"SELECT {selected} FROM {self.sql} {clause}"):
+            rows.append(row)
+            size += sum(map(length_hint, row), row_bytes)
+            if size >= BATCH_BYTES or len(rows) == BATCH_ROWS:
+                yield _fetched(rows, len(columns))
+                rows = []
+                size = 0
+        if rows:
+            yield _fetched(rows, len(columns))
+
+    def sample(self, columns: Sequence[Column]) -> Iterator[Fetched]:
+        """If a column without a declared type starts with nulls only, look further for its values."""
+        # In a view, newer versions of SQLite call such a column BLOB.
+        unseen = {number for number, column in enumerate(columns) if column.declared in ("", "BLOB")}
+        for fetched in super().sample(columns):
+            unseen = {number for number in unseen if _is_null(fetched, number)}
+            yield fetched
+        for number in sorted(unseen):
+            yield from self.fetch(columns, f"WHERE {columns[number].sql} IS NOT NULL LIMIT {SAMPLE_ROWS}")
+
+    def axis(self, column: Column) -> Axis | None:
+        kind = column.kind
+        subject = column.sql
+        is_time = pa.types.is_temporal(kind)
+        if not is_time and _affinity(column.declared) == [pa.string()]:  # Its least text is not its least number.
+            subject = f"CAST({subject} AS REAL)"
+        number = "{}"
+        constant = _NUMBER
+        comparable = f"{subject} > -9e999 AND {subject} < 9e999"  # Text and bytes are above infinity.
+        if is_time:
+            number = "strftime('%s', substr({}, 1, 19))"
+            constant = "datetime({}, 'unixepoch')"
+            comparable = f"{subject} >= ''"
+        if pa.types.is_time(kind):
+            number = "strftime('%s', substr({}, 1, 8))"
+            constant = "time({}, 'unixepoch')"
+        bounds = [number.format(f"{end}({subject})") for end in ("min", "max")]
+        query = f"SELECT {', '.join(bounds)} FROM {self.sql} WHERE {comparable}"
+        ((low, high),) = self._connection.execute(query).fetchall()
+        if low is None or high is None:
+            return None
+        is_whole = is_time or pa.types.is_integer(kind)
+        return Axis(subject, low=Decimal(low), high=Decimal(high), constant=constant.format, is_whole=is_whole)
+
+    def comparison(self, column: Column, symbol: str, values: Sequence[object]) -> str | None:
+        # A collation may order text in any way, and may find different texts equal, but never equal ones different.
+        if column.kind == pa.string() and symbol not in ("=", "IN"):
+            return None
+        constants = [_constant(column, value) for value in values]
+        if None in constants:
+            return None
+        return f"{column.sql} {symbol} ({', '.join(map(str, constants))})"
+
+
+def _constant(column: Column, value: object) -> str | None:
+    """Return the SQL of a value that SQLite compares with the column without converting either, or None.
+
+    A float is left out because SQLite's parser may miss its last bit, and a timestamp because it has many spellings.
+    """
+    kind = column.kind
+    is_text_column = _affinity(column.declared) == [pa.string()]
+    if type(value) is str and kind == pa.string() and is_text_column and value.isprintable():
+        return text_constant(value)
+    if type(value) is date and kind == pa.date32():
+        return text_constant(value.isoformat())
+    if type(value) is bool and kind == pa.bool_():
+        return _NUMBER.format(int(value))
+    if type(value) is int and kind in (pa.int64(), pa.float64()) and value in _INTEGERS:
+        return _NUMBER.format(value)
+    return None
+
+
+# --- types -----------------------------------------------------------------------------------------------------------
+
+
+def _affinity(declared: str) -> list[pa.DataType]:
+    """Return the type to which SQLite converts the values that it can, if there is one."""
+    return [kind for pattern, kind in _AFFINITIES if re.search(pattern, declared)][:1]
+
+
+def _decimal_type(declared: str) -> list[pa.DataType]:
+    match = _DECIMAL.fullmatch(declared)
+    if match is None:
+        return []
+    precision = int(match["precision"])
+    scale = int(match["scale"] or 0)
+    if not max(scale, 1) <= precision <= _DECIMAL256_DIGITS:
+        return []
+    if precision <= _DECIMAL128_DIGITS:
+        return [pa.decimal128(precision, scale)]
+    return [pa.decimal256(precision, scale)]
+
+
+def _fetched(rows: list[tuple[object, ...]], count: int) -> Fetched:
+    columns = list(zip(*rows, strict=True))[:count]
+    return Fetched(len(rows), [partial(_convert, values) for values in columns])
+
+
+def _is_null(fetched: Fetched, column: int) -> bool:
+    try:
+        fetched.columns[column](pa.null())
+    except Misfit:
+        return False
+    return True
+
+
+def _convert(values: Sequence[object], kind: pa.DataType) -> pa.Array:
+    """Raises Misfit."""
+    try:
+        return _exact_column(values, kind)
+    except _ERRORS:
+        row = text_types.first_failure(len(values), lambda start, end: _exact_column(values[start:end], kind))
+    raise Misfit(
+        f"holds {values[row]!r:.100}, which does not fit {kind}; read it with a query that has CAST(column AS TEXT)"
+    )
+
+
+def _exact_column(values: Sequence[object], kind: pa.DataType) -> pa.Array:
+    """Raises one of _ERRORS."""
+    classes = set(map(type, values)) - {type(None)}
+    if not classes:
+        return pa.nulls(len(values), kind)
+    if not classes <= _classes_of(kind):
+        raise NoColumn("a value has another class")
+    if kind in _STORED:
+        return column_of(values, kind)
+    if pa.types.is_duration(kind):
+        return column_of(values, pa.int64()).cast(kind)
+    if pa.types.is_boolean(kind):
+        if not set(values) <= {0, 1, None}:
+            raise NoColumn("a value is neither 0 nor 1")
+        return column_of(values, pa.int64()).cast(kind)
+    spelled = text_column([None if value is None else str(value) for value in values])
+    if kind == pa.json_():
+        return pa.ExtensionArray.from_storage(kind, spelled)
+    if pa.types.is_date(kind):  # Without spaces around them, dates have the order of their texts.
+        return spelled.cast(kind)
+    parsed = text_types.parse_texts(spelled, kind)
+    if parsed.null_count > spelled.null_count:
+        raise NoColumn("a text is empty")
+    return parsed
+
+
+def _classes_of(kind: pa.DataType) -> set[type]:
+    """Return the classes in which SQLite may hold the values of a type."""
+    if pa.types.is_null(kind):
+        return set()
+    if pa.types.is_decimal(kind) or kind == pa.json_():
+        return {int, float, str}
+    if kind == pa.float64():
+        return {int, float}
+    if kind in (pa.int64(), pa.bool_(), pa.duration("us")):
+        return {int}
+    if kind == pa.binary():
+        return {bytes}
+    return {str}

@@ -1,0 +1,72 @@
+"""The table that a job writes, and the layout of its parts: a sequence of blocks, each preceded by its length."""
+
+import struct
+from collections.abc import Callable, Iterable, Iterator
+from typing import BinaryIO, Literal
+
+import msgspec
+
+from jobrunner.data.formats.database.address import Address, TableName
+from jobrunner.data.formats.lazy_imports import pa
+
+Mode = Literal["error", "append", "overwrite"]
+
+_LENGTH = struct.Struct("<Q")
+_CODEC = "lz4"
+
+
+class Column(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A column of a table. `type` is spelled as the database reports it, with domains resolved."""
+
+    name: str
+    type: str
+    is_generated: bool = False  # Only the server may set it.
+    is_required: bool = False  # It has no default, and allows no nulls.
+
+
+class Target(msgspec.Struct, frozen=True):
+    """The table that a job writes, as the submitter found it."""
+
+    address: Address
+    table: TableName
+    mode: Mode
+    columns: tuple[Column, ...] | None = None  # None if the job creates the table.
+
+
+class Block(msgspec.Struct, frozen=True, array_like=True):
+    """Rows that are converted for these columns. A part without rows has one block, which only names the columns."""
+
+    columns: tuple[Column, ...]
+    rows: int
+    bytes: int  # Of `data`.
+    compressed: memoryview
+
+    @property
+    def data(self) -> memoryview:
+        """CSV for PostgreSQL, and for SQLite the values of each column in MessagePack."""
+        return memoryview(pa.decompress(self.compressed, self.bytes, _CODEC)).cast("B")
+
+    def write_to(self, write: Callable[[memoryview], object]) -> None:
+        encoded = msgspec.msgpack.encode(self)
+        write(memoryview(_LENGTH.pack(len(encoded))))
+        write(memoryview(encoded))
+
+
+def write_block(stream: BinaryIO, columns: tuple[Column, ...], rows: int, data: memoryview) -> None:
+    compressed = memoryview(pa.compress(data, _CODEC))
+    Block(columns, rows, data.nbytes, compressed).write_to(stream.write)
+
+
+def read_blocks(chunks: Iterable[bytes]) -> Iterator[Block]:
+    """Yield the complete blocks of a part, whose bytes may be divided anywhere. Raises msgspec.DecodeError."""
+    held = bytearray()
+    for chunk in chunks:
+        held += chunk
+        while len(held) >= _LENGTH.size:
+            (length,) = _LENGTH.unpack_from(held)
+            end = _LENGTH.size + length
+            if len(held) < end:
+                break
+            encoded = held[_LENGTH.size : end]
+            del held[:end]
+            yield msgspec.msgpack.decode(encoded, type=Block)

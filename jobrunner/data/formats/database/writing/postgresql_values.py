@@ -1,0 +1,234 @@
+"""PostgreSQL's column types for Arrow's, and the CSV in which COPY receives values. Functions raise NoColumn.
+
+The server refuses a value that is too large or malformed. The checks here cover what it would change instead.
+"""
+
+import re
+from collections.abc import Callable, Sequence
+from itertools import islice
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.csv as pa_csv
+
+from jobrunner.data.formats.database.writing import texts
+from jobrunner.data.formats.database.writing.parts import Column
+from jobrunner.data.formats.database.writing.texts import misfit
+from jobrunner.data.formats.values.rows import conform
+from jobrunner.support.encoding.arrow import python_values, text_column
+
+NAME_BYTES_MAX = 63  # The server truncates longer names.
+
+_NEW_TYPES = {
+    "null": "text", "bool": "boolean", "int8": "smallint", "uint8": "smallint", "int16": "smallint",
+    "uint16": "integer", "int32": "integer", "uint32": "bigint", "int64": "bigint", "uint64": "numeric(20,0)",
+    "halffloat": "real", "float": "real", "double": "double precision", "date32": "date", "date64": "date",
+    "time32": "time without time zone", "time64": "time without time zone", "duration": "interval",
+    "month_day_nano_interval": "interval", "extension<arrow.uuid>": "uuid", "extension<arrow.json>": "jsonb",
+}  # fmt: skip
+_ARROW_TYPES = {
+    "boolean": pa.bool_(), "smallint": pa.int16(), "integer": pa.int32(), "bigint": pa.int64(),
+    "double precision": pa.float64(),
+}  # fmt: skip
+# The types that take a string, and keep its value or refuse it.
+_PARSED = frozenset(
+    {"text", "citext", "bpchar", "uuid", "enum", "xml", "inet", "cidr", "macaddr", "macaddr8", "bit", "bit varying"}
+)
+_MODIFIERS = re.compile(r"\((-?\d+(?:,-?\d+)?)\)")
+_ZONED_TIME = re.compile(r"\d\d?:\d\d(:\d\d(\.\d+)?)? ?(Z|[+-]\d\d(:?\d\d){0,2})")
+_SYSTEM_COLUMNS = ("tableoid", "xmin", "cmin", "xmax", "cmax", "ctid")
+_FRACTION = re.compile(r"\.(\d*[1-9])")
+
+
+def new_type(kind: pa.DataType, name: str) -> str:
+    """Return the type of a new table's column."""
+    if name in _SYSTEM_COLUMNS:
+        raise misfit(name, "PostgreSQL has a system column of this name; rename the field")
+    if pa.types.is_dictionary(kind):
+        return new_type(kind.value_type, name)
+    if texts.is_list(kind) and not texts.is_nested(kind.value_type):
+        return f"{new_type(kind.value_type, name)}[]"
+    if texts.is_nested(kind):  # An array of several dimensions would have to be rectangular.
+        return "jsonb"
+    if texts.is_string(kind):
+        return "text"
+    if texts.is_bytes(kind):
+        return "bytea"
+    if pa.types.is_decimal(kind):
+        return f"numeric({kind.precision - min(kind.scale, 0)},{max(kind.scale, 0)})"
+    if pa.types.is_timestamp(kind):
+        if kind.tz:
+            return "timestamp with time zone"
+        return "timestamp without time zone"
+    family = str(kind).partition("[")[0]
+    if family not in _NEW_TYPES:
+        raise misfit(name, f"PostgreSQL has no type for {kind}")
+    return _NEW_TYPES[family]
+
+
+def converted(values: pa.Array, column: Column) -> pa.Array:
+    """Return an array whose form in Arrow's CSV is the server's input for the same values."""
+    values = texts.plain(values)
+    name = column.name
+    if pa.types.is_null(values.type):
+        return pa.nulls(len(values), pa.string())
+    if column.type.endswith("[]"):
+        return _array_texts(values, Column(name, column.type.removesuffix("[]")))
+    family = _MODIFIERS.sub("", column.type)
+    modifiers = []
+    if found := _MODIFIERS.search(column.type):
+        modifiers = list(map(int, found[1].split(",")))
+    if family in _ARROW_TYPES:
+        return conform(values, _ARROW_TYPES[family], name)
+    if family in _PARSED:
+        return _strings(values, name)
+    if family not in _CONVERTERS:
+        raise misfit(name, "jobrunner cannot write this type of column")
+    return _CONVERTERS[family](values, name, *modifiers)
+
+
+def encode(columns: Sequence[pa.Array]) -> memoryview:
+    """Return the CSV of converted columns. Arrow quotes every string, so only a null is an empty field."""
+    batch = pa.RecordBatch.from_arrays(columns, names=list(map(str, range(len(columns)))))
+    sink = pa.BufferOutputStream()
+    pa_csv.write_csv(batch, sink, pa_csv.WriteOptions(include_header=False, batch_size=8_192))
+    return memoryview(sink.getvalue())
+
+
+def _reals(values: pa.Array, name: str) -> pa.Array:
+    """Allow a double if the column keeps its bits, or its digits, as for 0.1."""
+    singles = conform(values, pa.float32(), name)
+    if values.type == pa.float64():
+        has_bits = pc.equal(singles.cast(pa.float64()), values)
+        has_digits = pc.equal(singles.cast(pa.string()).cast(pa.float64()), values)
+        is_kept = pc.or_(pc.or_(has_bits, has_digits), pc.is_nan(values))
+        rounded = values.filter(pc.invert(is_kept))
+        if len(rounded):
+            raise misfit(name, f"{rounded[0].as_py()} would be rounded; cast the field to float32 to allow that")
+    return singles
+
+
+def _numerics(values: pa.Array, name: str, precision: int | None = None, scale: int | None = None) -> pa.Array:
+    kind = values.type
+    if pa.types.is_decimal(kind):
+        has_room = scale is None or kind.scale <= scale
+    elif pa.types.is_integer(kind):
+        has_room = scale is None or scale >= 0
+    elif pa.types.is_floating(kind) or texts.is_string(kind):
+        has_room = scale is None
+    else:
+        raise misfit(name, f"found {kind}, allowed: numbers")
+    if has_room:
+        return values.cast(pa.string())
+    assert scale is not None
+    digits = values.cast(pa.string())
+    for text in python_values(digits.drop_null().unique()):
+        texts.check_places(text, name, scale=scale)
+    return digits
+
+
+def _strings(values: pa.Array, name: str, characters_max: int | None = None) -> pa.Array:
+    strings = conform(values, pa.string(), name)
+    codes = np.frombuffer(strings.buffers()[2] or b"", np.uint8)  # Much faster to search than each value.
+    if codes.min(initial=1) == 0 and pc.any(pc.match_substring(strings, "\0")).as_py():
+        raise misfit(name, "a value has the character NUL, which PostgreSQL cannot store")
+    if characters_max is not None:  # The server would drop spaces beyond the limit.
+        longest = pc.max(pc.utf8_length(strings)).as_py() or 0
+        if longest > characters_max:
+            raise misfit(name, f"a value has {longest} characters")
+    return strings
+
+
+def _bytes_texts(values: pa.Array, name: str) -> pa.Array:
+    return texts.each_text(conform(values, pa.binary(), name), _hexadecimal)
+
+
+def _hexadecimal(data: bytes) -> str:
+    return f"\\x{data.hex()}"
+
+
+def _times(values: pa.Array, name: str, digits: int = 6) -> pa.Array:
+    return texts.time_texts(values, name, digits=digits)
+
+
+def _zoned_times(values: pa.Array, name: str, digits: int = 6) -> pa.Array:
+    """Arrow has no type for a time of day with an offset, so it is a string."""
+    strings = conform(values, pa.string(), name)
+    for text in python_values(strings.drop_null().unique()):
+        if not _ZONED_TIME.fullmatch(text):  # The server would add its own zone, or drop a date.
+            raise misfit(name, f"found {text!r:.100}, allowed: a time with an offset, such as 12:00:00+01:00")
+        if (fraction := _FRACTION.search(text)) and len(fraction[1]) > digits:
+            raise misfit(name, f"{text} would be rounded to {digits} decimal places of a second")
+    return strings
+
+
+def _timestamps(values: pa.Array, name: str, digits: int = 6) -> pa.Array:
+    return texts.timestamp_texts(values, name, has_zone=False, digits=digits)
+
+
+def _instants(values: pa.Array, name: str, digits: int = 6) -> pa.Array:
+    naive = texts.timestamp_texts(values, name, has_zone=True, digits=digits)
+    offset, separator = text_column(["+00", ""])
+    return pc.binary_join_element_wise(naive, offset, separator)
+
+
+def _intervals(values: pa.Array, name: str, digits: int = 6) -> pa.Array:
+    def text_of_parts(parts: tuple[int, int, int]) -> str:
+        months, days, nanoseconds = parts
+        if nanoseconds % 10 ** (9 - digits):
+            raise misfit(name, f"a value would be rounded to {digits} decimal places of a second")
+        seconds, fraction = divmod(abs(nanoseconds) // 1_000, 1_000_000)
+        minutes, seconds = divmod(seconds, 60)
+        hours, minutes = divmod(minutes, 60)
+        sign = "-" if nanoseconds < 0 else "+"  # With a sign on each part, IntervalStyle does not matter.
+        return f"{months:+} months {days:+} days {sign}{hours}:{minutes:02}:{seconds:02}.{fraction:06}"
+
+    def text_of_duration(microseconds: int) -> str:
+        days, rest = divmod(abs(microseconds), 86_400_000_000)
+        sign = -1 if microseconds < 0 else 1
+        return text_of_parts((0, sign * days, sign * rest * 1_000))
+
+    if values.type == pa.month_day_nano_interval():
+        return texts.each_text(values, text_of_parts)
+    return texts.each_text(conform(values, pa.duration("us"), name).view(pa.int64()), text_of_duration)
+
+
+def _array_texts(values: pa.Array, item: Column) -> pa.Array:
+    if not texts.is_list(values.type):
+        raise misfit(item.name, f"found {values.type}, allowed: a list")
+    items = values.flatten()
+    if texts.is_list(items.type) and item.type not in ("json", "jsonb"):
+        literals = python_values(_array_texts(items, item))
+        if None in literals or "{}" in literals:
+            raise misfit(item.name, "an array cannot hold a list that is empty or None")
+    else:
+        literals = list(map(_array_item, python_values(converted(items, item).cast(pa.string()))))
+    rest = iter(literals)
+    lengths = python_values(pc.list_value_length(values))
+    return text_column([None if length is None else "{" + ",".join(islice(rest, length)) + "}" for length in lengths])
+
+
+def _array_item(text: str | None) -> str:
+    if text is None:
+        return "NULL"
+    escaped = text.replace("\\", "\\\\").replace('"', '\\"')
+    return f'"{escaped}"'
+
+
+# Each takes the values, the column's name, and the numbers in the parentheses of its type.
+_CONVERTERS: dict[str, Callable[..., pa.Array]] = {
+    "real": _reals,
+    "numeric": _numerics,
+    "character": _strings,
+    "character varying": _strings,
+    "bytea": _bytes_texts,
+    "json": texts.json_texts,
+    "jsonb": texts.json_texts,
+    "date": texts.date_texts,
+    "time without time zone": _times,
+    "time with time zone": _zoned_times,
+    "timestamp without time zone": _timestamps,
+    "timestamp with time zone": _instants,
+    "interval": _intervals,
+}

@@ -1,0 +1,156 @@
+"""SQLite's declared types for Arrow's, and the values that are bound to an INSERT. Functions raise NoColumn.
+
+SQLite converts a value to the affinity of its column, which follows from the declared type. So text may become a
+number, and a number may lose digits. Source: https://www.sqlite.org/datatype3.html
+"""
+
+import re
+from collections.abc import Sequence
+from decimal import Decimal
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from jobrunner.data.formats.database.writing import texts
+from jobrunner.data.formats.database.writing.parts import Column
+from jobrunner.data.formats.database.writing.texts import misfit
+from jobrunner.data.formats.values.rows import conform
+from jobrunner.support.encoding.arrow import number_column, python_values, text_column
+
+NAME_BYTES_MAX = 1_000_000
+
+# The word TEXT gives a column that affinity.
+_NEW_TYPES = {
+    "null": "", "bool": "BOOLEAN", "halffloat": "REAL", "float": "REAL", "double": "REAL", "date32": "DATE",
+    "date64": "DATE", "time32": "TIME", "time64": "TIME", "duration": "INTERVAL",
+    "extension<arrow.uuid>": "UUID TEXT", "extension<arrow.json>": "JSON TEXT",
+}  # fmt: skip
+_AFFINITIES = (("INT", "INTEGER"), ("CHAR|CLOB|TEXT", "TEXT"), ("BLOB|^$", "BLOB"), ("REAL|FLOA|DOUB", "REAL"))
+_DECIMAL_TEXT = re.compile(r"DECIMAL TEXT ?\((\d+), ?(\d+)\)")
+_NUMBER = r"^\s*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?\s*$"
+_EXACT_MAX = 1 << 53  # Up to here, a double holds every integer.
+
+
+def new_type(kind: pa.DataType, name: str) -> str:
+    """Return the declared type of a new table's column."""
+    if pa.types.is_dictionary(kind):
+        return new_type(kind.value_type, name)
+    if texts.is_nested(kind):
+        return "JSON TEXT"
+    if texts.is_string(kind):
+        return "TEXT"
+    if texts.is_bytes(kind):
+        return "BLOB"
+    if pa.types.is_integer(kind):
+        return "INTEGER"
+    if pa.types.is_decimal(kind):
+        return f"DECIMAL TEXT({kind.precision - min(kind.scale, 0)},{max(kind.scale, 0)})"
+    if pa.types.is_timestamp(kind):
+        if kind.tz:
+            return "TIMESTAMPTZ"
+        return "TIMESTAMP"
+    family = str(kind).partition("[")[0]
+    if family not in _NEW_TYPES:
+        raise misfit(name, f"SQLite has no type for {kind}")
+    return _NEW_TYPES[family]
+
+
+def converted(values: pa.Array, column: Column) -> pa.Array:
+    """Return integers, doubles, strings or bytes, whose values the column keeps."""
+    values = texts.plain(values)
+    name = column.name
+    declared = column.type.upper()
+    affinity = next((affinity for words, affinity in _AFFINITIES if re.search(words, declared)), "NUMERIC")
+    if pa.types.is_null(values.type):
+        return values
+    if declared.startswith("JSON"):
+        stored = texts.json_texts(values, name)
+    elif found := _DECIMAL_TEXT.fullmatch(declared):
+        stored = _decimal_texts(values, name, precision=int(found[1]), scale=int(found[2]))
+    elif pa.types.is_decimal(values.type) and affinity in ("TEXT", "BLOB"):
+        stored = texts.each_text(values, "{:f}".format)
+    else:
+        stored = _stored(values, name)
+    if affinity == "TEXT" and stored.type != pa.binary():
+        return conform(stored, pa.string(), name)
+    if affinity == "INTEGER":
+        return conform(stored, pa.int64(), name)
+    if affinity == "REAL":
+        return conform(stored, pa.float64(), name)
+    if affinity == "NUMERIC" and stored.type == pa.string():
+        numbers = stored.filter(pc.match_substring_regex(stored, _NUMBER))
+        if len(numbers):
+            raise misfit(name, f"the text {numbers[0].as_py()!r:.100} would become a number")
+    return stored
+
+
+def encode(columns: Sequence[pa.Array]) -> memoryview:
+    return memoryview(msgspec.msgpack.encode(list(map(python_values, columns))))
+
+
+def _stored(values: pa.Array, name: str) -> pa.Array:
+    """Convert values to one of SQLite's storage classes."""
+    kind = values.type
+    if pa.types.is_boolean(kind):
+        return values.cast(pa.int64())
+    if pa.types.is_integer(kind):
+        return conform(values, pa.int64(), name)
+    if pa.types.is_floating(kind):
+        doubles = conform(values, pa.float64(), name)
+        if pc.any(pc.is_nan(doubles)).as_py():
+            raise misfit(name, "SQLite would store NaN as a null; replace it with None")
+        return doubles
+    if pa.types.is_decimal(kind):
+        return _decimal_numbers(values, name)
+    if texts.is_string(kind):
+        return conform(values, pa.string(), name)
+    if texts.is_bytes(kind):
+        return conform(values, pa.binary(), name)
+    if texts.is_nested(kind):
+        return texts.json_texts(values, name)
+    if pa.types.is_duration(kind):
+        return conform(values, pa.duration("us"), name).view(pa.int64())
+    return _temporal_texts(values, name)
+
+
+def _temporal_texts(values: pa.Array, name: str) -> pa.Array:
+    """Return the text that Python's `isoformat(" ")` and SQLite's own functions give, so that they compare equal."""
+    kind = values.type
+    if pa.types.is_date(kind):
+        return texts.date_texts(values, name)
+    if pa.types.is_time(kind):
+        return pc.replace_substring(texts.time_texts(values, name), ".000000", "")
+    if not pa.types.is_timestamp(kind):
+        raise misfit(name, f"SQLite has no type for {kind}")
+    naive = pc.replace_substring(texts.timestamp_texts(values, name, has_zone=bool(kind.tz)), ".000000", "")
+    if not kind.tz:
+        return naive
+    offset, separator = text_column(["+00:00", ""])
+    return pc.binary_join_element_wise(naive, offset, separator)
+
+
+def _decimal_numbers(values: pa.Array, name: str) -> pa.Array:
+    """Convert decimals to integers if they all are, and otherwise to doubles that are printed with the same digits."""
+    if values.type.scale <= 0:
+        return conform(values, pa.int64(), name)
+    decimals = python_values(values)
+    for value in decimals:
+        if value is not None and (Decimal(repr(float(value))) != value or abs(value) > _EXACT_MAX):
+            raise misfit(name, f"{value} would be rounded to a double")
+    doubles = number_column(np.array([float(value or 0) for value in decimals], np.float64))
+    return pc.if_else(values.is_valid(), doubles, pa.nulls(len(values), pa.float64()))
+
+
+def _decimal_texts(values: pa.Array, name: str, *, precision: int, scale: int) -> pa.Array:
+    """Give all numbers the column's decimal places, so that equal ones have equal text."""
+
+    def text_of(value: object) -> str:
+        texts.check_places(str(value), name, scale=scale)
+        number = Decimal(str(value))
+        if not number.is_finite() or (number and number.adjusted() >= precision - scale):
+            raise misfit(name, f"{value} does not fit")
+        return f"{number:.{scale}f}"
+
+    return texts.each_text(values, text_of)

@@ -1,0 +1,175 @@
+"""The text forms of values that both databases share. Functions raise NoColumn, with the column's name."""
+
+import math
+from collections.abc import Callable
+from decimal import Decimal, InvalidOperation
+from typing import TypeVar
+from uuid import UUID
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from jobrunner.data.formats.values.rows import conform, row_type
+from jobrunner.data.formats.values.types import NoColumn
+from jobrunner.support.encoding.arrow import NUMPY, NoPythonValue, from_numpy, python_values, text_column
+
+T = TypeVar("T")
+
+_DAYS = range(-719_162, 2_932_897)  # Since 1970, of the years 1 to 9999.
+_DAY_MICROSECONDS = 86_400_000_000
+_json_encoder = msgspec.json.Encoder(decimal_format="number")
+
+
+def misfit(name: str, reason: str) -> NoColumn:
+    return NoColumn(f"field {name!r}: {reason}")
+
+
+def extension_name(kind: pa.DataType) -> str:
+    if isinstance(kind, pa.BaseExtensionType):
+        return str(kind.extension_name)
+    return ""
+
+
+def is_list(kind: pa.DataType) -> bool:
+    return bool(pa.types.is_list(kind) or pa.types.is_large_list(kind) or pa.types.is_fixed_size_list(kind))
+
+
+def is_nested(kind: pa.DataType) -> bool:
+    return bool(is_list(kind) or pa.types.is_struct(kind) or pa.types.is_map(kind))
+
+
+def is_string(kind: pa.DataType) -> bool:
+    return bool(row_type(kind) == "str")
+
+
+def is_bytes(kind: pa.DataType) -> bool:
+    return bool(row_type(kind) == "bytes" or pa.types.is_fixed_size_binary(kind))
+
+
+def plain(values: pa.Array) -> pa.Array:
+    """Decode a dictionary, and convert UUIDs and JSON to strings."""
+    if pa.types.is_dictionary(values.type):
+        return plain(values.dictionary_decode())
+    extension = extension_name(values.type)
+    if extension == "arrow.json":
+        return values.storage
+    if extension == "arrow.uuid":
+        return each_text(values.storage, _uuid_text)
+    return values
+
+
+def _uuid_text(data: bytes) -> str:
+    return str(UUID(bytes=data))
+
+
+def each_text(values: pa.Array, to_text: Callable[[T], str]) -> pa.Array:
+    """Return a string column with the result of a function for each Python value other than None."""
+    return text_column([None if value is None else to_text(value) for value in python_values(values)])
+
+
+def json_texts(values: pa.Array, name: str) -> pa.Array:
+    """Convert values to JSON. Strings are taken to be JSON already."""
+    if is_string(values.type):
+        return conform(values, pa.string(), name)
+    kind = values.type
+    try:
+        return each_text(values, lambda value: json_text(_with_objects(value, kind), name))
+    except NoPythonValue as error:
+        raise misfit(name, str(error)) from None
+
+
+def json_text(value: object, name: str) -> str:
+    """Convert a captured Python value to JSON."""
+    try:
+        return _json_encoder.encode(_finite(value)).decode()
+    except (TypeError, ValueError) as error:
+        raise misfit(name, f"a value cannot be written as JSON: {error}") from None
+
+
+def _finite(value: object) -> object:
+    """Return a value without numpy objects. Raises ValueError for NaN and infinity, which would become null."""
+    if isinstance(value, dict):
+        return {key: _finite(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return list(map(_finite, value))
+    if isinstance(value, NUMPY):
+        return _finite(from_numpy(value))
+    if isinstance(value, float) and not math.isfinite(value):
+        raise ValueError(f"it has no {value}")
+    return value
+
+
+def _with_objects(value: object, kind: pa.DataType) -> object:
+    """Convert the maps in a value, which Arrow gives as lists of pairs, to dicts."""
+    if isinstance(value, dict) and pa.types.is_struct(kind):
+        return {field.name: _with_objects(value[field.name], field.type) for field in kind}
+    if isinstance(value, list) and pa.types.is_map(kind):
+        items = {key: _with_objects(item, kind.item_type) for key, item in value}
+        if len(items) < len(value):
+            raise NoPythonValue("a map has the same key twice")
+        return items
+    if isinstance(value, list) and is_list(kind):
+        return [_with_objects(item, kind.value_type) for item in value]
+    return value
+
+
+def date_texts(values: pa.Array, name: str) -> pa.Array:
+    dates = _parsed(values, pa.date32(), name)
+    _check_years(dates.view(pa.int32()), name, per_day=1)
+    return dates.cast(pa.string())
+
+
+def time_texts(values: pa.Array, name: str, *, digits: int = 6) -> pa.Array:
+    times = conform(values, pa.time64("us"), name)
+    _check_digits(times.view(pa.int64()), name, digits=digits)
+    return times.cast(pa.string())
+
+
+def timestamp_texts(values: pa.Array, name: str, *, has_zone: bool, digits: int = 6) -> pa.Array:
+    """Convert timestamps to text without an offset. Those with a time zone are given in UTC."""
+    kind = pa.timestamp("us")
+    if has_zone:
+        kind = pa.timestamp("us", "UTC")
+    microseconds = _parsed(values, kind, name).view(pa.int64())
+    _check_years(microseconds, name, per_day=_DAY_MICROSECONDS)
+    _check_digits(microseconds, name, digits=digits)
+    return microseconds.view(pa.timestamp("us")).cast(pa.string())
+
+
+def _parsed(values: pa.Array, kind: pa.DataType, name: str) -> pa.Array:
+    """Like `conform`, but also accept ISO 8601, in which JSON has its dates. Arrow's parser never rounds."""
+    if not is_string(values.type):
+        return conform(values, kind, name)
+    try:
+        return conform(values, pa.string(), name).cast(kind)
+    except pa.ArrowInvalid as error:
+        raise misfit(name, str(error)) from None
+
+
+def _check_digits(microseconds: pa.Array, name: str, *, digits: int) -> None:
+    """Raise NoColumn if a time has more than `digits` decimal places of a second."""
+    if digits >= 6:
+        return
+    numbers = np.array(python_values(microseconds.drop_null()), np.int64)
+    if np.any(numbers % 10 ** (6 - digits)):
+        raise misfit(name, f"a value would be rounded to {digits} decimal places of a second")
+
+
+def check_places(text: str, name: str, *, scale: int) -> None:
+    """Raise NoColumn unless a text is a number with at most `scale` decimal places."""
+    try:
+        _, digits, exponent = Decimal(text).as_tuple()
+    except InvalidOperation:
+        raise misfit(name, f"{text!r:.100} is not a number") from None
+    if not isinstance(exponent, int):  # NaN or infinity.
+        return
+    if exponent < -scale and any(digits[exponent + scale :]):
+        raise misfit(name, f"{text} would be rounded to {scale} decimal places")
+
+
+def _check_years(numbers: pa.Array, name: str, *, per_day: int) -> None:
+    for number in pc.min_max(numbers).as_py().values():
+        if number is not None and number // per_day not in _DAYS:
+            raise misfit(name, "a value is outside the years 1 to 9999")

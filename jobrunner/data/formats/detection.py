@@ -1,0 +1,340 @@
+"""Detection of a file's compression, encoding or binary format from its first bytes, and decoding of text files.
+
+The client runs the detection before the job starts, so that unsplittable files are not split and unreadable files are
+rejected by name. Readers repeat it for every file that they read from the start.
+
+Readers split text at 0x0a. In some encodings, such as UTF-16, that byte can be part of another character. Such files
+are transcoded to UTF-8 on the fly. Undecodable bytes are preserved as lone surrogates, as with `surrogateescape`.
+"""
+
+import codecs
+import re
+import zlib
+from functools import lru_cache, partial
+from typing import Any, BinaryIO, cast
+
+import msgspec
+
+from jobrunner.data.formats.lazy_imports import compression
+from jobrunner.data.storage.filesystem import read_exactly
+from jobrunner.data.storage.urls import compression_of
+from jobrunner.support.errors import SpecError
+
+HEAD_BYTES = 512
+
+# The UTF-32 LE byte order mark starts with the UTF-16 LE one, so it must come first.
+_MARKS = (
+    (codecs.BOM_UTF8, "utf-8"),
+    (codecs.BOM_UTF32_LE, "utf-32-le"),
+    (codecs.BOM_UTF32_BE, "utf-32-be"),
+    (codecs.BOM_UTF16_LE, "utf-16-le"),
+    (codecs.BOM_UTF16_BE, "utf-16-be"),
+)
+_COMPRESSED = (
+    (b"\x1f\x8b\x08", "gzip"),
+    (b"\x28\xb5\x2f\xfd", "zstd"),
+    (b"\x50\x2a\x4d\x18", "zstd"),  # pzstd output starts with a skippable frame.
+    (b"\xfd7zXZ\x00", "xz"),
+    (b"\x04\x22\x4d\x18", "lz4"),
+)
+_WHOLE = 'input_format = "files" passes each file to the map function'
+UNPACK = f"unpack it, or {_WHOLE}"
+_FOREIGN = (  # Magic numbers of binary formats.
+    (b"PK\x03\x04", "a ZIP archive (possibly a spreadsheet)", UNPACK),
+    (b"PK\x05\x06", "a ZIP archive", UNPACK),
+    (b"7z\xbc\xaf\x27\x1c", "a 7z archive", UNPACK),
+    (b"Rar!\x1a\x07", "a RAR archive", UNPACK),
+    (b"\x1f\x9d", "compressed by `compress`", UNPACK),
+    (b"\x89LZO\x00", "compressed by lzop", UNPACK),
+    (b"\x02\x21\x4c\x18", "compressed in the legacy lz4 format", UNPACK),
+    (b"\xff\x06\x00\x00sNaPpY", "compressed as framed snappy", UNPACK),
+    (b"SEQ\x06", "a Hadoop SequenceFile", 'input_format = "sequence" reads it'),
+    (b"PAR1\x15", "a Parquet file", 'input_format = "parquet" reads it'),
+    (b"ARROW1\x00\x00", "an Arrow file", 'input_format = "arrow" reads it'),
+    (b"\xff\xff\xff\xff", "an Arrow stream", 'input_format = "arrow" reads it'),
+    (b"FEA1\x00", "a Feather file of version 1", "write it again as version 2"),
+    (b"Obj\x01", "an Avro file", 'input_format = "avro" reads it'),
+    (b"SQLite format 3\x00", "an SQLite database", f"export its tables, or {_WHOLE}"),
+    (b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1", "a legacy Excel or Word document", f"save it as CSV, or {_WHOLE}"),
+    (b"\x89PNG\r\n\x1a\n", "an image", _WHOLE),
+    (b"\xff\xd8\xff", "an image", _WHOLE),
+    (b"\x7fELF", "a program", _WHOLE),
+)
+_TEXT = re.compile(rb"[\t\n\r -~]{2}[\t\n\r -\xff]*+")  # Matches most text, and no other format except bzip2.
+_WARC = re.compile(rb"WARC/[01]\.[0-9]+\r?\n")
+_NUL_HEADED = ((b"ORC", "an ORC file", 'input_format = "orc" reads it'), (b"%PDF-", "a PDF", _WHOLE))
+
+
+class Content(msgspec.Struct, frozen=True):
+    compression: str = ""  # "" if the file is not compressed.
+    mark: int = 0  # Length of the byte order mark in bytes.
+    encoding: str = ""  # From the byte order mark or the user's setting; "" means UTF-8.
+    foreign: str = ""  # For a file that is not readable as text: its format and a hint.
+
+    @property
+    def whole(self) -> bool:
+        """True if the file is not splittable."""
+        return bool(self.compression) or not is_splittable(self.encoding or "utf-8")
+
+
+_PLAIN = Content()
+
+
+def recognise(head: bytes, url: str, *, encoding: str = "") -> Content:
+    """Detect a file's format from its first HEAD_BYTES. `encoding` is the user's setting, or ""."""
+    if is_zip(url):
+        return Content("zip")
+    is_plain_text = _TEXT.fullmatch(head) and not head.startswith((b"BZh", b"WARC"))
+    if is_plain_text and not encoding and not compression_of(url):
+        return _PLAIN
+    codec = detect_compression(head, url)
+    if codec:
+        return Content(codec)
+    return recognise_text(head, encoding=encoding)
+
+
+def is_zip(url: str) -> bool:
+    """Return True for a ZIP archive. Only the name can tell, because spreadsheets have the same magic number."""
+    return url.lower().endswith(".zip")
+
+
+def recognise_text(head: bytes, *, encoding: str = "") -> Content:
+    """Detect the format of uncompressed data. A byte order mark overrides `encoding`."""
+    for magic, what, help in _FOREIGN:
+        if head.startswith(magic):
+            return Content(foreign=f"{what}: {help}")
+    if head[257:262] == b"ustar":
+        return Content(foreign=f"a tar archive: {UNPACK}")
+    for mark, name in _MARKS:
+        if head.startswith(mark):
+            return Content(mark=len(mark), encoding=name)
+    if not encoding and _WARC.match(head):
+        return Content(foreign='a WARC file: input_format = "warc" reads it, or input.encoding = utf-8 its lines')
+    if not encoding and b"\x00" in head:
+        for magic, what, help in _NUL_HEADED:
+            if head.startswith(magic):
+                return Content(foreign=f"{what}: {help}")
+        if name := _guess_utf16(head):
+            return Content(foreign=f"{name.upper()} without a byte order mark: input.encoding = {name} reads it")
+    return Content(encoding=encoding)
+
+
+def detect_compression(head: bytes, url: str) -> str:
+    """Detect compression by magic number, falling back to the extension. A wrong extension fails at read time."""
+    for magic, kind in _COMPRESSED:
+        if head.startswith(magic):
+            return kind
+    if head[:3] == b"BZh" and head[4:10] in (b"1AY&SY", b"\x17rE8P\x90"):  # The second marks an empty file.
+        return "bz2"
+    named = compression_of(url)
+    if named == "lz4":
+        return "lz4_hadoop"
+    return named
+
+
+def decompress_head(head: bytes, url: str) -> bytes:
+    """Return the first bytes of a file's content, or b"" if they are unknown because the codec is not gzip."""
+    codec = detect_compression(head, url)
+    if not codec:
+        return head
+    if codec != "gzip":
+        return b""
+    try:
+        return zlib.decompressobj(16 + zlib.MAX_WBITS).decompress(head, HEAD_BYTES)
+    except zlib.error:  # The reader reports it.
+        return b""
+
+
+def require_magic(head: bytes, magic: bytes | tuple[bytes, ...], *, what: str) -> None:
+    """Raise ValueError unless a file starts with a magic number. The message names the file's format if it is known."""
+    if head.startswith(magic):
+        return
+    other = recognise_text(decompress_head(head, "")).foreign
+    may_hold_format = not other or other.startswith(what)
+    if may_hold_format and detect_compression(head, ""):
+        raise ValueError("compressed: unpack it")
+    raise ValueError(other or f"not {what}")
+
+
+def _guess_utf16(head: bytes) -> str:
+    """Return "utf-16-le" or "utf-16-be" if zero and non-zero bytes alternate, as in Latin text; otherwise ""."""
+    even = head[0:64:2]
+    odd = head[1:64:2]
+    if len(odd) < 4:
+        return ""
+    if not any(odd) and 0 not in even:
+        return "utf-16-le"
+    if not any(even) and 0 not in odd:
+        return "utf-16-be"
+    return ""
+
+
+@lru_cache(maxsize=64)
+def is_splittable(encoding: str) -> bool:
+    """Return True if text in this encoding can be split at any 0x0a byte and each part decoded independently."""
+    name = codecs.lookup(encoding).name
+    if name == "utf-8":
+        return True
+    if name.startswith(("iso2022", "hz", "utf-7", "unicode_escape", "raw_unicode_escape", "punycode")):
+        return False
+    ends = (bytes([byte, 10]).decode(name, "replace") for byte in range(256))
+    return all(text.endswith("\n") for text in ends)
+
+
+def check_encoding(word: str, encoding: str) -> None:
+    """Raise SpecError for an unknown encoding. "" is allowed."""
+    if not encoding:
+        return
+    try:
+        known = codecs.lookup(encoding)._is_text_encoding
+    except LookupError:
+        known = False
+    if not known:
+        raise SpecError(f"{word}: found {encoding!r}, allowed: a Python text encoding, such as latin-1 or cp1252")
+
+
+_SAMPLE_TEXT_BYTES = 800_000  # Slightly less than a bzip2 block, which is decompressed only when it is complete.
+_SAMPLE_STEP_BYTES = 1 << 12
+_SAMPLE_STEP_TEXT_BYTES = 48 << 20  # Bounds the memory for very repetitive text, but holds any whole bzip2 block.
+
+
+def estimate_text_bytes(file: BinaryIO, size: int, codec: str) -> int:
+    """Estimate the decompressed size of a gzip, bz2 or xz file from its start, or return 0 if that is corrupt.
+
+    Uses only the standard library, because it runs in the submitter. Raises OSError.
+    """
+    import bz2
+    import lzma
+
+    gzip = partial(zlib.decompressobj, 16 + zlib.MAX_WBITS)
+    start: Any = {"gzip": gzip, "bz2": bz2.BZ2Decompressor, "xz": lzma.LZMADecompressor}[codec]
+    stream = start()
+    members = 1
+    stored = 0
+    text = 0
+    while text < _SAMPLE_TEXT_BYTES and (data := read_exactly(file, _SAMPLE_STEP_BYTES)):
+        stored += len(data)
+        while data:
+            if stream.eof:
+                stream = start()
+                members += 1
+            try:
+                text += len(stream.decompress(data, _SAMPLE_STEP_TEXT_BYTES))
+            except (OSError, zlib.error, lzma.LZMAError):
+                return 0
+            data = stream.unused_data.lstrip(b"\0\r\n")
+    estimate = size * text // max(1, stored)
+    if codec != "gzip" or members > 1:
+        return estimate
+    # A gzip member ends with its size modulo 2**32. If that is much smaller, the file probably has several members.
+    file.seek(size - 4)
+    recorded = int.from_bytes(read_exactly(file, 4), "little")
+    overflows = round((estimate - recorded) / (1 << 32))
+    recorded += max(0, overflows) << 32
+    if recorded > 0.6 * estimate:
+        return recorded
+    return estimate
+
+
+ENDLESS = 1 << 62  # Sentinel for an unknown size.
+_BLOCK_BYTES = 1 << 20
+_SURROGATE_LINE = re.compile("[\ud800-\udfff][^\n]*")
+_SURROGATE = re.compile("[\ud800-\udfff]")
+
+
+class TextFile(msgspec.Struct, frozen=True):
+    """An open text file."""
+
+    file: BinaryIO
+    ahead: bytes = b""  # Text that was already read; `file` is positioned after it.
+    encoding: str = "utf-8"
+    first: int = 0  # File offset of the text, after any byte order mark.
+    whole: bool = False  # The file is not splittable.
+    foreign: str = ""  # For a file that is not readable as text: its format and a hint.
+    recoded: bool = False  # `file` yields UTF-8 with lone surrogates, regardless of the original encoding.
+
+    def decode(self, data: bytes) -> str:
+        """Decode complete lines. Raises UnicodeDecodeError for undecodable bytes."""
+        return data.decode(self.encoding)
+
+    def keep(self, data: bytes) -> tuple[str, int]:
+        """Decode complete lines, mapping undecodable bytes to lone surrogates. Also count the affected lines."""
+        text = data.decode(self.encoding, "surrogatepass" if self.recoded else _KEEP)
+        return text, len(_SURROGATE_LINE.findall(text))
+
+    def replace(self, data: bytes) -> str:
+        """Decode complete lines, replacing undecodable bytes with U+FFFD."""
+        if self.recoded:
+            return _SURROGATE.sub("\ufffd", data.decode(self.encoding, "surrogatepass"))
+        return data.decode(self.encoding, "replace")
+
+
+def open_text(file: BinaryIO, url: str, *, encoding: str = "", ahead_bytes: int = HEAD_BYTES) -> TextFile:
+    """Open a text file. `encoding` is the user's setting ("" means UTF-8); a byte order mark overrides it.
+
+    Reads `ahead_bytes` up front to detect the format. That must be at least HEAD_BYTES, or the size of a smaller file.
+    Raises BadCompression.
+    """
+    head = read_exactly(file, ahead_bytes)
+    content = recognise(head[:HEAD_BYTES], url, encoding=encoding)
+    if content.foreign:
+        return TextFile(file, foreign=content.foreign)
+    if content.compression:
+        file.seek(0)
+        decompressed = cast(BinaryIO, compression.DecompressedFile(file, url, content.compression))
+        head = read_exactly(decompressed, HEAD_BYTES)
+        content = recognise_text(head, encoding=encoding)
+        if content.foreign:
+            return TextFile(file, foreign=content.foreign)
+        return _text_file(decompressed, head, content, whole=True)
+    return _text_file(file, head, content, whole=False)
+
+
+def _text_file(file: BinaryIO, head: bytes, content: Content, *, whole: bool) -> TextFile:
+    ahead = head[content.mark :]
+    encoding = "utf-8"
+    if content.encoding:
+        encoding = codecs.lookup(content.encoding).name.replace("utf-8-sig", "utf-8")
+    if encoding == "utf-8" or is_splittable(encoding):
+        return TextFile(file=file, ahead=ahead, encoding=encoding, first=content.mark, whole=whole)
+    recoded = cast(BinaryIO, _Recoded(ahead, file, encoding))
+    return TextFile(recoded, first=content.mark, whole=True, recoded=True)
+
+
+class _Recoded:
+    """A stream that transcodes `ahead`, then `file`, to UTF-8. Undecodable bytes become lone surrogates."""
+
+    def __init__(self, ahead: bytes, file: BinaryIO, encoding: str) -> None:
+        self._file = file
+        self._decoder = codecs.getincrementaldecoder(encoding)(_KEEP)
+        self._data = self._decoder.decode(ahead).encode("utf-8", "surrogatepass")
+        self._ended = False
+
+    def read(self, size: int) -> bytes:
+        while not self._data and not self._ended:
+            data = read_exactly(self._file, _BLOCK_BYTES)
+            self._ended = not data
+            self._data = self._decoder.decode(data, self._ended).encode("utf-8", "surrogatepass")
+        some = self._data[:size]
+        self._data = self._data[size:]
+        return some
+
+
+def _keep(error: UnicodeError) -> tuple[str | bytes, int]:
+    """Handle a decoding error by preserving the bytes as lone surrogates where possible."""
+    if not isinstance(error, UnicodeDecodeError):
+        raise error
+    wide = error.encoding.lower().replace("_", "-").startswith(("utf-16", "utf-32"))
+    try:
+        return codecs.lookup_error("surrogatepass" if wide else "surrogateescape")(error)
+    except UnicodeDecodeError:  # Truncated input, or an ASCII byte, which has no surrogate.
+        return "\ufffd", error.end
+
+
+def escape_surrogates(text: str) -> str:
+    """Escape the lone surrogates of file names and undecodable lines as \\udNNN, because messages are UTF-8."""
+    return text.encode("utf-8", "backslashreplace").decode()
+
+
+_KEEP = "jobrunner.keep"
+codecs.register_error(_KEEP, _keep)

@@ -1,0 +1,898 @@
+"""The interfaces of input formats, and the code that calls them.
+
+                      in the submitter               in a map task
+    InputFormat       splits(urls)                   read_split(split)
+    FileInputFormat   validate(), is_splittable()    read(stream, byte_range)
+
+For files, `open_range` adds what is common to all formats: version checks, decompression and partition columns.
+"""
+
+from __future__ import annotations
+
+import io
+import logging
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, MutableMapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from copy import copy
+from functools import lru_cache
+from itertools import chain
+from typing import Any, BinaryIO, ClassVar, NamedTuple, TypeVar, cast
+
+import msgspec
+
+from jobrunner.data.formats.detection import ENDLESS, HEAD_BYTES, detect_compression
+from jobrunner.data.formats.lazy_imports import arrow, compression, object_reuse, pa, value_batches, value_texts
+from jobrunner.data.storage.blobs import read_stored
+from jobrunner.data.storage.filesystem import is_file_server, open_input, read_exactly, read_head, stat_input
+from jobrunner.data.storage.partition_columns import file_column_types, file_columns
+from jobrunner.data.storage.urls import compression_of, is_local, shown_url
+from jobrunner.support.errors import BadInput, JobrunnerError, SpecError, TaskError
+from jobrunner.support.extras import Extra
+from jobrunner.support.ids import RecordPosition
+from jobrunner.support.spec.plan_values import UNSIZED, FileRange, InputFile, InputPlan
+
+logger = logging.getLogger(__name__)
+
+SHARED_BYTES_MAX = 16 << 20  # Several tasks may divide the records of a file up to this size. See `_RecordShare`.
+
+_SAMPLE_MAX = 500  # Maximum number of small (unsplit) files to validate.
+_THREADS = 16
+_FILES_AHEAD = 256  # Limits the results that `map_files` holds.
+_PROBLEMS_SHOWN = 5
+_LARGE_SPLITS = 4  # Warn about unsplittable files larger than this many splits.
+_ARCHIVES = (".zip", ".7z", ".tar", ".tgz", ".tar.gz", ".tar.bz2", ".tar.xz", ".tar.zst")
+_BUFFER_BYTES = 1 << 16
+# Limits of a list of records that were yielded individually.
+_CHUNK_RECORDS = 4_096
+_CHUNK_BYTES = 1 << 21
+
+T = TypeVar("T")
+# Callback for a skipped record. Receives its position, its text and the reason.
+SkipRecord = Callable[[RecordPosition, str, str], None]
+
+
+class InputChanged(TaskError):
+    """An input file has changed since the job was planned, which fails the job. Has the field `url`."""
+
+
+class BadRecord(BadInput):
+    """An unreadable record that does not affect the records around it. Adds the field `reason`."""
+
+    def as_fatal(self) -> BadInput:
+        """Return an equivalent error that fails the job, for a record that cannot be skipped."""
+        return BadInput(self.message, url=self.fields["url"], offset=self.fields["offset"])
+
+
+# --- interfaces ------------------------------------------------------------------------------------------------------
+
+
+class TableSize(NamedTuple):
+    """Upper bounds for some columns of a source. `bytes` is their size in Arrow."""
+
+    rows: int
+    bytes: int
+
+
+class ScanWork(msgspec.Struct, frozen=True, kw_only=True):
+    """What a dataset knows about its Parquet files, besides their size."""
+
+    share: float  # Of the stored bytes, that of the columns which are read.
+    groups: int  # The number of row groups to read. More tasks than that would have nothing to do.
+
+
+class ReadContext(msgspec.Struct, frozen=True, kw_only=True):
+    """The job's settings for reading input, and the task's callbacks.
+
+    split_bytes, encoding, errors, line_bytes_max: The `input` settings of the same names.
+    tasks:       In the submitter, the number of map tasks that this input should get, or 0 if `split_bytes` decides.
+    batches:     True if the map function takes Arrow record batches.
+    partitioned: False if directory names must not be read as partition columns.
+    counters:    The task's input counters.
+    skip_record: Receives bad records, or is None if they fail the job. See `bad_record`.
+    progress:    Resets the task's timeout.
+    scan_tasks:  In the submitter, returns the number of tasks for a dataset's scan of so many bytes. Internal.
+    grown:       In the submitter, returns the split size for so many bytes. Internal. See `split_bytes_for`.
+    """
+
+    split_bytes: int = ENDLESS
+    encoding: str = ""
+    errors: str = "strict"
+    line_bytes_max: int = 1 << 30
+    tasks: int = 0
+    batches: bool = False
+    partitioned: bool = True
+    counters: MutableMapping[str, int] = {}
+    skip_record: SkipRecord | None = None
+    progress: Callable[[], None] | None = None
+    scan_tasks: Callable[[int, ScanWork], int] | None = None
+    grown: Callable[[int], int] | None = None
+
+    def split_bytes_for(self, input_bytes: int) -> int:
+        """Return the split size for an input of this size. It exceeds `split_bytes` for a very large one."""
+        if self.grown is None:
+            return self.split_bytes
+        return self.grown(input_bytes)
+
+    def bad_record(self, url: str, offset: int, *, text: str, reason: str) -> None:
+        """Report a record that cannot be parsed. Return if `input.bad_records` allows skipping it, otherwise raise."""
+        if self.skip_record is None:
+            message = f"{shown_url(url)}: the record at byte {offset}: {reason}"
+            raise BadRecord(message, url=url, offset=offset, reason=reason)
+        self.skip_record(RecordPosition(url, offset), text, reason)
+
+
+class InputSplit(msgspec.Struct, frozen=True):
+    """The input of one map task, for an `InputFormat` that does not read files.
+
+    name: Identifies the split in errors, in `task().split.path` and in the manifest. It must not contain secrets.
+    data: Everything that `read_split` needs, in any encoding. It is stored with the job.
+    size: About how many bytes the task will read, or 0 if unknown. A job gets enough reducers for their sum.
+    """
+
+    name: str
+    data: bytes = b""
+    size: int = 0
+
+
+class ByteRange(msgspec.Struct, frozen=True):
+    """The bytes [start, end) of an input file.
+
+    file:       The file's `url`, and its size in `bytes`.
+    start, end: Offsets in the stream. If its size is unknown, as for a compressed file, `end` exceeds any offset.
+    context:    The job's settings and the task's callbacks.
+    """
+
+    file: InputFile
+    start: int
+    end: int
+    context: ReadContext
+
+
+class RecordReader:
+    """A reader that produces many records at once. A format can return one instead of yielding records.
+
+    This is faster, because records are not copied, and lets errors report the exact position of a record.
+    """
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        """Yield lists of records, which the reader must not modify afterwards."""
+        raise NotImplementedError
+
+    def batches(self) -> Iterator[pa.RecordBatch]:
+        """Yield non-empty record batches for a `@batch` function. By default, the lists are converted."""
+        return chain.from_iterable(map(value_batches.batches_of, filter(None, self)))
+
+    def position(self, record: int) -> RecordPosition | None:
+        """Return the position of a record, given its index in the last list or batch, or None if it is unknown."""
+        return None
+
+    def positions(self, count: int) -> RecordReader:
+        """Return a reader whose `position` still refers to the last list, of `count` records, after the next is read.
+
+        Async map functions need this. Override it if `position` is too slow to be called for every record.
+        """
+        return _KnownPositions([self.position(record) for record in range(count)])
+
+
+class _KnownPositions(RecordReader):
+    def __init__(self, positions: list[RecordPosition | None]) -> None:
+        self._positions = positions
+
+    def position(self, record: int) -> RecordPosition | None:
+        return self._positions[record]
+
+
+class InputFormat:
+    """Base class for input that does not consist of files, such as a database table. See also `FileInputFormat`.
+
+    A format object is pickled and ships with the job, like a map function.
+
+    preload:        Modules that workers import once per job, before they fork the processes that run tasks.
+    required_extra: For a built-in format, the extra that submitters and workers must have installed.
+    """
+
+    __slots__ = ()
+    preload: ClassVar[tuple[str, ...]] = ()
+    one_record_per_file: ClassVar[bool] = False  # Internal. Files are neither split nor opened, and empty ones count.
+    required_extra: ClassVar[Extra | None] = None
+    has_unsized_work: ClassVar[bool] = False  # Internal. No size in bytes tells its work, so it gets a task per slot.
+    pins_versions: ClassVar[bool] = True  # Internal. If False, a later run may find other records in an equal split.
+
+    @property
+    def own_urls(self) -> tuple[str, ...]:
+        """The input of a run that names none. Internal."""
+        return ()
+
+    @property
+    def chooses_splits(self) -> bool:
+        """True if `split_starts` replaces the planner's splits. Internal."""
+        return False
+
+    @property
+    def shows_file_names(self) -> bool:
+        """True if functions see the names under which files are listed, so that each link is an input. Internal."""
+        return self.one_record_per_file or self.chooses_splits
+
+    @property
+    def underlying(self) -> InputFormat:
+        """The format that plans and checks the input, if this one only narrows it to some columns. Internal."""
+        return self
+
+    @property
+    def scan_work(self) -> ScanWork | None:
+        """Set for a dataset's scan of Parquet files. Internal."""
+        return None
+
+    def splits(self, urls: Sequence[str], context: ReadContext) -> Iterable[InputSplit]:
+        """Divide the job's input into splits, one per map task. Runs in the submitter.
+
+        A split must pin the version of its data, because every attempt of a task must read the same records.
+        """
+        raise NotImplementedError
+
+    def read_split(self, split: InputSplit, context: ReadContext) -> Iterable[Any]:
+        """Yield the records of a split, or Arrow record batches, or return a `RecordReader`. Runs in a map task."""
+        raise NotImplementedError
+
+    def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
+        """Return the columns of all `files` together, or None if the records are not known to be rows of a table.
+
+        It runs in the submitter, for a dataset. The schema lacks the columns that only directory names hold. `files` is
+        empty for input that does not consist of files. Raises SpecError, BadInput or OSError.
+        """
+        return None
+
+    def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
+        """Return the size of some columns, or None unless it is cheap to find. A join broadcasts a small source."""
+        return None
+
+    def with_columns(self, schema: pa.Schema) -> InputFormat:
+        """Return a format that reads only the columns of `schema`, which are some or none of those of `table_schema`.
+
+        Its batches may have other columns too, in any order, and may lack those that a file lacks. The caller selects
+        the columns, fills in None and widens the types, so the default of reading everything is correct.
+        """
+        return self
+
+
+class FileInputFormat(InputFormat):
+    """Base class of file formats. A subclass must implement only `read`.
+
+    jobrunner lists the files, plans the splits, checks that the files do not change, decompresses them and adds
+    partition columns. It does not call `splits` or `read_split`.
+
+    decompress:       If true, files with an extension such as `.gz` are decompressed, and are not split.
+    head_bytes:       The size of `head` in `validate` and `is_splittable`. With 0, the submitter opens no file.
+    has_large_blocks: True if a small byte range rarely has any records. `TotalOrder()` then samples whole files.
+    description:      What the format reads, for error messages.
+    """
+
+    __slots__ = ()
+    decompress: ClassVar[bool] = True
+    head_bytes: ClassVar[int] = HEAD_BYTES
+    has_large_blocks: ClassVar[bool] = False
+    description: ClassVar[str] = ""
+
+    def read(self, stream: BinaryIO, byte_range: ByteRange) -> Iterable[Any]:
+        """Yield the records that belong to a byte range, or Arrow record batches, or return a `RecordReader`.
+
+        `stream` is the whole file, buffered and positioned at offset 0. It is seekable unless it is being decompressed.
+        The range covers the file unless `is_splittable` returned True. Raise an exception if the file is truncated.
+        """
+        raise NotImplementedError
+
+    def open_unread(self, file: InputFile) -> RecordReader:
+        """Return the record of a file without opening it. Internal, and replaces `read` if `one_record_per_file`."""
+        raise NotImplementedError
+
+    def choose_files(self, files: Sequence[InputFile], context: ReadContext) -> Sequence[InputFile]:
+        """Return those of the listed files that the job must read. Internal."""
+        return files
+
+    def range_reader(self, byte_range: ByteRange) -> RecordReader:
+        """Implement the function `open_range`. Internal."""
+        if self.one_record_per_file:
+            return self.open_unread(byte_range.file)
+        if byte_range.file.by_records and byte_range.end - byte_range.start < byte_range.file.bytes:
+            return _RecordShare(self, byte_range)
+        return _FileReader(self, byte_range)
+
+    def split_starts(self, file: InputFile, context: ReadContext) -> Sequence[int]:
+        """Return the offsets at which a file's splits start. Internal, and called only if `chooses_splits`."""
+        raise NotImplementedError
+
+    def is_splittable(self, file: InputFile, head: bytes) -> bool:
+        """Return True if `read` assigns each record to exactly one range, wherever the boundaries fall.
+
+        `head` holds the first bytes of the file. It is empty if the submitter cannot read them.
+        """
+        return False
+
+    def validate(self, file: InputFile, head: bytes) -> None:
+        """Raise ValueError to reject the job before it starts. The message completes "<url> is ...".
+
+        It is called for every file that is large enough to be split, and for up to 500 others. Files that are empty or
+        that jobrunner decompresses are not validated.
+        """
+
+    def partition_columns(self, file: InputFile) -> dict[str, str]:
+        """Return the Hive-style partition columns to add to dicts and batches, with the names of their Arrow types."""
+        return file_column_types(file)
+
+    def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
+        """Validate the input and return the indices of unsplittable files. Raises SpecError.
+
+        Override it for checks that involve all files.
+        """
+        whole = {number for number, file in enumerate(files) if file.bytes == UNSIZED or _decompresses(self, file)}
+        problems = []
+        for number, head in _read_heads(self, files, context.split_bytes):
+            try:
+                if head is not None:
+                    self.validate(files[number], head)
+            except ValueError as error:
+                problems.append(f"{shown_url(files[number].url)} is {error}")
+                continue
+            if not self.is_splittable(files[number], head or b""):
+                whole.add(number)
+        refuse_files(problems, self.description or f"{type(self).__name__} files")
+        _warn_if_large([files[number] for number in whole if not files[number].ranges], context)
+        return whole
+
+
+class SeekingFormat(FileInputFormat):
+    """Base class of the built-in binary formats, which need random access and a known file size."""
+
+    __slots__ = ()
+    decompress: ClassVar[bool] = False
+    head_bytes: ClassVar[int] = 0
+
+    def is_splittable(self, file: InputFile, head: bytes) -> bool:
+        return True
+
+    def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
+        packed = [file for file in files if compression_of(file.url) or is_archive(file.url)]
+        problems = [f"{shown_url(file.url)} is compressed: unpack it" for file in packed]
+        problems += [f"{shown_url(file.url)} has an unknown size: copy it" for file in files if file.bytes == UNSIZED]
+        refuse_files(problems, "files that are not compressed")
+        return super().check_files(files, context)
+
+
+# --- validation in the submitter -------------------------------------------------------------------------------------
+
+
+def sample_of(items: Sequence[T]) -> Sequence[T]:
+    """Return evenly spaced items, up to the submitter's limit on opened files."""
+    step = -(-len(items) // _SAMPLE_MAX)
+    return items[:: max(1, step)]
+
+
+def map_files(read: Callable[[InputFile], T], files: Sequence[InputFile]) -> Iterator[T]:
+    """Yield the result for each file, in order. Files in object stores are read concurrently."""
+    if all(is_local(file.url) or is_file_server(file.url) for file in files):
+        yield from map(read, files)
+        return
+    with ThreadPoolExecutor(_THREADS) as pool:
+        for start in range(0, len(files), _FILES_AHEAD):
+            yield from pool.map(read, files[start : start + _FILES_AHEAD])
+
+
+def is_archive(url: str) -> bool:
+    return url.lower().endswith(_ARCHIVES)
+
+
+def refuse_files(problems: list[str], allowed: str) -> None:
+    """Raise one SpecError for all problems, if there are any."""
+    if not problems:
+        return
+    shown = "; ".join(problems[:_PROBLEMS_SHOWN])
+    if len(problems) > _PROBLEMS_SHOWN:
+        shown += f"; and {len(problems) - _PROBLEMS_SHOWN} more"
+    raise SpecError(f"input: {shown} (allowed: {allowed})", problems=problems)
+
+
+def _decompresses(format: FileInputFormat, file: InputFile) -> bool:
+    return format.decompress and bool(compression_of(file.url))
+
+
+def _warn_if_large(unsplittable: Sequence[InputFile], context: ReadContext) -> None:
+    size_max = _LARGE_SPLITS * context.split_bytes
+    if context.tasks:  # Several tasks then share a small file.
+        size_max = max(size_max, SHARED_BYTES_MAX)
+    largest = max(unsplittable, key=lambda file: file.bytes, default=None)
+    if largest and largest.bytes > size_max:
+        text = "input %s is not splittable, so a single map task reads all %d MiB"
+        logger.warning(text, shown_url(largest.url), largest.bytes >> 20)
+
+
+def _read_heads(
+    format: FileInputFormat, files: Sequence[InputFile], split_bytes: int
+) -> Iterable[tuple[int, bytes | None]]:
+    """Return the index and first bytes of each file to validate, or None for an unreadable file."""
+    stored = [number for number, file in enumerate(files) if file.bytes and not _decompresses(format, file)]
+    sample = set(sample_of([number for number in stored if files[number].bytes <= split_bytes]))
+    wanted = [number for number in stored if files[number].bytes > split_bytes or number in sample]
+
+    if not format.head_bytes:
+        return [(number, b"") for number in wanted]
+
+    def head(file: InputFile) -> bytes | None:
+        try:
+            return read_head(file.url, format.head_bytes)
+        except PermissionError:  # Workers may have permissions that this client lacks.
+            return None
+
+    return zip(wanted, map_files(head, [files[number] for number in wanted]), strict=True)
+
+
+# --- reading in a task -----------------------------------------------------------------------------------------------
+
+
+def open_file_range(
+    plan: InputPlan,
+    files: Sequence[InputFile],
+    file_range: FileRange,
+    counters: MutableMapping[str, int],
+    skip_record: SkipRecord | None = None,
+    *,
+    batches: bool = False,
+    progress: Callable[[], None] | None = None,
+) -> RecordReader:
+    """Open one file range of a planned split. `skip_record` receives bad records unless the policy is "fail"."""
+    file = files[file_range.file]
+    if plan.format.one_record_per_file:
+        return cast(FileInputFormat, plan.format).open_unread(file)
+    if plan.bad_records == "fail":
+        skip_record = None
+    context = ReadContext(
+        encoding=plan.encoding,
+        errors=plan.errors,
+        line_bytes_max=plan.line_bytes_max,
+        batches=batches,
+        counters=counters,
+        skip_record=skip_record,
+        progress=progress,
+    )
+    if file.split is None:
+        end = file_range.start + file_range.length
+        return open_range(plan.format, ByteRange(file, file_range.start, end, context))
+    data = file.split
+    if file.is_stored:
+        data = b"".join(read_stored(file.split))
+    return open_split(plan.format, InputSplit(file.url, data), context)
+
+
+def open_split(format: InputFormat, split: InputSplit, context: ReadContext) -> RecordReader:
+    """Open a split that is not a file. Nothing is read until the result is iterated."""
+    return _SourceReader(format, split, context)
+
+
+def open_range(format: FileInputFormat, byte_range: ByteRange) -> RecordReader:
+    """Open a byte range. Iteration raises InputChanged, BadInput, OSError, and any error from the format."""
+    return format.range_reader(byte_range)
+
+
+class _FormatReader(RecordReader):
+    """A reader that calls a format when iteration starts, and adds the input's name to the format's exceptions."""
+
+    def __init__(self, format: InputFormat, start: RecordPosition, context: ReadContext) -> None:
+        self._format = format
+        self._start = start
+        self._context = context
+        self._reader = RecordReader()
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        return self._read(iter)
+
+    def batches(self) -> Iterator[pa.RecordBatch]:
+        return self._read(lambda reader: filter(len, reader.batches()))
+
+    def position(self, record: int) -> RecordPosition:
+        return self._reader.position(record) or RecordPosition(self._start.url, -1)
+
+    def positions(self, count: int) -> RecordReader:
+        frozen = copy(self)
+        frozen._reader = self._reader.positions(count)
+        return frozen
+
+    def _read(self, pull: Callable[[Any], Iterator[T]]) -> Iterator[T]:
+        raise NotImplementedError
+
+    def _call(self, read: Callable[[], Iterable[Any]], pull: Callable[[Any], Iterator[T]]) -> Iterator[T]:
+        try:
+            result = read()
+            if isinstance(result, RecordReader):
+                self._reader = result
+            else:
+                self._reader = _YieldedRecords(result, self._context)
+            yield from pull(self._reader)
+        except JobrunnerError:
+            raise
+        except Exception as error:
+            name = type(self._format.underlying).__name__
+            where = ""
+            if self._start.offset:
+                where = f" from byte {self._start.offset}"
+            error.add_note(f"({name} was reading {shown_url(self._start.url)}{where})")
+            raise
+
+
+class _SourceReader(_FormatReader):
+    def __init__(self, format: InputFormat, split: InputSplit, context: ReadContext) -> None:
+        super().__init__(format, RecordPosition(split.name, 0), context)
+        self._split = split
+
+    def _read(self, pull: Callable[[Any], Iterator[T]]) -> Iterator[T]:
+        return self._call(lambda: self._format.read_split(self._split, self._context), pull)
+
+
+class _FileReader(_FormatReader):
+    _format: FileInputFormat
+
+    def __init__(self, format: FileInputFormat, byte_range: ByteRange) -> None:
+        super().__init__(format, RecordPosition(byte_range.file.url, byte_range.start), byte_range.context)
+        self._range = byte_range
+        if byte_range.context.partitioned:
+            self._types = format.partition_columns(byte_range.file)
+        else:
+            self._types = {}
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        if self._types:
+            return map(self._with_fields, super().__iter__())
+        return super().__iter__()
+
+    def batches(self) -> Iterator[pa.RecordBatch]:
+        if self._types:
+            return map(self._with_columns, super().batches())
+        return super().batches()
+
+    def blocks(self) -> Iterator[bytes]:
+        """Yield blocks of whole lines. Only `Text` supports this."""
+        return self._read(lambda reader: reader.blocks())
+
+    def _read(self, pull: Callable[[Any], Iterator[T]]) -> Iterator[T]:
+        planned = self._range.file
+        if self._range.end > self._range.start:
+            with _open_planned(planned) as file:
+                yield from self.read_open(file, planned.url, pull)
+        check_unchanged(planned)
+
+    def read_open(self, file: BinaryIO, name: str, pull: Callable[[Any], Iterator[T]]) -> Iterator[T]:
+        """Read the range from an open file. The extension of `name` indicates whether it is compressed."""
+        planned = self._range.file
+        byte_range = self._range
+        is_compressed = self._format.decompress and bool(compression_of(name))
+        if is_compressed or planned.bytes == UNSIZED:
+            if byte_range.end - byte_range.start < planned.bytes:
+                raise wrongly_split(planned.url)
+            byte_range = msgspec.structs.replace(byte_range, end=ENDLESS)
+        if is_compressed:
+            codec = detect_compression(read_exactly(file, HEAD_BYTES), name)
+            file.seek(0)
+            file = cast(BinaryIO, compression.DecompressedFile(file, planned.url, codec))
+        raw = _WatchedFile(file, is_seekable=not is_compressed)
+        stream = cast(BinaryIO, io.BufferedReader(raw, _BUFFER_BYTES))
+        try:
+            yield from self._call(lambda: self._format.read(stream, byte_range), pull)
+        except Exception:
+            if raw.error is None:
+                raise
+        if raw.error is not None:  # Without the format's frames, the error is attributed to the storage.
+            raise raw.error.with_traceback(None)
+
+    def _with_fields(self, records: list[Any]) -> list[Any]:
+        own = {name for name in self._types if all(name in record for record in records if type(record) is dict)}
+        columns = {name: arrow.python_values(value)[0] for name, value in self._values(own).items()}
+        if not columns:
+            return records
+        return [{**columns, **record} if type(record) is dict else record for record in records]
+
+    def _with_columns(self, batch: pa.RecordBatch) -> pa.RecordBatch:
+        for name, value in self._values(batch.schema.names).items():
+            batch = batch.append_column(name, pa.repeat(value[0], len(batch)))
+        return batch
+
+    def _values(self, own: Container[str]) -> dict[str, pa.Array]:
+        """Return each partition column as an array of one value, except for the file's `own`. Raises BadInput."""
+        file = self._range.file
+        types = {name: value_texts.named_type(kind) for name, kind in self._types.items() if name not in own}
+        return {name: path_value(file, name, kind) for name, kind in types.items()}
+
+
+def path_value(file: InputFile, name: str, kind: pa.DataType) -> pa.Array:
+    """Return the value of a file's partition column as an array of length one. Raises BadInput."""
+    text = file_columns(file)[name]
+    try:
+        return value_texts.parse_texts(arrow.text_column([text]), kind)
+    except value_texts.Misfit as error:
+        why = f"column {name} in its path: {text!r} is not a valid {kind}"
+        raise BadInput(f"{file.url}: {why}", url=file.url, offset=0) from error
+
+
+class _RecordShare(RecordReader):
+    """The consecutive records of a small file whose share of all records equals a byte range's share of the file.
+
+    This divides any file evenly, such as a compressed one or a single row group. It costs each task two passes over the
+    file, the first of which counts the records.
+    """
+
+    def __init__(self, format: FileInputFormat, byte_range: ByteRange) -> None:
+        self._format = format
+        self._range = byte_range
+        self._reader = RecordReader()
+        self._skipped = 0
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        return self._read(iter)
+
+    def batches(self) -> Iterator[pa.RecordBatch]:
+        return self._read(lambda reader: reader.batches())
+
+    def position(self, record: int) -> RecordPosition | None:
+        return self._reader.position(self._skipped + record)
+
+    def _read(self, pull: Callable[[RecordReader], Iterator[Any]]) -> Iterator[Any]:
+        byte_range = self._range
+        count = sum(map(len, pull(self._open(reports=byte_range.start == 0))))
+        first = self._record_at(byte_range.start, count=count)
+        end = self._record_at(byte_range.end, count=count)
+        self._reader = self._open(reports=False)
+        if first < end:
+            yield from self._between(pull(self._reader), first=first, end=end)
+        check_unchanged(byte_range.file)
+
+    def _record_at(self, offset: int, *, count: int) -> int:
+        """Scale a byte offset to the nearest index among the file's `count` records."""
+        size = self._range.file.bytes
+        return (2 * count * offset + size) // (2 * size)
+
+    def _between(self, chunks: Iterator[Any], *, first: int, end: int) -> Iterator[Any]:
+        """Yield the slices of lists or batches that hold the records [first, end)."""
+        at = 0
+        for records in chunks:
+            self._skipped = max(0, first - at)
+            if self._skipped < len(records):
+                yield records[self._skipped : end - at]
+            at += len(records)
+            if at >= end:
+                break
+
+    def _open(self, *, reports: bool) -> RecordReader:
+        """Open the whole file. Only one pass of one task `reports` bad records and counters."""
+        file = self._range.file
+        context = self._range.context
+        if not reports:
+            context = msgspec.structs.replace(context, counters={})
+            if context.skip_record is not None:
+                context = msgspec.structs.replace(context, skip_record=ignore_record)
+        return _FileReader(self._format, ByteRange(file, 0, file.bytes, context))
+
+
+def ignore_record(position: RecordPosition, text: str, reason: str) -> None:
+    """Skip a bad record that another task or another pass reports."""
+
+
+def read_whole(format: FileInputFormat, stream: BinaryIO, file: InputFile, name: str) -> Iterator[Any]:
+    """Yield all records of an open file, without partition columns. `name` has the file's extension."""
+    reader = _FileReader(format, ByteRange(file, 0, file.bytes, ReadContext(partitioned=False)))
+    return chain.from_iterable(reader.read_open(stream, name, iter))
+
+
+class _WatchedFile(io.RawIOBase):
+    """A file that records its first error, so that a format cannot mistake the error for the end of the file."""
+
+    def __init__(self, file: BinaryIO, *, is_seekable: bool) -> None:
+        self.error: Exception | None = None
+        self._file = file
+        self._is_seekable = is_seekable
+        self._position = 0
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return self._is_seekable
+
+    def tell(self) -> int:
+        return self._position
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
+        self._position = self._file.seek(offset, whence)
+        return self._position
+
+    def readinto(self, buffer: Any) -> int:
+        try:
+            if isinstance(self._file, io.FileIO):  # Saves a copy.
+                count = self._file.readinto(buffer) or 0
+            else:
+                data = self._file.read(len(buffer))
+                count = len(data)
+                buffer[:count] = data
+        except Exception as error:
+            self.error = self.error or error
+            raise
+        self._position += count
+        return count
+
+
+class _YieldedRecords(RecordReader):
+    """A reader for a format that yields individual records or record batches.
+
+    The boundaries of the lists depend only on the records, because every attempt must form the same batches.
+    """
+
+    def __init__(self, items: Iterable[object], context: ReadContext) -> None:
+        self._items = _items_of(items)
+        self._progress = context.progress
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        for chunk in self._chunks():
+            if isinstance(chunk, list):
+                yield chunk
+            else:
+                for start in range(0, len(chunk), _CHUNK_RECORDS):
+                    yield rows_of(chunk.slice(start, _CHUNK_RECORDS))
+
+    def batches(self) -> Iterator[pa.RecordBatch]:
+        for chunk in self._chunks():
+            if isinstance(chunk, list):
+                yield from value_batches.batches_of(chunk)
+            else:
+                yield chunk
+
+    def _chunks(self) -> Iterator[list[object] | pa.RecordBatch]:
+        """Yield record batches, and non-empty lists of records. Records are copied, since formats may reuse them."""
+        records: list[object] = []
+        size = 0
+        tables = (pa.RecordBatch, pa.Table)
+        for item in self._items:
+            if self._progress is not None:
+                self._progress()
+            if isinstance(item, tables):
+                if records:
+                    yield records
+                if isinstance(item, pa.Table):
+                    yield from item.to_batches()
+                else:
+                    yield item
+                records = []
+                size = 0
+                continue
+            records.append(object_reuse.copy_if_mutable(item))
+            size += _size_of(item)
+            is_shared = records[-1] is item and not object_reuse.is_immutable(item)  # It cannot be copied.
+            if is_shared or len(records) >= _CHUNK_RECORDS or size >= _CHUNK_BYTES:
+                yield records
+                records = []
+                size = 0
+        if records:
+            yield records
+
+
+def _items_of(result: Any) -> Iterator[Any]:
+    """Yield the records and tables in the result of a format's `read` or `read_split`. Raises TypeError."""
+    if isinstance(result, pa.RecordBatch | pa.Table):  # Iteration would give its columns.
+        yield result
+    elif isinstance(result, str | bytes | bytearray | Mapping) or type(result).__name__.endswith("DataFrame"):
+        # Iteration would give characters, bytes, names or columns.
+        raise TypeError(f"the format returned a {type(result).__name__}, expected records or an Arrow table")
+    else:
+        returned = yield from result
+        if not isinstance(returned, bool | None):
+            raise TypeError(
+                f"the format's generator returned {returned!r:.100}: yield records instead of returning them"
+            )
+
+
+def _size_of(record: object) -> int:
+    """Estimate the size of a record from its top-level fields."""
+    fields: Any = getattr(record, "__dict__", record)
+    if type(fields) is dict:
+        fields = fields.values()
+    elif not isinstance(fields, tuple | list):
+        fields = [record]
+    return sum(len(field) if isinstance(field, str | bytes) else _field_size(field) for field in fields)
+
+
+def _field_size(field: object) -> int:
+    """Estimate a size without regard to spare capacity or caches, which differ between attempts."""
+    if isinstance(field, list | tuple | dict | set | bytearray):
+        return 32 * len(field)
+    return getattr(field, "nbytes", 16)
+
+
+class NoRows(TaskError):
+    """A record batch that cannot be converted to dicts. The field `is_duplicate` is true if column names repeat."""
+
+
+def rows_of(batch: pa.RecordBatch) -> list[dict[str, Any]]:
+    """Convert a record batch to dicts without loss. Raises NoRows."""
+    if not batch.num_columns:
+        return [{} for _ in range(len(batch))]
+    if repeated := repeated_name(list(batch.schema)):
+        raise NoRows(f"has two columns named {repeated}, and a row can hold only one", is_duplicate=True)
+    names = batch.schema.names
+    columns = []
+    for name, column in zip(names, batch.columns, strict=True):
+        try:
+            columns.append(arrow.python_values(column))
+        except arrow.NoPythonValue as error:
+            raise NoRows(f"column {name}: {error}", is_duplicate=False) from error
+    return dicts_of(names, columns)
+
+
+def dicts_of(names: Sequence[str], columns: Sequence[Iterable[object]]) -> list[dict[str, Any]]:
+    """Return one dict per row, given a column of values for each name."""
+    if not columns:
+        return []
+    return _dict_builder(len(names))(zip(*columns, strict=True), *names)
+
+
+@lru_cache(maxsize=64)
+def _dict_builder(width: int) -> Callable[..., list[dict[str, Any]]]:
+    """Compile a dict display, which is twice as fast as dict(zip()). The names are arguments, never source code."""
+    names = "".join(f"k{number}, " for number in range(width))
+    values = "".join(f"v{number}, " for number in range(width))
+    items = ", ".join(f"k{number}: v{number}" for number in range(width))
+    source = f"lambda rows, {names}: [{{{items}}} for {values} in rows]"
+    return cast(Callable[..., Any], eval(source, {}))
+
+
+def repeated_name(fields: list[pa.Field]) -> str:
+    """Return the first duplicate field name at any depth, quoted, or ""."""
+    names = set()
+    for field in fields:
+        if field.name in names:
+            return repr(field.name)
+        names.add(field.name)
+        children = [field.type.field(number) for number in range(field.type.num_fields)]
+        if inner := repeated_name(children):
+            return f"{inner} in {field.name!r}"
+    return ""
+
+
+# --- version checks --------------------------------------------------------------------------------------------------
+
+
+def check_unchanged(planned: InputFile) -> None:
+    """Raise InputChanged if the file has changed. Metadata that the store lacks (-1, "") is not compared."""
+    try:
+        now = stat_input(planned.url)
+    except FileNotFoundError as error:
+        raise changed(planned.url, "is gone", is_missing=True) from error
+    if now.bytes != planned.bytes and planned.bytes != UNSIZED:
+        raise changed(planned.url, f"had {planned.bytes} bytes and has {now.bytes}")
+    if now.etag != planned.etag and now.etag and planned.etag:
+        raise changed(planned.url, f"had etag {planned.etag} and has {now.etag}")
+    if now.mtime_ns != planned.mtime_ns and -1 not in (now.mtime_ns, planned.mtime_ns):
+        raise changed(planned.url, "was written again")
+
+
+@contextmanager
+def _open_planned(planned: InputFile) -> Iterator[BinaryIO]:
+    """Open an input file. Raises InputChanged if it has changed, or OSError with the filename set."""
+    check_unchanged(planned)
+    try:
+        opened = open_input(planned.url)
+    except FileNotFoundError as error:
+        raise changed(planned.url, "is gone", is_missing=True) from error
+    with opened as file:
+        try:
+            yield file
+        except OSError as error:
+            if error.errno is not None:  # Otherwise a file name would replace the message.
+                error.filename = error.filename or planned.url
+            raise
+
+
+def changed(url: str, how: str, *, is_missing: bool = False) -> InputChanged:
+    message = f"{url}: {how}; inputs must not change while the job runs"
+    return InputChanged(message, url=url, how=f"{shown_url(url)}: {how}", is_missing=is_missing)
+
+
+def wrongly_split(url: str) -> BadInput:
+    """Return the error for a partial range of a file that turns out to be unsplittable."""
+    what = "can only be read from its start, but was split during planning"
+    return BadInput(f"{shown_url(url)} {what}: increase input.split_bytes", url=url, offset=0)

@@ -1,0 +1,16 @@
+"""Delta Lake and Iceberg tables. Their libraries read and write the metadata, and jobrunner the Parquet files.
+
+    submitter    Delta, Iceberg ─► Table.load() ─► Snapshot ─► scan(): splits, or layout(): what tasks must write
+    tasks        scan.py reads the splits, and writer.py writes files that fit the layout. Neither needs the libraries
+    publisher    commit/lakehouse/ ─► Snapshot.commit()
+
+    formats.py          the public classes Delta and Iceberg
+    table.py            the interface to a table, and the values that plans store
+    delta_log.py        the implementation on deltalake
+    iceberg_catalog.py  the implementation on pyiceberg, with iceberg_io.py and catalog_requests.py
+    evolution.py        the schema that a table has after a job with `schema_mode`
+    merging.py          the ranges of keys with which a merge rules out files
+    schemas.py          the Arrow types that tables can store, and field ids
+
+Only `formats.py` and `table.py` may be imported without pyarrow and the libraries.
+"""

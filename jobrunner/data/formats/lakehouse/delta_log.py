@@ -1,0 +1,496 @@
+"""Delta tables, through deltalake. A job's mark is an application transaction whose id is the job id.
+
+deltalake commits whatever it is given, without looking at the files, and enforces no constraint on them. `layout`
+therefore rejects every table whose rules go beyond types and nullability.
+"""
+
+import json
+import os
+import re
+import time
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from datetime import date, timedelta
+from functools import cached_property
+from typing import Any, NoReturn
+from urllib.parse import quote, unquote
+from uuid import UUID
+
+import pyarrow as pa
+from deltalake import DeltaTable, Schema, TableFeatures
+from deltalake.exceptions import TableNotFoundError
+from deltalake.transaction import (
+    AddAction,
+    CommitProperties,
+    PostCommitHookProperties,
+    RemoveAction,
+    Transaction,
+    create_table_with_add_actions,
+)
+
+from jobrunner.data.formats.lakehouse.delta_statistics import encode_statistics
+from jobrunner.data.formats.lakehouse.file_ranges import delta_ranges
+from jobrunner.data.formats.lakehouse.scan import (
+    Scan,
+    ScanFile,
+    make_scan,
+    pack_deletions,
+    stored_as,
+    stored_bound,
+    stored_value,
+)
+from jobrunner.data.formats.lakehouse.schemas import encode_schema, rebuild, walk, with_only_ids
+from jobrunner.data.formats.lakehouse.table import (
+    REMOVING,
+    VERSION_PREFIX,
+    Address,
+    Change,
+    DataFile,
+    Layout,
+    Mark,
+    Mode,
+    Outcome,
+    PartitionField,
+    Snapshot,
+    Table,
+    TransactionState,
+)
+from jobrunner.data.formats.tabular.value_ranges import ValueRange, constant_range, has_bounds
+from jobrunner.data.storage.filesystem import open_filesystem
+from jobrunner.data.storage.urls import is_local, scheme_of
+from jobrunner.support.encoding.arrow import numbers_of
+from jobrunner.support.errors import SpecError
+from jobrunner.support.failpoints import failpoint
+from jobrunner.support.ids import JobId
+from jobrunner.support.system.files import RealFiles
+
+LOG = "_delta_log"
+
+_EPOCH = date(1970, 1, 1)
+_MARKS: dict[Outcome, int] = {"aborted": 0, "committed": 1}
+_JOB = "jobrunner.job"  # Both are in the commit's info, for the table's history.
+_OUTCOME = "jobrunner.outcome"
+_PREPARED = "jobrunner.prepared."  # With a job id, it names the version that has prepared the job's new columns.
+_ABSOLUTE = re.compile(r"[a-z][a-z0-9+.-]*:/")
+_ESCAPED_BYTES = re.compile(rb"(\\u00[0-9A-Fa-f]{2})+")  # See findings/delta_binary_partitions_escaped.sh.
+_READER_FEATURES = {
+    "columnMapping",
+    "deletionVectors",
+    "timestampNtz",
+    "typeWidening",
+    "v2Checkpoint",
+    "vacuumProtocolCheck",
+    "variantType",
+}
+# Features that need nothing from a writer of whole files, or whose use `layout` rejects.
+_WRITER_FEATURES = {
+    "appendOnly",
+    "changeDataFeed",
+    "checkConstraints",
+    "columnMapping",
+    "deletionVectors",
+    "generatedColumns",
+    "invariants",
+    "timestampNtz",
+    "v2Checkpoint",
+    "variantType",
+}
+_COLUMN_RULES = {
+    b"delta.invariants": "an invariant",
+    b"delta.generationExpression": "a generated value",
+    b"delta.identity.start": "an identity value",
+    b"__CHAR_VARCHAR_TYPE_STRING": "a maximum length",
+}
+# A late request could write a version again whose entry was deleted, and its sender would take that for a commit.
+_KEEP_LOG = PostCommitHookProperties(cleanup_expired_logs=False)
+_UNESCAPED = "/=+,@()!$&';:"  # The punctuation that deltalake leaves as it is in the paths of the log.
+
+
+class DeltaLog(Table):
+    def __init__(self, address: Address) -> None:
+        super().__init__(address)
+        misread = "[%?#]"
+        if is_local(address.name):
+            misread = "%[0-9A-Fa-f]{2}"
+        if re.search(misread, address.name):
+            raise SpecError(f"{address} has a path that deltalake would misread as an escaped URL: rename it")
+
+    def load(self, version: int | None = None) -> Snapshot | None:
+        url = self.address.name
+        try:
+            table = DeltaTable(url, version, _storage_options(url))
+        except TableNotFoundError:
+            if is_local(url) and _has_unreadable_log(url):
+                raise
+            return None
+        return _DeltaSnapshot(self.address, table)
+
+    def new_location(self) -> str:
+        return self.address.name
+
+    def check_new(self, layout: Layout) -> None:
+        Schema.from_arrow(layout.schema)
+
+    def create(self, mark: Mark, layout: Layout, location: str, change: Change) -> int:
+        columns = [field.column for field in layout.partition]
+        create_table_with_add_actions(
+            location,
+            Schema.from_arrow(layout.schema),
+            _additions(change.added, columns),
+            "error",
+            columns,
+            storage_options=_storage_options(location),
+            commit_properties=_marked(mark, change),
+            post_commithook_properties=_KEEP_LOG,
+        )
+        _sync_log(location, 0)
+        return 0
+
+    def state_after(self, error: Exception) -> TransactionState:
+        if is_local(self.address.name):
+            return "ended"
+        return "open"
+
+
+class _DeltaSnapshot(Snapshot):
+    def __init__(self, address: Address, table: DeltaTable) -> None:
+        self.version = table.version()
+        self.location = address.name
+        self.table_id = str(table.metadata().id)
+        self.identity = (self.table_id, self.version)
+        self._address = address
+        self._table = table
+        self._schema = pa.schema(table.schema().to_arrow())
+        self._settings = table.metadata().configuration
+        self._mapping = self._settings.get("delta.columnMapping.mode", "none").lower()
+        self._partition = table.metadata().partition_columns
+
+    def scan(self) -> Scan:
+        if unknown := set(self._table.protocol().reader_features or ()) - _READER_FEATURES:
+            raise SpecError(f"{self._address} needs the reader feature {min(unknown)}, which jobrunner lacks")
+        actions = self._actions()
+        vectors = {}
+        if any(action["has_deletions"] for action in actions):
+            vectors = self._deletion_vectors()
+        root = unquote(self._table.table_uri).rstrip("/")
+        files = [self._scan_file(action, vectors, root) for action in actions]
+        declared = json.loads(self._table.schema().to_json())["fields"]  # In Arrow's schema, a VARIANT is a struct.
+        variants = [field["name"] for field in declared if _has_variant(field["type"])]
+        return make_scan([rebuild(field, self._stored_as) for field in self._schema], files, variants)
+
+    def _scan_file(self, action: dict[str, Any], vectors: dict[str, bytes], root: str) -> ScanFile:
+        """Describe a live file. `vectors` has the deletion vectors by URI, and `root` is the table's URI."""
+        path = unquote(action["path"])
+        url = self._url_of(action["path"])
+        if _ABSOLUTE.match(action["path"]):
+            vector = vectors.get(path, b"")
+        else:
+            vector = vectors.get(f"{root}/{path}", b"")
+        if action["has_deletions"] and not vector:
+            raise SpecError(f"{self._address}: deltalake does not return the deletion vector of {path}")
+        constants = dict(zip(self._partition, action["partition"], strict=True))
+        for name, value in constants.items():
+            if isinstance(value, bytes) and _ESCAPED_BYTES.fullmatch(value):
+                raise SpecError(
+                    f"{self._address} is partitioned by the binary column {name}, whose values deltalake does not "
+                    "read as it wrote them: partition the table by a string instead"
+                )
+        records = action["num_records"] or 0
+        return ScanFile(
+            url=url, bytes=action["size_bytes"], records=records, constants=constants, deletion_vector=vector
+        )
+
+    def _url_of(self, logged_path: str) -> str:
+        path = unquote(logged_path)
+        if _ABSOLUTE.match(logged_path):
+            return re.sub("^file:(//)?", "", path)
+        return f"{self.location}/{path}"
+
+    def value_ranges(self, field: pa.Field, files: Sequence[ScanFile]) -> dict[str, ValueRange]:
+        if not files or not has_bounds(field.type):
+            return {}
+        if field.name in self._partition:
+            return {file.url: constant_range(stored_bound(file.constants[field.name], field.type)) for file in files}
+        urls = map(self._url_of, self._add_actions["path"].to_pylist())
+        return dict(zip(urls, delta_ranges(self._add_actions, self._schema.field(field.name)), strict=True))
+
+    @cached_property
+    def _add_actions(self) -> pa.Table:
+        return pa.RecordBatchReader.from_stream(self._table.get_add_actions()).read_all()
+
+    def _stored_as(self, field: pa.Field) -> pa.Field:
+        metadata = field.metadata or {}
+        physical = metadata.get(b"delta.columnMapping.physicalName")
+        if self._mapping == "none" or physical is None:
+            return stored_as(field, [field.name])
+        if self._mapping == "id":
+            return stored_as(field, None, int(metadata[b"delta.columnMapping.id"]))
+        return stored_as(field, [physical.decode()])
+
+    def _actions(self) -> list[dict[str, Any]]:
+        """Return the live files, with `partition` as a tuple of `stored_value`s."""
+        table = self._add_actions
+        actions: list[dict[str, Any]] = table.select(["path", "size_bytes", "num_records"]).to_pylist()
+        if not actions:
+            return []
+        values = [table["partition"].combine_chunks().field(name) for name in self._partition]
+        has_deletions = [False] * len(actions)
+        if "deletion_vector" in table.schema.names:
+            has_deletions = table["deletion_vector"].is_valid().to_pylist()
+        for number, action in enumerate(actions):
+            action["partition"] = tuple(stored_value(column[number]) for column in values)
+            action["has_deletions"] = has_deletions[number]
+        return actions
+
+    def _deletion_vectors(self) -> dict[str, bytes]:
+        vectors = {}
+        for batch in pa.RecordBatchReader.from_stream(self._table.deletion_vectors()):
+            for path, is_kept in zip(batch["filepath"].to_pylist(), batch["selection_vector"], strict=True):
+                vectors[unquote(path)] = pack_deletions(numbers_of(is_kept.values).astype(bool))
+        return vectors
+
+    def layout(self, mode: Mode) -> Layout:
+        protocol = self._table.protocol()
+        if unknown := set(protocol.writer_features or ()) - _WRITER_FEATURES:
+            self._refuse(f"needs the writer feature {min(unknown)}")
+        if self._mapping != "none":
+            self._refuse("uses column mapping")
+        if protocol.min_writer_version == 6:
+            self._refuse("needs writer version 6 (identity columns)")
+        for name in sorted(self._settings):
+            if name.lower().startswith("delta.constraints."):
+                self._refuse(f"has the CHECK constraint {name.split('.', 2)[2]}")
+        for path, field in walk(list(self._schema)):
+            for key in _COLUMN_RULES.keys() & (field.metadata or {}).keys():
+                self._refuse(f"has {_COLUMN_RULES[key]} in column {path}")
+        if mode in REMOVING and self._is_enabled("delta.appendOnly"):
+            raise SpecError(f"mode: found {mode}, allowed: append, because {self._address} has delta.appendOnly")
+        if mode == "merge" and self._is_enabled("delta.enableChangeDataFeed"):
+            raise SpecError(
+                f"mode: found merge, but {self._address} has delta.enableChangeDataFeed, and its feed would show all "
+                "rows of a rewritten file as changed: disable the feed, or merge with another engine"
+            )
+        if mode == "overwrite":
+            self._check_removable(self._actions())
+        partition = tuple(map(PartitionField, self._partition))
+        named = self._settings.get("delta.dataSkippingStatsColumns", "").split(",")
+        kept = (*self._partition, *(name.partition(".")[0].strip("` ") for name in named if name))
+        return Layout(encode_schema(with_only_ids(self._schema)), partition, self.table_id, kept_columns=kept)
+
+    def _is_enabled(self, setting: str) -> bool:
+        return self._settings.get(setting, "").lower() == "true"
+
+    def _refuse(self, reason: str) -> NoReturn:
+        raise SpecError(f"{self._address} {reason}, which jobrunner cannot write: write to another table and merge it")
+
+    def _check_removable(self, actions: Sequence[dict[str, Any]]) -> None:
+        """Reject files that would stay in the table, because deltalake would remove them under another spelling."""
+        for action in actions:
+            path = action["path"]
+            if quote(unquote(path), _UNESCAPED) != path or "//" in path:
+                raise SpecError(
+                    f"{self._address} lists the file {path} in a spelling that deltalake cannot remove: overwrite it "
+                    "with the engine that wrote it, or use mode append"
+                )
+
+    def outcome(self, job: JobId) -> Outcome | None:
+        mark = self._table.transaction_version(job)
+        if mark is None:
+            return None
+        _sync_log(self.location, self.version)  # Its writer may have died before it could.
+        return "committed" if mark else "aborted"
+
+    def version_of(self, name: str) -> int | None:
+        version = self._table.transaction_version(VERSION_PREFIX + name)
+        if version is not None:
+            _sync_log(self.location, self.version)  # Its writer may have died before it could.
+        return version
+
+    def version_committed_by(self, job: JobId) -> int | None:
+        for entry in self._table.history():
+            if (entry.get(_JOB), entry.get(_OUTCOME)) == (job, "committed"):
+                return int(entry["version"])
+        return None
+
+    def is_placeholder(self) -> bool:
+        return self.version == 0 and any(entry.get(_OUTCOME) == "aborted" for entry in self._table.history())
+
+    def commit(self, mark: Mark, change: Change) -> int:
+        actions: list[AddAction | RemoveAction] = [*_additions(change.added, self._partition), *self._removals(change)]
+        table = self._table
+        schema = table.schema()
+        if change.new_layout is not None:
+            schema = self._evolved_schema(change.new_layout.schema)
+            table = self._prepare(mark.job, change.mode, schema)
+        version = table.version() + 1
+        table.create_write_transaction(
+            actions,
+            "overwrite" if change.mode == "overwrite" else "append",
+            schema,
+            self._partition,
+            commit_properties=_marked(mark, change),
+            post_commithook_properties=_KEEP_LOG,
+        )
+        _sync_log(self.location, version)
+        return version
+
+    def _evolved_schema(self, schema: pa.Schema) -> Schema:
+        """Convert a new schema. Unchanged columns keep what Arrow's types omit, such as comments."""
+        old = {field.name: field for field in with_only_ids(self._schema)}
+        unchanged = {field.name for field in schema if field.name in old and field == old[field.name]}
+        kept = {field.name: field for field in self._table.schema().fields if field.name in unchanged}
+        return Schema([kept.get(field.name, field) for field in Schema.from_arrow(schema).fields])
+
+    def _prepare(self, job: JobId, mode: Mode, schema: Schema) -> DeltaTable:
+        """Commit the part of a new schema that deltalake cannot commit with files, and return the resulting version.
+
+        Only an overwrite sets the schema, and it does not add the feature that a type needs. See
+        findings/delta_transactions_and_schemas.sh.
+        """
+        prepared = Transaction(_PREPARED + job, self.version + 1)
+        properties = CommitProperties(max_commit_retries=0, app_transactions=[prepared])
+        options: dict[str, Any] = {"commit_properties": properties, "post_commithook_properties": _KEEP_LOG}
+        has_feature = "timestampNtz" in (self._table.protocol().reader_features or ())
+        if mode != "overwrite":
+            old = {field.to_json() for field in self._table.schema().fields}
+            self._table.alter.add_columns([field for field in schema.fields if field.to_json() not in old], **options)
+        elif _has_local_times(schema) and not has_feature:
+            feature = TableFeatures.TimestampWithoutTimezone
+            self._table.alter.add_feature(feature, allow_protocol_versions_increase=True, **options)
+        else:
+            return self._table
+        _sync_log(self.location, self.version + 1)
+        failpoint("table.schema.prepared")
+        # Not the latest version, which may have the job's mark.
+        return DeltaTable(self.location, self.version + 1, _storage_options(self.location))
+
+    def is_unchanged_since(self, version: int | None, job: JobId) -> bool:
+        if version == self.version - 1:
+            return self._table.transaction_version(_PREPARED + job) == self.version
+        return version == self.version
+
+    def delete_unapplied(self, job: JobId, transactions: Collection[UUID]) -> None:
+        """Do nothing: the only file of a transaction is its entry in the log."""
+
+    def _removals(self, change: Change) -> list[RemoveAction]:
+        """Return the actions that remove files. Those of the mode "overwrite" are left to deltalake."""
+        old = []
+        if change.mode == "overwrite_partitions":
+            written = {tuple(stored_value(pa.scalar(value)) for value in file.partition) for file in change.added}
+            old = [action for action in self._actions() if action["partition"] in written]
+        elif urls := set(change.removed):
+            old = [action for action in self._actions() if self._url_of(action["path"]) in urls]
+        self._check_removable(old)
+        if marked := [action["path"] for action in old if action["has_deletions"]]:
+            raise SpecError(
+                f"{self._address} has a deletion vector for {marked[0]}, so deltalake cannot remove that file alone: "
+                "purge the deletion vectors, or use mode overwrite"
+            )
+        now_ms = time.time_ns() // 1_000_000
+        return [
+            RemoveAction(
+                path=unquote(action["path"]),
+                data_change=True,
+                deletion_timestamp=now_ms,
+                size=action["size_bytes"],
+                partition_values=self._logged_partition(action["partition"]),
+            )
+            for action in old
+        ]
+
+    def _logged_partition(self, stored: Sequence[Any]) -> dict[str, str | None]:
+        """Convert the `stored_value`s of a table that jobrunner can write, which are text, integers and dates."""
+        values = []
+        for name, value in zip(self._partition, stored, strict=True):
+            if value is not None and pa.types.is_date32(self._schema.field(name).type):
+                values.append(_EPOCH + timedelta(days=value))
+            else:
+                values.append(value)
+        return _partition_values(values, self._partition)
+
+
+def _has_local_times(schema: Schema) -> bool:
+    fields = list(pa.schema(schema.to_arrow()))
+    return any(pa.types.is_timestamp(field.type) and not field.type.tz for _, field in walk(fields))
+
+
+def _has_variant(declared: str | dict[str, Any]) -> bool:
+    if isinstance(declared, str):
+        return declared == "variant"
+    inner = [declared[key] for key in ("elementType", "keyType", "valueType") if key in declared]
+    inner += [field["type"] for field in declared.get("fields", ())]
+    return any(map(_has_variant, inner))
+
+
+def _marked(mark: Mark, change: Change) -> CommitProperties:
+    """Return the properties of a commit without retries. Its transactions have no timestamp, so they never expire."""
+    info = {_JOB: mark.job, _OUTCOME: mark.outcome}
+    transactions = [Transaction(mark.job, _MARKS[mark.outcome])]
+    transactions += [Transaction(VERSION_PREFIX + name, version) for name, version in change.versions.items()]
+    return CommitProperties(info, max_commit_retries=0, app_transactions=transactions)
+
+
+def _additions(files: Sequence[DataFile], columns: Sequence[str]) -> list[AddAction]:
+    now_ms = time.time_ns() // 1_000_000
+    return [
+        AddAction(
+            path=file.path,
+            size=file.bytes,
+            partition_values=_partition_values(file.partition, columns),
+            modification_time=now_ms,
+            data_change=True,
+            stats=encode_statistics(file.footer),
+        )
+        for file in files
+    ]
+
+
+def _partition_values(values: Sequence[object], columns: Sequence[str]) -> dict[str, str | None]:
+    return {name: None if value is None else str(value) for name, value in zip(columns, values, strict=True)}
+
+
+def _has_unreadable_log(path: str) -> bool:
+    """Return True if a local log cannot be listed, which deltalake reports as a missing table."""
+    try:
+        os.listdir(os.path.join(path, LOG))
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    except OSError:
+        return True
+    return False
+
+
+def _sync_log(location: str, version: int) -> None:
+    """Make a local commit durable, which deltalake does not do."""
+    if is_local(location):
+        log = os.path.join(location, LOG)
+        files = RealFiles(waits=False)
+        with suppress(FileNotFoundError), open(os.path.join(log, f"{version:020d}.json"), "rb") as file:
+            os.fsync(file.fileno())
+        files.sync_dir(log)
+        files.sync_dir(location)
+
+
+def _storage_options(url: str) -> dict[str, str]:
+    """Return this host's fsspec options for S3 in deltalake's terms. It reads the standard variables by itself."""
+    if scheme_of(url) != "s3":
+        return {}
+    filesystem, _ = open_filesystem(url)
+    given = {**filesystem.storage_options, **filesystem.client_kwargs}
+    endpoint = filesystem.s3.meta.endpoint_url
+    options = {
+        "aws_access_key_id": filesystem.key or given.get("aws_access_key_id"),
+        "aws_secret_access_key": filesystem.secret or given.get("aws_secret_access_key"),
+        "aws_session_token": filesystem.token or given.get("aws_session_token"),
+        "aws_profile": given.get("profile"),
+    }
+    if endpoint.endswith(".amazonaws.com"):  # The client's endpoint may then be that of another region.
+        options["aws_region"] = given.get("region_name")
+    else:
+        options["aws_region"] = filesystem.s3.meta.region_name
+        options["aws_endpoint_url"] = endpoint
+    if filesystem.anon:
+        options["aws_skip_signature"] = "true"
+    if endpoint.startswith("http://"):
+        options["aws_allow_http"] = "true"
+    return {name: value for name, value in options.items() if value}

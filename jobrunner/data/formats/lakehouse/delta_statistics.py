@@ -1,0 +1,117 @@
+"""The statistics of a Delta data file, from its Parquet footer.
+
+Readers skip files by their bounds, so a bound is written only if every engine agrees that it holds. Lists and maps
+have no statistics, and booleans and bytes have only null counts.
+Source: Delta Transaction Log Protocol, section "Per-file Statistics".
+"""
+
+import json
+import math
+import sys
+from collections.abc import Iterator, Sequence
+from datetime import date, datetime, timedelta
+from decimal import Decimal
+from itertools import islice
+from typing import Any, TypeAlias
+
+import msgspec
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from jobrunner.data.formats.lakehouse.schemas import children
+from jobrunner.data.formats.lakehouse.writer import NAN_COLUMNS
+
+_COLUMNS_MAX = 32  # The default of delta.dataSkippingNumIndexedCols.
+_TEXT_CHARS_MAX = 32  # As in Spark.
+_LAST_CHARACTER = chr(sys.maxunicode)
+_EPOCH = datetime(1970, 1, 1)
+
+_Path: TypeAlias = tuple[str, ...]
+_Stored: TypeAlias = int | float | bytes | str  # A physical value of Parquet.
+
+
+def encode_statistics(footer: pq.FileMetaData) -> str:
+    """Return the `stats` of an add action, for a file that a DataFileWriter has written."""
+    with_nan = json.loads((footer.metadata or {}).get(NAN_COLUMNS, "[]"))
+    groups = list(map(footer.row_group, range(footer.num_row_groups)))
+    stats: dict[str, Any] = {"numRecords": footer.num_rows}
+    leaves = enumerate(_leaves(list(footer.schema.to_arrow_schema()), ()))
+    for number, (path, kind) in islice(((number, leaf) for number, leaf in leaves if leaf), _COLUMNS_MAX):
+        chunks = [group.column(number).statistics for group in groups]
+        if not all(chunk is not None and chunk.has_null_count for chunk in chunks):
+            continue
+        _put(stats, ("nullCount", *path), sum(chunk.null_count for chunk in chunks))
+        if pa.types.is_floating(kind) and path[0] in with_nan:  # Spark sorts NaN last, and others nowhere.
+            continue
+        chunks = [chunk for chunk in chunks if chunk.num_values]
+        if chunks and all(chunk.has_min_max for chunk in chunks):  # Parquet omits the bounds of very long strings.
+            low = min(_ordered(chunk.min_raw, kind) for chunk in chunks)
+            high = max(_ordered(chunk.max_raw, kind) for chunk in chunks)
+            _put(stats, ("minValues", *path), _bound(low, kind, is_upper=False))
+            _put(stats, ("maxValues", *path), _bound(high, kind, is_upper=True))
+    return msgspec.json.encode(stats).decode()
+
+
+def _leaves(fields: Sequence[pa.Field], parent: _Path) -> Iterator[tuple[_Path, pa.DataType] | None]:
+    """Yield the path and type of each Parquet column, or None if it is inside a list or a map."""
+    for field in fields:
+        path = (*parent, field.name)
+        inner = children(field.type)
+        if not inner:
+            yield path, field.type
+        elif pa.types.is_struct(field.type):
+            yield from _leaves(inner, path)
+        else:
+            yield from (None for _ in _leaves(inner, path))
+
+
+def _put(tree: dict[str, Any], path: _Path, value: object) -> None:
+    if value is None:
+        return
+    for name in path[:-1]:
+        tree = tree.setdefault(name, {})
+    tree[path[-1]] = value
+
+
+def _ordered(value: _Stored, kind: pa.DataType) -> Any:
+    """Return a physical value in a form that sorts like the logical one."""
+    if pa.types.is_decimal(kind) and isinstance(value, bytes):
+        return int.from_bytes(value, "big", signed=True)
+    return value
+
+
+def _bound(value: Any, kind: pa.DataType, *, is_upper: bool) -> object:
+    """Return a result of `_ordered` as a JSON value, rounded outwards, or None if it has no portable form."""
+    if pa.types.is_integer(kind) or (pa.types.is_floating(kind) and math.isfinite(value)):
+        return value
+    if pa.types.is_decimal(kind):
+        return msgspec.Raw(format(Decimal(f"{value}E{-kind.scale}"), "f"))
+    try:
+        if pa.types.is_string(kind):
+            return _text_bound(value.decode(), is_upper=is_upper)
+        if pa.types.is_date32(kind):
+            return date.fromordinal(_EPOCH.toordinal() + value)
+        if pa.types.is_timestamp(kind):
+            return _time_bound(value, kind, is_upper=is_upper)
+    except (ValueError, OverflowError):  # Engines disagree on the spelling of years outside 1 to 9999.
+        return None
+    return None
+
+
+def _text_bound(text: str, *, is_upper: bool) -> str | None:
+    prefix = text[:_TEXT_CHARS_MAX]
+    if prefix == text or not is_upper:
+        return prefix
+    if text < prefix + _LAST_CHARACTER:
+        return prefix + _LAST_CHARACTER
+    return None
+
+
+def _time_bound(microseconds: int, kind: pa.TimestampType, *, is_upper: bool) -> str:
+    milliseconds, rest = divmod(microseconds, 1_000)
+    if is_upper and rest:
+        milliseconds += 1
+    text = (_EPOCH + timedelta(milliseconds=milliseconds)).isoformat(timespec="milliseconds")
+    if kind.tz:
+        return f"{text}Z"
+    return text

@@ -1,0 +1,139 @@
+"""The option `schema_mode`: the schema that a table has after a job.
+
+    the table as the submitter found it + the types of the rows ──► evolved_schema ──► the layout of the job's files
+    the table at the commit + that layout ──► next_layout ──► `Change.new_layout`
+
+Tasks and the publisher each derive the layout, and agree because the masters give all parts the same types of rows.
+"""
+
+from itertools import count
+
+import pyarrow as pa
+
+from jobrunner.data.formats.lakehouse.schemas import (
+    children,
+    encode_schema,
+    field_id,
+    mismatch,
+    numbered,
+    rebuild,
+    unstorable,
+    walk,
+    with_children,
+    with_stored_types,
+)
+from jobrunner.data.formats.lakehouse.table import Layout, Target
+from jobrunner.data.formats.values.known_columns import extended
+from jobrunner.support.errors import SpecError
+
+
+def fitted_schema(target: Target, rows: pa.Schema) -> pa.Schema:
+    """Return the schema to which rows are converted. New fields have no ids yet, and may have the type null."""
+    given = with_stored_types(rows, target.address.kind)
+    if target.schema_mode == "merge":
+        nullable = [rebuild(field, lambda one: one.with_nullable(True)) for field in given]
+        return _extended(_found_schema(target), pa.schema(nullable))
+    if target.layout is None:
+        return given
+    old = {field.name: field for field in target.layout.schema}
+    return pa.schema([_replacement(target, field, old.get(field.name)) for field in given])
+
+
+def _found_schema(target: Target) -> pa.Schema:
+    if target.layout is None:
+        return pa.schema([])
+    return target.layout.schema
+
+
+def _extended(known: pa.Schema, found: pa.Schema) -> pa.Schema:
+    return pa.schema(list(extended(pa.struct(list(known)), pa.struct(list(found)))))
+
+
+def _replacement(target: Target, new: pa.Field, old: pa.Field | None) -> pa.Field:
+    """Return a column of a schema that replaces the table's. One that keeps its type keeps its field ids."""
+    if old is None:
+        return new
+    assert target.layout is not None
+    if target.address.kind == "iceberg" and old.name in target.layout.kept_columns:
+        return old
+    if new.type in (old.type, pa.null()):
+        return old.with_nullable(new.nullable)
+    return new
+
+
+def evolved_schema(target: Target, rows: pa.Schema) -> pa.Schema:
+    """Return the schema of a table that is created or evolves for these rows. `unstorable` may still reject it."""
+    fields = list(fitted_schema(target, rows))
+    if target.schema_mode == "merge":
+        fields = typed_fields(fields)
+    if target.address.kind == "iceberg":
+        last_id = 0
+        if target.layout is not None:
+            last_id = target.layout.last_field_id
+        fields = numbered(fields, count(last_id + 1))
+    return pa.schema(fields)
+
+
+def typed_fields(fields: list[pa.Field]) -> list[pa.Field]:
+    """Return the fields without those that have only None, also in structs. A later job with values adds them."""
+
+    def change(field: pa.Field) -> pa.Field:
+        if not pa.types.is_struct(field.type):
+            return field
+        return field.with_type(with_children(field.type, _with_values(children(field.type))))
+
+    return _with_values([rebuild(field, change) for field in fields])
+
+
+def _with_values(fields: list[pa.Field]) -> list[pa.Field]:
+    return [field for field in fields if not pa.types.is_null(field.type)]
+
+
+def missing_column(layout: Layout, schema: pa.Schema) -> str:
+    """Return why `schema` cannot replace that of a table whose metadata refers to columns, or ""."""
+    ids = {field.name: field_id(field) for field in schema}
+    for field in layout.schema:
+        if field.name in layout.kept_columns and ids.get(field.name, "missing") != field_id(field):
+            return (
+                f"the rows lack the column {field.name!r}, which the table's partitioning, sort order or properties "
+                "refer to: keep it, or write a new table"
+            )
+    return ""
+
+
+def next_layout(target: Target, written: Layout, current: Layout) -> Layout | None:
+    """Return the layout that a commit of files with the layout `written` sets, or None if the table keeps its own.
+
+    Raises SpecError if another writer has changed the table so that the files do not fit.
+    """
+    schema = current.schema
+    reason = ""
+    if target.schema_mode == "overwrite":
+        schema = written.schema
+        reason = missing_column(current, schema)
+    elif target.schema_mode == "merge":
+        schema = _extended(schema, written.schema)
+        if target.layout is not None:  # A column that another writer has dropped must not come back.
+            reason = mismatch(list(target.layout.schema), list(current.schema))
+    reason = reason or mismatch(list(written.schema), list(schema))
+    is_changed = not schema.equals(current.schema, check_metadata=True)
+    if is_changed:
+        reason = reason or unstorable(schema, target.address.kind) or _taken_id(target, schema, current)
+    if reason:
+        raise SpecError(f"{target.address} changed while the job ran, and {reason}: run the job again")
+    if not is_changed:
+        return None
+    return Layout(encode_schema(schema), current.partition, current.table_id)
+
+
+def _taken_id(target: Target, schema: pa.Schema, current: Layout) -> str:
+    """Return which new field has an id that another writer has used, or "". Readers would mix up their values."""
+    first_new = 1
+    if target.layout is not None:
+        first_new = target.layout.last_field_id + 1
+    known = {(path, field_id(field), field.type.id) for path, field in walk(list(current.schema))}
+    for path, field in walk(list(schema)):
+        is_taken = first_new <= int(field_id(field) or 0) <= current.last_field_id
+        if is_taken and (path, field_id(field), field.type.id) not in known:
+            return f"it has given the field id of the new column {path!r} to another column"
+    return ""

@@ -1,0 +1,171 @@
+"""The range of a column in a data file, from what a Delta log or an Iceberg manifest records.
+
+Writers round and truncate what they record, so each range is widened until it holds whatever they may have seen.
+"""
+
+import re
+import struct
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from jobrunner.data.formats.lakehouse.scan import stored_bound
+from jobrunner.data.formats.tabular.calendars import DAY_US, ZONE_RULES_START_US
+from jobrunner.data.formats.tabular.value_ranges import (
+    UNKNOWN,
+    Bound,
+    ValueRange,
+    bounds_of,
+    constant_range,
+    fitting_bound,
+    value_range,
+)
+
+_PHYSICAL_NAME = b"delta.columnMapping.physicalName"
+_TEXT_TYPES = (pa.string(), pa.binary())
+_AFTER_ALL_TEXT = b"\xff"  # No UTF-8 has this byte.
+_TIE_BREAKER = re.compile(b"(\x7f|\xef\xbf\xbd|\xf4\x8f\xbf\xbf)+\\Z")  # What Spark appends to a truncated maximum.
+_EXACT_IN_FLOAT = 10**15
+_FLOAT32_ERROR = 1e-6
+_FLOAT32_TINY = 1e-37
+_MILLISECOND_US = 1_000
+_TIME_UNITS = {"year": "Y", "month": "M", "day": "D", "hour": "h"}
+_PERIODS_MAX = 1 << 31
+
+
+# --- Delta -----------------------------------------------------------------------------------------------------------
+
+
+def delta_ranges(actions: pa.Table, field: pa.Field) -> list[ValueRange]:
+    """Return the range of a column of the table for each row of deltalake's add actions."""
+    name = _name_in_statistics(actions, field)
+    if name is None:
+        return [UNKNOWN] * len(actions)
+    lows = _statistic(actions, "min", name, field.type)
+    highs = _statistic(actions, "max", name, field.type)
+    null_counts = _statistic(actions, "null_count", name, pa.int64())
+    ranges = []
+    for low, high, nulls, rows in zip(lows, highs, null_counts, actions["num_records"].to_pylist(), strict=True):
+        if low is not None:
+            low = _widened(low, field.type, sign=-1)
+        if high is not None:
+            high = _widened(high, field.type, sign=1)
+        ranges.append(value_range(low=low, high=high, nulls=nulls, rows=rows or 0))
+    return ranges
+
+
+def _name_in_statistics(actions: pa.Table, field: pa.Field) -> str | None:
+    """Find a column by its physical name if it has one, since that may be the present name of another column."""
+    if "min" not in actions.schema.names:
+        return None
+    physical = (field.metadata or {}).get(_PHYSICAL_NAME)
+    for recorded in actions.schema.field("min").type:
+        own_physical = (recorded.metadata or {}).get(_PHYSICAL_NAME)
+        if own_physical == physical and (physical is not None or recorded.name == field.name):
+            return str(recorded.name)
+    return None
+
+
+def _statistic(actions: pa.Table, statistic: str, name: str, kind: pa.DataType) -> list[Any]:
+    if statistic in actions.schema.names:
+        columns = actions[statistic].combine_chunks()
+        index = columns.type.get_field_index(name)
+        if index >= 0 and columns.type.field(index).type == kind:
+            return bounds_of(columns.flatten()[index])
+    return [None] * len(actions)
+
+
+def _widened(bound: Any, kind: pa.DataType, *, sign: int) -> Bound:
+    """Move a minimum (`sign` is -1) or a maximum (1) outwards by as much as its writer may have moved it inwards."""
+    if kind == pa.string():
+        if sign < 0:
+            return bytes(bound)
+        return _TIE_BREAKER.sub(b"", bound) + _AFTER_ALL_TEXT
+    if pa.types.is_floating(kind):  # It may be the shortest text for a float32, if the column has been widened since.
+        return float(bound + sign * (abs(bound) * _FLOAT32_ERROR + _FLOAT32_TINY))
+    if pa.types.is_decimal(kind):  # It may have passed through a float.
+        if abs(bound) >= _EXACT_IN_FLOAT:
+            return None
+        return fitting_bound(bound + sign, kind)
+    if pa.types.is_timestamp(kind):  # The log has milliseconds.
+        return _outside_legacy_times(fitting_bound(bound + sign * _MILLISECOND_US, kind), per_day=DAY_US, sign=sign)
+    if kind == pa.date32():
+        return _outside_legacy_times(bound, per_day=1, sign=sign)
+    if pa.types.is_integer(kind) or kind == pa.bool_():
+        return int(bound)
+    return None
+
+
+def _outside_legacy_times(bound: int | None, *, per_day: int, sign: int) -> int | None:
+    """Distrust early times, which may be in another calendar than the values that are read."""
+    first = ZONE_RULES_START_US // DAY_US * per_day
+    if bound is None or bound >= first:
+        return bound
+    if sign < 0:
+        return None
+    return first
+
+
+# --- Iceberg ---------------------------------------------------------------------------------------------------------
+
+
+def iceberg_range(
+    kind: pa.DataType, *, lower: bytes | None, upper: bytes | None, nulls: int | None, rows: int
+) -> ValueRange:
+    """Return the range for the metrics of a manifest entry."""
+    low = _decoded(lower, kind, sign=-1)
+    high = _decoded(upper, kind, sign=1)
+    return value_range(low=low, high=high, nulls=nulls, rows=rows)
+
+
+def _decoded(data: bytes | None, kind: pa.DataType, *, sign: int) -> Bound:
+    """Decode Iceberg's single-value serialization. A value keeps its width when its column is promoted."""
+    if data is None:
+        return None
+    if kind in _TEXT_TYPES:  # A truncated upper bound has been incremented.
+        return data
+    if pa.types.is_decimal(kind):
+        return fitting_bound(int.from_bytes(data, "big", signed=True), kind)
+    if kind == pa.bool_():
+        return int(any(data))
+    if len(data) not in (4, 8):
+        return None
+    if pa.types.is_floating(kind):
+        return float(struct.unpack({4: "<f", 8: "<d"}[len(data)], data)[0])
+    number = int.from_bytes(data, "little", signed=True)
+    if pa.types.is_integer(kind):
+        return fitting_bound(number, kind)
+    if 8 * len(data) != kind.bit_width:
+        return None
+    if kind == pa.date32():
+        return _outside_legacy_times(number, per_day=1, sign=sign)
+    if pa.types.is_timestamp(kind) and kind.unit == "us":
+        return _outside_legacy_times(number, per_day=DAY_US, sign=sign)
+    return None
+
+
+def within_partition(recorded: ValueRange, kind: pa.DataType, partition: Mapping[str, Any]) -> ValueRange:
+    """Narrow a range by the file's partition values for that column, which are given by the name of their transform."""
+    if "identity" in partition and not pa.types.is_floating(kind):  # See findings/iceberg_doubles_read_as_floats.sh.
+        return constant_range(stored_bound(partition["identity"], kind))
+    if recorded.low is not None and recorded.high is not None:
+        return recorded
+    for transform, unit in _TIME_UNITS.items():
+        period = partition.get(transform)
+        # Early writers put times before 1970 in the following period.
+        if isinstance(period, int) and 0 < period < _PERIODS_MAX:
+            return _period_range(period, unit, kind)
+    return recorded
+
+
+def _period_range(period: int, unit: str, kind: pa.DataType) -> ValueRange:
+    if kind == pa.date32():
+        ticks = "D"
+    elif pa.types.is_timestamp(kind) and kind.unit == "us":
+        ticks = "us"
+    else:
+        return UNKNOWN
+    start, end = np.array([period, period + 1], f"M8[{unit}]").astype(f"M8[{ticks}]").view(np.int64).tolist()
+    return value_range(low=fitting_bound(start, kind), high=fitting_bound(end - 1, kind), nulls=0, rows=0)

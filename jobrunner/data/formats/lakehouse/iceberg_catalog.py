@@ -1,0 +1,623 @@
+"""Iceberg tables, through pyiceberg. A job's mark is a table property, which outlives the job's snapshot.
+
+Every commit adds a snapshot, even if it has no files: a change of properties alone conflicts with no other commit.
+"""
+
+import contextlib
+import math
+import os
+import re
+import weakref
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from datetime import date
+from decimal import Decimal
+from functools import cached_property
+from typing import Any, TypeVar
+from uuid import UUID
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+from pyiceberg import manifest
+from pyiceberg.catalog import Catalog, load_catalog
+from pyiceberg.exceptions import (
+    NamespaceAlreadyExistsError,
+    NoSuchNamespaceError,
+    NoSuchTableError,
+    ValidationError,
+)
+from pyiceberg.expressions import AlwaysTrue
+from pyiceberg.io import pyarrow as arrow_io
+from pyiceberg.partitioning import PartitionField as IcebergPartitionField
+from pyiceberg.partitioning import PartitionSpec
+from pyiceberg.schema import Schema
+from pyiceberg.table import Table as IcebergTable
+from pyiceberg.table import Transaction
+from pyiceberg.table.delete_file_index import DeleteFileIndex
+from pyiceberg.table.metadata import TableMetadata, new_table_metadata
+from pyiceberg.table.sorting import UNSORTED_SORT_ORDER
+from pyiceberg.table.update import (
+    AddSchemaUpdate,
+    AssertCurrentSchemaId,
+    AssertLastAssignedFieldId,
+    SetCurrentSchemaUpdate,
+)
+from pyiceberg.transforms import IdentityTransform, UnknownTransform, parse_transform
+from pyiceberg.typedef import Record
+from pyiceberg.types import DoubleType, LongType, NestedField
+from pyiceberg.utils.datetime import date_to_days
+
+from jobrunner.data.formats.lakehouse.catalog_requests import REJECTIONS, send_once, send_with_retries
+from jobrunner.data.formats.lakehouse.file_ranges import iceberg_range, within_partition
+from jobrunner.data.formats.lakehouse.iceberg_io import StorageFileIO, delete_file, url_of
+from jobrunner.data.formats.lakehouse.iceberg_trust import check_no_plugin, trusted_config, with_own_io
+from jobrunner.data.formats.lakehouse.scan import Scan, ScanFile, make_scan, stored_as
+from jobrunner.data.formats.lakehouse.schemas import encode_schema, field_id, mismatch, rebuild, walk, with_only_ids
+from jobrunner.data.formats.lakehouse.table import (
+    OVERWRITING,
+    REMOVING,
+    VERSION_PREFIX,
+    Address,
+    Change,
+    DataFile,
+    Layout,
+    Mark,
+    Mode,
+    Outcome,
+    PartitionField,
+    Snapshot,
+    Table,
+    TransactionState,
+)
+from jobrunner.data.formats.tabular.value_ranges import ValueRange, has_bounds
+from jobrunner.data.storage.filesystem import exists
+from jobrunner.data.storage.listing import list_names
+from jobrunner.data.storage.urls import canonical_url, is_local, shown_url
+from jobrunner.support.errors import SpecError
+from jobrunner.support.ids import JobId
+
+T = TypeVar("T")
+
+DEFAULT_WAREHOUSE = "warehouse"
+RETRIES = "commit.retry.num-retries"
+
+_CATALOG_FILE = "catalog.db"
+_MARK = "jobrunner.job."  # Followed by the job id.
+# The keys in a snapshot's summary.
+_JOB = "jobrunner.job"
+_OUTCOME = "jobrunner.outcome"
+_TRANSACTION = "jobrunner.transaction"
+_COPIED = ("type", "uri", "warehouse")  # The properties of a configured catalog that the plan records.
+_REQUESTS_MAX = 16
+_UNKNOWN_TYPE = re.compile(r"(Unsupported field type: '|Type not recognized: |Could not parse )(?P<name>\w+)")
+_DATA_PATHS = ("write.data.path", "write.object-storage.path", "write.folder-storage.path")  # The last two are older.
+_JAVA_LOCATION_PROVIDER = "write.location-provider.impl"
+
+
+def catalog_properties(catalog: str | Mapping[str, str] | None) -> dict[str, str]:
+    """Return the name and the properties with which any host finds the catalog that the user means. Raises SpecError.
+
+    Properties that may be secret stay in pyiceberg's configuration, which each host reads for itself.
+    """
+    config = trusted_config()
+    name = config.get_default_catalog_name()
+    if catalog is None:
+        if config.get_catalog_config(name):
+            catalog = name
+        else:
+            catalog = f"./{DEFAULT_WAREHOUSE}"
+    if not isinstance(catalog, str):
+        properties = {"name": name, **catalog}
+    elif not is_local(catalog):
+        properties = {"name": name, "uri": catalog}
+    elif "/" in catalog:
+        path = os.path.join(canonical_url(catalog), _CATALOG_FILE)
+        properties = {"name": "default", "uri": f"sqlite:///{path}"}
+    elif (configured := config.get_catalog_config(catalog)) is not None:
+        values = {key: str(configured[key]) for key in _COPIED if key in configured}
+        properties = {"name": catalog} | {key: value for key, value in values.items() if shown_url(value) == value}
+    else:
+        names = "".join(f"{one}, " for one in config.get_known_catalogs())
+        raise SpecError(
+            f"catalog: found {catalog!r}, allowed: {names}a name in .pyiceberg.yaml, a URI, or a directory such as "
+            f"./{catalog}"
+        )
+    return _with_absolute_paths(properties)
+
+
+def _with_absolute_paths(properties: dict[str, str]) -> dict[str, str]:
+    if (uri := properties.get("uri", "")).startswith("sqlite"):
+        scheme, _, rest = uri.partition(":///")
+        path, mark, query = rest.partition("?")
+        if path in ("", ":memory:"):
+            raise SpecError(f"catalog: found {uri}, allowed: a SQLite catalog in a file, which workers can open")
+        path = os.path.realpath(path)
+        properties = {"warehouse": os.path.dirname(path), **properties}
+        properties |= {"type": "sql", "uri": f"{scheme}:///{path}{mark}{query}"}
+    warehouse = properties.get("warehouse")
+    if properties.get("type") == "sql" and warehouse is not None and is_local(warehouse):
+        properties["warehouse"] = _location_of(canonical_url(url_of(warehouse)))
+    return properties
+
+
+def _location_of(url: str) -> str:
+    if is_local(url):
+        return f"file://{url}"
+    return url
+
+
+class IcebergCatalog(Table):
+    _connected: Catalog | None = None
+
+    @property
+    def _catalog(self) -> Catalog:
+        """The catalog. With Python 3.11's `cached_property`, one request without an answer would block all others."""
+        if self._connected is None:
+            self._connected = self._connect()
+        return self._connected
+
+    def _connect(self) -> Catalog:
+        properties = dict(self.address.catalog)
+        name = properties.pop("name")
+        own_config = trusted_config().get_catalog_config(name) or {}
+        configured = own_config.get("uri")
+        if configured and not self.address.catalog_file and properties.get("uri", configured) != configured:
+            raise SpecError(  # pyiceberg would send the credentials of one to the other.
+                f"the catalog {name} is at {shown_url(str(configured))} in this host's pyiceberg configuration, not at "
+                f"{properties['uri']}: use another name"
+            )
+        properties["py-io-impl"] = f"{StorageFileIO.__module__}.{StorageFileIO.__name__}"
+        catalog = with_own_io(load_catalog(name, **properties))
+        weakref.finalize(self, catalog.close)  # A database allows few connections, and each retry opens one.
+        return catalog
+
+    def _has_catalog(self) -> bool:
+        """Return False for a SQLite catalog that does not exist yet, which connecting would create."""
+        return not self.address.catalog_file or exists(self.address.catalog_file)
+
+    def load(self, version: int | None = None) -> Snapshot | None:
+        if not self._has_catalog():
+            return None
+        try:
+            table = self._read(lambda: self._catalog.load_table(self.address.name))
+        except (NoSuchTableError, NoSuchNamespaceError):
+            return None
+        except (ValidationError, ValueError) as error:
+            match = _UNKNOWN_TYPE.search(str(error))
+            if match is None:
+                raise
+            raise SpecError(
+                f"{self.address} has, or once had, a column of the type {match['name'].upper()}, so pyiceberg cannot "
+                "load it: copy it to a table that has text or a struct instead"
+            ) from error
+        return _IcebergSnapshot(self, table, version)
+
+    def _read(self, request: Callable[[], T]) -> T:
+        if self.address.catalog_file:
+            return request()
+        return send_with_retries(request)
+
+    def _write(self, request: Callable[[], T]) -> T:
+        """Send a request once. SQLite runs in the caller's thread, so that its transaction is over after an error."""
+        if self.address.catalog_file:
+            return request()
+        return send_once(request)
+
+    def _has_namespace(self, namespace: str) -> bool:
+        return self._read(lambda: self._catalog.namespace_exists(namespace))
+
+    def new_location(self) -> str:
+        namespace, _, name = self.address.name.rpartition(".")
+        if self._has_catalog() and self._has_namespace(namespace):
+            schema = Schema(NestedField(1, "a", LongType()))
+            staged = self._read(lambda: self._catalog.create_table_transaction(self.address.name, schema))
+            _check_data_path(self.address, staged.table_metadata)  # The catalog may give properties to new tables.
+            return canonical_url(url_of(staged.table_metadata.location))
+        if self.address.catalog.get("type") != "sql" or "warehouse" not in self.address.catalog:
+            raise SpecError(f"the catalog has no namespace {namespace} for {self.address}: create it first")
+        if "." in namespace:  # pyiceberg would create the namespace, but not a table in it.
+            raise SpecError(
+                f"Iceberg: found the table {self.address.name!r}, allowed in a SQL catalog: namespace.table"
+            )
+        warehouse = url_of(self.address.catalog["warehouse"]).rstrip("/")
+        return canonical_url(f"{warehouse}/{namespace}/{name}")
+
+    def check_new(self, layout: Layout) -> None:
+        names = [field.name for field in layout.partition]
+        if repeated := [field for field in layout.partition if names.count(field.name) > 1]:
+            raise SpecError(f"partition_by: found {' and '.join(map(str, repeated))}, allowed: one of them")
+        new_table_metadata(*_definition(layout), UNSORTED_SORT_ORDER, "unused")
+
+    def create(self, mark: Mark, layout: Layout, location: str, change: Change) -> int:
+        name = self.address.name
+        namespace = name.rpartition(".")[0]
+        if not self._has_namespace(namespace):
+            with contextlib.suppress(NamespaceAlreadyExistsError):
+                self._write(lambda: self._catalog.create_namespace(namespace))
+        schema, spec = _definition(layout)
+        transaction = self._read(
+            lambda: self._catalog.create_table_transaction(name, schema, _location_of(location), spec)
+        )
+        created = _arrow_schema(transaction.table_metadata.schema())
+        if reason := mismatch(list(layout.schema), list(created)):
+            raise SpecError(f"the catalog would create {self.address} with another schema: {reason}")
+        return self.commit(transaction, mark, change, removed=[])
+
+    def commit(
+        self, transaction: Transaction, mark: Mark, change: Change, *, removed: Sequence[manifest.DataFile]
+    ) -> int:
+        """Commit one snapshot and the mark. The names of the snapshot's metadata files contain the transaction's id."""
+        summary = {_JOB: mark.job, _OUTCOME: mark.outcome, _TRANSACTION: str(mark.transaction)}
+        update = transaction.update_snapshot(summary)
+        producer = update.overwrite() if removed else update.fast_append()
+        with producer as snapshot:
+            snapshot.commit_uuid = mark.transaction
+            if removed:
+                snapshot.delete_by_predicate(AlwaysTrue())  # Selects the manifests to search, and deletes nothing.
+            for file in removed:
+                snapshot.delete_data_file(file)
+            for file in _data_files(transaction.table_metadata, change.added):
+                snapshot.append_data_file(file)
+        versions = {VERSION_PREFIX + name: str(version) for name, version in change.versions.items()}
+        transaction.set_properties({_MARK + mark.job: mark.outcome, **versions})
+        self._write(transaction.commit_transaction)
+        return producer.snapshot_id
+
+    def state_after(self, error: Exception) -> TransactionState:
+        if self.address.catalog_file:
+            return "ended"
+        if isinstance(error, REJECTIONS):
+            return "rejected"
+        return "open"
+
+
+def _check_data_path(address: Address, metadata: TableMetadata) -> None:
+    """Raise SpecError if the table wants its data files elsewhere than in its own directory `data`."""
+    default = f"{url_of(metadata.location).rstrip('/')}/data"
+    for name in (*_DATA_PATHS, _JAVA_LOCATION_PROVIDER):
+        value = metadata.properties.get(name)
+        if value and url_of(value).rstrip("/") != default:
+            raise SpecError(
+                f"{address} has {name}={shown_url(value)}, but jobrunner writes data files only to "
+                f"{shown_url(default)}: unset the property, or write to another table and merge it"
+            )
+
+
+def _definition(layout: Layout) -> tuple[Schema, PartitionSpec]:
+    schema = arrow_io.pyarrow_to_schema(layout.schema)
+    fields = [
+        IcebergPartitionField(
+            source_id=schema.find_field(field.column).field_id,
+            field_id=1_000 + number,
+            transform=parse_transform(field.transform),
+            name=field.name,
+        )
+        for number, field in enumerate(layout.partition)
+    ]
+    return schema, PartitionSpec(*fields)
+
+
+class _IcebergSnapshot(Snapshot):
+    def __init__(self, owner: IcebergCatalog, table: IcebergTable, version: int | None) -> None:
+        self._owner = owner
+        self._address = owner.address
+        self._table = table
+        self._pinned = version
+        if version is None:
+            self._snapshot = table.current_snapshot()
+        else:
+            self._snapshot = table.snapshot_by_id(version)
+        if version is not None and self._snapshot is None:
+            latest = ", ".join(str(one.snapshot_id) for one in table.snapshots()[-5:]) or "none"
+            raise SpecError(f"snapshot: found {version}, allowed: a snapshot of {self._address} (the latest: {latest})")
+        if self._snapshot:
+            self.version = self._snapshot.snapshot_id
+        else:
+            self.version = -1
+        self.location = canonical_url(url_of(table.location()))
+        self.table_id = str(table.metadata.table_uuid)
+        self.identity = (table.metadata_location, self.version)  # The schema can change without a new snapshot.
+
+    def _live_entries(self, content: manifest.ManifestContent) -> list[manifest.ManifestEntry]:
+        if self._snapshot is None:
+            return []
+        io = self._table.io
+        manifests = [listed for listed in self._snapshot.manifests(io) if listed.content == content]
+        with ThreadPoolExecutor(_REQUESTS_MAX) as pool:
+            fetched = pool.map(lambda listed: listed.fetch_manifest_entry(io), manifests)
+            return [entry for entries in fetched for entry in entries]
+
+    @cached_property
+    def _data_entries(self) -> list[manifest.ManifestEntry]:
+        return self._live_entries(manifest.ManifestContent.DATA)
+
+    def _live_files(self) -> list[manifest.DataFile]:
+        return [entry.data_file for entry in self._data_entries]
+
+    def _index_deletes(self) -> DeleteFileIndex:
+        index = DeleteFileIndex()
+        for entry in self._live_entries(manifest.ManifestContent.DELETES):
+            file = entry.data_file
+            unsupported = ""
+            if file.content == manifest.DataFileContent.EQUALITY_DELETES:
+                unsupported = "equality deletes"
+            elif file.file_format != manifest.FileFormat.PARQUET:
+                unsupported = f"deletes in {file.file_format.name.title()} files"
+            if unsupported:
+                raise SpecError(
+                    f"{self._address} has {unsupported}, which jobrunner cannot apply: compact the table first, and "
+                    "remove its dangling delete files"
+                )
+            index.add_delete_file(entry, _partition_key(file))
+        return index
+
+    def scan(self) -> Scan:
+        index = self._index_deletes()
+        schema = self._table.scan(snapshot_id=self._pinned).projection()
+        mapping = self._table.name_mapping()
+        for number in sorted(schema.field_ids):
+            if schema.find_field(number).initial_default is not None:
+                column = schema.find_column_name(number)
+                raise SpecError(f"{self._address} has a default value for {column}, which jobrunner cannot apply")
+        names = None
+        if mapping is not None:
+            names = dict(_mapped_names(mapping.root))
+
+        def change(field: pa.Field) -> pa.Field:
+            number = int(field_id(field) or 0)
+            if names is None:
+                return stored_as(field, None, number)
+            return stored_as(field, names.get(number, []), number)
+
+        files = []
+        for entry in self._data_entries:
+            file = entry.data_file
+            deletes = index.for_data_file(entry.sequence_number or 0, file, _partition_key(file))
+            files.append(self._scan_file(file, deletes, schema))
+        return make_scan([rebuild(field, change) for field in schema.as_arrow()], files)
+
+    def value_ranges(self, field: pa.Field, files: Sequence[ScanFile]) -> dict[str, ValueRange]:
+        if not has_bounds(field.type):
+            return {}
+        number = int(field_id(field) or 0)
+        specs = self._table.specs()
+        ranges = {}
+        for file in self._live_files():
+            partition = {}
+            for position, partitioning in enumerate(specs[file.spec_id].fields):
+                if partitioning.source_id == number:
+                    partition[str(partitioning.transform)] = _stored_value(file.partition[position])
+            recorded = iceberg_range(
+                field.type,
+                lower=(file.lower_bounds or {}).get(number),
+                upper=(file.upper_bounds or {}).get(number),
+                nulls=(file.null_value_counts or {}).get(number),
+                rows=file.record_count,
+            )
+            ranges[url_of(file.file_path)] = within_partition(recorded, field.type, partition)
+        return ranges
+
+    def _scan_file(self, file: manifest.DataFile, deletes: set[manifest.DataFile], schema: Schema) -> ScanFile:
+        if file.file_format != manifest.FileFormat.PARQUET or file.key_metadata:
+            if file.key_metadata:
+                kind = "encrypted"
+            else:
+                kind = file.file_format.name
+            raise SpecError(f"{self._address} has the {kind} file {file.file_path}; jobrunner reads only plain Parquet")
+        # Files that were imported from Hive lack their partition columns.
+        columns = {field.field_id: field.name for field in schema.fields}
+        constants = {
+            columns[field.source_id]: _stored_value(file.partition[number])
+            for number, field in enumerate(self._table.specs()[file.spec_id].fields)
+            if isinstance(field.transform, IdentityTransform) and field.source_id in columns
+        }
+        for name in constants:
+            # See findings/iceberg_doubles_read_as_floats.sh. Only tables with a name mapping have imported files.
+            if isinstance(schema.find_type(name), DoubleType) and self._table.name_mapping() is not None:
+                raise SpecError(
+                    f"{self._address} may have imported files that lack its partition column {name}, a double, whose "
+                    "values pyiceberg rounds to 32 bits: partition the table by a decimal or a string instead"
+                )
+        return ScanFile(
+            url=url_of(file.file_path),
+            bytes=file.file_size_in_bytes,
+            records=file.record_count,
+            defaults=constants,
+            position_deletes=tuple(sorted(url_of(one.file_path) for one in deletes)),
+            listed_as=file.file_path if deletes else "",
+        )
+
+    def layout(self, mode: Mode) -> Layout:
+        table = self._table
+        check_no_plugin(self._address, table.properties)
+        if table.format_version != 2:  # Version 1 has no sequence numbers, so a rollback would readmit a zombie.
+            raise SpecError(f"{self._address} has format version {table.format_version}; jobrunner writes only 2")
+        _check_data_path(self._address, table.metadata)
+        columns = {field.field_id: field.name for field in table.schema().fields}
+        partition = []
+        for field in table.spec().fields:
+            if field.source_id not in columns or isinstance(field.transform, UnknownTransform):
+                what = "an unknown transform"
+                if field.source_id not in columns:
+                    what = "a nested or dropped column"
+                raise SpecError(f"{self._address} is partitioned by {what} ({field.name}); jobrunner cannot write it")
+            partition.append(PartitionField(columns[field.source_id], str(field.transform)))
+        if mode in REMOVING and len(table.specs()) > 1:
+            self._check_earlier_partitionings(mode)
+        return Layout(
+            encoded_schema=encode_schema(_arrow_schema(table.schema())),
+            partition=tuple(partition),
+            table_id=self.table_id,
+            last_field_id=table.metadata.last_column_id,
+            kept_columns=tuple(_referenced_columns(table.metadata)),
+        )
+
+    def _check_earlier_partitionings(self, mode: Mode) -> None:
+        """Raise SpecError if `mode` cannot remove the files that were written with another partitioning."""
+        table = self._table
+        earlier = {file.spec_id for file in self._live_files()} - {table.spec().spec_id}
+        fields = [field for spec in sorted(earlier) for field in table.specs()[spec].fields]
+        for field in fields:
+            if field.source_id not in table.schema().field_ids:
+                raise SpecError(
+                    f"{self._address} has files that are partitioned by a dropped column ({field.name}), which "
+                    "pyiceberg cannot remove: rewrite those files, or use mode append"
+                )
+            # See findings/iceberg_doubles_read_as_floats.sh. A merge writes the entries of the other files again.
+            is_double = isinstance(table.schema().find_type(field.source_id), DoubleType)
+            if mode == "merge" and is_double and isinstance(field.transform, IdentityTransform):
+                raise SpecError(
+                    f"{self._address} has files that are partitioned by a double ({field.name}), whose values "
+                    "pyiceberg would round to 32 bits: rewrite those files, or use mode append"
+                )
+        if mode == "overwrite_partitions" and earlier:
+            raise SpecError(
+                f"{self._address} has files from an earlier partitioning, whose rows overwrite_partitions would miss: "
+                "rewrite those files, or use mode overwrite"
+            )
+
+    def outcome(self, job: JobId) -> Outcome | None:
+        mark = self._table.properties.get(_MARK + job)
+        if mark is None:
+            return None
+        if mark == "aborted":
+            return "aborted"
+        return "committed"
+
+    def version_of(self, name: str) -> int | None:
+        version = self._table.properties.get(VERSION_PREFIX + name)
+        if version is None:
+            return None
+        return int(version)
+
+    def version_committed_by(self, job: JobId) -> int | None:
+        for snapshot in self._table.snapshots():
+            summary = snapshot.summary
+            if summary is not None and (summary[_JOB], summary[_OUTCOME]) == (job, "committed"):
+                return snapshot.snapshot_id
+        return None
+
+    def is_placeholder(self) -> bool:
+        summaries = [snapshot.summary for snapshot in self._table.snapshots()]
+        return len(summaries) == 1 and summaries[0] is not None and summaries[0][_OUTCOME] == "aborted"
+
+    def commit(self, mark: Mark, change: Change) -> int:
+        check_no_plugin(self._address, self._table.properties)
+        old = []
+        if change.mode in OVERWRITING:
+            old = self._live_files()
+        if change.mode == "overwrite_partitions":
+            written = {_partition_record(file) for file in change.added}
+            old = [file for file in old if file.partition in written]
+        if urls := set(change.removed):
+            old = [file for file in self._live_files() if url_of(file.file_path) in urls]
+        self._table.metadata.properties[RETRIES] = "0"  # Only in memory. Inside the transaction, it would be too late.
+        transaction = self._table.transaction()
+        if change.new_layout is not None:
+            _set_schema(transaction, change.new_layout.schema)
+        return self._owner.commit(transaction, mark, change, removed=old)
+
+    def delete_unapplied(self, job: JobId, transactions: Collection[UUID]) -> None:
+        summaries = [snapshot.summary for snapshot in self._table.snapshots() if snapshot.summary is not None]
+        applied = {summary[_TRANSACTION] for summary in summaries if summary[_JOB] == job}
+        if not applied:  # The job has no mark yet, or its snapshot has expired and later ones still use its manifests.
+            return
+        unapplied = set(map(str, transactions)) - applied
+        if not unapplied:
+            return
+        directory = url_of(self._table.location_provider().metadata_path)
+        for name in list_names(directory):
+            if any(transaction in name for transaction in unapplied):
+                delete_file(f"{directory}/{name}")
+
+
+def _referenced_columns(metadata: TableMetadata) -> Iterator[str]:
+    """Yield the columns with a field that a partitioning, a sort order or the table's identifier refers to."""
+    schema = metadata.schema()
+    ids = set(schema.identifier_field_ids)
+    ids.update(field.source_id for spec in metadata.partition_specs for field in spec.fields)
+    ids.update(field.source_id for order in metadata.sort_orders for field in order.fields)
+    for column in schema.fields:
+        if ids & Schema(column).field_ids:
+            yield column.name
+
+
+def _set_schema(transaction: Transaction, fields: pa.Schema) -> None:
+    """Stage a schema with the field ids that the data files have. pyiceberg's `update_schema` would choose its own."""
+    metadata = transaction.table_metadata
+    old = metadata.schema()
+    documented = {field_id(field): field.metadata for _, field in walk(list(old.as_arrow()))}
+
+    def with_comment(field: pa.Field) -> pa.Field:
+        return field.with_metadata(documented.get(field_id(field), field.metadata))
+
+    converted = arrow_io.pyarrow_to_schema(pa.schema([rebuild(field, with_comment) for field in fields]))
+    schema_id = 1 + max(schema.schema_id for schema in metadata.schemas)
+    schema = Schema(*converted.fields, schema_id=schema_id, identifier_field_ids=old.identifier_field_ids)
+    updates = (AddSchemaUpdate(schema=schema), SetCurrentSchemaUpdate())
+    # A writer that changes only the schema adds no snapshot, so the requirement of the new snapshot would miss it.
+    requirements = (
+        AssertCurrentSchemaId(current_schema_id=old.schema_id),  # type: ignore[call-arg]
+        AssertLastAssignedFieldId(last_assigned_field_id=metadata.last_column_id),  # type: ignore[call-arg]
+    )
+    transaction._apply(updates, requirements)
+
+
+def _data_files(metadata: TableMetadata, files: Sequence[DataFile]) -> Iterator[manifest.DataFile]:
+    """Describe the files. Their partitions are given, because `add_files` would guess them from statistics."""
+    plan = arrow_io.compute_statistics_plan(metadata.schema(), metadata.properties)
+    ids = arrow_io.parquet_path_to_id_mapping(metadata.schema())
+    for file in files:
+        statistics = arrow_io.data_file_statistics_from_parquet_metadata(file.footer, plan, ids)
+        for path in _unbounded_columns(file.footer):
+            statistics.column_aggregates.pop(ids[path], None)
+        yield manifest.DataFile.from_args(
+            content=manifest.DataFileContent.DATA,
+            file_path=f"{metadata.location.rstrip('/')}/{file.path}",
+            file_format=manifest.FileFormat.PARQUET,
+            partition=_partition_record(file),
+            file_size_in_bytes=file.bytes,
+            spec_id=metadata.default_spec_id,
+            **statistics.to_serialized_dict(),
+        )
+
+
+def _unbounded_columns(footer: pq.FileMetaData) -> Iterator[str]:
+    """Yield the columns for which a row group has values but no bounds, as Parquet omits those of long strings.
+
+    pyiceberg would take the bounds of the other row groups for those of the file, and filters would skip it.
+    """
+    for group in map(footer.row_group, range(footer.num_row_groups)):
+        for column in map(group.column, range(group.num_columns)):
+            found = column.statistics
+            if found is not None and found.num_values and not found.has_min_max:
+                yield column.path_in_schema
+
+
+def _partition_key(file: manifest.DataFile) -> Record:
+    """Return a file's partition in a form that equals itself. See findings/iceberg_deletes_in_nan_partitions.sh."""
+    values = (file.partition[number] for number in range(len(file.partition)))
+    return Record(*("NaN" if isinstance(value, float) and math.isnan(value) else value for value in values))
+
+
+def _partition_record(file: DataFile) -> Record:
+    return Record(*(date_to_days(value) if isinstance(value, date) else value for value in file.partition))
+
+
+def _arrow_schema(schema: Schema) -> pa.Schema:
+    return with_only_ids(schema.as_arrow())
+
+
+def _stored_value(value: object) -> object:
+    """Like `scan.stored_value`, for a value in a manifest."""
+    if isinstance(value, Decimal):
+        return str(value)
+    if isinstance(value, UUID):
+        return value.bytes
+    return value
+
+
+def _mapped_names(fields: Sequence[Any]) -> Iterator[tuple[int, list[str]]]:
+    for field in fields:
+        yield field.field_id, list(field.names)
+        yield from _mapped_names(field.fields)

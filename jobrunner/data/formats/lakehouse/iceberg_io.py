@@ -1,0 +1,92 @@
+"""pyiceberg's access to metadata files, through jobrunner's storage layer.
+
+Metadata and data files then use the same credentials. Local files are also synced, which pyiceberg's own
+implementations omit: after a power failure, the catalog could point to a file that was lost.
+
+pyiceberg may not delete anything. It takes a conflict for proof that a commit was not applied, and deletes the commit's
+manifests. But a request that a gateway repeats conflicts with itself (findings/iceberg_repeated_commits.sh).
+"""
+
+import contextlib
+import io
+import os
+import re
+
+from pyiceberg.io import FileIO, InputFile, OutputFile
+
+from jobrunner.data.storage.capabilities import open_store
+from jobrunner.data.storage.filesystem import open_input, stat_input
+from jobrunner.data.storage.urls import is_local
+from jobrunner.support.system.files import RealFiles, write_atomically
+
+
+def url_of(location: str) -> str:
+    """Return the URL for one of Iceberg's locations, in which a percent sign is literal."""
+    return re.sub("^file:(//)?", "", location)
+
+
+def delete_file(url: str) -> None:
+    """Delete a file, if it exists."""
+    if is_local(url):
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(url)
+    else:
+        store, path = open_store(url)
+        store.delete(path)
+
+
+class StorageFileIO(FileIO):
+    def new_input(self, location: str) -> InputFile:
+        return _File(location)
+
+    def new_output(self, location: str) -> OutputFile:
+        return _File(location)
+
+    def delete(self, location: str | InputFile | OutputFile) -> None:
+        """Keep the file. See the module's docstring."""
+
+
+class _File(InputFile, OutputFile):
+    def __len__(self) -> int:
+        return stat_input(url_of(self.location)).bytes
+
+    def exists(self) -> bool:
+        try:
+            len(self)
+        except FileNotFoundError:
+            return False
+        return True
+
+    def open(self, seekable: bool = True) -> io.BytesIO:
+        with open_input(url_of(self.location)) as file:
+            return io.BytesIO(file.read())
+
+    def create(self, overwrite: bool = False) -> io.BytesIO:
+        if not overwrite and self.exists():
+            raise FileExistsError(self.location)
+        return _Buffer(url_of(self.location))
+
+    def to_input_file(self) -> InputFile:
+        return self
+
+
+class _Buffer(io.BytesIO):
+    """A stream that stores its content when it is closed."""
+
+    def __init__(self, url: str) -> None:
+        super().__init__()
+        self._url = url
+
+    def close(self) -> None:
+        if self.closed:
+            return
+        data = self.getvalue()
+        super().close()
+        if is_local(self._url):
+            directory = os.path.dirname(self._url)
+            os.makedirs(directory, exist_ok=True)
+            RealFiles(waits=False).sync_dir(os.path.dirname(directory))
+            write_atomically(self._url, data)
+        else:
+            store, path = open_store(self._url)
+            store.put(path, data)

@@ -1,0 +1,97 @@
+"""Limits on what pyiceberg takes from files that others may have written.
+
+pyiceberg imports the modules that the properties of a catalog or a table name, and a catalog server can set properties.
+"""
+
+import contextlib
+import os
+import sqlite3
+from collections import deque
+from collections.abc import Mapping
+from pathlib import Path
+
+from pyiceberg.catalog import Catalog
+from pyiceberg.io import FileIO
+from pyiceberg.utils.config import PYICEBERG_HOME, PYICEBERG_YML, Config
+
+from jobrunner.data.formats.lakehouse.iceberg_io import StorageFileIO
+from jobrunner.data.formats.lakehouse.table import Address
+from jobrunner.data.storage.urls import is_local, shown_url
+from jobrunner.support.errors import SpecError
+from jobrunner.support.system.ownership import other_writers
+
+_LOCATING = ("name", "type", "uri", "warehouse")  # These properties find a catalog, and name no code.
+_LOCATION_PROVIDER = "write.py-location-provider.impl"
+_NAMED_MAX = 64
+
+_named: deque[dict[str, str]] = deque(maxlen=_NAMED_MAX)  # The catalogs that the user has named in this process.
+
+
+def trust(properties: dict[str, str]) -> dict[str, str]:
+    """Note a catalog that the user has named, so that this process also accepts it from a table's directory."""
+    if properties not in _named:
+        _named.append(properties)
+    return properties
+
+
+def trusted_config() -> Config:
+    """Return pyiceberg's configuration. Raises SpecError if it is a stranger's file in the working directory."""
+    homes = filter(None, (os.environ.get(PYICEBERG_HOME), os.path.expanduser("~")))
+    has_own = any(os.path.isfile(os.path.join(home, PYICEBERG_YML)) for home in homes)
+    if not has_own and (reason := other_writers(os.path.abspath(PYICEBERG_YML))):
+        raise SpecError(f"catalog: {reason}, and pyiceberg would obey it: work in another directory")
+    return Config()
+
+
+def trusted_catalog(address: Address, record_url: str) -> dict[str, str]:
+    """Return the properties of a recorded catalog that are safe to use. Raises SpecError if it must not be opened."""
+    if address.catalog in _named:
+        return address.catalog
+    properties = {key: value for key, value in address.catalog.items() if key in _LOCATING}
+    name = properties.setdefault("name", "default")
+    uri = properties.get("uri", "")
+    configured = trusted_config().get_catalog_config(name)
+    file = address.catalog_file
+    if file and uri == f"sqlite:///{file}" and _is_catalog(file):
+        return properties | {"type": "sql"}
+    if configured is not None and uri in ("", configured.get("uri")):
+        return {"name": name} | {key: str(configured[key]) for key in properties if key in configured}
+    is_private = is_local(record_url) and not other_writers(record_url)
+    has_location = uri or "type" in properties
+    if is_private and has_location and "?" not in uri and not file:
+        return properties
+    raise SpecError(
+        f"{shown_url(record_url)} names the catalog {name!r} at {shown_url(uri) or 'no URI'}, and another user may "
+        f"have written that: if you trust the catalog, configure it under that name in ~/{PYICEBERG_YML}"
+    )
+
+
+def _is_catalog(path: str) -> bool:
+    """Return False for an existing file that is not a SQLite catalog. pyiceberg would create its tables in it."""
+    if not os.path.lexists(path):
+        return True
+    uri = f"{Path(path).absolute().as_uri()}?mode=ro"
+    try:
+        with contextlib.closing(sqlite3.connect(uri, uri=True)) as database:
+            names = [name for (name,) in database.execute("select name from sqlite_master where type = 'table'")]
+    except sqlite3.OperationalError:  # It is locked or unreadable, which pyiceberg waits for or reports.
+        return True
+    except sqlite3.DatabaseError:
+        return False
+    return not names or any(name.startswith("iceberg_") for name in names)
+
+
+def with_own_io(catalog: Catalog) -> Catalog:
+    """Make a catalog ignore `py-io-impl` among a table's properties, which would override the catalog's own."""
+
+    def load_file_io(properties: Mapping[str, str] | None = None, location: str | None = None) -> FileIO:
+        return StorageFileIO()
+
+    vars(catalog)["_load_file_io"] = load_file_io
+    return catalog
+
+
+def check_no_plugin(address: Address, properties: Mapping[str, str]) -> None:
+    """Raise SpecError if writing to a table would import a module that the table names."""
+    if _LOCATION_PROVIDER in properties:
+        raise SpecError(f"{address} names Python code in its property {_LOCATION_PROVIDER}: remove it to write there")

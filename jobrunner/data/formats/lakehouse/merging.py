@@ -1,0 +1,113 @@
+"""The ranges of keys with which a merge rules out files. See `dataset/tables/merging.py`.
+
+    submitter ──TableFiles──► tasks ──Footprint──► publisher
+
+Both describe keys by intervals, one list for each key column. A file can hold one of the new keys only if its own
+interval overlaps one of theirs in every column. That spares tasks most files, and tells the publisher whether the files
+of another writer matter.
+"""
+
+from __future__ import annotations
+
+import heapq
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
+from itertools import pairwise
+from operator import itemgetter
+
+import msgspec
+import pyarrow as pa
+
+from jobrunner.data.formats.lakehouse.scan import Scan, make_scan
+from jobrunner.data.formats.lakehouse.table import Interval, KeyRanges, Snapshot
+from jobrunner.data.formats.tabular.value_ranges import UNKNOWN, ValueRange, has_bounds
+
+INTERVALS_MAX = 1_024  # Of one column.
+_BOUND_BYTES_MAX = 128
+_ABOVE_ALL = b"\xff" * (_BOUND_BYTES_MAX + 1)
+
+
+class TableFiles(msgspec.Struct, frozen=True):
+    """The files of one version of a table."""
+
+    scan: Scan
+    intervals: dict[str, list[Interval]]  # For each key column that `has_intervals`, the interval of each file.
+
+    def candidates(self, keys: KeyRanges) -> list[int]:
+        """Return the positions of the files that may hold one of the keys."""
+        numbers = list(range(len(self.scan.files)))
+        for name in keys.keys() & self.intervals.keys():
+            numbers = [number for number in numbers if _overlaps(self.intervals[name][number], keys[name])]
+        return numbers
+
+
+NO_FILES = TableFiles(make_scan([], []), {})
+
+
+def has_intervals(kind: pa.DataType) -> bool:
+    """Floats have none, because NaN is a key that statistics ignore."""
+    return has_bounds(kind) and not pa.types.is_floating(kind)
+
+
+def ordered_bytes(bound: int | bytes) -> bytes:
+    """Convert a bound of `value_ranges.py` to bytes that keep its order. Long values may become equal."""
+    if isinstance(bound, bytes):
+        return bound[:_BOUND_BYTES_MAX]
+    return (bound + (1 << 127)).to_bytes(16)
+
+
+def table_files(snapshot: Snapshot, on: Sequence[str]) -> TableFiles:
+    """Raises SpecError, and the library's errors."""
+    scan = snapshot.scan()
+    intervals = {}
+    for field in scan.stored_schema:
+        if field.name in on and has_intervals(field.type):
+            ranges = snapshot.value_ranges(field, scan.files)
+            intervals[field.name] = [_interval_of(ranges.get(file.url, UNKNOWN)) for file in scan.files]
+    return TableFiles(scan, intervals)
+
+
+def _interval_of(values: ValueRange) -> Interval:
+    if not values.may_have_values:
+        return _ABOVE_ALL, _ABOVE_ALL
+    low = b""
+    if isinstance(values.low, int | bytes):
+        low = ordered_bytes(values.low)
+    high = _ABOVE_ALL
+    if isinstance(values.high, int | bytes):
+        high = ordered_bytes(values.high)
+    return low, high
+
+
+def _overlaps(interval: Interval, others: Sequence[Interval]) -> bool:
+    low, high = interval
+    first = bisect_left(others, low, key=itemgetter(1))
+    return first < len(others) and others[first][0] <= high
+
+
+def united(one: KeyRanges | None, other: KeyRanges, *, intervals_max: int = INTERVALS_MAX) -> KeyRanges:
+    """Return ranges that hold the keys of both, which have the same columns."""
+    earlier = one or {}
+    return {name: _covering([*earlier.get(name, ()), *other[name]], intervals_max) for name in other}
+
+
+def _covering(intervals: Iterable[Interval], count: int) -> list[Interval]:
+    """Return at most `count` intervals that cover the given ones, and leave out the widest gaps between them."""
+    disjoint: list[Interval] = []
+    for low, high in sorted(intervals):
+        if disjoint and low <= disjoint[-1][1]:
+            disjoint[-1] = (disjoint[-1][0], max(high, disjoint[-1][1]))
+        else:
+            disjoint.append((low, high))
+    if len(disjoint) <= count:
+        return disjoint
+
+    def gap_before(position: int) -> int:
+        return _as_number(disjoint[position][0]) - _as_number(disjoint[position - 1][1])
+
+    cuts = sorted(heapq.nlargest(count - 1, range(1, len(disjoint)), key=gap_before))
+    return [(disjoint[start][0], disjoint[end - 1][1]) for start, end in pairwise([0, *cuts, len(disjoint)])]
+
+
+def _as_number(bound: bytes) -> int:
+    return int.from_bytes(bound.ljust(_BOUND_BYTES_MAX, b"\0"))

@@ -1,0 +1,367 @@
+"""Reading the Parquet files of a snapshot: splits, deleted rows, and columns that were renamed, added or widened.
+
+A split holds everything about its files, so tasks do not consult the table again and all read the same snapshot.
+"""
+
+from __future__ import annotations
+
+import builtins
+import io
+import json
+import zlib
+from collections.abc import Iterator, Sequence
+from fractions import Fraction
+from itertools import accumulate
+from typing import TYPE_CHECKING, Any, BinaryIO, cast
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from jobrunner.data.formats.inputs import InputSplit, ReadContext
+from jobrunner.data.formats.lakehouse.schemas import FIELD_ID, children, encode_schema, field_id, rebuild
+from jobrunner.data.formats.tabular.columnar import VARIANT, describe_undecoded
+from jobrunner.data.formats.tabular.parquet_calendar import ParquetCalendar
+from jobrunner.data.formats.tabular.parquet_groups import RowGroups, open_parquet
+from jobrunner.data.formats.tabular.value_ranges import Bound, array_of_bounds
+from jobrunner.data.formats.tabular.widening import batch_of
+from jobrunner.data.storage.filesystem import open_input
+from jobrunner.data.storage.urls import shown_url
+from jobrunner.support.encoding.arrow import number_column, numbers_of, text_scalar
+from jobrunner.support.errors import BadInput, SpecError
+
+if TYPE_CHECKING:
+    import numpy.typing as npt
+
+_NAMES = b"names"
+_BATCH_ROWS = 1 << 17
+_OPEN_BYTES = 1 << 16  # The cost of opening a file, which limits the number of small files in a split.
+
+
+class ScanFile(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A data file, and what the table's metadata adds to its content."""
+
+    url: str
+    bytes: int
+    records: int  # Including deleted rows. It is 0 if the table does not record it.
+    constants: dict[str, Any] = {}  # Delta's partition values by column: see `stored_value`.
+    deletion_vector: builtins.bytes = b""  # Delta: see `pack_deletions`.
+    defaults: dict[str, Any] = {}  # Iceberg's partition values, which apply only if the file lacks the column.
+    position_deletes: tuple[str, ...] = ()  # Iceberg: the URLs of files that list deleted rows.
+    listed_as: str = ""  # The path by which those files refer to this one.
+    groups: tuple[int, ...] | None = None  # If a filter rules out some row groups, the others. `bytes` is their size.
+
+
+class Scan(msgspec.Struct, frozen=True):
+    """The files of a snapshot. Each field of the schema says how to find it in a file: see `stored_as`."""
+
+    encoded_schema: bytes
+    files: list[ScanFile]
+    variants: tuple[str, ...] = ()  # The columns that contain a VARIANT in a Delta table.
+
+    @property
+    def stored_schema(self) -> pa.Schema:
+        return pa.ipc.read_schema(pa.py_buffer(self.encoded_schema))
+
+    @property
+    def schema(self) -> pa.Schema:
+        """The schema of the rows."""
+        return pa.schema(map(_plain, self.stored_schema))
+
+    def select(self, columns: Sequence[str]) -> Scan:
+        """Return a scan of some columns, or of all if `columns` is empty. Raises SpecError."""
+        schema = self.stored_schema
+        if missing := [name for name in columns if name not in schema.names]:
+            raise SpecError(f"columns: found {missing[0]!r}, allowed: {', '.join(schema.names)}")
+        if not columns:
+            return self
+        variants = tuple(name for name in self.variants if name in columns)
+        return Scan(encode_schema(pa.schema(map(schema.field, columns))), self.files, variants)
+
+    def check_decodable(self) -> None:
+        """Raise SpecError if the rows would contain the encoding of a value instead of the value."""
+        if self.variants:
+            raise SpecError(describe_undecoded(self.variants[0], type_name=VARIANT, format_name="Delta"))
+
+
+class _Split(msgspec.Struct, frozen=True):
+    scan: Scan
+    shard: int = 0  # Several splits share a large file. Each reads a range of its row groups.
+    shards: int = 1
+    cuts_groups: bool = False  # If the file has fewer row groups than shards, each reads a range of its rows.
+
+
+def make_scan(fields: Sequence[pa.Field], files: Sequence[ScanFile], variants: Sequence[str] = ()) -> Scan:
+    """Return a scan whose order does not depend on the order in which the library listed the files."""
+    return Scan(encode_schema(pa.schema(fields)), sorted(files, key=lambda file: file.url), tuple(variants))
+
+
+def stored_as(field: pa.Field, names: Sequence[str] | None, number: int | None = None) -> pa.Field:
+    """Annotate a field with its id, if any, and its possible names in files without ids. None rejects such files."""
+    metadata = {_NAMES: json.dumps(names)}
+    if number is not None:
+        metadata[FIELD_ID] = str(number)
+    return pa.field(field.name, field.type, metadata=metadata)
+
+
+def stored_value(value: pa.Scalar) -> object:
+    """Return a partition value as msgpack can store it: dates and times as integers, and decimals as text."""
+    if pa.types.is_temporal(value.type):
+        return value.value
+    if value.is_valid and pa.types.is_decimal(value.type):
+        return str(value.as_py())
+    return value.as_py()
+
+
+def stored_bound(value: Any, kind: pa.DataType) -> Bound:
+    """Convert a `stored_value` to the way in which Arrow stores it."""
+    if not isinstance(value, str):
+        return cast(Bound, value)
+    if pa.types.is_decimal(kind):
+        return int(Fraction(value) * 10**kind.scale)
+    return value.encode()
+
+
+def pack_deletions(is_kept: npt.NDArray[np.bool_]) -> bytes:
+    """Return a compressed bitmap of the deleted rows. Rows after its end are kept."""
+    return zlib.compress(np.packbits(~is_kept).tobytes())
+
+
+# --- in the submitter ------------------------------------------------------------------------------------------------
+
+
+def plan_splits(
+    scan: Scan, name: str, context: ReadContext, tasks: int = 0, *, cuts_groups: bool = True
+) -> Iterator[InputSplit]:
+    """Divide large files and combine small ones, into splits of the context's size or else into about `tasks` splits.
+
+    With `tasks` and `cuts_groups`, several splits may share a row group, which each of them must decode.
+    A split is named after its first file and `name`, the snapshot. Raises SpecError.
+    """
+    scan.check_decodable()
+    open_bytes = _OPEN_BYTES
+    total_bytes = sum(file.bytes for file in scan.files)
+    if tasks:
+        split_bytes = max(1, -(-total_bytes // tasks))
+        open_bytes = 0
+    else:
+        split_bytes = context.split_bytes_for(total_bytes)
+
+    def split(files: list[ScanFile], shard: int = 0, shards: int = 1) -> InputSplit:
+        own = _Split(
+            Scan(scan.encoded_schema, files), shard=shard, shards=shards, cuts_groups=cuts_groups and tasks > 0
+        )
+        data = msgspec.msgpack.encode(own)
+        if len(files) > 1:
+            more = f" and {len(files) - 1} more"
+        elif shards > 1:
+            more = f", {shard + 1} of {shards}"
+        else:
+            more = ""
+        return InputSplit(f"{files[0].url}{more} ({name})", data, size=sum(file.bytes for file in files) // shards)
+
+    group: list[ScanFile] = []
+    filled = 0
+    for file in scan.files:
+        added_bytes = file.bytes
+        if tasks:  # A split may then exceed its size by a little, rather than leave a file for an extra task.
+            added_bytes //= 2
+        if group and filled + added_bytes > split_bytes:
+            yield split(group)
+            group = []
+            filled = 0
+        shards = round(file.bytes / split_bytes)
+        if shards > 1:
+            for shard in range(shards):
+                yield split([file], shard, shards)
+        else:
+            group.append(file)
+            filled += max(file.bytes, open_bytes)
+    if group:
+        yield split(group)
+
+
+# --- in a task -------------------------------------------------------------------------------------------------------
+
+
+def read_split(data: bytes) -> Iterator[pa.RecordBatch]:
+    return _read(msgspec.msgpack.decode(data, type=_Split))
+
+
+def read_scan(scan: Scan) -> Iterator[pa.RecordBatch]:
+    """Yield the rows that are not deleted, with the scan's schema. Raises SpecError, BadInput, OSError."""
+    scan.check_decodable()
+    return _read(_Split(scan))
+
+
+def _read(split: _Split) -> Iterator[pa.RecordBatch]:
+    fields = list(split.scan.stored_schema)
+    for file in split.scan.files:
+        try:
+            yield from _read_file(file, fields, split)
+        except FileNotFoundError as error:
+            error.add_note("(the table lists this file; was its snapshot vacuumed or expired?)")
+            raise
+        except (pa.ArrowException, ValueError, OSError) as error:
+            if isinstance(error, OSError) and error.errno is not None:
+                raise  # A real I/O error. For corrupt data, Arrow raises OSError without an errno.
+            raise BadInput(f"{shown_url(file.url)}: {error}", url=file.url, offset=0) from error
+
+
+def _read_file(file: ScanFile, fields: list[pa.Field], split: _Split) -> Iterator[pa.RecordBatch]:
+    deleted = _deleted_rows(file)
+    schema = pa.schema(map(_plain, fields))
+    with _open(file.url) as stream:
+        source = open_parquet(stream)
+        footer = source.metadata
+        if file.records not in (0, footer.num_rows):
+            raise ValueError(f"it has {footer.num_rows} rows, but the table records {file.records}")
+        names = stored_names(file, fields, source.schema_arrow)
+        constants = file.defaults | file.constants
+        for row, batch in _batches(stream, source, list(names.values()), file, split):
+            columns = []
+            for field, kind in zip(fields, schema.types, strict=True):
+                if field.name in names:
+                    columns.append(_conform(batch[names[field.name]], field))
+                else:
+                    columns.append(_constant(constants.get(field.name), kind, len(batch)))
+            yield without_rows(batch_of(columns, schema, rows=len(batch)), deleted, row)
+
+
+def stored_names(file: ScanFile, fields: Sequence[pa.Field], stored: pa.Schema) -> dict[str, str]:
+    """Return a file's own name for each of the table's `fields` that is read from it. Raises ValueError."""
+    stored_fields = list(stored)
+    names = {}
+    for field in fields:
+        if field.name not in file.constants and (number := _find(field, stored_fields)) is not None:
+            names[field.name] = stored_fields[number].name
+    return names
+
+
+def _batches(
+    stream: BinaryIO, source: pq.ParquetFile, columns: list[str], file: ScanFile, split: _Split
+) -> Iterator[tuple[int, pa.RecordBatch]]:
+    """Yield the batches of a file that belong to a split, each with the position of its first row."""
+    counts = [source.metadata.row_group(group).num_rows for group in range(source.metadata.num_row_groups)]
+    starts = [0, *accumulate(counts)]
+    calendar = ParquetCalendar(source)
+    reader = RowGroups(stream, source, columns)
+    for group, own in _own_rows(counts, file.groups or range(len(counts)), split):
+        row = 0
+        for batch in reader.read(group, _BATCH_ROWS):
+            start = max(row, own.start)
+            stop = min(row + len(batch), own.stop)
+            if start < stop:
+                yield starts[group] + start, calendar.restore(batch).slice(start - row, stop - start)
+            row += len(batch)
+            if row >= own.stop:
+                break
+
+
+def _own_rows(counts: Sequence[int], groups: Sequence[int], split: _Split) -> Iterator[tuple[int, range]]:
+    """Divide the rows of some row groups among the shards. Yield the split's groups, each with its rows in them."""
+    starts = [0, *accumulate(counts[group] for group in groups)]
+    if split.cuts_groups and len(groups) < split.shards:
+        first = starts[-1] * split.shard // split.shards
+        end = starts[-1] * (split.shard + 1) // split.shards
+    else:
+        first = starts[len(groups) * split.shard // split.shards]
+        end = starts[len(groups) * (split.shard + 1) // split.shards]
+    for group, start in zip(groups, starts, strict=False):
+        if own := range(max(0, first - start), min(counts[group], end - start)):
+            yield group, own
+
+
+def _open(url: str) -> Any:
+    return io.BufferedReader(open_input(url))  # Arrow does not repeat a short read.
+
+
+def _deleted_rows(file: ScanFile) -> npt.NDArray[np.int64]:
+    """Return the positions of a file's deleted rows, in ascending order."""
+    if file.deletion_vector:
+        bitmap = np.frombuffer(zlib.decompress(file.deletion_vector), np.uint8)
+        return np.flatnonzero(np.unpackbits(bitmap))
+    positions = [np.empty(0, np.int64)]
+    for url in file.position_deletes:
+        import pyarrow.compute as pc
+
+        with _open(url) as stream:
+            for batch in pq.ParquetFile(stream).iter_batches(columns=["file_path", "pos"], use_threads=False):
+                is_own = pc.equal(batch["file_path"], text_scalar(file.listed_as))
+                positions.append(numbers_of(batch["pos"].filter(is_own)))
+    return np.sort(np.concatenate(positions))
+
+
+def without_rows(batch: pa.RecordBatch, deleted: npt.NDArray[np.int64], first_row: int) -> pa.RecordBatch:
+    """Remove rows from a batch of a file, given their positions in the file in ascending order."""
+    start, end = np.searchsorted(deleted, [first_row, first_row + len(batch)])
+    if start == end:
+        return batch
+    is_kept = np.ones(len(batch), bool)
+    is_kept[deleted[start:end] - first_row] = False
+    if not batch.num_columns:
+        return batch.slice(0, int(is_kept.sum()))
+    return batch.take(number_column(np.flatnonzero(is_kept)))
+
+
+def _plain(field: pa.Field) -> pa.Field:
+    return rebuild(field, lambda one: pa.field(one.name, one.type))
+
+
+def _constant(value: Any, kind: pa.DataType, rows: int) -> pa.Array:
+    if value is None:
+        return pa.nulls(rows, kind)
+    if isinstance(kind, pa.BaseExtensionType):
+        return pa.ExtensionArray.from_storage(kind, _constant(value, kind.storage_type, rows))
+    if pa.types.is_fixed_size_binary(kind):
+        return _constant(value, pa.binary(), rows).cast(kind)
+    return pa.repeat(array_of_bounds([stored_bound(value, kind)], kind)[0], rows)
+
+
+def _find(field: pa.Field, stored: Sequence[pa.Field]) -> int | None:
+    """Return the index of a table's field among the fields of a file, or None if it was added after the file."""
+    ids = [field_id(one) for one in stored]
+    names = json.loads(field.metadata[_NAMES])
+    if field_id(field) and any(ids):
+        if field_id(field) in ids:
+            return ids.index(field_id(field))
+        return None
+    if names is None:
+        raise ValueError("it has no field ids, and the table does not map its column names")
+    for spell in (str, str.lower):
+        for number, one in enumerate(stored):
+            if spell(one.name) in map(spell, names):
+                return number
+    return None
+
+
+def _conform(array: pa.Array, field: pa.Field) -> pa.Array:
+    """Convert a file's column to the table's type. Raises ValueError or ArrowException if that would alter a value."""
+    kind = _plain(field).type
+    inner = children(field.type)
+    found = array.type
+    if pa.types.is_null(found):
+        return pa.nulls(len(array), kind)
+    if not inner:
+        if found == kind:
+            return array
+        return array.cast(kind)
+    if pa.types.is_struct(kind) and pa.types.is_struct(found):
+        columns = []
+        for child in inner:
+            number = _find(child, children(found))
+            if number is None:
+                columns.append(pa.nulls(len(array), _plain(child).type))
+            else:
+                columns.append(_conform(array.field(number), child))
+        return pa.StructArray.from_arrays(columns, fields=list(kind), mask=array.is_null())
+    if pa.types.is_map(kind) and pa.types.is_map(found):
+        columns = [_conform(array.values.field(number), child) for number, child in enumerate(inner)]
+        values = pa.StructArray.from_arrays(columns, fields=children(kind))
+    elif pa.types.is_list(kind) and hasattr(found, "value_field"):
+        array = array.cast(pa.list_(found.value_field))
+        values = _conform(array.values, inner[0])
+    else:
+        raise ValueError(f"column {field.name} has the type {found}, but the table has {kind}")
+    return pa.Array.from_buffers(kind, len(array), array.buffers()[:2], offset=array.offset, children=[values])

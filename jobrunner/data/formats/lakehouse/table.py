@@ -1,0 +1,268 @@
+"""The interface to a Delta or Iceberg table, and the values that describe one in a plan."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Literal
+
+import msgspec
+
+from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.data.storage.urls import shown_url
+from jobrunner.support.errors import JobrunnerError, SpecError
+from jobrunner.support.ids import JobId
+
+if TYPE_CHECKING:
+    from uuid import UUID
+
+    from jobrunner.data.formats.lakehouse.scan import Scan, ScanFile
+    from jobrunner.data.formats.tabular.value_ranges import ValueRange
+
+Kind = Literal["delta", "iceberg"]
+Mode = Literal["error", "append", "overwrite", "overwrite_partitions", "merge"]
+SchemaMode = Literal["merge", "overwrite"]
+Outcome = Literal["committed", "aborted"]
+# The state of a transaction after an error. An open one has no definite answer, and may take effect at any time. A
+# server has refused a rejected one, but a gateway may still deliver a copy of its request. An ended one has no future.
+TransactionState = Literal["open", "rejected", "ended"]
+VERSION_PREFIX = "jobrunner."  # Separates the names in `Change.versions` from those of other applications.
+Interval = tuple[bytes, bytes]  # Of the values of a key column, including both ends. See `merging.ordered_bytes`.
+# By key column, disjoint intervals in ascending order. A column that is left out may have any value.
+KeyRanges = dict[str, list[Interval]]
+OVERWRITING = ("overwrite", "overwrite_partitions")
+REMOVING = (*OVERWRITING, "merge")
+
+
+class Address(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Everything that is needed to find a table, except for credentials."""
+
+    kind: Kind
+    name: str  # The canonical URL of a Delta table, or an Iceberg identifier.
+    catalog: dict[str, str] = {}  # The Iceberg catalog's name and properties.
+
+    def __str__(self) -> str:
+        return f"the {self.kind.title()} table {shown_url(self.name)}"
+
+    @property
+    def catalog_file(self) -> str:
+        """The path of a SQLite catalog, or ""."""
+        uri = self.catalog.get("uri", "")
+        if not uri.startswith("sqlite"):
+            return ""
+        _, _, rest = uri.partition(":///")
+        return rest.partition("?")[0]
+
+
+class PartitionField(msgspec.Struct, frozen=True):
+    column: str
+    transform: str = "identity"  # In Iceberg's spelling, such as "day" or "bucket[16]".
+
+    @property
+    def name(self) -> str:
+        """The name of the field in a new table."""
+        if self.transform == "identity":
+            return self.column
+        return f"{self.column}_{self.transform.partition('[')[0]}"
+
+    def __str__(self) -> str:
+        """Return the spelling of `partition_by`."""
+        name, _, argument = self.transform.rstrip("]").partition("[")
+        if name == "identity":
+            return self.column
+        if argument:
+            return f"{name}({argument}, {self.column})"
+        return f"{name}({self.column})"
+
+
+class Layout(msgspec.Struct, frozen=True):
+    """The columns and partitioning of a table, to which its data files must conform."""
+
+    encoded_schema: bytes  # In Arrow's IPC format. It includes partition columns, and Iceberg's field ids.
+    partition: tuple[PartitionField, ...]
+    table_id: str = ""  # Empty if the table does not exist yet.
+    last_field_id: int = 0  # The highest that an Iceberg table has ever used.
+    kept_columns: tuple[str, ...] = ()  # The table's metadata refers to them, so no other schema may lack them.
+
+    @property
+    def schema(self) -> pa.Schema:
+        return pa.ipc.read_schema(pa.py_buffer(self.encoded_schema))
+
+
+class MergeRule(msgspec.Struct, frozen=True):
+    """The options of the mode "merge"."""
+
+    on: tuple[str, ...]
+    sequence_by: str | None = None
+    delete_if: str | None = None
+
+    def compared_columns(self) -> Iterator[tuple[str, str]]:
+        """Yield the columns whose values are compared, each after the option that names it."""
+        for name in self.on:
+            yield "on", name
+        if self.sequence_by is not None:
+            yield "sequence_by", self.sequence_by
+
+    def stored_schema(self, rows: pa.Schema) -> pa.Schema:
+        return pa.schema([field for field in rows if field.name != self.delete_if])
+
+
+class Footprint(msgspec.Struct, frozen=True):
+    """The part of a table on which the result of a merge, or of one of its tasks, depends."""
+
+    keys: KeyRanges | None = None  # None if there are no new rows.
+    replaced: list[str] = []  # The URLs of the files whose remaining rows were written again.
+    kept: list[str] = []  # Those of the other files that hold one of the keys.
+
+
+class Target(msgspec.Struct, frozen=True):
+    """The table that a job writes, as the submitter found it."""
+
+    address: Address
+    mode: Mode
+    partition: tuple[PartitionField, ...]
+    layout: Layout | None = None  # None if the job creates the table from the types of its rows.
+    read_version: int | None = None  # Set if the job overwrites its own input, which must then not change.
+    schema_mode: SchemaMode | None = None  # If set, the job's files may have other columns than `layout`.
+    encoded_rows: bytes = b""  # With `schema_mode`, the `fitted_schema` of the rows if it is known in advance.
+    merge: MergeRule | None = None
+    merged_version: int | None = None  # The version in which a merge searches for its keys, if the table exists.
+
+    @property
+    def rows(self) -> pa.Schema | None:
+        """The schema to which tasks convert all rows, or None if it follows from the rows."""
+        if self.encoded_rows:
+            return pa.ipc.read_schema(pa.py_buffer(self.encoded_rows))
+        if self.layout is None or self.schema_mode is not None:
+            return None
+        return self.layout.schema
+
+
+class DataFile(msgspec.Struct, frozen=True):
+    """A Parquet file that a commit adds."""
+
+    path: str  # Relative to the table's location.
+    bytes: int
+    partition: tuple[Any, ...]  # A str, int, date or None for each PartitionField.
+    footer: Any  # pyarrow.parquet.FileMetaData
+
+
+class Change(msgspec.Struct, frozen=True):
+    """What one transaction does to a table."""
+
+    mode: Mode
+    added: Sequence[DataFile]
+    removed: Collection[str] = ()  # The `ScanFile.url` of live files to remove, besides those that `mode` replaces.
+    new_layout: Layout | None = None  # Set if the table has another schema afterwards.
+    versions: Mapping[str, int] = {}  # Named numbers to set, from 0 to 2**63 - 1. See `Snapshot.version_of`.
+
+
+class Mark(msgspec.Struct, frozen=True):
+    """The record of a job's outcome that a transaction leaves in the table."""
+
+    job: JobId
+    outcome: Outcome
+    transaction: UUID  # Drawn anew for each try.
+
+
+class Snapshot(ABC):
+    """One version of a table. Its methods raise SpecError for what they cannot do correctly."""
+
+    version: int  # Delta's version, or Iceberg's snapshot id. It is -1 for an Iceberg table without snapshots.
+    location: str  # The canonical URL of the table's directory.
+    table_id: str  # It differs from that of an earlier table with the same name.
+    identity: object  # Snapshots of one table with equal identities have the same columns and rows.
+
+    @abstractmethod
+    def scan(self) -> Scan:
+        """Return the files with the rows of this version."""
+
+    @abstractmethod
+    def value_ranges(self, field: pa.Field, files: Sequence[ScanFile]) -> dict[str, ValueRange]:
+        """Return what the table records about a column in the files of `scan`, by URL.
+
+        `field` is in the scan's `stored_schema`.
+        """
+
+    @abstractmethod
+    def layout(self, mode: Mode) -> Layout:
+        """Return the layout for new files, after checking that jobrunner can write to this table in `mode`."""
+
+    @abstractmethod
+    def outcome(self, job: JobId) -> Outcome | None:
+        """Return the mark that a commit of the job has left in the table."""
+
+    @abstractmethod
+    def version_of(self, name: str) -> int | None:
+        """Return the number that the latest `Change.versions` with this name has set.
+
+        It outlives compaction, vacuuming, the expiry of snapshots and log entries, and restoring an earlier version.
+        """
+
+    def is_unchanged_since(self, version: int | None, job: JobId) -> bool:
+        """Return True if this is `version`, apart from a commit with which the job has prepared its new columns."""
+        return self.version == version
+
+    @abstractmethod
+    def version_committed_by(self, job: JobId) -> int | None:
+        """Search the table's history for the version with a job's rows. Return None if that entry has expired."""
+
+    @abstractmethod
+    def is_placeholder(self) -> bool:
+        """Return True if the table was only created to abort a job. Mode "error" treats it as absent."""
+
+    @abstractmethod
+    def commit(self, mark: Mark, change: Change) -> int:
+        """Apply the change and add the job's mark in one transaction, provided that this is still the latest version.
+
+        Return the new version. The library must not retry on a later version, which may have the job's mark, and must
+        delete nothing. After any other exception than SpecError, the commit may have happened, or may happen later.
+        """
+
+    @abstractmethod
+    def delete_unapplied(self, job: JobId, transactions: Collection[UUID]) -> None:
+        """Delete the metadata files of those transactions of a job that this version proves will never be applied."""
+
+
+class Table(ABC):
+    """A table that may not exist. The methods propagate the library's exceptions; see `table_errors`."""
+
+    def __init__(self, address: Address) -> None:
+        self.address = address
+
+    @abstractmethod
+    def load(self, version: int | None = None) -> Snapshot | None:
+        """Return a version, by default the latest, or None if the table does not exist."""
+
+    @abstractmethod
+    def new_location(self) -> str:
+        """Return the canonical URL that the table gets if it is created."""
+
+    @abstractmethod
+    def check_new(self, layout: Layout) -> None:
+        """Raise the error with which `create` would reject this layout. Does no I/O."""
+
+    @abstractmethod
+    def create(self, mark: Mark, layout: Layout, location: str, change: Change) -> int:
+        """Like `Snapshot.commit`, provided that the table still does not exist."""
+
+    @abstractmethod
+    def state_after(self, error: Exception) -> TransactionState:
+        """Return the state of a transaction whose `commit` or `create` has raised this."""
+
+
+@contextmanager
+def table_errors(action: str, address: Address) -> Iterator[None]:
+    """Convert the exceptions of the libraries, their catalogs and their stores to SpecError."""
+    try:
+        yield
+    except JobrunnerError:
+        raise
+    except Exception as error:
+        raise SpecError(f"cannot {action} {address}: {describe_error(error)}") from error
+
+
+def describe_error(error: BaseException) -> str:
+    """Return a library's error on one line, without secrets."""
+    return shown_url(f"{type(error).__name__}: {' '.join(str(error).split())}")[:1_000]

@@ -1,0 +1,281 @@
+"""The data files of a table: their layout, their partitions, and the check that they fit before they are committed.
+
+Rows for an existing table are converted to its schema. The types of new columns are inferred as for Parquet output,
+and every task derives the same stored types and field ids from them.
+"""
+
+import io
+import json
+import re
+from collections.abc import Iterable, Sequence
+from datetime import date
+from typing import BinaryIO
+
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.parquet as pq
+from msgspec.structs import replace
+
+from jobrunner.data.formats.lakehouse.evolution import evolved_schema, fitted_schema, missing_column, typed_fields
+from jobrunner.data.formats.lakehouse.schemas import (
+    encode_schema,
+    mismatch,
+    rebuild,
+    unstorable,
+    walk,
+    with_stored_types,
+)
+from jobrunner.data.formats.lakehouse.table import DataFile, Kind, Layout, PartitionField, Target
+from jobrunner.data.formats.outputs import BadOutput
+from jobrunner.data.formats.tabular.parquet import ParquetRowWriter
+from jobrunner.data.formats.values.known_columns import NEW_COLUMN_FIX
+from jobrunner.data.formats.values.row_buffer import as_bad_output
+from jobrunner.data.formats.values.rows import arrow_type, conform
+from jobrunner.data.storage.filesystem import open_input
+from jobrunner.data.storage.partition_columns import check_partition_names, path_columns
+from jobrunner.data.storage.urls import shown_url
+from jobrunner.support.errors import CorruptData, SpecError
+
+# In the footer, a JSON list of the columns with a NaN outside lists and maps. Parquet's own statistics ignore NaN.
+NAN_COLUMNS = b"jobrunner.nan_columns"
+
+# The sources that each transform takes. Directory names can hold only text, integers and dates.
+_SOURCES = {
+    "identity": ("string", "integer", "date32"),
+    "void": ("string", "integer", "date32", "timestamp"),
+    "truncate": ("string", "integer"),
+    "hour": ("timestamp",),
+    "year": ("date32", "timestamp"),
+    "month": ("date32", "timestamp"),
+    "day": ("date32", "timestamp"),
+    "bucket": ("string", "integer", "date32", "timestamp", "binary"),
+}
+_SHOWN = {"string": "text", "integer": "integers", "date32": "dates", "timestamp": "datetimes", "binary": "bytes"}
+
+
+# --- in the submitter ------------------------------------------------------------------------------------------------
+
+
+def plan_layout(target: Target, *, declared: pa.Schema | None, derived: pa.Schema | None) -> Target:
+    """Complete a target that has the user's options and an existing table's layout. Raises SpecError.
+
+    `declared` is the option `schema`, and `derived` is the schema of the rows if the job knows it.
+    """
+    if target.layout is not None:
+        _check_partitioning(target, target.layout)
+        target = replace(target, partition=target.layout.partition)
+    if target.mode == "overwrite_partitions" and not target.partition:
+        state = "does not exist, and partition_by is empty"
+        if target.layout:
+            state = "has no partitions"
+        raise SpecError(f"mode: found overwrite_partitions, but {target.address} {state}; allowed: overwrite")
+    rows = declared or derived
+    if rows is None:
+        return target
+    layout = target.layout
+    if layout is None or target.schema_mode:
+        layout = _evolved_layout(target, rows)
+    if declared is not None and target.layout is not None and target.schema_mode != "overwrite":
+        _check_declared(target, declared, layout)
+    if target.schema_mode:
+        return replace(target, encoded_rows=encode_schema(fitted_schema(target, rows)))
+    return replace(target, layout=layout)
+
+
+def _check_partitioning(target: Target, layout: Layout) -> None:
+    address = target.address
+    if target.partition not in ((), layout.partition):
+        found = ", ".join(map(str, target.partition))
+        own = ", ".join(map(str, layout.partition)) or "none"
+        raise SpecError(f"partition_by: found {found}, allowed: the partitioning of {address}, which is {own}")
+    if reason := _unpartitionable(layout.schema, layout.partition):
+        raise SpecError(f"{address} cannot be written by jobrunner: {reason}")
+    if address.kind == "delta":
+        check_partition_names(str(address), [field.column for field in layout.partition])
+
+
+def _check_declared(target: Target, declared: pa.Schema, layout: Layout) -> None:
+    stored = with_stored_types(declared, target.address.kind)
+    table = [rebuild(field, lambda one: one.remove_metadata()) for field in layout.schema]
+    if reason := mismatch(list(stored), table):
+        if reason.startswith("it has no column") and target.schema_mode is None:
+            reason += f"; {NEW_COLUMN_FIX}"
+        raise SpecError(f"schema: it does not fit {target.address}, because {reason}")
+
+
+def _evolved_layout(target: Target, rows: pa.Schema) -> Layout:
+    """Return the layout of the files for a table that is new, or has a `schema_mode`. Raises SpecError."""
+    schema = evolved_schema(target, rows)
+    old = target.layout
+    if old is not None and schema.equals(old.schema, check_metadata=True):
+        return old
+    reason = unstorable(schema, target.address.kind)
+    if old is None:
+        if not schema.names:
+            reason = f"no column has a value, so the types are unknown: pass schema= to {target.address.kind.title()}()"
+        if reason := reason or _unpartitionable(schema, target.partition):
+            raise SpecError(f"{target.address} cannot be created: {reason}")
+        return Layout(encode_schema(schema), target.partition)
+    if reason := reason or missing_column(old, schema) or _unpartitionable(schema, target.partition):
+        raise SpecError(f"schema_mode: {target.address} cannot get the schema of the rows: {reason}")
+    return replace(old, encoded_schema=encode_schema(schema))
+
+
+def _unpartitionable(schema: pa.Schema, partition: Sequence[PartitionField]) -> str:
+    for field in partition:
+        if field.column not in schema.names:
+            return f"partition_by has {field}, but there is no column {field.column!r}"
+        kind = schema.field(field.column).type
+        sources = _SOURCES[field.transform.partition("[")[0]]
+        if not any(getattr(pa.types, f"is_{source}")(kind) for source in (*sources, "null")):
+            return f"partitioning by {field} needs {' or '.join(_SHOWN[one] for one in sources)}, but found {kind}"
+    return ""
+
+
+# --- in a task -------------------------------------------------------------------------------------------------------
+
+
+class DataFileWriter(ParquetRowWriter):
+    """A writer of one data file. `schema` is the table's, or else inferred and still to be given the table's types."""
+
+    def __init__(self, stream: BinaryIO, schema: pa.Schema, target: Target) -> None:
+        self._with_nan = set[str]()
+        self._stored = None
+        if target.layout is None or target.schema_mode:
+            names = set(schema.names)  # Delta's files lack the partition columns.
+            schema = self._stored = pa.schema([one for one in evolved_schema(target, schema) if one.name in names])
+            is_known = target.layout is not None and not mismatch(list(schema), list(target.layout.schema))
+            if not is_known and (reason := unstorable(schema, target.address.kind, is_final=False)):
+                raise BadOutput(reason)
+        super().__init__(stream, schema)
+
+    def write_batch(self, batch: pa.RecordBatch) -> None:
+        if self._stored is not None:
+            columns = [_conformed(batch, field) for field in self._stored]
+            batch = pa.RecordBatch.from_arrays(columns, schema=self._stored)
+        super().write_batch(batch)
+        self._with_nan.update(name for name in batch.schema.names if _has_nan(batch.column(name)))
+
+    def close(self) -> None:
+        if self._with_nan:
+            self._opened().add_key_value_metadata({NAN_COLUMNS: json.dumps(sorted(self._with_nan))})
+        super().close()
+
+
+def _has_nan(column: pa.Array) -> bool:
+    if pa.types.is_struct(column.type):
+        return any(map(_has_nan, column.flatten()))
+    return bool(pa.types.is_floating(column.type) and pc.is_nan(column).true_count)
+
+
+def _conformed(batch: pa.RecordBatch, field: pa.Field) -> pa.Array:
+    column = batch.column(field.name)
+    given = batch.schema.field(field.name)
+    if len(list(walk([given]))) > len(list(walk([field]))):  # The table omits struct fields that have only None.
+        (typed,) = typed_fields([rebuild(given, lambda one: one.with_nullable(True))])
+        column = column.cast(typed.type)
+    with as_bad_output():
+        return conform(column, field.type, field.name)
+
+
+def partition_values(batch: pa.RecordBatch, partition: Sequence[PartitionField]) -> list[pa.Array]:
+    """Return the values of Iceberg's partition fields for each row. Raises BadOutput."""
+    arrays = []
+    for field in partition:
+        if field.column not in batch.schema.names:  # So far. The publisher rejects a column that never appears.
+            arrays.append(pa.nulls(len(batch)))
+            continue
+        source = with_stored_types(pa.schema([batch.schema.field(field.column)]), "iceberg")
+        if reason := _unpartitionable(source, [field]):
+            raise BadOutput(reason)
+        arrays.append(_transformed(_conformed(batch, source.field(0)), field.transform))
+    return arrays
+
+
+def _transformed(column: pa.Array, transform: str) -> pa.Array:
+    if transform == "identity":
+        return column
+    if transform == "void" or pa.types.is_null(column.type):
+        return pa.nulls(len(column))
+    from pyiceberg import transforms, types
+
+    kind = column.type
+    source: types.IcebergType = types.LongType()
+    if pa.types.is_string(kind):
+        source = types.StringType()
+    elif pa.types.is_timestamp(kind):
+        source = types.TimestampType()
+        column = column.view(pa.int64())
+    elif pa.types.is_date32(kind):
+        source = types.DateType()
+        column = column.view(pa.int32())
+    elif pa.types.is_binary(kind):
+        source = types.BinaryType()
+    function = transforms.parse_transform(transform).transform(source)
+    encoded = column.dictionary_encode()
+    values = pa.array(list(map(function, encoded.dictionary.to_pylist())), _result_type(kind, transform))
+    return values.take(encoded.indices)
+
+
+def _result_type(source: pa.DataType, transform: str) -> pa.DataType:
+    if re.match("identity|truncate", transform):
+        return source
+    if transform == "day":
+        return pa.date32()
+    return pa.int32()
+
+
+# --- in the publisher ------------------------------------------------------------------------------------------------
+
+
+def written_layout(target: Target, schemas: Iterable[str]) -> Layout:
+    """Return the layout of a job's files, given their `OutputFile.schema`. Raises SpecError."""
+    if target.layout is not None and target.schema_mode is None:
+        return target.layout
+    if target.rows is not None:
+        return _evolved_layout(target, target.rows)
+    row_types = [json.loads(schema) for schema in schemas if schema.startswith("{")]
+    types = max(row_types, key=len, default=None)
+    if not types and target.layout is not None:
+        return target.layout
+    if not types:
+        fix = f"pass schema= to {target.address.kind.title()}()"
+        raise SpecError(f"{target.address} cannot be created: the job has no rows, so the columns are unknown: {fix}")
+    return _evolved_layout(target, pa.schema(list(arrow_type(types))))
+
+
+def inspect_file(location: str, path: str, kind: Kind, layout: Layout, *, size: int, records: int) -> DataFile:
+    """Describe a data file for a commit. Raises CorruptData unless it is what its attempt reported, or OSError."""
+    url = f"{location}/{path}"
+    schema = layout.schema
+    try:
+        with io.BufferedReader(open_input(url)) as stream:  # type: ignore[type-var]
+            found = stream.seek(0, io.SEEK_END)
+            footer = None
+            if found == size:
+                footer = pq.read_metadata(stream)
+    except (FileNotFoundError, pa.ArrowInvalid) as error:
+        raise CorruptData(f"{shown_url(url)} is missing or damaged; was the table vacuumed?", url=url) from error
+    if footer is None or footer.num_rows != records:
+        raise CorruptData(
+            f"{shown_url(url)} is not the file of {size} bytes and {records} rows that was written", url=url
+        )
+    omitted = []
+    if kind == "delta":  # It stores partition values only in the log.
+        omitted = [field.column for field in layout.partition]
+    expected = [field for field in schema if field.name not in omitted]
+    if reason := mismatch(list(footer.schema.to_arrow_schema()), expected):
+        raise CorruptData(f"{shown_url(url)} does not fit the table: {reason}", url=url)
+    values = [
+        _parsed(text, _result_type(schema.field(field.column).type, field.transform))
+        for text, field in zip(path_columns(path).values(), layout.partition, strict=True)
+    ]
+    return DataFile(path, size, tuple(values), footer)
+
+
+def _parsed(text: str | None, kind: pa.DataType) -> str | int | date | None:
+    if text is None or pa.types.is_string(kind):
+        return text
+    if pa.types.is_date32(kind):
+        return date.fromisoformat(text)
+    return int(text)

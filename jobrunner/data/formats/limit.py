@@ -1,0 +1,111 @@
+"""Reading only the first records of a split, for the run option `limit`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, MutableMapping, Sequence
+from itertools import islice
+from typing import Any, cast
+
+import msgspec
+
+from jobrunner.data.formats.inputs import ReadContext, RecordReader, SkipRecord, open_file_range
+from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.data.formats.textual.lines import BatchReader, count_lines
+from jobrunner.support.ids import RecordPosition
+from jobrunner.support.spec.plan_values import FileRange, InputFile, InputPlan
+
+
+class RecordBudget:
+    """A number of records that may be read from any number of file ranges."""
+
+    def __init__(self, count: int) -> None:
+        self.left = count
+
+    def open_file_range(
+        self,
+        plan: InputPlan,
+        files: Sequence[InputFile],
+        file_range: FileRange,
+        counters: MutableMapping[str, int],
+        skip_record: SkipRecord,
+        *,
+        batches: bool = False,
+        progress: Callable[[], None] | None = None,
+    ) -> RecordReader:
+        """Like `formats.inputs.open_file_range`, but the reader stops when the budget is used up."""
+        unread: list[tuple[RecordPosition, str, str]] = []
+        lenient = msgspec.structs.replace(plan, bad_records="skip")
+        reader = open_file_range(
+            lenient, files, file_range, counters, lambda *bad: unread.append(bad), batches=batches, progress=progress
+        )
+        context = ReadContext()
+        if plan.bad_records != "fail":
+            context = ReadContext(skip_record=skip_record)
+        return _LimitedReader(reader, self, unread, context)
+
+
+class _LimitedReader(RecordReader):
+    """A reader parses whole blocks, so the bad records that it finds count only if they precede the last record."""
+
+    def __init__(
+        self,
+        reader: RecordReader,
+        budget: RecordBudget,
+        unread: list[tuple[RecordPosition, str, str]],
+        context: ReadContext,
+    ) -> None:
+        self._reader = reader
+        self._budget = budget
+        self._unread = unread
+        self._context = context
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        return self._first(iter(self._reader))
+
+    def batches(self) -> Iterator[pa.RecordBatch]:
+        return self._first(self._reader.batches())
+
+    def blocks(self) -> Iterator[bytes]:
+        return self._first(cast(BatchReader, self._reader).blocks())
+
+    def position(self, record: int) -> RecordPosition | None:
+        return self._reader.position(record)
+
+    def positions(self, count: int) -> RecordReader:
+        return self._reader.positions(count)
+
+    def _first(self, chunks: Iterator[Any]) -> Iterator[Any]:
+        budget = self._budget
+        for chunk in chunks:
+            if isinstance(chunk, bytes):
+                count = count_lines(chunk)
+            else:
+                count = len(chunk)
+            if count >= budget.left:
+                kept = budget.left
+                budget.left = 0
+                last = None
+                if self._unread:  # Finding a position is slow.
+                    last = self._reader.position(kept - 1)
+                self._report(last)
+                if isinstance(chunk, bytes):
+                    yield _first_lines(chunk, kept)
+                else:
+                    yield chunk[:kept]
+                return
+            budget.left -= count
+            self._report(None)
+            yield chunk
+        self._report(None)
+
+    def _report(self, last: RecordPosition | None) -> None:
+        """Report the bad records, except for those that are known to follow the record at `last`."""
+        for position, text, reason in self._unread:
+            is_later = last is not None and 0 <= last.offset < position.offset
+            if not is_later:
+                self._context.bad_record(position.url, position.offset, text=text, reason=reason)
+        self._unread.clear()
+
+
+def _first_lines(block: bytes, count: int) -> bytes:
+    return b"".join(line + b"\n" for line in islice(block.split(b"\n", count), count))

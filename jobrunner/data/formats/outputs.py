@@ -1,0 +1,532 @@
+"""The interfaces of output formats, and the code that calls them.
+
+pairs ──► PartWriter ──► RecordWriter ──► stream ──► compression ──► staged part file
+rows ──► RowBuffer ──► PartWriter ──► RowWriter ──► stream ──► ...
+open_output ──► OutputFormat.read_back or read_rows ──► records
+"""
+
+from __future__ import annotations
+
+import gc
+import inspect
+import io
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
+from itertools import islice
+from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, Protocol, cast
+
+import msgspec
+
+from jobrunner.data.formats.inputs import FileInputFormat, read_whole, rows_of
+from jobrunner.data.formats.lazy_imports import compression, object_reuse, pa
+from jobrunner.data.formats.values.spool import Workspace
+from jobrunner.data.storage.partition_columns import check_partition_names
+from jobrunner.data.storage.urls import compression_of, shown_url
+from jobrunner.support.error_text import DURATION_FIX
+from jobrunner.support.errors import SpecError, TaskError
+from jobrunner.support.extras import Extra
+from jobrunner.support.spec.plan_values import InputFile, OutputPlan
+
+if TYPE_CHECKING:
+    from jobrunner.data.formats.lakehouse.table import MergeRule
+    from jobrunner.data.formats.values.known_columns import KnownColumns
+
+CHUNK_PAIRS = 4_096
+
+ReadBatches = Callable[[BinaryIO], Iterable["pa.RecordBatch"]]  # Reads the record batches of a file.
+
+
+class BadOutput(TaskError):
+    """A pair or row that cannot be written. The field `value` holds its truncated repr."""
+
+
+def as_pair(pair: object) -> tuple[Any, Any]:
+    """Return the key and value. Raises BadOutput for an item that is not a pair."""
+    if not isinstance(pair, (tuple, list)) or len(pair) != 2:
+        raise BadOutput(object_reuse.describe_non_pair(pair), value=f"{pair!r:.200}")
+    return pair[0], pair[1]
+
+
+# --- interfaces ------------------------------------------------------------------------------------------------------
+
+
+class FileStats(msgspec.Struct, frozen=True):
+    """The column types of a part, for the manifest. Both fields are JSON lists of `spec.column_types.ColumnType`."""
+
+    types: str = ""  # The types of this part's keys and values, if the format loses them.
+    schema: str = ""  # The types that all parts must share. Tasks whose schema is too narrow are rerun.
+
+
+class RecordWriter:
+    """Base class for writers of one part file. A subclass must implement only `write`.
+
+    accepts_cells: True if the writer implements `write_cells`.
+    """
+
+    accepts_cells: ClassVar[bool] = False
+
+    def write(self, key: Any, value: Any) -> None:
+        """Write one pair. The writer may keep both objects: mutable ones are copies."""
+        raise NotImplementedError
+
+    def close(self) -> FileStats | None:
+        """Write any buffered data and the footer, and close wrappers of the stream. Not called if the task fails."""
+        return None
+
+    def write_pairs(self, pairs: Iterable[Any]) -> int:
+        """Write pairs and return their number. An override must not keep a value while it advances the iterator."""
+        count = 0
+        copy = object_reuse.copy_if_mutable
+        for key, value in map(as_pair, pairs):
+            self.write(copy(key), copy(value))
+            count += 1
+        return count
+
+    def write_columns(self, keys: pa.Array, values: pa.Array) -> bool:
+        """Write two Arrow arrays (string, binary, int64, float64 or null), or return False to receive them as pairs."""
+        return False
+
+    def write_cells(self, keys: Any, values: Any) -> bool:
+        """Like `write_columns`, for fixed-length keys and values as two-dimensional uint8 numpy arrays."""
+        return False
+
+
+class RowWriter:
+    """Base class for writers of one part file of rows. A subclass must implement `write` or `write_batch`."""
+
+    def write(self, row: dict[str, Any]) -> None:
+        """Write one row. It has every field of the schema, in that order, with None for a missing value."""
+        raise NotImplementedError
+
+    def write_batch(self, batch: pa.RecordBatch) -> None:
+        """Write a non-empty record batch that has the writer's schema. By default, its rows are passed to `write`."""
+        for start in range(0, len(batch), CHUNK_PAIRS):
+            for row in rows_of(batch.slice(start, CHUNK_PAIRS)):
+                self.write(row)
+
+    def close(self) -> None:
+        """Write any buffered data and the footer, and close wrappers of the stream. Not called if the task fails."""
+
+
+class RowTexts(Protocol):
+    """A converter of one attempt's rows to text, for the built-in formats whose columns need no common type."""
+
+    def encode(self, rows: list[dict[str, Any]], omitted: Sequence[str]) -> dict[str, pa.Array]:
+        """Return the string columns that the format's RowWriter receives, without the fields `omitted`."""
+        ...
+
+    def encode_batch(self, batch: pa.RecordBatch, omitted: Sequence[str]) -> dict[str, pa.Array]:
+        """Like `encode`, for the rows of a non-empty record batch. Raises NoRows."""
+        ...
+
+    def declare(self, schema: pa.Schema) -> None:
+        """Include the types of fields that may never have a value."""
+        ...
+
+    def encoded_types(self) -> str:
+        """Return the original types of all fields so far, as JSON."""
+        ...
+
+    def add_types(self, encoded: str) -> None:
+        """Include the `encoded_types` of another converter."""
+        ...
+
+
+class StoredPart(msgspec.Struct, frozen=True):
+    """A part of a committed output. Both ways of reading it raise CorruptData if it does not match the manifest."""
+
+    name: str
+    file: InputFile
+    types: list[Any]  # The decoded FileStats.
+    blocks: Callable[[], Iterator[bytes]]  # Decompressed bytes, which are verified after the last block.
+    open: Callable[[], AbstractContextManager[BinaryIO]]  # The seekable file as stored, which is verified first.
+    columns: dict[str, Any] = {}  # For rows: the column types of the output's fields, including partition columns.
+
+    def unreadable(self, reason: str) -> SpecError:
+        return SpecError(f"{shown_url(self.file.url)}: {reason}")
+
+
+class OutputFormat:
+    """Base class of output formats. A subclass must set `extension`, and implement `open`, `open_rows` or both.
+
+    A format object is pickled and ships with the job, like a map function.
+
+    extension:           The end of the part files' names, such as ".avro".
+    is_text:             If true, `output.compression` applies, and `jobrunner run` prints the parts verbatim.
+    has_line_per_record: If true, `jobrunner verify` counts lines. It does so for built-in formats only.
+    preload:             As in InputFormat.
+    shares_schema:       If false, a part without rows need not be rewritten once the schema of the rows is known.
+    keeps_partition_columns: If true, partition columns are also written to the files, which most readers refuse.
+    derives_partitions:  If true, `partitioning` does not name fields, but the results of `derive_partitions`.
+    required_extra:      For a built-in format, the extra that submitters and workers must have installed.
+    """
+
+    __slots__ = ()
+    extension: ClassVar[str]
+    is_text: ClassVar[bool] = False
+    has_line_per_record: ClassVar[bool] = False
+    preload: ClassVar[tuple[str, ...]] = ()
+    shares_schema: ClassVar[bool] = True
+    keeps_partition_columns: ClassVar[bool] = False
+    derives_partitions: ClassVar[bool] = False
+    required_extra: ClassVar[Extra | None] = None
+
+    def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
+        """Return a writer for one part of pairs, which may be empty.
+
+        `stream` supports `write` and `tell`, but not `seek`. `schema` is the `FileStats.schema` of the parts completed
+        so far. Ignore it unless the writers return one.
+        """
+        raise NotImplementedError
+
+    def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
+        """Return a writer for one part of rows, which may be empty. `stream` is as in `open`.
+
+        All committed parts have the same `schema`. It lacks the partition columns. A column that has only None has the
+        type `pa.null()`, and if the job has no rows at all, there may be no columns.
+        """
+        raise NotImplementedError
+
+    def row_schema(self) -> pa.Schema | None:
+        """Return the schema that all rows must fit, including partition columns, or None to infer it from the rows."""
+        return None
+
+    def known_columns(self) -> KnownColumns | None:
+        """Return the converter of rows for an existing table, or None. For built-in formats only."""
+        return None
+
+    def stored_schema(self, schema: pa.Schema) -> pa.Schema:
+        """Return the schema to which rows are converted for `open_rows`, given one that is known before the job starts.
+
+        Both include the partition columns. Raise SpecError for a type that the format cannot store.
+        """
+        return schema
+
+    def adapt_rows(self, rows: list[dict[str, Any]]) -> None:
+        """Change copies of the job's rows before their types are inferred. For built-in formats only."""
+
+    def partitioning(self) -> Sequence[str]:
+        """Return the fields whose values name the directories of the parts, outermost first."""
+        return ()
+
+    def merge_rule(self) -> MergeRule | None:
+        """Return how rows are merged into a table, which needs stages of its own. For built-in formats only."""
+        return None
+
+    def file_bytes_max(self) -> int | None:
+        """Return the size at which a task starts another part of rows, or None. For built-in formats only."""
+        return None
+
+    def derive_partitions(self, batch: pa.RecordBatch) -> list[pa.Array]:
+        """Return each row's value for each name in `partitioning`: text, integers or dates. Raises BadOutput."""
+        raise NotImplementedError
+
+    def writes_pairs(self) -> bool:
+        return type(self).open is not OutputFormat.open
+
+    def writes_rows(self) -> bool:
+        return type(self).open_rows is not OutputFormat.open_rows
+
+    def rows_required(self) -> str:
+        """Return why the format cannot write pairs, or "" if it can."""
+        if self.partitioning():
+            return "partition_by needs rows"
+        if self.row_schema() is not None:
+            return "schema= needs rows"
+        if self.file_bytes_max():
+            return "max_file_bytes needs rows"
+        if self.writes_pairs():
+            return ""
+        return f"{type(self).__name__} writes only rows"
+
+    def row_texts(self) -> RowTexts | None:
+        """Return a new converter if the format's RowWriter expects text. For built-in formats only."""
+        return None
+
+    def reader(self) -> FileInputFormat | None:
+        """Return the format with which `open_output` reads the parts. By default it is this one, if it reads files."""
+        if not isinstance(self, FileInputFormat):
+            return None
+        return self
+
+    def read_back(self, part: StoredPart) -> Iterator[Any]:
+        """Return a lazy iterator over the records of a part, by default from `reader`. Raises SpecError."""
+        reader = self.reader()
+        if reader is None:
+            raise part.unreadable(f"{type(self).__name__} has no reader(); read the parts with open(part)")
+        return _read_with(reader, part)
+
+    def read_rows(self, part: StoredPart) -> Iterator[Any]:
+        """Like `read_back`, for a part of rows. The caller adds partition columns and missing fields to dicts."""
+        return OutputFormat.read_back(self, part)
+
+    def batch_reader(self) -> ReadBatches | None:
+        """Return a function that reads a part of rows without converting them to Python, or None."""
+        return None
+
+    def check_output_options(self) -> None:
+        """Raise SpecError if an option cannot be used for output."""
+
+    def dataset_format(self, types: list[Any]) -> Any:
+        """Return the `format` argument with which `pyarrow.dataset` reads the parts, or None if there is none."""
+        return None
+
+    def reading_hint(self, parts: str) -> str:
+        """Return an expression that reads the glob `parts`, which `jobrunner run` prints. "" prints none."""
+        return ""
+
+    def row_dataset_format(self, columns: dict[str, Any]) -> Any:
+        """Like `dataset_format`, for rows. `columns` is as in StoredPart."""
+        return self.dataset_format([])
+
+    def row_reading_hint(self, parts: str) -> str:
+        """Like `reading_hint`, for rows. `parts` may be in partition directories."""
+        return self.reading_hint(parts)
+
+
+class PartitionedFormat(msgspec.Struct, OutputFormat, frozen=True, kw_only=True):
+    """Base class of the built-in formats with the keyword-only option `partition_by`."""
+
+    partition_by: Sequence[str] = ()
+
+    def __post_init__(self) -> None:
+        given = self.partition_by or ()
+        if isinstance(given, list | tuple):
+            names = tuple(given)
+        else:
+            names = (cast(str, given),)
+        check_partition_names(type(self).__name__, names)
+        msgspec.structs.force_setattr(self, "partition_by", names)
+        if check_input_options := getattr(super(), "__post_init__", None):  # Of a base class for input.
+            check_input_options()
+
+    def partitioning(self) -> Sequence[str]:
+        return self.partition_by
+
+
+def _read_with(reader: FileInputFormat, part: StoredPart) -> Iterator[Any]:
+    with part.open() as stream:
+        yield from read_whole(reader, stream, part.file, part.name)
+
+
+def refuse_durations(schema: pa.Schema, format_name: str) -> None:
+    """Raise BadOutput if a field has a duration at any depth."""
+    for field in schema:
+        if _has_duration(field.type):
+            raise BadOutput(f"field {field.name!r}: {format_name} has no type for a timedelta: {DURATION_FIX}")
+
+
+def _has_duration(kind: pa.DataType) -> bool:
+    return pa.types.is_duration(kind) or any(_has_duration(kind.field(at).type) for at in range(kind.num_fields))
+
+
+def refuse_input_options(format: Any, *allowed: str) -> None:
+    """Raise SpecError if a format that is a struct has options other than `allowed` set."""
+    for name in format.__struct_fields__:
+        if name not in (*allowed, "partition_by") and getattr(format, name) != getattr(type(format)(), name):
+            raise SpecError(f"output_format: found {type(format).__name__}({name}=...), which is only for input")
+
+
+class ChunkedWriter(RecordWriter):
+    """Base class for writers that convert each pair as it arrives, and write the results in chunks."""
+
+    def __init__(self, stream: BinaryIO) -> None:
+        self._file = stream
+
+    def write(self, key: Any, value: Any) -> None:
+        self.write_pairs([(key, value)])
+
+    def write_pairs(self, pairs: Iterable[Any]) -> int:
+        source = iter(pairs)
+        count = 0
+        while chunk := [self._form(*as_pair(pair)) for pair in islice(source, CHUNK_PAIRS)]:
+            self._write_chunk(chunk)
+            count += len(chunk)
+        return count
+
+    def _form(self, key: Any, value: Any) -> Any:
+        """Convert a pair immediately, since user code may later modify its value. Raises BadOutput."""
+        raise NotImplementedError
+
+    def _write_chunk(self, forms: list[Any]) -> None:
+        """Write converted pairs."""
+        raise NotImplementedError
+
+
+# --- writing in a task -----------------------------------------------------------------------------------------------
+
+
+class PartWriter:
+    """A task's handle on a RecordWriter or RowWriter. It counts the records, and has the `stats` once it is closed."""
+
+    def __init__(self, writer: Any) -> None:
+        self.records = 0
+        self.stats = FileStats()
+        self.accepts_cells = isinstance(writer, RecordWriter) and writer.accepts_cells
+        self._writer = writer
+
+    def write_batch(self, batch: pa.RecordBatch) -> None:
+        """Write rows. Raises BadOutput, OSError."""
+        self._writer.write_batch(batch)
+        self.records += len(batch)
+
+    def write_pairs(self, pairs: Iterable[Any]) -> None:
+        """Write (key, value) pairs (tuples or lists). Raises BadOutput, OSError."""
+        self.records += self._writer.write_pairs(pairs)
+
+    def write_columns(self, keys: pa.Array, values: pa.Array) -> bool:
+        return self._count(self._writer.write_columns(keys, values), len(keys))
+
+    def write_cells(self, keys: Any, values: Any) -> bool:
+        return self._count(self._writer.write_cells(keys, values), len(keys))
+
+    def close(self) -> None:
+        stats = self._writer.close()
+        if isinstance(stats, FileStats):
+            self.stats = stats
+
+    def release(self) -> None:
+        """Drop the last reference to the writer."""
+        del self._writer
+
+    def _count(self, is_written: bool, pairs: int) -> bool:
+        if is_written:
+            self.records += pairs
+        return is_written
+
+
+def writing(
+    plan: OutputPlan, file: BinaryIO, schema: str = "", workspace: Workspace | None = None
+) -> AbstractContextManager[PartWriter]:
+    """Open a writer of pairs on `file`, compressing if the plan calls for it. The caller closes `file` afterwards.
+
+    For table formats, `schema` is the schema of the parts sealed so far.
+    """
+    return _writing(plan, file, "open", RecordWriter, schema, workspace)
+
+
+def writing_rows(plan: OutputPlan, file: BinaryIO, schema: pa.Schema) -> AbstractContextManager[PartWriter]:
+    """Like `writing`, for record batches of the given schema."""
+    return _writing(plan, file, "open_rows", RowWriter, schema, None)
+
+
+@contextmanager
+def _writing(
+    plan: OutputPlan, file: BinaryIO, method: str, kind: type, schema: str | pa.Schema, workspace: Workspace | None
+) -> Iterator[PartWriter]:
+    name = type(plan.format).__name__
+    codec = compression_of(plan.extension.removeprefix(plan.format.extension))
+    compressor = None
+    if codec:
+        compressor = compression.CompressingWriter(file, codec)
+    sink = _Sink(cast(BinaryIO, compressor or file))
+    try:
+        writer, stream = _open_writer(plan.format, method, kind, _Stream(sink, workspace), schema)
+        yield writer
+        writer.close()
+    except Exception:
+        if sink.error is None:
+            raise
+    finally:
+        sink.is_finished = True
+    if sink.error is not None:  # Without the format's frames, the error is attributed to the storage.
+        raise sink.error.with_traceback(None)
+    writer.release()
+    _flush_wrappers(stream)
+    if sink.late_bytes:
+        raise TaskError(
+            f"output_format {name}: {sink.late_bytes} bytes were still buffered after the writer's close(); "
+            "close every wrapper of the stream there, such as a TextIOWrapper"
+        )
+    if compressor:
+        compressor.close()
+
+
+def _open_writer(
+    format: OutputFormat, opener: str, kind: type, stream: _Stream, schema: str | pa.Schema
+) -> tuple[PartWriter, weakref.ref[_Stream]]:
+    writer = getattr(format, opener)(stream, schema)
+    if not isinstance(writer, kind):
+        found = f"{type(format).__name__}.{opener}() returned {writer!r:.100}"
+        raise TaskError(f"{found}, expected a jobrunner.{kind.__name__}")
+    names = ["write", "close"]
+    if kind is RowWriter:
+        names.append("write_batch")
+    for name in names:
+        method = getattr(writer, name)
+        if inspect.isgeneratorfunction(method) or inspect.iscoroutinefunction(method):
+            raise TaskError(f"{type(writer).__name__}.{name}() would never run, because it is async or has a yield")
+    return PartWriter(writer), weakref.ref(stream)
+
+
+def _flush_wrappers(stream: weakref.ref[_Stream]) -> None:
+    """Flush any wrapper that a released writer left open. Most have done so in their finalizers."""
+    if stream() is not None:
+        gc.collect()
+    alive = stream()
+    if alive is not None:
+        for wrapper in gc.get_referrers(alive):
+            if isinstance(wrapper, io.IOBase):
+                with suppress(ValueError):  # It is closed.
+                    wrapper.flush()
+
+
+class _Sink:
+    """The destination of a stream. It records the first error, in case the writer ignores it."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        self.bytes = 0
+        self.late_bytes = 0
+        self.is_finished = False  # Later writes are discarded, and counted in `late_bytes`.
+        self.error: Exception | None = None
+        self._file = file
+
+    def write(self, data: Any) -> int:
+        view = memoryview(data)
+        if self.is_finished:
+            self.late_bytes += view.nbytes
+        elif view.nbytes:
+            view = view.cast("B")
+            try:
+                self._file.write(view)
+            except Exception as error:
+                self.error = self.error or error
+                raise
+            self.bytes += len(view)
+        return view.nbytes
+
+
+class _Stream(io.BufferedIOBase):
+    """The stream that a writer receives. Closing it has no effect, because the committer closes the file."""
+
+    def __init__(self, sink: _Sink, workspace: Workspace | None) -> None:
+        self._sink = sink
+        self.workspace = workspace  # For built-in writers.
+
+    def writable(self) -> bool:
+        return True
+
+    def write(self, data: Any) -> int:
+        return self._sink.write(data)
+
+    def tell(self) -> int:
+        return self._sink.bytes
+
+    def close(self) -> None:
+        pass
+
+
+class Described(Protocol):
+    """A file that carries metadata about its content, such as `commit.directory.attempt.OutputWriter`."""
+
+    records: int
+    types: str
+    schema: str
+
+
+def describe(file: Described, writer: PartWriter) -> None:
+    """Copy the record count, types and schema from a closed writer to its file."""
+    file.records = writer.records
+    file.types = writer.stats.types
+    file.schema = writer.stats.schema

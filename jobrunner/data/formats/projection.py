@@ -1,0 +1,143 @@
+"""The formats with which a dataset reads some columns of a source, all with the same types. See `dataset/scans/`.
+
+Each has two parts. `choose` decides which files are read, and stays in the submitter. The rest ships with the job, and
+does not depend on the files, so `--resume` can reuse the tasks of those that have not changed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from copy import copy
+from typing import Any, BinaryIO
+
+import msgspec
+import pyarrow as pa
+
+from jobrunner.data.formats.inputs import (
+    ByteRange,
+    FileInputFormat,
+    InputFormat,
+    InputSplit,
+    NoRows,
+    ReadContext,
+    RecordReader,
+    ScanWork,
+    open_range,
+    open_split,
+    path_value,
+    rows_of,
+)
+from jobrunner.data.formats.tabular.widening import Misfit, conform_batch
+from jobrunner.data.storage.partition_columns import file_columns
+from jobrunner.data.storage.urls import shown_url
+from jobrunner.support.errors import BadInput
+from jobrunner.support.ids import RecordPosition
+from jobrunner.support.spec.plan_values import UNSIZED, InputFile
+
+ChooseFiles = Callable[[Sequence[InputFile], ReadContext], Sequence[InputFile]]
+ChooseSplits = Callable[[Sequence[str], ReadContext], Iterable[InputSplit]]
+
+_LIST_ROWS = 1 << 10
+
+
+class NarrowedFiles(FileInputFormat):
+    """The columns `schema` of files in another format, including those that directory names hold."""
+
+    def __init__(
+        self,
+        format: FileInputFormat,
+        encoded_schema: bytes,
+        choose: ChooseFiles | None = None,
+        work: ScanWork | None = None,
+    ) -> None:
+        self._format = format
+        self._encoded_schema = encoded_schema
+        self._choose = choose
+        self._work = work
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return NarrowedFiles, (self._format, self._encoded_schema)
+
+    @property
+    def underlying(self) -> InputFormat:
+        return self._format.underlying
+
+    @property
+    def scan_work(self) -> ScanWork | None:
+        return self._work
+
+    def choose_files(self, files: Sequence[InputFile], context: ReadContext) -> Sequence[InputFile]:
+        assert self._choose is not None
+        return self._choose(files, context)
+
+    def read(self, stream: BinaryIO, byte_range: ByteRange) -> Iterable[Any]:
+        raise AssertionError("range_reader reads through the other format")
+
+    def range_reader(self, byte_range: ByteRange) -> RecordReader:
+        context = msgspec.structs.replace(byte_range.context, batches=True, partitioned=False)
+        reader = open_range(self._format, msgspec.structs.replace(byte_range, context=context))
+        file = byte_range.file
+        return _ConformingReader(reader, self._encoded_schema, file, file_columns(file))
+
+
+class NarrowedSplits(InputFormat):
+    """The columns `schema` of an input that does not consist of files."""
+
+    def __init__(self, format: InputFormat, encoded_schema: bytes, choose: ChooseSplits | None = None) -> None:
+        self._format = format
+        self._encoded_schema = encoded_schema
+        self._choose = choose
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return NarrowedSplits, (self._format, self._encoded_schema)
+
+    @property
+    def underlying(self) -> InputFormat:
+        return self._format.underlying
+
+    def splits(self, urls: Sequence[str], context: ReadContext) -> Iterable[InputSplit]:
+        assert self._choose is not None
+        return self._choose(urls, context)
+
+    def read_split(self, split: InputSplit, context: ReadContext) -> RecordReader:
+        reader = open_split(self._format, split, msgspec.structs.replace(context, batches=True))
+        return _ConformingReader(reader, self._encoded_schema, InputFile(split.name, UNSIZED, -1), ())
+
+
+class _ConformingReader(RecordReader):
+    def __init__(self, reader: RecordReader, encoded_schema: bytes, file: InputFile, partitions: Iterable[str]) -> None:
+        self._reader = reader
+        self._schema = pa.ipc.read_schema(pa.py_buffer(encoded_schema))
+        self._file = file
+        self._partitions = set(partitions) & set(self._schema.names)
+        self._constants: dict[str, pa.Scalar] = {}
+        self._first = 0  # The index of the last list in its batch.
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        for batch in self.batches():
+            for self._first in range(0, len(batch), _LIST_ROWS):
+                try:
+                    yield rows_of(batch.slice(self._first, _LIST_ROWS))
+                except NoRows as error:
+                    raise self._bad(f"{error}; leave it out with drop(), or cast it") from error
+
+    def batches(self) -> Iterator[pa.RecordBatch]:
+        for batch in self._reader.batches():
+            for name in self._partitions - self._constants.keys() - set(batch.schema.names):
+                self._constants[name] = path_value(self._file, name, self._schema.field(name).type)[0]
+            try:
+                conformed = conform_batch(batch, self._schema, self._constants)
+            except Misfit as error:
+                raise self._bad(str(error)) from error
+            yield conformed
+
+    def position(self, record: int) -> RecordPosition | None:
+        return self._reader.position(self._first + record)
+
+    def positions(self, count: int) -> RecordReader:
+        frozen = copy(self)
+        frozen._reader = self._reader.positions(self._first + count)
+        return frozen
+
+    def _bad(self, why: str) -> BadInput:
+        return BadInput(f"{shown_url(self._file.url)}: {why}", url=self._file.url, offset=0)

@@ -1,0 +1,339 @@
+"""Formats by name, and their descriptions in plans and manifests.
+
+    kind of format   name                 how workers get it          how `open_output` gets it
+    built-in         in BUILT_IN          by name and options         by name and options
+    installed        of its entry point   pickled in the code bundle  by name and options
+    any other        none                 pickled in the code bundle  from its `format` argument
+
+A format's module is imported only when the format is used.
+"""
+
+import importlib
+import inspect
+import pickle
+import re
+import sys
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin
+
+import msgspec
+
+from jobrunner.data.formats.inputs import FileInputFormat, InputFormat
+from jobrunner.data.formats.lazy_imports import row_values
+from jobrunner.data.formats.outputs import BadOutput, OutputFormat
+from jobrunner.data.storage.partition_columns import check_partition_names
+from jobrunner.data.storage.urls import shown_url
+from jobrunner.support.errors import SpecError
+from jobrunner.support.spec.plan_values import FormatEntry, OutputPlan
+
+if TYPE_CHECKING:
+    from importlib.metadata import EntryPoint
+
+# Plans and manifests store these names. Each class is a frozen msgspec.Struct whose fields are its options.
+BUILT_IN = {
+    "text": "jobrunner.data.formats.textual.text:Text",
+    "csv": "jobrunner.data.formats.textual.csv:Csv",
+    "jsonl": "jobrunner.data.formats.textual.jsonl:JsonLines",
+    "parquet": "jobrunner.data.formats.tabular.parquet:Parquet",
+    "arrow": "jobrunner.data.formats.tabular.arrow_ipc:Arrow",
+    "avro": "jobrunner.data.formats.tabular.avro:Avro",
+    "orc": "jobrunner.data.formats.tabular.orc:Orc",
+    "warc": "jobrunner.data.formats.binary.warc:Warc",
+    "lines": "jobrunner.data.formats.textual.text:Lines",
+    "hadoop": "jobrunner.data.formats.textual.text:HadoopText",
+    "records": "jobrunner.data.formats.binary.fixed_length:Records",
+    "sequence": "jobrunner.data.formats.binary.sequence:SequenceFile",
+    "files": "jobrunner.data.formats.binary.whole_files:Files",
+    "delta": "jobrunner.data.formats.lakehouse.formats:Delta",
+    "iceberg": "jobrunner.data.formats.lakehouse.formats:Iceberg",
+    "database": "jobrunner.data.formats.database.format:Database",
+}
+TABLES = ("delta", "iceberg")
+ENTRY_POINT_GROUP = "jobrunner.formats"
+ROW_FORMATS = 'output_format="parquet", "csv", "jsonl", "arrow" or "avro"'
+
+_NAMES = {path: name for name, path in BUILT_IN.items()}
+_UNNAMED = "class:"  # Prefix of a class name that is recorded for display only, and is never imported.
+_EXTENSION = re.compile(r"(\.[A-Za-z0-9]{1,16}){0,3}")
+
+
+def input_format(value: object) -> InputFormat:
+    """Resolve a name or format object to an input format. Raises SpecError."""
+    format: InputFormat = _resolve("input_format", value, InputFormat)
+    if isinstance(format, FileInputFormat):
+        _require("input_format", format, FileInputFormat, "read")
+    else:
+        _require("input_format", format, InputFormat, "splits", "read_split")
+    return format
+
+
+def output_format(value: object) -> OutputFormat:
+    """Resolve a name or format object to an output format. Raises SpecError."""
+    format: OutputFormat = _resolve("output_format", value, OutputFormat)
+    if not format.writes_rows():
+        _require("output_format", format, OutputFormat, "open")
+    check_partition_names(type(format).__name__, format.partitioning())
+    extension = getattr(format, "extension", None)
+    if not isinstance(extension, str) or not _EXTENSION.fullmatch(extension):
+        found = f"{type(format).__name__} with extension {extension!r}"
+        raise SpecError(f"output_format: found {found}, allowed: an extension of letters and digits, such as '.avro'")
+    format.check_output_options()
+    return format
+
+
+def require_extras(formats: Iterable[InputFormat | OutputFormat], *, where: str = "") -> None:
+    """Raise SpecError if a format needs an extra that is not installed. For `where`, see `Extra.require`."""
+    for format in formats:
+        if format.required_extra:
+            format.required_extra.require(f"the format {type(format).__name__}", where=where)
+
+
+def row_output(plan: OutputPlan) -> OutputPlan:
+    """Return the plan with which an output's rows are written. Raises BadOutput if its format has no rows."""
+    if plan.format.writes_rows():
+        return plan
+    if not plan.is_printed:
+        raise BadOutput(
+            f"got rows, but the output format {type(plan.format).__name__} writes only (key, value) pairs: "
+            f"use {ROW_FORMATS}, or yield pairs"
+        )
+    format = output_format("jsonl")
+    extension = format.extension + plan.extension.removeprefix(plan.format.extension)
+    return msgspec.structs.replace(plan, format=format, extension=extension)
+
+
+def with_schema(plan: OutputPlan, given: str) -> OutputPlan:
+    """Return the plan of an output that receives batches of a serialized schema. Raises SpecError."""
+    from jobrunner.data.formats.values.row_buffer import written_schema  # Lazy: it imports pyarrow.
+
+    if not (plan.format.writes_rows() or plan.is_printed):
+        found = f"{type(plan.format).__name__}, which writes only (key, value) pairs"
+        raise SpecError(f"output_format: found {found}, allowed for rows: {ROW_FORMATS}")
+    try:
+        schema = written_schema(row_output(plan).format, row_values.decode_arrow_schema(given))
+    except BadOutput as error:
+        raise SpecError(f"output: {error.message}") from None
+    return msgspec.structs.replace(plan, schema=row_values.encode_arrow_schema(schema))
+
+
+def _resolve(key: str, value: object, kind: type) -> Any:
+    if isinstance(value, kind):
+        return value
+    name = options = ""
+    if isinstance(value, str):
+        name, _, options = value.partition(":")
+    found = None
+    if name in BUILT_IN or (name and not options):
+        found = _class_named(name)
+    if found is not None and issubclass(found, kind):
+        try:
+            if options:
+                return _with_options(key, found, options)
+            return found()
+        except TypeError as error:
+            raise SpecError(
+                f"{key}: found {value!r}, allowed: {found.__name__}(...) with its options: {error}"
+            ) from None
+    if isinstance(value, type) and issubclass(value, kind):
+        raise SpecError(f"{key}: found the class {value.__name__}, allowed: an instance, as in {value.__name__}()")
+    names = _built_in_choices(kind)
+    installed = {point.name for point in _entry_points()} - set(BUILT_IN)
+    if found:  # It is a format of the other kind.
+        installed.discard(str(value))
+    names += sorted(installed)
+    allowed = f"{', '.join(names)}, or an instance of {kind.__name__}"
+    raise SpecError(f"{key}: found {shown_url(repr(value))}, allowed: {allowed}")
+
+
+def _built_in_choices(kind: type) -> list[str]:
+    """List the built-in formats of a kind as a user writes them: by name, or by class if options are required."""
+    choices = []
+    for name in BUILT_IN:
+        format = _built_in_class(name)
+        if not issubclass(format, kind):
+            continue
+        if any(field.required for field in msgspec.structs.fields(format)):
+            choices.append(f"{format.__name__}(...)")
+        else:
+            choices.append(name)
+    return choices
+
+
+def _with_options(key: str, format: Any, text: str) -> Any:
+    """Construct a built-in format from options such as "mode=append,partition_by=day,shop"."""
+    types = {field.name: field.type for field in msgspec.structs.fields(format) if not field.name.startswith("_")}
+    options: dict[str, Any] = {}
+    for item in re.split(r",(?=\w+=)", text):
+        name, equals, value = item.partition("=")
+        is_list = get_origin(types.get(name)) in (tuple, Sequence)
+        is_repeated = name in options and not is_list
+        if not equals or name not in types or is_repeated:
+            allowed = f"NAME=VALUE for {', '.join(types) or 'none'}"
+            raise SpecError(f"{key}: found the option {shown_url(item)!r}, allowed: {allowed}")
+        choices = _choices(types[name])
+        if choices and value not in choices:
+            raise SpecError(f"{key}: found the option {item!r}, allowed: {', '.join(choices)}")
+        if is_list:
+            items = re.split(r",(?![^(]*\))", value)  # A comma in parentheses does not separate items.
+            options.setdefault(name, []).extend(items)
+        else:
+            options[name] = value
+    try:
+        return msgspec.convert(options, format, strict=False)
+    except msgspec.ValidationError as error:
+        raise SpecError(f"{key}: found the options {shown_url(text)!r}: {error}") from None
+
+
+def _choices(kind: object) -> list[str]:
+    """Return the values of a Literal, which may be optional. Any other type has none."""
+    alternatives = get_args(kind)
+    if alternatives[1:] == (type(None),):
+        kind = alternatives[0]
+    if get_origin(kind) is not Literal:
+        return []
+    return list(map(str, get_args(kind)))
+
+
+def is_table(format: object) -> bool:
+    """Return True for a Delta or Iceberg format or its name, without importing anything."""
+    if isinstance(format, str):
+        return format.partition(":")[0] in TABLES
+    return _NAMES.get(_path_of(format)) in TABLES
+
+
+def is_database(format: object) -> bool:
+    """Return True for a Database format, without importing anything."""
+    return _NAMES.get(_path_of(format)) == "database"
+
+
+def _require(key: str, format: object, base: type, *methods: str) -> None:
+    for method in methods:
+        if getattr(type(format), method) is getattr(base, method):
+            raise SpecError(f"{key}: found {type(format).__name__}, which does not implement {method}()")
+
+
+def _built_in_class(name: str) -> Any:
+    module, _, attribute = BUILT_IN[name].partition(":")
+    return getattr(importlib.import_module(module), attribute)
+
+
+def _entry_points() -> "list[EntryPoint]":
+    from importlib.metadata import entry_points  # Slow, and not needed for built-in formats.
+
+    return list(entry_points(group=ENTRY_POINT_GROUP))
+
+
+def _class_named(name: str) -> type | None:
+    """Return the built-in or installed format of this name, or None. Raises SpecError."""
+    if name in BUILT_IN:
+        built_in: type = _built_in_class(name)
+        return built_in
+    points = {point.value: point for point in _entry_points() if point.name == name}
+    if len(points) > 1:
+        raise SpecError(f"format {name!r} is registered by several packages ({', '.join(sorted(points))})")
+    for value, point in points.items():
+        try:
+            loaded = point.load()
+        except Exception as error:  # Importing runs third-party code.
+            raise SpecError(f"format {name!r}: cannot load {value}: {type(error).__name__}: {error}") from error
+        if not (isinstance(loaded, type) and issubclass(loaded, InputFormat | OutputFormat)):
+            raise SpecError(f"format {name!r}: found {value}, allowed: a subclass of InputFormat or OutputFormat")
+        return loaded
+    return None
+
+
+def _path_of(format: object) -> str:
+    return f"{type(format).__module__}:{type(format).__qualname__}"
+
+
+def is_built_in(format: object) -> bool:
+    """Return True if workers can rebuild a format from its description. A subclass of a built-in format is not one."""
+    return _path_of(format) in _NAMES
+
+
+def describe_format(format: Any) -> dict[str, Any]:
+    """Return the form in which a plan stores a format: {"type": name, **options}. A description is returned as is."""
+    if type(format) is dict:
+        return format
+    if is_built_in(format):
+        options = msgspec.structs.asdict(format)
+        if hasattr(format, "described_schema"):
+            options["schema"] = format.described_schema()
+        for name in ("schema", "partition_by", "max_file_bytes"):  # Most outputs use none of them.
+            if not options.get(name):
+                options.pop(name, None)
+        if format.__struct_config__.omit_defaults:
+            defaults = msgspec.structs.asdict(type(format)())
+            options = {name: value for name, value in options.items() if value != defaults[name]}
+        return {"type": _NAMES[_path_of(format)], **options}
+    return {"type": _UNNAMED + _path_of(format)}
+
+
+def load_format(format: Any) -> Any:
+    """Rebuild a built-in format from its description. A format object is returned as is. Raises SpecError."""
+    if type(format) is not dict:
+        return format
+    options = dict(format)
+    name = options.pop("type")
+    if name not in BUILT_IN or not options.keys() <= set(_built_in_class(name).__struct_fields__):
+        raise SpecError(f"format {format!r:.200} needs a newer version of jobrunner")
+    return msgspec.convert(options, _built_in_class(name))
+
+
+def manifest_entry(output: str, format: OutputFormat) -> FormatEntry:
+    """Describe an output's format. It is recorded by name only if its name and options reproduce it."""
+    if is_built_in(format):
+        options = describe_format(format)
+        name = options.pop("type")
+        return FormatEntry(output, name, msgspec.json.encode(options, order="sorted").decode())
+    for point in _entry_points():
+        if point.name in BUILT_IN or point.module not in sys.modules:
+            continue
+        registered = getattr(sys.modules[point.module], point.attr, None)
+        if registered is type(format) and (text := _encode_options(format)):
+            return FormatEntry(output, point.name, text)
+    return FormatEntry(output, _UNNAMED + _path_of(format))
+
+
+def _encode_options(format: object) -> str:
+    """Return the attributes named after the constructor's parameters as JSON, or "" if they do not round-trip."""
+    try:
+        names = inspect.signature(type(format)).parameters
+        options = {name: getattr(format, name) for name in names}
+        data = msgspec.json.encode(options)
+        decoded = msgspec.json.decode(data)
+        rebuilt = type(format)(**decoded)
+        is_same = options == decoded == {name: getattr(rebuilt, name) for name in names}
+        if is_same and _has_same_attributes(format, rebuilt):
+            return data.decode()
+        return ""
+    except Exception:  # The constructor and the comparisons are third-party code.
+        return ""
+
+
+def _has_same_attributes(one: object, other: object) -> bool:
+    """Compare the attributes of two objects. Those that do not define equality are compared by their pickles."""
+    first = getattr(one, "__dict__", {})
+    second = getattr(other, "__dict__", {})
+    return first.keys() == second.keys() and all(
+        value == second[name] or pickle.dumps(value) == pickle.dumps(second[name]) for name, value in first.items()
+    )
+
+
+def stored_format(entry: FormatEntry, part_name: str) -> OutputFormat:
+    """Return the format of a part from its manifest entry. Raises SpecError."""
+    options = msgspec.json.decode(entry.options)
+    if entry.type in (*TABLES, "database"):  # Its options would name a catalog or a server.
+        raise SpecError(f"{part_name} claims the format {entry.type}, which only a table can have")
+    if entry.type in BUILT_IN:
+        return output_format(load_format({**options, "type": entry.type}))
+    if entry.type.startswith(_UNNAMED):
+        found = None
+        fix = "pass it"
+    else:
+        found = _class_named(entry.type)
+        fix = "install its package, or pass it"
+    if found is None:
+        name = entry.type.removeprefix(_UNNAMED)
+        raise SpecError(f"{part_name} has the custom format {name}: {fix} as open_output(url, format=...)")
+    return output_format(found(**options))

@@ -1,0 +1,203 @@
+"""Arrow IPC: dicts or record batches on input, and the columns `key` and `value` on output.
+
+The file format, which is also Feather version 2, has an index of its record batches. pyarrow does not report their
+offsets, so batch i of n belongs to the byte range that contains the fraction i / n of the file. A stream has no index,
+and is read whole.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+from typing import Any, BinaryIO, Literal
+
+from jobrunner.data.formats.detection import require_magic
+from jobrunner.data.formats.inputs import ByteRange, ReadContext, RecordReader
+from jobrunner.data.formats.lazy_imports import pa, row_values
+from jobrunner.data.formats.outputs import (
+    ReadBatches,
+    RecordWriter,
+    RowWriter,
+    StoredPart,
+    refuse_input_options,
+)
+from jobrunner.data.formats.tabular.columnar import VARIANT, ColumnarReader, ColumnFormat, has_variant
+from jobrunner.data.formats.tabular.tables import TableFormat, open_pairs, read_pairs, read_table_rows
+from jobrunner.support.errors import SpecError
+from jobrunner.support.spec.plan_values import InputFile
+
+_FILE_MAGIC = b"ARROW1"
+_STREAM_MAGIC = b"\xff\xff\xff\xff"
+_END_OF_STREAM = _STREAM_MAGIC + bytes(4)
+_BATCHES_SLOT = 10  # The offset of `recordBatches` in the vtable of the footer. See File.fbs in the specification.
+_BLOCK = struct.Struct("<qi4xq")  # A batch's offset, and the sizes of its metadata and body.
+
+
+class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=True):
+    """Arrow IPC files, also known as Feather. On input, they are split at record batches, and streams are read too.
+
+    `columns` and `nanoseconds` are for input, and `schema` and `partition_by` for output, as in `Parquet`.
+    """
+
+    columns: tuple[str, ...] = ()
+    nanoseconds: Literal["fail", "drop"] = "fail"
+
+    extension = ".arrow"
+    magic = _FILE_MAGIC
+    seam = b"\0ARROW1ARROW1\0\0"
+    description = "Arrow IPC files and streams"
+
+    def validate(self, file: InputFile, head: bytes) -> None:
+        require_magic(head, (_FILE_MAGIC, _STREAM_MAGIC), what="an Arrow file")
+
+    def is_splittable(self, file: InputFile, head: bytes) -> bool:
+        return not head.startswith(_STREAM_MAGIC)
+
+    def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> RecordReader:
+        return ArrowReader(stream, byte_range, self, wanted)
+
+    def file_schema(self, stream: BinaryIO, file: InputFile) -> pa.Schema:
+        return ArrowReader(stream, ByteRange(file, 0, file.bytes, ReadContext()), self).schema()
+
+    def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
+        return open_pairs(stream, schema, self.open_rows)
+
+    def read_back(self, part: StoredPart) -> Iterator[Any]:
+        return read_pairs(part, _read_batches)
+
+    def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
+        return ArrowRowWriter(pa.ipc.new_file(stream, schema))
+
+    def batch_reader(self) -> ReadBatches:
+        return _read_batches
+
+    def stored_schema(self, schema: pa.Schema) -> pa.Schema:
+        """Decode dictionaries, because an Arrow file cannot change one between batches."""
+        return pa.schema([field.with_type(row_values.without_dictionaries(field.type)) for field in schema])
+
+    def read_rows(self, part: StoredPart) -> Iterator[Any]:
+        return read_table_rows(part, _read_batches)
+
+    def check_output_options(self) -> None:
+        refuse_input_options(self, "schema")
+        schema = self.row_schema()
+        if schema is not None and "dictionary<" in str(schema.types):
+            allowed = "its value type, because an Arrow file cannot change a dictionary between batches"
+            raise SpecError(f"Arrow: found a schema with a dictionary type, allowed: {allowed}")
+
+    def row_reading_hint(self, parts: str) -> str:
+        if self.partition_by:
+            return f"polars.scan_ipc('{parts}', hive_partitioning=True)"
+        return self.reading_hint(parts)
+
+    def dataset_format(self, types: list[Any]) -> str:
+        return "ipc"
+
+    def reading_hint(self, parts: str) -> str:
+        return f"polars.read_ipc('{parts}')"
+
+
+class ArrowStream(Arrow, frozen=True):
+    """Output in the IPC stream format, which keeps dictionaries. It is internal: `Dataset.to_arrow` reads it back."""
+
+    def stored_schema(self, schema: pa.Schema) -> pa.Schema:
+        return schema
+
+    def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
+        return ArrowRowWriter(pa.ipc.new_stream(stream, schema))
+
+    def batch_reader(self) -> ReadBatches:
+        return lambda file: iter(pa.ipc.open_stream(file))
+
+
+class ArrowRowWriter(RowWriter):
+    def __init__(self, writer: pa.ipc.RecordBatchStreamWriter | pa.ipc.RecordBatchFileWriter) -> None:
+        self._writer = writer
+
+    def write_batch(self, batch: pa.RecordBatch) -> None:
+        self._writer.write_batch(batch)
+
+    def close(self) -> None:
+        self._writer.close()
+
+
+class ArrowReader(ColumnarReader):
+    """A reader of lists of dicts or record batches. `position` is an estimate of the current batch's offset."""
+
+    def _stored_columns(self) -> tuple[pa.Schema, dict[str, str]]:
+        schema = self._open(self._is_file(), None).schema
+        return schema, {field.name: VARIANT for field in schema if has_variant(field)}
+
+    def _is_file(self) -> bool:
+        self._stream.seek(0)
+        return self._stream.read(len(_FILE_MAGIC)) == _FILE_MAGIC
+
+    def _read(self, rows: int) -> Iterator[pa.RecordBatch]:
+        is_file = self._is_file()
+        if not is_file:
+            if self._range.start:
+                return
+            self._stream.seek(max(0, self.file.bytes - len(_END_OF_STREAM)))
+            if self._stream.read() != _END_OF_STREAM:  # Otherwise pyarrow would accept a part of the batches.
+                raise self._invalid("the stream is truncated, or its writer was not closed")
+        schema, undecoded = self._stored_columns()
+        names = schema.names
+        if is_file and not self._range.start:
+            self._check_single(self._described_bytes())
+        columns = self._options.select(self.file, names, undecoded, self._wanted)
+        included = columns
+        if columns == []:  # Only the number of rows is needed.
+            included = names[:1]
+        source = self._open(is_file, [at for at, name in enumerate(names) if name in (included or ())])
+        if not self._range.start:  # The footer does not tell the sizes of the batches that other tasks read.
+            self._rows_before = 0
+        batches = self._file_batches(source) if is_file else source
+        for batch in batches:
+            batch.validate(full=True)  # The format has no checksums, and Arrow trusts the offsets in an array.
+            if columns is not None:
+                batch = batch.select(columns)
+            yield from (batch.slice(start, rows) for start in range(0, len(batch), rows))
+        if not is_file and self._stream.read(1):
+            raise self._invalid("more data follows the end of the stream")
+
+    def _open(self, is_file: bool, fields: list[int] | None) -> pa.RecordBatchFileReader | pa.RecordBatchStreamReader:
+        """Return pyarrow's reader for the columns with these indices, or for all if there are none."""
+        self._stream.seek(0)
+        options = pa.ipc.IpcReadOptions(use_threads=False, included_fields=fields or None)
+        if is_file:
+            return pa.ipc.open_file(self._stream, options=options)
+        return pa.ipc.open_stream(self._stream, options=options)
+
+    def _described_bytes(self) -> int:
+        """Return the end of the last batch plus the size of the footer, a FlatBuffer that pyarrow has verified."""
+        end = self.file.bytes - len(_FILE_MAGIC) - 4
+        self._stream.seek(end)
+        size = int.from_bytes(self._stream.read(4), "little")
+        self._stream.seek(end - size)
+        footer = self._stream.read(size)
+
+        def number(code: str, offset: int) -> int:
+            return int(struct.unpack_from("<" + code, footer, offset)[0])
+
+        table = number("I", 0)
+        vtable = table - number("i", table)
+        if number("H", vtable) <= _BATCHES_SLOT:  # The vtable is too short to have the field.
+            return size
+        field = number("H", vtable + _BATCHES_SLOT)
+        if not field:
+            return size
+        vector = table + field + number("I", table + field)
+        blocks = footer[vector + 4 :][: number("I", vector) * _BLOCK.size]
+        return size + int(max(map(sum, _BLOCK.iter_unpack(blocks)), default=0))
+
+    def _file_batches(self, source: pa.RecordBatchFileReader) -> Iterator[pa.RecordBatch]:
+        for number in range(source.num_record_batches):
+            offset = self.file.bytes * number // source.num_record_batches
+            if self._range.start <= offset < self._range.end:
+                self._offset = offset
+                yield source.get_batch(number)
+
+
+def _read_batches(file: BinaryIO) -> Iterator[pa.RecordBatch]:
+    reader = pa.ipc.open_file(file)
+    return map(reader.get_batch, range(reader.num_record_batches))

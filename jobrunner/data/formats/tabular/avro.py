@@ -1,0 +1,435 @@
+"""Avro object container files: dicts on input, and rows or the fields `key` and `value` on output.
+
+    header        schema, codec, a sync marker of 16 bytes
+    blocks        number of records, size, compressed records, the sync marker
+
+A block belongs to the byte range in which the marker before it starts. fastavro decodes the records. This module reads
+the blocks, because fastavro ignores Snappy's checksums and some truncated blocks, and needs more packages for codecs.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import struct
+import zlib
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from datetime import UTC, date, datetime, timedelta
+from functools import cached_property
+from typing import Any, BinaryIO, Literal, cast
+
+from jobrunner.data.formats.detection import require_magic
+from jobrunner.data.formats.inputs import ByteRange, ReadContext, RecordReader
+from jobrunner.data.formats.lazy_imports import compression, pa, value_types
+from jobrunner.data.formats.markers import find_marker
+from jobrunner.data.formats.outputs import (
+    BadOutput,
+    OutputFormat,
+    RecordWriter,
+    RowWriter,
+    StoredPart,
+    refuse_input_options,
+)
+from jobrunner.data.formats.tabular.avro_writer import AvroRowWriter, avro_schema, logical_type
+from jobrunner.data.formats.tabular.calendars import DAY_US, UTC_NAMES, ZONE_RULES_START_US, from_julian
+from jobrunner.data.formats.tabular.columnar import VARIANT, ColumnFormat
+from jobrunner.data.formats.tabular.tables import TableFormat, open_pairs
+from jobrunner.data.storage.urls import shown_url
+from jobrunner.support.encoding.checksum import crc32
+from jobrunner.support.errors import BadInput, SpecError
+from jobrunner.support.extras import Extra
+from jobrunner.support.ids import RecordPosition
+from jobrunner.support.spec.plan_values import InputFile
+
+MAGIC = b"Obj\x01"
+_EXTRA = Extra("avro", ("fastavro",))
+_MARKER_BYTES = 16
+_INTEGERS = {"uint": int, "bigint": int}  # The column types that are stored as decimals.
+_STREAM_CODECS = {"bzip2": "bz2", "xz": "xz", "zstandard": "zstd"}
+_CODECS = ("null", "deflate", "snappy", *_STREAM_CODECS)
+_CORRUPT = (EOFError, ValueError, LookupError, OverflowError, struct.error, zlib.error)
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_LOCAL_EPOCH = datetime(1970, 1, 1)
+_CONVERTED = "jobrunner"  # A logical type whose schema holds the function that converts its values, under this name.
+
+Converters = dict[tuple[str, str], Callable[[Any], Any] | None]  # By type and logical type. None keeps the value.
+
+
+class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
+    """Avro files, which are split at blocks. Needs the extra `avro`.
+
+    columns:     The fields to read. By default, all.
+    nanoseconds: A timestamp that is more precise than Python's microseconds is a bad record, unless this is "drop".
+
+    Those options are for input. Output has `schema`, which is a `pyarrow.Schema`, and `partition_by`, as in `Parquet`.
+    """
+
+    columns: tuple[str, ...] = ()
+    nanoseconds: Literal["fail", "drop"] = "fail"
+
+    extension = ".avro"
+    description = "Avro files"
+    preload = ("fastavro",)
+    measured_bytes_max = 1 << 19  # Decoding is slow.
+    required_extra = _EXTRA
+
+    def validate(self, file: InputFile, head: bytes) -> None:
+        require_magic(head, MAGIC, what="an Avro file")
+
+    def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> RecordReader:
+        return AvroReader(stream, byte_range, self, wanted)
+
+    def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
+        from jobrunner.data.formats.tabular.avro_types import NoArrowType
+
+        try:
+            return super().table_schema(files, context)
+        except BadInput as error:
+            if isinstance(error.__cause__, NoArrowType):  # Python values can hold such records.
+                return None
+            raise
+
+    def file_schema(self, stream: BinaryIO, file: InputFile) -> pa.Schema:
+        return AvroReader(stream, ByteRange(file, 0, file.bytes, ReadContext()), self).schema()
+
+    def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
+        return open_pairs(stream, schema, self.open_rows)
+
+    def reader(self) -> Avro:
+        return Avro()
+
+    def read_back(self, part: StoredPart) -> Iterator[Any]:
+        pairs = ((record["key"], record["value"]) for record in self._stored_records(part))
+        return map(value_types.restorer(["tuple", *part.types], _INTEGERS) or tuple, pairs)
+
+    def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
+        return AvroRowWriter(stream, schema)
+
+    def stored_schema(self, schema: pa.Schema) -> pa.Schema:
+        avro_schema([field for field in schema if field.name not in self.partition_by])
+        return schema
+
+    def read_rows(self, part: StoredPart) -> Iterator[Any]:
+        types = {name: kind for name, kind in part.columns.items() if name not in self.partition_by}
+        return map(value_types.restorer(types, _INTEGERS) or dict, self._stored_records(part))
+
+    def _stored_records(self, part: StoredPart) -> Iterator[Any]:
+        _EXTRA.require("the format Avro")
+        return OutputFormat.read_back(self, part)
+
+    def check_output_options(self) -> None:
+        refuse_input_options(self, "schema")
+        if isinstance(self.schema, dict | None):  # A serialized schema has been checked, and decoding it needs pyarrow.
+            return
+        try:
+            self.stored_schema(self.schema)
+        except BadOutput as error:
+            raise SpecError(f"output_format: {error}") from None
+
+    def row_reading_hint(self, parts: str) -> str:
+        if self.partition_by:
+            return ""
+        return self.reading_hint(parts)
+
+    def reading_hint(self, parts: str) -> str:
+        return f"spark.read.format('avro').load('{parts}')"
+
+
+class AvroReader(RecordReader):
+    """A reader of one list of records per block. `position` refers to the current block."""
+
+    def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: Avro, wanted: pa.Schema | None = None) -> None:
+        self._wanted = wanted
+        self._stream = stream
+        self._range = byte_range
+        self._options = options
+        self._offset = 0
+
+    def position(self, record: int) -> RecordPosition:
+        return RecordPosition(self._range.file.url, self._offset)
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        """Yield non-empty lists of records. Raises InputChanged, BadInput, BadCompression, OSError."""
+        with self._data_errors():
+            yield from filter(None, self._read(self._stream))
+
+    def batches(self) -> Iterator[pa.RecordBatch]:
+        """Yield a batch for each block. The columns that are `wanted` have the types that the file declares."""
+        if self._wanted is None:
+            return super().batches()
+        return self._declared_batches(self._wanted.names)
+
+    def schema(self) -> pa.Schema:
+        """Return the result of `ColumnFormat.file_schema`."""
+        return self._options.selected_schema(self._range.file, *self._stored_columns(self._options.columns or None))
+
+    def _declared_batches(self, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
+        from jobrunner.data.formats.tabular.avro_types import batch_of_records
+
+        schema, _ = self._stored_columns(names)
+        self._stream.seek(0)
+        for records in self:
+            try:
+                batch = batch_of_records(records, schema)
+            except ValueError as error:
+                raise self._bad(str(error)) from error
+            yield batch
+
+    def _stored_columns(self, names: Sequence[str] | None) -> tuple[pa.Schema, dict[str, str]]:
+        """Return those of the named columns that the file has, or all for None, and the undecoded ones."""
+        from jobrunner.data.formats.tabular.avro_types import NoArrowType, arrow_schema
+
+        with self._data_errors():
+            declared = json.loads(self._read_metadata(self._stream)["avro.schema"])
+            try:
+                return arrow_schema(declared, names), _undecoded(declared["fields"])
+            except NoArrowType as error:
+                raise self._bad(str(error)) from error
+
+    @contextmanager
+    def _data_errors(self) -> Iterator[None]:
+        from fastavro.schema import SchemaParseException
+
+        try:
+            yield
+        except (*_CORRUPT, SchemaParseException, OSError) as error:
+            if isinstance(error, OSError) and error.errno is not None:
+                raise  # A real I/O error. For corrupt data, Arrow's codecs raise OSError without an errno.
+            raise self._bad(f"corrupt or truncated: {str(error) or 'unexpected end of file'}") from error
+
+    def _read_metadata(self, file: BinaryIO) -> dict[str, bytes]:
+        from fastavro import schemaless_reader
+
+        if file.read(len(MAGIC)) != MAGIC:
+            raise self._bad("not an Avro file")
+        return cast(dict[str, bytes], schemaless_reader(file, {"type": "map", "values": "bytes"}))
+
+    def _read(self, file: BinaryIO) -> Iterator[list[Any]]:
+        metadata = self._read_metadata(file)
+        marker = _read_bytes(file, _MARKER_BYTES)
+        codec = metadata.get("avro.codec", b"null").decode()
+        if codec not in _CODECS:
+            raise self._bad(f"is compressed by {codec}, allowed: {', '.join(_CODECS)}")
+        decoder = _Decoder(metadata, self._range, self._options, self._wanted)
+        end = self._range.end
+        first = find_marker(file, marker, start=max(self._range.start, file.tell() - _MARKER_BYTES), end=end)
+        if first is None:
+            return
+        self._offset = file.seek(first + _MARKER_BYTES)
+        while self._offset - _MARKER_BYTES < end and self._offset < self._range.file.bytes:
+            count = _read_long(file)
+            size = _read_long(file)
+            if count < 0 or not 0 <= size <= self._range.file.bytes - file.tell():
+                raise EOFError(f"a block of {count} records and {size} bytes does not fit in the file")
+            data = file.read(size)
+            if _read_bytes(file, _MARKER_BYTES) != marker:
+                raise ValueError("the sync marker does not match the header")
+            if file.tell() > end and marker in data:  # Another task would start there.
+                raise self._bad(
+                    "a record contains the file's sync marker, so it cannot be split: raise input.split_bytes"
+                )
+            yield decoder.decode(self._decompress(data, codec), count, self._offset)
+            self._offset = file.tell()
+
+    def _decompress(self, data: bytes, codec: str) -> bytes:
+        if codec in _STREAM_CODECS:
+            return compression.DecompressedFile(io.BytesIO(data), self._range.file.url, _STREAM_CODECS[codec]).read()
+        if codec == "snappy":
+            records = compression.decompress_snappy(data[:-4], self._range.context.line_bytes_max)
+            if crc32(records, 0) != int.from_bytes(data[-4:], "big"):
+                raise ValueError("the checksum of a block does not match")
+            return records
+        if codec == "deflate":
+            return zlib.decompress(data, -zlib.MAX_WBITS)
+        return data
+
+    def _bad(self, why: str) -> BadInput:
+        url = self._range.file.url
+        return BadInput(f"{shown_url(url)}: Avro, from byte {self._offset}: {why}", url=url, offset=self._offset)
+
+
+class _Decoder:
+    """The decoder of one file's blocks."""
+
+    def __init__(
+        self, metadata: dict[str, bytes], byte_range: ByteRange, options: Avro, wanted: pa.Schema | None
+    ) -> None:
+        import fastavro
+
+        for kind in ("int", "long", "fixed"):
+            fastavro.read.LOGICAL_READERS[f"{kind}-{_CONVERTED}"] = _convert
+        self._url = byte_range.file.url
+        self._context = byte_range.context
+        self._schema = json.loads(metadata["avro.schema"])
+        fields = []
+        if isinstance(self._schema, dict):
+            fields = self._schema.get("fields", [])
+        self._columns = options.select(byte_range.file, [field["name"] for field in fields], _undecoded(fields), wanted)
+        converters = _converters(metadata, options)
+        schema: Any = _rewritten(self._schema, converters)
+        for number, field in enumerate(fields):
+            if self._columns is not None and field["name"] not in self._columns:  # Its values must not fail the job.
+                schema["fields"][number]["type"] = _rewritten(field["type"], None, named=converters)
+        # A block has the encoding of an array, and one call for all its records is much faster.
+        records = {"name": "records", "type": {"type": "array", "items": schema}}
+        self._block_schema = fastavro.parse_schema({"type": "record", "name": "JobrunnerBlock", "fields": [records]})
+
+    def decode(self, data: bytes, count: int, offset: int) -> list[Any]:
+        """Return the records of a block, except for bad ones that the job skips. Raises BadRecord, _CORRUPT."""
+        try:
+            records = self._decode(data, count) if count else []
+        except _CORRUPT:
+            records = list(self._decode_each(data, count, offset))
+        if self._columns is None:
+            return records
+        return [{name: record[name] for name in self._columns} for record in records]
+
+    def _decode(self, data: bytes, count: int) -> list[Any]:
+        from fastavro import schemaless_reader
+
+        source = io.BytesIO(_encode_long(count) + data + _encode_long(0))
+        block: Any = schemaless_reader(source, self._block_schema, handle_unicode_errors=self._context.errors)
+        records: list[Any] = block["records"]
+        if len(records) != count or source.read(1):
+            raise ValueError(f"a block does not consist of {count} records")
+        return records
+
+    def _decode_each(self, data: bytes, count: int, offset: int) -> Iterator[Any]:
+        from fastavro import schemaless_reader
+
+        source = io.BytesIO(data)
+        for _ in range(count):
+            start = source.tell()
+            stored = schemaless_reader(source, self._plain_schema, handle_unicode_errors="backslashreplace")
+            try:
+                yield from self._decode(data[start : source.tell()], 1)
+            except (ValueError, OverflowError) as error:
+                self._context.bad_record(self._url, offset, text=repr(stored), reason=str(error))
+        if source.read(1):
+            raise ValueError(f"a block does not consist of {count} records")
+
+    @cached_property
+    def _plain_schema(self) -> Any:
+        from fastavro import parse_schema
+
+        return parse_schema(_rewritten(self._schema, None))
+
+
+def _undecoded(fields: list[dict[str, Any]]) -> dict[str, str]:
+    variants: set[str] = set()
+    return {field["name"]: VARIANT for field in fields if _has_variant(field["type"], variants)}
+
+
+def _has_variant(schema: Any, known: set[str]) -> bool:
+    """Return True if a type is or contains a VARIANT. `known` collects such named types for later fields."""
+    if isinstance(schema, str):
+        return schema.rpartition(".")[2] in known
+    if isinstance(schema, list):
+        found = [_has_variant(one, known) for one in schema]  # All of them, since each may define a name.
+        return any(found)
+    if not isinstance(schema, dict):  # fastavro rejects it.
+        return False
+    inner = [schema[key] for key in ("type", "items", "values") if key in schema]
+    inner += [field["type"] for field in schema.get("fields", ())]
+    has_variant = _has_variant(inner, known) or logical_type(schema) == "variant"
+    if has_variant and "name" in schema:
+        known.add(schema["name"].rpartition(".")[2])
+    return has_variant
+
+
+def _convert(value: Any, writer_schema: Any, reader_schema: Any) -> Any:
+    return writer_schema[_CONVERTED](value)
+
+
+def _rewritten(schema: Any, converters: Converters | None, *, named: Converters | None = None) -> Any:
+    """Return a copy of a schema with `converters` in place of fastavro's, or without logical types if there are none.
+
+    `named` applies to named types instead, since other fields may refer to them.
+    """
+    if isinstance(schema, list):
+        return [_rewritten(branch, converters, named=named) for branch in schema]
+    if not isinstance(schema, dict):
+        return schema
+    if named and "name" in schema:
+        converters = named
+    # Older writers accepted invalid defaults, and reading needs none.
+    result = {key: value for key, value in schema.items() if key != "default"}
+    for key in {"type", "items", "values"} & schema.keys():
+        result[key] = _rewritten(schema[key], converters, named=named)
+    if "fields" in schema:
+        result["fields"] = [
+            {"name": one["name"], "type": _rewritten(one["type"], converters)} for one in schema["fields"]
+        ]
+    logical = logical_type(schema)
+    if converters is None or (str(schema["type"]), logical) in converters:
+        result.pop("logicalType", None)
+        if converters and (convert := converters[schema["type"], logical]):
+            result |= {"logicalType": _CONVERTED, _CONVERTED: convert}
+    return result
+
+
+def _converters(metadata: dict[str, bytes], options: Avro) -> Converters:
+    """Return the conversions of the logical types that fastavro lacks or gets wrong. They raise ValueError."""
+    from uuid import UUID
+
+    def from_nanoseconds(epoch: datetime, nanoseconds: int) -> datetime:
+        if nanoseconds % 1_000 and options.nanoseconds != "drop":
+            raise ValueError(f"a timestamp has sub-microsecond precision; {options.time_help()}")
+        return epoch + timedelta(microseconds=nanoseconds // 1_000)
+
+    converters: Converters = {
+        ("long", "timestamp-nanos"): lambda value: from_nanoseconds(_EPOCH, value),
+        ("long", "local-timestamp-nanos"): lambda value: from_nanoseconds(_LOCAL_EPOCH, value),
+        ("long", "interval"): lambda value: timedelta(microseconds=value),  # Spark's day-time intervals.
+        ("string", "uuid"): None,  # Keys, columns and outputs have no type for a UUID.
+        ("fixed", "uuid"): lambda value: str(UUID(bytes=value)),
+        # fastavro counts every month as 30 days.
+        ("fixed", "duration"): lambda value: dict(
+            zip(("months", "days", "milliseconds"), struct.unpack("<3I", value), strict=True)
+        ),
+    }
+    is_old_spark = metadata.get("org.apache.spark.version", b"").startswith(b"2.")
+    is_declared_legacy = "org.apache.spark.legacyDateTime" in metadata or metadata.get("writer.proleptic") == b"false"
+    if not (is_old_spark or is_declared_legacy):
+        return converters
+    zone = (metadata.get("org.apache.spark.timeZone") or metadata.get("writer.time.zone") or b"its time zone").decode()
+
+    def from_legacy(microseconds: int) -> datetime:
+        if microseconds < ZONE_RULES_START_US and zone not in UTC_NAMES:
+            raise ValueError(f"a timestamp is before 1900, when Java's rules for {zone} differ from everyone else's")
+        return _EPOCH + timedelta(microseconds=from_julian(microseconds, per_day=DAY_US))
+
+    return converters | {
+        ("int", "date"): lambda days: date(1970, 1, 1) + timedelta(from_julian(days)),
+        ("long", "timestamp-millis"): lambda value: from_legacy(value * 1_000),
+        ("long", "timestamp-micros"): from_legacy,
+    }
+
+
+def _read_bytes(file: BinaryIO, size: int) -> bytes:
+    data = file.read(size)
+    if len(data) < size:
+        raise EOFError
+    return data
+
+
+def _read_long(file: BinaryIO) -> int:
+    """Read a variable-length zigzag integer. Raises EOFError, ValueError."""
+    value = 0
+    for shift in range(0, 70, 7):
+        (byte,) = _read_bytes(file, 1)
+        value |= (byte & 0x7F) << shift
+        if byte < 0x80:
+            return value >> 1 ^ -(value & 1)
+    raise ValueError("an integer has more than 64 bits")
+
+
+def _encode_long(value: int) -> bytes:
+    """Encode an integer that is not negative."""
+    value <<= 1
+    data = bytearray()
+    while value >= 0x80:
+        data.append(value & 0x7F | 0x80)
+        value >>= 7
+    return bytes([*data, value])

@@ -1,0 +1,136 @@
+"""The Arrow types of the values that `avro.py` reads."""
+
+from collections.abc import Sequence
+from typing import Any
+
+import pyarrow as pa
+
+from jobrunner.data.formats.tabular.avro_writer import logical_type
+from jobrunner.data.formats.tabular.widening import batch_of
+from jobrunner.data.formats.values.rows import column_of
+
+_PRIMITIVES = {
+    "null": pa.null(),
+    "boolean": pa.bool_(),
+    "int": pa.int32(),
+    "long": pa.int64(),
+    "float": pa.float32(),
+    "double": pa.float64(),
+    "bytes": pa.binary(),
+    "string": pa.string(),
+}
+_LOGICAL = {
+    ("int", "date"): pa.date32(),
+    ("int", "time-millis"): pa.time32("ms"),
+    ("long", "time-micros"): pa.time64("us"),
+    ("long", "timestamp-millis"): pa.timestamp("ms", "UTC"),
+    ("long", "timestamp-micros"): pa.timestamp("us", "UTC"),
+    ("long", "timestamp-nanos"): pa.timestamp("us", "UTC"),
+    ("long", "local-timestamp-millis"): pa.timestamp("ms"),
+    ("long", "local-timestamp-micros"): pa.timestamp("us"),
+    ("long", "local-timestamp-nanos"): pa.timestamp("us"),
+    ("long", "interval"): pa.duration("us"),
+    ("fixed", "uuid"): pa.string(),
+    ("fixed", "duration"): pa.struct(dict.fromkeys(("months", "days", "milliseconds"), pa.int64())),
+}
+_NAMED = ("record", "error", "enum", "fixed")
+_DECIMAL128_DIGITS = 38
+_DECIMAL256_DIGITS = 76
+
+
+class NoArrowType(Exception):
+    """An Avro type that no column can have."""
+
+
+def arrow_schema(declared: Any, names: Sequence[str] | None) -> pa.Schema:
+    """Return the named fields of a file's schema, or all of them for None. Raises NoArrowType."""
+    if not isinstance(declared, dict) or "fields" not in declared:
+        raise NoArrowType("its values are not records, so they have no columns")
+    types = _Types(declared)
+    fields = []
+    for field in declared["fields"]:
+        if names is not None and field["name"] not in names:
+            continue
+        try:
+            fields.append((field["name"], types.arrow_type(field["type"], ())))
+        except NoArrowType as error:
+            raise NoArrowType(f"column {field['name']}: {error}; omit it with Avro(columns=...)") from None
+    return pa.schema(fields)
+
+
+def batch_of_records(records: Sequence[dict[str, Any]], schema: pa.Schema) -> pa.RecordBatch:
+    """Convert decoded records. Raises ValueError."""
+    columns = [column_of([record[field.name] for record in records], field.type, field.name) for field in schema]
+    return batch_of(columns, schema, rows=len(records))
+
+
+class _Types:
+    """The types of one schema, in which a name can refer to a type that another field defines."""
+
+    def __init__(self, declared: dict[str, Any]) -> None:
+        self._named: dict[str, list[dict[str, Any]]] = {}  # By name without namespace.
+        self._collect(declared)
+
+    def _collect(self, declared: Any) -> None:
+        if isinstance(declared, list):
+            for branch in declared:
+                self._collect(branch)
+        elif isinstance(declared, dict):
+            if declared["type"] in _NAMED:
+                self._named.setdefault(_short_name(declared["name"]), []).append(declared)
+            self._collect([declared.get(key) for key in ("type", "items", "values")])
+            self._collect([field["type"] for field in declared.get("fields", ())])
+
+    def arrow_type(self, declared: Any, enclosing: tuple[int, ...]) -> pa.DataType:
+        """`enclosing` has the ids of the records that contain this type."""
+        if isinstance(declared, list):
+            branches = {self.arrow_type(branch, enclosing) for branch in declared} - {pa.null()}
+            return _only(branches or {pa.null()}, "Arrow has no type for a union of several types")
+        if isinstance(declared, str):
+            if declared in _PRIMITIVES:
+                return _PRIMITIVES[declared]
+            candidates = {self.arrow_type(one, enclosing) for one in self._named[_short_name(declared)]}
+            return _only(candidates, f"several namespaces have a type {_short_name(declared)}")
+        return self._complex_type(declared, enclosing)
+
+    def _complex_type(self, declared: dict[str, Any], enclosing: tuple[int, ...]) -> pa.DataType:
+        kind = declared["type"]
+        logical = logical_type(declared)
+        if (str(kind), logical) in _LOGICAL:
+            return _LOGICAL[kind, logical]
+        if logical == "decimal" and kind in ("bytes", "fixed"):
+            return _decimal_type(declared)
+        if kind == "enum":
+            return pa.string()
+        if kind == "fixed":
+            return pa.binary(declared["size"])
+        if kind == "array":
+            return pa.list_(self.arrow_type(declared["items"], enclosing))
+        if kind == "map":
+            return pa.map_(pa.string(), self.arrow_type(declared["values"], enclosing))
+        if kind not in ("record", "error"):
+            return self.arrow_type(kind, enclosing)
+        if id(declared) in enclosing:
+            raise NoArrowType("Arrow has no type for a record that contains itself")
+        inside = (*enclosing, id(declared))
+        return pa.struct([(field["name"], self.arrow_type(field["type"], inside)) for field in declared["fields"]])
+
+
+def _decimal_type(declared: dict[str, Any]) -> pa.DataType:
+    precision = declared["precision"]
+    scale = declared.get("scale", 0)
+    if precision <= _DECIMAL128_DIGITS:
+        return pa.decimal128(precision, scale)
+    if precision <= _DECIMAL256_DIGITS:
+        return pa.decimal256(precision, scale)
+    raise NoArrowType(f"Arrow has no decimals of {precision} digits")
+
+
+def _only(types: set[pa.DataType], reason: str) -> pa.DataType:
+    if len(types) > 1:
+        raise NoArrowType(reason)
+    return types.pop()
+
+
+def _short_name(name: str) -> str:
+    return name.rpartition(".")[2]

@@ -1,0 +1,162 @@
+"""Writing of Arrow tables as Avro files.
+
+Every union is `["null", T]`. fastavro takes the first branch that accepts a value, so others could lose precision.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from decimal import Decimal
+from itertools import count
+from typing import Any, BinaryIO
+
+from jobrunner.data.formats.inputs import NoRows, rows_of
+from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.data.formats.markers import sync_marker
+from jobrunner.data.formats.outputs import CHUNK_PAIRS, BadOutput, RowWriter
+from jobrunner.support.error_text import DURATION_FIX
+
+_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+_PRIMITIVES = {
+    "null": "null", "bool": "boolean", "int64": "long", "uint32": "long", "float": "float", "double": "double",
+    **dict.fromkeys(("int8", "int16", "int32", "uint8", "uint16"), "int"),
+    **dict.fromkeys(("string", "large_string", "string_view"), "string"),
+    **dict.fromkeys(("binary", "large_binary", "binary_view"), "bytes"),
+}  # fmt: skip
+
+AvroType = str | list[object] | dict[str, object]  # A name, a union or a complex type, as in JSON.
+Convert = Callable[[Any], Any] | None  # Prepares a value that is not None for fastavro. None if that is unnecessary.
+
+
+class AvroRowWriter(RowWriter):
+    """A writer of one Avro file. The constructor and the methods raise BadOutput."""
+
+    def __init__(self, stream: BinaryIO, schema: pa.Schema) -> None:
+        self._stream = stream
+        self._writer: Any = None
+        self._schema, self._convert = avro_schema(list(schema))
+
+    def write_batch(self, batch: pa.RecordBatch) -> None:
+        for start in range(0, len(batch), CHUNK_PAIRS):
+            try:
+                rows = rows_of(batch.slice(start, CHUNK_PAIRS))
+            except NoRows as error:
+                raise BadOutput(f"Avro: {error}") from error
+            write = self._open(rows).write
+            if self._convert:
+                rows = list(map(self._convert, rows))
+            for row in rows:
+                write(row)
+
+    def close(self) -> None:
+        self._open([]).flush()
+
+    def _open(self, first_rows: list[dict[str, Any]]) -> Any:
+        from fastavro.write import Writer
+
+        if self._writer is None:
+            marker = sync_marker(repr(first_rows).encode())
+            self._writer = Writer(self._stream, self._schema, "deflate", sync_marker=marker)
+        return self._writer
+
+
+def avro_schema(fields: list[pa.Field]) -> tuple[AvroType, Convert]:
+    """Return the Avro schema of rows with these fields, and their conversion. Raises BadOutput."""
+    return _Types().record(fields, "")
+
+
+class _Types:
+    """The conversion of one Arrow schema. Methods return an Avro type and its `Convert`, and raise BadOutput."""
+
+    def __init__(self) -> None:
+        self._numbers = count()  # Records need unique names.
+
+    def record(self, fields: list[pa.Field], path: str) -> tuple[AvroType, Convert]:
+        name = f"Record{next(self._numbers) or ''}"
+        converted = []
+        converters = dict[str, Any]()
+        for field in fields:
+            below = f"{path}.{field.name}" if path else field.name
+            if not _NAME.fullmatch(field.name):
+                raise BadOutput(f"field {below!r}: Avro names have only ASCII letters, _ and, after the first, digits")
+            kind, convert = self._field(field, below)
+            described: dict[str, object] = {"name": field.name, "type": kind}
+            if field.nullable:
+                described["default"] = None
+            converted.append(described)
+            if convert:
+                converters[field.name] = convert
+
+        def convert_fields(row: dict[str, Any]) -> dict[str, Any]:
+            return row | {name: convert(row[name]) for name, convert in converters.items()}
+
+        schema: AvroType = {"type": "record", "name": name, "fields": converted}
+        if not converters:
+            return schema, None
+        return schema, convert_fields
+
+    def _field(self, field: pa.Field, path: str) -> tuple[AvroType, Convert]:
+        """Like the other methods, but the result allows None if the field does."""
+        kind, convert = self._type(field.type, path)
+        if field.nullable and kind != "null":
+            kind = ["null", kind]
+        if convert is None:
+            return kind, None
+        return kind, lambda value: None if value is None else convert(value)
+
+    def _type(self, kind: pa.DataType, path: str) -> tuple[AvroType, Convert]:
+        types = pa.types
+        if types.is_struct(kind):
+            return self.record(list(kind), path)
+        if types.is_map(kind) and _PRIMITIVES.get(str(kind.key_type)) == "string":
+            values, convert = self._field(kind.item_field, path)
+            return {"type": "map", "values": values}, lambda pairs: _dict_of(pairs, convert, path)
+        if types.is_list(kind) or types.is_large_list(kind) or types.is_fixed_size_list(kind):
+            items, convert = self._field(kind.value_field, path)
+            array: AvroType = {"type": "array", "items": items}
+            if convert is None:
+                return array, None
+            return array, lambda values: list(map(convert, values))
+        if types.is_dictionary(kind):
+            return self._type(kind.value_type, path)
+        if types.is_uint64(kind):
+            return _scalar_type(pa.decimal128(20, 0)), Decimal
+        if str(kind) == "extension<arrow.uuid>":
+            return {"type": "string", "logicalType": "uuid"}, None
+        if types.is_float16(kind):
+            return "float", float
+        if scalar := _scalar_type(kind):
+            return scalar, None
+        if types.is_duration(kind):
+            raise BadOutput(f"field {path!r}: Avro has no type for a timedelta: {DURATION_FIX}")
+        raise BadOutput(f"field {path!r}: Avro has no type for {kind}")
+
+
+def _scalar_type(kind: pa.DataType) -> Any:
+    if pa.types.is_decimal(kind) and 0 <= kind.scale <= kind.precision:
+        return {"type": "bytes", "logicalType": "decimal", "precision": kind.precision, "scale": kind.scale}
+    if pa.types.is_timestamp(kind):
+        return {"type": "long", "logicalType": "timestamp-micros" if kind.tz else "local-timestamp-micros"}
+    if pa.types.is_date(kind):
+        return {"type": "int", "logicalType": "date"}
+    if pa.types.is_time(kind):
+        return {"type": "long", "logicalType": "time-micros"}
+    if pa.types.is_fixed_size_binary(kind):
+        return "bytes"
+    return _PRIMITIVES.get(str(kind))
+
+
+def _dict_of(pairs: list[tuple[str, object]], convert: Convert, path: str) -> dict[str, object]:
+    if convert:
+        result = {key: convert(value) for key, value in pairs}
+    else:
+        result = dict(pairs)
+    if len(result) < len(pairs):
+        raise BadOutput(f"field {path!r}: a map has a key twice, which Avro cannot store")
+    return result
+
+
+def logical_type(schema: dict[str, Any]) -> str:
+    """Return the annotation of a type, in Avro's spelling or in Spark's."""
+    return str(schema.get("logicalType") or schema.get("spark.sql.catalyst.type")).partition(" ")[0]

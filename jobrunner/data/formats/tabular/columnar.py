@@ -1,0 +1,326 @@
+"""The common part of the input formats that have named, typed columns."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, BinaryIO, ClassVar, cast
+
+import msgspec
+
+from jobrunner.data.formats.detection import HEAD_BYTES
+from jobrunner.data.formats.inputs import (
+    ByteRange,
+    InputFormat,
+    NoRows,
+    ReadContext,
+    RecordReader,
+    SeekingFormat,
+    TableSize,
+    map_files,
+    open_range,
+    refuse_files,
+    repeated_name,
+    rows_of,
+    sample_of,
+)
+from jobrunner.data.formats.lazy_imports import arrow, np, pa
+from jobrunner.data.formats.markers import find_marker
+from jobrunner.data.storage.blobs import is_blob_name
+from jobrunner.data.storage.filesystem import open_input
+from jobrunner.data.storage.partition_columns import file_column_types, file_columns
+from jobrunner.data.storage.urls import is_local, shown_url
+from jobrunner.support.errors import BadInput, SpecError
+from jobrunner.support.ids import RecordPosition
+from jobrunner.support.spec.plan_values import InputFile
+
+BATCH_ROWS = 1 << 17
+VARIANT = "VARIANT"
+_LIST_ROWS = 1 << 10  # Sized so that the dicts are still in the CPU cache when they are mapped.
+_TAIL_BYTES = 8
+_MEASURED_MEMORY_MAX = 64 << 20
+
+
+class ColumnFormat(SeekingFormat):
+    """Base class of the built-in formats that are structs with the fields `columns` and `nanoseconds`."""
+
+    __slots__ = ()
+    has_large_blocks: ClassVar[bool] = True
+    head_bytes: ClassVar[int] = HEAD_BYTES
+    magic: ClassVar[bytes] = b""  # Among the last bytes of a complete file.
+    seam: ClassVar[bytes] = b""  # For a format with a footer, the bytes where one file ends and another starts.
+    measured_bytes_max: ClassVar[int] = 16 << 20  # `table_size` reads no more than this.
+    columns: tuple[str, ...]
+    nanoseconds: str
+
+    def __post_init__(self) -> None:
+        name = type(self).__name__
+        if self.nanoseconds not in ("fail", "drop"):
+            raise SpecError(f"{name}: found nanoseconds {self.nanoseconds!r}, allowed: fail or drop")
+        if not isinstance(self.columns, tuple | list) or not all(isinstance(column, str) for column in self.columns):
+            raise SpecError(f"{name}: found columns {self.columns!r}, allowed: a list of names")
+
+    def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
+        return self.read_columns(stream, byte_range, None)
+
+    def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> RecordReader:
+        """Like `read`, but if `wanted` is given, for those of its columns that the file has."""
+        raise NotImplementedError
+
+    def file_schema(self, stream: BinaryIO, file: InputFile) -> pa.Schema:
+        """Return the `selected_schema` of a file. Raises BadInput."""
+        raise NotImplementedError
+
+    def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
+        from jobrunner.data.formats.tabular.widening import united_schema
+
+        def schema_of(file: InputFile) -> tuple[str, pa.Schema]:
+            with io.BufferedReader(cast(io.RawIOBase, open_input(file.url))) as stream:
+                return file.url, self.file_schema(stream, file)
+
+        return united_schema(map_files(schema_of, [file for file in files if file.bytes]))
+
+    def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
+        """Read small files, since their metadata does not tell how much they are compressed."""
+        if sum(file.bytes for file in files) > self.measured_bytes_max:
+            return None
+        format = self.with_columns(schema)
+        unpartitioned = msgspec.structs.replace(context, partitioned=False)
+        rows = 0
+        size = 0
+        for file in files:
+            for batch in open_range(format, ByteRange(file, 0, file.bytes, unpartitioned)).batches():
+                rows += len(batch)
+                size += batch.nbytes
+                if size > _MEASURED_MEMORY_MAX:
+                    return None
+        return TableSize(rows=rows, bytes=size)
+
+    def with_columns(self, schema: pa.Schema) -> SeekingFormat:
+        without_selection = msgspec.structs.replace(cast(Any, self), columns=())
+        return _SomeColumns(without_selection, bytes(schema.serialize()))
+
+    def selected_schema(self, file: InputFile, stored: pa.Schema, undecoded: Mapping[str, str]) -> pa.Schema:
+        """Return those of a file's columns that the options select, as they are read. Raises BadInput."""
+        fields = [field for field in stored if not self.columns or field.name in self.columns]
+        self._check_decodable(file, [field.name for field in fields], undecoded)
+        if repeated := repeated_name(fields):
+            fix = f"rename one, or omit both with {type(self).__name__}(columns=...)"
+            raise BadInput(f"{shown_url(file.url)}: has two columns named {repeated}; {fix}", url=file.url, offset=0)
+        if self.nanoseconds == "drop":
+            fields = [field.with_type(arrow.in_microseconds(field.type)) for field in fields]
+        return pa.schema(fields)
+
+    def partition_columns(self, file: InputFile) -> dict[str, str]:
+        types = file_column_types(file)
+        return {name: kind for name, kind in types.items() if not self.columns or name in self.columns}
+
+    def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
+        if getattr(self, "schema", None) is not None:
+            raise SpecError(f"input_format: found {type(self).__name__}(schema=...), which is only for output")
+        whole = super().check_files(files, context)
+        joined = [
+            f"{file.url} holds several files" for file in files if is_blob_name(file.url) and self._has_seam(file)
+        ]
+        refuse_files(joined, "one file in a pipe, because only the last footer would be read; pass the files by name")
+        allowed = f"complete {self.description}"
+        if self.columns:
+            allowed += " with the requested columns"
+        refuse_files(list(self._footer_problems(files, context)), allowed)
+        return whole
+
+    def _footer_problems(self, files: Sequence[InputFile], context: ReadContext) -> Iterator[str]:
+        """Parse the footers of local files that look truncated, and the first one if it must have `columns`."""
+        for number, file in enumerate(sample_of([file for file in files if file.bytes])):
+            must_parse = bool(self.columns) and not number
+            if must_parse or (self.magic and is_local(file.url)):
+                try:
+                    with open_input(file.url) as stream:
+                        stream.seek(max(0, file.bytes - _TAIL_BYTES))
+                        if must_parse or self.magic not in stream.read(_TAIL_BYTES):
+                            stream.seek(0)
+                            list(self.read(stream, ByteRange(file, file.bytes, file.bytes, context)))
+                except BadInput as error:
+                    yield error.message
+                except PermissionError:  # Workers may have permissions that this client lacks.
+                    continue
+
+    def _has_seam(self, file: InputFile) -> bool:
+        """Return True for the result of `cat *.parquet`, which looks like a valid file with fewer rows."""
+        with open_input(file.url) as stream:
+            end = 0
+            if self.seam:
+                end = file.bytes - len(self.seam) - 1
+            return find_marker(stream, self.seam, start=0, end=end) is not None
+
+    def select(
+        self, file: InputFile, names: Sequence[str], undecoded: Mapping[str, str], wanted: pa.Schema | None
+    ) -> list[str] | None:
+        """Return which of a file's columns to read, or None for all. Raises BadInput for a missing column.
+
+        `undecoded` has the columns that must not be read, and the type in each of which only the encoding is known.
+        For `wanted`, see `read_columns`.
+        """
+        if wanted is not None:
+            present = [name for name in wanted.names if name in names]
+            self._check_decodable(file, present, undecoded)
+            return present
+        self._check_decodable(file, self.columns or names, undecoded)
+        if missing := [name for name in self.columns if name not in names and name not in file_columns(file)]:
+            message = f"{shown_url(file.url)}: has no column {', '.join(missing)} (it has {', '.join(names)})"
+            raise BadInput(message, url=file.url, offset=0)
+        if not self.columns:
+            return None
+        return [name for name in self.columns if name in names]
+
+    def _check_decodable(self, file: InputFile, names: Sequence[str], undecoded: Mapping[str, str]) -> None:
+        for name, type_name in undecoded.items():
+            if name in names:
+                reason = describe_undecoded(name, type_name=type_name, format_name=type(self).__name__)
+                raise BadInput(f"{shown_url(file.url)}: {reason}", url=file.url, offset=0)
+
+    def time_help(self) -> str:
+        """Return the advice for a time that Python cannot represent."""
+        name = type(self).__name__
+        return f"{name}(nanoseconds='drop') truncates such times, {name}(columns=...) omits columns"
+
+
+class _SomeColumns(msgspec.Struct, SeekingFormat, frozen=True):
+    """The result of `ColumnFormat.with_columns`."""
+
+    format: ColumnFormat
+    encoded_schema: bytes
+
+    @property
+    def underlying(self) -> InputFormat:
+        return self.format
+
+    def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
+        return self.format.read_columns(stream, byte_range, pa.ipc.read_schema(pa.py_buffer(self.encoded_schema)))
+
+
+class ColumnarReader(RecordReader):
+    """Base class for readers of record batches, which become dicts for functions that are not marked `@batch`.
+
+    A subclass implements `_read`, and keeps `_offset` at the part of the file that it is reading. At the start of each
+    part, it sets `_rows_before` to the number of rows that precede the part, if that is known.
+    """
+
+    def __init__(
+        self, stream: BinaryIO, byte_range: ByteRange, options: ColumnFormat, wanted: pa.Schema | None = None
+    ) -> None:
+        self._wanted = wanted
+        self.file = byte_range.file
+        self.url = byte_range.file.url
+        self._stream = stream
+        self._range = byte_range
+        self._options = options
+        self._drops = options.nanoseconds == "drop"
+        self._offset = byte_range.start
+        self._rows_before: int | None = None  # The file's rows before the current batch.
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        return map(self._rows, self._batches(_LIST_ROWS))
+
+    def batches(self) -> Iterator[pa.RecordBatch]:
+        """Yield non-empty record batches. Raises InputChanged, BadInput, OSError."""
+        return self._batches(BATCH_ROWS)
+
+    def position(self, record: int) -> RecordPosition:
+        if self._rows_before is None:
+            return RecordPosition(self.url, self._offset)
+        return RecordPosition(self.url, self._offset, row=self._rows_before + record + 1)
+
+    def _read(self, rows: int) -> Iterator[pa.RecordBatch]:
+        """Yield the record batches of the byte range, with at most `rows` rows each."""
+        raise NotImplementedError
+
+    def schema(self) -> pa.Schema:
+        """Return the result of `ColumnFormat.file_schema`."""
+        with self._data_errors():
+            return self._options.selected_schema(self.file, *self._stored_columns())
+
+    def _stored_columns(self) -> tuple[pa.Schema, Mapping[str, str]]:
+        """Return all columns of the file as `_read` gives them, and those that are undecoded."""
+        raise NotImplementedError
+
+    def _check_single(self, described_bytes: int) -> None:
+        """Raise BadInput for concatenated files, given a lower bound on the size of the file that the footer describes.
+
+        Any other file precedes that one, so it ends within the remaining bytes. Normally there are few or none.
+        Only the reader of the first byte range needs to call this.
+        """
+        end = self.file.bytes - described_bytes
+        if find_marker(self._stream, self._options.seam, start=0, end=end) is not None:
+            raise self._bad("holds several concatenated files, of which only one would be read; pass the originals")
+
+    def _batches(self, rows: int) -> Iterator[pa.RecordBatch]:
+        with self._data_errors():
+            for batch in map(self._dropped, filter(len, self._read(rows))):
+                yield batch
+                if self._rows_before is not None:
+                    self._rows_before += len(batch)
+
+    @contextmanager
+    def _data_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except (pa.ArrowException, OSError, UnicodeDecodeError) as error:
+            if isinstance(error, MemoryError) or (isinstance(error, OSError) and error.errno is not None):
+                raise  # Not the file's fault. For corrupt data, Arrow raises OSError without an errno.
+            raise self._invalid(error) from error
+
+    def _rows(self, batch: pa.RecordBatch) -> list[Any]:
+        try:
+            return rows_of(batch)
+        except NoRows as error:
+            name = type(self._options).__name__
+            if error.fields["is_duplicate"]:
+                help = f"rename one, omit both with {name}(columns=...), or read them by position in a @batch function"
+            else:
+                help = self._options.time_help()
+            raise self._bad(f"{error}; {help}") from error
+
+    def _dropped(self, batch: pa.RecordBatch) -> pa.RecordBatch:
+        """Truncate times to microseconds if `nanoseconds="drop"` is set."""
+        if not (self._drops and batch.num_columns):
+            return batch
+        columns = [column.cast(arrow.in_microseconds(column.type), safe=False) for column in batch.columns]
+        return pa.RecordBatch.from_arrays(columns, names=batch.schema.names)
+
+    def _invalid(self, why: object) -> BadInput:
+        return self._bad(f"invalid {type(self._options).__name__} data at byte {self._offset}: {why}")
+
+    def _bad(self, why: str) -> BadInput:
+        return BadInput(f"{shown_url(self.url)}: {why}", url=self.url, offset=self._offset)
+
+
+def describe_undecoded(column: str, *, type_name: str, format_name: str) -> str:
+    return (
+        f"column {column} has the type {type_name}, which jobrunner cannot decode: omit it with "
+        f"{format_name}(columns=...), or write it again as text or as a struct"
+    )
+
+
+def has_variant(field: pa.Field) -> bool:
+    """Return True if a field is or contains a VARIANT, as Arrow's extension type or with the annotation of Spark."""
+    metadata = field.metadata or {}
+    extension = getattr(field.type, "extension_name", "").encode() or metadata.get(b"ARROW:extension:name", b"")
+    is_annotated = field.name == "metadata" and metadata.get(b"variant") == b"true"
+    if extension.endswith(b"parquet.variant") or is_annotated:
+        return True
+    return any(has_variant(field.type.field(at)) for at in range(field.type.num_fields))
+
+
+def stored_numbers(array: pa.Array, dtype: type) -> arrow.Integers:
+    """Return the numbers of unsliced dates or timestamps as an int64 numpy array, with 0 for nulls."""
+    numbers: arrow.Integers = np.frombuffer(array.buffers()[1] or b"", dtype, len(array)).astype(np.int64, copy=False)
+    if array.null_count:
+        numbers = numbers * arrow.numbers_of(array.is_valid())
+    return numbers
+
+
+def with_numbers(array: pa.Array, numbers: arrow.Integers, kind: pa.DataType) -> pa.Array:
+    """Return an array of `numbers` that is null where `array` is."""
+    return pa.Array.from_buffers(kind, len(array), [array.buffers()[0], pa.py_buffer(numbers)], array.null_count)

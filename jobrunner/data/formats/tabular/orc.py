@@ -1,0 +1,326 @@
+"""ORC files, read as dicts or record batches. A stripe belongs to the byte range in which it starts.
+
+    footer ──► calendar, time zone, Spark's types ─────────────────────────┐
+    stripe ──► pyarrow, or pyorc for the timestamps that pyarrow cannot read ──► _Values ──► record batches
+
+Both libraries return the stored numbers, which are often not the values that the writer was given. `_Values` restores
+those, or fails if the file does not determine them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import datetime, timedelta
+from operator import is_
+from types import SimpleNamespace
+from typing import Any, BinaryIO, Literal
+from zoneinfo import ZoneInfo
+
+import msgspec
+
+from jobrunner.data.formats.detection import require_magic
+from jobrunner.data.formats.inputs import ByteRange, ReadContext, RecordReader
+from jobrunner.data.formats.lazy_imports import arrow, np, pa, pc
+from jobrunner.data.formats.tabular.calendars import DAY_US, UTC_NAMES, ZONE_RULES_START_US, from_julian
+from jobrunner.data.formats.tabular.columnar import VARIANT, ColumnarReader, ColumnFormat, stored_numbers, with_numbers
+from jobrunner.data.formats.tabular.orc_footer import Kind, OrcFooter, OrcType
+from jobrunner.support.errors import SpecError
+from jobrunner.support.extras import Extra, install_command
+from jobrunner.support.spec.plan_values import InputFile
+
+_TIMESTAMPS = (Kind.TIMESTAMP, Kind.TIMESTAMP_INSTANT)
+_INTEGER_BITS: dict[int, int] = {Kind.SHORT: 16, Kind.INT: 32}
+_ARROW_MS_MAX = (1 << 63) // 1_000_000 - 2 * DAY_US // 1_000  # pyarrow reads nanoseconds, so the years 1677 to 2262.
+_UNCERTAIN_HELP = "Orc(uncertain_times='read') reads what is stored, Orc(columns=...) omits columns"
+
+
+class Orc(msgspec.Struct, ColumnFormat, frozen=True, kw_only=True):
+    """Input only: ORC files, which are split at stripes. Needs the extra `orc`.
+
+    columns:         The columns to read. By default, all.
+    nanoseconds:     Timestamps are read as microseconds. A more precise one fails the job, unless this is "drop".
+    uncertain_times: A timestamp that the file does not determine fails the job, unless this is "read". It may then be
+                     wrong by a second (around the start of 1970), or by the offset of its zone (before 1900).
+    """
+
+    columns: tuple[str, ...] = ()
+    nanoseconds: Literal["fail", "drop"] = "fail"
+    uncertain_times: Literal["fail", "read"] = "fail"
+
+    magic = b"ORC"
+    seam = b"\x82\xf4\x03\x03ORC"  # The last field of the postscript. Only its length may follow.
+    description = "ORC files"
+    preload = ("pyarrow.orc", "pyorc")
+    required_extra = Extra("orc", ("pyorc",))
+
+    def __post_init__(self) -> None:
+        ColumnFormat.__post_init__(self)
+        if self.uncertain_times not in ("fail", "read"):
+            raise SpecError(f"Orc: found uncertain_times {self.uncertain_times!r}, allowed: fail or read")
+
+    def validate(self, file: InputFile, head: bytes) -> None:
+        require_magic(head, b"ORC", what="an ORC file")
+
+    def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> RecordReader:
+        return OrcReader(stream, byte_range, self, wanted)
+
+    def file_schema(self, stream: BinaryIO, file: InputFile) -> pa.Schema:
+        return OrcReader(stream, ByteRange(file, 0, file.bytes, ReadContext()), self).schema()
+
+
+class _Refused(Exception):
+    """A value cannot be read correctly."""
+
+
+class OrcReader(ColumnarReader):
+    """A reader of lists of dicts or record batches. `position` refers to the current stripe."""
+
+    _options: Orc
+
+    def _open(self) -> tuple[OrcFooter, Any]:
+        """Return the footer and pyarrow's reader."""
+        from pyarrow.orc import ORCFile
+
+        if not hasattr(ORCFile, "iter_batches"):
+            raise SpecError(f"the format Orc needs a newer pyarrow than {pa.__version__}: {install_command('orc')}")
+        try:
+            footer = OrcFooter(self._stream, self.file.bytes)
+        except NotImplementedError as error:
+            raise self._bad(f"ORC: {error}; write the file again without that option") from error
+        except (ValueError, IndexError, TypeError) as error:
+            raise self._invalid(f"the file is truncated or corrupt: {error}") from error
+        if not self._range.start:
+            self._check_single(footer.described_bytes)
+        return footer, ORCFile(self._stream)
+
+    def _stored_columns(self) -> tuple[pa.Schema, dict[str, str]]:
+        footer, source = self._open()
+        values = _Values(footer, "UTC", self._options)
+        columns = zip(source.schema, footer.columns, strict=True)
+        fields = [field.with_type(values.restored_type(field.type, kind)) for field, kind in columns]
+        return pa.schema(fields), _undecoded(source.schema.names, footer)
+
+    def _read(self, rows: int) -> Iterator[pa.RecordBatch]:
+        footer, source = self._open()
+        names = source.schema.names
+        selected = self._options.select(self.file, names, _undecoded(names, footer), self._wanted)
+        columns = dict(enumerate(footer.columns))
+        if selected is not None:
+            columns = {at: columns[at] for at in map(names.index, selected)}
+        rows_before = 0
+        for number, stripe in enumerate(footer.stripes):
+            self._rows_before = rows_before
+            rows_before += stripe.rows
+            if self._range.start <= stripe.offset < self._range.end:
+                self._offset = stripe.offset
+                values = _Values(footer, footer.time_zone(stripe), self._options)
+                yield from self._read_stripe(source, number, columns, values, rows)
+
+    def _read_stripe(
+        self, source: Any, number: int, columns: dict[int, OrcType], values: _Values, rows: int
+    ) -> Iterator[pa.RecordBatch]:
+        """Yield the batches of a stripe. `columns` has the types of the wanted columns, by their index in the file."""
+        schema = source.schema
+        by_pyorc = {at for at, kind in columns.items() if values.needs_pyorc(kind)}
+        by_pyarrow = sorted(columns.keys() - by_pyorc)
+        readers = {
+            at: _PyorcColumn(file=self._stream, stripe=number, column=at, kind=schema.field(at).type, values=values)
+            for at in by_pyorc
+        }
+        names = [schema.field(at).name for at in by_pyarrow]
+        selection = None if len(names) == len(schema) else names
+        for batch in source.iter_batches(rows, [number], selection):
+            if batch.schema.names != names:
+                raise self._bad(f"the column names {', '.join(names)} are ambiguous: rename those that have a dot")
+            stored = dict(zip(by_pyarrow, batch.columns, strict=True))
+            restored = []
+            for at, kind in columns.items():
+                try:
+                    if at in readers:
+                        stored[at] = readers[at].read(len(batch))
+                    restored.append(values.restore(stored[at], kind))
+                except _Refused as error:
+                    raise self._bad(f"column {schema.field(at).name}: {error}") from error
+            if columns:
+                yield pa.RecordBatch.from_arrays(restored, [schema.field(at).name for at in columns])
+            else:
+                yield batch  # It still has the number of rows.
+
+
+def _undecoded(names: list[str], footer: OrcFooter) -> dict[str, str]:
+    columns = zip(names, footer.columns, strict=True)
+    return {name: VARIANT for name, column in columns if any(kind.is_variant for kind in column.walk())}
+
+
+class _PyorcColumn:
+    """One column of a stripe, read by pyorc with the types that pyarrow would give, but in microseconds."""
+
+    def __init__(self, file: BinaryIO, stripe: int, column: int, kind: pa.DataType, values: _Values) -> None:
+        self._arguments = (file, stripe, column)
+        self._type = arrow.in_microseconds(kind)
+        self._values = values
+        self._stripe: Any = None
+
+    def read(self, rows: int) -> pa.Array:
+        """Return the next rows. Raises _Refused."""
+        import pyorc
+
+        try:
+            if self._stripe is None:
+                self._open(*self._arguments)
+            return pa.array([value for row in self._stripe.read(rows) for value in row.values()], self._type)
+        except (pyorc.ORCError, RuntimeError, OverflowError, ValueError) as error:
+            raise _Refused(f"cannot be read: {error}") from error
+
+    def _open(self, file: BinaryIO, stripe: int, column: int) -> None:
+        import pyorc
+
+        timestamps = SimpleNamespace(from_orc=self._values.microseconds, to_orc=None)
+        dates = SimpleNamespace(from_orc=int, to_orc=None)
+        converters: Any = {pyorc.TypeKind.TIMESTAMP: timestamps, pyorc.TypeKind.DATE: dates}
+        self._reader: Any = pyorc.Reader(
+            file,
+            column_indices=[column],
+            timezone=self._values.reader_zone(column),
+            struct_repr=pyorc.StructRepr.DICT,
+            converters=converters,
+        )
+        self._stripe = self._reader.read_stripe(stripe)
+
+
+class _Values:
+    """The conversion of one stripe's stored values to those that the writer was given. Methods raise _Refused.
+
+    ORC's `timestamp` is a wall-clock time, which is stored as an instant together with the writer's time zone. Spark
+    uses that type for instants, and for wall-clock times with nanoseconds. Reading in the writer's zone gives the
+    instant, and reading in UTC the wall-clock time.
+    """
+
+    def __init__(self, footer: OrcFooter, zone: str, options: Orc) -> None:
+        self._footer = footer
+        self._zone = zone
+        self._options = options
+        self._is_local = bool(zone) and zone not in UTC_NAMES
+
+    def needs_pyorc(self, column: OrcType) -> bool:
+        """Return True if a column has timestamps that may be out of pyarrow's range, or that need the writer's zone."""
+        timestamps = [kind for kind in column.walk() if kind.kind in _TIMESTAMPS]
+        if timestamps and self._footer.is_spark and self._is_local:
+            return True
+        return any(not kind.bounds or max(map(abs, kind.bounds)) > _ARROW_MS_MAX for kind in timestamps)
+
+    def reader_zone(self, column: int) -> ZoneInfo:
+        """Return the zone in which to read the column with this index."""
+        zoned = [kind for kind in self._footer.columns[column].walk() if kind.kind == Kind.TIMESTAMP]
+        instants = [kind for kind in zoned if self._is_instant(kind)]
+        if not (instants and self._is_local):
+            return ZoneInfo("UTC")
+        if len(instants) < len(zoned):
+            raise _Refused(
+                f"has both Spark's timestamp and its timestamp_ntz with nanoseconds, written in {self._zone}: write "
+                "them as separate columns, or omit it with Orc(columns=...)"
+            )
+        return self._writer_zone()
+
+    def _is_instant(self, kind: OrcType) -> bool:
+        if kind.kind == Kind.TIMESTAMP_INSTANT:
+            return True
+        return self._footer.is_spark and not kind.spark_type.startswith("timestamp_ntz")
+
+    def microseconds(self, seconds: int, nanoseconds: int, zone: object) -> int:
+        if nanoseconds % 1_000:
+            self._drop_nanoseconds()
+        return seconds * 1_000_000 + nanoseconds // 1_000
+
+    def restored_type(self, stored: pa.DataType, kind: OrcType) -> pa.DataType:
+        """Return the type that `restore` gives to a column."""
+        without_bounds = _without_bounds(kind)  # Only a job that reads the column fails for its values.
+        return self.restore(pa.nulls(0, stored), without_bounds).type
+
+    def restore(self, array: pa.Array, kind: OrcType) -> pa.Array:
+        """Convert an array that has not been sliced."""
+        if kind.children:
+            return self._nested(array, kind)
+        if kind.kind in _TIMESTAMPS:
+            return self._timestamps(array, kind)
+        if kind.kind == Kind.DATE and self._footer.is_julian:
+            return with_numbers(array, from_julian(stored_numbers(array, np.int32)).astype(np.int32), array.type)
+        if kind.kind == Kind.CHAR:  # As in Hive, the padding is not part of the value.
+            return pc.ascii_rtrim(array, characters=" ")
+        if kind.kind == Kind.LONG and kind.spark_type.startswith(("time", "interval")):
+            types = {"timestamp_ntz": pa.timestamp("us"), "time": pa.time64("ns"), "interval": pa.duration("us")}
+            name, _, _ = kind.spark_type.replace("(", " ").partition(" ")
+            return array.view(types.get(name, array.type))
+        if _overflows(kind):
+            raise _Refused(f"has values that do not fit its type, {array.type}: write the file again with a wider one")
+        return array
+
+    def _nested(self, array: pa.Array, kind: OrcType) -> pa.Array:
+        if pa.types.is_map(array.type):
+            stored = [array.keys, array.items]
+        elif pa.types.is_list(array.type):
+            stored = [array.values]
+        else:
+            stored = list(map(array.field, range(len(kind.children))))
+        kinds = kind.children
+        if pa.types.is_union(array.type):  # Their statistics include the unused values of other branches.
+            kinds = tuple(msgspec.structs.replace(child, bounds=None) for child in kinds)
+        children = list(map(self.restore, stored, kinds))
+        if all(map(is_, children, stored)):
+            return array
+        if pa.types.is_union(array.type):
+            return pa.UnionArray.from_sparse(array.type_codes, children, [field.name for field in array.type])
+        if pa.types.is_struct(array.type):
+            return pa.StructArray.from_arrays(children, [field.name for field in array.type], mask=array.is_null())
+        return type(array).from_arrays(array.offsets, *children, mask=array.is_null())
+
+    def _timestamps(self, array: pa.Array, kind: OrcType) -> pa.Array:
+        numbers = stored_numbers(array, np.int64)
+        if array.type.unit == "ns":
+            numbers, rest = np.divmod(numbers, 1_000)
+            if rest.any():
+                self._drop_nanoseconds()
+        has_zone = kind.kind == Kind.TIMESTAMP
+        is_instant = self._is_instant(kind)
+        if self._options.uncertain_times == "fail" and array.null_count < len(array):
+            self._check_certain(numbers, has_zone=has_zone, is_instant=is_instant)
+        if self._footer.is_julian:
+            numbers = from_julian(numbers, per_day=DAY_US)
+        return with_numbers(array, numbers, pa.timestamp("us", "UTC" if is_instant else None))
+
+    def _check_certain(self, numbers: arrow.Integers, *, has_zone: bool, is_instant: bool) -> None:
+        if has_zone and not self._zone:
+            raise _Refused(f"has timestamps, but the file does not record their time zone; {_UNCERTAIN_HELP}")
+        if has_zone and self._is_local and self._footer.is_java and numbers.min() < ZONE_RULES_START_US:
+            why = f"has a timestamp before 1900, when Java's rules for {self._zone} differ from everyone else's"
+            raise _Refused(f"{why}; {_UNCERTAIN_HELP}")
+        epoch = 0
+        if self._is_local and not is_instant:
+            offset = datetime.fromtimestamp(0, self._writer_zone()).utcoffset() or timedelta()
+            epoch = offset // timedelta(microseconds=1)
+        # Writers round the seconds towards zero, so they store 0.5 s before the epoch like 0.5 s after it.
+        if ((numbers >= epoch + 1_000) & (numbers < epoch + 1_000_000)).any():
+            why = "has a timestamp in the last second of 1969 or the first of 1970 (UTC), which ORC cannot tell apart"
+            raise _Refused(f"{why}; {_UNCERTAIN_HELP}")
+
+    def _writer_zone(self) -> ZoneInfo:
+        try:
+            return ZoneInfo(self._zone)
+        except (KeyError, ValueError) as error:
+            raise _Refused(f"has the time zone {self._zone}, which this worker's tzdata lacks") from error
+
+    def _drop_nanoseconds(self) -> None:
+        if self._options.nanoseconds != "drop":
+            raise _Refused(f"has timestamps with sub-microsecond precision; {self._options.time_help()}")
+
+
+def _without_bounds(kind: OrcType) -> OrcType:
+    return msgspec.structs.replace(kind, bounds=None, children=tuple(map(_without_bounds, kind.children)))
+
+
+def _overflows(kind: OrcType) -> bool:
+    """Return True if the statistics of an integer column have values that are too large for its type."""
+    if kind.kind not in _INTEGER_BITS or kind.bounds is None:
+        return False
+    limit = 1 << (_INTEGER_BITS[kind.kind] - 1)
+    return not all(-limit <= bound < limit for bound in kind.bounds)

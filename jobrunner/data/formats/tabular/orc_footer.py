@@ -1,0 +1,205 @@
+"""The metadata of an ORC file that neither pyarrow nor pyorc reports, such as its calendar.
+
+    stripes (each ends with a stripe footer) | statistics | footer | postscript | size of the postscript (1 byte)
+
+Footers and the postscript are Protocol Buffers messages. The field numbers are those of `orc_proto.proto` in the ORC
+specification, version 1.
+"""
+
+import io
+import zlib
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from enum import IntEnum
+from typing import Any, BinaryIO
+
+import msgspec
+
+from jobrunner.data.formats.lazy_imports import compression
+
+_CODECS: dict[int, Callable[[bytes, int], bytes]] = {
+    1: lambda data, _: zlib.decompress(data, -zlib.MAX_WBITS),
+    2: lambda data, size_max: compression.decompress_snappy(data, size_max),  # noqa: PLW0108 - imported lazily
+    4: lambda data, size_max: compression.decompress_lz4(data, size_max),  # noqa: PLW0108
+    5: lambda data, _: compression.DecompressedFile(io.BytesIO(data), "ORC footer", "zstd").read(),
+}
+_OTHER_CODECS = {3: "LZO", 6: "Brotli"}
+_JAVA_WRITER = 0
+_UNKNOWN_CALENDAR = 0
+_JULIAN_CALENDAR = 1
+_POSTSCRIPT_BYTES_MAX = 256
+_FIXED_BYTES = {1: 8, 5: 4}  # By wire type.
+
+
+class Kind(IntEnum):
+    """The ORC types whose values need more than pyarrow's conversion."""
+
+    SHORT = 2
+    INT = 3
+    LONG = 4
+    TIMESTAMP = 9
+    DATE = 15
+    CHAR = 17
+    TIMESTAMP_INSTANT = 18
+
+
+class OrcType(msgspec.Struct, frozen=True):
+    """A column, or a value nested in one."""
+
+    kind: int
+    children: "tuple[OrcType, ...]"
+    spark_type: str  # The type in Spark, if it wrote the file and recorded one.
+    bounds: tuple[int, int] | None  # The smallest and largest integer or timestamp (in milliseconds), if recorded.
+    is_variant: bool
+
+    def walk(self) -> "Iterator[OrcType]":
+        yield self
+        for child in self.children:
+            yield from child.walk()
+
+
+class Stripe(msgspec.Struct, frozen=True):
+    offset: int
+    footer_offset: int
+    footer_bytes: int
+    rows: int
+
+
+class OrcFooter:
+    """The footer of an open ORC file. Raises ValueError or IndexError if it is corrupt, and NotImplementedError.
+
+    is_java, is_spark: The program that wrote the file.
+    is_julian:         True if the file uses Java's legacy calendar.
+    described_bytes:   The size of the file according to the footer.
+    """
+
+    def __init__(self, file: BinaryIO, size: int) -> None:
+        self._file = file
+        file.seek(max(0, size - _POSTSCRIPT_BYTES_MAX))
+        tail = file.read()
+        postscript_bytes = tail[-1]
+        postscript = _Message(tail[-1 - postscript_bytes : -1])
+        footer_bytes = postscript.get(1)
+        if postscript.get(8000, b"ORC") != b"ORC" or not 0 < footer_bytes < size - postscript_bytes:
+            raise ValueError("the footer is missing")
+        self._codec = postscript.get(2)
+        self._block_bytes = postscript.get(3, 1 << 18)
+        if self._codec and self._codec not in _CODECS:
+            raise NotImplementedError(f"{_OTHER_CODECS.get(self._codec, 'its')} compression is not supported")
+        footer = self._message(size - 1 - postscript_bytes - footer_bytes, footer_bytes)
+        if footer.get(10):
+            raise NotImplementedError("encrypted columns are not supported")  # Readers would return masked values.
+        self.stripes = [
+            Stripe(one.get(1), one.get(1) + one.get(2) + one.get(3), one.get(4), rows=one.get(5))
+            for one in footer.each(3)
+        ]
+        data_end = max((stripe.footer_offset + stripe.footer_bytes for stripe in self.stripes), default=len(b"ORC"))
+        self.described_bytes = data_end + postscript.get(5) + footer_bytes + postscript_bytes + 1
+        self.columns = _type(0, footer.each(4), footer.each(7)).children
+        self.is_java = footer.get(9) == _JAVA_WRITER
+        self.is_spark = any(item.get(1) == b"org.apache.spark.version" for item in footer.each(5))
+        calendar = footer.get(11)
+        self.is_julian = calendar == _JULIAN_CALENDAR or (calendar == _UNKNOWN_CALENDAR and self.is_java)
+
+    def time_zone(self, stripe: Stripe) -> str:
+        """Return the time zone of a stripe's writer, or "" if it is not recorded."""
+        return str(self._message(stripe.footer_offset, stripe.footer_bytes).get(3, b""), "utf-8")
+
+    def _message(self, offset: int, size: int) -> "_Message":
+        self._file.seek(offset)
+        data = self._file.read(size)
+        if not self._codec:
+            return _Message(data)
+        chunks = []
+        at = 0
+        while at < len(data):
+            length, is_stored = divmod(int.from_bytes(data[at : at + 3], "little"), 2)
+            chunk = data[at + 3 : at + 3 + length]
+            at += 3 + length
+            try:
+                if not is_stored:
+                    chunk = _CODECS[self._codec](chunk, self._block_bytes)
+            except (zlib.error, compression.BadCompression) as error:
+                raise ValueError("a footer cannot be decompressed") from error
+            chunks.append(chunk)
+        return _Message(b"".join(chunks))
+
+
+def _type(number: int, types: "list[_Message]", statistics: "list[_Message]") -> OrcType:
+    message = types[number]
+    children: list[int] = []
+    for some in message.fields[2]:
+        if type(some) is int:
+            children.append(some)
+        else:  # A packed list.
+            children += _varints(some)
+    if any(child <= number for child in children):
+        raise ValueError("a type contains itself")
+    bounds = None
+    if number < len(statistics):
+        bounds = _bounds(statistics[number])
+    attributes = {pair.get(1): pair.get(2, b"") for pair in message.each(7)}
+    spark_type = attributes.get(b"spark.sql.catalyst.type", b"").decode()
+    is_variant = spark_type == "variant" or attributes.get(b"iceberg.struct-type") == b"VARIANT"
+    inner = tuple(_type(child, types, statistics) for child in children)
+    return OrcType(message.get(1), inner, spark_type, bounds, is_variant=is_variant)
+
+
+def _bounds(statistics: "_Message") -> tuple[int, int] | None:
+    bounds = None
+    for field, low, high in ((2, 1, 2), (9, 3, 4)):  # Integers, timestamps.
+        for found in statistics.each(field):
+            if low in found.fields and high in found.fields:
+                bounds = _signed(found.get(low)), _signed(found.get(high))
+    return bounds
+
+
+class _Message:
+    """A decoded Protocol Buffers message. `fields` has the integers or byte strings of each field number."""
+
+    def __init__(self, data: bytes) -> None:
+        self.fields: defaultdict[int, list[Any]] = defaultdict(list)
+        at = 0
+        while at < len(data):
+            tag, at = _varint(data, at)
+            number, wire_type = divmod(tag, 8)
+            if wire_type == 0:
+                value, at = _varint(data, at)
+                self.fields[number].append(value)
+                continue
+            if wire_type == 2:
+                size, at = _varint(data, at)
+            else:
+                size = _FIXED_BYTES.get(wire_type, len(data))  # An unknown wire type fails below.
+            if at + size > len(data):
+                raise ValueError("the footer is missing or corrupt")
+            self.fields[number].append(data[at : at + size])
+            at += size
+
+    def get(self, number: int, default: Any = 0) -> Any:
+        return self.fields.get(number, [default])[-1]
+
+    def each(self, number: int) -> "list[_Message]":
+        return list(map(_Message, self.fields.get(number, ())))
+
+
+def _varint(data: bytes, at: int) -> tuple[int, int]:
+    """Return the integer at an offset, and the offset after it."""
+    value = 0
+    shift = 0
+    while data[at] & 0x80:
+        value |= (data[at] & 0x7F) << shift
+        shift += 7
+        at += 1
+    return value | data[at] << shift, at + 1
+
+
+def _varints(data: bytes) -> Iterator[int]:
+    at = 0
+    while at < len(data):
+        value, at = _varint(data, at)
+        yield value
+
+
+def _signed(zigzag: int) -> int:
+    return zigzag >> 1 ^ -(zigzag & 1)

@@ -1,0 +1,279 @@
+"""Parquet: dicts or record batches on input, and rows or the columns `key` and `value` on output.
+
+A row group belongs to the byte range that contains its first byte, so a file with several row groups is read in
+parallel. Spark and Impala timestamps (INT96) are read as microseconds, because Arrow's nanoseconds cover only the years
+1677 to 2262.
+"""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import Any, BinaryIO, Literal, get_args
+
+from jobrunner.data.formats.detection import require_magic
+from jobrunner.data.formats.inputs import ByteRange, ReadContext, RecordReader
+from jobrunner.data.formats.lazy_imports import arrow, pa, pq
+from jobrunner.data.formats.outputs import (
+    BadOutput,
+    ReadBatches,
+    RecordWriter,
+    RowWriter,
+    StoredPart,
+    refuse_durations,
+    refuse_input_options,
+)
+from jobrunner.data.formats.tabular.columnar import ColumnarReader, ColumnFormat
+from jobrunner.data.formats.tabular.parquet_calendar import ParquetCalendar, UncertainTime
+from jobrunner.data.formats.tabular.parquet_groups import RowGroups, first_byte, open_parquet
+from jobrunner.data.formats.tabular.parquet_types import ParquetTypes
+from jobrunner.data.formats.tabular.tables import TableFormat, open_pairs, read_pairs, read_table_rows
+from jobrunner.support.errors import SpecError
+from jobrunner.support.spec.plan_values import InputFile
+
+Compression = Literal["snappy", "zstd", "gzip", "lz4", "brotli", "none"]
+
+_FILE_BYTES_MIN = 1 << 16
+_SAMPLE_ROWS = 4_096
+_DISTINCT_SHARE = 7 / 8  # Of the sample. A column with more distinct values gets no dictionary.
+
+
+class Parquet(TableFormat, ColumnFormat, frozen=True):
+    """Parquet files. On input, only `columns` are read, if given, and files are split at row groups.
+
+    Python times have microsecond precision, so per-record functions fail on nanosecond values. With
+    `nanoseconds="drop"`, all functions receive microseconds.
+
+    Output is compressed with `compression`: "snappy", "zstd", "gzip", "lz4", "brotli" or "none". The other options for
+    output need a job that yields rows:
+
+    - `schema`: a `pyarrow.Schema`. A row that does not fit fails the job. By default it is inferred from all rows.
+    - `partition_by`: the fields whose values name the directories of the parts, as in `day=2026-12-20/`.
+    - `max_file_bytes`: the size in bytes at which a task starts its next file. A single larger row exceeds it.
+    """
+
+    columns: tuple[str, ...] = ()
+    nanoseconds: Literal["fail", "drop"] = "fail"
+    compression: Compression = "snappy"
+    max_file_bytes: int | None = None
+
+    extension = ".parquet"
+    magic = b"PAR1"
+    seam = b"\0PAR1PAR1\x15"  # With the end of the footer's length, and the start of a page header.
+    description = "Parquet files"
+    preload = ("pyarrow.parquet",)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.compression not in get_args(Compression):
+            allowed = ", ".join(get_args(Compression))
+            raise SpecError(f"Parquet: found compression {self.compression!r}, allowed: {allowed}")
+        limit = self.max_file_bytes
+        if limit is not None and (type(limit) is not int or limit < _FILE_BYTES_MIN):
+            raise SpecError(f"Parquet: found max_file_bytes {limit!r}, allowed: an integer, at least {_FILE_BYTES_MIN}")
+
+    def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
+        if self.compression != "snappy" or self.max_file_bytes:
+            raise SpecError("input_format: found Parquet with compression or max_file_bytes, which are only for output")
+        return super().check_files(files, context)
+
+    def validate(self, file: InputFile, head: bytes) -> None:
+        require_magic(head, (b"PAR1", b"PARE"), what="a Parquet file")  # The reader names encryption as the problem.
+
+    def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> RecordReader:
+        return ParquetReader(stream, byte_range, self, wanted)
+
+    def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
+        from jobrunner.data.formats.tabular.parquet_footers import Footers
+
+        return Footers(self, [file for file in files if file.bytes]).united_schema()
+
+    def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
+        return ParquetRowWriter(stream, schema, self.compression)
+
+    def file_bytes_max(self) -> int | None:
+        return self.max_file_bytes
+
+    def batch_reader(self) -> ReadBatches:
+        return _read_batches
+
+    def stored_schema(self, schema: pa.Schema) -> pa.Schema:
+        for field in schema:
+            ParquetRowWriter(io.BytesIO(), pa.schema([field])).close()
+        return schema
+
+    def read_rows(self, part: StoredPart) -> Iterator[Any]:
+        return read_table_rows(part, _read_batches)
+
+    def row_reading_hint(self, parts: str) -> str:
+        options = ", hive_partitioning=True" if self.partition_by else ""
+        polars = f"polars.read_parquet('{parts}'{options})"
+        return f"""duckdb.sql("from read_parquet('{parts}')") or {polars}"""
+
+    def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
+        # A pair must be read back as it was written.
+        return open_pairs(stream, schema, partial(ParquetRowWriter, compression=self.compression, is_exact=True))
+
+    def read_back(self, part: StoredPart) -> Iterator[Any]:
+        return read_pairs(part, _read_batches)
+
+    def check_output_options(self) -> None:
+        refuse_input_options(self, "schema", "compression", "max_file_bytes")
+
+    def dataset_format(self, types: list[Any]) -> str:
+        return "parquet"
+
+    def reading_hint(self, parts: str) -> str:
+        return f"""duckdb.sql("from read_parquet('{parts}')") or polars.read_parquet('{parts}')"""
+
+
+class ParquetRowWriter(RowWriter):
+    """A writer of one row group for each batch. Methods raise BadOutput.
+
+    Parquet has no type for dicts that are all empty. Such a field is null, or with `is_exact`, it is refused.
+    """
+
+    def __init__(
+        self, stream: BinaryIO, schema: pa.Schema, compression: Compression = "snappy", *, is_exact: bool = False
+    ) -> None:
+        refuse_durations(schema, "Parquet")  # Other programs would read integers without a unit.
+        self._has_empty = not is_exact and "struct<>" in str(schema.types)
+        if self._has_empty:
+            schema = pa.schema([field.with_type(_filled(pa.nulls(0, field.type)).type) for field in schema])
+        self._stream = stream
+        self._schema = schema
+        self._compression = compression
+        self._writer: pq.ParquetWriter | None = None
+
+    def write_batch(self, batch: pa.RecordBatch) -> None:
+        if self._has_empty:
+            batch = pa.RecordBatch.from_arrays(list(map(_filled, batch.columns)), names=batch.schema.names)
+        self._opened(batch).write_batch(batch)
+
+    def close(self) -> None:
+        self._opened().close()
+
+    def _opened(self, first: pa.RecordBatch | None = None) -> pq.ParquetWriter:
+        if self._writer is not None:
+            return self._writer
+        try:
+            self._writer = pq.ParquetWriter(
+                self._stream,
+                self._schema,
+                compression=self._compression,
+                use_dictionary=_dictionary_columns(first),
+                store_decimal_as_integer=True,  # Faster, and as Spark and the Iceberg specification do.
+            )
+        except (pa.ArrowException, OSError) as error:  # If the stream has failed, the caller reports that instead.
+            columns = ", ".join(f"{field.name!r} ({field.type})" for field in self._schema)
+            raise BadOutput(f"Parquet has no type for one of the columns {columns}: {error}") from error
+        return self._writer
+
+
+def _dictionary_columns(batch: pa.RecordBatch | None) -> list[str] | bool:
+    """Return the paths of the columns that a dictionary may make smaller, or True for all.
+
+    Parquet gives up on a dictionary only once it is large, and tries again in each row group.
+    """
+    if batch is None or len(batch) < _SAMPLE_ROWS:
+        return True
+    sample = batch.slice(0, _SAMPLE_ROWS)
+    distinct = {name for name in sample.schema.names if _is_mostly_distinct(sample.column(name))}
+    empty = io.BytesIO()
+    pq.ParquetWriter(empty, batch.schema).close()
+    return [leaf.path for leaf in pq.read_metadata(empty).schema if leaf.path not in distinct]
+
+
+def _is_mostly_distinct(column: pa.Array) -> bool:
+    if column.type.num_fields or isinstance(column.type, pa.DictionaryType | pa.BaseExtensionType):
+        return False
+    try:
+        return len(column.unique()) > _DISTINCT_SHARE * len(column)
+    except pa.ArrowNotImplementedError:
+        return False
+
+
+def _read_batches(file: BinaryIO) -> Iterator[pa.RecordBatch]:
+    """Read each row group separately, because their dictionaries may not fit into one batch."""
+    source = pq.ParquetFile(file)
+    for number in range(source.num_row_groups):
+        yield from source.iter_batches(row_groups=[number])
+
+
+def _filled(column: pa.Array) -> pa.Array:
+    """Replace the structs without fields in an array by nulls."""
+    kind = column.type
+    if pa.types.is_struct(kind) and not kind.num_fields:
+        return pa.nulls(len(column))
+    if pa.types.is_struct(kind):
+        children = list(map(_filled, column.flatten()))
+        return pa.StructArray.from_arrays(children, [field.name for field in kind], mask=column.is_null())
+    if pa.types.is_list(kind):
+        column = pa.concat_arrays([column])  # `from_arrays` rejects the offsets of a slice.
+        return pa.ListArray.from_arrays(column.offsets, _filled(column.values), mask=column.is_null())
+    return column
+
+
+class ParquetReader(ColumnarReader):
+    """A reader of lists of dicts or record batches."""
+
+    def _read(self, rows: int) -> Iterator[pa.RecordBatch]:
+        source = open_parquet(self._stream)
+        if not self._range.start:
+            self._check_single(_data_end(source.metadata) + source.metadata.serialized_size)
+        types = ParquetTypes(source)
+        columns = self._options.select(self.file, source.schema_arrow.names, types.undecoded, self._wanted)
+        calendar = ParquetCalendar(source)
+        groups = RowGroups(self._stream, source, columns)
+        rows_before = 0
+        for number in range(source.metadata.num_row_groups):
+            group = source.metadata.row_group(number)
+            self._offset = first_byte(group)
+            self._rows_before = rows_before
+            rows_before += group.num_rows
+            if self._is_own(self._offset):
+                self._check_int96(self._stream, source, number, groups.leaves)
+                try:
+                    for batch in groups.read(number, rows):
+                        yield types.restore(calendar.restore(batch))
+                except UncertainTime as error:
+                    raise self._bad(str(error)) from error
+
+    def _is_own(self, offset: int) -> bool:
+        """Return True if the row group at an offset is in the byte range, and no filter has ruled it out."""
+        if not self._range.start <= offset < self._range.end:
+            return False
+        return not self.file.spans or any(start <= offset < end for start, end in self.file.spans)
+
+    def _check_int96(self, file: BinaryIO, source: pq.ParquetFile, number: int, leaves: Sequence[int]) -> None:
+        """Raise BadInput if a row group has INT96 timestamps with sub-microsecond precision."""
+        if self._drops:
+            return
+        names = [leaf.path for leaf in map(source.schema.column, leaves) if leaf.physical_type == "INT96"]
+        for name in names:
+            exact = pq.ParquetFile(file).read_row_group(number, [name], use_threads=False)
+            coarse = source.read_row_group(number, [name], use_threads=False)
+            if (_numbers(exact) != _numbers(coarse) * 1_000).any():  # Both overflow in the same way.
+                help = self._options.time_help()
+                raise self._bad(f"column {name}: INT96 timestamps with sub-microsecond precision; {help}")
+
+
+def _numbers(table: pa.Table) -> arrow.Integers:
+    """Return the leaf values of a table's only column as an int64 array."""
+    column = table.column(0).combine_chunks()
+    while pa.types.is_nested(column.type):
+        if pa.types.is_struct(column.type):
+            column = column.flatten()[0]
+        else:
+            column = column.flatten()
+    numbers: arrow.Integers = column.drop_null().view(pa.int64()).to_numpy()
+    return numbers
+
+
+def _data_end(metadata: pq.FileMetaData) -> int:
+    """Return the file offset after the last row group. Page indexes and Bloom filters may follow it."""
+    if not metadata.num_row_groups:
+        return 0
+    group = metadata.row_group(metadata.num_row_groups - 1)
+    return first_byte(group) + sum(group.column(number).total_compressed_size for number in range(group.num_columns))

@@ -1,0 +1,207 @@
+"""The footers of Parquet files, as the submitter reads them: their columns, their sizes and their statistics."""
+
+import json
+import re
+from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import cached_property
+from itertools import pairwise
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from jobrunner.data.formats.inputs import map_files
+from jobrunner.data.formats.tabular.columnar import ColumnFormat
+from jobrunner.data.formats.tabular.parquet_calendar import ParquetCalendar, leaf_paths
+from jobrunner.data.formats.tabular.parquet_groups import first_byte, memory_bytes
+from jobrunner.data.formats.tabular.parquet_types import ParquetTypes
+from jobrunner.data.formats.tabular.value_ranges import (
+    UNKNOWN,
+    Bound,
+    ValueRange,
+    fitting_bound,
+    has_bounds,
+    value_range,
+)
+from jobrunner.data.formats.tabular.widening import UNITS, united_schema
+from jobrunner.data.storage.filesystem import open_input, read_exactly
+from jobrunner.data.storage.urls import shown_url
+from jobrunner.support.errors import BadInput
+from jobrunner.support.spec.plan_values import InputFile
+
+_TAIL_BYTES = 1 << 16  # Holds most footers, so that they take one request.
+_TRAILER_BYTES = 8  # The footer's length and the magic number.
+_KEPT_BYTES_MAX = 16 << 20  # As stored. Further footers are read again when they are needed.
+_UNIT_DIGITS = {"milliseconds": 3, "microseconds": 6, "nanoseconds": 9}
+# Earlier versions, and perhaps other programs, compared bytes and unsigned integers as signed, or let NaN spoil their
+# comparisons. See PARQUET-686, PARQUET-1222 and PARQUET-1655.
+_TRUSTED_WRITERS = re.compile(
+    r"parquet-mr version (1\.[1-9]\d|[2-9])|parquet-cpp-arrow version ([4-9]|[1-9]\d)|DuckDB version v[1-9]"
+    r"|parquet-rs version ([4-9]\d|[1-9]\d\d)|delta-rs|Polars"
+)
+
+
+class Footer:
+    """The footer of one file. Raises BadInput or OSError."""
+
+    def __init__(self, url: str, size: int) -> None:
+        with open_input(url) as stream:
+            stream.seek(max(0, size - _TAIL_BYTES))
+            tail = read_exactly(stream, min(size, _TAIL_BYTES))
+            needed = int.from_bytes(tail[-_TRAILER_BYTES:-4], "little") + _TRAILER_BYTES
+            if len(tail) < needed <= size and tail.endswith(b"PAR1"):
+                stream.seek(size - needed)
+                tail = read_exactly(stream, needed)
+        try:
+            self.source = pq.ParquetFile(pa.BufferReader(tail[-needed:]), coerce_int96_timestamp_unit="us")
+        except (pa.ArrowException, OSError, UnicodeDecodeError) as error:
+            raise BadInput(f"{shown_url(url)}: invalid Parquet data: {error}", url=url, offset=0) from error
+        self.metadata = self.source.metadata
+        self.size = size
+
+    @cached_property
+    def groups(self) -> list[pq.RowGroupMetaData]:
+        return [self.metadata.row_group(number) for number in range(self.metadata.num_row_groups)]
+
+    @cached_property
+    def paths(self) -> list[tuple[str, ...]]:
+        """The path of each of Parquet's columns, which starts with the name of Arrow's."""
+        return list(leaf_paths(list(self.source.schema_arrow)))
+
+    def leaves(self, names: Collection[str]) -> list[int]:
+        """Return the indices of Parquet's columns that store these columns."""
+        return [index for index, path in enumerate(self.paths) if path[0] in names]
+
+    def memory_bytes(self, groups: Sequence[int], names: Collection[str]) -> int:
+        """Estimate, generously, the size in memory of some columns of some row groups."""
+        leaves = self.leaves(names)
+        return sum(memory_bytes(self.groups[number], leaves) for number in groups)
+
+    def stored_share(self, names: Collection[str]) -> float:
+        """Return the share of the file that some columns take, judging by its first row group."""
+        if not self.groups:
+            return 1.0
+        sizes = [int(self.groups[0].column(leaf).total_compressed_size) for leaf in range(len(self.paths))]
+        return sum(sizes[leaf] for leaf in self.leaves(names)) / max(1, sum(sizes))
+
+    def spans(self, groups: Sequence[int]) -> tuple[tuple[int, int], ...]:
+        """Return the byte ranges [start, end) in which these row groups lie, in order. Neighbours are joined."""
+        starts = [first_byte(group) for group in self.groups]
+        wanted = {starts[number] for number in groups}
+        spans: list[tuple[int, int]] = []
+        for start, end in pairwise([*sorted(set(starts)), self.size]):
+            if start not in wanted:
+                continue
+            if spans and spans[-1][1] == start:
+                spans[-1] = (spans[-1][0], end)
+            else:
+                spans.append((start, end))
+        return tuple(spans)
+
+    def value_ranges(self, name: str, kind: pa.DataType) -> list[ValueRange]:
+        """Return the range of one of the file's columns in each row group, once it has been widened to `kind`."""
+        if (name,) not in self.paths:  # The statistics of a nested column describe its parts.
+            return [UNKNOWN] * len(self.groups)
+        leaf = self.paths.index((name,))
+        convert = None
+        if has_bounds(kind) and not ParquetCalendar(self.source).converts(name):
+            is_trusted = bool(_TRUSTED_WRITERS.match(self.metadata.created_by or ""))
+            convert = _converter(self.metadata.schema.column(leaf), kind, is_trusted=is_trusted)
+        return [_group_range(group, leaf, convert) for group in self.groups]
+
+
+def _group_range(group: pq.RowGroupMetaData, leaf: int, convert: Callable[[Any], Bound] | None) -> ValueRange:
+    statistics = group.column(leaf).statistics
+    if statistics is None:
+        return UNKNOWN
+    low = high = None
+    if convert is not None and statistics.has_min_max:
+        low = convert(statistics.min_raw)
+        high = convert(statistics.max_raw)
+    return value_range(low=low, high=high, nulls=statistics.null_count, rows=group.num_rows)
+
+
+def _converter(column: pq.ColumnSchema, kind: pa.DataType, *, is_trusted: bool) -> Callable[[Any], Bound] | None:
+    """Return the function from a stored minimum or maximum to a bound of `kind`, or None if there is none."""
+    physical = column.physical_type
+    logical = json.loads(column.logical_type.to_json())
+    is_unsigned = logical["Type"] == "Int" and not logical["isSigned"]
+    is_signed = physical in ("INT32", "INT64") and not is_unsigned
+    if not (is_signed or is_trusted) or physical == "INT96":
+        return None
+    if physical == "BOOLEAN" and kind == pa.bool_():
+        return bool
+    if physical in ("FLOAT", "DOUBLE") and pa.types.is_floating(kind):
+        return float
+    is_bytes = kind in (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
+    if physical == "BYTE_ARRAY" and logical["Type"] in ("String", "None") and is_bytes:
+        return bytes
+    shift = _decimal_shift(logical, kind, is_integer=is_signed or is_unsigned)
+    if shift is None:
+        return None
+
+    def convert(stored: int | bytes) -> Bound:
+        if isinstance(stored, bytes):
+            if len(stored) != column.length:  # It has been truncated, or its writer may have compared only bytes.
+                return None
+            stored = int.from_bytes(stored, "big", signed=True)
+        elif is_unsigned:
+            stored %= 1 << int(physical.removeprefix("INT"))
+        if shift >= 0:
+            return fitting_bound(stored * 10**shift, kind)
+        truncated = abs(stored) // 10**-shift  # As the reader drops nanoseconds.
+        return fitting_bound(truncated if stored >= 0 else -truncated, kind)
+
+    return convert
+
+
+def _decimal_shift(logical: dict[str, Any], kind: pa.DataType, *, is_integer: bool) -> int | None:
+    """Return the power of ten by which Arrow's integers exceed those of Parquet, or None if they are unrelated."""
+    name = logical["Type"]
+    is_plain_integer = is_integer and name in ("Int", "None")
+    if (is_plain_integer and pa.types.is_integer(kind)) or (name == "Date" and kind == pa.date32()):
+        return 0
+    if (is_plain_integer or name == "Decimal") and pa.types.is_decimal(kind):
+        return int(kind.scale - logical.get("scale", 0))
+    if name == "Timestamp" and pa.types.is_timestamp(kind):
+        return 3 * UNITS.index(kind.unit) - _UNIT_DIGITS[logical["timeUnit"]]
+    return None
+
+
+class Footers:
+    """The footers of a source's files, which are read in parallel if they are remote. Raises BadInput or OSError.
+
+    groups: The number of row groups in each file.
+    """
+
+    def __init__(self, format: ColumnFormat, files: Sequence[InputFile]) -> None:
+        self._columns: dict[InputFile, pa.Schema] = {}
+        self.groups: dict[InputFile, int] = {}
+        self._kept: dict[InputFile, Footer] = {}
+        kept_bytes = 0
+        previous = None
+        for file, footer in zip(files, self.of(files), strict=True):
+            if previous is None or not _have_same_columns(footer, previous):
+                types = ParquetTypes(footer.source)
+                schema = format.selected_schema(file, types.schema, types.undecoded)
+                previous = footer
+            self._columns[file] = schema
+            self.groups[file] = footer.metadata.num_row_groups
+            kept_bytes += footer.metadata.serialized_size
+            if kept_bytes <= _KEPT_BYTES_MAX:
+                self._kept[file] = footer
+
+    def united_schema(self) -> pa.Schema:
+        """Raises SpecError if the types of a column conflict."""
+        return united_schema((file.url, schema) for file, schema in self._columns.items())
+
+    def has_column(self, file: InputFile, name: str) -> bool:
+        return bool(self._columns[file].get_field_index(name) >= 0)
+
+    def of(self, files: Sequence[InputFile]) -> Iterator[Footer]:
+        return map_files(lambda file: self._kept.get(file) or Footer(file.url, file.bytes), files)
+
+
+def _have_same_columns(one: Footer, other: Footer) -> bool:
+    """Compare what determines the Arrow schema, which is much faster than deriving it."""
+    return bool(one.metadata.schema.equals(other.metadata.schema) and one.metadata.metadata == other.metadata.metadata)

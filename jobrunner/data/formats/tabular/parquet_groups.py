@@ -1,0 +1,113 @@
+"""The row groups of a Parquet file: where they are, how large they become, and reading them in bounded memory."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import BinaryIO
+
+from jobrunner.data.formats.lazy_imports import pa, pq
+from jobrunner.data.formats.tabular.parquet_calendar import leaf_paths
+
+_LOADED_BYTES_MAX = 32 << 20  # Of a row group, as it is stored.
+_BATCH_BYTES_MAX = 32 << 20
+_VALUE_BYTES = {"BOOLEAN": 1, "INT32": 4, "FLOAT": 4, "INT64": 8, "DOUBLE": 8, "INT96": 8}
+_DECIMAL_BYTES = 16
+_OFFSET_BYTES = 4
+_TRUNCATED_BYTES = 64  # The length to which most writers truncate statistics.
+_LONG_VALUE_BYTES = 1_024
+_PROBED_ROWS = 16
+_PROBE_BUFFER_BYTES = 1 << 20
+
+
+def open_parquet(stream: BinaryIO, metadata: pq.FileMetaData | None = None, *, buffer_bytes: int = 0) -> pq.ParquetFile:
+    """Open a file. Without `buffer_bytes`, each column of a row group is loaded whole."""
+    return pq.ParquetFile(
+        stream,
+        metadata=metadata,
+        buffer_size=buffer_bytes,
+        pre_buffer=False,
+        coerce_int96_timestamp_unit="us",
+        page_checksum_verification=True,
+    )
+
+
+class RowGroups:
+    """A reader of some columns of a file, or of all for None, whose memory does not grow with its row groups.
+
+    leaves: The indices of Parquet's columns that store those columns.
+    """
+
+    def __init__(self, stream: BinaryIO, source: pq.ParquetFile, columns: Sequence[str] | None) -> None:
+        self._stream = stream
+        self._source = source
+        self._columns = columns
+        paths = leaf_paths(list(source.schema_arrow))
+        self.leaves = [index for index, path in enumerate(paths) if columns is None or path[0] in columns]
+
+    def read(self, number: int, rows: int) -> Iterator[pa.RecordBatch]:
+        """Yield a row group in batches of `rows` rows, or fewer if they are wide."""
+        source = self._source
+        group = source.metadata.row_group(number)
+        if sum(group.column(leaf).total_compressed_size for leaf in self.leaves) > _LOADED_BYTES_MAX:
+            source = open_parquet(self._stream, source.metadata, buffer_bytes=_LOADED_BYTES_MAX // len(self.leaves))
+        size = memory_bytes(group, self.leaves)
+        if any(_may_repeat_long_values(group.column(leaf)) for leaf in self.leaves):
+            size = max(size, self._first_row_bytes(number) * group.num_rows)
+        batches = 1 + size // _BATCH_BYTES_MAX
+        fitting_rows = -(-group.num_rows // batches)
+        batch_rows = max(1, min(rows, fitting_rows))
+        yield from source.iter_batches(batch_rows, [number], self._columns, use_threads=False)
+
+    def _first_row_bytes(self, number: int) -> int:
+        """Return the mean size of the first rows of a row group."""
+        source = open_parquet(self._stream, self._source.metadata, buffer_bytes=_PROBE_BUFFER_BYTES)
+        for batch in source.iter_batches(_PROBED_ROWS, [number], self._columns, use_threads=False):
+            return int(batch.nbytes // len(batch))
+        return 0
+
+
+def memory_bytes(group: pq.RowGroupMetaData, leaves: Sequence[int]) -> int:
+    """Estimate, generously, the size of some of Parquet's columns in Arrow."""
+    total = 0
+    for chunk in map(group.column, leaves):
+        if chunk.physical_type in _VALUE_BYTES:
+            total += chunk.num_values * _value_bytes(chunk)
+            continue
+        total += chunk.total_uncompressed_size + chunk.num_values * _OFFSET_BYTES
+        if chunk.has_dictionary_page or chunk.physical_type == "FIXED_LEN_BYTE_ARRAY":  # Values are stored only once.
+            total += chunk.num_values * _repeated_bytes(chunk)
+    return total
+
+
+def _value_bytes(chunk: pq.ColumnChunkMetaData) -> int:
+    statistics = chunk.statistics
+    if statistics is not None and statistics.logical_type.type == "DECIMAL":
+        return _DECIMAL_BYTES
+    return _VALUE_BYTES[chunk.physical_type]
+
+
+def _may_repeat_long_values(chunk: pq.ColumnChunkMetaData) -> bool:
+    if chunk.physical_type != "BYTE_ARRAY" or not chunk.has_dictionary_page:
+        return False
+    return _repeated_bytes(chunk) == _LONG_VALUE_BYTES
+
+
+def _repeated_bytes(chunk: pq.ColumnChunkMetaData) -> int:
+    """Guess the length of the values in a dictionary. Writers omit the statistics of long values, or truncate them."""
+    statistics = chunk.statistics
+    if statistics is not None and statistics.has_min_max:
+        longest = max(len(statistics.min_raw), len(statistics.max_raw))
+        if longest < _TRUNCATED_BYTES:
+            return max(longest, _DECIMAL_BYTES)
+    return int(min(chunk.total_uncompressed_size, _LONG_VALUE_BYTES))
+
+
+def first_byte(group: pq.RowGroupMetaData) -> int:
+    """Return the file offset of a row group's first page."""
+    offsets = []
+    for number in range(group.num_columns):
+        column = group.column(number)
+        offsets.append(column.data_page_offset)
+        if column.has_dictionary_page:
+            offsets.append(column.dictionary_page_offset)
+    return min(offsets, default=0)

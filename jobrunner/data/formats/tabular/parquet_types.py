@@ -1,0 +1,105 @@
+"""The types that the footer of a Parquet file declares, but that pyarrow returns as they are stored.
+
+Spark records its own schema in the footer. Only that tells a day-time interval from a number, and an instant from a
+wall-clock time if it is stored as INT96. With it, a value is the same as from Spark's ORC and Avro files.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
+
+from jobrunner.data.formats.lazy_imports import pa, pq
+from jobrunner.data.formats.tabular.columnar import VARIANT, has_variant
+
+if TYPE_CHECKING:
+    SparkType = str | dict[str, Any]  # As in Spark's JSON: a name, or a struct, array, map or user-defined type.
+
+_SPARK_SCHEMA = b"org.apache.spark.sql.parquet.row.metadata"
+_DAY_TIME_INTERVAL = re.compile(r"interval (day|hour|minute|second)")
+# pyarrow reports the annotation of a group only in the text of the schema, which has one indented line for each node.
+_COLUMN_LINE = re.compile(r"^  (?=(?:required|optional|repeated) )", re.MULTILINE)
+_ANNOTATION = re.compile(r" \((Variant|Interval)(?:\(\d*\))?\)(?: \{|;)$", re.MULTILINE)
+
+
+class ParquetTypes:
+    """The declared types of a file's columns.
+
+    schema:    All columns, with those types.
+    undecoded: The columns that contain a type which cannot be restored, and the name of that type.
+    """
+
+    def __init__(self, source: pq.ParquetFile) -> None:
+        schema = source.schema_arrow
+        self.undecoded = dict(_annotated_columns(source))
+        self._restored: dict[str, pa.DataType] = {}
+        declared = _spark_columns(source.metadata.metadata or {})
+        for field in schema:
+            restored = _restored_field(field, declared.get(field.name, ""))
+            if has_variant(restored):
+                self.undecoded[field.name] = VARIANT
+            elif restored.type != field.type and schema.names.count(field.name) == 1:
+                self._restored[field.name] = restored.type
+        self.schema = pa.schema([field.with_type(self._restored.get(field.name, field.type)) for field in schema])
+
+    def restore(self, batch: pa.RecordBatch) -> pa.RecordBatch:
+        """Give the declared types to a batch with any of the file's columns, without copying."""
+        if self._restored.keys().isdisjoint(batch.schema.names):
+            return batch
+        columns = [
+            column.view(self._restored[name]) if name in self._restored else column
+            for name, column in zip(batch.schema.names, batch.columns, strict=True)
+        ]
+        fields = [field.with_type(column.type) for field, column in zip(batch.schema, columns, strict=True)]
+        return pa.RecordBatch.from_arrays(columns, schema=pa.schema(fields))
+
+
+def _annotated_columns(source: pq.ParquetFile) -> Iterator[tuple[str, str]]:
+    columns = _COLUMN_LINE.split(str(source.schema))[1:]
+    for name, text in zip(source.schema_arrow.names, columns, strict=False):
+        if match := _ANNOTATION.search(text):
+            yield name, match[1].upper()
+
+
+def _spark_columns(metadata: dict[bytes, bytes]) -> dict[str, SparkType]:
+    try:
+        return _spark_fields(json.loads(metadata[_SPARK_SCHEMA]))
+    except (KeyError, TypeError, ValueError):  # Spark also ignores a schema that it cannot parse.
+        return {}
+
+
+def _spark_fields(struct: dict[str, Any]) -> dict[str, SparkType]:
+    return {field["name"]: field["type"] for field in struct["fields"]}
+
+
+def _restored_field(field: pa.Field, declared: SparkType) -> pa.Field:
+    """Return a field with the type that Spark declares.
+
+    Other programs copy Spark's schema to files whose columns they have changed, so it counts only where it fits.
+    """
+    stored = field.type
+    if isinstance(declared, dict):
+        if declared["type"] == "udt":
+            return _restored_field(field, declared.get("sqlType", ""))
+        return field.with_type(_restored_nested(stored, declared))
+    if declared == "variant" and pa.types.is_struct(stored):
+        return field.with_metadata({"ARROW:extension:name": "arrow.parquet.variant"})
+    if declared == "timestamp" and pa.types.is_timestamp(stored) and stored.tz is None:
+        return field.with_type(pa.timestamp(stored.unit, "UTC"))
+    if _DAY_TIME_INTERVAL.match(declared) and stored == pa.int64():
+        return field.with_type(pa.duration("us"))
+    return field
+
+
+def _restored_nested(stored: pa.DataType, declared: dict[str, Any]) -> pa.DataType:
+    if declared["type"] == "struct" and pa.types.is_struct(stored):
+        children = _spark_fields(declared)
+        return pa.struct([_restored_field(child, children.get(child.name, "")) for child in stored])
+    if declared["type"] == "array" and pa.types.is_list(stored):
+        return pa.list_(_restored_field(stored.value_field, declared["elementType"]))
+    if declared["type"] == "map" and pa.types.is_map(stored):
+        key = _restored_field(stored.key_field, declared["keyType"])
+        return pa.map_(key, _restored_field(stored.item_field, declared["valueType"]))
+    return stored

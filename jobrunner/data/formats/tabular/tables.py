@@ -1,0 +1,96 @@
+"""The common part of table formats, which store rows in their own columns, and pairs in the columns `key` and `value`.
+
+All part files of an output share one schema, although separate tasks write them. `formats.values.row_buffer` explains
+how, and `formats.values.pairs` what is different for pairs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, BinaryIO
+
+from jobrunner.data.formats.inputs import NoRows, rows_of
+from jobrunner.data.formats.lazy_imports import pa, row_values, value_types
+from jobrunner.data.formats.outputs import (
+    PartitionedFormat,
+    ReadBatches,
+    RecordWriter,
+    RowWriter,
+    StoredPart,
+)
+from jobrunner.data.formats.schemas import describe_schema, is_described_schema, load_schema
+from jobrunner.data.storage.partition_columns import PARTITION_TYPES, describe_hidden_field
+from jobrunner.support.errors import SpecError
+
+_READ_ROWS = 4_096
+
+
+class TableFormat(PartitionedFormat, frozen=True, kw_only=True):
+    """Base class of the built-in formats with the keyword-only options `schema` and `partition_by`."""
+
+    schema: Any = None  # A pyarrow.Schema. In a decoded plan or manifest, it is serialized.
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.schema is None or is_described_schema(self.schema):
+            return
+        word = type(self).__name__
+        if not isinstance(self.schema, pa.Schema):
+            allowed = 'a pyarrow.Schema, such as pyarrow.schema([("id", "int64")])'
+            raise SpecError(f"{word}: found schema {self.schema!r:.200}, allowed: {allowed}")
+        names = self.schema.names
+        if len(set(names)) < len(names) or not set(names) > set(self.partition_by):
+            allowed = "different names, which include those of partition_by and at least one more"
+            raise SpecError(f"{word}: found a schema with the fields {names}, allowed: {allowed}")
+        if reason := describe_hidden_field(self.partition_by, names):
+            raise SpecError(f"{word}: {reason}")
+        for field in map(self.schema.field, self.partition_by):
+            if str(row_values.row_type(field.type)) not in PARTITION_TYPES:
+                found = f"partition_by {field.name!r} of type {field.type}"
+                raise SpecError(f"{word}: found {found}, allowed: text, integers and dates (date32)")
+
+    def row_schema(self) -> pa.Schema | None:
+        return load_schema(self.schema)
+
+    def described_schema(self) -> object:
+        return describe_schema(self.schema)
+
+
+def read_table_rows(part: StoredPart, read_batches: ReadBatches) -> Iterator[dict[str, Any]]:
+    """Yield the rows of a part. Raises SpecError."""
+    with part.open() as file:
+        for batch in read_batches(file):
+            types = {name: part.columns.get(name, "null") for name in batch.schema.names}
+            restore = value_types.restorer(types, value_types.FROM_ARROW)
+            for start in range(0, len(batch), _READ_ROWS):
+                try:
+                    rows = rows_of(batch.slice(start, _READ_ROWS))
+                except NoRows as error:
+                    raise part.unreadable(f"{error}; read it with arrow()") from error
+                if restore is None:
+                    yield from rows
+                else:
+                    yield from map(restore, rows)
+
+
+def open_pairs(stream: BinaryIO, schema: str, open_rows: Callable[[BinaryIO, pa.Schema], RowWriter]) -> RecordWriter:
+    """Return a writer that passes pairs to a RowWriter, as rows with the fields `key` and `value`."""
+    from jobrunner.data.formats.values.pairs import PairWriter  # Lazy: it imports pyarrow.
+
+    return PairWriter(stream, schema, open_rows)
+
+
+def read_pairs(part: StoredPart, read_batches: ReadBatches) -> Iterator[tuple[Any, Any]]:
+    """Yield the pairs of a part with their original types."""
+    restorers = [value_types.restorer(kind, value_types.FROM_ARROW) for kind in part.types]
+    with part.open() as file:
+        for batch in read_batches(file):
+            keys, values = map(_restored, batch.columns, restorers)
+            yield from zip(keys, values, strict=True)
+
+
+def _restored(column: pa.Array, restore: Callable[[object], object] | None) -> Iterable[object]:
+    values: list[object] = column.to_pylist()
+    if restore is None:
+        return values
+    return map(restore, values)

@@ -1,0 +1,108 @@
+"""What statistics tell about the values of a column in a file or a row group, in one form for all formats.
+
+A bound is the value as Arrow stores it: an integer for dates, times and decimals, and bytes for text. So it need not be
+one that Python's types can hold, and a truncated string need not be valid UTF-8.
+"""
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+
+from jobrunner.support.encoding.arrow import binary_column
+
+Bound = int | float | bytes | None
+
+_BINARY_TYPES = {
+    pa.string(): pa.binary(),
+    pa.binary(): pa.binary(),
+    pa.large_string(): pa.large_binary(),
+    pa.large_binary(): pa.large_binary(),
+}
+_FLOAT_TYPES = {pa.float32(): np.float32, pa.float64(): np.float64}
+
+
+class ValueRange(msgspec.Struct, frozen=True, gc=False):
+    """No value other than NaN is below `low` or above `high`. A bound of None is unknown."""
+
+    low: Bound = None
+    high: Bound = None
+    may_have_nulls: bool = True
+    may_have_values: bool = True
+    is_constant: bool = False  # All rows are exactly `low`, even if that is NaN or None.
+
+
+UNKNOWN = ValueRange()
+
+
+def value_range(*, low: Any, high: Any, nulls: int | None, rows: int) -> ValueRange:
+    """Return the range for recorded statistics, without those that cannot be true. `rows` is 0 if unknown."""
+    has_nan = any(isinstance(bound, float) and math.isnan(bound) for bound in (low, high))
+    if has_nan or (low is not None and high is not None and low > high):
+        low = high = None
+    has_only_nulls = nulls == rows > 0 and low is None and high is None
+    return ValueRange(low=low, high=high, may_have_nulls=nulls != 0, may_have_values=not has_only_nulls)
+
+
+def constant_range(value: Bound) -> ValueRange:
+    is_null = value is None
+    return ValueRange(low=value, high=value, may_have_nulls=is_null, may_have_values=not is_null, is_constant=True)
+
+
+def has_bounds(kind: pa.DataType) -> bool:
+    """Return True for the types that `array_of_bounds` and `bounds_of` support."""
+    return kind in _BINARY_TYPES or kind in _FLOAT_TYPES or kind == pa.bool_() or _is_stored_as_integer(kind)
+
+
+def _is_stored_as_integer(kind: pa.DataType) -> bool:
+    is_time = pa.types.is_temporal(kind) and not pa.types.is_interval(kind)
+    return bool(is_time or pa.types.is_integer(kind) or pa.types.is_decimal(kind))
+
+
+def fitting_bound(value: int, kind: pa.DataType) -> int | None:
+    """Return a bound if a type that is stored as an integer can hold it, and otherwise None."""
+    if pa.types.is_decimal(kind):
+        fits = abs(value) < 10**kind.precision
+    elif pa.types.is_unsigned_integer(kind):
+        fits = 0 <= value < 1 << kind.bit_width
+    else:
+        half = 1 << (kind.bit_width - 1)
+        fits = -half <= value < half
+    if fits:
+        return value
+    return None
+
+
+def array_of_bounds(bounds: Sequence[Any], kind: pa.DataType) -> pa.Array:
+    """Return the array that stores these values."""
+    is_known = np.array([bound is not None for bound in bounds], bool)
+    validity = pa.py_buffer(np.packbits(is_known, bitorder="little"))
+    if kind in _BINARY_TYPES:
+        column = binary_column([bound or b"" for bound in bounds], _BINARY_TYPES[kind])
+        return pa.Array.from_buffers(kind, len(bounds), [validity, *column.buffers()[1:]])
+    numbers = [0 if bound is None else bound for bound in bounds]
+    if kind in _FLOAT_TYPES:
+        with np.errstate(over="ignore"):
+            data = np.array(numbers, _FLOAT_TYPES[kind]).tobytes()
+    elif kind == pa.bool_():
+        data = np.packbits(np.array(numbers, bool), bitorder="little").tobytes()
+    else:
+        width = kind.bit_width // 8
+        is_signed = not pa.types.is_unsigned_integer(kind)
+        data = b"".join(number.to_bytes(width, "little", signed=is_signed) for number in numbers)
+    return pa.Array.from_buffers(kind, len(bounds), [validity, pa.py_buffer(data)])
+
+
+def bounds_of(array: pa.Array) -> list[Any]:
+    """Return the values that an array stores. It is the inverse of `array_of_bounds`."""
+    kind = array.type
+    if kind in _BINARY_TYPES:
+        return list(array.view(_BINARY_TYPES[kind]).to_pylist())
+    if not _is_stored_as_integer(kind):
+        return list(array.to_pylist())
+    is_signed = not pa.types.is_unsigned_integer(kind)
+    cells = array.view(pa.binary(kind.bit_width // 8)).to_pylist()
+    return [None if cell is None else int.from_bytes(cell, "little", signed=is_signed) for cell in cells]

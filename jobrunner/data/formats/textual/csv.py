@@ -1,0 +1,353 @@
+"""CSV: dicts or record batches on input, and one line per row or pair on output.
+
+`csv_reader.py` parses files, and `csv_schema.py` finds their columns and types in the submitter.
+"""
+
+from __future__ import annotations
+
+import csv
+import re
+import sys
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from datetime import date, time
+from functools import partial
+from itertools import islice
+from typing import Any, BinaryIO
+
+import msgspec
+
+from jobrunner.data.formats.detection import ENDLESS
+from jobrunner.data.formats.inputs import (
+    ByteRange,
+    ReadContext,
+    RecordReader,
+    TableSize,
+)
+from jobrunner.data.formats.lazy_imports import arrow, pa, pa_csv, pc, row_values, value_types
+from jobrunner.data.formats.outputs import (
+    BadOutput,
+    RecordWriter,
+    RowTexts,
+    RowWriter,
+    StoredPart,
+    refuse_durations,
+    refuse_input_options,
+)
+from jobrunner.data.formats.textual.csv_options import CsvOptions
+from jobrunner.data.formats.textual.csv_reader import CsvBatchReader, CsvReader
+from jobrunner.data.formats.textual.csv_schema import check_columns, infer_schema, refuse_inference
+from jobrunner.data.formats.textual.lines import (
+    LineFormat,
+    split_lines,
+)
+from jobrunner.data.formats.textual.sizes import text_table_size
+from jobrunner.data.formats.textual.text import (
+    NotingTexts,
+    NotingWriter,
+    encode_text,
+    format_text,
+    recorded_types,
+    without_numpy,
+    write_lines,
+)
+from jobrunner.data.storage.partition_columns import file_column_types
+from jobrunner.support.spec.column_types import ColumnType
+from jobrunner.support.spec.plan_values import InputFile
+
+_CRLF = "\r\n"  # Makes csv quote fields that contain \r or \n, both of which readers treat as line terminators.
+
+_WRITTEN_ROWS = 1 << 14
+_PLAIN_PLACES_MAX = 6  # A decimal with more places may be written with an exponent.
+_DATASET_TYPES = {"int": "int64", "float": "float64", "bool": "bool", "date": "date32"}  # Others are read as text.
+
+
+class Csv(CsvOptions, frozen=True):
+    """Delimited rows. A quoted field may contain delimiters, newlines and doubled quotes.
+
+    Output supports `delimiter`, `header` and the keyword-only `partition_by`, which is as for Parquet. Rows get a
+    header in each part unless `header` is False, and pairs get none. The other options apply to input.
+
+    - `columns`: the columns to read, by default all. One that a file lacks is None.
+    - `delimiter`: by default a tab for input files named *.tsv, and otherwise a comma.
+    - `names`: the column names, for files without a header. By default they are read from the first row of each file.
+    - `header`: whether the first row is a header. None means yes, unless `names` is given. With neither a header nor
+      `names`, the names are f0, f1 and so on.
+    - `types`: a pyarrow type or its alias for some columns, such as {"amount": "float64"}. Unknown names are rejected.
+    - `infer_types`: a dataset infers the types of the other columns from a sample, unless this is False. In a `Job`
+      they are always text.
+    - `null_values`: spellings of None, such as ["NA"], in all columns. An empty field is None unless it is text.
+    - `quote`: the quote character; "" disables quoting.
+    - `escape`: the character that escapes the next one.
+    - `multiline`: do not split files. Otherwise a large file is rejected if a split boundary falls in a quoted field.
+    - `ragged`: "fill" sets missing trailing fields to None, and drops extra fields that are empty.
+    - `encoding`: as in Text.
+    """
+
+    extension = ".csv"
+    is_text = True
+    preload = ("pyarrow.csv",)
+
+    def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
+        if byte_range.context.batches:
+            return CsvBatchReader(stream, byte_range, self)
+        return CsvReader(stream, byte_range, self)
+
+    def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
+        whole = super().check_files(files, context)
+        if self._scanned is None:  # Otherwise `table_schema` has checked all files.
+            if self.infer_types:
+                refuse_inference(self, files, context)
+            check_columns(self, files, context)
+        return whole
+
+    def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
+        LineFormat.check_files(self, files, msgspec.structs.replace(context, split_bytes=ENDLESS))
+        return infer_schema(self, files, context)
+
+    def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
+        line_ends = partial(self.count_line_ends, before=b"")
+        return text_table_size(files, schema, encoding=self.encoding or context.encoding, rows_max=line_ends)
+
+    def partition_columns(self, file: InputFile) -> dict[str, str]:
+        types = {name: self.types.get(name, kind) for name, kind in file_column_types(file).items()}
+        return {name: kind for name, kind in types.items() if not self.columns or name in self.columns}
+
+    def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
+        return CsvWriter(stream, self._delimiter)
+
+    def reader(self) -> Csv:
+        return Csv(delimiter=self.delimiter, header=False)
+
+    def read_back(self, part: StoredPart) -> Iterator[Any]:
+        return _csv_pairs(part.blocks(), recorded_types(part))
+
+    def check_output_options(self) -> None:
+        refuse_input_options(self, "delimiter", "header")
+
+    def rows_required(self) -> str:
+        if self.header:
+            return "a header needs rows"
+        return super().rows_required()
+
+    def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
+        return CsvRowWriter(stream, schema.names if self.header is not False else [], self._delimiter)
+
+    def stored_schema(self, schema: pa.Schema) -> pa.Schema:
+        refuse_durations(schema, "CSV")
+        return schema
+
+    def row_texts(self) -> RowTexts:
+        return CsvTexts()
+
+    def read_rows(self, part: StoredPart) -> Iterator[Any]:
+        types = {name: kind for name, kind in part.columns.items() if name not in self.partition_by}
+        makes = [value_types.text_restorer("str" if kind == value_types.MIXED else kind) for kind in types.values()]
+        for fields in islice(_written_fields(part.blocks(), self._delimiter), self.header is not False, None):
+            yield {
+                name: None if text is None else make(text)
+                for name, make, text in zip(types, makes, fields, strict=True)
+            }
+
+    def row_dataset_format(self, columns: dict[str, Any]) -> Any:
+        import pyarrow.dataset
+
+        names = [name for name in columns if name not in self.partition_by]
+        types = {name: _DATASET_TYPES.get(str(columns[name]), "string") for name in names}
+        return pyarrow.dataset.CsvFileFormat(
+            pa_csv.ParseOptions(delimiter=self._delimiter, newlines_in_values=True, ignore_empty_lines=False),
+            read_options=pa_csv.ReadOptions(column_names=names if self.header is False else None),
+            convert_options=pa_csv.ConvertOptions(
+                column_types=types, null_values=[""], strings_can_be_null=True, quoted_strings_can_be_null=False
+            ),
+        )
+
+    def row_reading_hint(self, parts: str) -> str:
+        return f"""duckdb.sql("from read_csv('{parts}', header={str(self.header is not False).lower()})")"""
+
+    def dataset_format(self, types: list[Any]) -> Any:
+        import pyarrow.dataset
+
+        parse = pa_csv.ParseOptions(delimiter=_recorded_delimiter(types), newlines_in_values=True)
+        return pyarrow.dataset.CsvFileFormat(parse, read_options=pa_csv.ReadOptions(autogenerate_column_names=True))
+
+    def reading_hint(self, parts: str) -> str:
+        duckdb = f"""duckdb.sql("from read_csv('{parts}', header=false)")"""
+        return f"{duckdb} or polars.read_csv('{parts}', has_header=False)"
+
+
+# --- output ----------------------------------------------------------------------------------------------------------
+
+
+class CsvWriter(NotingWriter):
+    """A writer of one CSV row per pair, without a header. A tuple, list or numpy vector spans several fields.
+
+    All rows must have the same number of fields, or readers would misalign the columns.
+    """
+
+    def __init__(self, file: BinaryIO, delimiter: str) -> None:
+        self._width = 0
+        super().__init__(file, value_types.Notes(cells=True, delimiter=delimiter))
+        self._delimiter = delimiter
+
+    def _form(self, key: Any, value: Any) -> list[str | None]:
+        fields = [*_fields(key), *_fields(value)]
+        self._width = self._width or len(fields)
+        if len(fields) != self._width:
+            raise BadOutput(f"{(key, value)!r:.200} produces a row of {len(fields)} fields, expected {self._width}")
+        return fields
+
+    def _write_chunk(self, forms: list[list[str | None]]) -> None:
+        rows = _Rows()
+        csv.writer(rows, delimiter=self._delimiter, lineterminator=_CRLF).writerows(forms)
+        lines = [row.removesuffix(_CRLF) for row in rows]
+        for number, form in enumerate(forms):
+            if "" in form:
+                lines[number] = self._delimiter.join(map(self._field, form))
+        self._file.write(encode_text("\n".join([*lines, ""])))
+
+    def _field(self, text: str | None) -> str:
+        """Format a field as csv does, but quote an empty string to distinguish it from None."""
+        if text is None:
+            return ""
+        is_plain = text and not any(special in text for special in (self._delimiter, '"', "\r", "\n"))
+        if is_plain:
+            return text
+        return '"' + text.replace('"', '""') + '"'
+
+
+class CsvTexts(NotingTexts):
+    """A converter of rows to one column of unquoted text for each field."""
+
+    def encode(self, rows: list[dict[str, Any]], omitted: Sequence[str]) -> dict[str, Any]:
+        columns = row_values.transpose(rows)
+        self._note(columns)
+        return {name: None if name in omitted else _text_column(name, values) for name, values in columns.items()}
+
+    def encode_batch(self, batch: pa.RecordBatch, omitted: Sequence[str]) -> dict[str, Any]:
+        self._merge(dict.fromkeys(batch.schema.names, "null"))  # Records the order of the fields.
+        direct = pa.schema([field for field in batch.schema if _is_spelled_alike(field.type)])
+        self.declare(direct)
+        columns = {name: batch.column(name).cast(pa.string()) for name in direct.names}
+        if others := [name for name in batch.schema.names if name not in columns]:
+            columns |= self.encode(self._captured_rows(batch.select(others)), omitted)
+        return {name: columns[name] for name in batch.schema.names}
+
+
+def _is_spelled_alike(kind: pa.DataType) -> bool:
+    """Return True if Arrow writes the values of a type as `_field` does."""
+    if pa.types.is_decimal128(kind):
+        return bool(0 <= kind.scale <= _PLAIN_PLACES_MAX)
+    return bool(pa.types.is_integer(kind)) or kind in (pa.string(), pa.large_string(), pa.bool_(), pa.date32())
+
+
+def _text_column(name: str, values: list[Any]) -> Any:
+    kinds = set(map(type, values))
+    try:
+        if kinds in ({int}, {float}):
+            values = list(map(repr, values))
+        elif not kinds <= {str, type(None)}:
+            values = [one if type(one) is str or one is None else _field(one) for one in values]
+    except (BadOutput, ValueError) as error:
+        raise BadOutput(f"field {name!r}: {error}") from error
+    return arrow.text_column(values)
+
+
+class CsvRowWriter(RowWriter):
+    """A writer of text columns. As for pairs, an empty string is quoted to distinguish it from None."""
+
+    def __init__(self, stream: BinaryIO, header: Sequence[str], delimiter: str) -> None:
+        self._stream = stream
+        self._delimiter = delimiter
+        if header:
+            self._write([arrow.text_column([name]) for name in header])
+
+    def write_batch(self, batch: pa.RecordBatch) -> None:
+        for start in range(0, len(batch), _WRITTEN_ROWS):
+            self._write(batch.slice(start, _WRITTEN_ROWS).columns)
+
+    def _write(self, columns: list[pa.Array]) -> None:
+        nothing, end, delimiter = map(arrow.text_scalar, ("", "\n", self._delimiter))
+        lines = pc.binary_join_element_wise(*(pc.coalesce(self._quoted(one), nothing) for one in columns), delimiter)
+        write_lines(self._stream, pc.binary_join_element_wise(lines, nothing, end))
+
+    def _quoted(self, column: pa.Array) -> pa.Array:
+        special = pc.match_substring_regex(column.view(pa.binary()), f'^$|["\\r\\n\\x{ord(self._delimiter):02x}]')
+        if not special.true_count:
+            return column
+        nothing = arrow.text_scalar("")
+        quote = arrow.text_scalar('"')
+        quoted = pc.binary_join_element_wise(quote, pc.replace_substring(column, '"', '""'), quote, nothing)
+        return pc.if_else(special, quoted, column)
+
+
+def _written_fields(blocks: Iterable[bytes], delimiter: str) -> Iterator[list[str | None]]:
+    """Yield the fields of each row of CsvRowWriter. The `csv` module cannot tell a quoted empty field from None."""
+    field = re.compile(f'"((?:[^"]++|"")*+)"|([^{re.escape(delimiter)}]*)')
+    held: list[str] = []
+    quotes = 0
+    for data in split_lines(blocks):
+        held.append(data.decode("utf-8", "surrogateescape"))
+        quotes += held[-1].count('"')
+        if quotes % 2:  # A quoted field continues in the next line.
+            continue
+        line = "\n".join(held)
+        held = []
+        if '"' not in line:
+            yield [text or None for text in line.split(delimiter)]
+            continue
+        fields: list[str | None] = []
+        position = 0
+        while position <= len(line) and (found := field.match(line, position)):
+            quoted, plain = found.groups()
+            if quoted is None:
+                fields.append(plain or None)
+            else:
+                fields.append(quoted.replace('""', '"'))
+            position = found.end() + 1
+        yield fields
+
+
+class _Rows(list[str]):
+    """A file-like list that collects the rows written by csv."""
+
+    write = list.append
+
+
+def _fields(value: object) -> list[str | None]:
+    value = without_numpy(value)
+    cells = map(without_numpy, value) if isinstance(value, tuple | list) else [value]
+    return [cell if isinstance(cell, str) or cell is None else _field(cell) for cell in cells]
+
+
+def _field(value: object) -> str:
+    if isinstance(value, date | time):
+        return value.isoformat()
+    return format_text(value)
+
+
+def _csv_pairs(blocks: Iterable[bytes], types: Sequence[ColumnType]) -> Iterator[tuple[Any, Any]]:
+    """Yield the pairs of CSV data. The leading fields of a row are the key; a row may span lines."""
+    make_key, width = _field_reader(types[0])
+    make_value, _ = _field_reader(types[1])
+    delimiter = _recorded_delimiter(types)
+    lines = (line.decode("utf-8", "surrogateescape") + "\n" for line in split_lines(blocks))
+    csv.field_size_limit(sys.maxsize)
+    for row in csv.reader(lines, delimiter=delimiter, strict=True):
+        yield make_key(row[:width]), make_value(row[width:])
+
+
+def _recorded_delimiter(types: Sequence[Any]) -> str:
+    """Return the delimiter of a part of pairs. Unless it is a comma, it follows the types of keys and values."""
+    if len(types) > 2:
+        return str(types[2])
+    return ","
+
+
+def _field_reader(kind: ColumnType) -> tuple[Callable[[list[str]], Any], int]:
+    """Return a function that rebuilds a key or value from its fields, and the number of fields it takes."""
+    if isinstance(kind, list) and kind[0] in ("tuple of", "list of"):
+        makes = list(map(value_types.text_restorer, kind[1:]))
+        whole = tuple if kind[0] == "tuple of" else list
+        return lambda fields: whole([make(field) for make, field in zip(makes, fields, strict=True)]), len(makes)
+    make_one = value_types.text_restorer(kind)
+    return lambda fields: make_one(fields[0]), 1

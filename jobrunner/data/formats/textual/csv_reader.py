@@ -1,0 +1,542 @@
+"""CSV input: the readers of dicts and of record batches.
+
+A row ends at an unquoted \\n, \\r\\n or \\r. It belongs to the byte range in which it starts and must also end there,
+so splitting a file inside a quoted field raises an error. `Csv(multiline=True)` disables splitting. A compressed file
+is read from its start, so its rows may cross a boundary. They belong to the range in which their last line starts.
+
+Python's `csv` module defines the syntax. Arrow is much faster, but accepts text after a closing quote and unterminated
+quotes, so it is used only for data on which both parsers agree.
+"""
+
+from __future__ import annotations
+
+import csv
+import io
+import re
+import sys
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from functools import cached_property
+from itertools import accumulate
+from typing import TYPE_CHECKING, Any, BinaryIO
+
+import msgspec
+
+from jobrunner.data.formats.bad_records import line_numbers
+from jobrunner.data.formats.detection import open_text
+from jobrunner.data.formats.inputs import BadRecord, ByteRange, dicts_of, ignore_record
+from jobrunner.data.formats.lazy_imports import arrow, np, pa, pa_csv, row_values, value_texts
+from jobrunner.data.formats.textual.csv_options import CsvOptions
+from jobrunner.data.formats.textual.lines import BatchReader, LineReader
+from jobrunner.data.storage.filesystem import open_input, read_exactly
+from jobrunner.data.storage.partition_columns import file_columns
+from jobrunner.data.storage.urls import shown_url
+from jobrunner.support.errors import BadInput
+from jobrunner.support.ids import RecordPosition
+from jobrunner.support.spec.file_counts import UNDECODABLE
+
+if TYPE_CHECKING:
+    import _csv
+
+# Common spellings of a missing value. They are None only if `null_values` lists them, which messages suggest.
+NULL_SPELLINGS = ("NA", "N/A", "n/a", "#N/A", "NULL", "null", "None", "\\N", "-", "?")
+
+SAMPLE_BLOCK_BYTES = 1 << 18  # The size of a read of only some rows.
+
+_LINE = re.compile(rb"[^\r\n]*(?:\r\n|\r|\n)|[^\r\n]+")
+_CUT = "if quoted fields contain newlines, use Csv(multiline=True) to read the file without splitting it"
+_HEADER_BYTES = 1 << 14  # The first read for a header.
+_TEXT = "string"
+
+
+class _Progress(msgspec.Struct):
+    """Parser state that changes while a block of lines is decoded."""
+
+    is_header_due: bool = False  # The header row has not been read yet.
+    skipped: int = 0  # Rows of the block up to and including the header.
+    rest: int = 0  # Trailing bytes of the block that belong to an incomplete row.
+
+
+class _CsvReaderBase(LineReader):
+    """Base class of the CSV readers."""
+
+    _progress: _Progress
+    _names: tuple[str, ...] | None = None
+    _started = 0  # Start offset of the byte range.
+    _is_last = False  # The current block is the last one of the byte range.
+    _has_torn_row = False  # A row in the byte range was skipped because of malformed quoting.
+
+    def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: CsvOptions) -> None:
+        super().__init__(stream, byte_range, options.encoding)
+        self.options = options
+        self._delimiter = options.delimiter_of(byte_range.file)
+        csv.field_size_limit(sys.maxsize)  # input.line_bytes_max limits the size of a row.
+
+    def position(self, record: int) -> RecordPosition:
+        return super().position(self._progress.skipped + record)
+
+    def _record_starts(self) -> list[int]:
+        """Reparse the block. The last offset is that of a malformed row, or else the end."""
+        line_starts = [0, *accumulate(map(len, _LINE.findall(self._data)))]
+        rows = self._parse_block(self._data)
+        keeps_blank = len(self.names()) == 1
+        starts = []
+        begins = 0
+        with suppress(csv.Error):
+            for row in rows:
+                if row or keeps_blank:
+                    starts.append(line_starts[begins])
+                begins = rows.line_num
+        return [*starts, line_starts[min(begins, len(line_starts) - 1)]]
+
+    def _parse_block(self, data: bytes) -> _csv.Reader:
+        """Return a `csv` reader of a block. It neither rejects nor counts undecodable bytes."""
+        text, _ = self._text.keep(data)
+        return csv.reader(io.StringIO(text, newline=""), **self._dialect())
+
+    def _whole_lines(self, file: BinaryIO, size: int, start: int, end: int) -> Iterator[bytes]:
+        """Yield blocks of complete lines. An incomplete last row is carried over to the next block."""
+        self._started = start
+        self._is_last = False
+        self._has_torn_row = False
+        self._progress = _Progress(is_header_due=start == 0 and self.options.has_header)
+        held: list[bytes] = []
+        held_bytes = 0
+        wanted = 0
+        for data in super()._whole_lines(file, size, start, end):
+            held.append(data)
+            held_bytes += len(data)
+            held_end = self._offset + held_bytes
+            if held_bytes < wanted and self._side(held_end - len(data)) == self._side(held_end):
+                continue
+            data = b"".join(held)
+            self._progress.rest = 0
+            yield data
+            held_bytes = self._progress.rest
+            held = []
+            if held_bytes:
+                held.append(data[-held_bytes:])
+            wanted = 2 * held_bytes  # Doubling avoids reparsing a long row once per block.
+            self._offset -= held_bytes
+            if held_bytes > self._line_bytes_max:
+                self._refuse_long_line(self._offset)
+        if held:
+            self._is_last = True
+            yield b"".join(held)
+
+    def _discard(self, data: bytes) -> None:
+        """Parse a block if its last row may be incomplete. The range that owns the block reports its bad records."""
+        is_simple = self._text.encoding == "utf-8" and not self._has_escapes(data)
+        if is_simple and not self._progress.is_header_due and self._is_clean(data):
+            return
+
+        def parse(block: bytes) -> Iterable[object]:
+            return self._fields(self._decode_text(block))
+
+        counters = self._counters
+        skip_record = self.skip_record
+        self._counters = {}
+        if skip_record is None:
+            parse(data)
+        else:
+            self.skip_record = ignore_record
+            deque(self._skip_bad_records(data, parse), maxlen=0)
+        self._counters = counters
+        self.skip_record = skip_record
+
+    def _is_clean(self, data: bytes) -> bool:
+        return _quotes_are_clean(data, quote=self.options.quote, delimiter=self._delimiter)
+
+    def _has_escapes(self, data: bytes) -> bool:
+        escape = self.options.escape
+        return bool(escape) and escape.encode() in data
+
+    def names(self) -> Sequence[str]:
+        """Return the column names of the file.
+
+        Raises BadInput if the header has duplicate names, or spells a column of `options.types` differently.
+        """
+        if self.options.names:
+            return self.options.names
+        if self._names is None:
+            row = self.first_row()
+            if self.options.has_header:
+                names = tuple(row)
+            else:
+                names = tuple(f"f{number}" for number in range(len(row)))
+            if len(set(names)) < len(names):
+                raise BadInput(f"{self.url}: the header has duplicate column names", url=self.url, offset=0)
+            self._refuse_misspelt_types(names)
+            self._names = names
+        return self._names
+
+    def _refuse_misspelt_types(self, names: Sequence[str]) -> None:
+        """Reject near matches of typed columns, which would silently remain strings. Missing columns are allowed."""
+        untyped = {_letters(name): name for name in names if name not in self.options.types}
+        for name in self.options.types:
+            if name not in names and (found := untyped.get(_letters(name))):
+                why = f"Csv(types=...) names {name!r}, but the file spells it {found!r}; add that spelling to the types"
+                raise BadInput(f"{self.url}: {why}", url=self.url, offset=0)
+
+    def first_row(self) -> list[str]:
+        """Return the first non-blank row, which may be longer than a block."""
+        with open_input(self.url, range_bytes=SAMPLE_BLOCK_BYTES) as file:
+            text = open_text(file, self.url, encoding=self._encoding)
+            if text.foreign:
+                raise BadInput(f"{shown_url(self.url)}: found {text.foreign}", url=self.url, offset=0)
+            data = text.ahead
+            while True:
+                block = read_exactly(text.file, max(_HEADER_BYTES, len(data)))
+                data += block
+                lines = io.StringIO(text.keep(data)[0], newline="")
+                rows = csv.reader(lines, **{**self._dialect(), "strict": False})
+                first = next(filter(None, rows), [])
+                if not block or next(lines, None) is not None:
+                    return first
+                if len(data) > self._line_bytes_max:
+                    self._refuse_long_line(0)
+
+    def _dialect(self) -> dict[str, Any]:
+        options = self.options
+        return {
+            "delimiter": self._delimiter,
+            "quotechar": options.quote or None,
+            "quoting": csv.QUOTE_MINIMAL if options.quote else csv.QUOTE_NONE,
+            "escapechar": options.escape or None,
+            "strict": True,
+        }
+
+    def _fields(self, text: str) -> Sequence[Sequence[str | None]]:
+        """Parse text into the fields of each column, or into nothing if it has no rows. Raises BadInput."""
+        options = self.options
+        width = len(self.names())
+        progress = self._progress
+        progress.skipped = 0
+        if self._has_torn_row and not self._lines_are_rows():
+            raise self._no_row(0, "unbalanced quotes, after a row that was skipped for malformed quoting")
+        is_quoted = any(special in text for special in (options.quote, options.escape) if special)
+        if is_quoted or (columns := _split_columns(text, self._delimiter, width)) is None:
+            return list(zip(*self._rows(text), strict=True))
+        if progress.is_header_due:
+            progress.skipped = 1
+            progress.is_header_due = False
+            if len(columns[0]) == 1:
+                return []
+            return [column[1:] for column in columns]
+        return columns
+
+    def _rows(self, text: str) -> Sequence[Sequence[str | None]]:
+        """Parse text into rows with one field per column. Raises BadInput."""
+        rows = self._split_rows(text)
+        width = len(self.names())
+        progress = self._progress
+        if progress.is_header_due and any(rows):
+            header = next(number for number, row in enumerate(rows) if row)
+            progress.skipped = 1
+            if width == 1:  # Blank lines are rows too.
+                progress.skipped += header
+            progress.is_header_due = False
+            del rows[: header + 1]
+        if not all(rows):
+            if width == 1:
+                rows = [row or [""] for row in rows]
+            else:
+                rows = list(filter(None, rows))
+        if set(map(len, rows)) - {width}:
+            return [row if len(row) == width else self._fitted(number, row, width) for number, row in enumerate(rows)]
+        return rows
+
+    def _fitted(self, number: int, row: list[str], width: int) -> Sequence[str | None]:
+        """Pad or trim a row to the number of columns, if `options.ragged` allows it."""
+        if self.options.ragged == "fill" and not any(row[width:]):
+            padding = [None] * (width - len(row))
+            return [*row[:width], *padding]
+        why = f"{len(row)} fields, expected {width}"
+        if self._started:
+            why += f"; {_CUT}"
+        raise self._bad_row(number, why)
+
+    def _split_rows(self, text: str) -> list[list[str]]:
+        """Parse rows with `csv`, returning [] for a blank line. Sets `rest` if the last row is incomplete."""
+        try:
+            return list(csv.reader(io.StringIO(text, newline=""), **self._dialect()))
+        except csv.Error:
+            pass
+        rows: list[list[str]] = []
+        lines = io.StringIO(text, newline="")
+        reader = csv.reader(lines, **self._dialect())
+        read = 0
+        try:
+            for row in reader:
+                rows.append(row)
+                read = reader.line_num
+        except csv.Error as error:
+            if next(lines, None) is not None or "end of data" not in str(error):
+                why = f"invalid CSV row: {error}"
+                if '\\"' in text:
+                    why += "; if quotes are escaped, set Csv(escape=...)"
+                if self._lines_are_rows():
+                    raise self._bad_row(self._count_records(rows), why) from error
+                raise self._no_row(self._count_records(rows), why) from error
+            if self._is_last:
+                raise self._no_row(self._count_records(rows), f"unterminated quoted field; {_CUT}") from error
+            rest = b"".join(_LINE.findall(self._data)[read:])
+            self._progress.rest = len(rest)
+            _, undecodable = self._text.keep(rest)
+            if undecodable:  # They are counted again with the next block.
+                self._counters[UNDECODABLE] = self._counters.get(UNDECODABLE, 0) - undecodable
+        return rows
+
+    def _count_records(self, rows: list[list[str]]) -> int:
+        """Count rows, excluding the header and (unless there is only one column) blank lines."""
+        if len(self.names()) == 1:
+            count = len(rows)
+        else:
+            count = sum(map(bool, rows))
+        if self._progress.is_header_due and count:
+            return count - 1
+        return count
+
+    def _lines_are_rows(self) -> bool:
+        """Return True if every line has an even number of quotes, and no line terminator is quoted or escaped.
+
+        In that case no row spans lines, so even a malformed row ends with its line.
+        """
+        quote = self.options.quote.encode()
+        escape = self.options.escape.encode()
+        data = self._data
+        if escape and escape in data:
+            escaped = re.compile(re.escape(escape) + b"(.)", re.DOTALL)
+            if {b"\r", b"\n"}.intersection(escaped.findall(data)):
+                return False
+            data = escaped.sub(b"", data)
+        if not quote:
+            return True
+        if any(line.count(quote) % 2 for line in _LINE.findall(data)):
+            return False
+        return not any(self._ends_in_quotes(line) for line in _LINE.findall(self._data) if quote in line)
+
+    def _ends_in_quotes(self, line: bytes) -> bool:
+        """Return True for a line such as `5","a`, whose first quote is literal because it does not start a field."""
+        try:
+            next(csv.reader([self._text.keep(line)[0]], **self._dialect()))
+        except csv.Error as error:
+            return "end of data" in str(error)
+        return False
+
+    def _record_ends(self, data: bytes) -> list[int]:
+        ends = list(accumulate(map(len, _LINE.findall(data))))
+        rows = self._parse_block(data)
+        row_ends: list[int] = []
+        try:
+            for _ in rows:
+                row_ends.append(ends[rows.line_num - 1])
+        except csv.Error:
+            if self._lines_are_rows():
+                return ends
+            row_ends.append(len(data))  # The last row is incomplete.
+        return row_ends
+
+    def _skip_record(self, data: bytes, error: BadRecord) -> None:
+        if self._progress.is_header_due:  # If the header were skipped, the next row would replace it.
+            raise error.as_fatal() from error
+        if isinstance(error.__cause__, csv.Error):
+            self._has_torn_row = True
+        super()._skip_record(data, error)
+
+    def _no_row(self, number: int, why: str) -> BadInput:
+        """Return the error for a row whose end is unknown. It is fatal, because later lines may belong to the row."""
+        return self._bad_row(number, why).as_fatal()
+
+    def _bad_row(self, number: int, why: str) -> BadRecord:
+        if self._progress.is_header_due:
+            self._progress.skipped = 1
+        return self._bad(number, why)
+
+    @cached_property
+    def _wanted(self) -> dict[str, str]:
+        """The columns to convert, with the names of their types. The file may lack those of `options.columns`."""
+        options = self.options
+        names = self.names()
+        if options._scanned is None:
+            in_path = file_columns(self._range.file).keys() - set(names)
+            return {name: options.types.get(name, _TEXT) for name in options.columns or names if name not in in_path}
+        wanted = dict(options._scanned)
+        if self.skip_record is not None:  # The rows that are skipped must not depend on the columns that are used.
+            declared = {name: kind for name, kind in options.types.items() if name in (options.columns or names)}
+            wanted = declared | wanted
+        return {name: wanted[name] for name in names if name in wanted}
+
+    def _text_fields(self, text: str) -> tuple[dict[str, Sequence[str | None]], int]:
+        """Parse text. Return the fields of the wanted columns, with None for `null_values`, and the number of rows."""
+        columns = self._fields(text)
+        if not columns:
+            return {}, 0
+        fields = {name: column for name, column in zip(self.names(), columns, strict=True) if name in self._wanted}
+        if nulls := frozenset(self.options.null_values):
+            for name, column in fields.items():
+                fields[name] = [None if field in nulls else field for field in column]
+        return fields, len(columns[0])
+
+    def _typed(self, name: str, texts: pa.Array) -> pa.Array:
+        """Convert a wanted column to its type. Raises BadInput."""
+        kind = value_texts.named_type(self._wanted[name])
+        is_inferred = name not in self.options.types
+        try:
+            return value_texts.parse_texts(texts, kind, is_inferred=is_inferred)
+        except value_texts.Misfit as misfit:
+            if is_inferred:
+                raise self._wrongly_inferred(name, misfit, texts) from None
+            why = f"column {name}: {misfit.text!r:.100} is not a valid {_shown_type(kind)}"
+            if misfit.text in NULL_SPELLINGS and self.skip_record is None:
+                why += f"; {self._null_advice(misfit.text)}"
+            raise self._bad_row(misfit.row, why) from None
+
+    def _wrongly_inferred(self, name: str, misfit: value_texts.Misfit, texts: pa.Array) -> BadInput:
+        """Return the error for a value unlike the sample. It is fatal, because the fault is not that of the row."""
+        offset = self.position(misfit.row).offset
+        (line,) = line_numbers(self.url, self.options, [offset], encoding=self._encoding)
+        where = f"line {line}"
+        if line is None:
+            where = f"the line at byte {offset}"
+        inferred = _shown_type(value_texts.named_type(self._wanted[name]))
+        wider = _TEXT
+        if inferred == "int64" and value_texts.infer_type(texts[: misfit.row + 1]) == pa.float64():
+            wider = "float64"
+        advice = f"declare its type, as in types={{{name!r}: {wider!r}}}"
+        if misfit.text in NULL_SPELLINGS:
+            advice = f"{self._null_advice(misfit.text)}, or {advice}"
+        why = f"{misfit.text!r:.100} does not fit {inferred}, the type that was inferred from a sample"
+        message = f"{shown_url(self.url)}, {where}, column {name!r}: {why}; {advice}"
+        return BadInput(message, url=self.url, offset=offset)
+
+    def _null_advice(self, text: str) -> str:
+        return f"pass null_values={[*self.options.null_values, text]} to read it as None"
+
+
+class CsvReader(_CsvReaderBase):
+    """A reader of lists of dicts."""
+
+    def _decode(self, data: bytes) -> list[Any]:
+        fields, rows = self._text_fields(self._decode_text(data))
+        if not rows or not self._wanted:
+            return [{} for _ in range(rows)]
+        columns: list[Sequence[object]] = []
+        for name, kind in self._wanted.items():
+            if name not in fields:
+                columns.append([None] * rows)
+            elif kind == _TEXT:
+                columns.append(fields[name])
+            else:
+                columns.append(arrow.python_values(self._typed(name, arrow.text_column(fields[name]))))
+        return dicts_of(list(self._wanted), columns)
+
+
+class CsvBatchReader(_CsvReaderBase, BatchReader):
+    """A reader of record batches."""
+
+    def _batches(self, data: bytes) -> Iterable[pa.RecordBatch]:
+        data = self._valid(data)
+        table = self._by_arrow(data, self.names())
+        if table is None:
+            fields, rows = self._text_fields(data.decode("utf-8", "surrogatepass"))
+            texts = {name: arrow.text_column(column) for name, column in fields.items()}
+        else:
+            rows = len(table)
+            texts = {name: _one_array(table[name]) for name in table.column_names}
+        if not rows:
+            return
+        columns = {}
+        for name, kind in self._wanted.items():
+            if name in texts:
+                columns[name] = self._typed(name, texts[name])
+            else:
+                columns[name] = pa.nulls(rows, value_texts.named_type(kind))
+        yield pa.RecordBatch.from_struct_array(row_values.struct_of(columns, rows))
+
+    def _by_arrow(self, data: bytes, names: Sequence[str]) -> pa.Table | None:
+        """Parse the wanted columns with Arrow, as text. Return None if Arrow might disagree with `csv`."""
+        options = self.options
+        progress = self._progress
+        if self._has_torn_row or self._has_escapes(data) or not self._is_clean(data):
+            return None
+        if progress.is_header_due and data[:1] in (b"\n", b"\r"):
+            return None
+        pa.enable_signal_handlers(False)  # Otherwise Arrow intercepts Ctrl-C while reading CSV.
+        convert = pa_csv.ConvertOptions(
+            column_types=dict.fromkeys(names, pa.string()),
+            include_columns=[name for name in names if name in self._wanted] or names[:1],  # Empty would mean all.
+            null_values=options.null_values,
+            strings_can_be_null=bool(options.null_values),
+            check_utf8=False,
+        )
+        read = pa_csv.ReadOptions(
+            use_threads=False,
+            block_size=len(data) + 1,
+            column_names=list(names),
+            skip_rows_after_names=progress.is_header_due,
+        )
+        parse = pa_csv.ParseOptions(
+            delimiter=self._delimiter,
+            quote_char=options.quote or False,
+            newlines_in_values=True,
+            ignore_empty_lines=len(names) > 1,
+        )
+        try:
+            table = pa_csv.read_csv(pa.BufferReader(data), read, parse, convert)
+        except pa.ArrowInvalid:  # A row has the wrong number of fields; `_rows` handles that.
+            return None
+        progress.skipped = int(progress.is_header_due)
+        progress.is_header_due = False
+        return table
+
+
+def _one_array(column: pa.ChunkedArray) -> pa.Array:
+    if column.num_chunks == 1:  # `combine_chunks` would copy it.
+        return column.chunk(0)
+    return column.combine_chunks()
+
+
+def _split_columns(text: str, delimiter: str, width: int) -> list[list[str]] | None:
+    """Split unquoted lines into columns. Return None if a line is blank or does not have `width` fields."""
+    if "\r" in text:
+        text = text.replace("\r\n", "\n").replace("\r", "\n")
+    text = text.removesuffix("\n")
+    marked = text.replace("\n", f"{delimiter}\n{delimiter}")  # Each newline becomes a field of its own.
+    newlines = (len(marked) - len(text)) // 2
+    fields = marked.split(delimiter)
+    step = width + 1
+    if width < 2 or len(fields) != step * newlines + width:
+        return None
+    if fields[width::step].count("\n") != newlines:
+        return None
+    return [fields[number::step] for number in range(width)]
+
+
+def _shown_type(kind: pa.DataType) -> str:
+    return str(kind).replace("double", "float64")
+
+
+def _letters(name: str) -> str:
+    return re.sub(r"[\s_-]", "", name).casefold()
+
+
+def _quotes_are_clean(data: bytes, *, quote: str, delimiter: str) -> bool:
+    """Return True if all quotes are balanced, and each one delimits a field or is doubled inside one."""
+    if not quote or quote.encode() not in data:
+        return True
+    codes = np.frombuffer(b"\n" + data + b"\n", np.uint8)
+    quotes = np.flatnonzero(codes == ord(quote))
+    if len(quotes) % 2:
+        return False
+    opening = quotes[0::2]
+    closing = quotes[1::2]
+    ends = np.zeros(256, bool)
+    ends[[ord("\n"), ord("\r"), ord(delimiter)]] = True
+    doubled = opening[1:] == closing[:-1] + 1
+    opens = ends[codes[opening - 1]]
+    closes = ends[codes[closing + 1]]
+    if not (opens[0] and closes[-1]):
+        return False
+    return bool((opens[1:] | doubled).all() and (closes[:-1] | doubled).all())

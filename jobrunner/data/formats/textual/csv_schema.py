@@ -1,0 +1,252 @@
+"""The columns of CSV files and their types, as the submitter finds them.
+
+The names come from the headers of all files, and the types from a sample: all rows of a small input, and otherwise
+evenly spaced places in evenly spaced files. The sample depends only on the files, never on the splits or the settings
+that choose them.
+"""
+
+from __future__ import annotations
+
+import io
+import logging
+import shlex
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import lru_cache, partial
+from typing import BinaryIO
+
+from msgspec.structs import replace
+
+from jobrunner.data.formats.detection import ENDLESS, HEAD_BYTES
+from jobrunner.data.formats.inputs import ByteRange, ReadContext, ignore_record, map_files, sample_of
+from jobrunner.data.formats.lazy_imports import arrow, np, pa, pc, value_texts
+from jobrunner.data.formats.textual.csv_options import CsvOptions
+from jobrunner.data.formats.textual.csv_reader import NULL_SPELLINGS, SAMPLE_BLOCK_BYTES, CsvBatchReader, CsvReader
+from jobrunner.data.storage.filesystem import is_file_server, open_input, read_exactly
+from jobrunner.data.storage.partition_columns import file_columns
+from jobrunner.data.storage.urls import is_local, shown_url
+from jobrunner.support.errors import BadInput, SpecError, TaskError
+from jobrunner.support.spec.plan_values import UNSIZED, InputFile
+
+SAMPLE_BYTES = 16 << 20  # Of text. The sampled files share it equally, but each gives at least one block.
+_SAMPLED_FILES = 32  # Apart from those that introduce a column.
+_PLACES = 8  # In a file that exceeds its share.
+
+logger = logging.getLogger(__name__)
+
+
+def check_columns(options: CsvOptions, files: Sequence[InputFile], context: ReadContext) -> None:
+    """Raise SpecError if the options name columns that no file has. Usually reads at most one header."""
+    files = [file for file in files if file.bytes]
+    sample = sample_of(files[::-1])  # Newer files tend to sort last, and to have more columns.
+    named = {*options.types, *options.columns}
+    if not named and not options.names:
+        return
+    found: dict[str, object] = {}
+    for file in sample:
+        try:
+            names = _names_of(options, context, file)
+        except (PermissionError, TaskError):  # The task that reads the file reports this.
+            return
+        if names:
+            found |= dict.fromkeys([*names, *file_columns(file)])
+        if found.keys() >= named:
+            return
+    if found:
+        problem = _describe_unknown(options, found)
+        if len(sample) == len(files):
+            raise SpecError(problem)
+        logger.warning("%s, based on %d of %d files", problem, len(sample), len(files))
+
+
+def refuse_inference(options: CsvOptions, files: Sequence[InputFile], context: ReadContext) -> None:
+    """Raise SpecError for files that would be read as text although types were asked for, unless they are empty."""
+    try:
+        if infer_schema(options, files, context) is None:
+            return
+    except TaskError as error:
+        raise SpecError(f"input: {error.message}") from error
+    except OSError as error:
+        raise SpecError(shown_url(f"input: cannot infer the types: {error}; pass infer_types=False")) from error
+    raise SpecError("Csv: types are inferred only for read_csv; pass infer_types=False, and declare them with types=")
+
+
+def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
+    """Return the columns of all files in the order of their first appearance, or None if no file has any.
+
+    Raises SpecError, BadInput, BadCompression or OSError.
+    """
+    files = [file for file in files if file.bytes]
+    first_files: dict[str, InputFile] = {}
+    for file, header in zip(files, map_files(partial(_names_of, options, context), files), strict=True):
+        for name in header:
+            first_files.setdefault(name, file)
+    names = list(first_files or options.names)
+    if not names:
+        return None
+    found = dict.fromkeys([*names, *(name for file in files for name in file_columns(file))])
+    if not found.keys() >= {*options.types, *options.columns}:
+        raise SpecError(_describe_unknown(options, found))
+    if options.columns:
+        names = [name for name in options.columns if name in names]
+    types = {name: value_texts.named_type(kind) for name, kind in options.types.items()}
+    unknown = [name for name in names if name not in types]
+    if unknown and files and options.infer_types is not False:
+        sampled = _sampled_files(files, required={first_files[name] for name in unknown})
+        sample = _sample(options, sampled, unknown, context)
+        types |= _preferred_types(options, {name: sample.get(name, arrow.text_column([])) for name in unknown})
+        sample = {name: texts for name, texts in sample.items() if name not in types}
+        types |= {name: value_texts.infer_type(texts) for name, texts in sample.items()}
+        _suggest_null_values(options, files[0], {name: sample[name] for name in sample if types[name] == pa.string()})
+    return pa.schema([(name, types.get(name, pa.string())) for name in names])
+
+
+def _preferred_types(options: CsvOptions, sample: Mapping[str, pa.Array]) -> dict[str, pa.DataType]:
+    """Return the preferred types that hold their columns' samples without a loss."""
+    types = {}
+    for name, type_name in options._preferred:
+        if name in sample:
+            kind = value_texts.named_type(type_name)
+            with suppress(value_texts.Misfit):
+                value_texts.parse_texts(sample[name], kind, is_inferred=True)
+                types[name] = kind
+    return types
+
+
+# --- names -----------------------------------------------------------------------------------------------------------
+
+
+def _names_of(options: CsvOptions, context: ReadContext, file: InputFile) -> Sequence[str]:
+    """Return the column names of a file. Raises SpecError if its header would be read as a row."""
+    untyped = replace(options, types={})
+    reader = CsvReader(io.BytesIO(), ByteRange(file, 0, 0, context), untyped)  # It opens the file itself.
+    if options.names and options.header is None and set(reader.first_row()) >= set(options.names):
+        raise SpecError(
+            f"Csv: found names={list(options.names)}, which is for files without a header, but {shown_url(file.url)} "
+            "starts with these names; use columns= to select columns, or say header=True or header=False"
+        )
+    return reader.names()
+
+
+def _describe_unknown(options: CsvOptions, found: Mapping[str, object]) -> str:
+    allowed = f"columns of the input ({', '.join(map(repr, found)):.500})"
+    if unknown := [name for name in options.columns if name not in found]:
+        fix = "names= gives names to the columns of files without a header"
+        return f"Csv: found columns {', '.join(map(repr, unknown))}, allowed: {allowed}; {fix}"
+    unknown = [name for name in options.types if name not in found]
+    return f"Csv: found types for {', '.join(map(repr, unknown))}, allowed: {allowed}"
+
+
+# --- the sample ------------------------------------------------------------------------------------------------------
+
+
+class _SampleReader(CsvBatchReader):
+    text_bytes = 0  # Read so far.
+    has_line_breaks = False  # A quoted field spans lines, so a line need not start a row.
+
+    def _block_bytes(self) -> int:
+        return SAMPLE_BLOCK_BYTES
+
+    def first_batches(self, text_bytes: int) -> list[pa.RecordBatch]:
+        """Return the rows in about the first `text_bytes` of the range, or those before an error."""
+        batches = []
+        with suppress(BadInput):  # The job reports it, according to its settings.
+            for batch in self.batches():
+                batches.append(batch)
+                self.text_bytes += len(self._data)
+                self.has_line_breaks |= self._has_odd_quotes()
+                if self.text_bytes >= text_bytes:
+                    break
+        return batches
+
+    def _has_odd_quotes(self) -> bool:
+        if not self.options.quote or self.options.quote.encode() not in self._data:
+            return False
+        codes = np.frombuffer(self._data, np.uint8)
+        quotes = np.flatnonzero(codes == ord(self.options.quote))
+        quotes_before_line_ends = np.searchsorted(quotes, np.flatnonzero(codes == ord("\n")))
+        return bool((quotes_before_line_ends % 2).any())
+
+
+def _sampled_files(files: Sequence[InputFile], *, required: set[InputFile]) -> Sequence[InputFile]:
+    are_local = all(is_local(file.url) and file.bytes != UNSIZED for file in files)
+    if are_local and sum(file.bytes for file in files) <= SAMPLE_BYTES:
+        files = sample_of(files)
+    else:
+        files = files[:: -(-len(files) // _SAMPLED_FILES)]
+    return sorted({*files, *required}, key=lambda file: (file.bytes, file.url))
+
+
+def _sample(
+    options: CsvOptions, files: Sequence[InputFile], names: Sequence[str], context: ReadContext
+) -> dict[str, pa.Array]:
+    """Return the texts of the named columns that have any rows. Small files come first, and pass on their share."""
+    untyped = replace(options, types={}).with_columns(pa.schema([(name, pa.string()) for name in names]))
+    chunks: dict[str, list[pa.Array]] = {}
+    left = SAMPLE_BYTES
+    for number, file in enumerate(files):
+        share = max(SAMPLE_BLOCK_BYTES, left // (len(files) - number))
+        with open_input(file.url, range_bytes=SAMPLE_BLOCK_BYTES) as stream:
+            batches, text_bytes = _sample_file(untyped, stream, file, share, context)
+        left -= text_bytes
+        for batch in batches:
+            for name, column in zip(batch.schema.names, batch.columns, strict=True):
+                chunks.setdefault(name, []).append(column)
+    return {name: pa.concat_arrays(columns) for name, columns in chunks.items()}
+
+
+def _sample_file(
+    options: CsvOptions, stream: BinaryIO, file: InputFile, share: int, context: ReadContext
+) -> tuple[list[pa.RecordBatch], int]:
+    """Return about `share` bytes of a file's rows, and how much of the share they took."""
+    lenient = replace(context, counters={}, skip_record=ignore_record)
+    head = _SampleReader(stream, ByteRange(file, 0, ENDLESS, lenient), options)
+    is_seekable = file.bytes != UNSIZED and not is_file_server(file.url)
+    is_splittable = options.is_splittable(file, read_exactly(stream, HEAD_BYTES))
+    stream.seek(0)
+    if file.bytes <= share or not is_seekable or not is_splittable:
+        return head.first_batches(share), head.text_bytes
+    place_bytes = max(SAMPLE_BLOCK_BYTES, share // _PLACES)
+    batches = head.first_batches(place_bytes)
+    if head.has_line_breaks:
+        return batches, share
+    strict = replace(context, counters={}, skip_record=None)
+    places = max(2, share // place_bytes)
+    for place in range(1, places):
+        start = (file.bytes - place_bytes) * place // (places - 1)
+        stream.seek(0)
+        reader = _SampleReader(stream, ByteRange(file, start, start + place_bytes, strict), options)
+        reader._names = head._names  # Reading the header again could download the whole file.
+        rows = reader.first_batches(place_bytes)
+        if not reader.has_line_breaks:
+            batches += rows
+    return batches, share
+
+
+# --- advice ----------------------------------------------------------------------------------------------------------
+
+
+def _suggest_null_values(options: CsvOptions, file: InputFile, text_columns: Mapping[str, pa.Array]) -> None:
+    """Warn of columns that are text only because of values such as NA."""
+    names = []
+    spellings: set[str] = set()
+    for name, texts in text_columns.items():
+        is_missing = pc.is_in(texts, value_set=arrow.text_column(NULL_SPELLINGS))
+        if is_missing.true_count and value_texts.infer_type(texts.filter(pc.invert(is_missing))) != pa.string():
+            names.append(name)
+            spellings.update(texts.filter(is_missing).unique().to_pylist())
+    if names:
+        found = sorted(spellings)
+        null_values = [*options.null_values, *found]
+        format_argument = shlex.quote(f"csv:null_values={','.join(null_values)}")
+        _warn_once(
+            f"{shown_url(file.url)}: {', '.join(map(repr, found))} keeps these columns text: {', '.join(names):.500}; "
+            f"if it means a missing value, pass null_values={null_values}, or to `jobrunner head` "
+            f"--format {format_argument}"
+        )
+
+
+@lru_cache(maxsize=256)
+def _warn_once(message: str) -> None:
+    """Every action on a dataset infers its schema again."""
+    logger.warning("%s", message)

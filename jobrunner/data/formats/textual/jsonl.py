@@ -1,0 +1,407 @@
+"""JSON Lines: Python values or lossless record batches on input, and one object per row or pair on output.
+
+Each value is one line, so any byte range can be read independently. Blank lines are skipped. Invalid JSON raises
+BadInput. `json_documents.py` turns an array or indented objects into such lines.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from itertools import repeat
+from typing import Any, BinaryIO, Literal, cast
+
+import msgspec
+
+from jobrunner.data.formats.detection import ENDLESS, recognise
+from jobrunner.data.formats.inputs import (
+    ByteRange,
+    ReadContext,
+    RecordReader,
+    TableSize,
+    path_value,
+    rows_of,
+    wrongly_split,
+)
+from jobrunner.data.formats.lazy_imports import (
+    arrow,
+    json_columns,
+    np,
+    pa,
+    row_values,
+    value_batches,
+    value_texts,
+    value_types,
+)
+from jobrunner.data.formats.outputs import (
+    BadOutput,
+    PartitionedFormat,
+    RecordWriter,
+    RowTexts,
+    RowWriter,
+    StoredPart,
+    refuse_durations,
+    refuse_input_options,
+)
+from jobrunner.data.formats.schemas import describe_schema, is_described_schema, load_schema
+from jobrunner.data.formats.textual.json_documents import DocumentLines, is_document
+from jobrunner.data.formats.textual.lines import BLOCK_BYTES, BatchReader, LineFormat, LineReader, split_lines
+from jobrunner.data.formats.textual.sizes import text_table_size
+from jobrunner.data.formats.textual.text import (
+    NotingTexts,
+    NotingWriter,
+    json_encoder,
+    recorded_types,
+    write_lines,
+)
+from jobrunner.data.storage.filesystem import read_exactly
+from jobrunner.data.storage.partition_columns import file_column_types, file_columns, typed_values
+from jobrunner.support.errors import SpecError
+from jobrunner.support.ids import RecordPosition
+from jobrunner.support.spec.column_types import WHOLE_ROW, ColumnType
+from jobrunner.support.spec.plan_values import InputFile
+
+_decoder = msgspec.json.Decoder()
+_decoder_of_digits = msgspec.json.Decoder(float_hook=str)
+_encode = json_encoder(allow_nan=False)
+_BLANK = " \t\r"  # JSON whitespace, except newline.
+_EXACT = 1 << 53  # A float represents every integer up to this one exactly.
+
+
+class _JsonKeywords(PartitionedFormat, frozen=True, kw_only=True):
+    """The keyword-only options of JsonLines."""
+
+    schema: Any = None  # A pyarrow.Schema. In a decoded plan, it is serialized.
+    _scanned: tuple[str, ...] | None = None  # The names that `with_columns` was given.
+
+
+class JsonLines(_JsonKeywords, LineFormat, frozen=True):
+    """One JSON value per line. On input, a file may also hold one array of values, or indented objects.
+
+    `schema` (input only, keyword-only) is a `pyarrow.Schema` for objects. A missing field is None, and dates and times
+    are ISO text. An object with another field, or with a value that its type cannot hold, is a bad record.
+    `types` (input only) fixes the type of all numbers in a column, at any depth: {"price": "float64"} reads 10 as 10.0.
+    `partition_by` (output only, keyword-only) is as for Parquet.
+    """
+
+    types: dict[str, Literal["int64", "float64"]] = msgspec.field(default_factory=dict)
+    encoding: str = ""
+
+    extension = ".jsonl"
+    is_text = has_line_per_record = True
+    shares_schema = False
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        for name, kind in self.types.items():
+            if kind not in ("int64", "float64"):
+                allowed = "int64 or float64; schema= takes any type"
+                raise SpecError(f"JsonLines: found type {kind!r} of column {name!r}, allowed: {allowed}")
+        if self.schema is None or is_described_schema(self.schema):
+            return
+        if not isinstance(self.schema, pa.Schema) or len(set(self.schema.names)) < len(self.schema):
+            allowed = 'a pyarrow.Schema with different names, such as pyarrow.schema([("id", "int64")])'
+            raise SpecError(f"JsonLines: found schema {self.schema!r:.200}, allowed: {allowed}")
+        if self.types:
+            raise SpecError("JsonLines: found both schema and types, allowed: one of them")
+
+    def described_schema(self) -> object:
+        return describe_schema(self.schema)
+
+    def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
+        return load_schema(self.schema)
+
+    def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
+        encoding = self.encoding or context.encoding
+        return text_table_size(files, schema, encoding=encoding, rows_max=lambda block: block.count(b"}"))
+
+    def with_columns(self, schema: pa.Schema) -> JsonLines:
+        return msgspec.structs.replace(self, _scanned=tuple(schema.names))
+
+    def partition_columns(self, file: InputFile) -> dict[str, str]:
+        if self.schema is None:  # JsonReader adds them.
+            return {}
+        return file_column_types(file)
+
+    def is_splittable(self, file: InputFile, head: bytes) -> bool:
+        content = recognise(head, file.url, encoding=self.encoding)
+        return not content.whole and not is_document(head[content.mark :], file.link or file.url)
+
+    def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
+        if self.schema is not None:
+            return TypedJsonReader(stream, byte_range, self)
+        if byte_range.context.batches:
+            return JsonBatchReader(stream, byte_range, self)
+        return JsonReader(stream, byte_range, self)
+
+    def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
+        return JsonWriter(stream)
+
+    def read_back(self, part: StoredPart) -> Iterator[Any]:
+        return _json_pairs(split_lines(part.blocks()), recorded_types(part))
+
+    def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
+        return JsonRowWriter(stream)
+
+    def stored_schema(self, schema: pa.Schema) -> pa.Schema:
+        refuse_durations(schema, "JSON")
+        return schema
+
+    def row_texts(self) -> RowTexts:
+        return JsonTexts()
+
+    def read_rows(self, part: StoredPart) -> Iterator[Any]:
+        types = {name: kind for name, kind in part.columns.items() if name not in self.partition_by}
+        rows = map(json.loads, split_lines(part.blocks()))
+        return map(value_types.restorer(types, value_types.FROM_JSON) or _same, rows)
+
+    def row_reading_hint(self, parts: str) -> str:
+        if self.partition_by:
+            return f"""duckdb.sql("from read_json('{parts}')")"""
+        return self.reading_hint(parts)
+
+    def check_output_options(self) -> None:
+        refuse_input_options(self)
+
+    def dataset_format(self, types: list[Any]) -> Any:
+        return "json"
+
+    def reading_hint(self, parts: str) -> str:
+        return f"""duckdb.sql("from read_json('{parts}')") or polars.read_ndjson('{parts}')"""
+
+
+class JsonReader(LineReader):
+    """A reader of lists of JSON values. It adds partition columns itself, since each object may override them."""
+
+    def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: JsonLines) -> None:
+        super().__init__(stream, byte_range, options.encoding)
+        self.options = options
+
+    def _record_starts(self) -> list[int]:
+        blank = _BLANK.encode()
+        lines = zip(super()._record_starts(), self._data.split(b"\n"), strict=True)
+        return [start for start, text in lines if text.strip(blank)] or [0]
+
+    def _open(self) -> tuple[BinaryIO, int, int, int]:
+        file, size, start, end = super()._open()
+        if start:
+            return file, size, start, end
+        head = self._text.ahead
+        if head.lstrip().startswith(b"["):  # The end of the first line tells whether more lines follow.
+            head = head + read_exactly(file, max(0, BLOCK_BYTES - len(head)))
+            self._text = msgspec.structs.replace(self._text, ahead=head)
+        if not is_document(head[:BLOCK_BYTES], self._range.file.link or self.url):
+            return file, size, start, end
+        if end < size:
+            raise wrongly_split(self.url)
+        lines = DocumentLines(file, self.url, is_array=head.lstrip().startswith(b"["), offset=self._text.first)
+        self._text = msgspec.structs.replace(self._text, ahead=lines.convert(head))
+        return cast(BinaryIO, lines), ENDLESS, 0, ENDLESS
+
+    def _decode(self, data: bytes) -> list[Any]:
+        values = self._values(data)
+        if self._range.context.partitioned and (columns := file_columns(self._range.file)):
+            columns = typed_values(columns, dict(self._range.file.partition_types))
+            values = [{**columns, **value} if type(value) is dict else value for value in values]
+        for name, kind in self.options.types.items():
+            for number, value in enumerate(values):
+                if type(value) is dict and name in value:
+                    value[name] = self._typed(value[name], kind, number, name)
+        return values
+
+    def _values(self, data: bytes, decoder: msgspec.json.Decoder[Any] = _decoder) -> list[Any]:
+        if self._text.encoding == "utf-8":
+            try:
+                return _decode_lines(data, decoder)
+            except (msgspec.DecodeError, RecursionError):
+                pass
+        lines = [line for line in self._lines(data) if line.strip(_BLANK)]
+        return [self._value(number, line, decoder.float_hook) for number, line in enumerate(lines)]
+
+    def _value(self, number: int, line: str, parse_float: Callable[[str], object] | None) -> object:
+        """Decode a line with the `json` module, which accepts the NaN and lone surrogates that it writes."""
+        try:
+            return json.loads(line, parse_float=parse_float)
+        except (ValueError, RecursionError) as error:
+            raise self._bad(number, str(error)) from error
+
+    def _typed(self, value: object, kind: str, number: int, name: str) -> object:
+        """Convert all numbers in a value to one type. Raises BadInput if the conversion is lossy."""
+        if type(value) is list:
+            return [self._typed(item, kind, number, name) for item in value]
+        if type(value) is dict:
+            return {key: self._typed(item, kind, number, name) for key, item in value.items()}
+        if type(value) is int and kind == "float64" and abs(value) <= _EXACT:
+            return float(value)
+        if type(value) is float and kind == "int64" and value.is_integer():
+            return int(value)
+        if type(value) in (int, float) and type(value) is not {"float64": float, "int64": int}[kind]:
+            raise self._bad(number, f"{name}: {value!r:.100} is not a valid {kind}")
+        return value
+
+
+def _decode_lines(data: bytes, decoder: msgspec.json.Decoder[Any]) -> list[Any]:
+    """Decode one value from each line that is not blank. Raises msgspec.DecodeError, RecursionError.
+
+    msgspec's `decode_lines` also accepts values that span or share lines. No value contains "}" followed by "{", so
+    none spans a newline between those. If that holds for all newlines, the value count reveals shared lines.
+    """
+    codes = np.frombuffer(data, np.uint8)
+    ends = np.flatnonzero(codes[:-1] == ord("\n"))
+    lasts = ends - 1 - (codes[ends - 1] == ord("\r"))  # The last byte of each line, before \n or \r\n.
+    if data.startswith(b"{") and (codes[lasts] == ord("}")).all() and (codes[ends + 1] == ord("{")).all():
+        values = decoder.decode_lines(data)
+        if len(values) == len(ends) + 1:
+            return values
+    blank = _BLANK.encode()
+    return [decoder.decode(line) for line in data.split(b"\n") if line.strip(blank)]
+
+
+class JsonBatchReader(JsonReader, BatchReader):
+    """A reader of record batches with one column per field. A new batch starts when a field's type changes."""
+
+    _before = 0  # Records in the earlier batches of this block.
+
+    def position(self, record: int) -> RecordPosition:
+        return super().position(self._before + record)
+
+    def _batches(self, data: bytes) -> Iterable[pa.RecordBatch]:
+        self._before = 0
+        try:
+            for batch in value_batches.batches_of(self._decode(data), is_strict=True):
+                yield batch
+                self._before += len(batch)
+        except value_batches.NoColumns as error:
+            help = 'JsonLines(types={"a": "float64"}) reads all numbers in column a as floats'
+            raise self._bad(0, f"at or after this line: {error}; {help}").as_fatal() from error
+
+
+class TypedJsonReader(JsonReader, BatchReader):
+    """A reader of objects that have the declared schema, as record batches or as their rows."""
+
+    def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: JsonLines) -> None:
+        super().__init__(stream, byte_range, options)
+        schema = load_schema(options.schema)
+        assert schema is not None
+        self._names = frozenset(schema.names)
+        self._fields = list(schema)
+        # The rows that are skipped must not depend on the columns that are used.
+        if options._scanned is not None and self.skip_record is None:
+            self._fields = [field for field in schema if field.name in options._scanned]
+
+    def _block_bytes(self) -> int:
+        return BLOCK_BYTES  # The Python objects of a larger block are slower to convert.
+
+    def _decode(self, data: bytes) -> list[Any]:
+        (batch,) = self._batches(data)
+        return rows_of(batch)
+
+    def _batches(self, data: bytes) -> Iterable[pa.RecordBatch]:
+        rows = self._values(data)
+        exact_rows = rows
+        if any(pa.types.is_decimal(field.type) for field in self._fields):
+            exact_rows = self._values(data, _decoder_of_digits)
+        with suppress(value_types.NoColumn):
+            return [self._batch_of(rows, exact_rows)]
+
+        def convert(start: int, end: int) -> pa.RecordBatch:
+            return self._batch_of(rows[start:end], exact_rows[start:end])
+
+        first = value_texts.first_failure(len(rows), convert)
+        try:
+            convert(first, first + 1)
+        except value_types.NoColumn as error:
+            raise self._bad(first, str(error)) from None
+        return [convert(0, len(rows))]  # No single row is at fault, so this raises the first error again.
+
+    def _batch_of(self, rows: list[Any], exact_rows: list[Any]) -> pa.RecordBatch:
+        """`exact_rows` are the same rows with their floats as text. Raises NoColumn."""
+        if not set(map(type, rows)) <= {dict}:
+            raise value_types.NoColumn(f"found {rows[0]!r:.100}, but the schema requires an object")
+        if not all(map(self._names.issuperset, rows)):
+            unknown = next(name for row in rows for name in row if name not in self._names)
+            raise value_types.NoColumn(f"field {unknown!r}: the schema has no such field; add it to schema=")
+        columns = {}
+        for field in self._fields:
+            source = rows
+            if pa.types.is_decimal(field.type):
+                source = exact_rows
+            values = list(map(dict.get, source, repeat(field.name), repeat(self._path_value(field))))
+            columns[field.name] = json_columns.json_column(values, field)
+        return pa.RecordBatch.from_struct_array(row_values.struct_of(columns, len(rows)))
+
+    def _path_value(self, field: pa.Field) -> object:
+        """Return the JSON value of a partition column, which an object may override, or None. Raises BadInput."""
+        text = file_columns(self._range.file).get(field.name)
+        if text is None:
+            return None
+        column = path_value(self._range.file, field.name, field.type)
+        if pa.types.is_temporal(field.type):
+            return text
+        return column[0].as_py()
+
+
+class JsonWriter(NotingWriter):
+    """A writer of one JSON object per pair: {"key": ..., "value": ...}."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        super().__init__(file, value_types.Notes(blank=False))
+
+    def _form(self, key: Any, value: Any) -> bytes:
+        return _line({"key": key, "value": value}, (key, value))
+
+    def _write_chunk(self, forms: list[bytes]) -> None:
+        self._file.write(b"".join(forms))
+
+
+def _line(value: object, shown: object) -> bytes:
+    """Encode a value as a line. Raises BadOutput, whose message has `shown`."""
+    try:
+        return _encode(value).encode() + b"\n"
+    except UnicodeEncodeError as error:
+        raise BadOutput(f"{shown!r:.200} cannot be written as JSON: {value_types.NO_TEXT}") from error
+    except (TypeError, ValueError, RecursionError) as error:
+        reason = str(error)
+        if "Out of range float" in reason:
+            reason = "JSON has no NaN or infinity; use None"
+        raise BadOutput(f"{shown!r:.200} cannot be written as JSON: {reason}") from error
+
+
+class JsonTexts(NotingTexts):
+    """A converter of rows to the single column WHOLE_ROW, which has their lines."""
+
+    def encode(self, rows: list[dict[str, Any]], omitted: Sequence[str]) -> dict[str, Any]:
+        columns = row_values.transpose(rows)
+        self._note(columns)
+        if omitted:
+            rows = [{name: value for name, value in row.items() if name not in omitted} for row in rows]
+        try:
+            lines = list(map(_line, rows, rows))
+        except BadOutput:
+            for name, values in columns.items():  # Find the field.
+                for value in values:
+                    _line(value, {name: value})
+            raise
+        return {WHOLE_ROW: arrow.binary_column(lines).view(pa.string())}
+
+    def encode_batch(self, batch: pa.RecordBatch, omitted: Sequence[str]) -> dict[str, Any]:
+        return self.encode(self._captured_rows(batch), omitted)
+
+
+class JsonRowWriter(RowWriter):
+    def __init__(self, stream: BinaryIO) -> None:
+        self._stream = stream
+
+    def write_batch(self, batch: pa.RecordBatch) -> None:
+        write_lines(self._stream, batch.column(WHOLE_ROW))
+
+
+def _json_pairs(lines: Iterable[bytes], types: Sequence[ColumnType]) -> Iterator[tuple[Any, Any]]:
+    make_key, make_value = (value_types.restorer(kind, value_types.FROM_JSON) or _same for kind in types)
+    for pair in map(json.loads, lines):
+        yield make_key(pair["key"]), make_value(pair["value"])
+
+
+def _same(value: Any) -> Any:
+    return value

@@ -1,0 +1,502 @@
+"""Line readers for input splits: lists of lines, or record batches.
+
+A line ends at \\n or \\r\\n; the last line of a file may be unterminated. A line belongs to the byte range in which it
+starts, so ranges that cover a file yield each line exactly once. `encoding.py` handles compression, byte order marks
+and encodings.
+
+A compressed file can only be read from its start. If it is split (`InputFile.ranges`), each reader decompresses and
+discards the text before its range, as Hadoop's SplittableGzip codec does.
+
+The same bytes and ranges always produce the same lists, even if the store returns short reads.
+"""
+
+from __future__ import annotations
+
+import re
+import zlib
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from copy import copy
+from itertools import chain, pairwise
+from typing import Any, BinaryIO, ClassVar, TypeVar, cast
+
+import msgspec
+
+from jobrunner.data.formats.detection import (
+    ENDLESS,
+    HEAD_BYTES,
+    UNPACK,
+    TextFile,
+    check_encoding,
+    decompress_head,
+    is_zip,
+    open_text,
+    recognise,
+    recognise_text,
+)
+from jobrunner.data.formats.inputs import (
+    BadRecord,
+    ByteRange,
+    FileInputFormat,
+    ReadContext,
+    RecordReader,
+    changed,
+    is_archive,
+    refuse_files,
+    wrongly_split,
+)
+from jobrunner.data.formats.lazy_imports import arrow, np, pa
+from jobrunner.data.storage.filesystem import open_input, read_exactly
+from jobrunner.data.storage.urls import shown_url
+from jobrunner.support.errors import BadInput
+from jobrunner.support.ids import RecordPosition
+from jobrunner.support.spec.file_counts import UNDECODABLE
+from jobrunner.support.spec.plan_values import UNSIZED, InputFile
+
+BLOCK_BYTES = 1 << 20
+LIST_BYTES = 1 << 16  # Sized so that the parsed records are still in the CPU cache when they are mapped.
+
+SKIPPED_CHARS_MAX = 65_536  # Characters kept per record. SkipRecord receives more, so it can detect truncation.
+
+_BEFORE, _INSIDE, _AFTER = range(3)  # Where a line starts, relative to the reader's part of a compressed file.
+
+T = TypeVar("T")
+
+
+class LineFormat(FileInputFormat):
+    """Base class of the built-in line-based formats, which are structs with the field `encoding`."""
+
+    __slots__ = ()
+    decompress: ClassVar[bool] = False  # LineReader detects compression by content, not only by extension.
+    description: ClassVar[str] = "lines of text, which may be compressed, one file each"
+    encoding: str
+
+    @property
+    def allows_splits(self) -> bool:
+        """False if an option requires every file to be read whole."""
+        return True
+
+    def is_splittable(self, file: InputFile, head: bytes) -> bool:
+        return self.allows_splits and not recognise(head, file.url, encoding=self.encoding).whole
+
+    def validate(self, file: InputFile, head: bytes) -> None:
+        if is_zip(file.url):
+            text_head = _head_of_only_member(file.url)
+        else:
+            text_head = decompress_head(head, file.url)
+        if foreign := recognise_text(text_head, encoding=self.encoding).foreign:
+            raise ValueError(foreign)
+
+    def check_files(self, files: Sequence[InputFile], context: ReadContext) -> set[int]:
+        encoding = self.encoding or context.encoding
+        if self.encoding:
+            check_encoding("encoding", encoding)
+        else:
+            check_encoding("input.encoding", encoding)
+        archives = [file for file in files if is_archive(file.url) and not is_zip(file.url)]
+        refuse_files([f"{shown_url(file.url)} is an archive: {UNPACK}" for file in archives], self.description)
+        with_encoding = msgspec.structs.replace(cast(Any, self), encoding=encoding)
+        return FileInputFormat.check_files(with_encoding, files, context)
+
+    def partition_columns(self, file: InputFile) -> dict[str, str]:
+        return {}
+
+    def count_line_ends(self, data: bytes, before: bytes) -> int:
+        """Count the line terminators in `data`. `before` is the preceding byte."""
+        return data.count(b"\n")
+
+
+def _head_of_only_member(url: str) -> bytes:
+    """Return the first bytes of the file in a ZIP archive. Raises ValueError unless there is exactly one."""
+    from jobrunner.data.storage.zip_files import OnlyMember  # Few jobs need zipfile.
+
+    try:
+        with open_input(url) as file:
+            return OnlyMember(file).read(HEAD_BYTES)
+    except OSError:  # The task that reads the file reports this.
+        return b""
+    except (ValueError, EOFError, zlib.error) as error:
+        raise ValueError(f"a ZIP archive that cannot be read ({error}): {UNPACK}") from error
+
+
+class LineReader(RecordReader):
+    """A reader of non-empty lists of lines. `position` refers to the most recently yielded list.
+
+    Iteration raises InputChanged, BadInput, OSError. Subclasses override `_decode` to parse lines into other records.
+    """
+
+    def __init__(self, stream: BinaryIO, byte_range: ByteRange, encoding: str = "") -> None:
+        """`encoding` overrides that of the context. Undecodable lines are counted in the context's counters."""
+        context = byte_range.context
+        self.url = byte_range.file.url
+        self._stream = stream
+        self._range = byte_range
+        self._errors = context.errors
+        self._line_bytes_max = context.line_bytes_max
+        self._counters = context.counters
+        self._encoding = encoding or context.encoding
+        self._text: TextFile
+        self._data = b""  # The block of complete lines being decoded.
+        self._offset = 0  # File offset of `_data`.
+        self._indexed: bytes | None = None  # The block that `_starts` describes.
+        self._starts: list[int] = []
+        self._bounds = _text_bounds(byte_range)
+        self._progress: Any = None  # A subclass's mutable parser state, as one copyable value.
+        self.skip_record = context.skip_record  # If None, bad records raise BadRecord.
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        return self._decode_blocks(lambda data: [self._decode(data)])
+
+    def position(self, record: int) -> RecordPosition:
+        """Return the position of a record by its index in the last list. The first call for a block is slow."""
+        if self._indexed is not self._data:
+            self._starts = self._record_starts()
+            self._indexed = self._data
+        return RecordPosition(self.url, self._offset + self._starts[min(record, len(self._starts) - 1)])
+
+    def _record_starts(self) -> list[int]:
+        """Return the offset of each record in `_data`. There is at least one."""
+        return [0, *(match.end() for match in re.finditer(b"\n", self._data))]
+
+    def positions(self, count: int) -> RecordReader:
+        frozen = copy(self)
+        frozen._progress = copy(self._progress)
+        return frozen
+
+    def _decode_blocks(self, decode: Callable[[bytes], Iterable[T]]) -> Iterator[T]:
+        """Apply `decode` to blocks of complete lines, passing bad records to `skip_record` if it is set."""
+        if self.skip_record is None:
+            return chain.from_iterable(map(decode, self._read_range()))
+        return chain.from_iterable(self._skip_bad_records(data, decode) for data in self._read_range())
+
+    def _skip_bad_records(self, data: bytes, decode: Callable[[bytes], Iterable[T]]) -> Iterator[T]:
+        """Decode a block, bisecting it to isolate and skip bad records.
+
+        `position` remains valid for everything yielded.
+        """
+        progress = copy(self._progress)
+        counters = dict(self._counters)
+        try:
+            decoded = iter(decode(data))
+            first = next(decoded, None)  # A bad record raises here, before anything is yielded.
+        except BadRecord as error:
+            self._progress = progress
+            self._counters.clear()
+            self._counters.update(counters)
+            ends = self._record_ends(data)
+            if len(ends) < 2:
+                self._skip_record(data, error)
+                return
+            offset = self._offset
+            middle = ends[len(ends) // 2 - 1]
+            for start, end in ((0, middle), (middle, len(data))):
+                self._data = data[start:end]
+                self._offset = offset + start
+                yield from self._skip_bad_records(self._data, decode)
+            self._data = data
+            self._offset = offset
+            return
+        if first is not None:
+            yield first
+            yield from decoded
+
+    def _bad(self, number: int, why: str) -> BadRecord:
+        """Return the error for a record, given its index in `_data`."""
+        offset = self.position(number).offset
+        return BadRecord(f"{self.url}: the line at byte {offset}: {why}", url=self.url, offset=offset, reason=why)
+
+    def _skip_record(self, data: bytes, error: BadRecord) -> None:
+        assert self.skip_record is not None
+        data = data.rstrip(b"\r\n")[: 4 * SKIPPED_CHARS_MAX + 4]  # A character has at most 4 bytes.
+        text = data.decode(self._text.encoding, "backslashreplace")
+        self.skip_record(RecordPosition(self.url, self._offset), text, error.fields["reason"])
+
+    def _record_ends(self, data: bytes) -> list[int]:
+        """Return the end offset of each record in a block of complete lines."""
+        ends = [match.end() for match in re.finditer(b"\n", data)]
+        if data.endswith(b"\n"):
+            return ends
+        return [*ends, len(data)]
+
+    def _read_range(self) -> Iterator[bytes]:
+        for data in self._whole_lines(*self._open()):
+            self._data = data
+            last_line = self._offset + data.rfind(b"\n", 0, -1) + 1
+            side = self._side(last_line)  # The last line decides for CSV rows.
+            if side == _AFTER:
+                return
+            if side == _INSIDE:
+                yield data
+            else:
+                self._discard(data)
+                if self._range.context.progress:
+                    self._range.context.progress()
+            self._offset += len(data)
+
+    def _side(self, offset: int) -> int:
+        return bisect_right(self._bounds, offset)
+
+    def _discard(self, data: bytes) -> None:
+        """Update the parser's state for a block that an earlier range owns."""
+
+    def _open(self) -> tuple[BinaryIO, int, int, int]:
+        """Return the text stream, its size, and the offset range in which its lines start. Raises BadInput."""
+        file = self._stream
+        size = self._range.file.bytes
+        start = self._range.start
+        end = self._range.end
+        if self._range.file.ranges:
+            start = 0  # `_bounds` selects the lines.
+            end = size
+        if start and not self._encoding:  # Without an explicit encoding, only UTF-8 files are split.
+            self._text = TextFile(file)
+            return file, size, start, end
+        ahead_bytes = HEAD_BYTES
+        if start == 0 and size != UNSIZED:  # One read then serves the detection and the first block.
+            ahead_bytes = min(size, max(HEAD_BYTES, self._block_bytes()))
+        self._text = open_text(file, self.url, encoding=self._encoding, ahead_bytes=ahead_bytes)
+        if self._text.foreign:
+            raise BadInput(f"{shown_url(self.url)}: found {self._text.foreign}", url=self.url, offset=0)
+        if self._text.whole or size == UNSIZED:
+            if end - start < size:
+                raise wrongly_split(self.url)
+            return self._text.file, ENDLESS, 0, ENDLESS
+        return file, size, start, max(end, self._text.first + 1)
+
+    def _whole_lines(self, file: BinaryIO, size: int, start: int, end: int) -> Iterator[bytes]:
+        """Yield the lines that start in [start, end) in blocks, and set `_offset` to the first line's offset."""
+        position, block = self._first_line(file, size, start, end)
+        if position >= end:
+            return
+        self._offset = position
+        held: list[bytes] = []  # The start of a line whose end has not been read yet.
+        held_bytes = 0
+        while True:
+            block += self._read_block(file, size - position - len(block), have=len(block))
+            position += len(block)
+            if not block and position < size < ENDLESS:
+                raise changed(self.url, f"ends at {position} of {size} bytes")
+            cut = _end_of_lines(block, excess=position - end)
+            if cut == 0:
+                self._check_length(len(block), held_bytes)
+            else:
+                self._check_length(block.find(b"\n"), held_bytes)
+            if cut == 0 and block:
+                held.append(block)
+                held_bytes += len(block)
+                block = b""
+                continue
+            data = b"".join([*held, memoryview(block)[:cut]])  # The memoryview avoids a copy.
+            held = [block[cut:]]
+            held_bytes = len(block) - cut
+            if data:
+                self._check_lines(data)
+                for part in self._cut_at_bounds(data, position - held_bytes - len(data)):
+                    yield from self._divide(part)
+            if not block or position - held_bytes >= end:
+                return
+            block = b""
+
+    def _cut_at_bounds(self, data: bytes, offset: int) -> Iterator[bytes]:
+        """Cut a block of complete lines at `offset`, so that all lines of a part start on the same `_side`."""
+        cuts = {0, len(data)}
+        for bound in self._bounds:
+            if offset < bound < offset + len(data):
+                cuts.add(data.find(b"\n", bound - offset - 1) + 1)
+        return (data[start:end] for start, end in pairwise(sorted(cuts)))
+
+    def _divide(self, data: bytes) -> Iterator[bytes]:
+        """Divide a block of complete lines into the parts that are decoded at once."""
+        start = 0
+        while start < len(data):
+            end = data.find(b"\n", start + LIST_BYTES) + 1
+            if end == 0:
+                end = len(data)
+            yield data[start:end]
+            start = end
+
+    def _first_line(self, file: BinaryIO, size: int, start: int, end: int) -> tuple[int, bytes]:
+        """Return the offset of the first line that starts in [start, end), and the bytes already read from there.
+
+        The offset is `end` if no line starts in the range.
+        """
+        if start == 0:
+            return self._text.first, self._text.ahead
+        position = start - 1
+        file.seek(position)
+        while position < end:
+            block = self._read_block(file, size - position)
+            if not block:
+                break
+            line_end = block.find(b"\n")
+            if line_end >= 0:
+                return position + line_end + 1, block[line_end + 1 :]
+            position += len(block)
+        return end, b""
+
+    def _block_bytes(self) -> int:
+        """Return the size of one read."""
+        return BLOCK_BYTES
+
+    def _read_block(self, file: BinaryIO, left: int, *, have: int = 0) -> bytes:
+        """Read the rest of a block that already has `have` bytes, from a file with `left` bytes remaining.
+
+        Never requests more than `left`, so a small file needs neither a large buffer nor an extra read to detect EOF.
+        """
+        size = min(self._block_bytes() - have, left)
+        if size > 0:
+            return read_exactly(file, size)
+        return b""
+
+    def _check_length(self, first: int, held_bytes: int) -> None:
+        if held_bytes + first > self._line_bytes_max:
+            self._refuse_long_line(self._offset)
+
+    def _check_lines(self, data: bytes) -> None:
+        """Raise BadInput if a line in the block exceeds the length limit."""
+        if self._line_bytes_max >= len(data):
+            return
+        at = 0
+        for line in data.split(b"\n"):
+            if len(line) > self._line_bytes_max:
+                self._refuse_long_line(self._offset + at)
+            at += len(line) + 1
+
+    def _refuse_long_line(self, offset: int) -> None:
+        why = f"the line at byte {offset} is longer than input.line_bytes_max = {self._line_bytes_max} bytes"
+        raise BadInput(f"{self.url}: {why}", url=self.url, offset=offset)
+
+    def _decode(self, data: bytes) -> list[Any]:
+        """Parse a block of complete lines into records."""
+        return self._lines(data)
+
+    def _decode_text(self, data: bytes) -> str:
+        """Decode complete lines, handling undecodable bytes according to `input.errors`. Raises BadInput."""
+        try:
+            return self._text.decode(data)
+        except UnicodeDecodeError as error:
+            return self._decode_undecodable(data, error)
+
+    def _lines(self, data: bytes) -> list[str]:
+        text = self._decode_text(data)
+        if "\r" in text:
+            text = text.replace("\r\n", "\n")
+        lines = text.split("\n")
+        if not lines[-1]:
+            lines.pop()  # Drop the empty string after the last newline.
+        return lines
+
+    def _decode_undecodable(self, data: bytes, error: UnicodeDecodeError) -> str:
+        if self._errors == "strict":
+            offset = self._offset + data.rfind(b"\n", 0, error.start) + 1
+            what = f"byte {data[error.start]:#04x} at {self._offset + error.start} is not {error.encoding.upper()}"
+            if self._text.recoded:
+                what = f"the line at byte {offset} of its text is not {self._encoding or 'in the encoding of its BOM'}"
+            raise BadRecord(
+                f"{self.url}: {what} (input.errors = strict)", url=self.url, offset=offset, reason=what
+            ) from error
+        text, lines = self._text.keep(data)
+        self._counters[UNDECODABLE] = self._counters.get(UNDECODABLE, 0) + lines
+        if self._errors == "replace":
+            return self._text.replace(data)
+        return text
+
+
+def _end_of_lines(block: bytes, *, excess: int) -> int:
+    """Return the length of the complete lines of a block that belong to a range, which may be 0.
+
+    `excess` is the number of bytes by which the block extends past the range, or negative if it ends earlier.
+    """
+    if excess >= 0:  # The last line is the one that contains the last byte of the range.
+        line_end = block.find(b"\n", max(0, len(block) - excess - 1))
+        if line_end >= 0:
+            return line_end + 1
+    return block.rfind(b"\n") + 1
+
+
+def _text_bounds(byte_range: ByteRange) -> tuple[int, int]:
+    """Return the offsets in the decompressed text that correspond to a range of a split compressed file."""
+    file = byte_range.file
+    if not file.ranges:
+        return 0, ENDLESS
+    start = byte_range.start * file.text_bytes // file.bytes
+    if byte_range.end >= file.bytes:  # `text_bytes` is only an estimate.
+        return start, ENDLESS
+    return start, byte_range.end * file.text_bytes // file.bytes
+
+
+def split_lines(blocks: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield lines without their terminator. Only \\n terminates a line."""
+    held = b""
+    for data in blocks:
+        *lines, held = (held + data).split(b"\n")
+        yield from lines
+    if held:
+        yield held
+
+
+# The batch size is tuned for grouping words: the groups of a larger batch do not fit in the CPU cache, and smaller
+# batches share more groups, which then have to be merged.
+BATCH_BYTES = 1 << 22
+
+
+class BatchReader(LineReader):
+    """A reader of lines as record batches with one string column, `line`. `position` refers to the last batch."""
+
+    def batches(self) -> Iterator[pa.RecordBatch]:
+        """Yield non-empty record batches. Raises the same errors as LineReader."""
+        return filter(len, self._decode_blocks(self._batches))
+
+    def blocks(self) -> Iterator[bytes]:
+        """Yield complete lines as UTF-8 with their original terminators. Raises the same errors as LineReader."""
+        return self._decode_blocks(lambda data: [self._valid(data)])
+
+    def _block_bytes(self) -> int:
+        return BATCH_BYTES
+
+    def _divide(self, data: bytes) -> Iterator[bytes]:
+        yield data
+
+    def _valid(self, data: bytes) -> bytes:
+        """Return complete lines as UTF-8. Preserved undecodable bytes become encoded lone surrogates.
+
+        The shuffle encodes strings from record functions the same way.
+        """
+        if self._text.encoding == "utf-8":
+            try:
+                if not data.isascii():
+                    data.decode("utf-8")
+                return data
+            except UnicodeDecodeError as error:
+                text = self._decode_undecodable(data, error)
+        else:
+            text = self._decode_text(data)
+        return text.encode("utf-8", "surrogatepass")
+
+    def _batches(self, data: bytes) -> Iterable[pa.RecordBatch]:
+        """Convert a block of complete lines to record batches."""
+        data = self._valid(data)
+        if b"\r" in data:
+            data = data.replace(b"\r\n", b"\n")
+        return [pa.RecordBatch.from_arrays([lines_column(data)], names=["line"])]
+
+
+def lines_column(data: bytes) -> pa.Array:
+    """Return the lines of non-empty UTF-8 text as a string column. The last line may be unterminated."""
+    ends = np.flatnonzero(np.frombuffer(data, np.uint8) == 10)
+    if not data.endswith(b"\n"):
+        ends = np.append(ends, len(data))
+    cuts = np.empty(2 * len(ends) + 1, np.int32)  # Offsets of alternating lines and terminators.
+    cuts[0] = 0
+    cuts[1::2] = ends
+    cuts[2::2] = np.minimum(ends + 1, len(data))
+    parts = pa.Array.from_buffers(pa.string(), 2 * len(ends), [None, pa.py_buffer(cuts), pa.py_buffer(data)])
+    return parts.take(arrow.number_column(np.arange(0, 2 * len(ends), 2)))
+
+
+def count_lines(data: bytes) -> int:
+    """Count the lines of non-empty text. The last line may be unterminated."""
+    count = int(np.count_nonzero(np.frombuffer(data, np.uint8) == 10))
+    if not data.endswith(b"\n"):
+        count += 1
+    return count

@@ -1,0 +1,73 @@
+"""Upper bounds for the rows of small text files and for their size in memory, so that a join can broadcast them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from jobrunner.data.formats.detection import open_text
+from jobrunner.data.formats.inputs import TableSize
+from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.data.storage.filesystem import open_input, read_exactly
+from jobrunner.data.storage.urls import is_local
+from jobrunner.support.spec.plan_values import UNSIZED, InputFile
+
+TEXT_BYTES_MAX = 16 << 20  # The submitter reads no more.
+_REMOTE_FILES_MAX = 16
+_BLOCK_BYTES = 1 << 20
+_UTF8_GROWTH_MAX = 3  # A byte of another encoding, or an undecodable one, becomes at most this many.
+
+
+def text_table_size(
+    files: Sequence[InputFile], schema: pa.Schema, *, encoding: str, rows_max: Callable[[bytes], int]
+) -> TableSize | None:
+    """Return upper bounds for the rows and for the bytes of these columns, or None if the files are large.
+
+    `rows_max` bounds the number of rows that end in a block of text. Raises BadCompression or OSError.
+    """
+    sizes = [file.bytes for file in files]
+    remote = [file for file in files if not is_local(file.url)]
+    if UNSIZED in sizes or sum(sizes) > TEXT_BYTES_MAX or len(remote) > _REMOTE_FILES_MAX:
+        return None
+    rows = 0
+    text_bytes = 0
+    for file in files:
+        if not file.bytes:
+            continue
+        rows += 1  # The last line may be unterminated.
+        with open_input(file.url) as stream:
+            text = open_text(stream, file.url, encoding=encoding)
+            block = text.ahead
+            while block:
+                rows += rows_max(block)
+                text_bytes += _utf8_bytes_max(block)
+                if text_bytes > TEXT_BYTES_MAX:
+                    return None
+                block = read_exactly(text.file, _BLOCK_BYTES)
+    slot_bytes = sum(_slot_bytes(field.type, count=rows, text_bytes=text_bytes) for field in schema)
+    if all(pa.types.is_primitive(field.type) for field in schema):
+        return TableSize(rows, slot_bytes)
+    return TableSize(rows=rows, bytes=slot_bytes + text_bytes)
+
+
+def _utf8_bytes_max(block: bytes) -> int:
+    if block.isascii():
+        return len(block)
+    others = len(block.translate(None, bytes(range(128))))
+    return len(block) + (_UTF8_GROWTH_MAX - 1) * others
+
+
+def _slot_bytes(kind: pa.DataType, *, count: int, text_bytes: int) -> int:
+    """Bound the bytes of `count` values, apart from the characters of their strings."""
+    kind = getattr(kind, "storage_type", kind)
+    if pa.types.is_dictionary(kind):
+        return 8 * count + _slot_bytes(kind.value_type, count=count, text_bytes=text_bytes)
+    width = 8
+    if pa.types.is_fixed_size_binary(kind) or pa.types.is_decimal(kind):
+        width = max(8, kind.byte_width)
+    items = count
+    if pa.types.is_fixed_size_list(kind):
+        items = count * kind.list_size
+    elif not pa.types.is_struct(kind):
+        items = text_bytes // 2  # An item of a list takes a character and a comma.
+    children = [kind.field(number).type for number in range(kind.num_fields)]
+    return (width + 1) * count + sum(_slot_bytes(child, count=items, text_bytes=text_bytes) for child in children)

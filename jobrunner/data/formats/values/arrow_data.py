@@ -1,0 +1,96 @@
+"""A table in the submitter's memory as input: `from_arrow(data)`. Each split is an Arrow stream of some rows."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
+from typing import Any
+
+from jobrunner.data.formats.inputs import InputFormat, InputSplit, ReadContext, TableSize, repeated_name
+from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.support.errors import SpecError
+from jobrunner.support.spec.plan_values import InputFile
+
+ARROW_URL = "<arrow>"  # Stands for the table wherever an input's URL is required.
+
+_BATCH_ROWS = 1 << 16
+
+
+class ArrowData(InputFormat):
+    """An input whose records are the rows of a table. It ignores its URL."""
+
+    has_unsized_work = True
+
+    def __init__(self, table: pa.Table | None = None) -> None:
+        self._table = table
+
+    @classmethod
+    def read_from(cls, data: object) -> ArrowData:
+        """Read all of an object with `__arrow_c_stream__`, which may work only once. Raises SpecError."""
+        from jobrunner.data.formats.tabular.widening import conform_batch, plain_schema
+        from jobrunner.data.formats.values.types import NoColumn
+
+        if not hasattr(data, "__arrow_c_stream__"):
+            allowed = "a table of pyarrow, pandas, Polars or DuckDB; for a list of dicts, use from_items"
+            raise SpecError(f"from_arrow: found a value of type {type(data).__name__}, allowed: {allowed}")
+        try:
+            reader = pa.RecordBatchReader.from_stream(_without_pandas(data))
+            if repeated := repeated_name(list(reader.schema)):
+                raise SpecError(f"from_arrow: found two columns named {repeated}, allowed: different names")
+            schema = plain_schema(reader.schema)
+            batches = [conform_batch(batch, schema) for batch in reader]
+        except (pa.ArrowException, NoColumn, ValueError, TypeError, OverflowError, OSError) as error:
+            reason = " ".join(str(error).split())
+            raise SpecError(f"from_arrow: cannot read the {type(data).__name__} as a table: {reason}") from error
+        return cls(pa.Table.from_batches(batches, schema))
+
+    def __repr__(self) -> str:
+        return "Arrow data"
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return ArrowData, ()  # Tasks get the rows through their splits.
+
+    @property
+    def table(self) -> pa.Table:
+        assert self._table is not None
+        return self._table
+
+    def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema:
+        return self.table.schema
+
+    def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize:
+        return TableSize(rows=len(self.table), bytes=self.table.select(schema.names).nbytes)
+
+    def with_columns(self, schema: pa.Schema) -> ArrowData:
+        return ArrowData(self.table.select(schema.names))
+
+    def splits(self, urls: Sequence[str], context: ReadContext) -> Iterator[InputSplit]:
+        """Yield `context.tasks` splits with equally many rows, or more if they would exceed `context.split_bytes`."""
+        if tuple(urls) != (ARROW_URL,):
+            raise SpecError(f"input: found {urls[0]}, allowed: none, because the job reads its own table")
+        rows = len(self.table)
+        for_bytes = -(-self.table.nbytes // context.split_bytes)
+        tasks = min(rows, max(1, context.tasks, for_bytes))
+        if not tasks:
+            return
+        for first, end in pairwise(rows * number // tasks for number in range(tasks + 1)):
+            yield InputSplit(f"rows[{first}:{end}]", _encode(self.table.slice(first, end - first)))
+
+    def read_split(self, split: InputSplit, context: ReadContext) -> Iterator[pa.RecordBatch]:
+        yield from pa.ipc.open_stream(split.data)
+
+
+def _without_pandas(data: Any) -> Any:
+    """Convert a pandas frame, whose own stream would have the row numbers as a column once some are filtered out."""
+    from jobrunner.data.formats.values.data_frames import table_of_frame
+
+    if type(data).__module__.partition(".")[0] != "pandas" or not hasattr(data, "columns"):
+        return data
+    return table_of_frame(data.copy(), {})  # The caller may change the frame before the job runs.
+
+
+def _encode(table: pa.Table) -> bytes:
+    sink = pa.BufferOutputStream()
+    with pa.ipc.new_stream(sink, table.schema) as writer:
+        writer.write_table(table, _BATCH_ROWS)
+    return bytes(sink.getvalue())

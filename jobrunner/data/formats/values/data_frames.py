@@ -1,0 +1,45 @@
+"""The conversion of a pandas frame to Arrow, for `from_arrow` and the results of `map_batches`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+import pyarrow as pa
+
+from jobrunner.data.formats.values.rows import column_of
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+
+def table_of_frame(frame: pd.DataFrame, types: Mapping[str, pa.DataType]) -> pa.Table:
+    """Return the columns of a frame, followed by the named levels of its index. It may share the frame's memory.
+
+    `types` are those of any columns that hold Python objects. Raises NoColumn, and the errors of pyarrow.
+    """
+    named = list(frame.items())
+    for level, name in enumerate(frame.index.names):
+        if name is not None and name not in frame.columns:  # Such as the keys after a groupby.
+            named.append((name, frame.index.get_level_values(level).to_series()))
+    names = [str(name) for name, _ in named]
+    columns = [_column(series, str(name), types.get(str(name))) for name, series in named]
+    return pa.Table.from_arrays(columns, names)
+
+
+def _column(series: pd.Series, name: str, target: pa.DataType | None) -> pa.Array | pa.ChunkedArray:
+    if series.dtype != object:
+        return pa.array(series)
+    if target is None:
+        with suppress(pa.ArrowException, OverflowError):
+            inferred = pa.array(series)
+            if not _has_times(inferred.type):
+                return inferred
+    return column_of(series.where(series.notna(), None).tolist(), target, name)
+
+
+def _has_times(kind: pa.DataType) -> bool:
+    """pyarrow gives all times the type of the first, and silently drops the others' time of day or zone."""
+    children = [kind.field(number).type for number in range(kind.num_fields)]
+    return pa.types.is_date(kind) or pa.types.is_timestamp(kind) or any(map(_has_times, children))

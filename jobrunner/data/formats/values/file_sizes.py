@@ -1,0 +1,60 @@
+"""The division of a part's rows into files of a limited size."""
+
+from collections.abc import Callable, Iterable, Iterator
+
+import pyarrow as pa
+
+from jobrunner.data.formats.outputs import BadOutput
+from jobrunner.data.formats.values.row_buffer import size_of
+
+_FILES_MAX = 100_000  # More would not sort by their five digits.
+_PIECES_MIN = 4  # Per file. A file may stay short of the limit by one piece.
+_FOOTER_SHARE = 4  # The metadata of a row group takes at most this many times as much as the serialized schema.
+
+
+class FileDivision:
+    """The batches of a part, for one file after another. Without `bytes_max`, there is one file.
+
+    The size of encoded rows is known only once they are written, so their size in memory stands in for it until then.
+    """
+
+    def __init__(self, batches: Iterable[pa.RecordBatch], bytes_max: int | None) -> None:
+        self._bytes_max = bytes_max
+        self._pieces = (piece for batch in batches for piece in self._pieces_of(batch))
+        self._left_over: pa.RecordBatch | None = None  # The piece that did not fit into the previous file.
+
+    def suffixes(self) -> Iterator[str]:
+        """Yield what follows the part number in the name of each file. Exhaust `batches` for each. Raises BadOutput."""
+        if self._bytes_max is None:
+            yield ""
+            return
+        for number in range(_FILES_MAX):
+            yield f"-{number:05d}"
+            if self._left_over is None:
+                return
+        raise BadOutput(f"max_file_bytes: a task would write more than {_FILES_MAX} files; raise the limit")
+
+    def batches(self, written_bytes: Callable[[], int]) -> Iterator[pa.RecordBatch]:
+        """Yield the batches of the current file. Each must be written before the next one is requested."""
+        count = 0
+        if self._left_over is not None:
+            yield self._left_over
+            self._left_over = None
+            count += 1
+        for piece in self._pieces:
+            if count and self._bytes_max is not None:
+                footer_bytes = (count + 2) * _FOOTER_SHARE * piece.schema.serialize().size
+                if written_bytes() + size_of(piece) + footer_bytes > self._bytes_max:
+                    self._left_over = piece
+                    return
+            yield piece
+            count += 1
+
+    def _pieces_of(self, batch: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
+        is_small = self._bytes_max is None or pa.ipc.get_record_batch_size(batch) <= self._bytes_max // _PIECES_MIN
+        if is_small or len(batch) == 1:
+            yield batch
+            return
+        middle = len(batch) // 2
+        yield from self._pieces_of(batch.slice(0, middle))
+        yield from self._pieces_of(batch.slice(middle))

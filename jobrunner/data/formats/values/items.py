@@ -1,0 +1,146 @@
+"""Python values as input: `job.run(items=[...])` and `Input.from_items([...])`.
+
+    split = pickle of a list │ pickle of a list │ ...
+
+The items are pickled at submission, so every attempt gets its own copy of the same values. Their classes and functions
+ship in the code bundle instead, where those of the job file keep their identity. The pickles refer to them by index.
+"""
+
+import io
+import pickle
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import pairwise
+from types import FunctionType, ModuleType
+from typing import Any
+
+from jobrunner.data.formats.inputs import InputFormat, InputSplit, ReadContext, RecordReader
+from jobrunner.data.formats.lazy_imports import pa, value_batches
+from jobrunner.support.errors import SpecError
+from jobrunner.support.ids import RecordPosition
+
+ITEMS_URL = "<items>"  # Stands for the items wherever an input's URL is required.
+
+# A list grows until it reaches one of these sizes.
+_LIST_ITEMS = 4_096
+_LIST_BYTES = 1 << 20
+
+
+def check_items(items: object) -> Sequence[object]:
+    """Return the items as a sequence, consuming an iterator. Raises SpecError if iteration would not give items."""
+    kind = type(items).__name__
+    if isinstance(items, str | bytes | bytearray) or not isinstance(items, Iterable):
+        fix = "for files, use input="
+    elif isinstance(items, Mapping):
+        fix = "pass its keys(), values() or items()"
+    elif hasattr(type(items), "columns") and not isinstance(items, tuple):  # Tables iterate over their columns.
+        fix = "pass its rows, as from to_pylist(), to_dicts() or to_dict('records'), or use from_arrow()"
+    elif isinstance(items, list | tuple | range):
+        return items
+    else:
+        return list(items)
+    raise SpecError(f"items: found a value of type {kind}, allowed: a list or another iterable of records; {fix}")
+
+
+class Items(InputFormat):
+    """An input whose records are the given values. It ignores its URL. Raises SpecError."""
+
+    has_unsized_work = True
+
+    def __init__(self, items: Iterable[object], shared: Iterable[object] = ()) -> None:
+        self.items = check_items(items)
+        self._shared = list(shared)  # Append-only, so that earlier splits stay valid.
+
+    def __repr__(self) -> str:
+        return "items"
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return Items, ((), self._shared)  # Tasks get the items through their splits.
+
+    def splits(self, urls: Sequence[str], context: ReadContext) -> Iterator[InputSplit]:
+        """Yield `context.tasks` splits with equal item counts, or more if they would exceed `context.split_bytes`."""
+        count = len(self.items)
+        tasks = max(1, min(context.tasks, len(self.items)))
+        for first, end in pairwise(count * number // tasks for number in range(tasks + 1)):
+            at = first
+            size = 1
+            data = bytearray()
+            while at < end:
+                some = list(self.items[at : min(at + size, end)])
+                pickled = self._pickle(at, some)
+                data += pickled
+                at += len(some)
+                fitting_items = max(1, len(some) * _LIST_BYTES // len(pickled))
+                size = min(2 * size, _LIST_ITEMS, fitting_items)
+                if at == end or len(data) >= context.split_bytes:
+                    yield InputSplit(f"items[{first}:{at}]", bytes(data))
+                    first = at
+                    data = bytearray()
+
+    def read_split(self, split: InputSplit, context: ReadContext) -> RecordReader:
+        return _ItemReader(split.data, self._shared)
+
+    def _pickle(self, first: int, items: list[object]) -> bytes:
+        file = io.BytesIO()
+        try:
+            _Pickler(file, self._shared).dump((first, items))
+        except Exception as error:  # Pickling runs user-defined __reduce__ and __getstate__ methods.
+            if len(items) > 1:  # Name the item that fails.
+                for number, item in enumerate(items, first):
+                    self._pickle(number, [item])
+            reason = " ".join(f"{type(error).__name__}: {error}".split())
+            raise SpecError(f"items[{first}] cannot be sent to workers: {reason}") from error
+        return file.getvalue()
+
+
+def _shared_object(index: int) -> object:
+    raise NotImplementedError  # Only a name in pickles, which _Unpickler resolves.
+
+
+class _Pickler(pickle.Pickler):
+    def __init__(self, file: io.BytesIO, shared: list[object]) -> None:
+        super().__init__(file, 5)
+        self._shared = shared
+        self._indices = {id(value): index for index, value in enumerate(shared)}
+
+    def reducer_override(self, value: object) -> Any:
+        if not isinstance(value, type | FunctionType | ModuleType) or value is _shared_object:
+            return NotImplemented
+        if id(value) not in self._indices:
+            self._indices[id(value)] = len(self._shared)
+            self._shared.append(value)
+        return _shared_object, (self._indices[id(value)],)
+
+
+class _Unpickler(pickle.Unpickler):
+    def __init__(self, file: io.BytesIO, shared: list[object]) -> None:
+        super().__init__(file)
+        self._shared = shared
+
+    def find_class(self, module: str, name: str) -> Any:
+        if module == __name__ and name == _shared_object.__name__:
+            return self._shared.__getitem__
+        return super().find_class(module, name)
+
+
+class _ItemReader(RecordReader):
+    def __init__(self, data: bytes, shared: list[object]) -> None:
+        self._data = data
+        self._shared = shared
+        self._first = 0
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        file = io.BytesIO(self._data)
+        while file.tell() < len(self._data):
+            self._first, items = _Unpickler(file, self._shared).load()
+            yield items
+
+    def batches(self) -> "Iterator[pa.RecordBatch]":
+        """Convert all items at once, because the first lists are too short for useful batches."""
+        lists = [(self._first, items) for items in self]
+        self._first, _ = lists[0]
+        for batch in value_batches.batches_of([item for _, items in lists for item in items]):
+            yield batch
+            self._first += len(batch)
+
+    def position(self, record: int) -> RecordPosition:
+        return RecordPosition(f"items[{self._first + record}]", -1)

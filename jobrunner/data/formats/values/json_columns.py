@@ -1,0 +1,49 @@
+"""Columns of a declared type from decoded JSON values.
+
+They are converted like any other Python values, except that JSON has no dates, times or decimals: text stands for the
+first two, and text or a number for a decimal.
+"""
+
+from collections.abc import Sequence
+
+import pyarrow as pa
+
+from jobrunner.data.formats.values.rows import column_of, conform
+from jobrunner.data.formats.values.text_types import Misfit, parse_texts
+from jobrunner.data.formats.values.types import NoColumn
+from jobrunner.support.encoding.arrow import text_column
+
+
+def json_column(values: Sequence[object], field: pa.Field) -> pa.Array:
+    """Convert the values of one field. For a decimal field, floats must be given as their text. Raises NoColumn."""
+    if pa.types.is_decimal(field.type):
+        column = text_column([None if value is None else str(value) for value in values])
+    else:
+        column = column_of(values, _written_type(field.type), field.name)
+    if column.type != field.type:
+        column = conform(_parsed(column, field), field.type, field.name)
+    if column.null_count and not field.nullable:
+        raise NoColumn(f"field {field.name!r}: it is missing or None, but the schema does not allow nulls")
+    return column
+
+
+def _parsed(column: pa.Array, field: pa.Field) -> pa.Array:
+    try:
+        if pa.types.is_nested(field.type):
+            return column.cast(field.type)
+        return parse_texts(column, field.type)
+    except Misfit as misfit:
+        raise NoColumn(f"field {field.name!r}: {misfit.text!r:.100} is not a valid {field.type}") from None
+    except pa.ArrowException as error:
+        raise NoColumn(f"field {field.name!r}: {error}") from None
+
+
+def _written_type(kind: pa.DataType) -> pa.DataType:
+    """Return the type with text in place of dates and times."""
+    if pa.types.is_date(kind) or pa.types.is_timestamp(kind) or pa.types.is_time(kind):
+        return pa.string()
+    if pa.types.is_struct(kind):
+        return pa.struct([field.with_type(_written_type(field.type)) for field in kind])
+    if pa.types.is_list(kind):
+        return pa.list_(kind.value_field.with_type(_written_type(kind.value_type)))
+    return kind

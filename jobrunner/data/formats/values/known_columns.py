@@ -1,0 +1,134 @@
+"""The conversion of rows for a table, whose columns have fixed types. If the table may evolve, rows can have more.
+
+    rows ──► the types of the fields that the table lacks ──► `extended` ──► a struct array of that type
+
+Fields can be added to the row, and to structs in structs and lists. Not to those in maps, because deltalake could then
+no longer read the older files.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from itertools import chain
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from jobrunner.data.formats.values import rows as row_values
+from jobrunner.data.formats.values.types import NoColumn
+from jobrunner.support.encoding.arrow import python_values
+
+NEW_COLUMN_FIX = 'schema_mode="merge" adds it to the table'
+_MAP_FIX = "schema_mode cannot add fields to the values of a map"
+
+
+class KnownColumns:
+    """The columns of a table. With `is_open`, other fields keep their own types, and follow the known ones.
+
+    An empty text is null in a column of another type, because a CSV column without values is read as text.
+    Methods raise NoColumn.
+    """
+
+    def __init__(self, schema: pa.Schema, is_open: bool, *, fix: str = NEW_COLUMN_FIX) -> None:
+        """`fix` ends the message about an unknown field."""
+        self._fix = fix
+        if is_open:
+            self._fix = _MAP_FIX
+        self.type = pa.struct(list(schema))
+        self._is_open = is_open
+        self._not_text = {field.name for field in schema if not _is_text(field.type)}
+
+    def all_optional(self) -> "KnownColumns":
+        """Return the same columns, of which a row may lack any."""
+        schema = pa.schema([field.with_nullable(True) for field in self.type])
+        return KnownColumns(schema, self._is_open, fix=self._fix)
+
+    def convert_rows(self, rows: Sequence[dict[str, Any]]) -> pa.StructArray:
+        """Convert at least one row from `capture_rows`."""
+        try:
+            return self._convert_rows(rows)
+        except NoColumn:
+            return self._convert_rows(list(map(self._without_blanks, rows)))
+
+    def _convert_rows(self, rows: Sequence[dict[str, Any]]) -> pa.StructArray:
+        target = self.type
+        if self._is_open:
+            target = extended(target, _new_fields(rows, target, ""))
+        with self._naming_fix():
+            return row_values.column_of(rows, target)
+
+    def _without_blanks(self, row: dict[str, Any]) -> dict[str, Any]:
+        blank = [name for name, value in row.items() if name in self._not_text and _is_blank(value)]
+        return row | dict.fromkeys(blank)
+
+    def convert(self, rows: pa.StructArray) -> pa.StructArray:
+        """Convert a struct array without nulls."""
+        blank = {field.name for field in rows.type if field.name in self._not_text and _are_blank(rows, field)}
+        if blank:
+            columns = {field.name: rows.field(field.name) for field in rows.type if field.name not in blank}
+            rows = row_values.struct_of(columns, len(rows))
+        target = self.type
+        if self._is_open:
+            target = extended(target, rows.type)
+        with self._naming_fix():
+            return row_values.conform(rows, target)
+
+    @contextmanager
+    def _naming_fix(self) -> Iterator[None]:
+        try:
+            yield
+        except row_values.UnknownField as error:
+            raise NoColumn(f"{error}; {self._fix}") from None
+
+
+def extended(known: pa.DataType, found: pa.DataType) -> pa.DataType:
+    """Return `known` with the fields that only `found` has, outside maps. Where their types differ, `known` wins."""
+    if pa.types.is_struct(known) and pa.types.is_struct(found):
+        others = {field.name: field for field in found}
+        fields = [_extended_field(field, others.pop(field.name, field)) for field in known]
+        return pa.struct([*fields, *others.values()])
+    if pa.types.is_list(known) and row_values.is_list(found):
+        return pa.list_(_extended_field(known.value_field, found.value_field))
+    return known
+
+
+def _extended_field(known: pa.Field, found: pa.Field) -> pa.Field:
+    return known.with_type(extended(known.type, found.type))
+
+
+def _new_fields(values: Sequence[Any], known: pa.DataType, path: str) -> pa.DataType:
+    """Return a type with the fields of `values` that `known` lacks. Its other leaves have the type null."""
+    if pa.types.is_list(known) and known.value_type.num_fields:
+        items = chain.from_iterable(value for value in values if isinstance(value, list | tuple))
+        return pa.list_(_new_fields(list(items), known.value_type, path))
+    if not pa.types.is_struct(known):
+        return pa.null()
+    rows = [value for value in values if isinstance(value, dict)]
+    if not rows:
+        return pa.null()
+    types = {field.name: field.type for field in known}
+    fields = []
+    for name in row_values.field_names(rows, path):
+        inner_path = row_values.path_below(path, name)
+        if name not in types:
+            column = row_values.column_of(row_values.field_values(rows, name), None, inner_path)
+            fields.append((name, column.type))
+        elif types[name].num_fields:
+            fields.append((name, _new_fields(row_values.field_values(rows, name), types[name], inner_path)))
+    return pa.struct(fields)
+
+
+def _is_text(kind: pa.DataType) -> bool:
+    return kind in (pa.string(), pa.large_string())
+
+
+def _is_blank(value: object) -> bool:
+    return isinstance(value, str) and not value.strip()
+
+
+def _are_blank(rows: pa.StructArray, field: pa.Field) -> bool:
+    """Return False without rows, so that a check of the types alone refuses text."""
+    if not len(rows) or not _is_text(field.type):
+        return False
+    texts = pc.unique(rows.field(field.name).drop_null())
+    return all(map(_is_blank, python_values(texts)))

@@ -1,0 +1,139 @@
+"""Object reuse: user code may yield the same mutable object for several pairs.
+
+    for tag in tags:
+        record["tag"] = tag
+        yield record["id"], record
+
+This yields the same dict repeatedly. Code that buffers pairs must therefore process or copy a mutable value before it
+advances the iterator.
+"""
+
+import copy
+import pickle
+from collections.abc import Mapping
+from contextlib import suppress
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from numbers import Number
+from sys import getsizeof
+from typing import Any
+
+import numpy as np
+
+from jobrunner.support.errors import TaskError
+
+SIZE_CHECK_PAIRS = 100  # Number of pairs between size checks.
+
+IMMUTABLE = frozenset({type(None), bool, int, float, complex, str, bytes, date, datetime, time, timedelta, Decimal})
+MIXED_RESULTS = "a function must yield either rows or (key, value) pairs, not both"
+
+_CONTAINERS = frozenset({list, dict, np.ndarray})
+_LARGE_BYTES = 65_536
+_SHORT_ITEMS = 64
+
+
+class RefilledList(TaskError):
+    """A map or reduce function yielded the same list object, with new contents, as several pairs."""
+
+
+def check_lists(pairs: list[Any], kinds: set[type]) -> None:
+    """Raise RefilledList if the same list occurs as several pairs. `kinds` has the types of the pairs."""
+    if list not in kinds:
+        return
+    lists = [id(pair) for pair in pairs if type(pair) is list]
+    if len(set(lists)) < len(lists):
+        raise RefilledList(
+            "the same list was yielded as several pairs, so earlier contents were lost: yield a tuple, or a new list"
+        )
+
+
+def describe_non_pair(item: object) -> str:
+    """Return the error message for an item that is not a pair."""
+    shown = f"{item!r:.200} of type {type(item).__name__}"
+    if is_row(item):
+        fix = "only the last function of a job may yield rows, and then it must not yield pairs too"
+        return f"expected (key, value) pairs, got the row {shown}: {fix}"
+    for method in ("_asdict", "to_dict"):
+        if hasattr(item, method):
+            one_line = " ".join(shown.split())
+            return f"expected (key, value) pairs or rows, got {one_line}: for a row, yield its .{method}()"
+    return f"expected (key, value) pairs, got {shown}: write `yield key, value` (a key alone is for reduce=Count())"
+
+
+def is_pair(item: object) -> bool:
+    return isinstance(item, tuple | list) and len(item) == 2
+
+
+def is_row(item: object) -> bool:
+    """Return True for a dict or another mapping, an instance of a dataclass, or a pydantic model."""
+    kind = type(item)
+    return isinstance(item, Mapping) or hasattr(kind, "__dataclass_fields__") or hasattr(kind, "model_dump")
+
+
+def is_immutable_pair(pair: Any) -> bool:
+    """Return True for a pair with an immutable value."""
+    return is_pair(pair) and is_immutable(pair[1])
+
+
+def is_immutable(value: object) -> bool:
+    """Return True if a value is immutable. Tuples are checked recursively."""
+    if type(value) is tuple:
+        return IMMUTABLE.issuperset(map(type, value)) or all(map(is_immutable, value))
+    return type(value) in IMMUTABLE or isinstance(value, Number)  # Covers numpy scalars, fractions and so on.
+
+
+def copy_container(value: Any) -> Any:
+    """Return a shallow copy of a list, dict or array, which suffices for type inference, or else the value itself."""
+    if type(value) in _CONTAINERS:
+        return value.copy()
+    return value
+
+
+def copy_if_mutable(value: Any) -> Any:
+    """Return a deep copy of a mutable value, or the value itself if it is immutable or cannot be copied."""
+    if is_immutable(value) or isinstance(value, str | bytes):  # Copying would call a subclass's constructor again.
+        return value
+    with suppress(Exception):
+        return pickle.loads(pickle.dumps(value, 5))  # Several times faster than deepcopy.
+    with suppress(Exception):
+        return copy.deepcopy(value)
+    return value
+
+
+def own_copy(record: Any) -> Any:
+    """Return a copy of a record that shares no mutable value with it. For a dict, this is the fastest way."""
+    if type(record) is not dict:
+        return copy_if_mutable(record)
+    if IMMUTABLE.issuperset(map(type, record.values())):
+        return record.copy()
+    return {name: copy_if_mutable(value) for name, value in record.items()}
+
+
+def copy_pair_if_mutable(pair: Any) -> Any:
+    """Return a pair (or any other yielded item), copied if user code could still modify it."""
+    if is_immutable_pair(pair):
+        return pair
+    return copy_if_mutable(pair)
+
+
+def is_large(item: object) -> bool:
+    """Return True if an item, or a pair's key or value, is so large that a chunk of them would take many megabytes."""
+    return item_bytes(item) > _LARGE_BYTES
+
+
+def item_bytes(item: object) -> int:
+    """Estimate the memory of an item, or of the larger part of a pair."""
+    if type(item) is tuple and len(item) == 2:
+        return max(map(_size, item))
+    return _size(item)
+
+
+def _size(value: Any) -> int:
+    """Return the size of a value in bytes. That of a tuple, or of a short list or dict, is the size of its items."""
+    kind = type(value)
+    if kind is tuple or (kind in (list, dict) and len(value) <= _SHORT_ITEMS):
+        size = sum(map(getsizeof, value))
+        if kind is dict:
+            size += sum(map(getsizeof, value.values()))
+        return size
+    return getsizeof(value)

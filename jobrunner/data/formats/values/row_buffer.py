@@ -1,0 +1,489 @@
+"""The rows that one attempt writes to one output, from the function that yields them to the part files.
+
+    rows, tables ──► Arrow arrays ──► held in memory ──► grouped by partition ──► spool ──► one part per partition
+
+A part's schema must be known before its first byte, and the last row may still widen it. Nothing is therefore written
+until the function has finished. Parts are then written one after another, so each partition gets one file from an
+attempt, and neither memory nor the number of open files depends on the number of partitions. Tables need not wait if
+the schema is fixed and there are no partitions: the writer of the one part pulls them through the buffer.
+
+After a shuffle, every task may have a few rows for every partition. Instead of writing them, such a task passes them on
+as parcels (`RowBuffer.regrouped`), and the buffer of another task collects and writes those of a partition.
+
+The schema starts as that of the parts sealed so far. Once all parts are sealed, the masters rerun the tasks whose
+schema is narrower than the job's (`jobrunner.master.apply.transitions`).
+"""
+
+import json
+from array import array
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from itertools import chain, islice, pairwise
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from jobrunner.data.formats.inputs import NoRows, rows_of
+from jobrunner.data.formats.outputs import BadOutput, OutputFormat, RowTexts
+from jobrunner.data.formats.values import rows as row_values
+from jobrunner.data.formats.values.known_columns import extended
+from jobrunner.data.formats.values.spool import Spool, Workspace, decode_table, encode_table
+from jobrunner.data.formats.values.types import NoColumn
+from jobrunner.data.storage.partition_columns import PARTITION_TYPES, describe_hidden_field, partition_directory
+from jobrunner.support.encoding.arrow import Integers, NoPythonValue, number_column, numbers_of, python_values
+from jobrunner.support.encoding.checksum import crc32
+from jobrunner.support.spec.column_types import ColumnType, encode_schema, is_row_schema, shown_type
+
+_CHUNK_ROWS_MIN = 16
+_CHUNK_ROWS_MAX = 4_096
+_CHUNK_BYTES = 1 << 21
+_ARRAY_BYTES = 1 << 9  # Memory overhead of each column of a held array.
+_ARRAYS_MAX = 1 << 12  # Small batches are joined once they have this many columns in all.
+_PARCEL_BYTES = 1 << 20
+_GOLDEN = 2_654_435_761  # Multiplicative hashing, because the CRCs of similar names are correlated.
+
+Parcel = tuple[str, bytes]  # Converted rows: the `types` of their buffer, and an IPC stream.
+
+
+@contextmanager
+def as_bad_output() -> Iterator[None]:
+    """Convert the errors of invalid rows to BadOutput."""
+    try:
+        yield
+    except (NoColumn, NoRows, NoPythonValue) as error:
+        raise BadOutput(str(error)) from None
+
+
+def written_schema(format: OutputFormat, given: pa.Schema) -> pa.Schema:
+    """Return the schema with which a format writes batches of the schema `given`. Raises BadOutput, SpecError."""
+    declared = format.row_schema()
+    known = format.known_columns()
+    with as_bad_output():
+        (empty,) = row_values.capture_table(pa.Table.from_batches([], given))
+        row_values.check_widths(row_values.row_type(empty.type))
+        if known is not None:
+            known.convert(empty)
+        elif declared is not None:
+            row_values.conform(empty, pa.struct(list(declared)))
+    schema = given if declared is None else declared
+    partition_by = () if format.derives_partitions else format.partitioning()
+    for name in partition_by:
+        if name not in schema.names:
+            raise BadOutput(f"partition_by: there is no column {name!r}, only {', '.join(schema.names)}")
+        _check_partition_type(name, row_values.row_type(schema.field(name).type))
+    _check_fields(schema.names, partition_by, is_empty=len(schema) == len(partition_by))
+    stored = format.stored_schema(schema)
+    if declared is None:
+        return stored
+    return declared
+
+
+def _check_partition_type(name: str, kind: ColumnType) -> None:
+    if not isinstance(kind, str) or kind not in PARTITION_TYPES:
+        raise BadOutput(
+            f"partition_by: field {name!r} has values of type {shown_type(kind)}, which readers disagree on as "
+            "directory names; allowed: text, integers and dates; convert it, for example with str() or .date()"
+        )
+
+
+def _check_fields(names: Iterable[str], partition_by: Sequence[str], *, is_empty: bool) -> None:
+    """Raise BadOutput if a partition column hides a field, or if the files would have no columns."""
+    if reason := describe_hidden_field(partition_by, names):
+        raise BadOutput(reason)
+    if is_empty:
+        besides = " besides partition_by" if partition_by else ""
+        raise BadOutput(f"the rows have no fields{besides}")
+
+
+class RowBuffer:
+    """The rows of one output. Add all of them, then iterate over `parts`. Methods raise BadOutput and OSError.
+
+    schema:    The schema of the parts sealed so far, or "".
+    planned:   The serialized result of `written_schema`, or "" if the plan does not know the schema.
+    bytes_max: The size of the rows that are held in memory. Grouping them takes three times as much.
+    """
+
+    def __init__(
+        self,
+        format: OutputFormat,
+        schema: str = "",
+        *,
+        planned: str = "",
+        workspace: Workspace = Workspace(),
+        bytes_max: int = 1 << 25,
+    ) -> None:
+        self.records = 0
+        self.copies: list[dict[str, Any]] | None = None  # If set, it receives every row too.
+        self._chunk_rows = _CHUNK_ROWS_MIN  # How many rows to capture at once, given the size of the previous ones.
+        self._format = format
+        self._bytes_max = bytes_max
+        self._directory_names = list(format.partitioning())
+        self._partition_by: list[str] = []  # The directory names that are fields of the rows.
+        if not format.derives_partitions:
+            self._partition_by = self._directory_names
+        self._unseen = set(self._partition_by)
+        self._texts = format.row_texts()
+        self._known = format.known_columns()
+        self._declared = format.row_schema()
+        if planned and self._declared is None and self._texts is None:
+            self._declared = row_values.decode_arrow_schema(planned)
+        self._target: pa.StructType | None = None  # The declared schema as a type.
+        self._types: ColumnType = {}
+        if self._declared is not None:
+            self._target = pa.struct(list(self._declared))
+            self._types = row_values.row_type(self._target)
+        elif is_row_schema(schema):
+            self._types = json.loads(schema)
+        elif self._known is not None:
+            self._types = row_values.row_type(self._known.type)
+        if planned and self._texts is not None:
+            self._declare_texts(self._texts, row_values.decode_arrow_schema(planned))
+        self._can_stream = (bool(planned) or self._declared is not None) and not self._directory_names
+        self._streamed: Iterable[pa.Table | pa.RecordBatch] | None = None  # Tables that `parts` has yet to pull.
+        self._last_type: pa.StructType | None = None
+        self._held: list[pa.StructArray] = []
+        self._held_bytes = 0
+        self._spool = Spool(workspace)
+        self._progress = workspace.progress
+        self._spooled: dict[str, array[int]] = {}  # The positions in the spool, by partition directory.
+        self._counts = Counter[str]()  # The number of rows, by partition directory.
+        self._bytes = 0  # Of all rows.
+
+    def _declare_texts(self, texts: RowTexts, schema: pa.Schema) -> None:
+        """Fix the columns of a text format, which are the same for a row of nulls as for any other."""
+        texts.declare(schema)
+        columns = texts.encode([dict.fromkeys(schema.names)], self._partition_by)
+        self._add_text_fields([*columns, *self._partition_by])
+
+    def add_all(self, rows: Iterable[object]) -> None:
+        """Add rows as user code yields them."""
+        source = iter(rows)
+        while True:
+            with as_bad_output():
+                chunk = row_values.capture_rows(islice(source, self._chunk_rows))
+            if not chunk:
+                return
+            self.add_rows(chunk)
+
+    def add_rows(self, rows: list[dict[str, Any]]) -> None:
+        """Add at least one captured row."""
+        self._format.adapt_rows(rows)
+        self._unseen = {name for name in self._unseen if not any(name in row for row in rows)}
+        with as_bad_output():
+            if self._texts is None:
+                column = self._column_of(rows)
+                row_values.check_text(column)
+            else:
+                columns = self._texts.encode(rows, self._partition_by)
+                for name in self._partition_by:
+                    columns[name] = row_values.column_of(row_values.field_values(rows, name), None, name)
+                    row_values.check_text(columns[name], name)
+                column = row_values.struct_of(columns, len(rows))
+            size = self._hold(column)
+        if self.copies is not None:
+            self.copies += rows
+        fitting_rows = len(rows) * _CHUNK_BYTES // (size + 1)
+        self._chunk_rows = max(1, min(_CHUNK_ROWS_MAX, 4 * len(rows), fitting_rows))
+
+    def _column_of(self, rows: list[dict[str, Any]]) -> pa.StructArray:
+        if self._known is None:
+            return row_values.column_of(rows, self._target)
+        return self._known.convert_rows(rows)
+
+    def add_table(self, table: pa.Table | pa.RecordBatch) -> None:
+        """Add a table or a record batch. An empty one still contributes its columns."""
+        self._unseen -= set(table.schema.names)
+        with as_bad_output():
+            for column in row_values.capture_table(table):
+                if self._texts is None:
+                    self._add_column(column)
+                elif not len(column) and self._format.shares_schema:
+                    self._add_text_fields(table.schema.names)
+                else:
+                    self._add_as_text(self._texts, column)
+
+    def add_tables(self, tables: Iterable[pa.Table | pa.RecordBatch]) -> None:
+        """Add the last tables. If the schema is fixed, they are consumed and counted only as `parts` is."""
+        if self._can_stream:
+            self._streamed = tables
+            return
+        for table in tables:
+            self.add_table(table)
+
+    def _add_as_text(self, texts: RowTexts, column: pa.StructArray) -> None:
+        for start in range(0, len(column), _CHUNK_ROWS_MAX):
+            chunk = pa.concat_arrays([column.slice(start, _CHUNK_ROWS_MAX)])  # A copy, which has its own size.
+            batch = pa.RecordBatch.from_struct_array(chunk)
+            columns = texts.encode_batch(batch, self._partition_by)
+            for name in self._partition_by:
+                columns[name] = pa.nulls(len(batch))
+                if name in batch.schema.names:
+                    columns[name] = batch.column(name)
+                row_values.check_text(columns[name], name)
+            self._hold(row_values.struct_of(columns, len(batch)))
+            if self.copies is not None:
+                self.copies += rows_of(batch)
+
+    def _add_column(self, column: pa.StructArray) -> None:
+        row_values.check_text(column)
+        if self._known is not None:
+            self._hold(self._known.convert(column))
+        elif self._target is None:
+            self._hold(column)
+        else:
+            self._hold(row_values.conform(column, self._target))
+        if self.copies is not None:
+            self.copies += column.to_pylist()
+
+    def _add_text_fields(self, names: list[str]) -> None:
+        """Add the columns of an empty table to the header of a text format."""
+        kinds = {name: "str" for name in names if name not in self._types}
+        for name in kinds.keys() & self._partition_by:
+            kinds[name] = "null"
+        self._types = row_values.widened(self._types, kinds)
+
+    def add_parcel(self, parcel: Parcel) -> None:
+        """Add rows from the `regrouped` of another buffer with the same format."""
+        types, data = parcel
+        self._unseen.clear()
+        with as_bad_output():
+            if self._texts is not None:
+                self._texts.add_types(types)
+            for batch in decode_table(data).to_batches():
+                self._hold(pa.concat_arrays([batch.to_struct_array()]))  # A copy, whose size counts `data` only once.
+
+    def _hold(self, column: pa.StructArray) -> int:
+        """Widen the types for a struct array, store it, and return its size in bytes."""
+        if self._last_type is None or column.type != self._last_type:
+            self._types = row_values.widened(self._types, row_values.row_type(column.type))
+            self._last_type = column.type
+            for name in self._partition_by:
+                _check_partition_type(name, self._types.get(name, "null"))
+        return self._store(column)
+
+    def _store(self, column: pa.StructArray) -> int:
+        """Store a struct array that the types allow, and return its size in bytes."""
+        size: int = column.get_total_buffer_size()
+        self.records += len(column)
+        self._bytes += size
+        if len(column):
+            self._held.append(column)
+        self._held_bytes += size + _ARRAY_BYTES * column.type.num_fields
+        if self._held_bytes >= self._bytes_max and self._streamed is None:
+            for directory, batch in self._take_held():
+                self._spooled.setdefault(directory, array("q")).append(self._spool.add(batch))
+        return size
+
+    @property
+    def schema(self) -> str:
+        """The types of all fields, on which the parts of the output must agree."""
+        return encode_schema(self._types)
+
+    @property
+    def types(self) -> str:
+        """The original types of the fields if the format writes them as text, otherwise ""."""
+        if self._texts is None:
+            return ""
+        return self._texts.encoded_types()
+
+    def file_schema(self) -> pa.Schema:
+        """Return the schema of the part files."""
+        whole = self._declared
+        if whole is None:
+            whole = pa.schema(list(self._struct_type()))
+        if self._format.keeps_partition_columns:
+            return whole
+        return pa.schema([field for field in whole if field.name not in self._partition_by], whole.metadata)
+
+    def parts(self) -> Iterator[tuple[str, Iterator[pa.RecordBatch]]]:
+        """Yield the directory of each part, such as "day=1/" or "", and its record batches, which have `file_schema`.
+
+        An output without partitions has one part even if it has no rows.
+        """
+        last = self._finish()
+        schema = self.file_schema()
+        directories = [""]
+        if self._directory_names:
+            directories = sorted(self._counts)
+        for directory in directories:
+            pieces = chain(self._pieces(directory, last), self._streamed_pieces())
+            yield directory, self._batches(pieces, schema, self._bytes_max // 2)
+
+    def _streamed_pieces(self) -> Iterator[pa.RecordBatch]:
+        for table in self._streamed or ():
+            self.add_table(table)
+            yield from map(pa.RecordBatch.from_struct_array, self._held)
+            self._held = []
+
+    def regrouped(self, task: int, tasks: int, file_bytes: int) -> Iterator[Iterator[Parcel]]:
+        """Instead of `parts`, yield the parcels for each of `tasks` writers. This is buffer `task` of as many.
+
+        A partition has one writer for every `file_bytes` of its rows in all buffers, assuming that those have equal
+        shares. The writers follow from the directory's name, so the buffers agree on them.
+        """
+        last = self._finish()
+        schema = pa.schema(list(self._struct_type()))
+        directories: list[list[str]] = [[] for _ in range(tasks)]
+        for directory, count in sorted(self._counts.items()):
+            writers = 1 + count * self._bytes * tasks // (self.records * file_bytes)
+            hashed = crc32(directory.encode(), 0) * _GOLDEN % (1 << 32)
+            first = (hashed * tasks) >> 32
+            directories[(first + task % writers) % tasks].append(directory)
+        for some in directories:
+            pieces = chain.from_iterable(self._pieces(directory, last) for directory in some)
+            yield self._parcels(self._batches(pieces, schema, _PARCEL_BYTES))
+
+    def _parcels(self, batches: Iterator[pa.RecordBatch]) -> Iterator[Parcel]:
+        types = self.types
+        for batch in batches:
+            rows = max(1, 2 * _PARCEL_BYTES * len(batch) // pa.ipc.get_record_batch_size(batch))
+            for start in range(0, len(batch), rows):
+                yield types, encode_table(batch.slice(start, rows)).to_pybytes()
+
+    def _finish(self) -> dict[str, list[pa.RecordBatch]]:
+        """Validate the rows as a whole, and return those that are still in memory, by partition directory."""
+        if self.records and self._unseen:
+            raise BadOutput(
+                f"partition_by: no row has the field {min(self._unseen)!r}; yield it in every row, as None for a null"
+            )
+        fields = json.loads(self.types) if self.types else self._types
+        _check_fields(fields, self._partition_by, is_empty=bool(self.records) and not len(self.file_schema()))
+        last: dict[str, list[pa.RecordBatch]] = {}
+        with as_bad_output():
+            for directory, batch in self._take_held():
+                last.setdefault(directory, []).append(batch)
+        return last
+
+    def _struct_type(self) -> pa.StructType:
+        if self._target is not None:
+            return self._target
+        found = row_values.arrow_type(self._types)
+        if self._known is None:
+            return found
+        return extended(self._known.type, found)
+
+    def _conform(self, column: pa.StructArray, target: pa.StructType) -> pa.StructArray:
+        """Convert stored rows to `_struct_type`, which may have widened since. Raises NoColumn."""
+        return row_values.conform(column, target)
+
+    def _pieces(self, directory: str, last: dict[str, list[pa.RecordBatch]]) -> Iterator[pa.RecordBatch]:
+        """Yield the record batches of a partition in their original order, converted to the final type."""
+        whole = None
+        if directory in self._spooled:
+            whole = self._struct_type()
+        for position in self._spooled.pop(directory, ()):
+            for batch in self._spool.read(position).to_batches():
+                with as_bad_output():
+                    column = self._conform(batch.to_struct_array(), whole)
+                yield pa.RecordBatch.from_struct_array(column)
+        yield from last.pop(directory, ())
+
+    def _batches(self, pieces: Iterator[pa.RecordBatch], schema: pa.Schema, bytes_min: int) -> Iterator[pa.RecordBatch]:
+        """Join small batches, since each becomes a row group or a parcel, and keep the columns of `schema`."""
+        held = []
+        size = 0
+        for piece in pieces:
+            self._progress()
+            held.append(pa.RecordBatch.from_arrays([piece.column(name) for name in schema.names], schema=schema))
+            size += size_of(piece)
+            if size < bytes_min and len(held) * len(schema) < _ARRAYS_MAX:
+                continue
+            held = _joined(held)
+            size = sum(map(size_of, held))  # Without the padding and the repeated dictionaries.
+            if 2 * size >= bytes_min or len(held) > 1:
+                yield from held
+                held = []
+                size = 0
+        yield from _joined(held)
+
+    def _take_held(self) -> Iterator[tuple[str, pa.RecordBatch]]:
+        """Yield the held rows in record batches, each with its partition directory, and forget them."""
+        self._held_bytes = 0
+        for batch in self._take_batches():
+            yield from self._by_directory(batch)
+
+    def _by_directory(self, batch: pa.RecordBatch) -> Iterator[tuple[str, pa.RecordBatch]]:
+        if not self._directory_names:
+            self._counts[""] += len(batch)
+            yield "", batch
+            return
+        keys = self._partition_keys(batch)
+        order, starts = _group(keys)
+        first_rows = number_column(order[starts])
+        partitions = zip(*(python_values(key.take(first_rows)) for key in keys), strict=True)
+        batch = batch.take(number_column(order))
+        for values, (start, end) in zip(partitions, pairwise([*starts.tolist(), len(order)]), strict=True):
+            directory = self._directory_of(values)
+            self._counts[directory] += end - start
+            yield directory, batch.slice(start, end - start)
+
+    def _take_batches(self) -> list[pa.RecordBatch]:
+        if not self._held:
+            return []
+        whole = self._struct_type()
+        batches = []
+        for column in self._held:
+            if column.type != whole:
+                column = self._conform(column, whole)
+            batches.append(pa.RecordBatch.from_struct_array(column))
+        self._held = []
+        return _joined(batches)
+
+    def _partition_keys(self, batch: pa.RecordBatch) -> list[pa.Array]:
+        if self._format.derives_partitions:
+            return self._format.derive_partitions(batch)
+        columns = dict(zip(batch.schema.names, batch.columns, strict=True))
+        return [columns.get(name, pa.nulls(len(batch))) for name in self._partition_by]
+
+    def _directory_of(self, values: Iterable[Any]) -> str:
+        try:
+            names = [
+                partition_directory(name, value) for name, value in zip(self._directory_names, values, strict=True)
+            ]
+        except ValueError as error:
+            raise BadOutput(f"partition_by: {error}") from None
+        return "/".join(names) + "/"
+
+
+def size_of(batch: pa.RecordBatch) -> int:
+    """Return the bytes of a batch or a slice, with its dictionaries."""
+    size: int = pa.ipc.get_record_batch_size(batch)
+    for number, kind in enumerate(batch.schema.types):
+        if pa.types.is_dictionary(kind):
+            size += batch.column(number).dictionary.get_total_buffer_size()
+    return size
+
+
+def _joined(batches: list[pa.RecordBatch]) -> list[pa.RecordBatch]:
+    """Concatenate batches of one schema, as far as offsets and dictionary indices allow. A single one is not copied."""
+    if len(batches) < 2:
+        return batches
+    try:
+        column = pa.concat_arrays([batch.to_struct_array() for batch in batches])
+    except (pa.ArrowInvalid, pa.ArrowCapacityError):
+        middle = len(batches) // 2
+        return _joined(batches[:middle]) + _joined(batches[middle:])
+    return [pa.RecordBatch.from_struct_array(column).replace_schema_metadata(batches[0].schema.metadata)]
+
+
+def _group(keys: list[pa.Array]) -> tuple[Integers, Integers]:
+    """Return the row numbers, stably ordered by group of equal keys, and where each group starts among them."""
+    codes = np.zeros(len(keys[0]), np.int64)
+    count = 1
+    for key in keys:
+        if key.null_count < len(key):
+            if pa.types.is_dictionary(key.type):
+                key = key.dictionary_decode()
+            encoded = key.dictionary_encode(null_encoding="encode")
+            codes = codes * len(encoded.dictionary) + numbers_of(encoded.indices)
+            count *= len(encoded.dictionary)
+        if count > len(codes):  # Prevents an overflow.
+            distinct, codes = np.unique(codes, return_inverse=True)
+            count = len(distinct)
+    if count <= 1 << 16:
+        order = np.argsort(codes.astype(np.uint16), kind="stable")  # numpy uses radix sort for 16 bits.
+    else:
+        order = np.argsort(codes, kind="stable")
+    return order, np.flatnonzero(np.diff(codes[order], prepend=-1))

@@ -1,0 +1,281 @@
+"""Columns of text, such as CSV fields and the values in directory names: their types, and their conversion.
+
+    infer_type(sample) ──► type ──► parse_texts(texts, type, is_inferred=True)
+
+A type is inferred only if it loses nothing, so `007`, `+4712345678` and an id of 20 digits stay text. A declared type
+accepts the first two. Whether a text fits a type never depends on the texts around it.
+"""
+
+import json
+import math
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from decimal import Context, Decimal, Inexact, InvalidOperation
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from jobrunner.data.formats.values.rows import column_of, conform, decode_arrow_schema, encode_arrow_schema
+from jobrunner.data.formats.values.types import NoColumn
+from jobrunner.support.encoding.arrow import (
+    Bytes,
+    Integers,
+    number_column,
+    numbers_of,
+    python_values,
+    text_column,
+    text_scalar,
+)
+
+_INFERRED = (  # The first that fits wins.
+    pa.int64(),
+    pa.float64(),
+    pa.bool_(),
+    pa.date32(),
+    pa.timestamp("us"),
+    pa.timestamp("us", "UTC"),
+    pa.time64("us"),
+)
+_TRIAL_TEXTS = 64  # Arrow is slow to reject a long column, so a type is first tried on a few texts.
+_ERRORS = (ValueError, ArithmeticError, RecursionError, NoColumn, pa.ArrowException)
+_DECIMAL_DIGITS = {32: 9, 64: 18, 128: 38, 256: 76}  # By the width in bits.
+_DECIMAL_ALIAS = re.compile(r"decimal(?:128)?\((\d+), ?(\d+)\)")
+_ZONED_ALIAS = re.compile(r"timestamp\[(s|ms|us|ns), ?tz=([^\]]+)\]")  # As a schema prints it.
+_ENCODED = "arrow "  # Prefix of the name of a type that has no alias.
+
+# A float holds any 15 digits. Programs print floats with up to 17, which are trusted unless the number is so large that
+# they may be the cents of an amount or the end of an id.
+_SHORT_FLOAT = r"(?i)^-?(nan|inf|infinity|[0.]*(\d\.?){0,15}[0.]*(e[+-]?\d\d?)?)$"
+_PRINTED_FLOAT = r"(?i)^-?[0.]*(\d\.?){0,17}[0.]*(e[+-]?\d\d?)?$"
+_PRINTED_FLOAT_MAX = 1e13
+
+
+class Misfit(ValueError):
+    """A text that is not a value of a type. `row` is its index."""
+
+    def __init__(self, row: int, text: str) -> None:
+        super().__init__(row, text)
+        self.row = row
+        self.text = text
+
+
+def infer_type(texts: pa.Array) -> pa.DataType:
+    """Return the type of a string column: int64, float64, bool, date32, a timestamp or time64, or else string.
+
+    Nulls and empty texts fit every type. A column that has nothing else is a string column.
+    """
+    present = _blank_as_null(pc.ascii_trim_whitespace(texts)).drop_null()
+    if not len(present):
+        return pa.string()
+    for kind in _INFERRED:
+        try:
+            _parse(present[:_TRIAL_TEXTS], kind, is_inferred=True)
+            _parse(present, kind, is_inferred=True)
+        except _ERRORS:
+            continue
+        if kind == pa.float64() and not _any_match(present, r"\d"):  # Only words, such as the name "Nan".
+            break
+        if kind == pa.float64() and not _any_match(present, r"[^-\d]"):  # Integers that are too large.
+            break
+        return kind
+    return pa.string()
+
+
+def parse_texts(texts: pa.Array, kind: pa.DataType, *, is_inferred: bool = False) -> pa.Array:
+    """Convert a string column to any type. Raises Misfit for the first text that does not fit.
+
+    Unless the type is text or bytes, spaces around a value are ignored, and an empty text is null. Dates and times are
+    in ISO 8601, a duration is a number of its units, and a list, struct or map is JSON. With `is_inferred`, a text fits
+    only if `infer_type` would accept it for this type.
+    """
+
+    def parse(some: pa.Array) -> pa.Array:
+        return _parse(some, kind, is_inferred=is_inferred)
+
+    with suppress(*_ERRORS):
+        return parse(texts)
+    row = first_failure(len(texts), lambda start, end: parse(texts[start:end]))
+    raise Misfit(row, python_values(texts[row : row + 1])[0])
+
+
+def first_failure(count: int, convert: Callable[[int, int], object]) -> int:
+    """Return the first of `count` values that cannot be converted. `convert(start, end)` tries a range of them."""
+    start = 0
+    end = count
+    while end - start > 1:
+        middle = (start + end) // 2
+        try:
+            convert(start, middle)
+            start = middle
+        except _ERRORS:
+            end = middle
+    return start
+
+
+def type_name(kind: pa.DataType) -> str:
+    """Return the text that stands for a type in a plan: its alias if it has one."""
+    if kind == pa.float32():
+        return "float32"  # `Csv.types` refuses "float".
+    with suppress(ValueError):
+        if pa.type_for_alias(str(kind)) == kind:
+            return str(kind)
+    return _ENCODED + encode_arrow_schema(pa.schema([("", kind)]))
+
+
+def named_type(name: str) -> pa.DataType:
+    """Return the type for an alias or a result of `type_name`. Raises ValueError."""
+    if name.startswith(_ENCODED):
+        return decode_arrow_schema(name.removeprefix(_ENCODED)).field(0).type
+    if decimal := _DECIMAL_ALIAS.fullmatch(name):
+        return pa.decimal128(int(decimal[1]), int(decimal[2]))
+    if zoned := _ZONED_ALIAS.fullmatch(name):
+        return pa.timestamp(zoned[1], zoned[2])
+    return pa.type_for_alias(name)
+
+
+def _parse(texts: pa.Array, kind: pa.DataType, *, is_inferred: bool) -> pa.Array:
+    """Raises one of _ERRORS if any text does not fit."""
+    if kind == pa.string():
+        return texts
+    if pa.types.is_dictionary(kind):
+        return conform(_parse(texts, kind.value_type, is_inferred=is_inferred), kind)
+    if kind in (pa.large_string(), pa.string_view()):
+        return conform(texts, kind)
+    if kind in (pa.binary(), pa.large_binary(), pa.binary_view()):
+        return conform(texts.view(pa.binary()), kind)
+    if pa.types.is_fixed_size_binary(kind):
+        return _blank_as_null(texts).view(pa.binary()).cast(kind)
+    if (_characters(texts) <= ord(" ")).any():
+        texts = pc.ascii_trim_whitespace(texts)
+    texts = _blank_as_null(texts)
+    if texts.null_count == len(texts):
+        return pa.nulls(len(texts), kind)
+    column = _parse_values(texts, kind)
+    if is_inferred and _loses_something(texts, column):
+        raise ValueError("the text has more than its value")
+    return column
+
+
+def _parse_values(texts: pa.Array, kind: pa.DataType) -> pa.Array:
+    if pa.types.is_integer(kind):
+        return _integers(texts, kind)
+    if pa.types.is_floating(kind):
+        return conform(texts.cast(pa.float64()), kind)
+    if pa.types.is_decimal(kind):
+        return _decimals(texts, kind)
+    if pa.types.is_duration(kind):
+        return _integers(texts, pa.int64()).cast(kind)
+    if pa.types.is_time(kind):
+        if _any_match(texts, r"^..$"):  # Arrow accepts an hour alone.
+            raise ValueError("a time has no minutes")
+        moments = pc.binary_join_element_wise(text_scalar("1970-01-01"), texts, text_scalar("T"))
+        return moments.cast(pa.timestamp(kind.unit)).cast(kind)
+    if pa.types.is_nested(kind):
+        return column_of([json.loads(text or "null") for text in python_values(texts)], kind)
+    if isinstance(kind, pa.BaseExtensionType):
+        if kind.extension_name == "arrow.uuid":
+            return conform(texts, kind)
+        return pa.ExtensionArray.from_storage(kind, _parse_values(texts, kind.storage_type))
+    return texts.cast(kind)
+
+
+def _integers(texts: pa.Array, kind: pa.DataType) -> pa.Array:
+    characters = _characters(texts)
+    if (characters > ord("9")).any() and _any_match(texts, "[xX]"):  # Arrow would read 0xFFFFFFFFFFFFFFFF as -1.
+        raise ValueError("an integer is hexadecimal")
+    if (characters == ord("+")).any():
+        texts = pc.replace_substring_regex(texts, r"^\+(\d)", r"\1")
+    return texts.cast(kind)
+
+
+def _decimals(texts: pa.Array, kind: pa.DataType) -> pa.Array:
+    """Arrow wraps around if the digits, with the zeros that it appends, exceed the width of the type."""
+    digits_max = _DECIMAL_DIGITS[kind.bit_width] - abs(kind.scale)
+    if np.diff(_offsets(texts)).max() <= digits_max and not _any_match(texts, "[^-+.0-9]"):
+        return texts.cast(kind)
+    context = Context(prec=kind.precision, traps=[Inexact, InvalidOperation])
+    unit = Decimal(1).scaleb(-kind.scale)
+    plain = [text and f"{Decimal(text).quantize(unit, context=context):f}" for text in python_values(texts)]
+    return text_column(plain).cast(kind)
+
+
+def _loses_something(texts: pa.Array, column: pa.Array) -> bool:
+    """Return True if a text says more than its value in `column`, so that its type must not be inferred."""
+    if pa.types.is_boolean(column.type):
+        return _any_match(texts, "^[01]")
+    if pa.types.is_integer(column.type):
+        return _has_prefix(texts)
+    if pa.types.is_floating(column.type):
+        return _has_prefix(texts) or _has_excess_digits(texts.drop_null(), numbers_of(column.drop_null()))
+    return False
+
+
+def _has_prefix(numbers: pa.Array) -> bool:
+    """Return True if a number starts with + or a needless 0. A regular expression would take longer than parsing."""
+    offsets = _offsets(numbers)
+    characters = np.frombuffer(numbers.buffers()[2], np.uint8)
+    first = characters.take(offsets[:-1], mode="clip")
+    suspects = np.flatnonzero(first <= ord("0"))  # The signs precede the digits in ASCII.
+    if numbers.null_count:
+        suspects = suspects[numbers_of(numbers.is_valid())[suspects] == 1]
+    signs = first[suspects]
+    starts = offsets[suspects] + (signs == ord("-"))
+    is_zero = characters.take(starts, mode="clip") == ord("0")
+    second = characters.take(starts + 1, mode="clip")
+    has_second_digit = (starts + 1 < offsets[suspects + 1]) & (second >= ord("0")) & (second <= ord("9"))
+    return bool((signs == ord("+")).any() or (is_zero & has_second_digit).any())
+
+
+def _has_excess_digits(texts: pa.Array, floats: np.ndarray) -> bool:
+    """Return True if a float lacks some digits of its text. Neither column has nulls."""
+    lengths = np.diff(_offsets(texts))
+    sizes = np.abs(floats)
+    is_moderate = (sizes < _PRINTED_FLOAT_MAX) & (sizes > 1e-99)
+    is_plain_zero = (sizes == 0) & (lengths <= len("-0.00"))
+    long = texts.take(number_column(np.flatnonzero(is_moderate & (lengths > 18))))
+    extreme = texts.take(number_column(np.flatnonzero(~is_moderate & ~is_plain_zero)))
+    for some, trusted in ((long, _PRINTED_FLOAT), (extreme, _SHORT_FLOAT)):
+        doubtful = some.filter(pc.invert(pc.match_substring_regex(some, trusted)))
+        if not all(map(_float_holds, doubtful.to_pylist())):
+            return True
+    return False
+
+
+def _float_holds(text: str) -> bool:
+    """Return True if the nearest float, printed with as many digits, is the same number."""
+    number = float(text)
+    if not math.isfinite(number):
+        return False
+    exact = Decimal(text)
+    digits = bytes(exact.as_tuple().digits).rstrip(b"\0")
+    places = max(0, len(digits) - 1)
+    return exact in (Decimal(repr(number)), Decimal(f"{number:.{places}e}"))
+
+
+def _any_match(texts: pa.Array, pattern: str) -> bool:
+    return bool(pc.match_substring_regex(texts.view(pa.binary()), pattern).true_count)
+
+
+def _blank_as_null(texts: pa.Array) -> pa.Array:
+    offsets = _offsets(texts)
+    is_present = offsets[1:] > offsets[:-1]
+    if is_present.all():
+        return texts
+    if texts.null_count:
+        is_present &= numbers_of(texts.is_valid()).view(bool)
+    valid = pa.py_buffer(np.packbits(is_present, bitorder="little"))
+    return pa.Array.from_buffers(pa.string(), len(texts), [valid, pa.py_buffer(offsets), texts.buffers()[2]])
+
+
+def _offsets(texts: pa.Array) -> Integers:
+    if not len(texts):
+        return np.zeros(1, np.int32)
+    return np.frombuffer(texts.buffers()[1], np.int32, len(texts) + 1, 4 * texts.offset)
+
+
+def _characters(texts: pa.Array) -> Bytes:
+    """Return the bytes of all texts together."""
+    offsets = _offsets(texts)
+    return np.frombuffer(texts.buffers()[2] or b"", np.uint8)[offsets[0] : offsets[-1]]

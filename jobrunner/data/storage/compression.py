@@ -1,0 +1,301 @@
+"""Streaming compression and decompression.
+
+A compressed file is read from its start. Output consists of concatenated members of about a megabyte, which standard
+tools read as one file, and is deterministic. Offsets in error messages refer to the decompressed data.
+
+Hadoop writes `.lz4` and `.snappy` files in its own block format, which has no magic number:
+
+    block   uncompressed size (4 bytes) ─► one or more chunks: size (4 bytes), compressed bytes
+
+The `lz4` command writes frames instead. Based on Hadoop's BlockCompressorStream and DefaultCodec.
+"""
+
+import bz2
+import gzip
+import io
+import lzma
+import struct
+import zlib
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from typing import Any, BinaryIO, TypeVar, cast
+
+import pyarrow as pa
+
+from jobrunner.data.storage.filesystem import read_exactly
+from jobrunner.data.storage.urls import compression_of, shown_url
+from jobrunner.support.errors import TaskError
+
+T = TypeVar("T")
+
+_igzip: Any
+_zlib: Any
+try:
+    from isal import igzip as _igzip  # Several times faster than gzip.
+    from isal import isal_zlib as _zlib
+except ImportError:  # No wheel is available for this platform.
+    _igzip = gzip
+    _zlib = zlib
+
+DAMAGED = (EOFError, ValueError, lzma.LZMAError, zlib.error, _zlib.error)  # Raised for corrupt or truncated data.
+MEMBER_BYTES = 1 << 20
+_READ_ALL_BYTES = 1 << 16  # Small, because some codecs allocate this much for each value of a SequenceFile.
+_HADOOP_BLOCK_BYTES = 1 << 17  # Hadoop's default buffer of 256 KiB must also hold a chunk that has grown.
+_LENGTH = struct.Struct(">I")
+_PADDING = b"\0\r\n"  # xz allows null bytes after each stream, and some tools append a trailing newline.
+
+_OPEN: dict[str, Callable[[BinaryIO], Any]] = {
+    "gzip": _igzip.open,
+    "bz2": lambda file: _PaddedStreams(file, bz2.BZ2Decompressor),
+    "xz": lambda file: _PaddedStreams(file, lzma.LZMADecompressor),
+    "zstd": lambda file: pa.CompressedInputStream(pa.PythonFile(file, "r"), "zstd"),
+    "lz4": lambda file: pa.CompressedInputStream(pa.PythonFile(file, "r"), "lz4"),
+    "lz4_hadoop": lambda file: _HadoopBlocks(file, decompress_lz4),
+    "snappy": lambda file: _HadoopBlocks(file, decompress_snappy),
+    "deflate": lambda file: _ZlibStreams(file),  # noqa: PLW0108 - defined below
+    "zip": lambda file: _open_zip(file),  # noqa: PLW0108 - defined below
+}
+
+
+class BadCompression(TaskError):
+    """A truncated or corrupt compressed file. Has the field `url`."""
+
+
+class DecompressedFile:
+    """A sequential reader for a file compressed with the codec `kind`.
+
+    Raises BadCompression, and propagates I/O errors.
+    """
+
+    def __init__(self, file: BinaryIO, url: str, kind: str) -> None:
+        self._url = url
+        self._file = self._call(lambda: _OPEN[kind](file))
+
+    def read(self, size: int = -1) -> bytes:
+        """Read up to `size` bytes, or everything if `size` is negative. Short reads are possible."""
+        if size < 0:  # Arrow streams reject a negative size.
+            return b"".join(iter(lambda: self.read(_READ_ALL_BYTES), b""))
+        return bytes(self._call(lambda: self._file.read(size)))
+
+    def _call(self, action: Callable[[], T]) -> T:
+        try:
+            return action()
+        except (*DAMAGED, OSError) as error:
+            if isinstance(error, OSError) and error.errno is not None:
+                raise  # A real I/O error. For corrupt data, libraries raise OSError without an errno.
+            text = f"{shown_url(self._url)}: cannot decompress, the file is corrupt or truncated: {error}"
+            raise BadCompression(text, url=self._url) from error
+
+
+def _open_zip(file: BinaryIO) -> object:
+    from jobrunner.data.storage.zip_files import OnlyMember  # Few jobs need zipfile.
+
+    return OnlyMember(file)
+
+
+def gzip_decompressor() -> Any:
+    """Return an object like `zlib.decompressobj()` for one gzip member."""
+    return _zlib.decompressobj(16 + zlib.MAX_WBITS)
+
+
+class _PaddedStreams:
+    """A reader for concatenated xz or bzip2 streams. Raises EOFError and decompressor errors.
+
+    LZMAFile and BZ2File do not skip padding, and they mistake a corrupt later stream for the end of the file.
+    """
+
+    def __init__(self, file: BinaryIO, decompressor: Callable[[], Any]) -> None:
+        self._file = file
+        self._decompressor = decompressor
+        self._stream = decompressor()
+
+    def read(self, size: int) -> bytes:
+        while size:
+            data = b""
+            if self._stream.eof:
+                data = self._stream.unused_data
+                while not (data := data.lstrip(_PADDING)):
+                    if not (data := self._file.read(MEMBER_BYTES)):
+                        return b""
+                self._stream = self._decompressor()
+            elif self._stream.needs_input and not (data := self._file.read(MEMBER_BYTES)):
+                raise EOFError("unexpected end of file in a stream")
+            if text := self._stream.decompress(data, size):
+                return cast(bytes, text)
+        return b""
+
+
+def decompressed_blocks(blocks: Iterable[bytes], url: str) -> Iterator[bytes]:
+    """Yield a file's blocks, decompressed if its extension indicates compression."""
+    if not compression_of(url):
+        yield from blocks
+        return
+    stream = cast(BinaryIO, io.BufferedReader(_BlockFile(blocks)))
+    file = DecompressedFile(stream, url, compression_of(url))
+    while data := file.read(MEMBER_BYTES):
+        yield data
+
+
+class _BlockFile(io.RawIOBase):
+    """A read-only file backed by an iterable of byte blocks."""
+
+    def __init__(self, blocks: Iterable[bytes]) -> None:
+        self._blocks = iter(blocks)
+        self._left = memoryview(b"")
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        while not self._left:
+            block = next(self._blocks, None)
+            if block is None:
+                return 0
+            self._left = memoryview(block)
+        count = min(len(buffer), len(self._left))
+        buffer[:count] = self._left[:count]
+        self._left = self._left[count:]
+        return count
+
+
+def _compress_snappy(data: bytes) -> bytes:
+    """Return Hadoop's blocks, each with one chunk."""
+    codec = pa.Codec("snappy")
+    if not data:
+        return _LENGTH.pack(0)
+    pieces: list[bytes] = []
+    for start in range(0, len(data), _HADOOP_BLOCK_BYTES):
+        block = data[start : start + _HADOOP_BLOCK_BYTES]
+        chunk = codec.compress(block, asbytes=True)
+        pieces += [_LENGTH.pack(len(block)), _LENGTH.pack(len(chunk)), chunk]
+    return b"".join(pieces)
+
+
+_COMPRESS: dict[str, Callable[[bytes], bytes]] = {
+    "bz2": bz2.compress,
+    "deflate": zlib.compress,
+    "snappy": _compress_snappy,
+}
+
+
+class CompressingWriter:
+    """A writer that compresses into `file`. Close the writer before the file."""
+
+    def __init__(self, file: BinaryIO, kind: str) -> None:
+        self._file = file
+        self._compress = _COMPRESS.get(kind) or partial(pa.Codec(kind).compress, asbytes=True)
+        self._held: list[bytes] = []
+        self._size = 0
+        self._has_member = False  # Without one, even an empty file would count as truncated.
+
+    def write(self, data: bytes | bytearray | memoryview) -> int:
+        self._held.append(bytes(data))
+        self._size += len(data)
+        if self._size >= MEMBER_BYTES:
+            self._write_member()
+        return len(data)
+
+    def close(self) -> None:
+        self._write_member()
+
+    def _write_member(self) -> None:
+        held = b"".join(self._held)
+        self._held = []
+        self._size = 0
+        if held or not self._has_member:
+            self._file.write(self._compress(held))
+            self._has_member = True
+
+
+class _HadoopBlocks:
+    """A reader for Hadoop's block format. Raises EOFError or ValueError for corrupt data."""
+
+    def __init__(self, file: BinaryIO, decompress: Callable[[bytes, int], bytes]) -> None:
+        """`decompress` takes the compressed bytes and an upper bound on the size of the result."""
+        self._file = file
+        self._decompress = decompress
+        self._missing = 0  # Uncompressed bytes remaining in the current block.
+        self._data = memoryview(b"")
+
+    def read(self, size: int) -> bytes:
+        """Read up to `size` bytes, stopping at the end of a chunk."""
+        while not self._data:
+            if not self._missing:
+                length = read_exactly(self._file, _LENGTH.size)
+                if not length:
+                    return b""
+                self._missing = self._decode_length(length)
+                continue
+            compressed_bytes = self._decode_length(read_exactly(self._file, _LENGTH.size))
+            data = read_exactly(self._file, compressed_bytes)
+            if len(data) < compressed_bytes:
+                raise EOFError(f"unexpected end of file in a block of {compressed_bytes} bytes")
+            self._data = memoryview(self._decompress(data, self._missing))
+            self._missing -= len(self._data)
+        some = self._data[:size]
+        self._data = self._data[size:]
+        return bytes(some)
+
+    @staticmethod
+    def _decode_length(data: bytes) -> int:
+        if len(data) < _LENGTH.size:
+            raise EOFError("unexpected end of file in a block length")
+        length = int(_LENGTH.unpack(data)[0])
+        if length >= 1 << 31:
+            raise ValueError(f"invalid block length {length}")
+        return length
+
+
+class _ZlibStreams:
+    """A reader for concatenated zlib streams. Raises EOFError, zlib.error."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        self._file = file
+        self._stream = zlib.decompressobj()
+        self._data = b""
+
+    def read(self, size: int) -> bytes:
+        """Read up to `size` bytes. Short reads are possible."""
+        while True:
+            self._data = self._data or self._file.read(MEMBER_BYTES)
+            if self._stream.eof:
+                if not self._data:
+                    return b""
+                self._stream = zlib.decompressobj()
+            elif not self._data:
+                rest = self._stream.flush(size)
+                if not rest:
+                    raise EOFError("unexpected end of file in a stream")
+                return rest
+            text = self._stream.decompress(self._data, size)
+            if self._stream.eof:
+                self._data = self._stream.unused_data
+            else:
+                self._data = self._stream.unconsumed_tail
+            if text:
+                return text
+
+
+def decompress_snappy(data: bytes, size_max: int) -> bytes:
+    """Decompress a raw Snappy chunk. Raises ValueError, OSError."""
+    size = shift = 0
+    for byte in data[:5]:  # The uncompressed size, as a little-endian varint.
+        size |= (byte & 0x7F) << shift
+        shift += 7
+        if byte < 0x80:
+            break
+    if size > size_max:
+        raise ValueError(f"{size} bytes in a block of {size_max}")
+    text: bytes = pa.Codec("snappy").decompress(data, size, asbytes=True)
+    return text
+
+
+def decompress_lz4(data: bytes, size_max: int) -> bytes:
+    """Decompress a raw LZ4 block. Raises ValueError."""
+    import lz4.block  # Arrow's codec does not report the decompressed size.
+
+    try:
+        text: bytes = lz4.block.decompress(data, uncompressed_size=size_max)
+    except lz4.block.LZ4BlockError as error:
+        raise ValueError(str(error)) from error
+    return text

@@ -1,0 +1,123 @@
+"""Google Cloud Storage through gcsfs: a staged file is an object at a temporary path, and a release moves it.
+
+`moveTo` is a single atomic request within a bucket. It removes the source, so a delayed duplicate finds nothing to
+move. gcsfs's `mv` is not used, because it sends no precondition and may copy and delete instead. An object's version is
+its generation, which changes with every write.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import json
+import uuid
+from typing import TYPE_CHECKING, Any
+from urllib.parse import quote
+
+from jobrunner.data.storage.object_store import FsspecSink, GenericStore, Head, Kind, Sink, Staged, to_os_error
+
+if TYPE_CHECKING:
+    from gcsfs import GCSFileSystem
+
+_NO_SUCH = frozenset({404})
+_REFUSED = frozenset({304, 412})
+_UNKNOWN = frozenset({400, 405, 501})  # Emulators return these for unsupported requests.
+
+
+class GcsStore(GenericStore):
+    kind: Kind = "move"
+    can_withdraw = True
+
+    def __init__(self, filesystem: GCSFileSystem) -> None:
+        super().__init__(filesystem, "gs")
+        self.honours_create = True
+
+    def call(self, method: str, url: str, *names: str, path: str, **arguments: Any) -> Any:
+        """Send a JSON API request and translate its errors. This is the only use of gcsfs's private API."""
+        call = self.filesystem._call(method, url, *names, **arguments)
+        try:
+            return asyncio.run_coroutine_threadsafe(call, self.filesystem.loop).result()
+        except Exception as error:
+            status = int(getattr(error, "code", 0) or 0)
+            if isinstance(error, FileNotFoundError) or status in _NO_SUCH:
+                raise FileNotFoundError(errno.ENOENT, "no such object", path) from error
+            if isinstance(error, FileExistsError) or status in _REFUSED:
+                raise FileExistsError(errno.EEXIST, "precondition failed", path) from error
+            if status in _UNKNOWN:
+                raise OSError(errno.EINVAL, str(error), path) from error
+            raise to_os_error(error, path) from error
+
+    def head(self, path: str) -> Head | None:
+        bucket, key, _ = self.filesystem.split_path(path)
+        try:
+            info = self.call("GET", "b/{}/o/{}", bucket, key, path=path, json_out=True)
+        except FileNotFoundError:
+            return None
+        return Head(int(info["size"]), str(info["generation"]), info.get("metadata") or {})
+
+    def put(self, path: str, data: bytes) -> None:
+        self._upload(path, data)
+
+    def create(self, path: str, data: bytes) -> bool:
+        return self.replace(path, data, "0")
+
+    def replace(self, path: str, data: bytes, version: str) -> bool:
+        try:
+            self._upload(path, data, ifGenerationMatch=version)
+        except (FileExistsError, FileNotFoundError):
+            return False
+        return True
+
+    def delete_version(self, path: str, version: str) -> bool:
+        bucket, key, _ = self.filesystem.split_path(path)
+        try:
+            self.call("DELETE", "b/{}/o/{}", bucket, key, path=path, ifGenerationMatch=version)
+        except (FileExistsError, FileNotFoundError):
+            return False
+        return True
+
+    def delete(self, path: str) -> None:
+        bucket, key, _ = self.filesystem.split_path(path)
+        try:
+            self.call("DELETE", "b/{}/o/{}", bucket, key, path=path)
+        except FileNotFoundError:
+            pass
+
+    def reserve(self, target: str, source: str, metadata: dict[str, str]) -> str:
+        """Create an empty placeholder. `fill` only replaces it, so deleting it prevents any later write."""
+        self.create(source, b"")
+        return source
+
+    def fill(self, target: str, reserved: str, data: bytes) -> Staged:
+        content, version = self.read(reserved)
+        if content == data or self.replace(reserved, data, version):
+            return Staged(target, reserved)
+        content, _ = self.read(reserved)  # A concurrent or repeated request may have written the same data.
+        if content != data:
+            raise FileNotFoundError(errno.ENOENT, "withdrawn", reserved)
+        return Staged(target, reserved)
+
+    def stage(self, target: str, source: str, metadata: dict[str, str]) -> Sink:
+        return FsspecSink(self.filesystem, Staged(target, source), {"metadata": metadata})
+
+    def release(self, staged: Staged, *, if_absent: bool = False) -> bool:
+        bucket, key, _ = self.filesystem.split_path(staged.source)
+        _, target, _ = self.filesystem.split_path(staged.target)
+        condition = {"ifGenerationMatch": "0"} if if_absent else {}
+        try:
+            self.call("POST", "b/{}/o/{}/moveTo/o/{}", bucket, key, target, path=staged.source, **condition)
+        except FileExistsError:
+            return False
+        return True
+
+    def _upload(self, path: str, data: bytes, **condition: str) -> None:
+        """Upload with a multipart request, because fake-gcs-server ignores preconditions on other upload types."""
+        bucket, key, _ = self.filesystem.split_path(path)
+        endpoint = self.filesystem.base.removesuffix("/storage/v1/")
+        url = f"{endpoint}/upload/storage/v1/b/{quote(bucket, safe='')}/o"
+        mark = uuid.uuid4().hex
+        name = json.dumps({"name": key})
+        head = f"--{mark}\r\nContent-Type: application/json; charset=UTF-8\r\n\r\n{name}\r\n--{mark}\r\n"
+        body = f"{head}Content-Type: application/octet-stream\r\n\r\n".encode() + data + f"\r\n--{mark}--".encode()
+        headers = {"Content-Type": f"multipart/related; boundary={mark}"}
+        self.call("POST", url, path=path, uploadType="multipart", headers=headers, data=body, **condition)

@@ -1,0 +1,119 @@
+"""Reading files from web servers, using the session and options of fsspec's HTTP filesystem.
+
+fsspec's own reads do not detect a server that ignores `Range` and sends the whole file, and its `info` reports every
+failure as a missing file. All functions here raise OSError, including for truncated responses.
+"""
+
+from __future__ import annotations
+
+import errno
+import re
+from collections.abc import Awaitable, Callable
+from typing import IO, TYPE_CHECKING, Any, TypeVar, cast
+
+from jobrunner.data.storage.urls import shown_url
+
+if TYPE_CHECKING:
+    from aiohttp import ClientResponse
+    from fsspec.implementations.http import HTTPFileSystem
+
+T = TypeVar("T")
+_CONNECT_TIMEOUT_S = 30
+_READ_TIMEOUT_S = 300  # Per read; a download as a whole has no timeout.
+_CONTENT_RANGE = re.compile(r"bytes (?:(?P<start>\d+)-\d+|\*)/(?P<size>\d+)")
+_ERRNOS = {401: errno.EACCES, 403: errno.EACCES, 404: errno.ENOENT, 410: errno.ENOENT}
+_PARTIAL = 206
+_BEYOND_END = 416
+
+
+def info(filesystem: HTTPFileSystem, url: str) -> dict[str, Any]:
+    """Return the fields of fsspec's `info`, plus `has_ranges`, `is_index` and `may_be_index`.
+
+    Requests the first byte, because only that shows whether ranges work, and because signed URLs do not allow HEAD.
+    """
+
+    async def describe(response: ClientResponse) -> dict[str, Any]:
+        part = _CONTENT_RANGE.fullmatch(response.headers.get("Content-Range", ""))
+        size = response.content_length
+        if response.status == _PARTIAL:
+            size = int(part["size"]) if part else None
+            await response.read()  # Frees the connection for the next request.
+        elif response.status == _BEYOND_END:
+            size = 0
+        has_ranges = response.status == _PARTIAL
+        is_html = response.content_type == "text/html"
+        path = response.url.path
+        return {
+            "name": url,
+            "type": "file",
+            "size": size,
+            # Without range support the file may be generated, with a new version for each request.
+            "ETag": has_ranges and (response.headers.get("ETag") or response.headers.get("Last-Modified")),
+            "has_ranges": has_ranges,
+            "is_index": is_html and path.endswith("/"),
+            "may_be_index": path.endswith("/") or (is_html and not path.endswith((".html", ".htm"))),
+        }
+
+    return _get(filesystem, url, describe, {"Range": "bytes=0-0"})
+
+
+def read_range(filesystem: HTTPFileSystem, url: str, *, start: int, end: int) -> bytes:
+    """Return bytes [start, end) of a file, or fewer at EOF."""
+
+    async def read(response: ClientResponse) -> bytes:
+        if response.status == _BEYOND_END:
+            return b""
+        part = _CONTENT_RANGE.fullmatch(response.headers.get("Content-Range", ""))
+        sent_from = 0
+        if part and part["start"]:
+            sent_from = int(part["start"])
+        if sent_from != start:
+            raise OSError(errno.EIO, f"the server did not send the range that begins at byte {start}", shown_url(url))
+        data = bytearray()
+        while len(data) < end - start and (more := await response.content.read(end - start - len(data))):
+            data += more
+        return bytes(data)
+
+    return _get(filesystem, url, read, {"Range": f"bytes={start}-{end - 1}"})
+
+
+def download(filesystem: HTTPFileSystem, url: str, file: IO[bytes]) -> None:
+    """Download a URL into a file."""
+
+    async def copy(response: ClientResponse) -> None:
+        async for data in response.content.iter_any():
+            file.write(data)
+
+    _get(filesystem, url, copy, {})
+
+
+def _get(
+    filesystem: HTTPFileSystem, url: str, handle: Callable[[ClientResponse], Awaitable[T]], headers: dict[str, str]
+) -> T:
+    import aiohttp
+    from fsspec.asyn import sync
+
+    options = dict(filesystem.kwargs)
+    options["headers"] = {**options.get("headers", {}), "Accept-Encoding": "identity", **headers}
+    if "timeout" not in filesystem.client_kwargs:
+        options.setdefault("timeout", aiohttp.ClientTimeout(sock_connect=_CONNECT_TIMEOUT_S, sock_read=_READ_TIMEOUT_S))
+
+    async def request() -> T:
+        session = await filesystem.set_session()
+        # Sizes and ranges refer to encoded bytes. Readers detect gzip and zstd, including truncated streams.
+        async with session.get(filesystem.encode_url(url), **{**options, "auto_decompress": False}) as response:
+            is_beyond_end = response.status == _BEYOND_END and "Range" in headers
+            if response.status >= 400 and not is_beyond_end:
+                code = _ERRNOS.get(response.status, errno.EIO)
+                raise OSError(code, f"HTTP {response.status} {response.reason}", shown_url(url))
+            encoding = response.headers.get("Content-Encoding")
+            if encoding in ("br", "deflate", "compress"):
+                raise OSError(errno.EIO, f"the server sends Content-Encoding {encoding}: copy the file", shown_url(url))
+            return await handle(response)
+
+    try:
+        return cast(T, sync(filesystem.loop, request))
+    except aiohttp.ClientPayloadError as error:
+        raise OSError(errno.EIO, shown_url(f"the download was truncated: {error}"), shown_url(url)) from error
+    except (aiohttp.ClientError, TimeoutError) as error:
+        raise OSError(errno.EIO, shown_url(f"{type(error).__name__}: {error}"), shown_url(url)) from error

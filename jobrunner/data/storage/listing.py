@@ -1,0 +1,546 @@
+"""Listing of a job's input files, with their sizes and versions.
+
+    file       the file itself, regardless of its name
+    directory  all files below it, sorted by path, except hidden names (starting with `_` or `.`)
+    glob       all matches except hidden names, unless the pattern has the first character literally
+
+As in Spark, a name such as `_day=1` is a partition and is not hidden.
+
+Files are listed in input order, without duplicates. A single SpecError reports all missing or unreadable inputs. The
+listing also includes the directories in and above the input, with their hidden entries, which show whether the files
+form a complete dataset.
+"""
+
+from __future__ import annotations
+
+import glob
+import os
+import stat
+import sys
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from itertools import islice
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from jobrunner.data.storage.filesystem import (
+    ABSENT,
+    FILE_SERVERS,
+    exists,
+    file_info,
+    is_directory,
+    is_file_server,
+    open_filesystem,
+    raise_unless_absent,
+    stat_info,
+    stat_input,
+)
+from jobrunner.data.storage.globs import Info, expand_local, expand_remote
+from jobrunner.data.storage.object_store import find_files, is_denial, to_os_error
+from jobrunner.data.storage.partition_columns import file_columns, path_columns
+from jobrunner.data.storage.urls import (
+    canonical_url,
+    is_http,
+    is_local,
+    is_text,
+    local_path,
+    refuse_password,
+    scheme_of,
+    server_of,
+    shown_url,
+)
+from jobrunner.support.errors import SpecError
+from jobrunner.support.spec.plan_values import UNSIZED, InputFile
+
+if TYPE_CHECKING:
+    from fsspec import AbstractFileSystem
+
+_SUCCESS = "_SUCCESS"
+_ALL_HIDDEN = "all its files have names that begin with _ or ."
+_PROBLEMS_SHOWN = 20
+_REQUESTS_MAX = 16  # Concurrent requests per listing.
+_OBJECT_STORES = ("s3", "gs", "abfs", "oss")
+_ON_SERVERS = ("hdfs", "webhdfs", *FILE_SERVERS)  # fsspec omits the server from paths on these stores.
+
+
+class InputDirectory(msgspec.Struct, frozen=True):
+    """A directory that was searched for input, or an ancestor of one."""
+
+    url: str
+    names: Sequence[str] | None = None  # All entries, including hidden ones. None if the directory was not listed.
+    pattern: str = ""  # Glob for the entries that the input selects; "" if it selects none directly.
+    has_input: bool = True  # False if a glob matched nothing in or below this directory.
+    named: frozenset[str] = frozenset()  # Files that were named explicitly. Local directories only.
+    source: int = 0
+
+
+class Listing(msgspec.Struct, frozen=True):
+    files: tuple[InputFile, ...]
+    directories: tuple[InputDirectory, ...] = ()
+    missing: Mapping[str, str] = {}  # With `may_be_empty`: the canonical URLs that do not exist, each with its problem.
+
+
+class _Notes(msgspec.Struct):
+    """Listing results other than files."""
+
+    problems: list[str] = []
+    directories: list[InputDirectory] = []
+    named: dict[str, set[str]] = {}  # Explicitly named files, by directory.
+    as_records: bool = False
+    may_be_empty: bool = False
+    missing: dict[str, str] = {}
+
+    def note_empty(self, problem: str) -> None:
+        if not self.may_be_empty:
+            self.problems.append(problem)
+
+    def note_missing(self, url: str, problem: str) -> None:
+        self.note_empty(problem)
+        self.missing[url] = problem
+
+
+def list_sources(
+    sources: Sequence[Sequence[str]], of_records: Container[int] = (), stored: Mapping[str, str] = {}
+) -> Listing:
+    """List the files of several sources. A file that is in two sources is listed twice. Raises SpecError.
+
+    `of_records` has the indices of the sources to list with `as_records`. See `list_inputs` for `stored`.
+    """
+    if len(sources) == 1:
+        return list_inputs(sources[0], as_records=0 in of_records, stored=stored)
+    files: list[InputFile] = []
+    directories: list[InputDirectory] = []
+    problems: list[str] = []
+    for number, inputs in enumerate(sources):
+        try:
+            listing = list_inputs(inputs, as_records=number in of_records, stored=stored)
+            files += (msgspec.structs.replace(file, source=number) for file in listing.files)
+            directories += (msgspec.structs.replace(one, source=number) for one in listing.directories)
+        except SpecError as error:
+            problems += error.fields["problems"]
+    refuse_inputs(problems)
+    return Listing(tuple(files), tuple(directories))
+
+
+def list_inputs(
+    inputs: Sequence[str], *, as_records: bool = False, stored: Mapping[str, str] = {}, may_be_empty: bool = False
+) -> Listing:
+    """List the files of one source, in the client. Raises a single SpecError for all invalid URLs.
+
+    If the files are listed `as_records`, a symbolic link is a file of its own, and a folder marker is none. `stored`
+    has the blob names of inputs that ship with the job. With `may_be_empty`, an input without files is valid, and
+    the caller must judge those that do not exist.
+    """
+    notes = _Notes(as_records=as_records, may_be_empty=may_be_empty)
+    files: list[InputFile] = []
+    remotes = [text for text in inputs if not is_local(text)]
+    with ThreadPoolExecutor(min(_REQUESTS_MAX, len(remotes) or 1)) as pool:
+        requests = {
+            text: pool.submit(_remote, text, as_records=as_records, may_be_empty=may_be_empty) for text in remotes
+        }
+    for text in inputs:
+        if text in stored:
+            files.append(stat_input(stored[text]))
+        elif is_local(text):
+            files += _local(text, notes)
+        else:
+            listed, more = requests[text].result()
+            files += listed
+            notes.problems += more.problems
+            notes.directories += more.directories
+            notes.missing |= more.missing
+    refuse_inputs(notes.problems)
+    named = (InputDirectory(_real_path(path), named=frozenset(names)) for path, names in notes.named.items())
+    if as_records:
+        distinct = tuple({file.link or file.url: file for file in files}.values())
+    else:
+        distinct = _distinct(files)
+    return Listing(distinct, (*notes.directories, *named), notes.missing)
+
+
+def list_names(url: str) -> list[str]:
+    """Return all names in a directory, or [] if it is missing or access is denied. Raises OSError."""
+    try:
+        if is_local(url):
+            return os.listdir(url or "/")
+        filesystem, path = open_filesystem(url)
+        paths = [entry["name"].rstrip("/") for entry in filesystem.ls(path, detail=True)]
+        return [one.rpartition("/")[2] for one in paths if one != path.rstrip("/")]
+    except Exception as error:  # Each library has its own exception types.
+        if isinstance(error, ABSENT) or is_denial(error):
+            return []
+        raise to_os_error(error, shown_url(url)) from error
+
+
+def _distinct(files: Iterable[InputFile]) -> tuple[InputFile, ...]:
+    """Deduplicate files. Links to one file from different partitions, as in a cache, count as distinct inputs."""
+    kept: list[InputFile] = []
+    first: dict[str, int] = {}
+    seen: set[tuple[str, frozenset[object]]] = set()
+    for file in files:
+        number = first.setdefault(file.url, len(kept))
+        if number == len(kept):
+            kept.append(file)
+            continue
+        old = file_columns(kept[number]).items()
+        new = file_columns(file).items()
+        if old < new:
+            kept[number] = file
+        elif not new <= old and (file.url, frozenset(new)) not in seen:
+            seen.add((file.url, frozenset(new)))
+            kept.append(file)
+    return tuple(kept)
+
+
+def list_first(text: str, count: int) -> tuple[list[InputFile], list[str]]:
+    """Return up to `count` files of an input, and any problems. Having only hidden files is not a problem here."""
+    notes = _Notes()
+    if is_local(text):
+        files = list(islice(_local(text, notes), count))
+    else:
+        files, notes = _remote(text, count)
+    return files[:count], [problem for problem in notes.problems if _ALL_HIDDEN not in problem]
+
+
+def refuse_inputs(problems: list[str]) -> None:
+    """Raise one SpecError for all problems, if there are any."""
+    if not problems:
+        return
+    shown = "; ".join(problems[:_PROBLEMS_SHOWN])
+    if len(problems) > _PROBLEMS_SHOWN:
+        shown += f"; and {len(problems) - _PROBLEMS_SHOWN} more"
+    raise SpecError(f"input: {shown}", problems=problems)
+
+
+def is_hidden(name: str) -> bool:
+    return name.startswith(("_", ".")) and (name[0] == "." or "=" not in name)
+
+
+def _local(text: str, notes: _Notes) -> Iterator[InputFile]:
+    path = local_path(text)
+    if not path:
+        notes.problems.append("'' is not a valid path")
+        return
+    try:
+        if glob.has_magic(path) and not exists(path):
+            expand = partial(expand_local, is_wanted=partial(_wanted, pattern=path), include_hidden=False)
+            matches = expand(path)
+            if not matches:
+                notes.note_empty(f"{text}: nothing matches")
+            notes.directories += _searched(path, matches, lambda pattern: expand(f"{pattern}/"), _real_path)
+        else:
+            matches = [path]
+            directory, name = os.path.split(path)
+            if not is_hidden(name) and exists(path) and not is_directory(path):
+                notes.named.setdefault(directory, set()).add(name)
+        for match in matches:
+            yield from _named(match, notes)
+    except OSError as error:
+        notes.problems.append(f"{error.filename or path}: {error.strerror}")
+
+
+def _real_path(path: str) -> str:
+    """Resolve links. By default, `realpath` keeps a link after any error, which would give its file a second name."""
+    try:
+        return os.path.realpath(path, strict=True)
+    except FileNotFoundError:
+        return os.path.realpath(path)
+
+
+def _searched(
+    pattern: str, matches: Sequence[str], expand: Callable[[str], Iterable[str]], url_of: Callable[[str], str]
+) -> list[InputDirectory]:
+    """Return the directories that a glob searched. `expand` returns the directories that match a pattern."""
+    parent, name = os.path.split(pattern.rstrip("/"))
+    top = parent
+    while glob.has_magic(top):
+        top = os.path.dirname(top)
+    above: set[str] = set()
+    for path in (match.rstrip("/") for match in matches):
+        # Hidden entries are not part of their parent's data.
+        while len(path) > len(top) and not is_hidden(os.path.basename(path)):
+            path = os.path.dirname(path)
+            if path in above:
+                break
+            above.add(path)
+    # Include directories without matches, since their files may have been lost.
+    if parent == top:
+        last = {parent}
+    else:
+        last = {path.rstrip("/") for path in expand(parent)}
+        if parent.endswith("**") and os.path.dirname(parent) == top:  # ** also matches zero directories.
+            last.add(top)
+    return [
+        InputDirectory(url_of(path), pattern=name if path in last else "", has_input=path in above)
+        for path in sorted(above | last)
+    ]
+
+
+def _wanted(match: str, pattern: str) -> bool:
+    """Return True unless a wildcard matched a hidden name."""
+    if "/_" not in f"/{match}" and "/." not in f"/{match}":
+        return True
+    spelt = {part for part in pattern.split(os.sep) if not glob.has_magic(part)}
+    dots = tuple(part[0] for part in pattern.split(os.sep) if glob.has_magic(part) and part[0] in "_.")
+    hidden = (part for part in match.split(os.sep) if is_hidden(part))
+    return all(part in spelt or part.startswith(dots) for part in hidden)
+
+
+def _named(path: str, notes: _Notes) -> Iterator[InputFile]:
+    """Yield an explicitly named file, or all files below a directory."""
+    real = _real_path(path)
+    problems = notes.problems
+    link = real
+    if path != real:
+        link = os.path.abspath(path)
+    try:
+        status = os.stat(real)
+    except FileNotFoundError as error:
+        notes.note_missing(real, f"{path}: {error.strerror}")
+        return
+    if stat.S_ISDIR(status.st_mode):
+        is_empty = True
+        before = len(problems)
+        for file in _below(real, link, {(status.st_dev, status.st_ino)}, notes):
+            is_empty = False
+            yield file
+        if is_empty and len(problems) == before:
+            tree = os.walk(real, onerror=raise_unless_absent)
+            names = [os.path.relpath(os.path.join(top, name), real) for top, _, some in tree for name in some]
+            _refuse_hidden(names, path, notes)
+    else:
+        yield from _file(real, link, status, notes)
+
+
+def _refuse_hidden(names: Sequence[str], text: str, notes: _Notes) -> None:
+    """Report a directory that contains only hidden files, which would otherwise silently produce empty output.
+
+    A directory with a manifest is allowed: it is the empty output of another job.
+    """
+    if names and _SUCCESS not in names:
+        hint = "which are skipped; list the files explicitly"
+        notes.note_empty(f"{text}: {_ALL_HIDDEN} (such as {min(names)}), {hint}")
+
+
+def _file(real: str, link: str, status: os.stat_result, notes: _Notes) -> Iterator[InputFile]:
+    """Yield the file at `real`, reached through `link`, or report why it is unreadable."""
+    problems = notes.problems
+    if link == real or (not notes.as_records and path_columns(link).items() <= path_columns(real).items()):
+        link = ""
+    if not is_text(real + link):
+        invalid = link if is_text(real) else real
+        problems.append(f"{invalid!a}: the name is not UTF-8")
+    elif not stat.S_ISREG(status.st_mode):
+        problems.append(f"{real}: not a regular file")
+    elif not os.access(real, os.R_OK):
+        problems.append(f"{real}: no permission to read")
+    elif status.st_size == 0 and _has_bytes(real):
+        yield InputFile(real, UNSIZED, -1, link=link)
+    else:
+        yield InputFile(real, status.st_size, status.st_mtime_ns, link=link)
+
+
+def _has_bytes(path: str) -> bool:
+    """Return True if a file has content despite a reported size of 0, as in /proc and on some mounts."""
+    with open(path, "rb", buffering=0) as file:
+        return bool(file.read(1))
+
+
+def _below(directory: str, link: str, above: set[tuple[int, int]], notes: _Notes) -> Iterator[InputFile]:
+    """Yield the files below a directory reached through `link`, sorted by path.
+
+    `above` identifies its ancestors, to detect symlink cycles.
+    """
+    problems = notes.problems
+    try:
+        with os.scandir(directory) as scan:
+            entries = list(scan)
+    except OSError as error:
+        problems.append(f"{directory}: {error.strerror}")
+        return
+    notes.directories.append(InputDirectory(directory, [entry.name for entry in entries], "*"))
+    wanted = [entry for entry in entries if not is_hidden(entry.name)]
+    for entry in sorted(wanted, key=_path_order):
+        try:
+            status = entry.stat()
+        except OSError as error:
+            problems.append(f"{entry.path}: {error.strerror}")
+            continue
+        if entry.is_symlink():
+            real = _real_path(entry.path)
+        else:
+            real = entry.path
+        if not stat.S_ISDIR(status.st_mode):
+            yield from _file(real, f"{link}/{entry.name}", status, notes)
+            continue
+        identity = (status.st_dev, status.st_ino)
+        if identity not in above:
+            yield from _below(real, f"{link}/{entry.name}", above | {identity}, notes)
+
+
+def _path_order(entry: os.DirEntry[str]) -> str:
+    """Return a sort key. A slash after the name of a directory keeps the whole tree in path order."""
+    if entry.is_dir():
+        return entry.name + "/"
+    return entry.name
+
+
+def _remote(
+    text: str, enough: int = sys.maxsize, *, as_records: bool = False, may_be_empty: bool = False
+) -> tuple[list[InputFile], _Notes]:
+    """Return the files of a remote input, sorted by path, and the listing notes. For `enough`, see `_list_below`."""
+    url = canonical_url(text)
+    shown = shown_url(text)
+    notes = _Notes(may_be_empty=may_be_empty)
+
+    def url_of(path: str) -> str:
+        if scheme_of(url) in _ON_SERVERS:
+            return server_of(url) + path
+        return str(filesystem.unstrip_protocol(path))
+
+    def expand(pattern: str) -> dict[str, Info]:
+        return expand_remote(url, pattern, partial(_wanted, pattern=path))
+
+    def expand_directories(pattern: str) -> list[str]:
+        return [path for path, info in expand(pattern).items() if info["type"] == "directory"]
+
+    try:
+        refuse_password(url, "input")
+        filesystem, path = open_filesystem(url)
+        roots = [path]
+        if glob.has_magic(path) and not _is_literal(url):
+            roots = sorted(expand(path))
+            if not roots:
+                notes.note_empty(f"{shown}: nothing matches")
+                return [], notes
+            notes.directories += _searched(path, roots, expand_directories, url_of)
+        files, directories = _list_below(filesystem, roots, enough, url)
+        if not files:
+            names = [name.rpartition("/")[2] for root in roots for name in find_files(filesystem, root)]
+            _refuse_hidden(names, shown, notes)
+    except SpecError as error:
+        return [], _Notes([error.message.removeprefix("input: ")])
+    except FileNotFoundError:
+        if not (may_be_empty and _is_in_bucket(url)):
+            notes.note_missing(url, f"{shown}: No such file or directory")
+        return [], notes
+    except Exception as error:  # Each library has its own exception types, which all mean that it cannot be read.
+        return [], _Notes([shown_url(f"{shown}: {type(error).__name__}: {error}")])
+    notes.directories += (InputDirectory(url_of(path), names, "*") for path, names in directories.items())
+    if as_records:
+        files = {name: info for name, info in files.items() if not _is_folder_marker(info)}
+    return [stat_info(info, url_of(name)) for name, info in sorted(files.items())], notes
+
+
+def _is_literal(url: str) -> bool:
+    """Return True if a URL that looks like a glob is a name. Some web servers reject every path with an asterisk."""
+    try:
+        return exists(url)
+    except OSError as error:
+        is_rejected = str(error.strerror).startswith(("HTTP 400", "HTTP 403"))
+        if is_rejected and "*" in url.partition("?")[0]:
+            return False
+        raise
+
+
+def _is_in_bucket(url: str) -> bool:
+    """Return True for a URL in an existing bucket, where an empty directory cannot be told from a missing one."""
+    if scheme_of(url) not in _OBJECT_STORES:
+        return False
+    filesystem, bucket = open_filesystem(server_of(url))
+    try:
+        return bool(filesystem.exists(bucket))
+    except PermissionError:  # The user's permissions may cover only the input.
+        return True
+
+
+def _is_folder_marker(info: Info) -> bool:
+    """Return True for an empty object that stands for a directory, as web consoles and Hadoop create them."""
+    return info.get("size") == 0 and info["name"].endswith(("/", "_$folder$"))
+
+
+def _list_on_file_server(filesystem: AbstractFileSystem, path: str) -> list[Info]:
+    """Emulate `ls` on FTP and SFTP servers, which list only directories and do not follow links."""
+    entries = [filesystem.info(path or "/")]
+    hidden = []
+    if entries[0]["type"] == "directory":
+        listed = filesystem.ls(path or "/", detail=True)
+        hidden = [one for one in listed if is_hidden(one["name"].rpartition("/")[2])]
+        visible = (one for one in listed if not is_hidden(one["name"].rpartition("/")[2]))
+        entries = [filesystem.info(one["name"]) if one["type"] == "link" else one for one in visible]
+    for one in entries:
+        # For a link on FTP, fsspec reports 0 bytes or the length of the target's name, and reads only that much.
+        if one["type"] not in ("file", "directory") or one.get("unix.mode", "").startswith("l"):
+            raise OSError(f"the server does not report the size of {one['name']}: if it is a link, name its target")
+    return entries + hidden
+
+
+def _list_on_web_server(filesystem: AbstractFileSystem, url: str) -> list[Info]:
+    """Emulate `ls` on a web server. fsspec would treat every URL as an index page and list its links."""
+    info = file_info(filesystem, url)
+    links = []
+    if info["may_be_index"]:
+        links = filesystem.ls(url, detail=True)
+    if not links and not info["is_index"]:
+        return [info]
+    # Index pages escape the = in day=1, and link to themselves in other sort orders.
+    return [{**link, "name": link["name"].replace("%3D", "=")} for link in links if "/?" not in link["name"]]
+
+
+def _list_on_s3(filesystem: AbstractFileSystem, roots: frozenset[str], path: str) -> list[Info]:
+    """Call `ls`. Some servers, such as SeaweedFS, still show a prefix after its objects were deleted."""
+    try:
+        return list(filesystem.ls(path, detail=True))
+    except FileNotFoundError:
+        if path not in roots:
+            return []
+        info = filesystem.info(path)  # s3fs also reports a file as missing if it fails to list its directory.
+        if info["type"] == "directory":
+            raise
+        return [info]
+
+
+def _list_below(
+    filesystem: AbstractFileSystem, roots: Sequence[str], enough: int, url: str
+) -> tuple[dict[str, Info], dict[str, list[str]]]:
+    """Return the non-hidden files at or below the roots, and all names in each directory.
+
+    Directories at the same depth are listed concurrently. The listing may stop once it has `enough` files. Raises
+    FileNotFoundError if a root does not exist.
+    """
+    files: dict[str, Info] = {}
+    directories: dict[str, list[str]] = {}
+    on_file_server = is_file_server(url)
+    level = [root.rstrip("/") for root in roots]
+    if on_file_server:
+        ls = partial(_list_on_file_server, filesystem)
+    elif is_http(url):
+        ls = partial(_list_on_web_server, filesystem)
+    elif scheme_of(url) == "s3":
+        ls = partial(_list_on_s3, filesystem, frozenset(level))
+    else:
+        ls = partial(filesystem.ls, detail=True)
+    with ThreadPoolExecutor(1 if on_file_server else _REQUESTS_MAX) as pool:
+        while level and len(files) < enough:
+            below = level[enough:]
+            level = level[:enough]
+            for directory, entries in zip(level, pool.map(ls, level), strict=True):
+                for info in entries:
+                    name = info["name"].rstrip("/")
+                    is_file = info["type"] != "directory"
+                    if name == directory:  # A root that is a file lists itself.
+                        if is_file:
+                            files[name] = info
+                        continue
+                    base_name = name.rpartition("/")[2]
+                    directories.setdefault(directory, []).append(base_name)
+                    if is_hidden(base_name):
+                        continue
+                    if is_file:
+                        files[name] = info
+                    else:
+                        below.append(name)
+            level = below
+    return files, directories

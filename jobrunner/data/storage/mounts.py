@@ -1,0 +1,67 @@
+"""Access to this host's mount table."""
+
+import os
+import re
+from collections.abc import Mapping
+from functools import lru_cache
+from itertools import accumulate
+from typing import NamedTuple, TypeVar
+
+from jobrunner.data.storage.urls import is_local, local_path
+from jobrunner.support.system.portability import MOUNTS
+
+LOCAL_DISKS = frozenset(
+    {"bcachefs", "btrfs", "exfat", "ext2", "ext3", "ext4", "f2fs", "fuseblk", "jfs", "ntfs3", "overlay", "tmpfs",
+     "vfat", "xfs", "zfs"}
+)  # fmt: skip
+ON_OVERLAY = "is on an overlay file system here, so the submitter would not see what this host writes"
+
+T = TypeVar("T")
+
+
+class Mount(NamedTuple):
+    source: str
+    kind: str
+    options: str
+
+
+def read_mounts() -> Mapping[str, Mount]:
+    """Return the mounts keyed by mount point (no trailing slash). Later mounts shadow earlier ones."""
+    try:
+        return _parse(MOUNTS.read_bytes())
+    except OSError:
+        return {}
+
+
+@lru_cache(maxsize=1)  # Each job reads the table several times, and it rarely changes.
+def _parse(table: bytes) -> Mapping[str, Mount]:
+    rows = (line.split(" ")[:4] for line in os.fsdecode(table).split("\n") if line.count(" ") >= 3)
+    return {_unescaped(point).rstrip("/"): Mount(source, kind, options) for source, point, kind, options in rows}
+
+
+def at_mount_of(path: str, by_point: Mapping[str, T]) -> T | None:
+    """Return the value for the innermost mount point that contains an absolute path."""
+    while path and path not in by_point:
+        path = path.rpartition("/")[0]
+    return by_point.get(path)
+
+
+def may_hang(path: str, mounts: Mapping[str, Mount]) -> bool:
+    """Return False only if an absolute path traverses only local disks. Never touches other mounts."""
+    for prefix in accumulate(path.split("/"), "{}/{}".format):
+        is_remote = prefix in mounts and mounts[prefix].kind not in LOCAL_DISKS
+        if is_remote or os.path.islink(prefix):
+            return True
+    return "" not in mounts
+
+
+def is_on_overlay(url: str) -> bool:
+    """Return whether a URL is on an overlay file system, whose writes never reach the lower directory."""
+    if not is_local(url):
+        return False
+    mount = at_mount_of(os.path.realpath(local_path(url)), read_mounts())
+    return mount is not None and mount.kind in ("overlay", "aufs", "fuse.fuse-overlayfs")
+
+
+def _unescaped(text: str) -> str:
+    return re.sub(r"\\([0-7]{3})", lambda escape: chr(int(escape[1], 8)), text)

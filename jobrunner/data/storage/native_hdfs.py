@@ -1,0 +1,174 @@
+"""The file system of hdfs:// URLs: hdfs-native, which implements Hadoop's protocols without Java.
+
+Its fsspec class is adapted in three ways. Paths are not parsed as URLs. Errors become one-line OSErrors. A request
+waits while the NameNode restarts, since otherwise every task would use up its attempts within seconds.
+"""
+
+import errno
+import logging
+import os
+import re
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+from urllib.parse import urlsplit
+
+from hdfs_native.fsspec import BaseFileSystem
+
+from jobrunner.support.system.portability import REMOTE_IO_ERROR
+
+logger = logging.getLogger(__name__)
+
+WAIT_S_MAX = 180.0  # Less than the default attempt.timeout_ms.
+_RETRY_S = 0.5
+# Hadoop's defaults.
+_RPC_PORT = 8020
+_HTTP_ADDRESS = "0.0.0.0:9870"
+# Without a standby NameNode, there is nothing to fail over to. The library would retry for minutes without a message.
+_SINGLE_NAME_NODE = {"dfs.client.failover.max.attempts": "3"}
+_RPC_ERROR = re.compile(r'\w+\("(?:\w+\.)+(\w+)", "(.*)"\)', re.DOTALL)
+_STACK_TRACE = re.compile(r"(\n\t|\\n\\t)at .*", re.DOTALL)
+_RESTARTING = re.compile(
+    r"(?i)connection ?(refused|reset)|broken ?pipe|listener disconnected|turned off automatically|RetriableException"
+)
+_ERRNOS = {
+    "AccessControlException": errno.EACCES,
+    "ParentNotDirectoryException": errno.ENOTDIR,
+    "InvalidPathException": errno.EINVAL,
+    "DSQuotaExceededException": errno.EDQUOT,
+    "NSQuotaExceededException": errno.EDQUOT,
+}
+
+# A client's destructor waits for the client's threads, so it must never run in a fork. fsspec keeps file systems for
+# the life of a process too, but releases them in every fork.
+_clients: list[Any] = []
+
+
+class NativeHdfs(BaseFileSystem):
+    """An HDFS cluster. `server` is a URL without a path. `settings` are Hadoop's, and override its configuration files.
+
+    The constructor raises ValueError, and the methods OSError.
+    """
+
+    protocol = "hdfs"
+
+    def __init__(self, server: str, **settings: Any) -> None:
+        url = urlsplit(server)
+        unknown = [name for name in settings if "." not in name]
+        if url.username:
+            unknown.insert(0, "user")
+        if unknown:
+            allowed = "Hadoop's settings, such as dfs.replication; HADOOP_USER_NAME chooses the user"
+            raise ValueError(f"found the option {unknown[0]}, allowed: {allowed}")
+        self.protocol = url.scheme
+        self._settings = {
+            name: str(value).lower() if type(value) is bool else str(value) for name, value in settings.items()
+        }
+        host = url.netloc.removesuffix(f":{url.port}")  # Not `hostname`: the name of a nameservice is case-sensitive.
+        port = url.port
+        if host and not port and url.scheme == "hdfs" and f"dfs.ha.namenodes.{host}" not in self._configuration():
+            port = _RPC_PORT
+        options = self._settings
+        if port:
+            options = _SINGLE_NAME_NODE | self._settings
+        try:
+            super().__init__(host, port, **options)
+        except RuntimeError as error:
+            raise ValueError(f"{error}: name the NameNode, as in hdfs://host:8020/, or set HADOOP_CONF_DIR") from error
+        _clients.append(self.client)
+        self.client: Any = _PatientClient(self.client, server)
+
+    @classmethod
+    def _strip_protocol(cls, path: str) -> str:
+        """The library's version drops everything from a #, ? or ;, so it would read and delete other paths."""
+        if not path.startswith("/") and "://" in path:
+            _, _, rest = path.partition("://")
+            _, _, path = rest.partition("/")
+        return "/" + path.strip("/")
+
+    def info(self, path: str, **_: Any) -> dict[str, Any]:
+        return _with_mtime(super().info(path))
+
+    def ls(self, path: str, detail: bool = True, **_: Any) -> list[Any]:
+        entries: list[Any] = super().ls(path, detail)
+        if detail:
+            return list(map(_with_mtime, entries))
+        return entries
+
+    def web_addresses(self) -> list[str]:
+        """Return the host and port of the HTTP server of each NameNode, as far as the configuration tells."""
+        settings = self._configuration()
+        name = "dfs.namenode.http-address"
+        host = self.host or urlsplit(settings.get("fs.defaultFS", "")).netloc.partition(":")[0]
+        of_nameservice = [value for key, value in settings.items() if f"{key}.".startswith(f"{name}.{host}.")]
+        _, _, port = settings.get(name, _HTTP_ADDRESS).rpartition(":")
+        return of_nameservice or [f"{host}:{port}"]
+
+    def _configuration(self) -> dict[str, str]:
+        """Return the settings that the library uses, which it does not expose. Raises ValueError."""
+        from xml.etree import ElementTree
+
+        directory = os.environ.get("HADOOP_CONF_DIR") or os.path.join(os.environ.get("HADOOP_HOME", "/"), "etc/hadoop")
+        settings = {}
+        for path in filter(os.path.exists, (os.path.join(directory, f"{name}-site.xml") for name in ("core", "hdfs"))):
+            try:
+                for setting in ElementTree.parse(path).iter("property"):
+                    settings[setting.findtext("name", "").strip()] = setting.findtext("value", "").strip()
+            except ElementTree.ParseError as error:
+                raise ValueError(f"{path}: {error}") from error
+        return settings | self._settings
+
+
+def _with_mtime(info: dict[str, Any]) -> dict[str, Any]:
+    return info | {"modificationTime": info["modification_time"]}  # The name in WebHDFS.
+
+
+class _PatientClient:
+    """A proxy for the library's client, whose methods take a path first.
+
+    A request whose response was lost is repeated. That is safe, because commits verify the effect of every rename.
+    """
+
+    def __init__(self, client: Any, server: str) -> None:
+        self._client = client
+        self._server = server
+
+    def __getattr__(self, name: str) -> Callable[..., Any]:
+        return partial(self._call, getattr(self._client, name))
+
+    def _call(self, method: Callable[..., Any], path: str, *arguments: Any, **options: Any) -> Any:
+        deadline = None
+        while True:
+            try:
+                result = method(path, *arguments, **options)
+                is_listing = method.__name__ == "list_status"  # Its requests are sent during iteration.
+                if is_listing:
+                    return list(result)
+                return result
+            except (RuntimeError, OSError) as caught:
+                error = _os_error(caught, path)
+                if error.errno != REMOTE_IO_ERROR or not _RESTARTING.search(str(error.strerror)):
+                    raise error from None
+            if deadline is None:
+                deadline = time.monotonic() + WAIT_S_MAX
+                logger.warning("%s: waiting up to %d s for the NameNode: %s", self._server, WAIT_S_MAX, error.strerror)
+            if time.monotonic() > deadline:
+                raise error
+            time.sleep(_RETRY_S)
+
+
+def _os_error(error: Exception, path: str) -> OSError:
+    """Convert an error of the library, without the NameNode's stack trace."""
+    if isinstance(error, FileNotFoundError):
+        return FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
+    text = str(error)
+    number = REMOTE_IO_ERROR
+    if remote := _RPC_ERROR.fullmatch(text):
+        java_class, message = remote.groups()
+        text = f"{java_class}: {message}"
+        number = _ERRNOS.get(java_class, number)
+    if isinstance(error, FileExistsError):
+        number = errno.EEXIST
+    text = _STACK_TRACE.sub("", text).replace("\\n", " ").replace('\\"', '"')
+    return OSError(number, " ".join(text.split()), path)

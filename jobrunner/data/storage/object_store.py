@@ -1,0 +1,393 @@
+"""The object store interface for publishing outputs, and a generic implementation for any fsspec filesystem.
+
+    store.stage(target, source) ──► write ──► Staged ──► release(staged): visible at its path    (or withdraw)
+
+`kind` determines how files are staged. A release is safe to repeat at any time, because the first one consumes the
+source:
+
+    multipart  an incomplete upload to the final path; a release completes it (S3)
+    move       an object at a temporary path; a release moves it (GCS)
+    manifest   an object that stays where it was written; the manifest makes it part of the output (all other stores)
+
+Paths are fsspec paths ("bucket/key"). A version is the store's etag or generation, or "" if it has none. All client
+library errors are converted to OSError, whose errno indicates whether a retry may succeed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+from typing import TYPE_CHECKING, Any, Literal, Protocol
+
+import msgspec
+
+from jobrunner.data.storage.urls import shown_url
+from jobrunner.support.errors import CommitRefused, JobrunnerError
+from jobrunner.support.system.portability import REMOTE_IO_ERROR
+
+if TYPE_CHECKING:
+    from fsspec import AbstractFileSystem
+
+Kind = Literal["multipart", "move", "manifest"]
+
+# On these stores, fsspec creates a file with one conditional request. Elsewhere it checks first and then writes.
+_ATOMIC_CREATE = frozenset({"abfs", "memory"})
+_WRITE_BYTES = 8 << 20
+_ROUNDS_MAX = 20
+# Errors from servers that do not support a request or its precondition.
+UNKNOWN_REQUEST = frozenset({errno.ENOSYS, errno.EINVAL, errno.EOPNOTSUPP})
+
+
+class Head(msgspec.Struct, frozen=True):
+    """The status of an object. `metadata` is what was passed to `stage`, or {} if the store does not keep it."""
+
+    bytes: int
+    version: str
+    metadata: dict[str, str]
+
+
+class Staged(msgspec.Struct, frozen=True):
+    """A handle to a complete, durable file that has not been released yet. Any process can use it to release."""
+
+    target: str  # The final path.
+    source: str  # The upload id or the object's path.
+    pieces: list[str] = []  # Etags of the upload's parts.
+
+
+def create_or_read(store: ObjectStore, path: str, data: bytes) -> tuple[bytes, str]:
+    """Create a file unless it exists. Return its content, and its version if it already existed.
+
+    If several callers race with different data, all of them get the winner's data.
+    """
+    for _ in range(_ROUNDS_MAX):
+        if store.create(path, data):
+            return data, ""
+        with contextlib.suppress(FileNotFoundError):  # Deleted in the meantime, or a concurrent create is incomplete.
+            return store.read(path)
+    raise OSError(errno.EAGAIN, "the file keeps changing", path)
+
+
+class Sink(Protocol):
+    """A staged file that is open for writing."""
+
+    @property
+    def staged(self) -> Staged: ...
+    def write(self, data: memoryview) -> None: ...
+    def sync(self) -> None:
+        """Make the whole file durable. No writes are allowed afterward."""
+        ...
+
+    def close(self) -> None:
+        """Discard the file unless it was synced. Idempotent."""
+        ...
+
+
+class ObjectStore(Protocol):
+    @property
+    def kind(self) -> Kind: ...
+    @property
+    def honours_create(self) -> bool:
+        """True if the library sends `create` as one conditional request. The store may still ignore the condition."""
+        ...
+
+    @property
+    def can_withdraw(self) -> bool:
+        """True if withdrawing a reservation makes any later fill or release ineffective."""
+        ...
+
+    def read(self, path: str) -> tuple[bytes, str]:
+        """Return the content and version. Raises FileNotFoundError."""
+        ...
+
+    def head(self, path: str) -> Head | None: ...
+    def put(self, path: str, data: bytes) -> None: ...
+    def create(self, path: str, data: bytes) -> bool:
+        """Create a file. Return False if it exists, possibly because the library retried; see `create_or_read`."""
+        ...
+
+    def replace(self, path: str, data: bytes, version: str) -> bool:
+        """Replace the given version of a file. Return False if the current version differs."""
+        ...
+
+    def delete(self, path: str) -> None:
+        """Delete a file regardless of its version. Does nothing if it does not exist."""
+        ...
+
+    def delete_version(self, path: str, version: str) -> bool: ...
+    def list_files(self, prefix: str) -> list[str]:
+        """Return the sorted paths of all files below a directory, given without a trailing slash."""
+        ...
+
+    def reserve(self, target: str, source: str, metadata: dict[str, str]) -> str:
+        """Reserve a small file that will be released at most once. Pass the result to `fill`."""
+        ...
+
+    def fill(self, target: str, reserved: str, data: bytes) -> Staged:
+        """Write the content of a reserved file. Idempotent. Raises FileNotFoundError if it was withdrawn."""
+        ...
+
+    def uploads(self, prefix: str) -> list[Staged]:
+        """Return all incomplete uploads below a directory, or [] if the store has no multipart uploads."""
+        ...
+
+    def stage(self, target: str, source: str, metadata: dict[str, str]) -> Sink: ...
+    def release(self, staged: Staged, *, if_absent: bool = False) -> bool:
+        """Make a file visible at its final path. Return False if `if_absent` is set and the path is taken.
+
+        Raises FileNotFoundError if the source was already consumed or withdrawn.
+        """
+        ...
+
+    def withdraw(self, staged: Staged) -> None:
+        """Prevent any later release. Does nothing if the file was already released or withdrawn."""
+        ...
+
+
+def is_denial(error: BaseException) -> bool:
+    """Return True for a lack of permission. aiohttp and Azure report it by a status, and gcsfs only by a text."""
+    status = getattr(error, "status", None) or getattr(error, "status_code", None)
+    return isinstance(error, PermissionError) or status in (401, 403) or str(error).startswith("Forbidden")
+
+
+def to_os_error(error: BaseException, path: str) -> Exception:
+    """Convert a client library's error to an OSError whose errno indicates whether a retry may succeed."""
+    if isinstance(error, JobrunnerError):
+        return error
+    text = " ".join(shown_url(str(error)).split()) or type(error).__name__
+    if isinstance(error, FileNotFoundError):
+        return FileNotFoundError(errno.ENOENT, text, path)
+    if isinstance(error, FileExistsError):
+        return FileExistsError(errno.EEXIST, text, path)
+    if is_denial(error) or "redential" in type(error).__name__:
+        return PermissionError(errno.EACCES, text, path)
+    if isinstance(error, OSError) and error.errno is not None:
+        return OSError(error.errno, text.removeprefix(f"[Errno {error.errno}] "), path)
+    return OSError(REMOTE_IO_ERROR, f"{type(error).__name__}: {text}", path)
+
+
+def find_files(filesystem: AbstractFileSystem, path: str) -> list[str]:
+    """Return the paths of all files below a directory. Propagates the client library's errors."""
+    if filesystem.async_impl:  # An object store, which lists all keys with a prefix at once.
+        return list(filesystem.find(path))
+    files = []
+    directories = [path]
+    for directory in directories:  # Also visits what this loop appends. fsspec's own walk would hide errors.
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+            for info in filesystem.ls(directory, detail=True):
+                if info["type"] != "directory":
+                    files.append(info["name"])
+                elif info["name"].strip("/") != directory.strip("/"):
+                    directories.append(info["name"])
+    return files
+
+
+class FsspecSink:
+    """A sink that writes through fsspec. The file appears at `staged.source` when it is closed."""
+
+    def __init__(self, filesystem: AbstractFileSystem, staged: Staged, options: dict[str, Any] | None = None) -> None:
+        self.staged = staged
+        self._filesystem = filesystem
+        self._options = options or {}
+        self._file: Any = None
+        self._data = bytearray()
+
+    def write(self, data: memoryview) -> None:
+        self._data += data
+        if len(self._data) >= _WRITE_BYTES:
+            self._write()
+
+    def sync(self) -> None:
+        try:
+            self._write()
+            self._file.close()
+            self._file = None
+        except Exception as error:
+            raise to_os_error(error, self.staged.source) from error
+
+    def close(self) -> None:
+        self._data.clear()
+        file = self._file
+        self._file = None
+        if file is not None:
+            try:  # Some filesystems cannot discard a partial file. It then appears, and cleanup deletes it.
+                if hasattr(file, "discard"):
+                    file.discard()
+                else:
+                    file.close()
+            except Exception as error:
+                raise to_os_error(error, self.staged.source) from error
+
+    def _write(self) -> None:
+        try:
+            if self._file is None:
+                self._file = self._filesystem.open(self.staged.source, "wb", **self._options)
+            self._file.write(bytes(self._data))
+        except Exception as error:
+            raise to_os_error(error, self.staged.source) from error
+        self._data.clear()
+
+
+class GenericStore:
+    """A store on any fsspec filesystem. Files stay where they were written."""
+
+    kind: Kind = "manifest"
+    can_withdraw = False
+
+    def __init__(self, filesystem: AbstractFileSystem, scheme: str) -> None:
+        self.filesystem = filesystem
+        self.honours_create = scheme in _ATOMIC_CREATE
+
+    def read(self, path: str) -> tuple[bytes, str]:
+        head = self.head(path)
+        if head is None:
+            raise FileNotFoundError(errno.ENOENT, "no such object", path)
+        try:
+            return bytes(self.filesystem.cat_file(path)), head.version
+        except Exception as error:
+            raise to_os_error(error, path) from error
+
+    def head(self, path: str) -> Head | None:
+        try:
+            self.filesystem.invalidate_cache()
+            info = self.filesystem.info(path)
+        except FileNotFoundError:
+            return None
+        except Exception as error:
+            raise to_os_error(error, path) from error
+        if info.get("type") == "directory":
+            return None
+        version = info.get("generation") or info.get("etag") or info.get("ETag") or ""
+        return Head(int(info.get("size") or 0), str(version), dict(info.get("metadata") or {}))
+
+    def put(self, path: str, data: bytes) -> None:
+        try:
+            self.filesystem.pipe_file(path, data)
+        except Exception as error:
+            raise to_os_error(error, path) from error
+
+    def create(self, path: str, data: bytes) -> bool:
+        try:
+            self.filesystem.pipe_file(path, data, mode="create")
+        except FileExistsError:
+            return False
+        except Exception as error:
+            raise to_os_error(error, path) from error
+        return True
+
+    def replace(self, path: str, data: bytes, version: str) -> bool:
+        raise CommitRefused(f"{path}: this kind of store cannot replace one version of a file", url=path)
+
+    def delete(self, path: str) -> None:
+        try:
+            self.filesystem.rm_file(path)
+        except FileNotFoundError:
+            pass
+        except Exception as error:
+            raise to_os_error(error, path) from error
+
+    def delete_version(self, path: str, version: str) -> bool:
+        raise CommitRefused(f"{path}: this kind of store cannot delete one version of a file", url=path)
+
+    def list_files(self, prefix: str) -> list[str]:
+        try:
+            self.filesystem.invalidate_cache()
+            names = find_files(self.filesystem, prefix)
+        except FileNotFoundError:
+            return []
+        except Exception as error:
+            raise to_os_error(error, prefix) from error
+        # Some filesystems add a leading slash to the names that they return.
+        below = prefix.strip("/")
+        return sorted(f"{prefix}{name.strip('/').removeprefix(below)}" for name in names if name.strip("/") != below)
+
+    def reserve(self, target: str, source: str, metadata: dict[str, str]) -> str:
+        return source
+
+    def fill(self, target: str, reserved: str, data: bytes) -> Staged:
+        """Write nothing: without reservations, the publisher calls `create` instead."""
+        return Staged(target, reserved)
+
+    def uploads(self, prefix: str) -> list[Staged]:
+        return []
+
+    def stage(self, target: str, source: str, metadata: dict[str, str]) -> Sink:
+        return FsspecSink(self.filesystem, Staged(target, source))
+
+    def release(self, staged: Staged, *, if_absent: bool = False) -> bool:
+        if self.head(staged.source) is None:
+            raise FileNotFoundError(errno.ENOENT, "no such object", staged.source)
+        return True
+
+    def withdraw(self, staged: Staged) -> None:
+        self.delete(staged.source)
+
+
+class ManifestStore:
+    """An adapter that presents another store as kind `manifest`: staged files stay where they were written.
+
+    Their target and source are equal. Releasing a reserved file (_SUCCESS) is delegated to the underlying store.
+    """
+
+    kind: Kind = "manifest"
+
+    def __init__(self, store: ObjectStore) -> None:
+        self._store = store
+        self.can_withdraw = store.can_withdraw
+        self.reserve = store.reserve
+        self.fill = store.fill
+        self.read = store.read
+        self.head = store.head
+        self.put = store.put
+        self.create = store.create
+        self.replace = store.replace
+        self.delete = store.delete
+        self.delete_version = store.delete_version
+        self.list_files = store.list_files
+        self.uploads = store.uploads
+
+    @property
+    def honours_create(self) -> bool:
+        return self._store.honours_create
+
+    def stage(self, target: str, source: str, metadata: dict[str, str]) -> Sink:
+        return _ManifestSink(self._store, Staged(source, source), self._store.stage(source, source, metadata))
+
+    def release(self, staged: Staged, *, if_absent: bool = False) -> bool:
+        if staged.target != staged.source:
+            return self._store.release(staged, if_absent=if_absent)
+        if self.head(staged.source) is None:
+            raise FileNotFoundError(errno.ENOENT, "no such object", staged.source)
+        return True
+
+    def withdraw(self, staged: Staged) -> None:
+        if staged.target == staged.source:
+            self.delete(staged.source)
+        else:
+            self._store.withdraw(staged)
+
+
+class _ManifestSink:
+    """A sink that releases its file as soon as it is synced."""
+
+    def __init__(self, store: ObjectStore, staged: Staged, sink: Sink) -> None:
+        self.staged = staged
+        self._store = store
+        self._sink = sink
+
+    def write(self, data: memoryview) -> None:
+        self._sink.write(data)
+
+    def sync(self) -> None:
+        self._sink.sync()
+        if self._sink.staged.source == self.staged.source:
+            return
+        try:
+            self._store.release(self._sink.staged)
+        except FileNotFoundError:  # If the request was repeated, the first one has consumed the source.
+            if self._store.head(self.staged.source) is None:
+                raise
+
+    def close(self) -> None:
+        self._sink.close()
+        if self._sink.staged.source != self.staged.source:
+            self._store.withdraw(self._sink.staged)

@@ -1,0 +1,166 @@
+"""URL helpers: classification, canonicalization and secret masking.
+
+No log, manifest, status or error may contain a password, signature or key. `refuse_password` rejects passwords at job
+submission, and `shown_url` masks all other secrets.
+"""
+
+import os
+import re
+from urllib.parse import unquote
+
+from jobrunner.support.errors import SpecError
+
+# Alternative schemes for the same store. An output's path lock needs a single canonical URL.
+_ALIASES = {"s3a": "s3", "s3n": "s3", "gcs": "gs", "abfss": "abfs", "wasb": "abfs", "wasbs": "abfs", "az": "abfs"}
+_LOCAL = ("file://", "local://")
+_ONE_SLASH = ("hdfs:/", "viewfs:/")  # At least one slash.
+_SCHEME = re.compile(r"(?P<name>[a-z][a-z0-9+.-]+):(?P<slashes>/*)(?P<rest>.*)", re.IGNORECASE | re.DOTALL)
+_ESCAPE = re.compile(r"%[0-9a-f]{2}", re.IGNORECASE)
+_OF_DEFAULT_CLUSTER = ("hdfs", "viewfs")  # hdfs:/dir refers to the default cluster in Hadoop's configuration.
+_STORES = frozenset({*_ALIASES, *_ALIASES.values(), "webhdfs", "http", "https", "ftp", "sftp", "ssh", "adl", "oss"})
+_COMPRESSED = {
+    ".gz": "gzip",
+    ".bgz": "gzip",
+    ".bz2": "bz2",
+    ".xz": "xz",
+    ".zst": "zstd",
+    ".lz4": "lz4",
+    ".snappy": "snappy",
+    ".deflate": "deflate",
+}
+# The leader applies these to the errors of jobs, so they must take linear time.
+_PASSWORD = re.compile(r"(?P<before>://[^/@:]*+):(?:[^/\s]*|[^/@]*)@")
+_NAME = re.compile(r"(?<![\w.-])[\w.-]++=")
+_PARAMETER = re.compile(rf"{_NAME.pattern}[^&#\s]*")
+_SECRET = re.compile("sig|token|secret|passw|pwd|credential|key|code|auth", re.IGNORECASE)
+
+
+def plain_url(text: str, what: str = "URL") -> str:
+    """Normalize a Hadoop-style URL: convert file:// URLs to paths, and add the missing slashes to hdfs:/dir.
+
+    Raises SpecError for an ambiguous URL, or a malformed one that would otherwise be mistaken for a local path.
+    """
+    if text.startswith("/"):
+        return text
+    match = _SCHEME.match(text)
+    if match is None or os.path.lexists(f"{match['name']}:") or os.path.lexists(text):
+        return text
+    scheme = match["name"].lower()
+    slashes = match["slashes"]
+    rest = match["rest"]
+    if scheme == "file":
+        return _path_of_file_url(text, slashes, rest, what)
+    if scheme in _OF_DEFAULT_CLUSTER and len(slashes) == 1:
+        return f"{scheme}:///{rest}"
+    is_store = scheme in _STORES or scheme in _OF_DEFAULT_CLUSTER
+    if len(slashes) == 1 or (is_store and not slashes):
+        shown = shown_url(text)
+        raise SpecError(f"{what}: found {shown}, allowed: {scheme}://{rest}, or ./{shown} for a path of that name")
+    return text
+
+
+def _path_of_file_url(text: str, slashes: str, rest: str, what: str) -> str:
+    host = ""
+    if len(slashes) == 2:
+        host, _, rest = rest.partition("/")
+    if not slashes or host not in ("", "localhost"):
+        raise SpecError(f"{what}: found {text}, allowed: a path, or file:///path on this machine")
+    if _ESCAPE.search(rest):
+        raise SpecError(
+            f"{what}: found {text}, where {_ESCAPE.findall(rest)[0]} may be literal, as in Hadoop, or an escape, as "
+            f"in a browser; allowed: the path alone, as /{unquote(rest)} or /{rest}"
+        )
+    return f"/{rest}"
+
+
+def is_local(url: str) -> bool:
+    return ("://" not in url or url.startswith(_LOCAL)) and not url.startswith(_ONE_SLASH)
+
+
+def is_http(url: str) -> bool:
+    return url.startswith(("http://", "https://"))
+
+
+def compression_of(url: str) -> str:
+    """Return the compression indicated by a file's extension, or ""."""
+    return _COMPRESSED.get(url[url.rfind(".") :].lower(), "")
+
+
+def is_text(path: str) -> bool:
+    """Return True if a path is valid UTF-8, and can therefore be sent in a message."""
+    try:
+        path.encode()
+    except UnicodeEncodeError:
+        return False
+    return True
+
+
+def local_path(url: str, what: str = "URL") -> str:
+    """Return the path of a local URL (`file:///a/b`, `~/b` or a plain path). Raises SpecError for any other URL."""
+    if not is_local(url):
+        raise SpecError(f"{what}: {shown_url(url)} is not a local path")
+    path = plain_url(url, what).removeprefix("local://")
+    if path.startswith("~"):
+        return os.path.expanduser(path)
+    return path
+
+
+def scheme_of(url: str) -> str:
+    """Return the canonical scheme in lower case, or "file" for a local path."""
+    if is_local(url):
+        return "file"
+    scheme = url.partition("://")[0].lower()
+    return _ALIASES.get(scheme, scheme)
+
+
+def server_of(url: str) -> str:
+    """Return a URL without its path, such as hdfs://host:8020."""
+    return "/".join(url.split("/", 3)[:3])
+
+
+def canonical_url(text: str) -> str:
+    """Return the canonical form of a URL. A local URL becomes an absolute path with symlinks resolved.
+
+    The file need not exist.
+    """
+    if is_local(text):
+        return os.path.realpath(local_path(text))
+    text = plain_url(text)
+    return f"{scheme_of(text)}://{text.partition('://')[2].rstrip('/')}"
+
+
+def shown_url(text: str) -> str:
+    """Mask the passwords, signatures and keys of any URLs in a string with `***`."""
+    if "://" not in text:
+        return text
+    text = _PASSWORD.sub(r"\g<before>:***@", text)
+    if "?" in text:
+        return _PARAMETER.sub(_mask_parameter, text)
+    return text
+
+
+def _mask_parameter(match: re.Match[str]) -> str:
+    """Mask a parameter, or else the first secret one inside its value, which may be a path followed by a query."""
+    for inner in _NAME.finditer(match[0]):
+        if _SECRET.search(inner[0]):
+            return f"{match[0][: inner.end()]}***"
+    return match[0]
+
+
+def refuse_ray_working_directory(what: str, url: str) -> None:
+    """Raise SpecError for a canonical URL in the copy of a `working_dir`, where `ray job submit` starts a program."""
+    if "/runtime_resources/working_dir_files/" in url and is_local(url):
+        raise SpecError(
+            f"{what}: found {url}, in Ray's temporary copy of the working directory, which Ray deletes; "
+            "allowed: an absolute path on storage that all nodes share, or a URL such as s3://bucket/path"
+        )
+
+
+def refuse_password(url: str, what: str) -> None:
+    """Raise SpecError for a URL that contains a password, which would persist in the masters' log."""
+    if _PASSWORD.match(url, max(0, url.find("://"))):
+        raise SpecError(
+            f"{what}: {shown_url(url)} contains a password, which would be stored with the job; pass it to workers via "
+            "the environment, a profile or storage.config_dir",
+            url=shown_url(url),
+        )

@@ -1,0 +1,46 @@
+"""ZIP archives with one file, which the formats of lines read like any other compressed file."""
+
+import zipfile
+from typing import BinaryIO, cast
+
+from jobrunner.data.storage.filesystem import read_exactly
+
+
+class OnlyMember:
+    """A reader of the only file in a seekable archive. Raises ValueError, EOFError and zlib.error."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        try:
+            archive = zipfile.ZipFile(cast(BinaryIO, _FullReads(file)))
+            members = [member for member in archive.infolist() if not _is_incidental(member)]
+            if len(members) != 1:
+                raise ValueError(f"it holds {len(members)} files instead of one")
+            self._member = archive.open(members[0].filename)
+        except (zipfile.BadZipFile, RuntimeError) as error:  # The latter is for a password or an unknown method.
+            raise ValueError(str(error)) from error
+
+    def read(self, size: int) -> bytes:
+        try:
+            return self._member.read(size)
+        except zipfile.BadZipFile as error:
+            raise ValueError(str(error)) from error
+
+
+class _FullReads:
+    """A file without the short reads of a remote one, which zipfile would take for its end."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        self._file = file
+        self.seek = file.seek
+        self.tell = file.tell
+        self.seekable = file.seekable
+
+    def read(self, size: int = -1) -> bytes:
+        if size < 0:
+            return self._file.read()
+        return read_exactly(self._file, size)
+
+
+def _is_incidental(member: zipfile.ZipInfo) -> bool:
+    """Return True for a directory, or for the metadata that macOS adds."""
+    return member.is_dir() or member.filename.startswith("__MACOSX/") or member.filename.endswith(".DS_Store")

@@ -1,0 +1,96 @@
+"""The constants in an expression: checking what the user has passed, and printing it."""
+
+import json
+from contextlib import suppress
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from numbers import Integral
+from typing import TYPE_CHECKING, Any, TypeVar
+from uuid import UUID
+
+from jobrunner.data.formats.lazy_imports import arrow, pa, value_texts
+from jobrunner.dataset.expressions.errors import ExpressionError
+from jobrunner.support.error_text import AMBIGUOUS_FLOAT
+
+if TYPE_CHECKING:
+    import pyarrow
+
+_Option = TypeVar("_Option", str, int, bool)
+
+DIGITS_MAX = 38  # Of a computed decimal.
+
+_PLAIN = frozenset({type(None), bool, int, float, str, bytes, Decimal, date, datetime, time, timedelta})
+_OPTION_KINDS = {str: "a string", int: "an integer", bool: "True or False"}
+_SHOWN_ITEMS = 10
+
+
+def checked(method: str, value: object, kind: type[_Option]) -> _Option:
+    """Return a constant argument of a method. Raises ExpressionError if it is not of the class `kind`."""
+    if isinstance(value, Integral | str):
+        value = literal_value(value)
+    if type(value) is not kind:
+        raise ExpressionError(f"{method}: found {value!r:.200}, allowed: {_OPTION_KINDS[kind]}")
+    return value
+
+
+def parse_type(method: str, kind: object) -> "pyarrow.DataType":
+    """Convert a pyarrow type or its alias. Raises ExpressionError."""
+    if isinstance(kind, pa.DataType):
+        return kind
+    if isinstance(kind, str):
+        if kind.lower() == "float":
+            raise ExpressionError(f"{method}: {AMBIGUOUS_FLOAT}")
+        with suppress(ValueError):
+            return value_texts.named_type(kind)
+    allowed = 'a pyarrow type, or an alias such as "int64", "float64", "string", "bool", "date32" or "timestamp[us]"'
+    raise ExpressionError(f"{method}: found the type {kind!r:.200}, allowed: {allowed}")
+
+
+def literal_value(value: Any) -> object:
+    """Convert a constant to exactly one of the classes in `_PLAIN`, or a list of those. Raises ExpressionError."""
+    if isinstance(value, Decimal) and not value.is_finite():
+        raise ExpressionError(f"found the constant {value!r}, allowed: a finite Decimal, or a float")
+    if isinstance(value, time) and value.tzinfo is not None:
+        raise ExpressionError(f"found the constant {value!r}, allowed: a time of day without a zone")
+    if type(value) in _PLAIN:
+        return value
+    if isinstance(value, list | tuple):
+        return [literal_value(item) for item in value]
+    if isinstance(value, Enum):
+        return literal_value(value.value)
+    if isinstance(value, UUID):
+        return str(value)
+    library = type(value).__module__.partition(".")[0]
+    try:
+        if library == "numpy" and isinstance(value, arrow.NUMPY):
+            return literal_value(arrow.from_numpy(value))
+        if library == "pyarrow" and isinstance(value, pa.Scalar):
+            return literal_value(arrow.python_values(pa.repeat(value, 1))[0])
+    except arrow.NoPythonValue as error:
+        raise ExpressionError(f"found the constant {value!r:.200}: {error}") from None
+    if library == "pandas":
+        if type(value).__name__ in ("NaTType", "NAType"):
+            return None
+        if isinstance(value, datetime) and not getattr(value, "nanosecond", 0):
+            return datetime.combine(value.date(), value.timetz())
+        if isinstance(value, timedelta) and not getattr(value, "nanoseconds", 0):
+            return timedelta(value.days, value.seconds, value.microseconds)
+    allowed = "None, a bool, number, Decimal, string, bytes, date, time, datetime or timedelta, or a list of those"
+    raise ExpressionError(f"found {value!r:.200} of type {type(value).__name__} as a constant, allowed: {allowed}")
+
+
+def shown_value(value: object) -> str:
+    """Return a constant as Python code. A long list is cut short."""
+    if isinstance(value, str):
+        return json.dumps(value, ensure_ascii=False)
+    if isinstance(value, list | tuple):
+        items = [shown_value(item) for item in value[:_SHOWN_ITEMS]]
+        if len(value) > _SHOWN_ITEMS:
+            items.append(f"... {len(value) - _SHOWN_ITEMS} more")
+        return f"[{', '.join(items)}]"
+    if isinstance(value, Decimal):
+        return f'Decimal("{value}")'
+    if type(value) in _PLAIN:
+        return repr(value).replace("datetime.", "")
+    return f'"{value}"'  # A type.

@@ -1,0 +1,354 @@
+"""Arithmetic with Python's rules, on numbers, times and text. Each function raises Mismatch or NoResult."""
+
+import operator
+from collections.abc import Callable
+from contextlib import suppress
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from jobrunner.dataset.expressions.arguments import DIGITS_MAX
+from jobrunner.dataset.expressions.arrays import (
+    EXACT,
+    MOMENTS,
+    NUMBERS,
+    WALL_CLOCK,
+    Family,
+    Mask,
+    Numbers,
+    array_of,
+    both_valid,
+    broadcast,
+    fail_where,
+    family,
+    stored,
+)
+from jobrunner.dataset.expressions.errors import Mismatch, NoResult
+from jobrunner.dataset.expressions.exact_numbers import (
+    FLOAT_INTEGER_MAX,
+    FLOAT_SCALE_MAX,
+    WORD_DIGITS,
+    Computed,
+    Exact,
+    Operand,
+    aligned,
+    as_array,
+    decimal_words,
+    exact_of,
+    fitted,
+    floats_of,
+    measured,
+)
+from jobrunner.dataset.expressions.times import DAY_NS, common_unit, tick_ns, ticks_of
+from jobrunner.support.encoding.arrow import text_scalar
+
+_OPERATORS: dict[str, Callable[[Numbers, Numbers], Numbers]] = {
+    "+": operator.add,
+    "-": operator.sub,
+    "*": operator.mul,
+    "/": operator.truediv,
+    "//": operator.floordiv,
+    "%": operator.mod,
+}
+_ARROW = {"+": "add", "-": "subtract", "*": "multiply"}
+_DIVISIONS = ("/", "//", "%")
+_BY_ZERO = "division by zero; protect it with jr.when() or an earlier filter()"
+_COUNTABLE = NUMBERS | {Family.BOOL}
+_EXPONENT_MAX = 128  # With a greater one, no base but -1, 0 and 1 has a power that fits 38 digits.
+_PLACES_MAX = 400  # Beyond the digits of any float or decimal.
+
+
+def calculate(symbol: str, left: Operand, right: Operand) -> Operand:
+    """Apply one of `tree.ARITHMETIC`."""
+    families = {family(left.type), family(right.type)}
+    if Family.NULL in families:
+        if symbol == "/" and families <= _COUNTABLE | {Family.NULL}:
+            return pa.nulls(max(len(left), len(right)), pa.float64())
+        return pa.nulls(max(len(left), len(right)))
+    if families <= _COUNTABLE:
+        if symbol == "**":
+            return _power(left, right)
+        if Family.FLOAT in families:
+            return _calculate_floats(symbol, left, right)
+        if symbol == "/":
+            return _quotient(exact_of(left), exact_of(right))
+        if symbol in _ARROW and (_wide_bound(left) or _wide_bound(right)):
+            with suppress(pa.ArrowInvalid):  # Some result might need more than 38 digits.
+                return _calculate_wide(symbol, left, right)
+        return _typed(_calculate_exactly(symbol, exact_of(left), exact_of(right)), families)
+    if families == {Family.TEXT} and symbol == "+":
+        return _concatenate(as_array(left), as_array(right))
+    if Family.TEXT in families:
+        raise Mismatch('text can only be added to text; convert an operand, as with .cast("int64") or .cast("string")')
+    return _calculate_times(symbol, left, right)
+
+
+def _typed(numbers: Exact, families: set[Family]) -> Computed:
+    if Family.DECIMAL in families:
+        return fitted(numbers, pa.decimal128(DIGITS_MAX, min(numbers.scale, DIGITS_MAX)))
+    return fitted(numbers, pa.int64())
+
+
+def _valid_in_both(left: Exact, right: Exact) -> Mask | None:
+    return both_valid(left.valid, right.valid, max(len(left), len(right)))
+
+
+def _divisors(divisors: Numbers, valid: Mask | None) -> Numbers:
+    """Refuse zeros, and replace those in rows whose result is null."""
+    is_zero = divisors == 0
+    if not is_zero.any():
+        return divisors
+    fail_where(is_zero, valid, _BY_ZERO)
+    return np.where(is_zero, 1, divisors)
+
+
+def _calculate_exactly(symbol: str, left: Exact, right: Exact) -> Exact:
+    valid = _valid_in_both(left, right)
+    if symbol == "*":
+        bound = left.bound * right.bound
+        return Exact(left.units_up_to(bound) * right.units, left.scale + right.scale, bound, valid)
+    left, right = aligned(left, right)
+    if symbol == "//":
+        return Exact(left.units // _divisors(right.units, valid), 0, left.bound, valid)
+    if symbol == "%":
+        return measured(left.units % _divisors(right.units, valid), left.scale, valid)
+    bound = left.bound + right.bound
+    return Exact(_OPERATORS[symbol](left.units_up_to(bound), right.units), left.scale, bound, valid)
+
+
+def _wide_bound(operand: Operand) -> int | None:
+    """Return a bound on the units of a decimal128 array, if they need more than 64 bits."""
+    kind = operand.type
+    if isinstance(operand, Computed) or not pa.types.is_decimal128(kind):
+        return None
+    if kind.precision <= WORD_DIGITS or kind.scale < 0:
+        return None
+    high = decimal_words(operand)[:, 1]
+    words = max(int(high.max(initial=0)) + 1, -int(high.min(initial=0)))
+    if words == 1:
+        return None
+    return words << 64
+
+
+def _calculate_wide(symbol: str, left: Operand, right: Operand) -> pa.Array:
+    """Calculate in Arrow, which is faster than Python's integers. Raises ArrowInvalid.
+
+    Arrow judges by precisions whether a result fits, so each operand gets the least that its values allow.
+    """
+    operands = []
+    for operand in (left, right):
+        bound = _wide_bound(operand)
+        if bound is None:
+            numbers = exact_of(operand)
+            operands.append(as_array(fitted(numbers, _decimal_type(numbers.bound, numbers.scale))))
+        else:
+            operands.append(as_array(operand).view(_decimal_type(bound, operand.type.scale)))
+    result = pc.call_function(_ARROW[symbol], broadcast(*operands))
+    return result.view(pa.decimal128(DIGITS_MAX, result.type.scale))
+
+
+def _decimal_type(bound: int, scale: int) -> pa.DataType:
+    digits = max(len(str(bound)), scale)
+    if digits > DIGITS_MAX:
+        raise pa.ArrowInvalid(f"{digits} digits")
+    return pa.decimal128(digits, scale)
+
+
+def _quotient(left: Exact, right: Exact) -> pa.Array:
+    """Return the floats that are nearest to the exact quotients."""
+    valid = _valid_in_both(left, right)
+    left, right = aligned(left, right)
+    dividends = left.units
+    if max(left.bound, right.bound) > FLOAT_INTEGER_MAX:  # NumPy would round the operands first.
+        dividends = dividends.astype(object)
+    quotients = dividends / _divisors(right.units, valid)
+    return array_of(quotients.astype(np.float64, copy=False), pa.float64(), valid)
+
+
+def _calculate_floats(symbol: str, left: Operand, right: Operand) -> pa.Array:
+    left_floats, left_valid = floats_of(left)
+    right_floats, right_valid = floats_of(right)
+    valid = both_valid(left_valid, right_valid, max(len(left), len(right)))
+    with np.errstate(all="ignore"):
+        if symbol in _DIVISIONS:
+            right_floats = _divisors(right_floats, valid)
+        return array_of(_OPERATORS[symbol](left_floats, right_floats), pa.float64(), valid)
+
+
+def _power(base: Operand, exponent: Operand) -> Operand:
+    """Raise integers to integer powers exactly. Any other power is a float."""
+    families = {family(base.type), family(exponent.type)}
+    if families <= {Family.INTEGER, Family.BOOL}:
+        return _typed(_exact_power(exact_of(base), exact_of(exponent), 0), families)
+    bases, bases_valid = floats_of(base)
+    exponents, exponents_valid = floats_of(exponent)
+    valid = both_valid(bases_valid, exponents_valid, max(len(base), len(exponent)))
+    arguments = broadcast(array_of(bases, pa.float64()), array_of(exponents, pa.float64()))
+    powers = stored(pc.power(*arguments), np.float64)  # NumPy's last digit depends on the processor.
+    is_undefined = np.isfinite(bases) & np.isfinite(exponents) & ~np.isfinite(powers)
+    fail_where(is_undefined, valid, "the power is not a finite real number")
+    return array_of(powers, pa.float64(), valid)
+
+
+def decimal_power(base: Operand, exponent: int) -> Operand:
+    """Multiply a decimal by itself. The result's scale depends on the exponent, which must therefore be a constant."""
+    if exponent > _EXPONENT_MAX:
+        raise Mismatch(f"the exponent of a decimal must be at most {_EXPONENT_MAX}; cast() the base to a float")
+    bases = exact_of(base)
+    exponents = measured(np.array([exponent][: len(bases)], np.int64), 0, None)
+    return _typed(_exact_power(bases, exponents, bases.scale * exponent), {Family.DECIMAL})
+
+
+def _exact_power(bases: Exact, exponents: Exact, scale: int) -> Exact:
+    valid = _valid_in_both(bases, exponents)
+    fail_where(exponents.units < 0, valid, "an integer has no negative power; write the exponent as a float")
+    small = np.where(exponents.units > _EXPONENT_MAX, _EXPONENT_MAX + exponents.units % 2, exponents.units)
+    small = np.maximum(small, 0).astype(np.int64)
+    bound = max(bases.bound, 1) ** int(small.max(initial=1))
+    return Exact(bases.units_up_to(bound) ** small, scale, bound, valid)
+
+
+def _concatenate(left: pa.Array, right: pa.Array) -> pa.Array:
+    if left.type != right.type:
+        left = left.cast(pa.large_string())
+        right = right.cast(pa.large_string())
+    return pc.binary_join_element_wise(*broadcast(left, right), text_scalar("").cast(left.type))
+
+
+# --- times -----------------------------------------------------------------------------------------------------------
+
+
+def _calculate_times(symbol: str, left: Operand, right: Operand) -> Operand:
+    left_family = family(left.type)
+    right_family = family(right.type)
+    families = {left_family, right_family}
+    unit = common_unit(left.type, right.type)
+    if symbol == "+" and left_family is Family.DURATION and right_family in MOMENTS:
+        return _calculate_times(symbol, right, left)
+    if symbol == "*" and left_family in EXACT and right_family is Family.DURATION:
+        return _calculate_times(symbol, right, left)
+    if symbol in ("+", "-") and left_family in MOMENTS and right_family is Family.DURATION:
+        return _shift(symbol, left, right, unit)
+    if symbol == "-" and (families <= WALL_CLOCK or families == {Family.INSTANT}):
+        return fitted(_calculate_exactly("-", ticks_of(left, unit), ticks_of(right, unit)), pa.duration(unit))
+    if families == {Family.DURATION} and symbol not in ("*", "**"):
+        if symbol == "/":
+            return _quotient(ticks_of(left, unit), ticks_of(right, unit))
+        result = _calculate_exactly(symbol, ticks_of(left, unit), ticks_of(right, unit))
+        if symbol == "//":
+            return fitted(result, pa.int64())
+        return fitted(result, pa.duration(unit))
+    if left_family is Family.DURATION and right_family in EXACT and symbol in ("*", "/", "//"):
+        return fitted(_scale_duration(symbol, ticks_of(left, unit), exact_of(right)), pa.duration(unit))
+    if symbol == "-" and families <= MOMENTS:
+        raise Mismatch("only one operand has a time zone; cast() one to the type of the other")
+    if families & (MOMENTS | {Family.DURATION}):
+        raise Mismatch(
+            "add or subtract a duration, such as timedelta(days=1), or multiply one by an integer or decimal"
+        )
+    raise Mismatch("arithmetic needs numbers, dates, timestamps or durations")
+
+
+def _shift(symbol: str, moments: Operand, durations: Operand, unit: str) -> Computed:
+    ticks = _calculate_exactly(symbol, ticks_of(moments, unit), ticks_of(durations, unit))
+    if family(moments.type) is not Family.DATE:
+        return fitted(ticks, pa.timestamp(unit, moments.type.tz))
+    reason = 'a date moves only by whole days; .cast("timestamp[us]") it first'
+    return fitted(ticks.divided(DAY_NS // tick_ns(pa.duration(unit)), reason), pa.date32())
+
+
+def _scale_duration(symbol: str, ticks: Exact, factors: Exact) -> Exact:
+    """Multiply or divide, and round to a tick as `timedelta` does."""
+    if symbol == "//":
+        return _calculate_exactly("//", ticks, factors)
+    if symbol == "*":
+        return _round_exactly(_calculate_exactly("*", ticks, factors), 0)
+    valid = _valid_in_both(ticks, factors)
+    ticks, factors = aligned(ticks, factors)
+    bound = 2 * max(ticks.bound, factors.bound, 1)
+    divisors = _divisors(factors.units_up_to(bound), valid)
+    dividends = np.where(divisors < 0, -ticks.units, ticks.units)
+    return measured(_halves_to_even(dividends, np.abs(divisors)), 0, valid)
+
+
+# --- one operand -----------------------------------------------------------------------------------------------------
+
+
+def negate(operand: Operand) -> Operand:
+    return _change_sign(operand, np.negative)
+
+
+def absolute(operand: Operand) -> Operand:
+    return _change_sign(operand, np.absolute)
+
+
+def _change_sign(operand: Operand, change: Callable[[Numbers], Numbers]) -> Operand:
+    found = family(operand.type)
+    if found is Family.NULL:
+        return operand
+    if found is Family.FLOAT:
+        floats, valid = floats_of(operand)
+        return array_of(change(floats), pa.float64(), valid)
+    if found not in EXACT and found is not Family.DURATION:
+        raise Mismatch("the operand must be a number or a duration; to negate a condition write ~")
+    numbers = exact_of(operand)
+    changed = Exact(change(numbers.units), numbers.scale, numbers.bound, numbers.valid)
+    if found is Family.DURATION:
+        return fitted(changed, operand.type)
+    return _typed(changed, {found})
+
+
+def round_to(operand: Operand, *, decimals: int) -> Operand:
+    found = family(operand.type)
+    places = max(-_PLACES_MAX, min(decimals, _PLACES_MAX))
+    if found is Family.NULL:
+        return operand
+    if found is Family.FLOAT:
+        floats, valid = floats_of(operand)
+        return array_of(_round_floats(floats, valid, places), pa.float64(), valid)
+    if found not in EXACT:
+        raise Mismatch("the operand must be a number; for times there is .dt.truncate()")
+    return _typed(_round_exactly(exact_of(operand), places), {found})
+
+
+def _halves_to_even(dividends: Numbers, divisors: Numbers | int) -> Numbers:
+    """Divide by positive numbers, and round to the nearest integer."""
+    quotients = dividends // divisors
+    twice_remainders = dividends % divisors * 2
+    rounds_up = (twice_remainders > divisors) | ((twice_remainders == divisors) & (quotients % 2 == 1))
+    rounded: Numbers = quotients + rounds_up.astype(np.int64)
+    return rounded
+
+
+def _round_exactly(numbers: Exact, places: int) -> Exact:
+    if places >= numbers.scale:
+        return numbers
+    divisor = 10 ** (numbers.scale - places)
+    rounded = _halves_to_even(numbers.units_up_to(2 * divisor), divisor)
+    return measured(rounded, places, numbers.valid).at_scale(max(places, 0))
+
+
+def _round_floats(floats: Numbers, valid: Mask | None, places: int) -> Numbers:
+    rounded: Numbers
+    with np.errstate(all="ignore"):
+        if places == 0:
+            rounded = np.rint(floats)
+            return rounded
+        if 0 < places <= FLOAT_SCALE_MAX:
+            factor = float(10**places)
+            scaled = floats * factor
+            rounded = np.rint(scaled) / factor
+            distance_to_half = np.abs(scaled - np.floor(scaled) - 0.5)
+            is_certain = distance_to_half > np.abs(scaled) * 2.0**-50  # The product's own rounding cannot matter.
+        else:
+            rounded = floats.copy()
+            is_certain = ~np.isfinite(floats)
+    if valid is not None:
+        is_certain |= ~valid
+    for row in np.flatnonzero(~is_certain).tolist():
+        try:
+            rounded[row] = round(float(floats[row]), places)
+        except OverflowError:
+            raise NoResult(row, "the result does not fit a float") from None
+    return rounded

@@ -1,0 +1,70 @@
+"""The calls of a user's function for `apply`."""
+
+import inspect
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import islice, repeat, starmap
+
+import pyarrow as pa
+
+from jobrunner.data.formats.values.object_reuse import copy_if_mutable
+from jobrunner.data.formats.values.rows import column_of
+from jobrunner.dataset.expressions.arrays import locating, repeated
+from jobrunner.dataset.expressions.errors import NoResult
+from jobrunner.engine.functions.context import OutsideTask, task
+from jobrunner.engine.functions.timing import FunctionTimer
+from jobrunner.engine.functions.user_function import AWAIT_IT, UserFunction
+from jobrunner.support.encoding.arrow import python_values
+
+_RUN_CALLS_MAX = 64  # Between two reports of progress.
+_RUN_S = 0.001  # A longer run of calls is followed by single calls.
+
+
+def call_for_rows(function: UserFunction, columns: Sequence[pa.Array], length: int, kind: pa.DataType) -> pa.Array:
+    """Call a function with the values of each row, and return the results as `kind`.
+
+    Raises NoResult, whose `__cause__` is the function's exception if it has raised one.
+    """
+    arguments = [locating(python_values, repeated(column, length)) for column in columns]
+    if arguments:
+        calls: Iterator[object] = map(function.call, *arguments)
+    else:
+        calls = starmap(function.call, repeat((), length))
+    if kind.num_fields or isinstance(kind, pa.BaseExtensionType):  # The function may return one list again and again.
+        calls = map(copy_if_mutable, calls)
+    results: list[object] = []
+    try:
+        FunctionTimer(function.label).call(_collect, calls, results, length)
+    except Exception as error:
+        raise NoResult(len(results), f"the function raised {type(error).__name__}: {error}") from error
+    try:
+        array: pa.Array = locating(partial(column_of, target=kind), results)
+    except NoResult as failure:
+        result = results[failure.row]
+        if inspect.iscoroutine(result):
+            raise NoResult(failure.row, f"the function returned a coroutine: {AWAIT_IT}, in map()") from None
+        reason = str(failure).removeprefix("the rows have ")
+        raise NoResult(failure.row, f"the result {result!r:.200} does not fit type={kind}: {reason}") from None
+    return array
+
+
+def _collect(calls: Iterator[object], results: list[object], length: int) -> None:
+    """Append the results in runs, which are free of Python code, and report progress between them."""
+    current = None
+    with suppress(OutsideTask):
+        current = task()
+    run_calls = 1
+    while len(results) < length:
+        expected = min(len(results) + run_calls, length)
+        started = time.monotonic()
+        results.extend(islice(calls, run_calls))
+        if len(results) < expected:
+            raise RuntimeError("the function raised StopIteration")
+        if time.monotonic() - started < _RUN_S:
+            run_calls = min(2 * run_calls, _RUN_CALLS_MAX)
+        else:
+            run_calls = 1
+        if current is not None:
+            current.progress()

@@ -1,0 +1,300 @@
+"""`cast`, and the common type of the branches of `when` and `coalesce`. Each function raises Mismatch or NoResult.
+
+A result never depends on the size or unit of the value's type, which a Python row does not keep.
+"""
+
+import re
+from collections.abc import Sequence
+from datetime import time
+from decimal import Decimal
+from fractions import Fraction
+from functools import partial, reduce
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from jobrunner.data.formats.values.rows import arrow_type, conform, row_type, widened
+from jobrunner.data.formats.values.types import NoColumn
+from jobrunner.dataset.expressions.arguments import DIGITS_MAX
+from jobrunner.dataset.expressions.arrays import (
+    EXACT,
+    MOMENTS,
+    NUMBERS,
+    TEMPORAL,
+    WALL_CLOCK,
+    Family,
+    Numbers,
+    array_of,
+    fail_where,
+    family,
+    locating,
+    map_distinct,
+    plain,
+    validity,
+)
+from jobrunner.dataset.expressions.constants import WIDE_DIGITS_MAX
+from jobrunner.dataset.expressions.errors import Mismatch, NoResult
+from jobrunner.dataset.expressions.exact_numbers import (
+    FLOAT_SCALE_MAX,
+    WORD_DIGITS,
+    Exact,
+    as_array,
+    exact_of,
+    fitted,
+    floats_of,
+    measured,
+    scale_of,
+)
+from jobrunner.dataset.expressions.parsing import parse_timestamps, to_date
+from jobrunner.dataset.expressions.text import all_match
+from jobrunner.dataset.expressions.times import DAY_NS, SECOND_NS, common_unit, in_ticks, tick_ns
+from jobrunner.dataset.expressions.zones import zone_named
+from jobrunner.support.encoding.arrow import cast_bytes, python_values, text_column
+
+_NUMBER = re.compile(r"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d{1,3})?", re.ASCII)
+_SURE_DIGITS = {16: 3, 32: 6, 64: 15}  # A float of this many bits keeps any number with this many digits.
+_NESTED = frozenset({Family.LIST, Family.STRUCT, Family.OTHER})
+
+
+def cast(array: pa.Array, *, type: pa.DataType) -> pa.Array:
+    """Convert a plain array."""
+    found = family(array.type)
+    wanted = family(type)
+    if array.type == type:
+        return array
+    if pa.types.is_timestamp(type) and type.tz:
+        zone_named(type.tz)  # Arrow accepts any name, and would write a misspelled one to the output.
+    if found is Family.NULL:
+        return pa.nulls(len(array), type)
+    if pa.types.is_dictionary(type):
+        array = cast(array, type=type.value_type)
+    elif wanted is Family.TEXT and found not in _NESTED:
+        return cast_bytes(_to_text(array), type)
+    elif found is Family.TEXT and wanted not in _NESTED:
+        return _from_text(array, type)
+    elif (found in NUMBERS or found is Family.BOOL) and (wanted in NUMBERS or wanted is Family.BOOL):
+        return _convert_numbers(array, type)
+    elif found in TEMPORAL or wanted in TEMPORAL:
+        return _convert_times(array, type)
+    converted: pa.Array = locating(partial(conform, target=type), array)
+    return converted
+
+
+# --- numbers ---------------------------------------------------------------------------------------------------------
+
+
+def _convert_numbers(array: pa.Array, kind: pa.DataType) -> pa.Array:
+    if family(kind) is Family.BOOL:
+        floats, valid = floats_of(array)
+        return array_of(floats != 0, kind, valid)
+    if family(kind) is Family.FLOAT:
+        return _to_floats(array, kind)
+    if family(array.type) is Family.FLOAT:
+        return as_array(fitted(_from_floats(array, max(scale_of(kind), 0)), kind))
+    if pa.types.is_decimal(kind) and kind.id == array.type.id:
+        only_widens = kind.scale == array.type.scale and kind.precision >= array.type.precision
+        if only_widens:
+            return array.view(kind)
+    return as_array(fitted(exact_of(array), kind))
+
+
+def _to_floats(array: pa.Array, kind: pa.DataType) -> pa.Array:
+    """Round floats to a narrower type. An integer or decimal must equal its float, or what that float spells."""
+    floats, valid = floats_of(array)
+    with np.errstate(all="ignore"):
+        narrow = floats.astype(f"f{kind.byte_width}")
+    fail_where(np.isinf(narrow) & np.isfinite(floats), valid, f"the value is too large for a {kind}")
+    if family(array.type) in EXACT:
+        numbers = exact_of(array)
+        is_doubtful = np.abs(numbers.units) >= 10 ** _SURE_DIGITS[kind.bit_width]
+        is_doubtful |= (np.abs(narrow) < np.finfo(narrow.dtype).smallest_normal) & (numbers.units != 0)
+        for row in np.flatnonzero(is_doubtful).tolist():
+            number = Fraction(int(numbers.units[row]), 10**numbers.scale)
+            if number != float(narrow[row]) and number != Decimal(str(narrow[row])):
+                raise NoResult(row, f"the value has more digits than a {kind}; divide by 1 to get the nearest float64")
+    return array_of(narrow, kind, valid)
+
+
+def _from_floats(array: pa.Array, scale: int) -> Exact:
+    """Convert whole floats to their own value, and others to the decimal that they spell."""
+    floats, valid = floats_of(array)
+    if valid is not None:
+        floats = np.where(valid, floats, 0.0)
+    if scale <= FLOAT_SCALE_MAX:
+        factor = float(10**scale)
+        with np.errstate(all="ignore"):
+            units = np.rint(floats * factor)
+            is_sure = (np.abs(units) < 10.0 ** _SURE_DIGITS[64]) & (units / factor == floats)
+        if is_sure.all():
+            return measured(units.astype(np.int64), scale, valid)
+    return measured(map_distinct(array, partial(_units_of_float, scale=scale), object), scale, valid)
+
+
+def _units_of_float(number: float, *, scale: int) -> int:
+    if number.is_integer():
+        return _units_of_text(str(int(number)), scale=scale)
+    return _units_of_text(repr(number), scale=scale)
+
+
+def _units_of_text(text: str, *, scale: int) -> int:
+    if not _NUMBER.fullmatch(text):
+        raise ValueError("the value is not a finite number")
+    numerator, denominator = Decimal(text).as_integer_ratio()
+    units, remainder = divmod(numerator * 10**scale, denominator)
+    if remainder:
+        raise ValueError(f"the value has more than {scale} decimal places; round() it first")
+    return int(units)
+
+
+# --- text ------------------------------------------------------------------------------------------------------------
+
+
+def _to_text(array: pa.Array) -> pa.Array:
+    found = family(array.type)
+    if found is Family.TEXT:
+        return array
+    if found in (Family.BOOL, Family.INTEGER, Family.BYTES):
+        texts: pa.Array = locating(lambda part: part.cast(pa.string()), array)
+        return texts
+    values = locating(python_values, array)
+    if found is Family.DECIMAL:
+        return text_column([None if value is None else f"{value:f}" for value in values])
+    return text_column([None if value is None else str(value) for value in values])
+
+
+def _from_text(texts: pa.Array, kind: pa.DataType) -> pa.Array:
+    wanted = family(kind)
+    valid = validity(texts)
+    if wanted in EXACT:
+        return as_array(fitted(_parse_numbers(texts, max(scale_of(kind), 0)), kind))
+    if wanted is Family.FLOAT:
+        floats = locating(lambda part: part.cast(pa.float64()), texts)
+        is_infinite = np.isinf(floats_of(floats)[0])
+        if is_infinite.any():
+            has_digits = exact_of(pc.match_substring_regex(texts, r"\d")).units == 1
+            fail_where(is_infinite & has_digits, valid, f"the value is too large for a {kind}")
+        return _to_floats(floats, kind)
+    if wanted is Family.DATE:
+        return cast(to_date(texts, format=None), type=kind)
+    if wanted in MOMENTS:
+        return parse_timestamps(texts, kind)
+    if wanted is Family.TIME:
+        nanoseconds = measured(map_distinct(texts, _nanoseconds_of_day, np.int64), 0, valid)
+        return as_array(fitted(in_ticks(nanoseconds, source_ns=1, target_ns=tick_ns(kind)), kind))
+    if wanted is Family.BYTES:
+        texts = texts.cast(pa.large_binary())
+    elif wanted is not Family.BOOL:
+        raise Mismatch(f"text cannot be cast to {kind}; use jr.apply()")
+    converted: pa.Array = locating(partial(cast_bytes, kind=kind), texts)
+    return converted
+
+
+def _parse_numbers(texts: pa.Array, scale: int) -> Exact:
+    """Arrow parses only the plainest numbers, because it also accepts hexadecimal and misses some overflows."""
+    if scale == 0 and all_match(texts, rf"-?\d{{1,{WORD_DIGITS}}}"):
+        return exact_of(texts.cast(pa.int64()))
+    if 0 < scale <= WORD_DIGITS and all_match(texts, rf"-?\d{{1,{WORD_DIGITS}}}(\.\d{{1,{scale}}})?"):
+        return exact_of(texts.cast(pa.decimal128(DIGITS_MAX, scale)))
+    units: Numbers = map_distinct(texts, partial(_units_of_text, scale=scale), object)
+    return measured(units, scale, validity(texts))
+
+
+def _nanoseconds_of_day(text: str) -> int:
+    parts = re.fullmatch(r"(\d\d:\d\d)(?:(:\d\d)(?:\.(\d{1,9}))?)?", text, re.ASCII)
+    if parts is None:
+        raise ValueError("the text is not a time of day such as 23:59:30")
+    clock = time.fromisoformat(parts[1] + (parts[2] or ""))
+    seconds = clock.hour * 3_600 + clock.minute * 60 + clock.second
+    return seconds * SECOND_NS + int((parts[3] or "").ljust(9, "0"))
+
+
+# --- times -----------------------------------------------------------------------------------------------------------
+
+
+def _convert_times(array: pa.Array, kind: pa.DataType) -> pa.Array:
+    found = family(array.type)
+    wanted = family(kind)
+    families = {found, wanted}
+    if families == {Family.DATE, Family.INSTANT}:
+        raise Mismatch('a date has no time zone; use .dt.date(), or .cast("string").str.to_datetime(time_zone=)')
+    if wanted is Family.DATE and kind != pa.date32():
+        return cast(array, type=pa.date32()).cast(kind)
+    if len(families) == 1 or families <= MOMENTS:
+        ticks = in_ticks(exact_of(array), source_ns=tick_ns(array.type), target_ns=tick_ns(kind))
+        return as_array(fitted(ticks, kind))
+    if found is Family.INTEGER or (found is Family.DATE and wanted is Family.INTEGER):
+        ticks = exact_of(array)
+        if wanted is Family.TIME:
+            is_outside = (ticks.units < 0) | (ticks.units >= DAY_NS // tick_ns(kind))
+            fail_where(is_outside, ticks.valid, "the value is not a time of day")
+        return as_array(fitted(ticks, kind))
+    if wanted in NUMBERS:
+        raise Mismatch("name the unit by dividing a duration, as in (end - start) / timedelta(seconds=1)")
+    raise Mismatch(f"{found.value} cannot be cast to {kind}; use jr.apply()")
+
+
+# --- branches --------------------------------------------------------------------------------------------------------
+
+
+def unify(branches: Sequence[pa.Array]) -> pa.DataType:
+    """Return the type that holds the values of all branches."""
+    kinds = [branch.type for branch in branches if family(branch.type) is not Family.NULL]
+    if not kinds:
+        return pa.null()
+    if isinstance(kinds[0], pa.BaseExtensionType) and all(kind == kinds[0] for kind in kinds):
+        return kinds[0]
+    kinds = [plain(branch.slice(0, 0)).type for branch in branches]
+    kinds = [kind for kind in kinds if family(kind) is not Family.NULL] or [pa.null()]
+    families = set(map(family, kinds))
+    if families <= NUMBERS:
+        return _unify_numbers(kinds, families)
+    if all(kind == kinds[0] for kind in kinds):
+        return kinds[0]
+    if families <= WALL_CLOCK or families == {Family.INSTANT}:
+        return pa.timestamp(common_unit(*kinds), getattr(kinds[0], "tz", None))
+    wider = {
+        Family.TEXT: pa.large_string(),
+        Family.BYTES: pa.large_binary(),
+        Family.TIME: pa.time64(common_unit(*kinds)),
+        Family.DURATION: pa.duration(common_unit(*kinds)),
+    }
+    if len(families) == 1 and family(kinds[0]) in wider:
+        return wider[family(kinds[0])]
+    try:
+        if families <= _NESTED:
+            return arrow_type(reduce(widened, map(row_type, kinds)))
+    except NoColumn:
+        pass
+    raise Mismatch("the values must be of one kind; change the constant, or cast() a column")
+
+
+def _unify_numbers(kinds: Sequence[pa.DataType], families: set[Family]) -> pa.DataType:
+    if Family.FLOAT in families:
+        return pa.float64()
+    if Family.DECIMAL in families:
+        scale = max(0, *map(scale_of, kinds))
+        if any(map(pa.types.is_decimal256, kinds)):
+            return pa.decimal256(WIDE_DIGITS_MAX, scale)
+        return pa.decimal128(DIGITS_MAX, scale)
+    if pa.uint64() in kinds and all(map(pa.types.is_unsigned_integer, kinds)):
+        return pa.uint64()
+    return pa.int64()
+
+
+def to_unified(branch: pa.Array, kind: pa.DataType) -> pa.Array:
+    """Convert a branch to the result of `unify`. As in arithmetic, a number beside a float is rounded to a float."""
+    if branch.type == kind:
+        return branch
+    if family(kind) is Family.FLOAT:
+        return to_float64(branch)
+    return cast(plain(branch), type=kind)
+
+
+def to_float64(array: pa.Array) -> pa.Array:
+    """Convert numbers of any type to the nearest float64, as Python's `float` does. Nulls stay null."""
+    array = plain(array)
+    if family(array.type) is Family.NULL:
+        return pa.nulls(len(array), pa.float64())
+    floats, valid = floats_of(array)
+    return array_of(floats, pa.float64(), valid)

@@ -1,0 +1,265 @@
+"""Comparisons, `is_in` and three-valued logic. They are exact for any two types of a kind, and fail on no value."""
+
+import math
+import operator
+from collections.abc import Callable, Sequence
+from decimal import Decimal
+from fractions import Fraction
+from functools import lru_cache
+from typing import Any
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from jobrunner.data.formats.values.rows import column_of
+from jobrunner.dataset.expressions.arguments import shown_value
+from jobrunner.dataset.expressions.arrays import (
+    EXACT,
+    MOMENTS,
+    NUMBERS,
+    TEMPORAL,
+    WALL_CLOCK,
+    Family,
+    array_of,
+    boolean,
+    both_valid,
+    broadcast,
+    family,
+    stored,
+    validity,
+)
+from jobrunner.dataset.expressions.constants import constant_array, meaning_beside
+from jobrunner.dataset.expressions.errors import Mismatch
+from jobrunner.dataset.expressions.exact_numbers import (
+    FLOAT_INTEGER_MAX,
+    WORD_DIGITS,
+    aligned,
+    array_of_units,
+    decimal_words,
+    exact_of,
+    nearest_floats,
+    scale_of,
+    unit_range,
+)
+from jobrunner.dataset.expressions.times import tick_ns
+
+_ARROW = {"==": "equal", "!=": "not_equal", "<": "less", "<=": "less_equal", ">": "greater", ">=": "greater_equal"}
+_PYTHON: dict[str, Callable[[Any, Any], Any]] = {
+    "==": operator.eq, "!=": operator.ne, "<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge,
+}  # fmt: skip
+_MIRRORED = {"==": "==", "!=": "!=", "<": ">", "<=": ">=", ">": "<", ">=": "<="}
+_INEXACT = {"<": "<=", "<=": "<=", ">": ">", ">=": ">"}  # With a constant that was rounded down to the column's type.
+_UNORDERED = frozenset({Family.LIST, Family.STRUCT, Family.OTHER})
+_COUNTED = EXACT | TEMPORAL  # Stored as integers.
+
+
+def _check_comparable(families: set[Family]) -> None:
+    if families & _UNORDERED:
+        raise Mismatch("nested values cannot be compared; use .struct.field(), .list.len() or jr.apply()")
+    if len(families) == 1 or families <= NUMBERS or families <= WALL_CLOCK:
+        return
+    if families == {Family.DATE, Family.INSTANT}:
+        raise Mismatch("a date has no time zone; compare it with .dt.date() of the timestamp")
+    if families <= MOMENTS:
+        raise Mismatch("only one side has a time zone; give a datetime a tzinfo or none, or cast() a column")
+    if families == {Family.TEXT, Family.INSTANT}:
+        constant = "datetime(2026, 1, 31, tzinfo=UTC)"
+        raise Mismatch(f"write a constant as {constant}, or parse text with .str.to_datetime(time_zone=...)")
+    if Family.TEXT in families and families & MOMENTS:
+        raise Mismatch("write a constant as date(2026, 1, 31) or datetime(...), or parse text with .str.to_date()")
+    raise Mismatch("both sides must be of one kind; change the constant, or cast() a column")
+
+
+def compare(symbol: str, left: pa.Array, right: pa.Array) -> pa.Array:
+    """Apply one of `tree.COMPARISONS`. Raises Mismatch."""
+    families = {family(left.type), family(right.type)}
+    length = max(len(left), len(right))
+    if Family.NULL not in families:
+        _check_comparable(families)
+    if left.null_count == len(left) or right.null_count == len(right):
+        return pa.nulls(length, pa.bool_())
+    if families == {Family.BOOL}:
+        return _compare_alike(symbol, left.cast(pa.int8()), right.cast(pa.int8()))
+    if left.type == right.type or not families & _COUNTED:
+        return _compare_alike(symbol, left, right)
+    if len(right) == 1:
+        return _with_constant(symbol, left, _number(right))
+    if len(left) == 1:
+        return _with_constant(_MIRRORED[symbol], right, _number(left))
+    if family(left.type) is Family.FLOAT:
+        return _with_floats(_MIRRORED[symbol], right, left)
+    if family(right.type) is Family.FLOAT:
+        return _with_floats(symbol, left, right)
+    if families <= TEMPORAL:
+        finest_ns = min(tick_ns(left.type), tick_ns(right.type))
+        first = exact_of(left).times(tick_ns(left.type) // finest_ns)
+        second = exact_of(right).times(tick_ns(right.type) // finest_ns)
+    else:
+        first, second = aligned(exact_of(left), exact_of(right))
+    valid = both_valid(first.valid, second.valid, length)
+    return array_of(_PYTHON[symbol](first.units, second.units), pa.bool_(), valid)
+
+
+def _compare_alike(symbol: str, left: pa.Array, right: pa.Array) -> pa.Array:
+    """Compare two operands of one type, or else text or bytes."""
+    if family(left.type) is Family.DECIMAL and left.type.precision <= WORD_DIGITS:  # Arrow compares all 128 bits.
+        answers = _PYTHON[symbol](decimal_words(left)[:, 0], decimal_words(right)[:, 0])
+        return array_of(answers, pa.bool_(), both_valid(validity(left), validity(right), len(answers)))
+    if scale_of(left.type) < 0:  # Arrow refuses these, but both sides have the same scale.
+        unscaled = pa.decimal256(left.type.precision)
+        if pa.types.is_decimal128(left.type):
+            unscaled = pa.decimal128(left.type.precision)
+        return _compare_alike(symbol, left.view(unscaled), right.view(unscaled))
+    return pc.call_function(_ARROW[symbol], broadcast(left, right))
+
+
+@lru_cache(maxsize=256)
+def _unit(kind: pa.DataType) -> Fraction:
+    """Return the value of one stored unit, in nanoseconds for a temporal type."""
+    if family(kind) in TEMPORAL:
+        return Fraction(tick_ns(kind))
+    return Fraction(10) ** -scale_of(kind)
+
+
+def _number(constant: pa.Array) -> Fraction | float:
+    """Return the only value of an array, like `_unit`. The result is a float only if it is not finite."""
+    kind = constant.type
+    if family(kind) is Family.FLOAT:
+        return _fraction(float(stored(constant, np.float64)[0]))
+    data = stored(constant, (np.uint8, kind.byte_width)).tobytes()
+    return int.from_bytes(data, "little", signed=not pa.types.is_unsigned_integer(kind)) * _unit(kind)
+
+
+def _fraction(number: float | Decimal) -> Fraction | float:
+    if isinstance(number, float) and not math.isfinite(number):
+        return number
+    return Fraction(number)
+
+
+def _always(answer: bool, column: pa.Array) -> pa.Array:
+    return array_of(np.full(len(column), answer), pa.bool_(), validity(column))
+
+
+def _with_constant(symbol: str, column: pa.Array, number: Fraction | float) -> pa.Array:
+    """Round the constant down to the column's type, so that the column needs no conversion."""
+    constant, is_exact = _rounded_down(number, column.type)
+    if constant is None:
+        return _always(_PYTHON[symbol](0, number), column)
+    if is_exact:
+        return _compare_alike(symbol, column, constant)
+    if symbol in _INEXACT:
+        return _compare_alike(_INEXACT[symbol], column, constant)
+    return _always(symbol == "!=", column)
+
+
+@lru_cache(maxsize=256)
+def _rounded_down(number: Fraction | float, kind: pa.DataType) -> tuple[pa.Array | None, bool]:
+    """Return the greatest value of a type up to `number`, or None if that is out of range, and whether it is equal."""
+    if isinstance(number, float):
+        return None, False
+    if family(kind) is Family.FLOAT:
+        below = float(number)
+        if below > number:
+            below = math.nextafter(below, -math.inf)
+        return array_of(np.array([below]), kind), below == number
+    units = number / _unit(kind)
+    least, greatest = unit_range(kind)
+    if not least <= units <= greatest:
+        return None, False
+    return array_of_units(np.array([math.floor(units)], object), kind), units.denominator == 1
+
+
+def _with_floats(symbol: str, exact: pa.Array, floats: pa.Array) -> pa.Array:
+    """Compare integers or decimals with floats. Rounding keeps the order, so only ties need a second look."""
+    numbers = exact_of(exact)
+    nearest = nearest_floats(numbers)
+    others = stored(floats, np.float64)
+    with np.errstate(invalid="ignore"):
+        answers = _PYTHON[symbol](nearest, others)
+    if numbers.scale or numbers.bound > FLOAT_INTEGER_MAX:
+        for row in np.flatnonzero(nearest == others).tolist():
+            numerator, denominator = float(others[row]).as_integer_ratio()
+            answers[row] = _PYTHON[symbol](int(numbers.units[row]) * denominator, numerator * 10**numbers.scale)
+    return array_of(answers, pa.bool_(), both_valid(numbers.valid, validity(floats), len(exact)))
+
+
+# --- is_in -----------------------------------------------------------------------------------------------------------
+
+
+class Members(msgspec.Struct, frozen=True, eq=False):
+    """Those constants of `is_in` that a value of one type can equal, in that type."""
+
+    values: pa.Array
+    has_null: bool
+
+    def test(self, column: pa.Array) -> pa.Array:
+        if family(column.type) is Family.NULL:
+            return pa.nulls(len(column), pa.bool_())
+        found = pc.is_in(column, value_set=self.values)
+        unknown = pa.nulls(1, pa.bool_())[0]
+        if self.has_null:
+            return pc.if_else(found, boolean(True), unknown)
+        if column.null_count:
+            return pc.if_else(column.is_valid(), found, unknown)
+        return found
+
+
+def members_of(constants: Sequence[object], kind: pa.DataType) -> Members:
+    """Prepare `is_in` for a column of a plain type. Raises Mismatch."""
+    present = [value for value in constants if value is not None]
+    has_null = len(present) < len(constants)
+    wanted = family(kind)
+    if wanted is Family.NULL:
+        return Members(pa.nulls(0), has_null)
+    _check_comparable({wanted})
+    examples = {(type(value), getattr(value, "tzinfo", None) is None): value for value in present}
+    for example in examples.values():
+        try:
+            _check_comparable({wanted, family(constant_array(example).type)})
+        except Mismatch as error:
+            raise Mismatch(f"the list has {shown_value(example)}: {error}") from None
+    if wanted not in _COUNTED and wanted is not Family.FLOAT:
+        return Members(column_of(present).cast(kind), has_null)
+    numbers = [_constant_number(meaning_beside(value, [kind])) for value in present]
+    if wanted is Family.FLOAT:
+        floats = [float(number) for number in numbers if float(number) == number]  # Without NaN.
+        if 0.0 in floats:
+            floats.append(-0.0)  # Arrow compares the bits.
+        return Members(array_of(np.array(floats, np.float64), kind), has_null)
+    unit = _unit(kind)
+    least, greatest = unit_range(kind)
+    units = [number / unit for number in numbers if isinstance(number, Fraction)]
+    whole = [int(count) for count in units if count.denominator == 1 and least <= count <= greatest]
+    return Members(array_of_units(np.array(whole, object), kind), has_null)
+
+
+def _constant_number(value: object) -> Fraction | float:
+    if isinstance(value, int | float | Decimal):
+        return _fraction(value)
+    return _number(constant_array(value))
+
+
+# --- logic -----------------------------------------------------------------------------------------------------------
+
+
+def as_condition(array: pa.Array) -> pa.Array:
+    """Return a boolean array. Raises Mismatch."""
+    if family(array.type) is Family.NULL:
+        return pa.nulls(len(array), pa.bool_())
+    if family(array.type) is not Family.BOOL:
+        raise Mismatch("a condition must be a boolean; write each comparison in parentheses, as in (a > 1) & (b < 2)")
+    return array
+
+
+def both(left: pa.Array, right: pa.Array) -> pa.Array:
+    return pc.and_kleene(*broadcast(as_condition(left), as_condition(right)))
+
+
+def either(left: pa.Array, right: pa.Array) -> pa.Array:
+    return pc.or_kleene(*broadcast(as_condition(left), as_condition(right)))
+
+
+def invert(array: pa.Array) -> pa.Array:
+    return pc.invert(as_condition(array))

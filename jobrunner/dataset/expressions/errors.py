@@ -1,0 +1,28 @@
+"""The errors of expressions."""
+
+from jobrunner.support.errors import Fatal, SpecError
+
+
+class ExpressionError(SpecError):
+    """An expression is malformed, or does not fit the names or types of the columns."""
+
+
+class RowError(Fatal):
+    """An expression has no value for a row, as after an overflow. `row` is the index of the row in its batch."""
+
+    row: int
+
+
+class Mismatch(Exception):
+    """An operation does not accept its operands' types or its options. The evaluator makes it an ExpressionError.
+
+    The message is the fix.
+    """
+
+
+class NoResult(Exception):
+    """An operation has no result for the operands in `row`. The evaluator makes it a RowError."""
+
+    def __init__(self, row: int, reason: str) -> None:
+        super().__init__(reason)
+        self.row = row

@@ -1,0 +1,206 @@
+"""Parsing text as dates and timestamps. Each function raises Mismatch or NoResult.
+
+Python's parsers define the results, because Arrow's `strptime` accepts 30 February and ignores week numbers. Faster
+paths take only text of a regular shape.
+"""
+
+import re
+from contextlib import suppress
+from datetime import UTC, date, datetime, timedelta
+from functools import lru_cache, partial
+
+import numpy as np
+import pyarrow as pa
+
+from jobrunner.dataset.expressions.arrays import Mask, Numbers, map_distinct, stored, validity
+from jobrunner.dataset.expressions.errors import Mismatch
+from jobrunner.dataset.expressions.exact_numbers import Exact, as_array, exact_of, fitted, measured
+from jobrunner.dataset.expressions.text import all_match, as_text
+from jobrunner.dataset.expressions.times import DAY_NS, SECOND_NS, days_of_months, in_ticks, tick_ns
+from jobrunner.dataset.expressions.zones import DAY_S, only_offsets, zone_named
+
+_EPOCH = datetime(1970, 1, 1)
+_MICROSECOND = timedelta(microseconds=1)
+_MICROSECOND_NS = 1_000
+_ISO_DATE = r"[1-9]\d{3}-\d\d-\d\d"
+_ISO_TIME = r"[T ]([01]\d|2[0-3]):[0-5]\d:[0-5]\d(\.\d{1,6})?"
+_ISO_OFFSET = r"(Z|[+-]([01]\d|2[0-3]):[0-5]\d)"
+_BELOW_MICROSECONDS = re.compile(r"[.,]\d{6}(\d+)")
+_FRACTION_OF_NO_SECOND = re.compile(r"[T ]\d\d(:?\d\d)?[.,]")  # Python would take it for a fraction of a second.
+_TOKEN = re.compile(r"%[.:]?.|.", re.DOTALL)
+_SHORTHANDS = {"%F": "%Y-%m-%d", "%T": "%H:%M:%S", "%R": "%H:%M", "%D": "%m/%d/%y", "%.f": ".%f", "%:z": "%z"}
+_DIRECTIVES = frozenset(f"%{letter}" for letter in "aAwdbBmyYHIpMSfzjUWGuV%")
+_WEEKDAYS = frozenset({"%a", "%A", "%w", "%u"})
+_FIXED_FIELDS = {  # The width, the least value and the greatest.
+    "%Y": (4, 1, 9999), "%m": (2, 1, 12), "%d": (2, 1, 31), "%H": (2, 0, 23), "%M": (2, 0, 59), "%S": (2, 0, 59),
+}  # fmt: skip
+
+
+def to_date(array: pa.Array, *, format: str | None) -> pa.Array:
+    texts = as_text(array)
+    valid = validity(texts)
+    if format is None:
+        if all_match(texts, _ISO_DATE):
+            with suppress(pa.ArrowInvalid):
+                return texts.cast(pa.date32())
+        days = map_distinct(texts, _iso_day, np.int64)
+    else:
+        tokens = _tokens(format)
+        seconds = _fixed_width_seconds(texts, tokens)
+        if seconds is None:
+            days = map_distinct(texts, lambda text: _day_number(_strptime(text, tokens)), np.int64)
+        else:
+            days = seconds // DAY_S
+    return as_array(fitted(measured(days, 0, valid), pa.date32()))
+
+
+def to_datetime(array: pa.Array, *, format: str | None, time_zone: str | None) -> pa.Array:
+    if time_zone is None and format is not None and "%z" in _tokens(format):
+        time_zone = "UTC"
+    return parse_timestamps(as_text(array), pa.timestamp("us", time_zone), format)
+
+
+def parse_timestamps(texts: pa.Array, kind: pa.TimestampType, format: str | None = None) -> pa.Array:
+    """Parse text in a format, or else in ISO 8601. Text without an offset is a local time in the zone of `kind`."""
+    if kind.tz:
+        zone_named(kind.tz)
+    ticks, source_ns, is_local = _parse(texts, format, allows_offsets=bool(kind.tz))
+    if kind.tz and is_local.any():
+        per_second = SECOND_NS // source_ns
+        offsets = only_offsets(ticks.units // per_second, is_local, zone_named(kind.tz))
+        shifts = np.where(is_local, offsets * per_second, 0)
+        ticks = measured(ticks.units_up_to(ticks.bound + DAY_NS) - shifts, 0, ticks.valid)
+    return as_array(fitted(in_ticks(ticks, source_ns=source_ns, target_ns=tick_ns(kind)), kind))
+
+
+def _parse(texts: pa.Array, format: str | None, *, allows_offsets: bool) -> tuple[Exact, int, Mask]:
+    """Return ticks since 1970, the nanoseconds in a tick, and the rows that have a local time rather than UTC."""
+    valid = validity(texts)
+    present = np.ones(len(texts), np.bool_)
+    if valid is not None:
+        present = valid
+    tokens = None
+    if format is None:
+        with suppress(pa.ArrowInvalid):
+            if all_match(texts, f"{_ISO_DATE}({_ISO_TIME})?"):
+                return exact_of(texts.cast(pa.timestamp("us"))), _MICROSECOND_NS, present
+            if allows_offsets and all_match(texts, _ISO_DATE + _ISO_TIME + _ISO_OFFSET):
+                return exact_of(texts.cast(pa.timestamp("us", "UTC"))), _MICROSECOND_NS, np.zeros_like(present)
+    else:
+        tokens = _tokens(format)
+        seconds = _fixed_width_seconds(texts, tokens)
+        if seconds is not None:
+            return measured(seconds, 0, valid), SECOND_NS, present
+    flagged = map_distinct(texts, partial(_flagged_nanoseconds, tokens=tokens, allows_offsets=allows_offsets), object)
+    return measured(flagged >> 1, 0, valid), 1, (flagged & 1).astype(np.bool_)
+
+
+def _flagged_nanoseconds(text: str, *, tokens: tuple[str, ...] | None, allows_offsets: bool) -> int:
+    """Return twice the nanoseconds since 1970, plus 1 for a local time. Raises ValueError."""
+    extra_ns = 0
+    if tokens is not None:
+        moment = _strptime(text, tokens)
+    else:
+        moment = _iso_datetime(text)
+        if digits := _BELOW_MICROSECONDS.search(text):  # Python drops them.
+            if digits[1][3:].strip("0"):
+                raise ValueError("the text has digits below a nanosecond")
+            extra_ns = int(digits[1][:3].ljust(3, "0"))
+    is_local = moment.tzinfo is None
+    if is_local:
+        since_epoch = moment - _EPOCH
+    elif allows_offsets:
+        since_epoch = moment - _EPOCH.replace(tzinfo=UTC)
+    else:
+        raise ValueError('the text has an offset, but the result has no zone; use .str.to_datetime(time_zone="UTC")')
+    return 2 * (since_epoch // _MICROSECOND * _MICROSECOND_NS + extra_ns) + is_local
+
+
+def _iso_datetime(text: str) -> datetime:
+    if not _FRACTION_OF_NO_SECOND.search(text):
+        with suppress(ValueError):
+            return datetime.fromisoformat(text)
+    raise ValueError("the text is not a valid time in ISO 8601; for another format, pass it to .str.to_datetime()")
+
+
+def _iso_day(text: str) -> int:
+    try:
+        return _day_number(date.fromisoformat(text))
+    except ValueError:
+        raise ValueError(
+            "the text is not a valid date in ISO 8601; for another format, pass it to .str.to_date()"
+        ) from None
+
+
+def _day_number(day: date) -> int:
+    return day.toordinal() - _EPOCH.toordinal()
+
+
+@lru_cache(maxsize=256)
+def _tokens(format: str) -> tuple[str, ...]:
+    """Split a format into directives and characters. Refuse one of which Python would ignore or invent a part."""
+    expanded = "".join(_SHORTHANDS.get(token, token) for token in _TOKEN.findall(format))
+    tokens = tuple(_TOKEN.findall(expanded))
+    directives = [token for token in tokens if token.startswith("%") and token != "%%"]
+    for directive in directives:
+        if directive not in _DIRECTIVES:
+            raise Mismatch(f"the format has {directive}, allowed: {' '.join(sorted([*_DIRECTIVES, *_SHORTHANDS]))}")
+        if directives.count(directive) > 1:
+            raise Mismatch(f"the format has {directive} twice; %m is the month, and %M the minute")
+    found = set(directives)
+    if not found & {"%Y", "%y", "%G"}:
+        raise Mismatch("the format has no year; add %Y")
+    if ("%I" in found) != ("%p" in found):
+        raise Mismatch("the format needs %I and %p together, or else %H")
+    if ("%G" in found) != ("%V" in found):
+        raise Mismatch("the format needs %G and %V together for an ISO week")
+    if found & {"%U", "%W", "%V"} and not found & _WEEKDAYS:
+        raise Mismatch("the format has a week but no weekday; add %u, and a day to the text")
+    if "%d" in found and not found & {"%m", "%b", "%B"}:
+        raise Mismatch("the format has a day but no month; %m is the month, and %M the minute")
+    return tokens
+
+
+def _strptime(text: str, tokens: tuple[str, ...]) -> datetime:
+    """Raises ValueError, also for a day or a week that its year lacks, which Python would move to another year."""
+    moment = datetime.strptime(text, "".join(tokens))
+    for counted in ("%j", "%V", "%U", "%W"):
+        if counted in tokens:
+            numbers = [number.lstrip("0") for number in re.findall(r"\d+", text)]
+            found = moment.strftime(counted)
+            year = str(moment.isocalendar().year if counted == "%V" else moment.year)
+            if "%y" in tokens:
+                year = year[-2:]
+            if year not in text or not (found in text or found.lstrip("0") in numbers):
+                raise ValueError("the year has no such day or week")
+    return moment
+
+
+def _fixed_width_seconds(texts: pa.Array, tokens: tuple[str, ...]) -> Numbers | None:
+    """Parse a format of zero-padded numbers with NumPy. Return None unless all texts are of that shape, and valid."""
+    if any(token.startswith("%") and token not in _FIXED_FIELDS for token in tokens):
+        return None
+    template = b"".join(b"0" * _FIXED_FIELDS[t][0] if t in _FIXED_FIELDS else t.encode() for t in tokens)
+    try:
+        cells = texts.drop_null().cast(pa.binary()).cast(pa.binary(len(template)))
+    except pa.ArrowInvalid:
+        return None
+    differences = stored(cells, (np.uint8, len(template))) - np.frombuffer(template, np.uint8)
+    fields = {token: np.full(len(cells), least) for token, (_, least, _) in _FIXED_FIELDS.items()}
+    position = 0
+    for token in tokens:
+        width, least, greatest = _FIXED_FIELDS.get(token, (len(token.encode()), 0, 0))
+        digits = differences[:, position : position + width]
+        position += width
+        fields[token] = digits @ 10 ** np.arange(width)[::-1]
+        if (digits > 9).any() or (fields[token] < least).any() or (fields[token] > greatest).any():
+            return None
+    months = (fields["%Y"] - 1970) * 12 + fields["%m"] - 1
+    days = days_of_months(months) + fields["%d"] - 1
+    if (days >= days_of_months(months + 1)).any():
+        return None
+    seconds = np.zeros(len(texts), np.int64)
+    valid = validity(texts)
+    rows = slice(None) if valid is None else valid
+    seconds[rows] = days * DAY_S + fields["%H"] * 3_600 + fields["%M"] * 60 + fields["%S"]
+    return seconds

@@ -1,0 +1,133 @@
+"""The methods of `.str`, apart from those that parse times. Each function raises Mismatch or NoResult."""
+
+import re
+from collections.abc import Callable
+from functools import lru_cache
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from jobrunner.dataset.expressions.arrays import Family, family, is_true, locating
+from jobrunner.dataset.expressions.errors import Mismatch, NoResult
+from jobrunner.support.encoding.arrow import number_column, python_values, text_column
+
+# The characters that Python's `str.strip` removes.
+_WHITE_SPACE = (
+    "\t\n\v\f\r\x1c\x1d\x1e\x1f \x85\xa0\u1680\u2000\u2001\u2002\u2003\u2004\u2005\u2006\u2007\u2008\u2009\u200a"
+    "\u2028\u2029\u202f\u205f\u3000"
+)
+_POSITION_MAX = 2**31 - 1
+_REFERENCE = re.compile(r"\\\d?|\$\$|\$\{(\w+)\}|\$(\d+|[A-Za-z_]\w*)")
+_GROUP_MAX = 9
+
+
+def as_text(array: pa.Array) -> pa.Array:
+    if family(array.type) is Family.NULL:
+        return pa.nulls(len(array), pa.string())
+    if family(array.type) is not Family.TEXT:
+        raise Mismatch('the method needs text; convert the value with .cast("string")')
+    return array
+
+
+def all_match(texts: pa.Array, pattern: str) -> bool:
+    """Return whether a regular expression matches the whole of each text that is not null."""
+    matches = pc.match_substring_regex(texts, f"^(?:{pattern})$")
+    return not is_true(pc.invert(matches)).any()
+
+
+@lru_cache(maxsize=256)
+def _check_pattern(pattern: str, replacement: str = "") -> None:
+    """Arrow compiles a pattern only when there is a row."""
+    try:
+        pc.replace_substring_regex(text_column(["a"]), pattern, replacement)
+    except pa.ArrowInvalid as error:
+        raise Mismatch(f"{error}; the syntax is RE2's, and literal=True searches for plain text") from None
+
+
+def _escaped(text: str) -> str:
+    return re.sub(r"[!-/:-@\[-`{-~]", r"\\\g<0>", text)
+
+
+def contains(array: pa.Array, *, pattern: str, literal: bool) -> pa.Array:
+    if literal:
+        pattern = _escaped(pattern)  # RE2 is faster than Arrow's own search.
+    _check_pattern(pattern)
+    return pc.match_substring_regex(as_text(array), pattern)
+
+
+def starts_with(array: pa.Array, *, prefix: str) -> pa.Array:
+    return pc.starts_with(as_text(array), prefix)
+
+
+def ends_with(array: pa.Array, *, suffix: str) -> pa.Array:
+    return pc.ends_with(as_text(array), suffix)
+
+
+def to_lowercase(array: pa.Array) -> pa.Array:
+    return _change_case(as_text(array), pc.ascii_lower, str.lower)
+
+
+def to_uppercase(array: pa.Array) -> pa.Array:
+    return _change_case(as_text(array), pc.ascii_upper, str.upper)
+
+
+def _change_case(texts: pa.Array, in_ascii: Callable[[pa.Array], pa.Array], change: Callable[[str], str]) -> pa.Array:
+    """Arrow maps one code point to one, which is wrong for such letters as the German sharp s and the final sigma."""
+    rows = np.flatnonzero(is_true(pc.invert(pc.string_is_ascii(texts))))
+    changed = in_ascii(texts)
+    if not len(rows):
+        return changed
+    try:
+        others = locating(python_values, texts.take(number_column(rows)))
+    except NoResult as failure:
+        raise NoResult(int(rows[failure.row]), str(failure)) from None
+    replacements = text_column(list(map(change, others))).cast(texts.type)
+    sources = np.arange(len(texts))
+    sources[rows] = len(texts) + np.arange(len(rows))
+    return pa.concat_arrays([changed, replacements]).take(number_column(sources))
+
+
+def strip_chars(array: pa.Array, *, characters: str | None) -> pa.Array:
+    if characters is None:
+        characters = _WHITE_SPACE
+    stripped: pa.Array = locating(lambda texts: pc.utf8_trim(texts, characters), as_text(array))
+    return stripped
+
+
+def len_chars(array: pa.Array) -> pa.Array:
+    return pc.utf8_length(as_text(array)).cast(pa.int64())
+
+
+def slice_chars(array: pa.Array, *, offset: int, length: int | None) -> pa.Array:
+    stop = _POSITION_MAX
+    if length is not None and (offset >= 0 or offset + length < 0):
+        stop = max(-_POSITION_MAX, min(offset + length, _POSITION_MAX))
+    start = max(-_POSITION_MAX, min(offset, _POSITION_MAX))
+    return pc.utf8_slice_codeunits(as_text(array), start, stop)
+
+
+def replace_all(array: pa.Array, *, pattern: str, value: str, literal: bool) -> pa.Array:
+    if literal:
+        pattern = _escaped(pattern)
+        replacement = value.replace("\\", "\\\\")
+    else:
+        replacement = _REFERENCE.sub(_in_re2_syntax, value)
+    _check_pattern(pattern, replacement)
+    return pc.replace_substring_regex(as_text(array), pattern, replacement)
+
+
+def _in_re2_syntax(reference: re.Match[str]) -> str:
+    if reference[0] == "$$":
+        return "$"
+    if reference[0] == "\\":
+        return "\\\\"
+    group = reference[1] or reference[2]
+    if group is None or not group.isdecimal() or int(group) > _GROUP_MAX:
+        fix = f"write $0 to ${_GROUP_MAX} for a group, $$ for a dollar sign, or pass literal=True"
+        raise Mismatch(f"the replacement has {reference[0]}; {fix}")
+    return f"\\{int(group)}"
+
+
+def split(array: pa.Array, *, by: str) -> pa.Array:
+    return pc.split_pattern(as_text(array), by)

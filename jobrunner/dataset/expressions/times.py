@@ -1,0 +1,190 @@
+"""The units of temporal types, and the methods of `.dt`."""
+
+import re
+from collections.abc import Callable
+
+import numpy as np
+import pyarrow as pa
+
+from jobrunner.dataset.expressions.arrays import MOMENTS, Family, Numbers, array_of, family
+from jobrunner.dataset.expressions.errors import Mismatch
+from jobrunner.dataset.expressions.exact_numbers import Exact, Operand, as_array, exact_of, fitted, measured
+from jobrunner.dataset.expressions.zones import DAY_S, first_offsets, utc_offsets, zone_named
+
+SECOND_NS = 10**9
+DAY_NS = DAY_S * SECOND_NS
+
+_HOUR_NS = 3_600 * SECOND_NS
+_UNIT_NS = {"ns": 1, "us": 10**3, "ms": 10**6, "s": SECOND_NS}
+_PERIOD_NS = {**_UNIT_NS, "m": 60 * SECOND_NS, "h": _HOUR_NS, "d": DAY_NS, "w": 7 * DAY_NS}
+_PERIOD_MONTHS = {"mo": 1, "q": 3, "y": 12}
+_PERIOD = re.compile(r"([1-9]\d{0,8})([a-z]+)")
+_FIRST_MONDAY_NS = 4 * DAY_NS
+
+
+def tick_ns(kind: pa.DataType) -> int:
+    """Return the nanoseconds in one unit of a temporal type."""
+    if pa.types.is_date32(kind):
+        return DAY_NS
+    if pa.types.is_date64(kind):
+        return _UNIT_NS["ms"]
+    return _UNIT_NS[kind.unit]
+
+
+def common_unit(*kinds: pa.DataType) -> str:
+    """Return the unit of a result. It is never coarser than Python's, so that it holds the same values as a row."""
+    if any(getattr(kind, "unit", None) == "ns" for kind in kinds):
+        return "ns"
+    return "us"
+
+
+def in_ticks(ticks: Exact, *, source_ns: int, target_ns: int) -> Exact:
+    """Convert between two lengths of a tick. Raises NoResult if digits would be lost."""
+    if source_ns >= target_ns:
+        return ticks.times(source_ns // target_ns)
+    reason = "the result's unit is too coarse for the value; use .dt.date() or .dt.truncate() first"
+    return ticks.divided(target_ns // source_ns, reason)
+
+
+def ticks_of(operand: Operand, unit: str) -> Exact:
+    """Convert a temporal operand to a unit that is at least as fine as its own."""
+    return exact_of(operand).times(tick_ns(operand.type) // _UNIT_NS[unit])
+
+
+def _moments(array: pa.Array) -> pa.Array:
+    if family(array.type) is Family.NULL:
+        return pa.nulls(len(array), pa.timestamp("us"))
+    if family(array.type) is Family.TEXT:
+        raise Mismatch("parse the text first, with .str.to_date() or .str.to_datetime()")
+    if family(array.type) not in MOMENTS:
+        raise Mismatch("the method needs a date or a timestamp")
+    return array
+
+
+def _shifted(ticks: Exact, seconds: Numbers, kind: pa.DataType) -> Exact:
+    per_second = SECOND_NS // tick_ns(kind)
+    bound = ticks.bound + DAY_S * per_second
+    return Exact(ticks.units_up_to(bound) + seconds * per_second, 0, bound, ticks.valid)
+
+
+def _seconds(ticks: Exact, kind: pa.DataType) -> Numbers:
+    return ticks.units // (SECOND_NS // tick_ns(kind))
+
+
+def _local_ticks(array: pa.Array) -> Exact:
+    ticks = exact_of(array)
+    if family(array.type) is not Family.INSTANT or array.type.tz == "UTC":
+        return ticks
+    offsets = utc_offsets(_seconds(ticks, array.type), zone_named(array.type.tz))
+    return _shifted(ticks, offsets, array.type)
+
+
+def _days(ticks: Exact, kind: pa.DataType) -> Numbers:
+    if pa.types.is_date32(kind):
+        return ticks.units
+    days: Numbers = ticks.units // (DAY_NS // tick_ns(kind))
+    return days.astype(np.int64, copy=False)
+
+
+def months_of_days(days: Numbers) -> Numbers:
+    """Convert days since 1970 to whole months since 1970."""
+    return days.view("M8[D]").astype("M8[M]").view(np.int64)
+
+
+def days_of_months(months: Numbers) -> Numbers:
+    """Convert months since 1970 to the days since 1970 on which they start."""
+    return months.view("M8[M]").astype("M8[D]").view(np.int64)
+
+
+def _by_day(days: Numbers, function: Callable[[Numbers], Numbers]) -> Numbers:
+    """Call a slow function of days, through a table if the days span fewer values than there are rows."""
+    if not len(days):
+        return days
+    first = int(days.min())
+    last = int(days.max())
+    if last - first >= len(days):
+        return function(days)
+    table = function(np.arange(first, last + 1))
+    return table.take(days - first)
+
+
+def _calendar_field(array: pa.Array, function: Callable[[Numbers], Numbers]) -> pa.Array:
+    array = _moments(array)
+    ticks = _local_ticks(array)
+    return array_of(_by_day(_days(ticks, array.type), function), pa.int64(), ticks.valid)
+
+
+def year(array: pa.Array) -> pa.Array:
+    return _calendar_field(array, lambda days: months_of_days(days) // 12 + 1970)
+
+
+def month(array: pa.Array) -> pa.Array:
+    return _calendar_field(array, lambda days: months_of_days(days) % 12 + 1)
+
+
+def day(array: pa.Array) -> pa.Array:
+    return _calendar_field(array, lambda days: days - days_of_months(months_of_days(days)) + 1)
+
+
+def hour(array: pa.Array) -> pa.Array:
+    if family(array.type) is Family.DATE:
+        raise Mismatch("a date has no hour")
+    if family(array.type) is not Family.TIME:
+        array = _moments(array)
+    ticks = _local_ticks(array)
+    hours = ticks.units // (_HOUR_NS // tick_ns(array.type)) % 24
+    return array_of(hours.astype(np.int64, copy=False), pa.int64(), ticks.valid)
+
+
+def date(array: pa.Array) -> pa.Array:
+    array = _moments(array)
+    ticks = _local_ticks(array)
+    days = measured(_days(ticks, array.type), 0, ticks.valid)
+    return as_array(fitted(days, pa.date32()))
+
+
+def truncate(array: pa.Array, *, every: str) -> pa.Array:
+    period = _PERIOD.fullmatch(every)
+    if period is None or period[2] not in _PERIOD_NS | _PERIOD_MONTHS:
+        units = ", ".join([*_PERIOD_NS, *_PERIOD_MONTHS])
+        raise Mismatch(f'the period must be a number and one unit, as in "15m"; the units are {units}')
+    if family(array.type) is Family.NULL:
+        return array
+    count = int(period[1])
+    unit = period[2]
+    kind = _moments(array).type
+    local = _local_ticks(array)
+    if unit in _PERIOD_MONTHS:
+        starts = _month_starts(local, kind, count * _PERIOD_MONTHS[unit])
+    else:
+        starts = _period_starts(local, kind, count, unit)
+    if family(kind) is Family.INSTANT and kind.tz != "UTC":
+        zone = zone_named(kind.tz)
+        start_seconds = _seconds(starts, kind)
+        offsets = first_offsets(start_seconds, zone)
+        if unit not in ("d", "w", *_PERIOD_MONTHS):  # An hour that the clocks repeat is two periods, but a day is one.
+            own_offsets = utc_offsets(_seconds(exact_of(array), kind), zone)
+            keeps_offset = utc_offsets(start_seconds - own_offsets, zone) == own_offsets
+            offsets = np.where(keeps_offset, own_offsets, offsets)
+        starts = _shifted(starts, -offsets, kind)
+    return as_array(fitted(starts, kind))
+
+
+def _month_starts(ticks: Exact, kind: pa.DataType, months: int) -> Exact:
+    days = _by_day(_days(ticks, kind), lambda days: days_of_months(months_of_days(days) // months * months))
+    return measured(days, 0, ticks.valid).times(DAY_NS // tick_ns(kind))
+
+
+def _period_starts(ticks: Exact, kind: pa.DataType, count: int, unit: str) -> Exact:
+    period_ns = count * _PERIOD_NS[unit]
+    if tick_ns(kind) % period_ns == 0:
+        return ticks
+    if period_ns % tick_ns(kind):
+        raise Mismatch("the period is not a whole number of the type's units; cast() to a finer timestamp first")
+    period = period_ns // tick_ns(kind)
+    origin = 0
+    if unit == "w":
+        origin = _FIRST_MONDAY_NS // tick_ns(kind)
+    bound = ticks.bound + period + origin
+    units = ticks.units_up_to(bound)
+    return Exact((units - origin) // period * period + origin, 0, bound, ticks.valid)

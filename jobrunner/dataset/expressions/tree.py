@@ -1,0 +1,700 @@
+"""The nodes of an expression, and the functions and methods that build them.
+
+    (col("price") * 2).is_null()   is   Call("is_null", (Call("*", (Column("price"), Literal(2))),))
+
+As in Polars, a bare string is a column name in `when`, `then`, `otherwise`, `coalesce`, `is_between` and `apply`.
+Everywhere else it is text.
+
+`==` builds a node, so code must not compare expressions, or containers of them, with `==` or `in`.
+"""
+
+from __future__ import annotations
+
+import builtins
+import inspect
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import reduce
+from operator import and_
+from types import MethodType
+from typing import TYPE_CHECKING, Any, NoReturn
+
+import msgspec
+
+from jobrunner.dataset.expressions.arguments import checked, literal_value, parse_type, shown_value
+from jobrunner.dataset.expressions.errors import ExpressionError
+from jobrunner.engine.functions.decorators import is_async
+from jobrunner.engine.functions.user_function import short_name
+from jobrunner.engine.shipping.loop_variables import note_variables
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+COMPARISONS = ("==", "!=", "<", "<=", ">", ">=")
+ARITHMETIC = ("+", "-", "*", "/", "//", "%", "**")
+
+_INFIX = frozenset({*COMPARISONS, *ARITHMETIC, "&", "|"})
+_PREFIXES = {"~": "~", "negate": "-"}
+_NEVER_FAILING = frozenset({
+    *COMPARISONS, "&", "|", "~", "is_null", "is_not_null", "is_in", "str.contains", "str.starts_with", "str.ends_with",
+    "str.len_chars", "str.slice", "dt.year", "dt.month", "dt.day", "dt.hour", "struct.field", "list.len",
+})  # fmt: skip
+_BOUNDS = {"both": (">=", "<="), "left": (">=", "<"), "right": (">", "<="), "none": (">", "<")}
+_USE_APPLY = "for anything else, use jr.apply(function, *columns, type=)"
+_ZONE_METHODS = ("convert_time_zone", "tz_convert")  # Of Polars and pandas.
+_PANDAS_METHODS = {
+    "astype": "cast(type)",
+    "between": "is_between(lower_bound, upper_bound)",
+    "fillna": "fill_null(value)",
+    "isin": "is_in(constants)",
+    "isna": "is_null()",
+    "isnull": "is_null()",
+    "notna": "is_not_null()",
+    "notnull": "is_not_null()",
+}
+
+
+class Expression(msgspec.Struct, frozen=True, eq=False):
+    """A value that is computed from the columns of each row. Start with `col`, `lit`, `when`, `coalesce` or `apply`.
+
+    Combine expressions with `+ - * / // % **`, comparisons, and `&`, `|` and `~`. Nulls follow SQL, and arithmetic
+    follows Python. Integer and decimal results are exact, or the job fails and shows the row.
+    """
+
+    # --- for the planner ---------------------------------------------------------------------------------------------
+
+    @property
+    def columns(self) -> tuple[builtins.str, ...]:
+        """The names of the columns that the expression reads, in order of first use."""
+        names = [node.name for node in walk(self) if isinstance(node, Column)]
+        return tuple(dict.fromkeys(names))
+
+    @property
+    def functions(self) -> tuple[object, ...]:
+        """The user's functions that the expression calls."""
+        return tuple(node.function for node in walk(self) if isinstance(node, Apply))
+
+    @property
+    def can_fail(self) -> bool:
+        """False only if no row can make the expression raise, whatever the types of the columns."""
+        return any(node.name not in _NEVER_FAILING for node in walk(self) if isinstance(node, Call))
+
+    # --- methods -----------------------------------------------------------------------------------------------------
+
+    def is_null(self) -> Expression:
+        """Test for None. NaN is not null."""
+        return Call("is_null", (self,))
+
+    def is_not_null(self) -> Expression:
+        """Test for any value but None."""
+        return Call("is_not_null", (self,))
+
+    def fill_null(self, value: object) -> Expression:
+        """Replace None with a value or an expression, which is computed only for those rows. A string is text."""
+        return Call("fill_null", (self, _value(value)))
+
+    def is_in(self, other: Iterable[object]) -> Expression:
+        """Test whether the value equals one of a collection of constants.
+
+        As in SQL, the result is None for None, and also for a value that is not found if the collection has a None.
+        """
+        if isinstance(other, str | bytes | Expression) or not isinstance(other, Iterable):
+            raise ExpressionError(f"is_in: found {other!r:.200}, allowed: a list or a set of constants")
+        values = [literal_value(value) for value in other]
+        if isinstance(other, set | frozenset):  # The order of a set differs between processes.
+            values.sort(key=repr)
+        return Call("is_in", (self,), {"other": tuple(values)})
+
+    def is_between(self, lower_bound: object, upper_bound: object, closed: builtins.str = "both") -> Expression:
+        """Test whether the value lies in a range. A string is a column name, so write `lit("a")` for text.
+
+        `closed` names the bounds that belong to the range: "both", "left", "right" or "none".
+        """
+        if checked("is_between", closed, str) not in _BOUNDS:
+            raise ExpressionError(f"is_between: found closed={closed!r}, allowed: {', '.join(map(repr, _BOUNDS))}")
+        above, below = _BOUNDS[closed]
+        lower = _compared(above, self, _column_or_value(lower_bound))
+        upper = _compared(below, self, _column_or_value(upper_bound))
+        return Between("&", (lower, upper), {"closed": closed})
+
+    def cast(self, type: pa.DataType | builtins.str) -> Expression:
+        """Convert to a pyarrow type or its alias, such as "int32". A value that would lose digits fails the job."""
+        return Call("cast", (self,), {"type": parse_type("cast", type)})
+
+    def abs(self) -> Expression:
+        """Return the absolute value of a number or a duration."""
+        return Call("abs", (self,))
+
+    def round(self, decimals: int = 0) -> Expression:
+        """Round to `decimals` places, which may be negative, as Python's `round` does: halves go to the even digit."""
+        return Call("round", (self,), {"decimals": checked("round", decimals, int)})
+
+    @property
+    def str(self) -> TextMethods:
+        """The methods for text."""
+        return TextMethods(self)
+
+    @property
+    def dt(self) -> TimeMethods:
+        """The methods for dates and timestamps."""
+        return TimeMethods(self)
+
+    @property
+    def struct(self) -> StructMethods:
+        """The methods for structs, which are dicts in Python."""
+        return StructMethods(self)
+
+    @property
+    def list(self) -> ListMethods:
+        """The methods for lists."""
+        return ListMethods(self)
+
+    # --- operators ---------------------------------------------------------------------------------------------------
+
+    def __eq__(self, other: object) -> Expression:  # type: ignore[override]
+        return _compared("==", self, _value(other))
+
+    def __ne__(self, other: object) -> Expression:  # type: ignore[override]
+        return _compared("!=", self, _value(other))
+
+    def __lt__(self, other: object) -> Expression:
+        return _compared("<", self, _value(other))
+
+    def __le__(self, other: object) -> Expression:
+        return _compared("<=", self, _value(other))
+
+    def __gt__(self, other: object) -> Expression:
+        return _compared(">", self, _value(other))
+
+    def __ge__(self, other: object) -> Expression:
+        return _compared(">=", self, _value(other))
+
+    def __add__(self, other: object) -> Expression:
+        return Call("+", (self, _value(other)))
+
+    def __radd__(self, other: object) -> Expression:
+        return Call("+", (_value(other), self))
+
+    def __sub__(self, other: object) -> Expression:
+        return Call("-", (self, _value(other)))
+
+    def __rsub__(self, other: object) -> Expression:
+        return Call("-", (_value(other), self))
+
+    def __mul__(self, other: object) -> Expression:
+        return Call("*", (self, _value(other)))
+
+    def __rmul__(self, other: object) -> Expression:
+        return Call("*", (_value(other), self))
+
+    def __truediv__(self, other: object) -> Expression:
+        return Call("/", (self, _value(other)))
+
+    def __rtruediv__(self, other: object) -> Expression:
+        return Call("/", (_value(other), self))
+
+    def __floordiv__(self, other: object) -> Expression:
+        return Call("//", (self, _value(other)))
+
+    def __rfloordiv__(self, other: object) -> Expression:
+        return Call("//", (_value(other), self))
+
+    def __mod__(self, other: object) -> Expression:
+        return Call("%", (self, _value(other)))
+
+    def __rmod__(self, other: object) -> Expression:
+        return Call("%", (_value(other), self))
+
+    def __pow__(self, other: object) -> Expression:
+        return Call("**", (self, _value(other)))
+
+    def __rpow__(self, other: object) -> Expression:
+        return Call("**", (_value(other), self))
+
+    def __and__(self, other: object) -> Expression:
+        return Call("&", (self, _value(other)))
+
+    def __rand__(self, other: object) -> Expression:
+        return Call("&", (_value(other), self))
+
+    def __or__(self, other: object) -> Expression:
+        return Call("|", (self, _value(other)))
+
+    def __ror__(self, other: object) -> Expression:
+        return Call("|", (_value(other), self))
+
+    def __invert__(self) -> Expression:
+        return Call("~", (self,))
+
+    def __neg__(self) -> Expression:
+        return Call("negate", (self,))
+
+    def __abs__(self) -> Expression:
+        return self.abs()
+
+    __array_ufunc__ = None  # Makes a numpy number on the left defer to the operators above.
+
+    def __hash__(self) -> int:
+        return id(self)
+
+    def __repr__(self) -> builtins.str:
+        return str(self)
+
+    # --- mistakes ----------------------------------------------------------------------------------------------------
+
+    def __bool__(self) -> NoReturn:
+        raise ExpressionError(
+            f"{self} has no truth value before the job runs: for `and`, `or` and `not` write &, | and ~ with each "
+            "comparison in parentheses, for `in` .is_in(), for `a < x < b` .is_between(), and for `if` jr.when()"
+        )
+
+    def __contains__(self, item: object) -> NoReturn:
+        raise ExpressionError(f"`in` cannot look into {self}; for text write .str.contains(text, literal=True)")
+
+    if not TYPE_CHECKING:  # Type checkers would accept any name.
+
+        def __getattr__(self, name):
+            fix = _USE_APPLY
+            if name in _PANDAS_METHODS:
+                fix = f"use {_PANDAS_METHODS[name]}"
+            if name == "alias":
+                fix = "name a result with a keyword, as in with_columns(name=expression)"
+            if name in ("asc", "desc"):
+                fix = "give the direction to sort(), as in sort(key, descending=True)"
+            if name in ("sum", "mean", "min", "max", "count"):
+                fix = f"write aggregate(name=jr.{name.title()}(expression))"
+            raise AttributeError(f"an expression has no method {name!r}; {fix}", name=name, obj=self)
+
+
+class Column(Expression, frozen=True, eq=False):
+    name: str
+
+    def __str__(self) -> str:
+        return f"col({shown_value(self.name)})"
+
+
+class Literal(Expression, frozen=True, eq=False):
+    """A constant. See `arguments.literal_value` for the classes of `value`."""
+
+    value: object
+
+    def __str__(self) -> str:
+        return f"lit({shown_value(self.value)})"
+
+
+class Call(Expression, frozen=True, eq=False):
+    """An operator or a method. `name` is a symbol such as "<=", "negate", or a name such as "str.contains".
+
+    `options` has the constant arguments of a method, under the names of its parameters.
+    """
+
+    name: str
+    operands: tuple[Expression, ...]
+    options: dict[str, Any] = {}
+
+    def __str__(self) -> str:
+        first = self.operands[0]
+        if self.name in _INFIX:
+            return _shown_infix(self)
+        if self.name in _PREFIXES:
+            return f"{_PREFIXES[self.name]}{_shown_receiver(first)}"
+        if self.name == "coalesce":
+            return f"coalesce({', '.join(map(_shown_column_or_value, self.operands))})"
+        arguments = [_shown_value(operand) for operand in self.operands[1:]]
+        for position, (name, value) in enumerate(self.options.items()):
+            if value is None or value is False:
+                continue
+            if position == 0 or name in ("value", "length"):
+                arguments.append(shown_value(value))
+            else:
+                arguments.append(f"{name}={shown_value(value)}")
+        return f"{_shown_receiver(first)}.{self.name}({', '.join(arguments)})"
+
+
+class Between(Call, frozen=True, eq=False):
+    """The `&` of two comparisons, which only prints differently."""
+
+    def __str__(self) -> str:
+        value, lower = operands_of(self.operands[0])
+        _, upper = operands_of(self.operands[1])
+        arguments = [_shown_column_or_value(lower), _shown_column_or_value(upper)]
+        if self.options["closed"] != "both":
+            arguments.append(f"closed={shown_value(self.options['closed'])}")
+        return f"{_shown_receiver(value)}.is_between({', '.join(arguments)})"
+
+
+class Cases(Call, frozen=True, eq=False):
+    """The result of `then`: an expression that takes more cases.
+
+    Its operands are conditions and values in turn, and then the value of `otherwise`, if any.
+    """
+
+    def when(self, *predicates: Expression | str) -> When:
+        """Add a case for the rows that no earlier case has taken."""
+        return When((*self._open_cases("when"), _all_of(predicates)))
+
+    def otherwise(self, statement: object) -> Expression:
+        """Give the value for all remaining rows. A string is a column name, so write `lit("a")` for text."""
+        return Cases("when", (*self._open_cases("otherwise"), _column_or_value(statement)))
+
+    def _open_cases(self, method: str) -> tuple[Expression, ...]:
+        if len(self.operands) % 2:
+            raise ExpressionError(f"{self}: {method}() cannot follow otherwise()")
+        return self.operands
+
+    def __str__(self) -> str:
+        methods = ["when", "then"] * (len(self.operands) // 2) + ["otherwise"]
+        arguments = map(_shown_column_or_value, self.operands)
+        return ".".join(f"{method}({argument})" for method, argument in zip(methods, arguments, strict=False))
+
+
+class Apply(Call, frozen=True, eq=False):
+    """The call "apply" of a user's function. The option "type" is the type of its results."""
+
+    function: object = None
+
+    def __str__(self) -> str:
+        arguments = [short_name(self.function), *map(str, self.operands)]
+        return f"apply({', '.join(arguments)})"
+
+
+class When(msgspec.Struct, frozen=True, eq=False):
+    """A condition that waits for its value."""
+
+    operands: tuple[Expression, ...]
+
+    def then(self, statement: object) -> Cases:
+        """Give the value for the rows where the condition is true. A string is a column name; `lit("a")` is text."""
+        return Cases("when", (*self.operands, _column_or_value(statement)))
+
+    def __repr__(self) -> str:
+        return f"when({self.operands[-1]}) without .then()"
+
+
+class _Methods(msgspec.Struct, frozen=True, eq=False):
+    operand: Expression
+
+    def _call(self, name: str, **options: object) -> Expression:
+        return Call(name, (self.operand,), options)
+
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name):
+            known = ", ".join(method for method in vars(type(self)) if not method.startswith("_"))
+            fix = _USE_APPLY
+            if name in _ZONE_METHODS:
+                fix = 'to change the zone, write col("name").cast("timestamp[us, tz=Europe/Oslo]")'
+            raise AttributeError(f"found the method {name!r}, allowed: {known}; {fix}", name=name, obj=self)
+
+
+class TextMethods(_Methods, frozen=True, eq=False):
+    """The methods of `expression.str`. Their arguments are constants, and positions count code points."""
+
+    def contains(self, pattern: str, *, literal: bool = False) -> Expression:
+        """Test whether a regular expression, in RE2's syntax, matches anywhere. With `literal`, search for the text."""
+        name = "str.contains"
+        return self._call(name, pattern=checked(name, pattern, str), literal=checked(name, literal, bool))
+
+    def starts_with(self, prefix: str) -> Expression:
+        """Test whether the text starts with `prefix`."""
+        return self._call("str.starts_with", prefix=checked("str.starts_with", prefix, str))
+
+    def ends_with(self, suffix: str) -> Expression:
+        """Test whether the text ends with `suffix`."""
+        return self._call("str.ends_with", suffix=checked("str.ends_with", suffix, str))
+
+    def to_lowercase(self) -> Expression:
+        """Convert as Python's `str.lower` does."""
+        return self._call("str.to_lowercase")
+
+    def to_uppercase(self) -> Expression:
+        """Convert as Python's `str.upper` does."""
+        return self._call("str.to_uppercase")
+
+    def strip_chars(self, characters: str | None = None) -> Expression:
+        """Remove any of `characters`, or else white space, from both ends."""
+        if characters is not None:
+            characters = checked("str.strip_chars", characters, str)
+        return self._call("str.strip_chars", characters=characters)
+
+    def len_chars(self) -> Expression:
+        """Return the number of code points."""
+        return self._call("str.len_chars")
+
+    def slice(self, offset: int, length: int | None = None) -> Expression:
+        """Return up to `length` characters from `offset`, which counts from the end if it is negative."""
+        if length is not None:
+            length = checked("str.slice", length, int)
+            if length < 0:
+                raise ExpressionError(f"str.slice: found the length {length}, allowed: 0 or more, or None for the rest")
+        return self._call("str.slice", offset=checked("str.slice", offset, int), length=length)
+
+    def replace_all(self, pattern: str, value: str, *, literal: bool = False) -> Expression:
+        """Replace each match of a regular expression. In `value`, `$1` or `${1}` is a group, and `$$` a dollar sign.
+
+        With `literal`, both arguments are plain text.
+        """
+        name = "str.replace_all"
+        pattern = checked(name, pattern, str)
+        return self._call(name, pattern=pattern, value=checked(name, value, str), literal=checked(name, literal, bool))
+
+    def split(self, by: str) -> Expression:
+        """Split into a list at each occurrence of the text `by`, which must not be empty."""
+        if not checked("str.split", by, str):
+            raise ExpressionError("str.split: found an empty separator, allowed: at least one character")
+        return self._call("str.split", by=by)
+
+    def to_date(self, format: str | None = None) -> Expression:
+        """Parse a date in ISO 8601, or in a `format` of Python's `strptime`. Text that does not match fails the job."""
+        if format is not None:
+            format = checked("str.to_date", format, str)
+        return self._call("str.to_date", format=format)
+
+    def to_datetime(self, format: str | None = None, *, time_zone: str | None = None) -> Expression:
+        """Parse a timestamp in microseconds, like `to_date`.
+
+        The result has a zone if `time_zone` names one, or if `format` has `%z`, which gives UTC. Text without an offset
+        is then a local time in `time_zone`. Text with an offset fails the job if the result has no zone.
+        """
+        if format is not None:
+            format = checked("str.to_datetime", format, str)
+        if time_zone is not None:
+            time_zone = checked("str.to_datetime", time_zone, str)
+        return self._call("str.to_datetime", format=format, time_zone=time_zone)
+
+
+class TimeMethods(_Methods, frozen=True, eq=False):
+    """The methods of `expression.dt`. For a timestamp with a zone, they use the local time in that zone."""
+
+    def year(self) -> Expression:
+        """Return the year."""
+        return self._call("dt.year")
+
+    def month(self) -> Expression:
+        """Return the month, from 1 to 12."""
+        return self._call("dt.month")
+
+    def day(self) -> Expression:
+        """Return the day of the month, from 1 to 31."""
+        return self._call("dt.day")
+
+    def hour(self) -> Expression:
+        """Return the hour of a timestamp or a time of day, from 0 to 23."""
+        return self._call("dt.hour")
+
+    def date(self) -> Expression:
+        """Return the date of a timestamp."""
+        return self._call("dt.date")
+
+    def truncate(self, every: str) -> Expression:
+        """Round down to the start of a period such as "15m", "1d" or "1mo".
+
+        The units are ns, us, ms, s, m, h, d, w, mo, q and y. Periods count from 1970, and weeks start on Monday.
+        """
+        return self._call("dt.truncate", every=checked("dt.truncate", every, str))
+
+
+class StructMethods(_Methods, frozen=True, eq=False):
+    """The methods of `expression.struct`."""
+
+    def field(self, name: str) -> Expression:
+        """Return a field, which is None where the struct is None."""
+        return self._call("struct.field", field=checked("struct.field", name, str))
+
+
+class ListMethods(_Methods, frozen=True, eq=False):
+    """The methods of `expression.list`."""
+
+    def len(self) -> Expression:
+        """Return the number of items, including those that are None."""
+        return self._call("list.len")
+
+
+# --- starting an expression ------------------------------------------------------------------------------------------
+
+
+def col(name: str) -> Expression:
+    """Return the expression for a column. The name is taken literally, not as a pattern."""
+    return Column(checked("col", name, str))
+
+
+def lit(value: object) -> Expression:
+    """Return the expression for a constant.
+
+    It may be None, a bool, number, Decimal, string, bytes, date, time, datetime or timedelta, or a list of those.
+    """
+    return Literal(literal_value(value))
+
+
+def coalesce(*expressions: object) -> Expression:
+    """Return the first value that is not None. Each is computed only for the rows that need it.
+
+    A string is a column name, so write `lit("a")` for text.
+    """
+    if len(expressions) == 1 and isinstance(expressions[0], list | tuple):
+        expressions = tuple(expressions[0])
+    if not expressions:
+        raise ExpressionError("coalesce: found no arguments, allowed: column names, expressions and constants")
+    return Call("coalesce", tuple(map(_column_or_value, expressions)))
+
+
+def when(*predicates: Expression | str) -> When:
+    """Start `when(a).then(b).when(c).then(d).otherwise(e)`. Several predicates must all be true.
+
+    Each row gets the value of the first true condition, or else of `otherwise`, or else None. Only that value is
+    computed for the row, so a condition protects it from an overflow or a division by zero.
+    """
+    return When((_all_of(predicates),))
+
+
+def apply(fn: Callable[..., object], *columns: Expression | str, type: pa.DataType | str | None = None) -> Expression:
+    """Call a Python function for each row, with the values of `columns` as its arguments, including None.
+
+    `columns` are names or expressions, and only these are converted to Python. `type`, which is required, is the
+    pyarrow type of the results or its alias. A result that does not fit fails the job. `fn` may also be a callable
+    object or a class, with `setup_slot()`.
+    """
+    if not callable(fn):
+        raise ExpressionError(f"apply: found {fn!r:.200}, allowed: a function, followed by its columns")
+    if is_async(fn):
+        raise ExpressionError(f"apply: found {short_name(fn)}, which is async; pass it to map() instead")
+    if inspect.isgeneratorfunction(fn):
+        raise ExpressionError(f"apply: found {short_name(fn)}, which yields; return a list, and explode() the column")
+    if hasattr(fn, "setup") or hasattr(fn, "close"):
+        raise ExpressionError(f"apply: {short_name(fn)} has setup() or close(); use setup_slot(), or pass it to map()")
+    if type is None:
+        raise ExpressionError(f'apply: name the type of the results of {short_name(fn)}, as in type="string"')
+    note_variables(fn)
+    return Apply("apply", tuple(map(_column_or_value, columns)), {"type": parse_type("apply", type)}, fn)
+
+
+def _value(operand: object) -> Expression:
+    if isinstance(operand, Expression):
+        return operand
+    return lit(operand)
+
+
+def _column_or_value(operand: object) -> Expression:
+    if isinstance(operand, str):
+        return col(operand)
+    return _value(operand)
+
+
+def _compared(symbol: str, left: Expression, right: Expression) -> Expression:
+    comparison = Call(symbol, (left, right))
+    if isinstance(right, Literal) and right.value is None:
+        raise ExpressionError(f"{comparison} is never true, as in SQL; write .is_null() or .is_not_null()")
+    return comparison
+
+
+def _all_of(predicates: tuple[object, ...]) -> Expression:
+    if not predicates:
+        raise ExpressionError("when: found no arguments, allowed: one or more conditions")
+    return reduce(and_, map(_column_or_value, predicates))
+
+
+# --- taking an expression apart --------------------------------------------------------------------------------------
+
+
+def operands_of(expression: Expression) -> tuple[Expression, ...]:
+    if isinstance(expression, Call):
+        return expression.operands
+    return ()
+
+
+def walk(expression: Expression) -> Iterator[Expression]:
+    """Yield each node once, parents first, from left to right."""
+    seen: set[int] = set()
+    waiting = [expression]
+    while waiting:
+        node = waiting.pop()
+        if id(node) not in seen:
+            seen.add(id(node))
+            yield node
+            waiting += reversed(operands_of(node))
+
+
+def is_method_of_expression(method: MethodType) -> bool:
+    return isinstance(method.__self__, Expression | _Methods)
+
+
+def conjuncts(expression: Expression) -> list[Expression]:
+    """Return the terms of `a & b & ...`, in order. `is_between` gives its two comparisons."""
+    return _terms(expression, "&")
+
+
+def disjuncts(expression: Expression) -> list[Expression]:
+    """Return the terms of `a | b | ...`, in order."""
+    return _terms(expression, "|")
+
+
+def _terms(expression: Expression, symbol: str) -> list[Expression]:
+    terms = []
+    waiting = [expression]
+    while waiting:
+        node = waiting.pop()
+        if isinstance(node, Call) and node.name == symbol:
+            waiting += reversed(node.operands)
+        else:
+            terms.append(node)
+    return terms
+
+
+def substitute(expression: Expression, replacements: Mapping[str, Expression]) -> Expression:
+    """Replace columns by expressions, all at once. A node that occurs twice is still one node in the result."""
+    replaced: dict[int, Expression] = {}
+
+    def replace(node: Expression) -> Expression:
+        if isinstance(node, Column):
+            return replacements.get(node.name, node)
+        if not isinstance(node, Call):
+            return node
+        if id(node) not in replaced:
+            replaced[id(node)] = msgspec.structs.replace(node, operands=tuple(map(replace, node.operands)))
+        return replaced[id(node)]
+
+    return replace(expression)
+
+
+# --- printing --------------------------------------------------------------------------------------------------------
+
+
+def _is_infix(expression: Expression) -> bool:
+    return type(expression) is Call and expression.name in _INFIX
+
+
+def _shown_infix(call: Call) -> str:
+    left, right = call.operands
+    if call.name in ("&", "|"):
+        terms = [right]
+        while type(left) is Call and left.name == call.name:
+            left, term = left.operands
+            terms.append(term)
+        terms.append(left)
+        return f" {call.name} ".join(map(_shown_operand, reversed(terms)))
+    if isinstance(left, Literal) and (isinstance(right, Literal) or call.name in COMPARISONS):
+        return f"{left} {call.name} {_shown_operand(right)}"
+    return f"{_shown_operand(left)} {call.name} {_shown_operand(right)}"
+
+
+def _shown_operand(expression: Expression) -> str:
+    if _is_infix(expression):
+        return f"({expression})"
+    return _shown_value(expression)
+
+
+def _shown_receiver(expression: Expression) -> str:
+    if _is_infix(expression) or (isinstance(expression, Call) and expression.name in _PREFIXES):
+        return f"({expression})"
+    return str(expression)
+
+
+def _shown_value(expression: Expression) -> str:
+    if isinstance(expression, Literal):
+        return shown_value(expression.value)
+    return str(expression)
+
+
+def _shown_column_or_value(expression: Expression) -> str:
+    if isinstance(expression, Literal) and isinstance(expression.value, str):
+        return str(expression)
+    return _shown_value(expression)

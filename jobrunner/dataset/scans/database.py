@@ -1,0 +1,120 @@
+"""The scan of a table or query in a database, which applies those filters itself that cannot lose a row there.
+
+The dataset still applies every filter. So a condition in SQL may keep more rows than its filter, but never fewer. That
+property survives AND and OR, but not NOT.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
+
+import pyarrow as pa
+
+from jobrunner.client.job import Input
+from jobrunner.data.formats.database.format import Database
+from jobrunner.data.formats.database.reading import open_source, plan_splits
+from jobrunner.data.formats.database.source import ALWAYS, Column, Source, schema_of
+from jobrunner.data.formats.inputs import InputSplit, ReadContext, open_split
+from jobrunner.data.formats.projection import NarrowedSplits
+from jobrunner.data.formats.registry import require_extras
+from jobrunner.dataset.expressions import tree
+from jobrunner.dataset.scans.interface import Narrowed, Scan, Unreadable
+from jobrunner.support.errors import SpecError
+
+_SYMBOLS = {"==": "=", "!=": "<>", "<": "<", "<=": "<=", ">": ">", ">=": ">="}
+_MIRRORED = {"==": "=", "!=": "<>", "<": ">", "<=": ">=", ">": "<", ">=": "<="}
+_NULL_TESTS = {"is_null": "IS NULL", "is_not_null": "IS NOT NULL"}
+_LISTED_VALUES_MAX = 1_000  # Every split holds the condition.
+_COMPARISONS_MAX = 100  # SQLite limits the depth of an expression.
+
+
+def open_database(urls: Sequence[str], format: Database) -> Scan:
+    """Raises Unreadable."""
+    try:
+        require_extras([format])
+        with open_source(format.address, format.relations(urls)[0]) as source:
+            columns = source.columns(format.columns)
+    except SpecError as error:
+        raise Unreadable(error.message) from error
+    return _DatabaseScan(urls, format, columns)
+
+
+class _DatabaseScan(Scan):
+    def __init__(self, urls: Sequence[str], format: Database, columns: Sequence[Column]) -> None:
+        self.schema = schema_of(columns)
+        self._urls = tuple(urls)
+        self._format = format
+        self._columns = {column.name: column for column in columns}
+
+    def narrow(self, columns: Sequence[str], filters: Sequence[tree.Expression]) -> Narrowed:
+        """A second scan may see other rows, so it is never cheap to repeat."""
+        wanted = [self._columns[name] for name in columns]
+        choose = partial(self._splits, wanted, filters)
+        format = NarrowedSplits(self._format, bytes(schema_of(wanted).serialize()), choose)
+        return Narrowed(Input(self._urls, format), read=partial(self._read, format), measure=lambda: None)
+
+    def _splits(
+        self, columns: Sequence[Column], filters: Sequence[tree.Expression], urls: Sequence[str], context: ReadContext
+    ) -> list[InputSplit]:
+        relations = self._format.relations(urls)
+        tasks = -(-context.tasks // len(relations))
+        filtered = [self._columns[name] for one in filters for name in one.columns]
+        splits = []
+        for relation in relations:
+            with open_source(self._format.address, relation) as source:
+                if change := source.changed_column([*columns, *filtered]):
+                    raise SpecError(f"input: {change}; make the job again from a dataset that reads this input")
+                condition = _Translator(source, self._columns).all_of(filters) or ALWAYS
+                partition_on = self._format.partition_on
+                splits += plan_splits(source, columns, partition_on=partition_on, tasks=tasks, condition=condition)
+        return splits
+
+    def _read(self, format: NarrowedSplits) -> Iterator[pa.RecordBatch]:
+        context = ReadContext()
+        for split in format.splits(self._urls, context):
+            yield from open_split(format, split, context).batches()
+
+
+class _Translator:
+    """Translates filters to SQL. None stands for a condition that keeps every row."""
+
+    def __init__(self, source: Source, columns: Mapping[str, Column]) -> None:
+        self._source = source
+        self._columns = columns
+        self._comparisons_left = _COMPARISONS_MAX
+
+    def all_of(self, conditions: Sequence[tree.Expression]) -> str | None:
+        parts = filter(None, map(self._translated, conditions))
+        return " AND ".join(f"({part})" for part in parts) or None
+
+    def _any_of(self, conditions: Sequence[tree.Expression]) -> str | None:
+        parts = list(map(self._translated, conditions))
+        if None in parts:
+            return None
+        return " OR ".join(f"({part})" for part in parts)
+
+    def _translated(self, condition: tree.Expression) -> str | None:
+        self._comparisons_left -= 1
+        if self._comparisons_left < 0:
+            return None
+        match condition:
+            case tree.Call(name="&"):
+                return self.all_of(tree.conjuncts(condition))
+            case tree.Call(name="|"):
+                return self._any_of(tree.disjuncts(condition))
+            case tree.Column(name=name):
+                return self._compared(name, "=", [True])
+            case tree.Call(name=test, operands=(tree.Column(name=name),)) if test in _NULL_TESTS:
+                return f"{self._columns[name].sql} {_NULL_TESTS[test]}"
+            case tree.Call(name="is_in", operands=(tree.Column(name=name),), options=options):
+                return self._compared(name, "IN", options["other"])
+            case tree.Call(name=symbol, operands=(tree.Column(name=name), tree.Literal(value=value))):
+                return self._compared(name, _SYMBOLS.get(symbol), [value])
+            case tree.Call(name=symbol, operands=(tree.Literal(value=value), tree.Column(name=name))):
+                return self._compared(name, _MIRRORED.get(symbol), [value])
+        return None
+
+    def _compared(self, name: str, symbol: str | None, values: Sequence[object]) -> str | None:
+        present = [value for value in values if value is not None]
+        if symbol is None or not 0 < len(present) <= _LISTED_VALUES_MAX:
+            return None
+        return self._source.comparison(self._columns[name], symbol, present)

@@ -1,0 +1,87 @@
+"""The sources of a dataset whose columns are known, and how little of them a job must read.
+
+    open_scan(source) ──► Scan ──narrow(columns, filters)──► Narrowed ──► .input for a stage, or read_head() here
+
+A job may be submitted long after it was compiled, or for other input. So the submission lists the files or loads the
+table as for any job, and shows the result to the scan. If nothing has changed, the scan's footers and statistics serve
+again. Otherwise it reads them anew, and refuses the input unless its columns are those that the job was compiled for.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING
+
+from jobrunner.client.job import Input
+from jobrunner.data.formats.database.format import Database
+from jobrunner.data.formats.inputs import FileInputFormat, InputFormat, ReadContext
+from jobrunner.data.formats.registry import input_format, is_table
+from jobrunner.data.formats.textual.jsonl import JsonLines
+from jobrunner.dataset.scans.interface import Narrowed, Scan
+from jobrunner.engine.graph.stages import Incremental
+from jobrunner.engine.shipping.loading.importing import is_importing
+from jobrunner.protocol.run_options import parse_urls
+from jobrunner.support.settings.loader import resolve_settings
+from jobrunner.support.settings.structs import Settings
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+
+__all__ = ["Narrowed", "Scan", "open_scan", "read_head"]
+
+
+def open_scan(
+    source: Input, settings: Settings | Mapping[str, object] | None, *, incremental: Incremental | None = None
+) -> Scan | None:
+    """Return the scan of a source, or None if its format has no known columns. `settings` is the run option.
+
+    With `incremental`, only its files are opened. Raises Unreadable, and SpecError if the files of the source disagree
+    about the type of a column.
+    """
+    if is_importing():  # A worker takes the job's stages from the submitter.
+        return None
+    format = input_format(source.format)
+    if not (is_table(format) or type(format) is Database or _may_know_columns(format)):
+        return None
+    from jobrunner.data.storage.filesystem import use_config_dir
+    from jobrunner.dataset.scans import (
+        files,
+        splits,  # They import pyarrow.
+    )
+
+    urls = parse_urls("input", source.urls)
+    resolved = resolve_settings(settings)
+    use_config_dir(resolved.storage.config_dir)
+    if isinstance(format, FileInputFormat) and incremental is not None:
+        return files.open_new_files(urls, format, incremental.files, resolved.input)
+    if isinstance(format, FileInputFormat):
+        return files.open_files(urls, format, resolved)
+    if is_table(format):
+        from jobrunner.dataset.scans.lakehouse import open_tables
+
+        return open_tables(urls, format, resolved.input)
+    if type(format) is Database:
+        from jobrunner.dataset.scans.database import open_database
+
+        return open_database(urls or format.own_urls, format)
+    return splits.open_splits(urls, format, resolved.input)
+
+
+def _may_know_columns(format: InputFormat) -> bool:
+    """Return False for formats whose files need not even be listed."""
+    owner = next(base for base in type(format).__mro__ if "table_schema" in vars(base))
+    if owner is InputFormat:
+        return False
+    if type(format) is JsonLines:
+        return format.table_schema((), ReadContext()) is not None
+    is_inherited = owner.__module__.startswith("jobrunner.") and not type(format).__module__.startswith("jobrunner.")
+    return not is_inherited  # A user's subclass may read other records than its base.
+
+
+def read_head(narrowed: Narrowed) -> Iterator[pa.RecordBatch]:
+    """Yield the batches of an input in this process, in order, and read no further than the caller does.
+
+    Raises what a task would, such as BadInput or OSError.
+    """
+    return narrowed.read()

@@ -1,0 +1,327 @@
+"""The scan of a source that consists of files. Filters skip its partition directories and Parquet's row groups."""
+
+import json
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from functools import cached_property, partial
+from itertools import compress, islice
+
+import msgspec
+import pyarrow as pa
+from msgspec.structs import replace
+
+from jobrunner.client.job import Input
+from jobrunner.client.submission.input_check import check_directories
+from jobrunner.client.submission.pipes import pipe_name, read_pipe_ahead
+from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, ReadContext, ScanWork, TableSize, open_range
+from jobrunner.data.formats.lazy_imports import row_values, value_texts
+from jobrunner.data.formats.projection import NarrowedFiles
+from jobrunner.data.formats.registry import require_extras
+from jobrunner.data.formats.schemas import load_schema
+from jobrunner.data.formats.tabular.avro import Avro
+from jobrunner.data.formats.tabular.columnar import ColumnFormat
+from jobrunner.data.formats.tabular.parquet import Parquet
+from jobrunner.data.formats.tabular.value_ranges import UNKNOWN, ValueRange, bounds_of, constant_range, has_bounds
+from jobrunner.data.formats.tabular.widening import plain_schema, united_schema
+from jobrunner.data.formats.textual.csv import Csv
+from jobrunner.data.storage.compression import BadCompression
+from jobrunner.data.storage.listing import list_sources
+from jobrunner.data.storage.partition_columns import file_columns
+from jobrunner.data.storage.urls import shown_url
+from jobrunner.dataset.expressions.tree import Expression
+from jobrunner.dataset.scans.interface import (
+    CONSTANT_BYTES,
+    Narrowed,
+    NoData,
+    Scan,
+    Unreadable,
+    local_context,
+    refuse_other_columns,
+)
+from jobrunner.dataset.scans.pruning import may_match, value_type
+from jobrunner.support.encoding.arrow import text_column
+from jobrunner.support.errors import BadInput, CorruptData, JobrunnerError, SpecError
+from jobrunner.support.settings.structs import InputSection, Settings
+from jobrunner.support.spec.plan_values import InputFile
+
+_FOOTERS_MAX = 256  # Their row groups are judged together.
+
+
+def open_files(urls: Sequence[str], format: FileInputFormat, settings: Settings) -> Scan | None:
+    """Raises Unreadable, and SpecError for conflicting types."""
+    section = settings.input
+    bytes_max = settings.limits.job_data_bytes_max
+    pipes = {url: read_pipe_ahead(url, bytes_max=bytes_max) for url in urls if pipe_name(url)}
+    try:
+        require_extras([format])
+        listing = list_sources([urls], stored=pipes)
+        listing = check_directories(listing, refuses=section.directory_checks == "fail", warns=False)
+    except SpecError as error:
+        raise Unreadable(error.message) from error
+    context = local_context(section)
+    if not listing.files and (declared := _declared_schema(urls)) is not None:
+        return _FileScan(urls, format, (), context, declared)
+    return _open_listed(urls, format, listing.files, context)
+
+
+def open_new_files(
+    urls: Sequence[str], format: FileInputFormat, files: Sequence[InputFile], section: InputSection
+) -> Scan | None:
+    """Like `open_files`, for files that are already listed."""
+    if not any(file.bytes for file in files):
+        return None
+    require_extras([format])
+    return _open_listed(urls, format, files, local_context(section))
+
+
+def has_rows(format: Csv, files: Sequence[InputFile], section: InputSection) -> bool:
+    """Return False if the files have at most a header. A row that cannot be read counts too."""
+    untyped = replace(format, infer_types=False, types={})
+    strict = replace(local_context(section), skip_record=None)
+    readers = (open_range(untyped, ByteRange(file, 0, abs(file.bytes), strict)) for file in files if file.bytes)
+    try:
+        return any(any(reader) for reader in readers)
+    except JobrunnerError:  # The job reports it.
+        return True
+
+
+def _declared_schema(urls: Sequence[str]) -> pa.Schema | None:
+    """Return the columns of outputs that have no parts, if their manifests record them."""
+    from jobrunner.commit.reader import NoOutput, open_output
+
+    schemas = []
+    for url in urls:
+        with suppress(NoOutput, CorruptData):
+            output = open_output(url)
+            entry = output.manifest.format_of(output.name)
+            if entry is None:
+                continue
+            if entry.schema:
+                schemas.append((url, row_values.decode_arrow_schema(entry.schema)))
+            elif option := json.loads(entry.options).get("schema"):
+                schemas.append((url, load_schema(option)))
+    if not schemas:
+        return None
+    return united_schema(schemas)
+
+
+def _open_listed(
+    urls: Sequence[str], format: FileInputFormat, files: Sequence[InputFile], context: ReadContext
+) -> "_FileScan | None":
+    try:
+        if type(format) is Parquet:
+            return _ParquetScan(urls, format, files, context)
+        stored = format.table_schema(files, context)
+    except (BadInput, BadCompression) as error:
+        raise Unreadable(f"input: {error.message}") from error
+    except OSError as error:
+        raise Unreadable(shown_url(f"input: {error}")) from error
+    if stored is None:
+        return None
+    return _FileScan(urls, format, files, context, stored)
+
+
+class _Chosen(msgspec.Struct, frozen=True):
+    """A file that must be read."""
+
+    file: InputFile
+    groups: Sequence[int] = ()  # The row groups to read, if it is Parquet.
+    spans: tuple[tuple[int, int], ...] = ()  # Where they are, unless they are all of them.
+
+    @property
+    def planned(self) -> InputFile:
+        return replace(self.file, spans=self.spans)
+
+
+class _FileScan(Scan):
+    def __init__(
+        self,
+        urls: Sequence[str],
+        format: FileInputFormat,
+        files: Sequence[InputFile],
+        context: ReadContext,
+        stored: pa.Schema,
+    ) -> None:
+        """`stored` has the columns in the files. Raises Unreadable."""
+        self._urls = urls
+        self._format = format
+        self._listed = list(files)
+        self._files = [file for file in files if file.bytes]
+        self._context = context
+        self._stored = plain_schema(stored)
+        if not self._files and not self._stored.names:
+            raise NoData(f"input: {shown_url(urls[0])} has no data")
+        names = dict.fromkeys(name for file in self._files for name in format.partition_columns(file))
+        own = set(self._stored.names)
+        self._partitions = {name: self._partition_values(name) for name in names if name not in own}
+        fields = {field.name: field.type for field in self._stored}
+        fields |= {name: values.type for name, values in self._partitions.items()}
+        selected: Sequence[str] = ()
+        if isinstance(format, ColumnFormat | Csv):
+            selected = format.columns or ()
+        if missing := [name for name in selected if name not in fields]:
+            raise Unreadable(f"input: no file of {shown_url(urls[0])} has the column {', '.join(missing)}")
+        self.schema = pa.schema({name: fields[name] for name in selected or fields})
+
+    def _partition_values(self, name: str) -> pa.Array:
+        """Return a column with the value in the path of each file."""
+        texts = text_column([file_columns(file).get(name) for file in self._files])
+        declared = []
+        for file in self._files:
+            is_declared = name in dict(file.partition_types) or name in getattr(self._format, "types", ())
+            if is_declared and (type_name := self._format.partition_columns(file).get(name)):
+                declared.append((file.url, pa.schema({name: value_texts.named_type(type_name)})))
+        if declared:
+            kind = united_schema(declared).field(name).type
+        elif isinstance(self._format, Csv) and self._format.infer_types is False:
+            kind = pa.string()
+        else:
+            kind = value_texts.infer_type(texts)
+        try:
+            return value_texts.parse_texts(texts, kind)
+        except value_texts.Misfit as error:
+            url = shown_url(self._files[error.row].url)
+            raise Unreadable(f"input: {url}: column {name} in its path: {error.text!r} is not a valid {kind}") from None
+
+    def narrow(self, columns: Sequence[str], filters: Sequence[Expression]) -> Narrowed:
+        schema = pa.schema(map(self.schema.field, columns))
+        stored = pa.schema([field for field in schema if field.name not in self._partitions])
+        chosen = self._choose(filters)
+        reading = self._format.with_columns(stored)
+        assert isinstance(reading, FileInputFormat)
+        choose = partial(self._choose_again, filters, chosen)
+        format = NarrowedFiles(reading, bytes(schema.serialize()), choose, self._work(chosen, columns))
+        return Narrowed(
+            Input(tuple(self._urls), format),
+            read=partial(self._read, format, chosen),
+            measure=partial(self._measure, chosen, schema),
+            files=len(chosen),
+            stored_bytes=sum(one.file.bytes for one in chosen),
+            skipped_files=len(self._files) - len(chosen),
+            is_cheap_to_repeat=isinstance(self._format, ColumnFormat) and not isinstance(self._format, Avro),
+        )
+
+    def _choose(self, filters: Sequence[Expression]) -> list[_Chosen]:
+        is_kept = may_match(filters, self.schema, self._file_ranges, blocks=len(self._files))
+        return list(map(_Chosen, compress(self._files, is_kept)))
+
+    def _file_ranges(self, name: str, kind: pa.DataType) -> list[ValueRange]:
+        if name not in self._partitions or not has_bounds(kind):
+            return [UNKNOWN] * len(self._files)
+        return list(map(constant_range, bounds_of(self._partitions[name].cast(kind))))
+
+    def _choose_again(
+        self, filters: Sequence[Expression], chosen: list[_Chosen], files: Sequence[InputFile], context: ReadContext
+    ) -> Sequence[InputFile]:
+        """Return the files to read, given those that a submission has listed. Raises SpecError."""
+        listed = [replace(file, source=0) for file in files]
+        if not any(file.bytes for file in listed):
+            return files
+        if listed != self._listed:
+            scan = _open_listed([file.url for file in listed], self._format, listed, self._context)
+            refuse_other_columns(scan.schema if scan else None, self.schema)
+            assert scan is not None
+            refuse_other_columns(scan._stored, self._stored)
+            chosen = scan._choose(filters)
+        return [replace(one.planned, source=files[0].source) for one in chosen]
+
+    def _read(self, format: NarrowedFiles, chosen: Sequence[_Chosen]) -> Iterator[pa.RecordBatch]:
+        for one in chosen:
+            yield from open_range(format, ByteRange(one.planned, 0, abs(one.file.bytes), self._context)).batches()
+
+    def _work(self, chosen: Sequence[_Chosen], columns: Sequence[str]) -> ScanWork | None:
+        return None
+
+    def _measure(self, chosen: Sequence[_Chosen], schema: pa.Schema) -> TableSize | None:
+        files = [one.file for one in chosen]
+        stored = pa.schema([field for field in schema if field.name not in self._partitions])
+        try:
+            size = self._stored_size(chosen, stored)
+        except (BadInput, BadCompression):
+            return None
+        if size is None:
+            return None
+        row_bytes = 0
+        for name in self._partitions.keys() & set(schema.names):
+            row_bytes += CONSTANT_BYTES + max((len(file_columns(file).get(name) or "") for file in files), default=0)
+        return TableSize(rows=size.rows, bytes=size.bytes + size.rows * row_bytes)
+
+    def _stored_size(self, chosen: Sequence[_Chosen], stored: pa.Schema) -> TableSize | None:
+        return self._format.table_size([one.file for one in chosen], stored, self._context)
+
+
+class _ParquetScan(_FileScan):
+    def __init__(self, urls: Sequence[str], format: Parquet, files: Sequence[InputFile], context: ReadContext) -> None:
+        from jobrunner.data.formats.tabular.parquet_footers import Footers  # Other formats need no pyarrow.parquet.
+
+        self._footers = Footers(format, [file for file in files if file.bytes])
+        super().__init__(urls, format, files, context, self._footers.united_schema())
+
+    @cached_property
+    def _positions(self) -> dict[InputFile, int]:
+        return {file: position for position, file in enumerate(self._files)}
+
+    def _file_ranges(self, name: str, kind: pa.DataType) -> list[ValueRange]:
+        if name in self._partitions:
+            return super()._file_ranges(name, kind)
+        return [self._stored_range(file, name, kind) for file in self._files]
+
+    def _stored_range(self, file: InputFile, name: str, kind: pa.DataType) -> ValueRange:
+        """Return what is known without statistics. Some writers put a partition column in the files too."""
+        if self._footers.has_column(file, name) or name in file_columns(file):
+            return UNKNOWN
+        return constant_range(None)
+
+    def _choose(self, filters: Sequence[Expression]) -> list[_Chosen]:
+        files = [one.file for one in super()._choose(filters)]
+        names = {name for condition in filters for name in condition.columns}
+        if names <= self._partitions.keys():
+            return [_Chosen(file, range(self._footers.groups[file])) for file in files]
+        known = {name: self._file_ranges(name, value_type(self.schema.field(name).type)) for name in names}
+        chosen = []
+        for start in range(0, len(files), _FOOTERS_MAX):
+            chosen += self._choose_groups(files[start : start + _FOOTERS_MAX], filters, known)
+        return chosen
+
+    def _choose_groups(
+        self, files: Sequence[InputFile], filters: Sequence[Expression], known: dict[str, list[ValueRange]]
+    ) -> list[_Chosen]:
+        """`known` has the ranges of whole files, for the columns that they do not store."""
+        footers = list(self._footers.of(files))
+
+        def ranges_of(name: str, kind: pa.DataType) -> list[ValueRange]:
+            ranges = []
+            for file, footer in zip(files, footers, strict=True):
+                if self._footers.has_column(file, name):
+                    ranges += footer.value_ranges(name, kind)
+                else:
+                    ranges += [known[name][self._positions[file]]] * len(footer.groups)
+            return ranges
+
+        blocks = sum(len(footer.groups) for footer in footers)
+        is_kept = iter(may_match(filters, self.schema, ranges_of, blocks=blocks))
+        chosen = []
+        for file, footer in zip(files, footers, strict=True):
+            count = len(footer.groups)
+            groups = list(compress(range(count), list(islice(is_kept, count))))
+            if len(groups) == count:
+                chosen.append(_Chosen(file, groups))
+            elif groups:
+                chosen.append(_Chosen(file, groups, footer.spans(groups)))
+        return chosen
+
+    def _work(self, chosen: Sequence[_Chosen], columns: Sequence[str]) -> ScanWork | None:
+        if not chosen:
+            return None
+        (footer,) = self._footers.of([chosen[0].file])
+        return ScanWork(share=footer.stored_share(columns), groups=sum(len(one.groups) for one in chosen))
+
+    def _stored_size(self, chosen: Sequence[_Chosen], stored: pa.Schema) -> TableSize:
+        rows = 0
+        size = 0
+        for one, footer in zip(chosen, self._footers.of([one.file for one in chosen]), strict=True):
+            own_rows = sum(footer.groups[number].num_rows for number in one.groups)
+            missing = [name for name in stored.names if not self._footers.has_column(one.file, name)]
+            rows += own_rows
+            size += footer.memory_bytes(one.groups, stored.names) + own_rows * len(missing) * CONSTANT_BYTES
+        return TableSize(rows=rows, bytes=size)

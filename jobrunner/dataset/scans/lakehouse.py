@@ -1,0 +1,252 @@
+"""The scan of Delta and Iceberg tables. Filters skip files by the table's statistics, and row groups by the footers."""
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+from itertools import compress, islice
+
+import pyarrow as pa
+from msgspec.structs import replace
+
+from jobrunner.client.job import Input
+from jobrunner.data.formats.inputs import (
+    InputFormat,
+    InputSplit,
+    ReadContext,
+    ScanWork,
+    TableSize,
+    map_files,
+    open_split,
+)
+from jobrunner.data.formats.lakehouse import scan as snapshots
+from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, load_snapshot
+from jobrunner.data.formats.lakehouse.scan import ScanFile
+from jobrunner.data.formats.lakehouse.table import Address, Snapshot, table_errors
+from jobrunner.data.formats.projection import NarrowedSplits
+from jobrunner.data.formats.tabular.parquet_footers import Footer
+from jobrunner.data.formats.tabular.value_ranges import UNKNOWN, ValueRange
+from jobrunner.data.formats.tabular.widening import united_schema
+from jobrunner.dataset.expressions.tree import Expression
+from jobrunner.dataset.scans.interface import (
+    CONSTANT_BYTES,
+    Narrowed,
+    Scan,
+    Unreadable,
+    local_context,
+    refuse_other_columns,
+)
+from jobrunner.dataset.scans.pruning import may_match
+from jobrunner.support.errors import BadInput, SpecError
+from jobrunner.support.settings.structs import InputSection
+from jobrunner.support.spec.plan_values import InputFile
+
+_FOOTERS_MAX = 256  # The footers of the largest files are read to skip row groups, or of all to measure a small table.
+
+
+def open_tables(urls: Sequence[str], format: InputFormat, section: InputSection) -> Scan:
+    """Raises Unreadable, and SpecError for conflicting types."""
+    assert isinstance(format, LakehouseFormat)
+    try:
+        tables = [_Table(address, _load(address, format), format) for address in format.input_addresses(urls)]
+    except SpecError as error:
+        raise Unreadable(error.message) from error
+    return _TableScan(urls, format, local_context(section), tables)
+
+
+def _load(address: Address, format: LakehouseFormat) -> Snapshot:
+    with table_errors("read", address):
+        return load_snapshot(address, format.pinned)
+
+
+class _Table:
+    """One version of a table. Raises SpecError."""
+
+    def __init__(self, address: Address, snapshot: Snapshot, format: LakehouseFormat) -> None:
+        self.address = address
+        self.snapshot = snapshot
+        with table_errors("read", address):
+            self.scan = snapshot.scan().select(format.columns)
+        self.scan.check_decodable()
+        self.schema = self.scan.schema
+        self._footers: dict[str, Footer | None] = {}
+        self._ranges: dict[str, dict[str, ValueRange]] = {}  # By column and URL.
+
+    def choose(self, filters: Sequence[Expression], schema: pa.Schema) -> list[ScanFile]:
+        """Return the files to read, with their row groups. `schema` is that of all tables together."""
+        is_kept = may_match(filters, schema, self._file_ranges, blocks=len(self.scan.files))
+        files = list(compress(self.scan.files, is_kept))
+        names = {name for condition in filters for name in condition.columns}
+        candidates = [file for file in files if not names <= file.constants.keys()]
+        candidates.sort(key=lambda file: file.bytes, reverse=True)
+        narrowed = self._choose_groups(candidates[:_FOOTERS_MAX], filters, schema)
+        files = [narrowed.get(file.url, file) for file in files]
+        return [file for file in files if file.groups != ()]
+
+    def _file_ranges(self, name: str, kind: pa.DataType) -> list[ValueRange]:
+        ranges = self._recorded_ranges(name, kind)
+        return [ranges.get(file.url, UNKNOWN) for file in self.scan.files]
+
+    def _recorded_ranges(self, name: str, kind: pa.DataType) -> dict[str, ValueRange]:
+        if name not in self.schema.names or self.schema.field(name).type != kind:  # Another table has widened it.
+            return {}
+        if name not in self._ranges:
+            with table_errors("read", self.address):
+                self._ranges[name] = self.snapshot.value_ranges(self.scan.stored_schema.field(name), self.scan.files)
+        return self._ranges[name]
+
+    def _choose_groups(
+        self, files: Sequence[ScanFile], filters: Sequence[Expression], schema: pa.Schema
+    ) -> dict[str, ScanFile]:
+        """Return the files in which some row groups are skipped, by URL."""
+        footers = [(file, footer) for file, footer in zip(files, self.footers(files), strict=True) if footer]
+
+        def ranges_of(name: str, kind: pa.DataType) -> list[ValueRange]:
+            recorded = self._recorded_ranges(name, kind)
+            ranges = []
+            for file, footer in footers:
+                stored = self._stored_names(file, footer, [name])
+                if stored:
+                    ranges += footer.value_ranges(stored[0], kind)
+                else:
+                    ranges += [recorded.get(file.url, UNKNOWN)] * len(footer.groups)
+            return ranges
+
+        blocks = sum(len(footer.groups) for _, footer in footers)
+        is_kept = iter(may_match(filters, schema, ranges_of, blocks=blocks))
+        narrowed = {}
+        for file, footer in footers:
+            count = len(footer.groups)
+            groups = tuple(compress(range(count), list(islice(is_kept, count))))
+            if len(groups) < count:
+                size = sum(end - start for start, end in footer.spans(groups))
+                narrowed[file.url] = replace(file, groups=groups, bytes=size)
+        return narrowed
+
+    def footers(self, files: Sequence[ScanFile]) -> list[Footer | None]:
+        """Return None for a footer that is damaged, missing or forbidden, which the file's task reports."""
+        sizes = {file.url: file.bytes for file in self.scan.files}
+        unread = [InputFile(file.url, sizes[file.url], -1) for file in files if file.url not in self._footers]
+        self._footers.update(zip((file.url for file in unread), map_files(_read_footer, unread), strict=True))
+        return [self._footers[file.url] for file in files]
+
+    def _stored_names(self, file: ScanFile, footer: Footer, names: Sequence[str]) -> list[str]:
+        """Return the file's own names for those of the columns that are read from it."""
+        fields = [field for field in self.scan.stored_schema if field.name in names]
+        try:
+            return list(snapshots.stored_names(file, fields, footer.source.schema_arrow).values())
+        except ValueError:  # The file's task reports it.
+            return []
+
+    def measure(self, files: Sequence[ScanFile], columns: Sequence[str]) -> TableSize | None:
+        if len(files) > _FOOTERS_MAX:
+            return None
+        rows = 0
+        size = 0
+        for file, footer in zip(files, self.footers(files), strict=True):
+            if footer is None:
+                return None
+            groups = file.groups or range(len(footer.groups))
+            stored = self._stored_names(file, footer, columns)
+            own_rows = sum(footer.groups[number].num_rows for number in groups)
+            rows += own_rows
+            size += footer.memory_bytes(groups, stored) + own_rows * (len(columns) - len(stored)) * CONSTANT_BYTES
+        return TableSize(rows=rows, bytes=size)
+
+    def work(self, files: Sequence[ScanFile], columns: Sequence[str]) -> ScanWork:
+        """Judge by the largest file."""
+        largest = max(files, key=lambda file: file.bytes)
+        (footer,) = self.footers([largest])
+        if footer is None:
+            return ScanWork(share=1.0, groups=len(files))
+        own_groups = len(largest.groups or footer.groups)
+        groups = sum(max(1, own_groups * file.bytes // max(1, largest.bytes)) for file in files)
+        return ScanWork(share=footer.stored_share(self._stored_names(largest, footer, columns)), groups=groups)
+
+
+def _read_footer(file: InputFile) -> Footer | None:
+    try:
+        return Footer(file.url, file.bytes)
+    except (BadInput, FileNotFoundError, PermissionError):
+        return None
+
+
+class _TableScan(Scan):
+    def __init__(
+        self, urls: Sequence[str], format: LakehouseFormat, context: ReadContext, tables: Sequence[_Table]
+    ) -> None:
+        self.schema = _united(tables)
+        self._urls = tuple(urls)
+        self._format = format
+        self._context = context
+        self._tables = tables
+
+    def narrow(self, columns: Sequence[str], filters: Sequence[Expression]) -> Narrowed:
+        schema = pa.schema(map(self.schema.field, columns))
+        chosen = {table: table.choose(filters, self.schema) for table in self._tables}
+        choose = partial(self._choose_again, columns, filters, chosen)
+        format = NarrowedSplits(self._format, bytes(schema.serialize()), choose)
+        files = sum(map(len, chosen.values()))
+        return Narrowed(
+            Input(self._urls, format),
+            read=partial(self._read, format, columns, chosen),
+            measure=partial(_measure, columns, chosen),
+            files=files,
+            stored_bytes=sum(file.bytes for own in chosen.values() for file in own),
+            skipped_files=sum(len(table.scan.files) for table in self._tables) - files,
+            is_cheap_to_repeat=True,
+        )
+
+    def _choose_again(
+        self,
+        columns: Sequence[str],
+        filters: Sequence[Expression],
+        chosen: dict[_Table, list[ScanFile]],
+        urls: Sequence[str],
+        context: ReadContext,
+    ) -> Iterator[InputSplit]:
+        """Plan the versions that are current now, after the check of an output that overwrites them."""
+        tables = []
+        for address in self._format.input_addresses(urls):
+            snapshot = _load(address, self._format)
+            known = [
+                table for table in chosen if table.address == address and table.snapshot.identity == snapshot.identity
+            ]
+            tables += known or [_Table(address, snapshot, self._format)]
+        refuse_other_columns(_united(tables), self.schema)
+        for table in tables:
+            files = chosen.get(table)
+            if files is None:
+                files = table.choose(filters, self.schema)
+            yield from _splits(table, files, columns, replace(context, tasks=-(-context.tasks // len(tables))))
+
+    def _read(
+        self, format: NarrowedSplits, columns: Sequence[str], chosen: dict[_Table, list[ScanFile]]
+    ) -> Iterator[pa.RecordBatch]:
+        for table, files in chosen.items():
+            for split in _splits(table, files, columns, self._context):
+                yield from open_split(format, split, self._context).batches()
+
+
+def _united(tables: Sequence[_Table]) -> pa.Schema:
+    return united_schema((table.address.name, table.schema) for table in tables)
+
+
+def _splits(table: _Table, files: list[ScanFile], columns: Sequence[str], context: ReadContext) -> Iterator[InputSplit]:
+    fields = [field for field in table.scan.stored_schema if field.name in columns]
+    scan = snapshots.make_scan(fields, files)
+    name = f"version {table.snapshot.version}"
+    if context.tasks or not files or context.scan_tasks is None:
+        return snapshots.plan_splits(scan, name, context, context.tasks)
+    tasks = context.scan_tasks(sum(file.bytes for file in files), table.work(files, columns))
+    return snapshots.plan_splits(scan, name, context, tasks, cuts_groups=False)
+
+
+def _measure(columns: Sequence[str], chosen: dict[_Table, list[ScanFile]]) -> TableSize | None:
+    rows = 0
+    size = 0
+    for table, files in chosen.items():
+        own = table.measure(files, columns)
+        if own is None:
+            return None
+        rows += own.rows
+        size += own.bytes
+    return TableSize(rows=rows, bytes=size)

@@ -1,0 +1,215 @@
+"""Which files or row groups may have a row that passes some filters, given the ranges of their columns.
+
+For each of these *blocks*, a condition may be true, may be false, or both. Whatever is unknown counts as possible. A
+comparison is evaluated on the bounds by the evaluator that later sees the rows, so both convert types in the same way.
+"""
+
+from collections.abc import Callable, Sequence
+from functools import reduce
+from typing import NamedTuple
+
+import numpy as np
+import pyarrow as pa
+
+from jobrunner.data.formats.tabular.value_ranges import ValueRange, array_of_bounds, has_bounds
+from jobrunner.data.formats.tabular.widening import batch_of
+from jobrunner.dataset.expressions.errors import ExpressionError, RowError
+from jobrunner.dataset.expressions.evaluation import Evaluator
+from jobrunner.dataset.expressions.tree import COMPARISONS, Call, Column, Expression, Literal, conjuncts, disjuncts
+from jobrunner.support.encoding.arrow import numbers_of
+
+Mask = np.ndarray[tuple[int, ...], np.dtype[np.bool_]]  # One element for each block.
+RangesOf = Callable[[str, pa.DataType], Sequence[ValueRange]]  # Takes the name and the `value_type` of a column.
+
+_LISTED_VALUES_MAX = 200  # A longer list in `is_in` is compared only by its smallest and largest value.
+_RISING = ("dt.year", "dt.date", "dt.truncate")  # A later time never has a smaller result, unless clocks are set back.
+
+
+def value_type(kind: pa.DataType) -> pa.DataType:
+    """Return the type in which the bounds of a column are given."""
+    if pa.types.is_dictionary(kind):
+        return kind.value_type
+    return kind
+
+
+def may_match(filters: Sequence[Expression], schema: pa.Schema, ranges_of: RangesOf, *, blocks: int) -> list[bool]:
+    """Return False for each block that certainly has no row for which all filters are true."""
+    judge = _Judge(schema, ranges_of, blocks)
+    is_possible = np.ones(blocks, bool)
+    for condition in filters:
+        if is_possible.any():
+            is_possible &= judge.outcomes(condition).true
+    return [bool(value) for value in is_possible]
+
+
+class _Outcomes(NamedTuple):
+    """The blocks in which a condition may be true, and those in which it may be false. Null is neither."""
+
+    true: Mask
+    false: Mask
+
+    def negated(self) -> "_Outcomes":
+        return _Outcomes(true=self.false, false=self.true)
+
+    def both(self, other: "_Outcomes") -> "_Outcomes":
+        return _Outcomes(true=self.true & other.true, false=self.false | other.false)
+
+    def either(self, other: "_Outcomes") -> "_Outcomes":
+        return _Outcomes(true=self.true | other.true, false=self.false & other.false)
+
+
+class _Bounds:
+    """The ranges of a column as arrays. `low` and `high` are null where they are unknown."""
+
+    def __init__(self, ranges: Sequence[ValueRange], kind: pa.DataType) -> None:
+        self.may_have_nulls = np.array([one.may_have_nulls for one in ranges], bool)
+        self.may_have_values = np.array([one.may_have_values for one in ranges], bool)
+        self.is_constant = np.array([one.is_constant for one in ranges], bool)
+        self.may_have_nans = self.may_have_values & pa.types.is_floating(kind)  # Statistics ignore them.
+        if has_bounds(kind):
+            self.low = array_of_bounds([one.low for one in ranges], kind)
+            self.high = array_of_bounds([one.high for one in ranges], kind)
+        else:
+            self.low = self.high = pa.nulls(len(ranges), kind)
+            self.is_constant &= ~self.may_have_values
+
+
+class _Judge:
+    def __init__(self, schema: pa.Schema, ranges_of: RangesOf, blocks: int) -> None:
+        self._schema = schema
+        self._ranges_of = ranges_of
+        self._blocks = blocks
+        self._known: dict[str, _Bounds] = {}
+        self._unknown = _Outcomes(true=np.ones(blocks, bool), false=np.ones(blocks, bool))
+
+    def outcomes(self, condition: Expression) -> _Outcomes:
+        if isinstance(condition, Call) and condition.name == "&":
+            return reduce(_Outcomes.both, map(self.outcomes, conjuncts(condition)))
+        if isinstance(condition, Call) and condition.name == "|":
+            return reduce(_Outcomes.either, map(self.outcomes, disjuncts(condition)))
+        if isinstance(condition, Call) and condition.name == "~":
+            return self.outcomes(condition.operands[0]).negated()
+        if condition.functions:
+            return self._unknown
+        is_exact = np.ones(self._blocks, bool)
+        for name in condition.columns:
+            is_exact &= self._bounds(name).is_constant
+        if not is_exact.any():
+            return self._from_bounds(condition)
+        exact = self._at_lows(condition)
+        if exact is None:
+            return self._from_bounds(condition)
+        if is_exact.all():
+            return exact
+        possible = self._from_bounds(condition)
+        return _Outcomes(
+            true=np.where(is_exact, exact.true, possible.true), false=np.where(is_exact, exact.false, possible.false)
+        )
+
+    def _from_bounds(self, condition: Expression) -> _Outcomes:
+        if isinstance(condition, Column):
+            return self._from_bounds(Call("==", (condition, Literal(True))))
+        if not isinstance(condition, Call) or len(condition.columns) != 1:
+            return self._unknown
+        bounds = self._bounds(condition.columns[0])
+        subject = condition.operands[0]
+        if condition.name in ("is_null", "is_not_null") and isinstance(subject, Column):
+            is_null = _Outcomes(true=bounds.may_have_nulls, false=bounds.may_have_values)
+            if condition.name == "is_null":
+                return is_null
+            return is_null.negated()
+        varying = [operand for operand in condition.operands if operand.columns]
+        if len(varying) != 1 or not self._is_rising(varying[0]):
+            return self._unknown
+        if condition.name in COMPARISONS:
+            outcomes = self._compared(condition, bounds)
+        elif condition.name == "is_in":
+            outcomes = self._listed(subject, condition.options["other"])
+        elif condition.name == "str.starts_with":
+            outcomes = self._prefixed(condition, bounds)
+        else:
+            return self._unknown
+        return _Outcomes(true=outcomes.true & bounds.may_have_values, false=outcomes.false & bounds.may_have_values)
+
+    def _is_rising(self, expression: Expression) -> bool:
+        """Return True for a column, and for a function of it that keeps the order of its values."""
+        if not (isinstance(expression, Call) and expression.name in _RISING):
+            return isinstance(expression, Column)
+        zone = getattr(self._bounds(expression.columns[0]).low.type, "tz", None)
+        return zone in (None, "UTC") and self._is_rising(expression.operands[0])
+
+    def _compared(self, comparison: Call, bounds: _Bounds) -> _Outcomes:
+        if comparison.name == "!=":
+            return self._compared(Call("==", comparison.operands), bounds).negated()
+        at_low = self._at(comparison, bounds.low)
+        at_high = self._at(comparison, bounds.high)
+        may_be_false = ~(at_low.true & at_high.true) | bounds.may_have_nans
+        if comparison.name == "==":
+            return _Outcomes(true=self._may_equal(*comparison.operands), false=may_be_false)
+        return _Outcomes(true=~(at_low.false & at_high.false), false=may_be_false)
+
+    def _may_equal(self, left: Expression, right: Expression) -> Mask:
+        return self._may_be_ordered(left, right) & self._may_be_ordered(right, left)
+
+    def _may_be_ordered(self, smaller: Expression, larger: Expression) -> Mask:
+        """Return the blocks in which `smaller <= larger` may be true. One of the two is constant."""
+        comparison = Call("<=", (smaller, larger))
+        bounds = self._bounds(comparison.columns[0])
+        if smaller.columns:
+            return ~self._at(comparison, bounds.low).false
+        return ~self._at(comparison, bounds.high).false
+
+    def _listed(self, subject: Expression, listed: Sequence[object]) -> _Outcomes:
+        values = [value for value in listed if value is not None]
+        if any(value != value for value in values):  # NaN has no place in the order.
+            return self._unknown
+        if len(values) <= _LISTED_VALUES_MAX:
+            may_be_true: Mask = np.zeros(self._blocks, bool)
+            for value in values:
+                may_be_true |= self._may_equal(subject, Literal(value))
+            return _Outcomes(true=may_be_true, false=self._unknown.false)
+        if set(map(type, values)) not in ({int}, {str}):
+            return self._unknown
+        ordered = sorted(values)  # type: ignore[type-var]
+        may_be_true = self._may_be_ordered(Literal(ordered[0]), subject)
+        may_be_true &= self._may_be_ordered(subject, Literal(ordered[-1]))
+        return _Outcomes(true=may_be_true, false=self._unknown.false)
+
+    def _prefixed(self, condition: Call, bounds: _Bounds) -> _Outcomes:
+        """Use that the texts with a prefix are consecutive, and that the prefix is the first of them."""
+        subject = condition.operands[0]
+        prefix = Literal(condition.options["prefix"])
+        starts_early_enough = self._may_be_ordered(subject, prefix) | ~self._at(condition, bounds.low).false
+        return _Outcomes(true=starts_early_enough & self._may_be_ordered(prefix, subject), false=self._unknown.false)
+
+    def _bounds(self, name: str) -> _Bounds:
+        if name not in self._known:
+            kind = value_type(self._schema.field(name).type)
+            self._known[name] = _Bounds(self._ranges_of(name, kind), kind)
+        return self._known[name]
+
+    def _at(self, condition: Expression, values: pa.Array) -> _Outcomes:
+        """Return where a condition on one column is true and false for `values`. Where unknown, it is neither."""
+        outcomes = None
+        if values.null_count < len(values):
+            outcomes = self._evaluate(condition, [values])
+        if outcomes is None:
+            return _Outcomes(true=np.zeros(self._blocks, bool), false=np.zeros(self._blocks, bool))
+        is_known = numbers_of(values.is_valid()).astype(bool)
+        return _Outcomes(true=outcomes.true & is_known, false=outcomes.false & is_known)
+
+    def _at_lows(self, condition: Expression) -> _Outcomes | None:
+        return self._evaluate(condition, [self._bounds(name).low for name in condition.columns])
+
+    def _evaluate(self, condition: Expression, columns: Sequence[pa.Array]) -> _Outcomes | None:
+        """Return None if the condition fails. The job then fails too if such a row reaches it."""
+        schema = pa.schema([(name, column.type) for name, column in zip(condition.columns, columns, strict=True)])
+        try:
+            (result,) = Evaluator([condition]).evaluate(batch_of(columns, schema, rows=self._blocks))
+        except (ExpressionError, RowError):
+            return None
+        is_valid = numbers_of(result.is_valid()).astype(bool)
+        is_true = np.zeros(self._blocks, bool)
+        if is_valid.any():
+            is_true[is_valid] = numbers_of(result.drop_null())
+        return _Outcomes(true=is_true, false=is_valid & ~is_true)

@@ -1,0 +1,53 @@
+"""The scan of a source that chooses its own splits, such as `from_arrow` or a custom format."""
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+
+import pyarrow as pa
+from msgspec.structs import replace
+
+from jobrunner.client.job import Input
+from jobrunner.data.formats.inputs import InputFormat, ReadContext, open_split
+from jobrunner.data.formats.projection import NarrowedSplits
+from jobrunner.data.formats.tabular.widening import plain_schema
+from jobrunner.data.storage.urls import shown_url
+from jobrunner.dataset.expressions.tree import Expression
+from jobrunner.dataset.scans.interface import Narrowed, Scan, Unreadable, local_context
+from jobrunner.support.errors import BadInput
+from jobrunner.support.settings.structs import InputSection
+
+_HEAD_SPLIT_BYTES = 1 << 20  # A split that is read in this process is first copied.
+
+
+def open_splits(urls: Sequence[str], format: InputFormat, section: InputSection) -> Scan | None:
+    """Raises Unreadable, and SpecError for conflicting types."""
+    context = local_context(section)
+    try:
+        schema = format.table_schema((), context)
+    except (BadInput, OSError) as error:
+        raise Unreadable(shown_url(f"input: {error}")) from error
+    if schema is None:
+        return None
+    return _SplitScan(urls, format, context, schema)
+
+
+class _SplitScan(Scan):
+    def __init__(self, urls: Sequence[str], format: InputFormat, context: ReadContext, schema: pa.Schema) -> None:
+        self.schema = plain_schema(schema)
+        self._urls = tuple(urls)
+        self._format = format
+        self._context = context
+
+    def narrow(self, columns: Sequence[str], filters: Sequence[Expression]) -> Narrowed:
+        schema = pa.schema(map(self.schema.field, columns))
+        reading = self._format.with_columns(schema)
+        format = NarrowedSplits(reading, bytes(schema.serialize()), reading.splits)
+        return Narrowed(
+            Input(self._urls, format),
+            read=partial(self._read, format),
+            measure=partial(self._format.table_size, (), schema, self._context),
+        )
+
+    def _read(self, format: NarrowedSplits) -> Iterator[pa.RecordBatch]:
+        for split in format.splits(self._urls, replace(self._context, split_bytes=_HEAD_SPLIT_BYTES)):
+            yield from open_split(format, split, self._context).batches()

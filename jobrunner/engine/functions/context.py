@@ -1,0 +1,442 @@
+"""The task context available to user code: `task()`, `counter()`, `param()` and `named_output()`.
+
+A process has at most one current task. Map and reduce attempts set it while user code runs, including under
+`jobrunner.testing.run_inline`. Without a current task, `task()` raises OutsideTask, while `counter()` and
+`param(default=...)` work, so that a test can call a function directly.
+"""
+
+import copy
+import os
+import re
+import sys
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import InitVar, dataclass, field
+from numbers import Number
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar, overload
+
+import msgspec
+
+from jobrunner.support.encoding.big_integers import MSGPACK_INTEGERS
+from jobrunner.support.errors import Fatal, JobrunnerError, SpecError
+from jobrunner.support.ids import AttemptId, JobId
+from jobrunner.support.spec.notes import AttemptNotes
+from jobrunner.support.spec.params import MISSING, TASK_COUNT, TASK_NUMBER, Params, TaskParams, asked, read_outside
+from jobrunner.support.system.files import make_directories
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+T = TypeVar("T")
+
+IN_TASK = "JOBRUNNER_IN_TASK"  # An environment variable, which the programs that a task starts inherit.
+PROGRESS_S = 0.2  # Minimum interval between progress messages to the agent.
+COUNTERS_MAX = 500  # All counters must fit in one message.
+NAME_CHARS_MAX = 200
+_DETAILED_TASKS = 4  # Only the first tasks of a stage report the detail of a suspicion, to keep the log small.
+_BUILT_IN = re.compile(  # Names of the built-in counters.
+    r"jobrunner\..*|(map|reduce)\.output_records|input\.(records|bytes|undecodable_lines|bad_records|bad_records_kept)"
+    r"|input\.unreadable_records|output\.(inserted|updated|deleted|merged)",
+    re.DOTALL,
+)
+
+
+def is_built_in(counter_name: str) -> bool:
+    """Return whether this is the name of a built-in counter."""
+    return _BUILT_IN.fullmatch(counter_name) is not None
+
+
+class OutsideTask(JobrunnerError):
+    """Something that needs a running task was called outside a map or reduce function."""
+
+
+class SplitInfo(msgspec.Struct, frozen=True):
+    """The byte range of an input file that a map task is reading."""
+
+    path: str
+    start: int
+    length: int
+
+
+class SharedSplit(msgspec.Struct, frozen=True):
+    """A placeholder for SplitInfo while a task that reads several files has no current record."""
+
+    files: int
+
+    def _refuse(self) -> NoReturn:
+        raise Fatal(
+            f"task().split: this task reads {self.files} files, and has no current record; read it while processing "
+            "a record, or use one task per file with --set input.split_files_max=1"
+        )
+
+    path = start = length = property(_refuse)
+
+
+class StoredBatches(Protocol):
+    """The record batches that a task receives over one edge, from a stage that gives "partitioned"."""
+
+    def __iter__(self) -> Iterator["pa.RecordBatch"]:
+        """Yield non-empty batches by parent task, then in the order written. Each call starts over.
+
+        Small batches may have been joined, and large ones cut. Raises CorruptData.
+        """
+        ...
+
+    @property
+    def rows(self) -> int: ...
+
+    @property
+    def bytes(self) -> int:
+        """The size of all batches in memory."""
+        ...
+
+
+class AsyncCall(msgspec.Struct):
+    """The context of one call that may be repeated, or that is async, so that its task reads further records."""
+
+    split: SplitInfo | SharedSplit | None
+    # Rows for named outputs, which are written in the order of the input. None once the call has returned.
+    named_rows: deque[tuple[str, object]] | None
+
+
+current_call: ContextVar[AsyncCall | None] = ContextVar("current_call", default=None)
+
+
+class Counter(msgspec.Struct):
+    """An integer summed over all tasks of the job. Discarded attempts are not included."""
+
+    name: str
+    value: int = 0
+
+    def add(self, amount: int = 1) -> None:
+        """Add an integer amount. Raises Fatal if it has a fractional part."""
+        if type(amount) is not int:
+            amount = self.whole(amount)
+        self.value += amount  # With a call in this statement, another thread's addition could be lost.
+
+    def whole(self, amount: Any) -> int:
+        """Convert an amount to int. Raises Fatal if it has a fractional part."""
+        whole = int(amount)
+        is_number = isinstance(amount, Number)  # Strings and Arrow scalars never equal an int.
+        if whole == amount or (not is_number and float(whole) == float(amount)):
+            return whole
+        raise Fatal(
+            f"counter {self.name!r}: found {amount!r:.100}, allowed: whole numbers; count in a smaller unit, such as "
+            "round(seconds * 1000), or yield the amounts to Sum()"
+        )
+
+
+class _UnboundCounter(Counter):
+    """A counter that was created outside a task, for example at the top level of a module.
+
+    It holds no count itself, because a global that changes would make a resumed job look edited.
+    """
+
+    @property  # type: ignore[misc]  # It hides the field.
+    def value(self) -> int:
+        return self._bound().value
+
+    @value.setter
+    def value(self, value: int) -> None:
+        self._bound().value = value
+
+    def add(self, amount: int = 1) -> None:
+        self._bound().add(amount)
+
+    def _bound(self) -> Counter:
+        if _current is not None:
+            return _current.counter(self.name)
+        if _is_child_of_task():
+            raise OutsideTask(f"counter {self.name!r}: a child process of a task cannot count; return the amount")
+        return _counters_outside.setdefault(self.name, Counter(self.name))
+
+
+class NamedOutput(msgspec.Struct, frozen=True):
+    """One of the outputs that `Job(outputs=...)` declares."""
+
+    name: str
+
+    def write(self, row: object) -> None:
+        """Write a row (a dict, a dataclass or a pydantic model), or all rows of a pyarrow table or record batch.
+
+        The row is copied. It becomes part of the output only if the other results of this attempt do. Fails the job if
+        the name is not declared, or if a combine or partition function calls this.
+        """
+        call = current_call.get()
+        if call is not None and (rows := call.named_rows) is not None:
+            rows.append((self.name, copy.deepcopy(row)))
+        else:
+            task().write_named(self.name, row)
+
+
+def _refuse_named_row(name: str, row: object) -> None:
+    raise Fatal(f"named_output({name!r}): written too early, allowed: in a map or reduce function, setup() and close()")
+
+
+@dataclass(slots=True)
+class Task:
+    """The attempt running in this process."""
+
+    attempt_id: AttemptId
+    given_params: InitVar[Params]
+    scratch: str  # Path of `scratch_directory`, which is created on first use.
+    on_progress: Callable[[], None] = lambda: None
+    counters: dict[str, Counter] = field(default_factory=dict)
+    clock: Callable[[], float] = time.monotonic
+    plan: Any = None  # The JobPlan, for jobrunner's own functions.
+    parameters: TaskParams = field(init=False)
+    # For each broadcast edge of the task's stage, a function that reads the pairs of the edge's source.
+    broadcasts: dict[str, Callable[[], Iterator[tuple[Any, Any]]]] = field(default_factory=dict, init=False)
+    stored_broadcasts: dict[str, StoredBatches] = field(default_factory=dict, init=False)  # Those that carry batches.
+    _split: SplitInfo | SharedSplit | None = field(default=None, init=False)
+    write_named: Callable[[str, object], None] = field(default=_refuse_named_row, init=False)  # Set by the attempt.
+    cursor: Any = field(default=None, init=False)  # The RecordCursor of a map task.
+    bad_records: Any = field(default=None, init=False)  # The BadRecords of the attempt.
+    warnings: set[str] = field(default_factory=set, init=False)  # These three are as in AttemptNotes.
+    suspected: dict[str, str] = field(default_factory=dict, init=False)
+    refuted: set[str] = field(default_factory=set, init=False)
+    _progress_at: float = field(default=0.0, init=False)
+
+    def __post_init__(self, given_params: Params) -> None:
+        self.parameters = TaskParams(given_params)
+        self._progress_at = self.clock()  # The agent already counts the start as progress.
+
+    @property
+    def params(self) -> Params:
+        """A copy of all job parameters, as `param` returns them without a default."""
+        return dict(self.parameters.read_all())
+
+    @property
+    def split(self) -> SplitInfo | SharedSplit | None:
+        """The byte range that contains the current record. None in reduce tasks and in later steps."""
+        call = current_call.get()
+        if call is None:
+            return self._split
+        return call.split
+
+    @split.setter
+    def split(self, split: SplitInfo | SharedSplit | None) -> None:
+        self._split = split
+
+    @property
+    def job(self) -> JobId:
+        return self.attempt_id.job
+
+    @property
+    def stage(self) -> str:
+        return self.attempt_id.stage
+
+    @property
+    def partition(self) -> int:
+        asked.add(TASK_NUMBER)
+        return self.attempt_id.partition
+
+    @property
+    def attempt(self) -> int:
+        """The attempt number, starting at 0."""
+        return self.attempt_id.attempt
+
+    @property
+    def stage_tasks(self) -> int:
+        """The planned number of tasks of the stage. For jobrunner's own functions, like the next three properties."""
+        asked.add(TASK_COUNT)
+        return int(self.plan.stage(self.stage).tasks)
+
+    @property
+    def output_partitions(self) -> int:
+        """The number of partitions that a function which gives "partitioned" chooses from."""
+        return int(self.plan.stage(self.stage).output_partitions)
+
+    @property
+    def reducers_max(self) -> int:
+        """The largest number of partitions of any shuffle of the job, which a sample must suffice for."""
+        return max(int(stage.shuffle.reducers) for stage in self.plan.stages)
+
+    @property
+    def buffer_bytes(self) -> int:
+        """The memory that one operator may hold. It is the same in all attempts of a task."""
+        return int(self.plan.stage(self.stage).shuffle.buffer_bytes)
+
+    @property
+    def scratch_directory(self) -> str:
+        """A private directory on the worker's disk, deleted when the attempt finishes."""
+        make_directories(self.scratch, levels=3)  # <job>/<slot>/user
+        return self.scratch
+
+    def file(self, name: str) -> str:
+        """Return the path of a file or extracted archive shipped with the job through Job(files=...) or --file.
+
+        Raises SpecError if the job has no such file.
+        """
+        if name in _files:
+            return _files[name]
+        for shipped, path in _files.items():  # `name` may be a directory, or a file in a directory or archive.
+            if shipped.startswith(f"{name}/"):
+                return path[: len(name) - len(shipped)]
+            if name.startswith(f"{shipped}/"):
+                inner_path = path + name.removeprefix(shipped)
+                if os.path.exists(inner_path):
+                    return inner_path
+        known = ", ".join(sorted(_files)[:20]) or "none"
+        raise SpecError(
+            f"file {name!r} was not shipped with the job (available: {known}); add it with --file or Job(files=[...])"
+        )
+
+    def progress(self) -> None:
+        """Report progress during a long computation to prevent a timeout. Cheap enough to call frequently."""
+        now = self.clock()
+        if now - self._progress_at >= PROGRESS_S:
+            self._progress_at = now
+            self.on_progress()
+
+    def counter(self, name: str) -> Counter:
+        """Return the counter `name`. Raises SpecError if the name is invalid or there are too many counters."""
+        if type(name) is not str:
+            if not isinstance(name, str):
+                found = f"found a name of type {type(name).__name__}"
+                raise SpecError(f"counter {name!r:.100}: {found}, allowed: text, such as str(name)")
+            name = str.__str__(name)  # Subclasses such as numpy.str_ cannot be serialized.
+        known = self.counters.get(name)
+        if known is None:
+            if is_built_in(name):
+                raise SpecError(f"counter {name!r:.100}: the name is reserved for a built-in counter; choose another")
+            if len(self.counters) >= COUNTERS_MAX or len(name) > NAME_CHARS_MAX:
+                raise SpecError(
+                    f"counter {name!r:.100}: at most {COUNTERS_MAX} counters, with names of {NAME_CHARS_MAX} characters"
+                )
+            if name != name.encode(errors="replace").decode():
+                raise SpecError(f"counter {name!r:.100}: the name has bytes that are not valid UTF-8; use ascii(name)")
+            known = self.counters.setdefault(name, Counter(name))  # Another thread may have been first.
+        return known
+
+    def count(self, name: str, amount: int) -> None:
+        """Add to a built-in counter, which `counter` refuses. For jobrunner's own functions."""
+        self.counters.setdefault(name, Counter(name)).add(amount)
+
+    def counted(self) -> dict[str, int]:
+        """Return the nonzero counters by name. Raises Fatal if a counter does not fit in 64 bits."""
+        for name, one in self.counters.items():
+            if one.whole(one.value) not in MSGPACK_INTEGERS:
+                raise Fatal(
+                    f"counter {name!r}: found a value of {int(one.value).bit_length()} bits in one task, "
+                    "allowed: -2**63 to 2**64 - 1; count in a larger unit"
+                )
+        return {name: int(one.value) for name, one in sorted(self.counters.items()) if one.value}
+
+    def notes(self) -> AttemptNotes:
+        """Return the notes that the task's functions have caused."""
+        return AttemptNotes(
+            warnings=tuple(sorted(self.warnings)),
+            params_read=self.parameters.reads(),
+            params_unset=self.parameters.unset(),
+            suspected=dict(self.suspected),
+            refuted=tuple(sorted(self.refuted)),
+        )
+
+
+_current: Task | None = None
+_counters_outside: dict[str, Counter] = {}  # The counts of direct calls, as in a test. No job includes them.
+_files: dict[str, str] = {}  # Paths of the current job's side files, by name.
+
+
+def set_files(files: dict[str, str]) -> None:
+    """Set the name-to-path mapping that `Task.file` uses."""
+    global _files
+    _files = files
+
+
+def task() -> Task:
+    """Return the attempt running in this process. Raises OutsideTask if there is none."""
+    if _current is None:
+        raise OutsideTask("no task is running in this process: call task() inside a map or reduce function")
+    return _current
+
+
+def broadcast(stage: str) -> Iterator[tuple[Any, Any]]:
+    """Return all pairs of a stage from which the current stage has a broadcast edge. Each call starts over.
+
+    Pairs are ordered by the task that emitted them, then by key. Raise Fatal if there is no such edge.
+    """
+    known = task().broadcasts
+    if stage not in known:
+        raise Fatal(f"broadcast: found {stage!r}, allowed: {', '.join(known) or 'none, the stage has no such edge'}")
+    return known[stage]()
+
+
+def suspect(message: str, detail: str = "") -> None:
+    """Fail the job with this message, unless a task of this stage or of a parallel one calls `refute`."""
+    current = task()
+    if current.attempt_id.partition >= _DETAILED_TASKS:
+        detail = ""
+    current.suspected[message] = detail
+
+
+def refute(message: str) -> None:
+    """Prevent the failure that `suspect` announces with this message. See protocol/tally.py."""
+    task().refuted.add(message)
+
+
+def counter(name: str) -> Counter:
+    """Return the running attempt's counter `name`, which starts at 0.
+
+    Outside a task, it returns a counter that belongs to whichever task is running when it is used. While none is, it
+    counts in this process, so that a test can check its `value`.
+    """
+    if _current is None:
+        return _UnboundCounter(name)
+    return _current.counter(name)
+
+
+def named_output(name: str) -> NamedOutput:
+    """Return the output `name` of `Job(outputs=...)`, to which map and reduce functions can `write` rows."""
+    return NamedOutput(name)
+
+
+@overload
+def param(name: str) -> str: ...
+@overload
+def param(name: str, default: None) -> str | None: ...
+@overload
+def param(name: str, default: T) -> T: ...
+def param(name: str, default: object = MISSING) -> object:
+    """Return the job parameter `name` as a string, or converted to the type of `default` if that is given.
+
+    A list, tuple or set is parsed from comma-separated values (`us,uk`) or JSON, and a dict from JSON. True and False
+    from Python stay bools, and None means that the parameter is not set.
+
+    Outside a task, it returns `default`, and a later run of this program that sets the parameter is refused.
+
+    Raises SpecError if the parameter cannot be converted, or is not set and has no default.
+    """
+    if _current is not None:
+        return _current.parameters.read(name, default)
+    if _is_child_of_task():
+        raise OutsideTask(f"param {name!r}: a child process of a task cannot read parameters; pass it the value")
+    if default is MISSING:
+        raise OutsideTask(f"param {name!r} has no value outside a map or reduce function; give it a default")
+    if name not in read_outside:
+        caller = sys._getframe(1)
+        read_outside[name] = f"{caller.f_code.co_filename}:{caller.f_lineno}"
+    return default
+
+
+def _is_child_of_task() -> bool:
+    return IN_TASK in os.environ
+
+
+@contextmanager
+def running(current: Task) -> Iterator[Task]:
+    """Make `current` this process's task for the duration of the block."""
+    global _current
+    assert _current is None, "only one attempt may run in a process"
+    current.parameters.refuse_read_outside()  # A worker loads the job's functions outside a task.
+    _current = current
+    os.environ[IN_TASK] = "1"
+    try:
+        yield current
+    finally:
+        os.environ.pop(IN_TASK, None)
+        _current = None

@@ -1,0 +1,146 @@
+"""The `@batch` and `@whole_split` decorators, for map functions that process many records per call.
+
+    @batch
+    def words(lines: pa.RecordBatch) -> pa.RecordBatch | pa.Table: ...
+
+The function receives a few megabytes of lines in the string column `line`. It returns None or a table with the columns
+`key` and `value`, of any Arrow types that convert to keys and values. With reduce=Count(), `value` is optional. Batch
+boundaries depend only on the input.
+
+    @whole_split
+    def totals(lines: Iterator[str]) -> Iterator[tuple[str, int]]: ...
+
+The function is called once per task with all records of the split, and may yield pairs at any time. This avoids a
+function call per record. Any state that it accumulates must fit in the attempt's memory.
+
+User modules import this module, so it must not import anything heavy.
+"""
+
+import inspect
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, get_args
+
+if TYPE_CHECKING:
+    from jobrunner.support.spec.error_policy import ErrorPolicy
+
+_EACH = "__jobrunner_each__"  # What a function takes one at a time, if not records.
+_TAKES = "__jobrunner_takes__"
+_GIVES = "__jobrunner_gives__"
+
+# A stage function is called once in each task, with its whole input, and returns an iterator. The runtime adapts all
+# other functions to this convention.
+Takes = Literal[
+    "records",  # Of a source, or the pairs of one-to-one edges.
+    "batches",  # The same as Arrow record batches.
+    "blocks",  # Nonempty bytes of complete lines, as valid UTF-8 straight from the file.
+    "columns",  # Record batches without positions. In a reduce stage: plain columns `key` and `value`, sorted by key.
+    "rows",  # The batches of shuffle rows of one-to-one edges, not decoded.
+    "groups",  # In a reduce stage: (key, values) for each key.
+    "stored",  # A list with the StoredBatches of each one-to-one or shuffle edge, whose source gives "partitioned".
+]
+Gives = Literal[
+    "records",  # Pairs, or rows for an output.
+    "tables",  # The same as Arrow tables: pairs if the columns are `key` and `value`, and otherwise rows.
+    "columns",  # Tables of pairs with plain columns: each has only strings, only bytes, only numbers or only None.
+    "rows",  # Batches of shuffle rows.
+    "batches",  # Record batches of rows for an output.
+    "partitioned",  # Tuples (partition, record batch) for later stages. The batches must not change afterwards.
+]
+PAIR_TABLES: tuple[Gives, ...] = ("tables", "columns")  # The kinds that hold pairs as Arrow columns.
+
+Function = TypeVar("Function")
+
+
+def batch(function: Function) -> Function:
+    """Mark a map function, or a class with `__call__`, as taking record batches."""
+    setattr(function, _EACH, "batches")
+    return function
+
+
+def blocks(function: Function) -> Function:
+    """Like `batch`, for a function that takes "blocks"."""
+    setattr(function, _EACH, "blocks")
+    return function
+
+
+def is_batch(function: object) -> bool:
+    return getattr(function, _EACH, None) in ("batches", "blocks")
+
+
+def whole_split(function: Function) -> Function:
+    """Mark a map function, or a class with `__call__`, as taking an iterator over all records of a split."""
+    return stage_function("records", "records")(function)
+
+
+def stage_function(takes: Takes, gives: Gives) -> Callable[[Function], Function]:
+    """Mark one of jobrunner's own functions as a stage function."""
+
+    def mark(function: Function) -> Function:
+        setattr(function, _TAKES, takes)
+        setattr(function, _GIVES, gives)
+        return function
+
+    return mark
+
+
+def takes_split(function: object) -> bool:
+    """Return whether this is a stage function."""
+    return getattr(function, _TAKES, None) in get_args(Takes)
+
+
+def takes_of(function: object) -> Takes:
+    if takes_split(function):
+        return cast(Takes, getattr(function, _TAKES))
+    if is_batch(function):
+        return cast(Takes, getattr(function, _EACH))
+    return "records"
+
+
+def gives_of(function: object) -> Gives:
+    if takes_split(function):
+        return cast(Gives, getattr(function, _GIVES))
+    if is_batch(function):
+        return "tables"
+    return "records"
+
+
+def is_fused(function: object) -> bool:
+    """Return whether a stage's function is a chain of a dataset's operators."""
+    return hasattr(function, "__jobrunner_functions__")
+
+
+def user_functions(function: object) -> tuple[Any, ...]:
+    """Return the user's functions that a stage's function calls: itself, unless it is a chain of fused functions."""
+    return getattr(function, "__jobrunner_functions__", (function,))
+
+
+def error_policies(function: object) -> "tuple[ErrorPolicy, ...]":
+    """Return the policies of the functions in a chain of a dataset's operators."""
+    return getattr(function, "__jobrunner_policies__", ())
+
+
+def stops_early(function: object) -> bool:
+    """Return whether a stage's function ends each task after its first results, as for a dataset's `limit`."""
+    return getattr(function, "__jobrunner_stops_early__", False) is True
+
+
+def takes_headers(reduce: object) -> bool:
+    """Return whether the values of the key None go to every task of this reduce function, where they arrive first."""
+    return getattr(reduce, "__jobrunner_headers__", False) is True
+
+
+def is_async(function: object) -> bool:
+    """Return whether a function, or the `__call__` method of a class or an object, is defined with `async def`."""
+    while isinstance(function, partial):
+        function = function.func
+    if callable(function) and not inspect.isroutine(function):
+        if not isinstance(function, type):
+            function = type(function)
+        function = function.__call__
+    return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+
+
+def has_slot_setup(function: object) -> bool:
+    """Return whether this is a class or an object with a `setup_slot` method."""
+    return callable(getattr(function, "setup_slot", None))

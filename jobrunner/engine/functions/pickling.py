@@ -1,0 +1,465 @@
+"""Pickling of keys and values as rows, which can be reordered freely and then loaded with a single call.
+
+    row     = the opcodes of a protocol 3 pickle, without the final STOP
+    loading = prelude │ MARK │ row │ row ... │ LIST │ STOP
+
+Protocol 3 is the last in which a pickle numbers its memo entries explicitly, so each row can reuse the numbers of the
+row before it. Shared and cyclic references are preserved within a row, and rows never refer to each other. Immutable
+values need no memo, so a whole list of them is pickled with one call and then cut into rows.
+
+Naming a class costs several times as much as pickling one of its instances. Common classes and the job's own classes
+are therefore entered in the memo beforehand, by the prelude. Every process of a job registers the job's classes in the
+same order, which also identifies those that cannot be imported by name, such as a class defined inside a function.
+
+Most values are flat: small containers, dataclasses or named tuples whose items are immutable. A shallow snapshot then
+captures the value (see `Layout`), and snapshots are pickled together like immutable values.
+
+A memo also records whether two equal strings are one object. If tasks share a process with the user's caches, that
+depends on the earlier tasks, and a rerun would get another digest. Such jobs pickle immutable objects *by value*, which
+is slower.
+"""
+
+import copyreg
+import dataclasses
+import io
+import pickle
+import sys
+from collections.abc import Callable, Sequence
+from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
+from decimal import Decimal
+from enum import Enum
+from functools import cache, partial
+from importlib import import_module
+from inspect import getattr_static, isdatadescriptor
+from operator import attrgetter, methodcaller
+from types import BuiltinFunctionType, FunctionType, MemberDescriptorType, SimpleNamespace
+from typing import Any, NamedTuple, NoReturn
+from zoneinfo import ZoneInfo
+
+from jobrunner.engine.functions.reducers import BadValue
+
+_COMMON = (set, frozenset, Decimal, date, datetime, timedelta, timezone, UTC, ZoneInfo)
+_MEMO_CLASSES_MAX = 16  # The memo is copied for each row.
+_UNPICKLABLE = (pickle.PicklingError, AttributeError, TypeError, ValueError, RecursionError)
+_SEPARATOR = b"\xf7row\x91end\xc0"  # It does not overlap itself, so a value that contains it can only add matches.
+_PICKLED_SEPARATOR = pickle.SHORT_BINBYTES + bytes([len(_SEPARATOR)]) + _SEPARATOR
+_KEY_BASES = (int, float, str, bytes, tuple, tzinfo)
+_PICKLE_METHODS = ("__reduce__", "__reduce_ex__", "__getnewargs__", "__getnewargs_ex__", "__getinitargs__")
+_KEEP_FOLD = methodcaller("__reduce_ex__", 4)  # For protocol 3, datetimes and times omit their `fold`.
+
+Reduction = str | tuple[object, ...]  # The result of `__reduce__`.
+
+_shared: list[Any] = list(_COMMON)  # Pickles refer to these objects by index.
+_registered: list[type] = []
+_order: tuple[Sequence[int], int] = (), 0
+_is_by_value = False
+
+
+def pickle_by_value(*, is_on: bool) -> None:
+    """Choose whether this process's rows are independent of the identity of immutable objects."""
+    global _is_by_value
+    _is_by_value = is_on
+
+
+def register_classes(classes: Sequence[type]) -> None:
+    """Register the classes of the job that this process runs."""
+    global _order
+    _registered[:] = classes
+    _order = (), -1  # No order equals this one, so `order_classes` does not return early.
+    order_classes(tuple(range(len(classes))), memo_classes(len(classes)))
+
+
+def memo_classes(count: int) -> int:
+    """Return how many of a job's `count` classes are in the memo."""
+    return min(count, _MEMO_CLASSES_MAX)
+
+
+def order_classes(order: Sequence[int], memo_size: int) -> None:
+    """Number the classes and size the memo as in the run that a job resumes, so that the rows of both can be mixed.
+
+    `order` has the index of each class among the registered ones, or -1 for one that the job no longer has.
+    """
+    global _order
+    if _order == (order, memo_size):
+        return
+    _order = order, memo_size
+    classes = [_registered_class(index) for index in order]
+    _shared[:] = [*_COMMON, *classes]
+    for cached in (_record_layouts, _memo_objects, _initial_memo, _prelude, _own_reducers, layouts):
+        cached.cache_clear()
+
+
+def _registered_class(index: int) -> type:
+    if index < 0:
+        return type("RemovedClass", (_Removed,), {})
+    return _registered[index]
+
+
+def class_order() -> tuple[Sequence[int], int]:
+    """Return the arguments of `order_classes` that are in effect."""
+    return _order
+
+
+class _Removed:
+    def __new__(cls, *arguments: object) -> NoReturn:
+        raise BadValue("reused map output has an instance of a class that was changed or removed; run without --resume")
+
+
+def _shared_object(index: int) -> object:
+    return _shared[index]
+
+
+@cache
+def _memo_objects() -> list[object]:
+    """Return the common objects, then two entries for each class: itself, and its `Layout.restore` or a placeholder."""
+    objects: list[object] = list(_COMMON)
+    for kind, layout in _record_layouts().items():
+        objects.append(kind)
+        if layout is None:
+            objects.append(partial(_Removed))
+        else:
+            objects.append(layout.restore)
+    return objects
+
+
+def _memo_object(index: int) -> object:
+    return _memo_objects()[index]
+
+
+@cache
+def _initial_memo() -> Any:
+    pickler = pickle.Pickler(io.BytesIO())
+    pickler.memo = {id(shared): (index, shared) for index, shared in enumerate(_memo_objects())}
+    return pickler.memo  # Assigning this view to another pickler is faster than assigning a dict.
+
+
+@cache
+def _prelude() -> bytes:
+    """Return the opcodes that fill an unpickler's memo as `_initial_memo` does a pickler's."""
+    opcodes = [pickle.GLOBAL, f"{__name__}\n{_memo_object.__name__}\n".encode()]
+    for number in range(len(_memo_objects())):
+        index = bytes([number])
+        opcodes += pickle.DUP, pickle.BININT1, index, pickle.TUPLE1, pickle.REDUCE, pickle.BINPUT, index, pickle.POP
+    return b"".join([*opcodes, pickle.POP])
+
+
+class Layout(NamedTuple):
+    """How to copy a value of one type without copying its items.
+
+    `snapshot` returns a list, dict or tuple of the items. If a value has any other state, the snapshot holds the value
+    itself, so that it does not count as flat. `restore` converts a snapshot to a value; None means that it is one.
+    """
+
+    snapshot: Callable[[Any], Any]
+    restore: Callable[[Any], Any] | None = None
+
+
+NO_LAYOUT = Layout(lambda value: (value,))
+
+
+@cache
+def layouts() -> dict[type, Layout]:
+    """Return the layouts of the built-in containers, and of the job's dataclasses and named tuples."""
+    known: dict[type, Layout] = {
+        tuple: Layout(tuple),
+        list: Layout(list.copy),
+        dict: Layout(dict.copy),
+        set: Layout(tuple, set),
+        frozenset: Layout(tuple, frozenset),
+    }
+    for kind, layout in _record_layouts().items():
+        if layout is not None and _has_default_pickling(kind):
+            known[kind] = layout
+    return known
+
+
+@cache
+def _record_layouts() -> dict[type, Layout | None]:
+    _, memo_size = _order
+    own = _shared[len(_COMMON) :]
+    return {kind: _record_layout(kind) for kind in own[:memo_size]}
+
+
+def _record_layout(kind: Any) -> Layout | None:
+    if issubclass(kind, tuple) and hasattr(kind, "_fields") and not kind.__dictoffset__:
+        return Layout(tuple, partial(tuple.__new__, kind))
+    if not hasattr(kind, "__dataclass_fields__") or kind.__new__ is not object.__new__:
+        return None
+    names = [field.name for field in dataclasses.fields(kind)]
+    slots: set[str] = set()
+    for base in kind.__mro__:
+        slots.update(name for name, item in vars(base).items() if type(item) is MemberDescriptorType)
+    if any(name not in slots and isdatadescriptor(getattr_static(kind, name, None)) for name in names):
+        return None
+    has_dict = bool(kind.__dictoffset__)
+    if len(names) < 2:  # For one name, attrgetter does not return a tuple.
+        return None
+    if has_dict and not slots:
+        return Layout(_dict_reader(names), _compile_restore(kind, names))
+    if not has_dict and slots == set(names):
+        return Layout(_slots_reader(names), _compile_restore(kind, names))
+    return None
+
+
+def _dict_reader(names: list[str]) -> Callable[[Any], tuple[object, ...]]:
+    def snapshot(value: Any) -> Any:
+        state = value.__dict__
+        if [*state] == names:
+            return (*state.values(),)
+        return (value,)
+
+    return snapshot
+
+
+def _slots_reader(names: list[str]) -> Callable[[Any], Any]:
+    get_all = attrgetter(*names)
+
+    def snapshot(value: Any) -> Any:
+        try:
+            return get_all(value)
+        except AttributeError:
+            return (value,)
+
+    return snapshot
+
+
+def _compile_restore(kind: Any, names: list[str]) -> Callable[[Any], Any]:
+    """Compile a function that sets the fields of a new instance. Like pickle, it does not call the constructor."""
+    if kind.__setattr__ is object.__setattr__:
+        body = "".join(f"self.{name}, " for name in names) + "= items"
+    else:
+        body = "; ".join(f"assign(self, {name!r}, items[{index}])" for index, name in enumerate(names))
+    scope = {"kind": kind, "new": object.__new__, "assign": object.__setattr__}
+    exec(f"def restore(items): self = new(kind); {body}; return self", scope)
+    return scope["restore"]  # type: ignore[no-any-return]
+
+
+def _has_default_pickling(kind: type) -> bool:
+    """Return True unless the class customizes its state. The standard library's generated methods do not."""
+    names = (*_PICKLE_METHODS, "__getstate__", "__setstate__", "__getattr__", "__getattribute__")
+    modules = {getattr(getattr(kind, name, None), "__module__", None) for name in names}
+    return modules <= {None, "collections", "dataclasses"} and kind not in copyreg.dispatch_table
+
+
+@cache
+def _own_reducers() -> dict[type, Callable[[Any], Reduction]]:
+    """Return a dispatch table for the job's subclasses of key types that have a constructor but no pickling methods.
+
+    Pickle would call that constructor with the finished value, which fails or converts the value a second time.
+    The table also keeps the `fold` of subclasses of datetime and time.
+    """
+    own = _shared[len(_COMMON) :]
+    folded = [kind for kind in own if kind.__reduce_ex__ in (datetime.__reduce_ex__, time.__reduce_ex__)]
+    table: dict[type, Callable[[Any], Reduction]] = dict.fromkeys(folded, _KEEP_FOLD)
+    for kind in own:
+        for base in _KEY_BASES:
+            if issubclass(kind, base) and _has_only_own_constructor(kind, base):
+                table[kind] = partial(_reduce_subclass, base)
+    return table
+
+
+def _has_only_own_constructor(kind: type, base: type) -> bool:
+    if kind.__new__ is base.__new__ and base is not tzinfo:
+        return False
+    return all(getattr(kind, name, None) is getattr(base, name, None) for name in _PICKLE_METHODS)
+
+
+def _reduce_subclass(base: type, value: Any) -> Reduction:
+    arguments = ()
+    if base is not tzinfo:
+        arguments = value.__getnewargs__()
+    return _new_instance, (base, type(value), *arguments), value.__getstate__()
+
+
+def _new_instance(base: Any, kind: type, *arguments: object) -> object:
+    return base.__new__(kind, *arguments)
+
+
+def _dispatch_table() -> dict[Any, Any]:
+    table: dict[Any, Any] = {kind: kind.__reduce__ for kind in (Decimal, date, timedelta, timezone)}  # Faster.
+    table |= {datetime: _KEEP_FOLD, time: _KEEP_FOLD, ZoneInfo: _reduce_zone}
+    table |= {**_own_reducers(), **copyreg.dispatch_table}
+    if dateutil_zone := getattr(sys.modules.get("dateutil.tz"), "tzfile", None):
+        table[dateutil_zone] = _reduce_dateutil_zone
+    if interval := getattr(sys.modules.get("pyarrow"), "MonthDayNano", None):
+        table[interval] = _reduce_interval
+    return table
+
+
+class RowPickler:
+    """A converter of values to rows. Its methods raise BadValue for a value that cannot be pickled."""
+
+    def __init__(self) -> None:
+        self._written: list[bytes] = []
+        self._memo = _initial_memo()
+        self._file = SimpleNamespace(write=self._written.append)
+        self._pickler = pickle.Pickler(self._file, 3, fix_imports=False)
+        self._pickler.dispatch_table = _dispatch_table()
+
+    def dump(self, value: object) -> bytes:
+        """Return the row for a snapshot of a value."""
+        pickler = self._pickler
+        if _is_by_value:
+            pickler = _TreePickler(self._file, 3, fix_imports=False)
+            pickler.dispatch_table = self._pickler.dispatch_table
+            pickler.fast = True
+            pickler.seen = {}
+        written = self._written
+        pickler.memo = self._memo
+        try:
+            pickler.dump(value)
+        except _UNPICKLABLE:
+            written.clear()
+            pickler.memo = self._memo
+            pickler.dump(_Nested(value))
+        if len(written) == 1:
+            return written.pop()[:-1]
+        return self._take_written()[:-1]
+
+    def dump_immutable(self, values: Sequence[object]) -> list[bytes]:
+        """Return a row for each value. Shared references are not preserved, so values must be immutable."""
+        separated: list[object] = [_SEPARATOR] * (2 * len(values) + 1)
+        separated[1::2] = values
+        self._pickler.memo = self._memo
+        self._pickler.fast = True
+        try:
+            self._pickler.dump(tuple(separated))
+            rows = self._take_written().split(_PICKLED_SEPARATOR)[1:-1]
+        except _UNPICKLABLE:
+            self._written.clear()
+            rows = []
+        finally:
+            self._pickler.fast = False
+        if len(rows) == len(values):
+            return rows
+        # Retry each value alone, so that its row does not depend on its neighbors.
+        if len(values) == 1:
+            return [self.dump(values[0])]
+        return [self.dump_immutable([one])[0] for one in values]
+
+    def dump_snapshots(self, snapshots: Sequence[object], kinds: Sequence[type | None]) -> list[bytes]:
+        """Return a row for each immutable value or snapshot of a flat value. `kinds` has the types of the values."""
+        rows = self.dump_immutable(snapshots)
+        heads: dict[type | None, bytes] = {}  # The opcodes that fetch a type's `restore` from the memo.
+        for kind in set(kinds):
+            if kind in layouts() and (restore := layouts()[kind].restore):
+                heads[kind] = pickle.BINGET + bytes([_memo_objects().index(restore)])
+        if not heads:
+            return rows
+        tail = pickle.TUPLE1 + pickle.REDUCE
+        return [heads[kind] + row + tail if kind in heads else row for kind, row in zip(kinds, rows, strict=True)]
+
+    def _take_written(self) -> bytes:
+        data = b"".join(self._written)
+        self._written.clear()
+        return data
+
+
+def load_rows(rows: bytes | memoryview) -> list[Any]:
+    """Return the values of consecutive rows."""
+    values: list[Any] = pickle.loads(b"".join([_prelude(), pickle.MARK, rows, pickle.LIST, pickle.STOP]))
+    return values
+
+
+def _reduce_zone(zone: ZoneInfo) -> Reduction:
+    """Refer to the class, which is in the memo, instead of to one of its methods."""
+    if zone.key:
+        return ZoneInfo, (zone.key,)
+    return zone.__reduce__()
+
+
+def _reduce_dateutil_zone(zone: tzinfo) -> Reduction:
+    """Refer to a zone by name if possible. Otherwise every row would hold its whole table of transitions."""
+    gettz = sys.modules["dateutil.tz"].gettz
+    name = repr(zone).rpartition("/zoneinfo/")[2].removesuffix("')")
+    if "(" not in name and gettz(name) is zone:
+        return _dateutil_zone, (name,)
+    return zone.__reduce_ex__(3)
+
+
+def _dateutil_zone(name: str) -> object:
+    zone = import_module("dateutil.tz").gettz(name)
+    if zone is None:
+        raise LookupError(f"dateutil does not know the time zone {name} on this worker")
+    return zone
+
+
+def _reduce_interval(interval: tuple[int, int, int]) -> Reduction:
+    """pyarrow's class names `builtins` as its module, so pickle cannot find it."""
+    return _interval, tuple(interval)
+
+
+def _interval(months: int, days: int, nanoseconds: int) -> object:
+    return import_module("pyarrow").MonthDayNano((months, days, nanoseconds))
+
+
+@cache
+def _is_immutable(kind: type) -> bool:
+    """Return whether it makes no difference if equal instances are one object. Their items may still be mutable."""
+    if issubclass(kind, tuple | frozenset | tzinfo | Enum | type | FunctionType | BuiltinFunctionType | None):
+        return True
+    package = kind.__module__.partition(".")[0]
+    is_known = package in sys.stdlib_module_names or package in ("numpy", "pandas")
+    return is_known and kind.__hash__ not in (None, object.__hash__)
+
+
+class _TreePickler(pickle.Pickler):
+    """A pickler for fast mode, which has no memo. It raises ValueError for a frozenset or a shared mutable object."""
+
+    seen: dict[int, object]  # It keeps temporary objects alive, so that their ids stay unique.
+
+    def persistent_id(self, value: Any) -> None:
+        kind: Any = type(value)
+        if kind is str or kind is float or kind is int:
+            return
+        if kind is frozenset:
+            raise ValueError("fast mode mistakes frozensets for cycles")
+        if _is_immutable(kind):
+            return
+        if id(value) not in self.seen:
+            self.seen[id(value)] = value
+        elif hasattr(kind, "__dataclass_params__") and kind.__dataclass_params__.frozen:
+            self.seen.pop(id(getattr(value, "__dict__", None)), None)  # Its state is about to occur again.
+        else:
+            raise ValueError("a mutable object is shared")
+
+
+class _Nested:
+    """A pickle inside a row, for a value that needs the latest protocol, a memo, or a class that is not in it."""
+
+    def __init__(self, value: object) -> None:
+        self._file = io.BytesIO()
+        pickler_class = _GraphPickler if _is_by_value else _NumberingPickler
+        pickler = pickler_class(self._file, 5)
+        pickler.dispatch_table = _dispatch_table()
+        try:
+            pickler.dump(value)
+        except _UNPICKLABLE as error:
+            raise BadValue(f"value {_shown(value)} cannot be pickled: {error}") from error
+
+    def __reduce__(self) -> Reduction:
+        return pickle.loads, (self._file.getvalue(),)
+
+
+def _shown(value: object) -> str:
+    try:
+        return f"{value!r:.200} of type {type(value).__name__}"
+    except RecursionError:
+        return f"of type {type(value).__name__}"
+
+
+class _NumberingPickler(pickle.Pickler):
+    def reducer_override(self, value: object) -> Any:
+        if isinstance(value, type) and value in _shared:
+            return _shared_object, (_shared.index(value),)
+        return NotImplemented
+
+
+class _GraphPickler(pickle._Pickler):
+    """A pickler whose memo has only mutable objects. The C implementation has no hook for that."""
+
+    reducer_override = _NumberingPickler.reducer_override
+
+    def memoize(self, value: Any) -> None:
+        if not _is_immutable(value.__class__):
+            super().memoize(value)  # type: ignore[misc]

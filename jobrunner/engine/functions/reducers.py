@@ -1,0 +1,550 @@
+"""Built-in reducers: Sum, Count, Min, Max, Mean, Distinct, TopK and First.
+
+These fold values incrementally, so a fold can be suspended and resumed at any point:
+
+    first(value)         partial result for one mapped value
+    merge(left, right)   combination of two partial results; `left` is from earlier rows
+    finish(partial)      final result
+
+Collect and Each do not fold, and are called once per key instead. In `Dataset` aggregations, all but Each take a field
+name or an expression, and there is also Quantile.
+
+kernels/fold.py implements the same folds on whole columns. Values that columns cannot represent, such as ints beyond 64
+bits or Decimals, are folded here.
+
+Clients import this module early, so it must not import pyarrow or numpy. Pickled jobs refer to it, so it must not be
+moved.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import fields, is_dataclass
+from datetime import timedelta
+from decimal import Context, Decimal, Inexact, InvalidOperation, localcontext
+from functools import lru_cache, reduce
+from itertools import chain
+from numbers import Integral, Number
+from operator import ne
+from typing import Any, Protocol
+
+import msgspec
+
+from jobrunner.support.encoding.missing_values import is_missing
+from jobrunner.support.errors import SpecError, TaskError
+
+_NAN = float("nan")
+_WITHOUT_NAN = frozenset({type(None), bool, int, str, bytes})
+_NAT_TYPES = ("datetime64", "NaTType")  # Of numpy and pandas. Their "not a time" compares like a NaN.
+_PLAIN_NUMBERS = frozenset({int, float})
+_INT64_MAX = (1 << 63) - 1
+# The type in which arrays are added and its size in bytes, by numpy's `dtype.kind`.
+_WIDE_TYPES = {"b": ("int64", 8), "i": ("int64", 8), "u": ("int64", 8), "f": ("float64", 8), "c": ("complex128", 16)}
+_DEPTH_MAX = 16  # Values may be cyclic.
+_DIGITS = 28  # Minimum precision for a mean of Decimals, as in Python's default context.
+_EXACT = Context(prec=1_000_000, traps=[InvalidOperation, Inexact])  # Python's default rounds sums to 28 digits.
+
+
+class BadValue(TaskError):
+    """A value that cannot be pickled, or that a reducer rejects (fields: `reducer`, and `key` as a repr)."""
+
+
+class Computed(Protocol):
+    """An expression, whose class is in a higher layer."""
+
+    @property
+    def can_fail(self) -> bool: ...
+
+
+class BuiltinReducer(msgspec.Struct, frozen=True):
+    """A reducer that can combine partial results. Calling it reduces mapped values."""
+
+    def first(self, value: Any) -> Any:
+        """Return the partial result for one mapped value. Raises TypeError for an unsupported value."""
+        return value
+
+    def merge(self, left: Any, right: Any) -> Any:
+        """Combine two partial results, where `left` is from earlier rows. Raises TypeError."""
+        raise NotImplementedError
+
+    def fold(self, partials: list[Any]) -> Any:
+        """Combine one or more partial results, in row order. Raises TypeError."""
+        return reduce(self.merge, partials)
+
+    def gather(self, values: list[Any]) -> Any:
+        """Return the partial result for one or more mapped values, in row order. Raises TypeError."""
+        return self.fold(list(map(self.first, values)))
+
+    def finish(self, partial: Any) -> Any:
+        """Convert a partial result to the final result."""
+        return partial
+
+    def __call__(self, key: Any, values: Iterable[Any]) -> Iterator[tuple[Any, Any]]:
+        """Yield (key, result) for the mapped values, or nothing if there are none. Raises BadValue."""
+        refuse_field("reducer", self)
+        total = None
+        seen = False
+        for value in values:
+            if seen:
+                total = self.take(key, total, value)
+            else:
+                total = self.start(key, value)
+            seen = True
+        if seen:
+            yield key, self.finish(total)
+
+    def start(self, key: object, value: object) -> Any:
+        """Return `first(value)`. Raises BadValue naming key and value."""
+        try:
+            return self.first(value)
+        except TypeError as error:
+            raise self.refuse(key, value, error) from error
+
+    def take(self, key: object, total: object, value: object) -> Any:
+        """Return `total` merged with one more mapped value. Raises BadValue naming key and value."""
+        try:
+            return self.merge(total, self.first(value))
+        except TypeError as error:
+            raise self.refuse(key, value, error) from error
+
+    def refuse(self, key: object, value: object, error: Exception) -> BadValue:
+        name = type(self).__name__
+        shown = f"{value!r:.200} of type {type(value).__name__}"
+        return BadValue(f"{name}() cannot take value {shown} of key {key!r:.200}: {error}", reducer=name, key=repr(key))
+
+
+class FieldReducer(BuiltinReducer, frozen=True, repr_omit_defaults=True):
+    """A reducer that, in `Dataset` aggregations, can read a `field` of each row, which is a name or an expression.
+
+    All but First then skip None, as SQL does.
+    """
+
+    field: str | Computed | None = None
+
+    def __post_init__(self) -> None:
+        _check_field(self)
+
+
+def _check_field(reducer: "FieldReducer | TopK | Collect | Quantile") -> None:
+    is_expression = hasattr(type(reducer.field), "can_fail")
+    if not (is_expression or isinstance(reducer.field, str | None)):
+        allowed = "the name of one field, an expression, or nothing"
+        raise SpecError(f"{type(reducer).__name__}: found {reducer.field!r:.200}, allowed: {allowed}")
+
+
+def refuse_field(key: str, reducer: object) -> None:
+    """Raise SpecError if a reducer that receives the values of pairs names a field, or is only for datasets."""
+    if isinstance(reducer, Quantile):
+        fix = "in a job, use sort_values=True and a reduce function"
+        raise SpecError(f"{key}: found {reducer}, allowed: Quantile only in Dataset.aggregate(...); {fix}")
+    if isinstance(reducer, Reducer) and reducer.field is not None:
+        without_field = msgspec.structs.replace(reducer, field=None)
+        raise SpecError(
+            f"{key}: found {reducer}, allowed: a field name only in Dataset.groupby(...).aggregate(...); "
+            f"yield the field as the value, and use {without_field}"
+        )
+
+
+def _number(value: Any) -> Any:
+    """Return a value as an initial sum, in a type whose sums neither wrap around nor lose precision."""
+    if type(value) is float or type(value) is int:
+        return 0 + value
+    if type(value) is Decimal:
+        return _EXACT.plus(value)
+    if isinstance(value, timedelta):
+        if getattr(value, "nanoseconds", 0):
+            return value
+        return timedelta(value.days, value.seconds, value.microseconds)  # pandas would divide in a coarser unit.
+    if not _numpy_kind(value) and is_missing(value):
+        raise TypeError("it is a missing value, like None")
+    value = _widened(value)
+    total = 0 + value
+    if type(total) is Decimal:
+        return _EXACT.plus(value)
+    if isinstance(total, Integral) and hasattr(total, "__index__"):  # numpy's timedelta64 is Integral, too.
+        return int(total)
+    return total
+
+
+def _numpy_kind(value: object) -> str:
+    """Return the `dtype.kind` of a numpy scalar, an array or a pandas Series, or "" for any other value."""
+    dtype: Any = getattr(value, "dtype", None)
+    if not type(dtype).__module__.startswith("numpy"):
+        return ""
+    kind: str = dtype.kind
+    return kind
+
+
+def _widened(value: Any) -> Any:
+    """Convert a numpy number to Python's, and an array of numbers to its widest type. Return others unchanged.
+
+    Raises TypeError for a container that cannot be added exactly.
+    """
+    kind = _numpy_kind(value)
+    if not kind:
+        _refuse_inexact_container(value)
+    if kind == "O":
+        import numpy as np  # Already loaded, since the value has one of its types.
+
+        return np.frompyfunc(_widened, 1, 1)(value)
+    if kind not in _WIDE_TYPES:
+        return value
+    if not value.ndim:
+        return value.item()
+    wide_type, wide_bytes = _WIDE_TYPES[kind]
+    if value.dtype.itemsize > wide_bytes:  # A long double.
+        return value
+    if kind == "u" and (value > _INT64_MAX).any():
+        return value.astype(object)
+    return value.astype(wide_type)
+
+
+def _refuse_inexact_container(value: Any) -> None:
+    """Raise TypeError for another library's series, data frame or tensor, unless it holds only float64.
+
+    Each library has its own rules for conversion and overflow, and most let integers wrap around silently.
+    """
+    if not hasattr(value, "__array__"):
+        return
+    # The class is asked, because a data frame presents its columns as attributes.
+    if hasattr(type(value), "dtype"):
+        dtypes = [value.dtype]
+    else:
+        dtypes = getattr(value, "dtypes", [])
+    for dtype in dtypes:
+        if not str(dtype).lower().endswith("float64"):
+            raise TypeError(f"its sums of {dtype} could overflow or lose precision; convert it to a numpy array")
+
+
+def _added(left: Any, right: Any) -> Any:
+    """Return the sum of two results of `_number`, canonicalizing NaNs so that a retried map writes the same bytes."""
+    try:
+        total = left + right
+    except OverflowError:  # numpy refuses to add a very large Python int to an array of ints.
+        if "i" not in (_numpy_kind(left), _numpy_kind(right)):
+            raise
+        return _exact_integers(left) + _exact_integers(right)
+    if type(total) is int:
+        return total
+    if type(total) is float:
+        if total == total:
+            return total
+        return _NAN
+    if type(total) is Decimal:
+        return _EXACT.add(left, right)
+    kind = _numpy_kind(total)
+    if kind == "i" and _has_wrapped(left, right, total):
+        return _exact_integers(left) + _exact_integers(right)
+    if kind == "m" and _has_duration_wrapped(left, right, total):
+        raise TypeError(f"the sum does not fit in {total.dtype}; use a coarser unit")
+    return total
+
+
+def _has_wrapped(left: Any, right: Any, total: Any) -> bool:
+    """Return whether a sum of int64 arrays has overflowed, in which case its sign differs from both operands'."""
+    return bool((((left ^ total) & (right ^ total)) < 0).any())
+
+
+def _has_duration_wrapped(left: Any, right: Any, total: Any) -> bool:
+    """Return whether a sum of timedelta64 has overflowed. A NaT operand is no overflow: it fails every comparison."""
+    for operand in (left, right):
+        if _numpy_kind(operand) == "m" and operand.dtype != total.dtype:  # The conversion of units can overflow, too.
+            restored = operand.astype(total.dtype).astype(operand.dtype)
+            if ((restored != operand) & (operand == operand)).any():
+                return True
+    zero = total.dtype.type(0, "ns").astype(total.dtype)
+    is_too_high = (left > zero) & (right > zero) & ~(total > zero)
+    is_too_low = (left < zero) & (right < zero) & ~(total < zero)
+    return bool((is_too_high | is_too_low).any())
+
+
+def _exact_integers(value: Any) -> Any:
+    """Convert an array to one of Python's ints, which have no limit. Return an int unchanged."""
+    if _numpy_kind(value):
+        return value.astype(object)
+    return value
+
+
+def _holds_only_ints(array: Any) -> bool:
+    return all(type(item) is int for item in array.__array__().flat)
+
+
+def _total(values: list[Any]) -> Any:
+    """Return the sum of mapped values. Raises TypeError."""
+    kinds = set(map(type, values))
+    if kinds <= _PLAIN_NUMBERS:
+        total = sum(values)
+        if total == total:
+            return total
+    elif kinds == {Decimal}:
+        with localcontext(_EXACT):
+            return +sum(values[1:], values[0])
+    return reduce(_added, map(_number, values))
+
+
+class Sum(FieldReducer, frozen=True):
+    """The sum, using Python's `+`. Ints and Decimals are exact at any size. True counts as 1. Floats stay floats.
+
+    Durations give a duration.
+
+    numpy's numbers count as Python's. Its arrays are added element by element: ints exactly, and floats as float64.
+
+    Floats are added in map output order, in groups that depend on the data. The result is reproducible across runs, but
+    its last digit may differ from `sum()` over all values.
+    """
+
+    def first(self, value: object) -> object:
+        return _number(value)
+
+    def merge(self, left: object, right: object) -> object:
+        return _added(left, right)
+
+    def gather(self, values: list[object]) -> object:
+        return _total(values)
+
+
+class Count(FieldReducer, frozen=True):
+    """The number of occurrences of each key. The map function emits bare keys or (key, 1) pairs.
+
+    Any other pair is rejected, because it could be intended as a two-field key. Emit ((first, second), 1) for such a
+    key. In a dataset, it counts the records, or with a field those in which it is not None.
+    """
+
+    def first(self, value: object) -> int:
+        return 1
+
+    def merge(self, left: int, right: int) -> int:
+        return left + right
+
+    def gather(self, values: list[object]) -> int:
+        return len(values)
+
+
+def holds_nan(values: list[Any], seen: set[type] | None = None) -> bool:
+    """Return True if any value is a NaN or NaT, or has one among the items or fields that `<` compares.
+
+    The types that were searched are added to `seen`.
+    """
+    for depth in range(_DEPTH_MAX):
+        kinds: set[Any] = set(map(type, values)) - _WITHOUT_NAN
+        if not kinds:
+            break
+        if seen is not None:
+            seen |= kinds
+        if depth > 1:  # Objects that refer to each other would multiply at every level.
+            values = list(dict(zip(map(id, values), values, strict=True)).values())
+        items: list[Any] = []
+        for kind in kinds:
+            some = [value for value in values if type(value) is kind]
+            if issubclass(kind, tuple | list | deque):
+                items += chain.from_iterable(some)
+            elif names := _compared_fields(kind):
+                items += [getattr(value, name, None) for value in some for name in names]
+            elif (issubclass(kind, Number) or kind.__name__ in _NAT_TYPES) and any(map(ne, some, some)):
+                return True
+        values = items
+    return False
+
+
+@lru_cache(maxsize=256)
+def _compared_fields(kind: type) -> list[str]:
+    """Return the names of the fields by which a dataclass, an attrs class or a msgspec.Struct is compared."""
+    if is_dataclass(kind):
+        return [field.name for field in fields(kind) if field.compare]
+    attributes = getattr(kind, "__attrs_attrs__", ())
+    ordered = [field.name for field in attributes if field.order]
+    if ordered:
+        return ordered
+    return list(getattr(kind, "__struct_fields__", ()))
+
+
+def _comparable(values: list[object]) -> tuple[list[Any], Callable[[object], Any] | None]:
+    """Return the values that contain no NaN, and a sort key for them if they need one.
+
+    Comparisons with a NaN would make the result depend on how the values are divided among tasks. So would those of
+    numpy, which rounds both numbers to one type.
+    """
+    kinds: set[type] = set()
+    if holds_nan(values, kinds):
+        values = [value for value in values if not holds_nan([value], kinds)]
+    if kinds and any(kind.__module__ == "numpy" for kind in kinds):
+        return values, _exact
+    return values, None
+
+
+def _exact(value: Any) -> Any:
+    """Replace numpy's ints and floats with Python's, also inside tuples."""
+    kind = type(value)
+    if kind.__module__ == "numpy":
+        if issubclass(kind, Number) and value.dtype.kind in "iuf":
+            return value.item()
+        return value
+    if kind.__lt__ is tuple.__lt__:
+        return tuple(map(_exact, value))
+    return value
+
+
+def _extreme(choose: Callable[..., object], values: list[object]) -> object:
+    """Apply `min` or `max`."""
+    others, key = _comparable(values)
+    return choose(others, key=key, default=values[0])
+
+
+class Min(FieldReducer, frozen=True):
+    """The smallest value according to `<`. Ties go to the earliest value.
+
+    Values that are or contain a NaN are skipped. If there are no others, the result is the earliest of them.
+    """
+
+    def fold(self, partials: list[object]) -> object:
+        if len(partials) == 1:
+            return partials[0]
+        return _extreme(min, partials)
+
+    def merge(self, left: object, right: object) -> object:
+        return self.fold([left, right])
+
+
+class Max(FieldReducer, frozen=True):
+    """The largest value according to `>`. Ties go to the earliest value.
+
+    Values that are or contain a NaN are skipped. If there are no others, the result is the earliest of them.
+    """
+
+    def fold(self, partials: list[object]) -> object:
+        if len(partials) == 1:
+            return partials[0]
+        return _extreme(max, partials)
+
+    def merge(self, left: object, right: object) -> object:
+        return self.fold([left, right])
+
+
+class Mean(FieldReducer, frozen=True):
+    """The arithmetic mean: the result of `Sum` divided by the number of values.
+
+    The result is a float for ints and floats, a Fraction for Fractions, and a duration, rounded to microseconds, for
+    durations. For Decimals it is a Decimal, but in a dataset a float.
+    """
+
+    def first(self, value: object) -> tuple[object, int]:
+        return _number(value), 1
+
+    def merge(self, left: tuple[object, int], right: tuple[object, int]) -> tuple[object, int]:
+        left_total, left_count = left
+        right_total, right_count = right
+        return _added(left_total, right_total), left_count + right_count
+
+    def gather(self, values: list[object]) -> tuple[object, int]:
+        return _total(values), len(values)
+
+    def finish(self, partial: Any) -> Any:
+        total, count = partial
+        if type(total) is Decimal:
+            digits = max(_DIGITS, len(total.as_tuple().digits))
+            return Context(prec=digits).divide(total, count)
+        if _numpy_kind(total) == "O" and _holds_only_ints(total):  # See `_exact_integers`.
+            return (total / count).astype("float64")
+        return total / count
+
+
+class Distinct(FieldReducer, frozen=True):
+    """The number of distinct values for each key. The count is exact and uses bounded memory.
+
+    Values must be valid keys and are compared as keys: True, 1 and 1.0 count as one value, as do all NaNs.
+    To get the values themselves, use (key, value) as the key.
+    """
+
+    def first(self, value: object) -> frozenset[bytes]:
+        from jobrunner.engine.functions.keys import UnsupportedKey, encode_key  # Lazy, because it imports pyarrow.
+
+        try:
+            return frozenset((encode_key(value),))
+        except UnsupportedKey as error:
+            raise TypeError(str(error)) from error
+
+    def merge(self, left: frozenset[bytes], right: frozenset[bytes]) -> frozenset[bytes]:
+        return left | right
+
+    def finish(self, partial: frozenset[bytes]) -> int:
+        return len(partial)
+
+
+class First(FieldReducer, frozen=True):
+    """The first value emitted for each key, in input file order and then record order. It may be None."""
+
+    def merge(self, left: object, right: object) -> object:
+        return left
+
+
+class TopK(BuiltinReducer, frozen=True, repr_omit_defaults=True):
+    """A list of the `count` largest values according to `>`, in descending order. Ties keep their original order.
+
+    Values that are or contain a NaN are skipped. If there are no others, the result is the first `count` of them.
+    In a dataset, `TopK(3, "cents")` gives the largest values of a field or an expression, and skips None.
+    """
+
+    count: int
+    field: str | Computed | None = None
+
+    def __post_init__(self) -> None:
+        if type(self.count) is not int or self.count < 1:
+            allowed = 'a whole number of values, at least 1, as in TopK(3) or TopK(3, "cents")'
+            raise SpecError(f"TopK: found {self.count!r}, allowed: {allowed}")
+        _check_field(self)
+
+    def first(self, value: object) -> list[object]:
+        return [value]
+
+    def gather(self, values: list[object]) -> list[object]:
+        others, key = _comparable(values)
+        ordered = sorted(others, key=key, reverse=True)  # Stable even in reverse.
+        return (ordered or values)[: self.count]
+
+    def fold(self, partials: list[list[object]]) -> list[object]:
+        return self.gather(list(chain.from_iterable(partials)))
+
+    def merge(self, left: list[object], right: list[object]) -> list[object]:
+        return self.gather(left + right)
+
+
+class Each(msgspec.Struct, frozen=True):
+    """The identity reducer, which emits every value with its key, for sorting. No Python code runs per value."""
+
+    def __call__(self, key: Any, values: Iterable[Any]) -> Iterator[tuple[Any, Any]]:
+        return ((key, value) for value in values)
+
+
+class Collect(msgspec.Struct, frozen=True, repr_omit_defaults=True):
+    """A list of all values for each key, in map output order, or sorted if `sort_values` is set.
+
+    The list must fit in memory. Map output is not combined, because that would not make it smaller.
+    In a dataset, it can collect a `field`, which is a name or an expression. It keeps None.
+    """
+
+    field: str | Computed | None = None
+
+    def __post_init__(self) -> None:
+        _check_field(self)
+
+    def __call__(self, key: Any, values: Iterable[Any]) -> Iterator[tuple[Any, list[Any]]]:
+        yield key, list(values)
+
+
+class Quantile(msgspec.Struct, frozen=True):
+    """The exact quantile `q`, from 0 to 1, of a field or an expression in a dataset: `Quantile("cents", 0.5)`.
+
+    The values must be numbers, and are taken as floats. In ascending order, the result is at the position
+    `q * (n - 1)`, and is interpolated linearly between two values. None is skipped, and so is NaN unless there are no
+    other values. With the field None, the records themselves are the values. Memory is bounded even for a huge group.
+    """
+
+    field: str | Computed | None
+    q: float
+
+    def __post_init__(self) -> None:
+        _check_field(self)
+        if isinstance(self.q, bool) or not isinstance(self.q, int | float) or not 0 <= self.q <= 1:
+            raise SpecError(f"Quantile: found q={self.q!r:.200}, allowed: a number from 0 to 1, such as 0.5")
+
+
+Reducer = FieldReducer | TopK | Collect | Quantile  # The reducers of a dataset. Each has a `field`.

@@ -1,0 +1,176 @@
+"""The time that an attempt spends in each of the user's functions.
+
+    calls   ####..............................####..............................####
+            a timed sample, then untimed calls  the next sample, which also stands for those
+
+Reading the clock costs more than many functions do. A timer therefore has a budget of measurements, which grows with
+the elapsed time. Slow calls stay within it, so all of them are timed. Fast calls are sampled.
+
+Only the function's own code is inside a measurement: a call, or one step of a generator. The operators before and after
+it are not. Timing never affects results, and is reported in the attempt's notes.
+"""
+
+import time
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, islice
+from operator import length_hint
+from typing import TypeVar
+
+import msgspec
+
+from jobrunner.support.spec.notes import FUNCTIONS_MAX, FunctionLabel, FunctionTime
+
+Item = TypeVar("Item")
+Result = TypeVar("Result")
+
+_SAMPLE_SIZE = 4
+_FREE_MEASUREMENTS = 256  # The initial budget, so that a small task is timed completely.
+_NS_PER_MEASUREMENT = 2_000_000  # The budget grows by one in this time. With cold caches, one takes microseconds.
+
+
+class _Total(msgspec.Struct):
+    label: FunctionLabel
+    ns: int = 0
+    setup_ns: int = 0
+
+
+class FunctionTimes:
+    """The totals of the running attempt. There is one instance, because a process runs one attempt at a time."""
+
+    def __init__(self) -> None:
+        self.clock: Callable[[], int] = time.perf_counter_ns
+        self.input_ns = 0  # See `as_input`.
+        self._totals: dict[str, _Total] = {}
+
+    def begin(self) -> None:
+        self._totals = {}
+
+    def total_of(self, label: FunctionLabel) -> _Total:
+        total = self._totals.get(str(label)) or _Total(label)
+        total.label = label
+        if len(self._totals) < FUNCTIONS_MAX:
+            self._totals[str(label)] = total
+        return total
+
+    def notes(self) -> tuple[FunctionTime, ...]:
+        totals = self._totals.values()
+        return tuple(FunctionTime(one.label, us=one.ns // 1000, setup_us=one.setup_ns // 1000) for one in totals)
+
+
+function_times = FunctionTimes()
+
+
+def as_input(parts: Iterable[Item]) -> Iterator[Item]:
+    """Forward the parts of an iterator that a function receives. Producing them does not count as its time."""
+    source = iter(parts)
+    while True:
+        began = function_times.clock() - function_times.input_ns
+        taken = list(islice(source, 1))
+        function_times.input_ns = function_times.clock() - began  # Not a sum, since these iterators may be nested.
+        if not taken:
+            return
+        yield taken.pop()
+
+
+class FunctionTimer:
+    """Measures one stream of calls. Without a `label`, the function is one of jobrunner's, and is not reported."""
+
+    def __init__(self, label: FunctionLabel | None, *, is_setup: bool = False) -> None:
+        self._total: _Total | None = None
+        if label is not None:
+            self._total = function_times.total_of(label)
+        self._is_setup = is_setup
+        self._clock = function_times.clock
+        self._began = self._clock()
+        self._ns = 0
+        self._measurements = 0
+        self._schedule: Iterator[tuple[bool, int]] | None = None  # That of `runs`.
+        self._is_sampling = False
+        self._left = 0  # Items until the next entry of the schedule.
+
+    def call(self, function: Callable[..., Result], *arguments: object) -> Result:
+        """Make one call, and measure it."""
+        input_before = function_times.input_ns
+        clock = self._clock
+        before = clock()
+        began = clock()
+        try:
+            return function(*arguments)
+        finally:
+            ended = clock()
+            clock_ns = began - before  # For a cheap function, the clock itself takes as long as the call.
+            self._measurements += 1
+            self._add(max(0, ended - began - clock_ns - (function_times.input_ns - input_before)))
+
+    def _add(self, ns: int) -> None:
+        self._ns += ns
+        if self._total is None:
+            return
+        if self._is_setup:
+            self._total.setup_ns += ns
+        else:
+            self._total.ns += ns
+
+    def runs(self, items: Iterable[Item]) -> Iterator[tuple[bool, Iterator[Item]]]:
+        """Divide the arguments of calls into runs, and tell for each whether its calls must be measured.
+
+        Exhaust each run before taking the next. A stream may come in several parts, if they know their length.
+        """
+        source = iter(items)
+        self._schedule = self._schedule or self._new_schedule()
+        while True:
+            if not self._is_sampling and (size := min(self._left, length_hint(source, self._left))):
+                self._left -= size
+                yield False, islice(source, size)
+                continue
+            first = iter(list(islice(source, 1)))  # Unlike a variable, this releases a large item once it is used.
+            if not length_hint(first):
+                return
+            if not self._left:
+                self._is_sampling, self._left = next(self._schedule)
+            size = min(self._left, 1 + length_hint(source, self._left))
+            self._left -= size
+            yield self._is_sampling, chain(first, islice(source, size - 1))
+
+    def items(self, source: Iterator[Item]) -> Iterator[Item]:
+        """Forward the items of an iterator that runs the function's code, and sample the time to produce them."""
+        return chain.from_iterable(self._parts(source))
+
+    def _parts(self, source: Iterator[Item]) -> Iterator[Iterator[Item]]:
+        ended: list[bool] = []
+
+        def sample(size: int) -> Iterator[Item]:
+            try:
+                for _ in range(size):
+                    yield self.call(next, source)
+            except StopIteration:
+                ended.append(True)
+
+        for is_sample, size in self._new_schedule():
+            if is_sample:
+                yield sample(size)
+            else:
+                yield islice(source, size)
+            if ended:
+                return
+
+    def _new_schedule(self) -> Iterator[tuple[bool, int]]:
+        """Yield (is a sample, size) for each run of a stream. After each sample, estimate the run before it."""
+        began = self._clock()
+        count = 0
+        skipped = 0
+        unexplained_ns = 0  # The estimates cannot exceed the time of the runs that they stand for.
+        while True:
+            ns_before = self._ns
+            yield True, _SAMPLE_SIZE
+            estimate_ns = min((self._ns - ns_before) * skipped // _SAMPLE_SIZE, unexplained_ns)
+            self._add(estimate_ns)
+            unexplained_ns -= estimate_ns
+            count += skipped + _SAMPLE_SIZE
+            now = self._clock()
+            debt_ns = (self._measurements - _FREE_MEASUREMENTS) * _NS_PER_MEASUREMENT - (now - self._began)
+            affordable = max(0, debt_ns) * count // max(1, now - began)
+            skipped = min(affordable, count // 2)  # No sample follows the last run, so that must be a minority.
+            if skipped:
+                yield False, skipped
+                unexplained_ns += self._clock() - now

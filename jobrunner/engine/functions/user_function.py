@@ -1,0 +1,472 @@
+"""Invocation of user functions and validation of their results.
+
+    map, combine, reduce, setup(), close()   an iterable of (key, value) pairs; with Count(), also of keys
+    the same for a @batch function           a table
+    the last function of a job               or rows, or a table with any columns
+    partition                                a reducer index
+
+A generator may also return pairs, which follow those that it yielded.
+
+Only unambiguous results are accepted. Otherwise the error shows the value and suggests a fix. The caller adds the
+function's name.
+"""
+
+import copy
+import dis
+import inspect
+import os
+import time
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from functools import lru_cache, partial
+from itertools import accumulate, chain, dropwhile, filterfalse, groupby, pairwise, starmap, takewhile
+from operator import index
+from types import CodeType, GeneratorType
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import msgspec
+
+from jobrunner.engine.functions.context import PROGRESS_S, task
+from jobrunner.engine.functions.decorators import (
+    Gives,
+    Takes,
+    gives_of,
+    has_slot_setup,
+    is_async,
+    takes_of,
+    takes_split,
+)
+from jobrunner.engine.functions.rate_limit import CallLimits
+from jobrunner.engine.functions.reducers import BuiltinReducer, Count
+from jobrunner.engine.functions.slot_state import slot_state
+from jobrunner.engine.functions.timing import FunctionTimer
+from jobrunner.support.errors import TaskError
+from jobrunner.support.spec.notes import FUNCTION_CHARS_MAX, FunctionLabel
+
+if TYPE_CHECKING:
+    from jobrunner.engine.graph.stages import StageFunctions
+
+Item = TypeVar("Item")
+
+_PLAIN = frozenset({list, set, frozenset, zip, chain, type({}.items())})  # These need no validation.
+_TEXTS = (str, bytes, bytearray, memoryview)
+_CALLING = (map, filter, starmap, filterfalse, takewhile, dropwhile, accumulate, groupby)
+_ONE_ROW = "for one row write `yield row`, or return [row]"
+AWAIT_IT = "define the function itself with `async def`, and await this; functools.partial() binds arguments"
+_TABLE = "a pa.RecordBatch or pa.Table"
+
+
+class BadPair(TaskError):
+    """A map, combine or reduce function emitted an item that is not a (key, value) pair."""
+
+
+class BadResult(BadPair):
+    """A function returned an ambiguous result or one that is not an iterable of pairs."""
+
+
+class UserFunction(msgspec.Struct, frozen=True):
+    """A user function prepared for one attempt, with no state from earlier attempts.
+
+    If `counted`, it may emit bare keys.
+    """
+
+    name: str
+    call: Callable[..., Any]
+    setup: Callable[[], Any] | None = None
+    close: Callable[[], Any] | None = None
+    always_iterable: bool = False  # True for generator functions without a return value, which need no validation.
+    takes: Takes = "records"
+    gives: Gives = "records"
+    whole: bool = False  # A stage function. Any other is called for each item of its input.
+    counted: bool = False
+    is_async: bool = False  # `call` returns a coroutine or an async generator. See runtime/async_calls.py.
+    limits: CallLimits = CallLimits()  # Unless it `is_concurrent`, `call` waits for the rate limit itself.
+    label: FunctionLabel | None = None  # The name under which its time is reported. None for jobrunner's own functions.
+
+    @property
+    def is_concurrent(self) -> bool:
+        return self.is_async or self.limits.in_threads
+
+    def opening(self) -> Iterable[Any]:
+        """Run setup() and return its pairs or tables. Raises BadResult."""
+        return self._results_of("setup()", self.setup)
+
+    def closing(self) -> Iterable[Any]:
+        """Run close() and return its pairs or tables. Raises BadResult."""
+        return self._results_of("close()", self.close)
+
+    def around(self, body: Iterable[Any]) -> Iterator[Any]:
+        """Yield the pairs of setup(), then `body`, then the pairs of close().
+
+        Each stage starts only after the previous one is exhausted.
+        """
+        return chain.from_iterable(self._around(body))
+
+    def _around(self, body: Iterable[Any]) -> Iterator[Iterable[Any]]:
+        yield self.opening()
+        yield body
+        yield self.closing()
+
+    def results(self, call: Callable[[object], Any], records: Iterable[object]) -> Iterator[Iterable[Any]]:
+        """Apply `call` or its timed form to each record, and yield the results, skipping None. Raises BadResult."""
+        checked = None  # The code of a generator that is known to have no return value.
+        for record in records:  # map() would mistake a StopIteration from user code for the end.
+            result = call(record)
+            kind = type(result)
+            if (kind is GeneratorType and result.gi_code is checked) or kind in _PLAIN:
+                yield result
+            elif kind is GeneratorType and _only_yields(result.gi_code):
+                checked = result.gi_code
+                yield result
+            elif result is not None:
+                yield items_of(result, counted=self.counted)
+
+    def _results_of(self, part: str, function: Callable[[], Any] | None) -> Iterable[Any]:
+        if function is None:
+            return ()
+        return self.items(function(), part)
+
+    def items(self, result: object, part: str = "") -> Iterable[Any]:
+        """Return the pairs or tables in the result of a call. Raises BadResult."""
+        if self.gives == "tables":
+            return _tables(result, part)
+        return items_of(result, part, counted=self.counted)
+
+
+class TimedCalls:
+    """One stream of calls of a function, whose time is reported under `label`.
+
+    If the function `gives_many`, the caller iterates over each result, which may run the function's code too.
+    """
+
+    def __init__(
+        self, call: Callable[..., Any], label: FunctionLabel | None, *, gives_many: bool, is_setup: bool = False
+    ) -> None:
+        self._call = call
+        self._is_reported = label is not None
+        self._gives_many = gives_many
+        self._timer = FunctionTimer(label, is_setup=is_setup)
+
+    def call(self, *arguments: object) -> Any:
+        """Make one call, and measure it."""
+        if not self._is_reported:
+            return self._call(*arguments)
+        result = self._timer.call(self._call, *arguments)
+        if not self._gives_many:
+            return result
+        if type(result) is GeneratorType and _only_yields(result.gi_code):
+            return self._timer.items(result)
+        if type(result) is GeneratorType:
+            return self._with_returned(result)
+        if isinstance(result, _CALLING):
+            return self._timer.items(_until_exhausted(result))
+        return result
+
+    def _with_returned(self, generator: Generator[object, None, object]) -> Generator[object, None, object]:
+        returned = []
+
+        def items() -> Iterator[object]:
+            returned.append((yield from generator))
+
+        yield from self._timer.items(items())
+        return returned.pop()
+
+    def runs(self, items: Iterable[Item]) -> Iterator[tuple[Callable[..., Any], Iterator[Item]]]:
+        """Divide the arguments of many calls into runs, and yield each with the plain or the timed function."""
+        if not self._is_reported:
+            yield self._call, iter(items)
+            return
+        for is_sample, run in self._timer.runs(items):
+            if is_sample:
+                yield self.call, run
+            else:
+                yield self._call, run
+
+
+def items_of(result: Any, part: str = "", *, counted: bool = False) -> Iterable[Any]:
+    """Return a function's result as pairs (or keys, if `counted`), without validating individual items.
+
+    None means no pairs. `part` names the result's origin in error messages, such as "setup()". Raises BadResult.
+    """
+    if type(result) in _PLAIN:
+        return result  # type: ignore[no-any-return]
+    if result is None:
+        return ()
+    if type(result) is GeneratorType:
+        if _only_yields(result.gi_code):
+            return result
+        return _with_returned(result, part, counted)
+    if isinstance(result, _CALLING):
+        return _until_exhausted(result)
+    remedy = _remedy(result, counted=counted)
+    if remedy is None:
+        return result  # type: ignore[no-any-return]
+    wanted = "keys" if counted else "(key, value) pairs"
+    raise BadResult(f"expected an iterable of {wanted}, or None; {_got(result, part)}: {remedy}")
+
+
+def returned_items(result: object, part: str = "", *, counted: bool = False) -> Iterable[Any]:
+    """Return the pairs in a generator's return value. True and False are treated as a status and ignored."""
+    if isinstance(result, bool):
+        return ()
+    return items_of(result, f"a return statement of {part or 'the generator'}", counted=counted)
+
+
+def _with_returned(generator: Generator[object, None, object], part: str, counted: bool) -> Iterator[object]:
+    result = yield from generator
+    if result is not None:
+        yield from returned_items(result, part, counted=counted)
+
+
+@lru_cache(maxsize=64)
+def _only_yields(code: CodeType) -> bool:
+    """Return whether every return statement of a generator returns the constant None.
+
+    Capturing a return value requires a wrapper frame that every pair passes through, and this check avoids that cost
+    for most generators. Unknown bytecode results in False, which is slower but always correct.
+    """
+    for before, one in pairwise(dis.get_instructions(code)):
+        if one.opname.startswith("RETURN_") and one.opname != "RETURN_GENERATOR":
+            if one.opname == "RETURN_VALUE" and not one.is_jump_target:
+                source = before
+            else:
+                source = one
+            if source.opname not in ("LOAD_CONST", "RETURN_CONST", "LOAD_COMMON_CONSTANT") or source.argrepr != "None":
+                return False
+    return True
+
+
+def _is_plain_generator(function: object) -> bool:
+    code = getattr(function, "__code__", None)
+    return inspect.isgeneratorfunction(function) and code is not None and _only_yields(code)
+
+
+def _remedy(result: object, *, counted: bool) -> str | None:
+    """Return a suggested fix, or None if the result is valid."""
+    one = "`yield key, value`, or return [(key, value)]"
+    if counted:
+        one = "`yield key`, or return [key]"
+    if inspect.iscoroutine(result) or inspect.isasyncgen(result):
+        return AWAIT_IT
+    if hasattr(result, "columns"):  # Iterating over a DataFrame would yield its column names.
+        return "only a @batch function may return tables, and they must be pyarrow tables"
+    if hasattr(type(result), "model_dump"):  # Iterating over a pydantic model would yield its fields as pairs.
+        return _ONE_ROW
+    if hasattr(type(result), "__dataclass_fields__") and not isinstance(result, Iterable):
+        return _ONE_ROW
+    if isinstance(result, _TEXTS) or not isinstance(result, Iterable):
+        return f"for one write {one}"
+    if isinstance(result, Mapping):
+        if counted:
+            return "return list(it) for its keys"
+        return f"return its .items(); {_ONE_ROW}"
+    if isinstance(result, tuple) and (len(result) == 2 or (counted and result)):  # One pair, or two items?
+        return f"for one write {one}; for several return a list of them"
+    return None
+
+
+def _until_exhausted(items: Iterable[object]) -> Iterator[object]:
+    """Yield from an iterator that calls user code, without mistaking a StopIteration from that code for the end."""
+    take = iter(items).__next__
+    while True:
+        try:
+            item = take()
+        except StopIteration as end:
+            frame = None
+            if end.__traceback__ is not None:
+                frame = end.__traceback__.tb_next
+            while frame is not None and frame.tb_next is not None:
+                frame = frame.tb_next
+            if frame is None or frame.tb_frame.f_code.co_name == "__next__":  # The iterator itself is exhausted.
+                return
+            raise  # Becomes a RuntimeError, as in any generator.
+        yield item
+
+
+def _tables(result: object, part: str = "") -> Iterable[Any]:
+    """Return the result of a batch function as an iterable of at most one table."""
+    if result is None:
+        return ()
+    import pyarrow as pa
+
+    if isinstance(result, pa.RecordBatch | pa.Table):
+        return (result,)
+    remedy = "return a single table; pa.concat_tables() combines several"
+    raise BadResult(f"expected {_TABLE}, or None; {_got(result, part)}: {remedy}")
+
+
+def _got(result: object, part: str) -> str:
+    got = f"got {result!r:.200} of type {type(result).__name__}"
+    if part:
+        return f"{got} from {part}"
+    return got
+
+
+def reducer_number(result: Any, key: object, reducers: int) -> int:
+    """Return the result of a partition function as a plain int. Raises BadResult."""
+    try:
+        number = index(result)  # Also accepts numpy ints.
+    except TypeError:
+        number = -1
+    if 0 <= number < reducers:
+        return number
+    allowed = f"an int from 0 to {reducers - 1}: the second argument is the number of reducers"
+    raise BadResult(
+        f"it returned {result!r:.100} of type {type(result).__name__} for key {key!r:.200}, expected {allowed}"
+    )
+
+
+def prepare_function(function: Any, role: str, *, counted: bool = False) -> UserFunction:
+    """Prepare a function for an attempt: instantiate a class, copy a callable object, or use a function as is.
+
+    This runs user code. `role` is the argument or method that took the function, such as "reduce" or "filter".
+    """
+    if inspect.isroutine(function):
+        return _prepare_routine(function, role, counted)
+    call: Callable[[Callable[[], Any]], Any] = _call_and_await
+    if is_async(function):  # An async class may open connections anywhere, which needs a running event loop.
+        call = slot_state().call_in_loop
+    label = _label(function, role)
+    set_up = partial(FunctionTimer(label, is_setup=True).call, call)
+    if isinstance(function, type):
+        instance = set_up(function)
+    else:
+        instance = set_up(partial(copy.deepcopy, function))
+    if has_slot_setup(instance):
+        slot_state().set_up(function, instance, lambda method: _check_slot_setup(set_up(method), function))
+
+    def hook(name: str) -> Callable[[], Any] | None:
+        found = getattr(instance, name, None)
+        if found is None:
+            return None
+        gives_many = gives_of(instance) != "tables"
+        return TimedCalls(partial(call, found), label, gives_many=gives_many, is_setup=name == "setup").call
+
+    method = getattr(type(instance), "__call__", None)  # noqa: B004 - inspected, not called
+    per_record = instance
+    if inspect.isfunction(method):
+        per_record = instance.__call__  # Saves a lookup per record.
+    return UserFunction(
+        name=function_name(function),
+        call=per_record,
+        setup=hook("setup"),
+        close=hook("close"),
+        always_iterable=_is_plain_generator(method),
+        whole=takes_split(instance),
+        counted=counted,
+        is_async=is_async(instance),
+        takes=takes_of(instance),
+        gives=gives_of(instance),
+        label=label,
+    )
+
+
+def _label(function: object, role: str) -> FunctionLabel | None:
+    """Return a label with a name such as "parse (job.py:4)", or None for one of jobrunner's own functions."""
+    while isinstance(function, partial):
+        function = function.func
+    if str(getattr(function, "__module__", "")).startswith("jobrunner."):
+        return None
+    _, bracket, place = function_name(function).partition(" (")
+    name = f"{short_name(function)}{bracket}{place}"[:FUNCTION_CHARS_MAX]
+    if not name.isprintable():  # A file name may be in any encoding.
+        name = ascii(name)[1:-1]
+    return FunctionLabel(role, name, is_async=is_async(function), has_slot_setup=has_slot_setup(function))
+
+
+def short_name(function: object) -> str:
+    """Return a name such as "parse", "lambda" or "Embed"."""
+    while isinstance(function, partial):
+        function = function.func
+    qualified_name = function_name(function).partition(" (")[0]
+    return qualified_name.rpartition(".")[2].strip("<>")
+
+
+def prepare_callable(function: object, role: str) -> UserFunction:
+    """Prepare a function for a task. A class without a `__call__` method, such as `int`, is itself the function."""
+    if isinstance(function, type) and not any("__call__" in vars(base) for base in function.__mro__):
+        return UserFunction(function_name(function), function, label=_label(function, role))
+    return prepare_function(function, role)
+
+
+def _call_and_await(method: Callable[[], Any]) -> Any:
+    result = method()
+    if inspect.iscoroutine(result) or inspect.isasyncgen(result):
+        return slot_state().call_in_loop(lambda: result)
+    return result
+
+
+def _check_slot_setup(result: object, function: object) -> None:
+    if inspect.isgenerator(result):  # Its body has not even run.
+        raise BadResult(f"{function_name(function)}: setup_slot() cannot yield; emit pairs from setup() instead")
+
+
+def with_limits(function: UserFunction, limits: CallLimits | None) -> UserFunction:
+    """Return a prepared function that is subject to `limits`."""
+    if limits is None:
+        return function
+    function = msgspec.structs.replace(function, limits=limits)
+    is_rate_limited = bool(limits.rate) and (function.is_async or not limits.is_async_only)
+    if function.label:
+        label = msgspec.structs.replace(
+            function.label, is_async=function.is_concurrent, is_rate_limited=is_rate_limited
+        )
+        function = msgspec.structs.replace(function, label=label)
+    if function.is_concurrent or not is_rate_limited:
+        return function
+    call = function.call
+    limiter = slot_state().limiter(limits)
+    progress = task().progress
+
+    def limited(record: object) -> object:
+        while (delay_s := limiter.take()) != 0:
+            if delay_s is None:
+                limiter.renew()
+            else:
+                time.sleep(min(delay_s, PROGRESS_S))
+            progress()
+        return call(record)
+
+    return msgspec.structs.replace(function, call=limited)
+
+
+@lru_cache(maxsize=16)
+def _prepare_routine(function: Any, role: str, counted: bool) -> UserFunction:
+    """Prepare a plain function. Cached, because inspection is slow relative to a short attempt."""
+    return UserFunction(
+        name=function_name(function),
+        call=function,
+        always_iterable=_is_plain_generator(function),
+        whole=takes_split(function),
+        counted=counted,
+        is_async=is_async(function),
+        takes=takes_of(function),
+        gives=gives_of(function),
+        label=_label(function, role),
+    )
+
+
+def forward(pair: tuple[Any, Any]) -> Iterator[tuple[Any, Any]]:
+    """Emit a pair unchanged. This is the map function of stages that only repartition or write their input."""
+    yield pair
+
+
+def combiner_of(stage: "StageFunctions") -> Any:
+    """Return a stage's combiner: its built-in reducer or its combine function."""
+    if isinstance(stage.reduce, BuiltinReducer):
+        return stage.reduce
+    return stage.combine
+
+
+def prepare_map(stage: "StageFunctions") -> UserFunction:
+    """Prepare a stage's map function. It may emit bare keys if they are only counted."""
+    function = prepare_function(stage.map, "map", counted=isinstance(combiner_of(stage), Count))
+    return with_limits(function, stage.limits)
+
+
+def function_name(function: object) -> str:
+    """Return a function's display name, such as `words (wordcount.py:4)`."""
+    name = getattr(function, "__qualname__", None) or getattr(function, "__name__", None) or type(function).__qualname__
+    code = getattr(function, "__code__", None)
+    if code:
+        return f"{name} ({os.path.basename(code.co_filename)}:{code.co_firstlineno})"
+    return str(name)

@@ -1,0 +1,311 @@
+"""The construction of a stage graph. Every front end uses this builder, which is internal.
+
+    builder = GraphBuilder()
+    orders = builder.read("orders", "orders/", by_customer, format="jsonl")
+    customers = builder.read("customers", "customers.csv", by_id, format="csv")
+    builder.write(builder.reduce("join", join, orders, customers))
+    Job.from_graph(builder.build()).run(output="joined")
+
+A stage stores its output in a single form: partitioned for one reduce stage, unpartitioned for one-to-one and broadcast
+edges, or as part files. Where a stage would need several forms, the builder stores it unpartitioned and inserts map
+stages that copy it. Every function still runs only once on each record. A stage that stores record batches partitions
+them itself and is never copied, so all its consumers must expect the same number of partitions.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
+
+from jobrunner.data.formats.inputs import InputFormat
+from jobrunner.data.formats.lazy_imports import pa, row_values
+from jobrunner.data.formats.outputs import OutputFormat
+from jobrunner.data.formats.registry import input_format, output_format
+from jobrunner.engine.functions.decorators import gives_of, takes_of
+from jobrunner.engine.functions.reducers import BuiltinReducer, Distinct
+from jobrunner.engine.functions.total_order import TotalOrder
+from jobrunner.engine.functions.user_function import combiner_of, forward, function_name
+from jobrunner.engine.graph.stages import Incremental, JobGraph, Source, Stage, StageFunctions
+from jobrunner.protocol.values import MAIN_OUTPUT
+from jobrunner.support.errors import SpecError
+
+if TYPE_CHECKING:
+    from jobrunner.protocol.run_options import Urls
+
+# An inserted stage is named after another one, whose name is cut to leave room for a suffix.
+_COPIED_CHARS_MAX = 27
+_SAMPLED_CHARS_MAX = 22
+
+_Stages = dict[str, Stage]  # By name, in topological order.
+
+
+class GraphBuilder:
+    """A stage graph under construction. Methods that add a stage return its name, by which later stages refer to it.
+
+    Stages exchange (key, value) pairs, or record batches if the parent gives "partitioned" and its consumer takes
+    "stored" (see functions/decorators.py). A function reads each stage in its `broadcasts` with
+    `jobrunner.engine.functions.context.broadcast(name)`. `status` shows a stage's `label`, which defaults to the name
+    of its function. All methods raise SpecError for invalid arguments.
+    """
+
+    def __init__(self) -> None:
+        self._stages: _Stages = {}
+        self._writes: list[tuple[str, str]] = []  # Pairs of stage and output.
+        self._formats: dict[str, OutputFormat] = {}  # By output.
+        self._schemas: dict[str, str] = {}  # By output, serialized. "" if it is unknown.
+
+    def add(self, stage: Stage) -> str:
+        """Add any stage. `read`, `map` and `reduce` are shorter for the usual ones."""
+        if stage.name in self._stages or stage.is_inserted:
+            raise SpecError(f"stage: found {stage.name!r}, allowed: a new name without a dot")
+        if not stage.sources and not stage.parents:
+            raise SpecError(f"stage {stage.name}: found no parent, allowed: at least one")
+        self._check_known(f"stage {stage.name}", [*stage.parents, *stage.broadcasts])
+        self._check_kinds(stage)
+        assert not (stage.functions.maps and self._stages), "`maps` is indexed like the sources of the whole job"
+        self._stages[stage.name] = stage
+        return stage.name
+
+    def read(
+        self,
+        name: str,
+        urls: "Urls",
+        map: Callable[..., Any],
+        *,
+        format: InputFormat | str = "text",
+        incremental: Incremental | None = None,
+        origin: object = None,
+        broadcasts: Sequence[str] = (),
+        label: str = "",
+    ) -> str:
+        """Add a stage that applies `map` to the records of files, with one task for each split."""
+        source = Source(urls, input_format(format), map, incremental=incremental, origin=origin)
+        label = label or label_of(map)
+        return self.add(Stage(name, StageFunctions(map), sources=(source,), broadcasts=tuple(broadcasts), label=label))
+
+    def map(
+        self, name: str, map: Callable[..., Any], *parents: str, broadcasts: Sequence[str] = (), label: str = ""
+    ) -> str:
+        """Add a stage whose task N applies `map` to the pairs of task N of each parent, parent by parent.
+
+        The pairs of each parent task arrive in key order. All parents must have the same number of tasks.
+        """
+        label = label or label_of(map)
+        return self.add(Stage(name, StageFunctions(map), parents=parents, broadcasts=tuple(broadcasts), label=label))
+
+    def reduce(
+        self,
+        name: str,
+        reduce: object,
+        *parents: str,
+        combine: object = None,
+        partition: Callable[..., int] | TotalOrder | None = None,
+        sort_values: bool = False,
+        tasks: int = 0,
+        samples_input: bool = False,
+        keeps_order: bool = False,
+        input_bytes: int = 0,
+        may_coalesce: bool = False,
+        sides: tuple[tuple[int, ...], ...] = (),
+        broadcasts: Sequence[str] = (),
+        label: str = "",
+    ) -> str:
+        """Add a stage that shuffles the pairs of all parents with one partitioner and reduces each key.
+
+        A key's values are ordered by parent, then by the task that emitted them. `combine`, `partition` and
+        `sort_values` are as in Step. `tasks` defaults to the run's number of reducers. `samples_input` says that the
+        only parent reads all of the job's input in one way, so that the submitter can sample it for TotalOrder().
+        `keeps_order` says that the parents partition their batches by range, so the output must not be regrouped.
+        With `input_bytes`, a run that gives no number of reducers has so many tasks that each input fits in a buffer.
+        With `may_coalesce`, such a run has fewer tasks if the partitions turn out small. Each of `sides` has positions
+        in `parents` whose rows for a hot key may be divided among tasks, which all read the other parents' rows.
+        """
+        is_sorted = isinstance(partition, TotalOrder)
+        if reduce is None or tasks < 0 or (tasks and is_sorted):
+            allowed = "a reduce function, and a positive number of tasks only without TotalOrder()"
+            raise SpecError(f"stage {name}: found reduce={reduce!r} and tasks={tasks}, allowed: {allowed}")
+        if isinstance(partition, TotalOrder):
+            partition = None
+        stage = Stage(
+            name,
+            StageFunctions(reduce=reduce, combine=combine, partition=partition),
+            parents=parents,
+            broadcasts=tuple(broadcasts),
+            sort_values=sort_values,
+            tasks=tasks,
+            is_sorted=is_sorted,
+            samples_input=is_sorted and samples_input,
+            keeps_order=keeps_order,
+            input_bytes=input_bytes,
+            may_coalesce=may_coalesce and not tasks,
+            sides=sides,
+            label=label or label_of(reduce),
+        )
+        return self.add(stage)
+
+    def write(
+        self,
+        stage: str,
+        output: str = MAIN_OUTPUT,
+        format: OutputFormat | str = "text",
+        *,
+        schema: "pa.Schema | None" = None,
+    ) -> None:
+        """Write the results of a stage to an output. Several stages may write the same output, in the same format.
+
+        With `schema`, the stage gives record batches of exactly that schema. If all stages of the output have the same
+        one, the planner checks that the format can store it, and tasks write their batches as they arrive.
+        """
+        self._check_known(f"output {output}", [stage])
+        if self._stages[stage].stores_batches:
+            raise SpecError(
+                f"output {output!r}: found stage {stage}, which gives partitions, allowed: records or batches"
+            )
+        resolved = output_format(format)
+        earlier = self._formats.setdefault(output, resolved)
+        if not output or (earlier is not resolved and earlier != resolved):
+            raise SpecError(f"output {output!r}: found format {resolved}, allowed: a name, and one format for each")
+        self._writes.append((stage, output))
+        encoded = ""
+        if schema is not None:
+            encoded = row_values.encode_arrow_schema(row_values.plain_schema(schema))
+        if self._schemas.setdefault(output, encoded) != encoded:
+            self._schemas[output] = ""
+
+    def build(self, *, settings: Mapping[str, object] | None = None, expects_pairs: bool = False) -> JobGraph:
+        """Return the graph, with the stages that its shuffles need. For the arguments, see JobGraph."""
+        if MAIN_OUTPUT not in self._formats:
+            raise SpecError(f"stages: found none that writes the output {MAIN_OUTPUT!r}, allowed: at least one")
+        stages = _with_sampling(self._connected())
+        outputs = {stage.output: self._formats[stage.output] for stage in stages if stage.output}
+        schemas = {output: schema for output, schema in self._schemas.items() if schema}
+        return JobGraph(
+            stages=stages, outputs=outputs, schemas=schemas, expects_pairs=expects_pairs, settings=settings or {}
+        )
+
+    def _connected(self) -> Iterable[Stage]:
+        """Return the stages, each of which now stores its output in the one form that its consumers read."""
+        uses = Counter(name for name, _ in self._writes)
+        for stage in self._stages.values():
+            uses.update((*stage.parents, *stage.broadcasts))
+        stages: _Stages = {}
+        for stage in self._stages.values():
+            if gives_of(stage.function) == "batches" and uses[stage.name] > 1:
+                raise SpecError(f"stage {stage.name}: found several uses of its batches, allowed: one output")
+            if stage.is_reduce and takes_of(stage.function) != "stored":
+                parents = tuple(_feed(stages, parent, stage, is_shared=uses[parent] > 1) for parent in stage.parents)
+                stage = replace(stage, parents=parents)
+            stages[stage.name] = stage
+        for name, output in self._writes:
+            if uses[name] > 1:
+                name = _add_copy(stages, name, forward)
+            stages[name] = replace(stages[name], output=output)
+        return stages.values()
+
+    def _check_kinds(self, stage: Stage) -> None:
+        """Raise SpecError unless a stage takes what its parents give."""
+        takes = takes_of(stage.function)
+        if takes == "stored":
+            functions = stage.functions
+            if stage.sources or stage.is_sorted or stage.sort_values or functions.combine or functions.partition:
+                raise SpecError(f"stage {stage.name}: found a source or an option for pairs, allowed: stored batches")
+        for name in (*stage.parents, *stage.broadcasts):
+            parent = self._stages[name]
+            gives = gives_of(parent.function)
+            if gives == "batches" or (name in stage.parents and parent.stores_batches != (takes == "stored")):
+                found = f"a function that takes {takes!r} after {name}, which gives {gives!r}"
+                raise SpecError(f"stage {stage.name}: found {found}, allowed: 'stored' after 'partitioned', or pairs")
+
+    def _check_known(self, reader: str, names: Sequence[str]) -> None:
+        for name in names:
+            if name not in self._stages:
+                raise SpecError(f"{reader}: found source {name!r}, allowed: {', '.join(self._stages) or 'none yet'}")
+
+
+def label_of(*functions: object) -> str:
+    """Return the names under which `status` shows the functions of a stage. None is skipped."""
+    names = []
+    for function in functions:
+        if is_built_in_reducer(function):
+            names.append(repr(function))
+        elif function is not None:
+            names.append(function_name(function))
+    return ", ".join(dict.fromkeys(names))
+
+
+def is_built_in_reducer(value: object) -> bool:
+    """Return whether a value is one of our reducers. Unlike BuiltinReducer, this includes Collect() and Each()."""
+    return type(value).__module__ == BuiltinReducer.__module__
+
+
+def _feed(stages: _Stages, parent: str, reduce: Stage, *, is_shared: bool) -> str:
+    """Make a parent, or a copy of it, combine and partition its pairs for `reduce`. Return that stage's name."""
+    shuffle = reduce.functions
+    combines = combiner_of(shuffle) is not None
+    if stages[parent].is_reduce and reduce.is_sorted and not combines and not is_shared:
+        return parent  # The stages that `_add_sampling` inserts do the partitioning.
+    if stages[parent].is_reduce or is_shared:
+        from jobrunner.engine.shuffle.repartition import ForwardRows  # Lazy: most jobs copy nothing.
+
+        # A combiner needs pairs. Without one, the rows need not be decoded.
+        parent = _add_copy(stages, parent, forward if combines else ForwardRows())
+    mapping = stages[parent]
+    functions = replace(mapping.functions, reduce=shuffle.reduce, combine=shuffle.combine, partition=shuffle.partition)
+    stages[parent] = replace(mapping, functions=functions, sort_values=reduce.sort_values)
+    return parent
+
+
+def _add_copy(stages: _Stages, parent: str, function: Callable[..., Any]) -> str:
+    """Add a stage that forwards the pairs of another one unchanged, and return its name."""
+    name = f"{parent[:_COPIED_CHARS_MAX]}.{len(stages)}"
+    stages[name] = Stage(name, StageFunctions(function), parents=(parent,), label="repartitioning")
+    return name
+
+
+def _with_sampling(stages: Iterable[Stage]) -> tuple[Stage, ...]:
+    """Insert the stages that choose key ranges before each sorted stage that the submitter does not sample for."""
+    result: list[Stage] = []
+    for stage in stages:
+        if stage.is_sorted and not stage.samples_input:
+            _add_sampling(result, stage)
+        else:
+            result.append(stage)
+    return tuple(result)
+
+
+def _add_sampling(stages: list[Stage], reduce: Stage) -> None:
+    """Append the stages that partition the input of `reduce` by range, then `reduce`. See shuffle/repartition.py."""
+    from jobrunner.engine.shuffle.repartition import ForwardRows, SampleKeys, merge_samples
+
+    reducer = reduce.functions.reduce
+    prefix = reduce.name[:_SAMPLED_CHARS_MAX]
+    suffixes = [""]
+    if len(reduce.parents) > 1:
+        suffixes = [str(position + 1) for position in range(len(reduce.parents))]
+    samples = tuple(f"{prefix}.sample{suffix}" for suffix in suffixes)
+    ranges = tuple(f"{prefix}.ranges{suffix}" for suffix in suffixes)
+    cuts = f"{prefix}.cuts"
+
+    sampling = StageFunctions(SampleKeys(is_composite=isinstance(reducer, Distinct)), reduce=merge_samples)
+    for parent, name in zip(reduce.parents, samples, strict=True):
+        stages.append(Stage(name, sampling, parents=(parent,), label="a sample of the keys"))
+    merging = StageFunctions(reduce=merge_samples)
+    stages.append(Stage(cuts, merging, parents=samples, tasks=1, label="the choice of key ranges"))
+
+    # The parents have already run a combine function. Only a built-in one can fold its rows without decoding them.
+    combine = None
+    if isinstance(reduce.functions.combine, BuiltinReducer):
+        combine = reduce.functions.combine
+    partitioning = StageFunctions(ForwardRows(by_range=True), reduce=reducer, combine=combine)
+    for parent, name in zip(reduce.parents, ranges, strict=True):
+        stage = Stage(
+            name,
+            partitioning,
+            parents=(parent,),
+            broadcasts=(cuts,),
+            sort_values=reduce.sort_values,
+            label="partitioning by range",
+        )
+        stages.append(stage)
+    stages.append(replace(reduce, parents=ranges))

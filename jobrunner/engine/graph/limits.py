@@ -1,0 +1,108 @@
+"""Validation of a job's limits: the resources of each task, and the calls of a map function."""
+
+import re
+from collections.abc import Sequence
+from decimal import Decimal, InvalidOperation
+
+from jobrunner.engine.functions.decorators import is_async, takes_split
+from jobrunner.engine.functions.rate_limit import CONCURRENCY_MAX, RATE_MAX, RATE_MIN, RETRY_DELAY_MAX_S, RETRY_DELAY_S
+from jobrunner.protocol.values import ResourceRequest
+from jobrunner.support.errors import SpecError
+
+CPUS_MAX = 10_000
+GPUS_MAX = 1_000
+MEMORY_MAX = 1 << 50
+_SIZE = re.compile(r"\s*(?P<number>\d+(\.\d+)?)\s*(?P<unit>[a-z]*)\s*", re.IGNORECASE)
+_UNITS = {"": 1, "b": 1} | {
+    name: base**power
+    for power, letter in enumerate("kmgt", 1)
+    for name, base in ((f"{letter}ib", 1024), (f"{letter}i", 1024), (f"{letter}b", 1000))
+}
+
+
+def read_resource_request(
+    cpus: float | None = None, memory: int | str | None = None, gpus: int | None = None
+) -> ResourceRequest:
+    """Validate and return a task's resource request. None means one slot's share. Raises SpecError."""
+    return ResourceRequest(_milli_cpus(cpus), _memory_bytes(memory), _gpus(gpus))
+
+
+def _milli_cpus(cpus: object) -> int:
+    if cpus is None:
+        return 0
+    if isinstance(cpus, bool) or not isinstance(cpus, int | float) or not 0.001 <= cpus <= CPUS_MAX:
+        raise SpecError(f"cpus: found {cpus!r}, allowed: a number of CPUs from 0.001 to {CPUS_MAX}")
+    return round(cpus * 1000)
+
+
+def _gpus(gpus: object) -> int:
+    if gpus is None:
+        return 0
+    if isinstance(gpus, bool) or not isinstance(gpus, int) or not 0 <= gpus <= GPUS_MAX:
+        raise SpecError(f"gpus: found {gpus!r}, allowed: an integer from 0 to {GPUS_MAX}")
+    return gpus
+
+
+def _memory_bytes(memory: object) -> int:
+    if memory is None:
+        return 0
+    size = _parse_size(memory)
+    if not 1 << 20 <= size <= MEMORY_MAX:
+        raise SpecError(f"memory: found {memory!r}, allowed: at least 1 MiB, as 4GiB, 500MB or a number of bytes")
+    return size
+
+
+def _parse_size(size: object) -> int:
+    """Convert a byte count or a string such as "4 GiB" to bytes. Return 0 for any other value."""
+    if isinstance(size, bool) or not isinstance(size, int | str):
+        return 0
+    match = _SIZE.fullmatch(str(size))
+    if match is None:
+        return 0
+    unit = _UNITS.get(match["unit"].lower(), 0)
+    try:
+        return int(Decimal(match["number"]) * unit)
+    except InvalidOperation:
+        return 0
+
+
+def check_call_limits(concurrency: object, rate_limit: object, functions: Sequence[object]) -> None:
+    """Raise SpecError unless these limits are valid for at least one of the map functions. None means no limit."""
+    if concurrency is not None:
+        _check_concurrency(concurrency, functions)
+    if rate_limit is not None:
+        _check_rate_limit(rate_limit, functions)
+
+
+def read_retry_delay(delay: object, *, retries: int) -> float:
+    """Validate and return the seconds before the first retry. None means the default. Raises SpecError."""
+    if delay is None:
+        return RETRY_DELAY_S
+    if isinstance(delay, bool) or not isinstance(delay, int | float) or not 0 <= delay <= RETRY_DELAY_MAX_S:
+        raise SpecError(f"retry_delay: found {delay!r}, allowed: seconds, from 0 to {RETRY_DELAY_MAX_S:g}")
+    if not retries:
+        raise SpecError(f"retry_delay: found {delay!r}, allowed: only with retries=")
+    return float(delay)
+
+
+def _check_concurrency(concurrency: object, functions: Sequence[object]) -> None:
+    if isinstance(concurrency, bool) or not isinstance(concurrency, int) or not 1 <= concurrency <= CONCURRENCY_MAX:
+        raise SpecError(f"concurrency: found {concurrency!r}, allowed: an integer from 1 to {CONCURRENCY_MAX}")
+    if any(is_async(function) and not takes_split(function) for function in functions):
+        return
+    if not functions or any(map(takes_split, functions)):
+        raise SpecError(f"concurrency: found {concurrency}, allowed: only with a function of a record or a batch")
+    if any(function is not functions[0] for function in functions):  # Not all of them may be thread-safe.
+        raise SpecError(
+            f"concurrency: found {concurrency} for several functions that are not async, allowed: for one, "
+            "as in Step(map=function, concurrency=8)"
+        )
+
+
+def _check_rate_limit(rate: object, functions: Sequence[object]) -> None:
+    if isinstance(rate, bool) or not isinstance(rate, int | float) or not RATE_MIN <= rate <= RATE_MAX:
+        raise SpecError(f"rate_limit: found {rate!r}, allowed: calls per second, from {RATE_MIN:g} to {RATE_MAX:g}")
+    # If any function is async, the limit applies only to the async ones.
+    limited = [function for function in functions if is_async(function)] or functions
+    if any(map(takes_split, limited)):
+        raise SpecError("rate_limit: found a @whole_split function, allowed: a function of a record or a batch")

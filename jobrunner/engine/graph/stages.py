@@ -1,0 +1,271 @@
+"""The values of a stage graph. They are immutable, and `builder.py` creates them."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from os import PathLike
+from typing import TYPE_CHECKING, Any, ClassVar
+
+import msgspec
+from msgspec.structs import replace
+
+from jobrunner.data.formats.inputs import InputFormat
+from jobrunner.data.formats.outputs import OutputFormat
+from jobrunner.data.formats.textual.text import Text
+from jobrunner.engine.functions.decorators import (
+    error_policies,
+    gives_of,
+    has_slot_setup,
+    is_batch,
+    takes_of,
+    takes_split,
+    user_functions,
+)
+from jobrunner.engine.functions.rate_limit import CallLimits
+from jobrunner.engine.functions.reducers import BuiltinReducer
+from jobrunner.protocol.values import MAIN_OUTPUT, ResourceRequest
+from jobrunner.support.errors import SpecError
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.spec.plan_values import BadRecordPolicy, InputFile, OnChanged
+
+if TYPE_CHECKING:
+    from jobrunner.data.formats.lakehouse.table import MergeRule
+    from jobrunner.protocol.run_options import Urls
+
+ROLES = ("map", "reduce", "combine", "partition")
+
+
+class Incremental(msgspec.Struct, frozen=True):
+    """The options of a source that reads only the files which its table has not loaded."""
+
+    on_changed: OnChanged = "fail"
+    files: Sequence[InputFile] = ()  # Those files, once the submission has found them.
+
+
+class Source(msgspec.Struct, frozen=True):
+    """One input of a job. Raises SpecError if the map function cannot take the records of the format."""
+
+    urls: "Urls"  # Not validated yet. Empty if each run names them.
+    format: InputFormat
+    map: Callable[..., Any]
+    format_name: str = ""  # Set if the format was given by name. Each such source has its own format object.
+    incremental: Incremental | None = None
+    origin: object = None  # Identifies the source to `JobGraph.replan`.
+
+    def __post_init__(self) -> None:
+        if takes_of(self.map) == "blocks" and type(self.format) is not Text:
+            name = type(self.map).__name__
+            raise SpecError(f"input_format: found {self.format}, allowed: 'text', because {name} reads text")
+        if is_batch(self.map) and self.format.one_record_per_file:
+            raise SpecError("map: found @batch with Files(), allowed: a function of one file, or @whole_split")
+
+    def is_like(self, other: "Source") -> bool:
+        """Return whether two sources have the same format, map function and options."""
+        if self.map is not other.map or self.incremental != other.incremental:
+            return False
+        if self.format_name and self.format_name == other.format_name:
+            return True
+        return self.format == other.format
+
+
+class StageFunctions(msgspec.Struct, frozen=True):
+    """The part of a stage that ships to the workers. A built-in reducer is stored as is.
+
+    Both sides of a shuffle have its `reduce`, `combine` and `partition`, because map tasks combine and partition for
+    the reduce stage.
+    """
+
+    map: Any = None  # None in a reduce stage.
+    reduce: Any = None
+    combine: Any = None
+    partition: Callable[..., int] | None = None  # None: by hash, or by range if the reduce stage is sorted.
+    maps: tuple[Any, ...] = ()  # One for each source of the job, if their map functions differ. Overrides `map`.
+    limits: CallLimits | None = None  # Of the map function.
+
+    def for_source(self, source: int) -> "StageFunctions":
+        """Return the functions for the splits of one source."""
+        if self.maps:
+            return replace(self, map=self.maps[source])
+        return self
+
+    def by_role(self) -> Iterator[tuple[str, Any]]:
+        """Yield each function with the name of the argument of Job that takes it."""
+        for role in ROLES:
+            function = getattr(self, role)
+            if function is not None:
+                yield role, function
+        for function in self.maps:
+            yield "map", function
+
+
+class Stage(msgspec.Struct, frozen=True):
+    """A set of tasks that run the same functions. A map stage has either `sources` or `parents`."""
+
+    name: str
+    functions: StageFunctions
+    sources: tuple[Source, ...] = ()
+    parents: tuple[str, ...] = ()  # Shuffle edges for a reduce stage, and one-to-one edges for a map stage.
+    broadcasts: tuple[str, ...] = ()
+    sort_values: bool = False  # Set on both sides of a shuffle.
+    tasks: int = 0  # Of a reduce stage. 0 means the run's number of reducers.
+    is_sorted: bool = False  # Of a reduce stage: its keys are in order across all tasks, as with TotalOrder().
+    samples_input: bool = False  # Of a sorted stage: the submitter chooses its key ranges, which saves three stages.
+    keeps_order: bool = False  # Of a reduce stage: its parents have partitioned their batches by range.
+    input_bytes: int = 0  # Of a reduce stage that holds its input in memory: the size of that input, if it is known.
+    may_coalesce: bool = False  # Of a reduce stage: one task may read several consecutive partitions.
+    # Of a join: the sides whose rows for one key may be divided among tasks, each as positions in `parents`.
+    sides: tuple[tuple[int, ...], ...] = ()
+    output: str = ""  # The output that it writes, or "" if other stages read it.
+    label: str = ""  # The user's functions that it runs, for display.
+
+    @property
+    def is_reduce(self) -> bool:
+        return self.functions.map is None
+
+    @property
+    def is_inserted(self) -> bool:
+        """True if the builder has added it, to copy or sample rows."""
+        return "." in self.name
+
+    @property
+    def function(self) -> object:
+        """The function that turns the stage's input into its output."""
+        if self.is_reduce:
+            return self.functions.reduce
+        return self.functions.map
+
+    @property
+    def stores_batches(self) -> bool:
+        """True if later stages read record batches from it, and not pairs."""
+        return gives_of(self.function) == "partitioned"
+
+    @property
+    def has_builtin_reducer(self) -> bool:
+        """True for a reduce stage whose partial results can be folded, so that a skewed partition can be split."""
+        return self.is_reduce and isinstance(self.functions.reduce, BuiltinReducer)
+
+    @property
+    def has_partitioner(self) -> bool:
+        """True for a reduce stage whose keys are assigned to its tasks by a function or by range."""
+        return self.is_reduce and (self.is_sorted or self.keeps_order or self.functions.partition is not None)
+
+
+class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
+    """The stages of a job, and the options that apply to all of them. `Job` documents the options."""
+
+    stages: tuple[Stage, ...]  # In topological order, so the first one has sources.
+    outputs: Mapping[str, OutputFormat]  # Those that stages write, including MAIN_OUTPUT.
+    named_outputs: Mapping[str, OutputFormat] = {}  # Those that functions write with `named_output`.
+    schemas: Mapping[str, str] = {}  # The serialized Arrow schemas of the outputs whose stages give a known one.
+    merge_rule: "MergeRule | None" = None  # Set if the last stages merge the rows into a table.
+    expects_pairs: bool = False  # Outputs without any records are written as outputs of pairs.
+    name: str = ""
+    on_error: BadRecordPolicy = "fail"
+    retries: int = 0
+    max_error_rate: float | None = None  # The option of a run.
+    resources: ResourceRequest = ResourceRequest()
+    reuse_processes: bool = False
+    files: Sequence[str | PathLike[str]] = ()
+    archives: Sequence[str | PathLike[str]] = ()
+    requirements: str | PathLike[str] | Sequence[str] = ()
+    depends_on: Sequence[str | PathLike[str]] = ()
+    module: str = ""  # The module that defines the job. Workers import it first.
+    recipe: str = ""  # The calls that make up a dataset. Unlike its stages, they do not depend on the input.
+    # Settings that a front end derives from its own options, as {"section.key": value}. They override all others.
+    settings: Mapping[str, object] = {}
+    # Of a dataset, whose stages depend on its files: compiles it again for the new files of incremental sources, or
+    # for sources that could not be read before. It takes the run's graph, output and settings.
+    replan: "Callable[[JobGraph, str, Settings], JobGraph] | None" = None
+    in_parts: "Callable[[int], JobGraph] | None" = None  # Of a dataset. See `with_reducers`.
+
+    def with_reducers(self, reducers: int | None) -> "JobGraph":
+        """Return the graph for a run with this option. A dataset may need other stages to write as many parts."""
+        if not reducers or self.in_parts is None:
+            return msgspec.structs.replace(self, in_parts=None)
+        other = self.in_parts(reducers)
+        return msgspec.structs.replace(
+            self, stages=other.stages, schemas=other.schemas, replan=other.replan, in_parts=None
+        )
+
+    @property
+    def sources(self) -> tuple[Source, ...]:
+        """The sources of all stages. Listings and plans refer to a source by its index here."""
+        return tuple(source for stage in self.stages for source in stage.sources)
+
+    def source_indexes(self, stage: Stage) -> range:
+        """Return the indexes of the sources that a stage reads."""
+        first = 0
+        for earlier in self.stages:
+            if earlier.name == stage.name:
+                break
+            first += len(earlier.sources)
+        return range(first, first + len(stage.sources))
+
+    @property
+    def has_uniform_inputs(self) -> bool:
+        """True if one stage reads all sources, in the same format and with the same map function."""
+        first, *others = self.sources
+        is_one_stage = not any(stage.sources for stage in self.stages[1:])
+        return is_one_stage and all(first.is_like(other) for other in others)
+
+    @property
+    def first_map(self) -> Any:
+        """The map function of the first stage. The job is named after it."""
+        return self.stages[0].functions.map
+
+    @property
+    def output_format(self) -> OutputFormat:
+        return self.outputs[MAIN_OUTPUT]
+
+    @property
+    def has_reduce(self) -> bool:
+        return any(stage.is_reduce for stage in self.stages)
+
+    @property
+    def samples_input(self) -> bool:
+        return any(stage.samples_input for stage in self.stages)
+
+    def keeps_failed_records(self, stage: Stage) -> bool:
+        """Return whether a function of a stage has `on_error="keep"`."""
+        if self.on_error == "keep" and not stage.is_reduce and not takes_split(stage.function):
+            return True
+        return any(policy.on_error == "keep" for policy in error_policies(stage.function))
+
+    @property
+    def keeps_bad_records(self) -> bool:
+        """True if any function has `on_error="keep"`. The setting `input.bad_records` may keep records too."""
+        return any(map(self.keeps_failed_records, self.stages))
+
+    def user_functions(self) -> Iterator[Any]:
+        """Yield the functions of all stages. A fused chain of a dataset yields the functions that it calls."""
+        for stage in self.stages:
+            for _, function in stage.functions.by_role():
+                yield from user_functions(function)
+
+    @property
+    def keeps_processes(self) -> bool:
+        """True if a process may run several tasks although the job's functions keep state."""
+        return self.reuse_processes or any(map(has_slot_setup, self.user_functions()))
+
+    @property
+    def is_incremental(self) -> bool:
+        return any(source.incremental for source in self.sources)
+
+    def with_sources(self, change: Callable[[Source], Source]) -> "JobGraph":
+        """Return the graph with each source changed."""
+        stages = tuple(replace(stage, sources=tuple(map(change, stage.sources))) for stage in self.stages)
+        return replace(self, stages=stages)
+
+    def with_source(self, source: Source) -> "JobGraph":
+        """Return the graph with one source in place of its uniform ones."""
+        assert self.has_uniform_inputs and source.map is self.first_map
+        first, *others = self.stages
+        return replace(self, stages=(replace(first, sources=(source,)), *others))
+
+
+class FrontEnd:
+    """The base of `Job`, by which lower layers recognize a job without importing that class."""
+
+    __slots__ = ()
+
+    graph: JobGraph
+    # The attributes that hold a user's functions. The object in `job = Job(map=Model())` has no name but `job.map`.
+    function_attributes: ClassVar[tuple[str, ...]] = ()

@@ -1,0 +1,633 @@
+"""Construction of a run's JobPlan, and of the SubmitJob that refers to it, including the locations of the splits.
+
+JobRequest, Division, Shuffling, Code ─► build_plan ─► JobPlan ─► build_job ─► BuiltJob
+"""
+
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Collection, Container, Mapping, Sequence
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+from msgspec.structs import asdict, replace
+
+from jobrunner.data.formats.outputs import OutputFormat
+from jobrunner.data.formats.registry import manifest_entry, with_schema
+from jobrunner.data.formats.textual.text import HadoopText, Lines, Text
+from jobrunner.data.storage.mounts import is_on_overlay
+from jobrunner.engine.graph.stages import JobGraph
+from jobrunner.engine.planner.balancing import with_balancing
+from jobrunner.engine.planner.counts import STAGE_TASKS
+from jobrunner.engine.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan, blob_hash, encode_plan, group_inputs
+from jobrunner.engine.planner.request import JobRequest
+from jobrunner.engine.planner.splits import Division, Split
+from jobrunner.engine.planner.workloads import workloads_of
+from jobrunner.protocol.client import Edge, EdgeKind, HostRules, Keeping, LargeBlob, StageSpec, SubmitJob, check_graph
+from jobrunner.protocol.locations import encode_locations
+from jobrunner.protocol.secret_masking import mask_params
+from jobrunner.protocol.status import limit_note
+from jobrunner.protocol.values import DEFAULT_QUEUE, MAIN_OUTPUT, Priority, TaskKind
+from jobrunner.support.encoding.integers import divide_up
+from jobrunner.support.errors import SpecError
+from jobrunner.support.ids import Hash, StageName
+from jobrunner.support.settings.structs import InputSection, LimitsSection, Settings
+from jobrunner.support.spec.plan_values import (
+    DataHost,
+    Extent,
+    FileRange,
+    FormatEntry,
+    InputFile,
+    InputPlan,
+    OutputPlan,
+    OutputTarget,
+    ShufflePlan,
+)
+
+if TYPE_CHECKING:
+    from jobrunner.data.storage.blobs import Spools
+
+HASH_VERSION = 1  # Duplicates shuffle.partition to avoid importing numpy. A test keeps the two in sync.
+_IN_MEMORY_FACTOR = 4  # With this much memory per input byte, map output stays in the page cache.
+_BUFFERS = 8  # Peak memory as a multiple of the buffer size, reached by Count() over unique keys.
+_PROCESS_BYTES = 64 << 20  # Baseline memory of an attempt, excluding buffers.
+_BUFFER_BYTES_MIN = 65_536
+_SPECULATIVE_MIN = 10
+_WAVES_MAX = 64  # Beyond this many tasks for each slot, small blocks cost more than spilling.
+_LOGGED_SHARE = 16
+_NAME_CHARS_MAX = 26  # Of a stage whose name is part of the name of its side stage.
+_LABEL_CHARS_MAX = 500
+_COMPRESSED = {"none": "", "gzip": ".gz", "zstd": ".zst", "bz2": ".bz2", "deflate": ".deflate", "snappy": ".snappy"}
+_HADOOP_CODECS = ("bz2", "deflate", "snappy")
+
+
+class Code(msgspec.Struct, frozen=True):
+    """Everything that ships with a run, besides its plan."""
+
+    bundle: bytes  # Compressed.
+    spools: "Spools | None" = None  # The large blobs: side files, items and the content of pipes.
+    seeds: tuple[int, ...] = ()  # For the global random number generators.
+
+
+class Shuffling(msgspec.Struct, frozen=True):
+    """The properties of a run's shuffles that depend on its cluster and its input."""
+
+    reducers: int  # Of each reduce stage that has no number of its own.
+    cuts: list[bytes] | None = None  # The encoded key ranges of the stage for which the submitter samples the input.
+    host_bytes: int = 0  # The machine's memory if all workers run on one, and otherwise 0.
+    slots: int = 0  # The slots that coalesced stages should fill, or 0 if that is unknown.
+
+
+class BuiltJob(msgspec.Struct, frozen=True):
+    """A job that is ready to submit: the SubmitJob command and the blobs that it references by hash.
+
+    `blobs` includes the plan even if it is a large blob. All other large blobs are in `spools`.
+    """
+
+    plan: JobPlan
+    blobs: dict[Hash, bytes]
+    submit: SubmitJob
+    graph: JobGraph  # That of the request, unless a dataset was compiled again for its new files.
+    spools: "Spools | None" = None
+
+
+# --- the plan, for workers -------------------------------------------------------------------------------------------
+
+
+def build_plan(
+    request: JobRequest, settings: Settings, target: OutputTarget, division: Division, code: Code, shuffling: Shuffling
+) -> JobPlan:
+    """Build the plan with all limits resolved. Raise SpecError if a stage would have too many tasks."""
+    graph = request.graph
+    if not request.options["reducers"]:
+        graph = _with_tasks_for_input(graph, shuffling.reducers, settings)
+    splits, split_counts, split_limits = _stage_splits(graph, division)
+    _check_task_counts(len(splits), division, shuffling.reducers, settings.limits.tasks_max)
+    sources = input_plans(graph, division.section)
+    formats = {**graph.outputs, **graph.named_outputs}
+    if target.format is not None:  # A table's format, with the layout that the committer has read.
+        formats[MAIN_OUTPUT] = target.format
+
+    regrouped = set[str]()
+    if settings.output.regroup_bytes:
+        regrouped = _regrouped_stages(graph, formats, shuffling.reducers)
+    specs = _stage_specs(graph, split_counts, shuffling.reducers, regrouped)
+    is_in_memory = 0 <= division.bytes * _IN_MEMORY_FACTOR < shuffling.host_bytes
+    stages = _stage_plans(graph, specs, settings, shuffling.cuts, is_in_memory=is_in_memory)
+    stages = _with_write_stages(stages, regrouped, settings.output.regroup_bytes)
+    stages = _with_side_stages(graph, stages, division.section)
+    may_coalesce = not request.options["reducers"]
+    stages = with_balancing(request.graph, stages, settings.shuffle, slots=shuffling.slots, may_coalesce=may_coalesce)
+
+    outputs = _output_plans(request, formats, target, settings.output.compression)
+    entries = tuple(_format_entry(graph, name, output) for name, output in outputs.items())
+    large_blobs = {}
+    if code.spools:
+        large_blobs = {name: spool.hash for name, spool in code.spools.by_name.items()}
+    return JobPlan(
+        job=request.job,
+        name=request.name,
+        code=blob_hash(code.bundle),
+        params=dict(sorted(request.params.items())),
+        inputs=list(division.files),
+        input_paths=group_inputs(division.files, splits),
+        splits=splits,
+        split_limits=tuple(split_limits.items()),
+        stages=stages,
+        sources=tuple(sources),
+        brings_files=bool(graph.files or graph.archives or graph.requirements or large_blobs or graph.keeps_processes),
+        large_blobs=large_blobs,
+        given_reducers=request.options["reducers"],
+        seeds=code.seeds,
+        output=replace(outputs[MAIN_OUTPUT], formats=entries, new_files=request.new_files, key=request.key),
+        outputs=outputs if len(outputs) > 1 else {},
+        named_outputs=tuple(graph.named_outputs),
+        attempt=AttemptPlan(settings.worker.import_timeout_ms, **asdict(settings.attempt)),
+        output_settings=settings.output,
+        storage=settings.storage,
+        merge_files=target.merge_files,
+    )
+
+
+def _with_tasks_for_input(graph: JobGraph, reducers: int, settings: Settings) -> JobGraph:
+    """Give each stage with `input_bytes` so many waves of tasks that they need not spill, within a limit."""
+    waves_max = min(_WAVES_MAX, max(1, STAGE_TASKS // max(1, reducers)))
+    buffer_bytes = _fitting(settings.shuffle.buffer_bytes_max, settings.attempt.memory_bytes)
+    stages = []
+    for stage in graph.stages:
+        if stage.input_bytes:
+            waves = min(divide_up(stage.input_bytes, reducers * buffer_bytes), waves_max)
+            stage = replace(stage, tasks=min(waves * reducers, settings.limits.tasks_max))
+        stages.append(stage)
+    return replace(graph, stages=tuple(stages))
+
+
+def input_plans(graph: JobGraph, section: InputSection) -> list[InputPlan]:
+    """Return the plan for reading each source."""
+    first = InputPlan(
+        format=None,
+        on_error=graph.on_error,
+        retries=graph.retries,
+        max_error_rate=graph.max_error_rate,
+        **asdict(section),
+    )
+    return [replace(first, format=source.format) for source in graph.sources]
+
+
+def _stage_splits(graph: JobGraph, division: Division) -> tuple[Splits, dict[str, int], dict[int, int]]:
+    """Return the job's splits, how many of them each stage with sources reads, and the record limits of splits."""
+    splits = list[Split]()
+    counts = dict[str, int]()
+    limits = dict[int, int]()
+    for stage in graph.stages:
+        if not stage.sources:
+            continue
+        first = len(splits)
+        for source in graph.source_indexes(stage):
+            splits += division.splits[source]
+            if division.last_records and division.splits[source]:
+                limits[len(splits) - 1] = division.last_records[source]
+        if len(splits) == first:  # With one empty split, a stage without input needs no special handling.
+            splits.append([])
+        counts[stage.name] = len(splits) - first
+    return Splits.pack(splits), counts, limits
+
+
+def _check_task_counts(maps: int, division: Division, reducers: int, tasks_max: int) -> None:
+    """Raise SpecError if a number of tasks exceeds the limit, and name the option or setting that caused it."""
+    if maps > tasks_max and division.wanted_tasks > tasks_max:
+        raise SpecError(f"mappers: found {maps} map tasks, allowed: at most {tasks_max} (limits.tasks_max)")
+    if maps > tasks_max:
+        raise SpecError(
+            f"input.split_bytes: found {division.section.split_bytes}, which makes {maps} map tasks, "
+            f"allowed: at most {tasks_max} tasks (limits.tasks_max)"
+        )
+    if reducers > tasks_max:
+        raise SpecError(f"reducers: found {reducers}, allowed: at most {tasks_max} (limits.tasks_max)")
+
+
+def _output_plans(
+    request: JobRequest, formats: Mapping[str, OutputFormat], target: OutputTarget, compression: str
+) -> dict[str, OutputPlan]:
+    """Return the plan of each output. `compression` applies only to line-based formats."""
+    if compression != "none" and not any(format.is_text for format in formats.values()):
+        found = f"{compression} with {type(formats[MAIN_OUTPUT]).__name__}"
+        raise SpecError(f"output.compression: found {found}, allowed: only with line-based formats")
+    plans = {name: _output_plan(request, format, target, compression) for name, format in formats.items()}
+    for name, schema in request.graph.schemas.items():
+        plans[name] = with_schema(plans[name], schema)
+    return plans
+
+
+def _format_entry(graph: JobGraph, name: str, output: OutputPlan) -> FormatEntry:
+    entry = manifest_entry(name, output.format)
+    return replace(entry, schema=output.schema, expects_pairs=graph.expects_pairs)
+
+
+def _output_plan(request: JobRequest, format: OutputFormat, target: OutputTarget, compression: str) -> OutputPlan:
+    if format.is_text and compression in _HADOOP_CODECS and not isinstance(format, Text | Lines | HadoopText):
+        allowed = "gzip or zstd, which programs that read tables understand"
+        raise SpecError(f"output.compression: found {compression} with {type(format).__name__}, allowed: {allowed}")
+    extension = format.extension
+    if format.is_text:
+        extension += _COMPRESSED[compression]
+    return OutputPlan(
+        target.url,
+        request.options["if_exists"],
+        format,
+        extension,
+        commit=target.commit,
+        can_create=target.can_create,
+        can_swap=target.can_swap,
+        can_withdraw=target.can_withdraw,
+        not_promised=target.not_promised,
+        limit=request.limit,
+        is_on_overlay=is_on_overlay(target.url),
+        is_printed=request.is_printed,
+    )
+
+
+def _regrouped_stages(graph: JobGraph, formats: Mapping[str, OutputFormat], reducers: int) -> set[str]:
+    """Return the stages whose rows are regrouped, since each of their tasks would write a file to each partition.
+
+    Those are the stages that follow a shuffle by hash. With a partitioner, the user has chosen the part of each row.
+    """
+    hashed = set[str]()
+    regrouped = set[str]()
+    for stage in graph.stages:
+        if stage.is_reduce:
+            is_hashed = not stage.has_partitioner and (stage.tasks or reducers) > 1
+        else:
+            is_hashed = not hashed.isdisjoint(stage.parents)
+        if is_hashed:
+            hashed.add(stage.name)
+            if stage.output and formats[stage.output].partitioning():
+                regrouped.add(stage.name)
+    return regrouped
+
+
+def _stage_specs(
+    graph: JobGraph, split_counts: Mapping[str, int], reducers: int, regrouped: Collection[str]
+) -> list[StageSpec]:
+    """Return the stages with their task counts, as the masters see them. Raise SpecError if the graph is invalid.
+
+    `split_counts` has the number of splits of each stage with sources. The `regrouped` stages are not final, and
+    need `_with_write_stages`.
+    """
+    specs: dict[str, StageSpec] = {}
+    splits = 0
+    for stage in graph.stages:
+        kind = TaskKind.MAP
+        edge_kind = EdgeKind.ONE_TO_ONE
+        first_split = 0
+        if stage.is_reduce:
+            kind = TaskKind.REDUCE
+            edge_kind = EdgeKind.SHUFFLE
+            tasks = stage.tasks or reducers
+        elif stage.parents:
+            tasks = specs[stage.parents[0]].tasks
+        else:
+            tasks = split_counts[stage.name]
+            first_split = splits
+            splits += tasks
+        edges = [Edge(StageName(parent), edge_kind) for parent in stage.parents]
+        edges += [Edge(StageName(parent), EdgeKind.BROADCAST) for parent in stage.broadcasts]
+        specs[stage.name] = StageSpec(
+            name=StageName(stage.name),
+            kind=kind,
+            tasks=tasks,
+            final=bool(stage.output),
+            edges=tuple(edges),
+            first_split=first_split,
+            output=stage.output or MAIN_OUTPUT,
+        )
+    check_graph(list(specs.values()))
+    for name in regrouped:
+        specs[name] = replace(specs[name], final=False)
+    return list(specs.values())
+
+
+def _stage_plans(
+    graph: JobGraph, specs: list[StageSpec], settings: Settings, cuts: list[bytes] | None, *, is_in_memory: bool
+) -> list[StagePlan]:
+    """Add to each stage what workers need to run it."""
+    shuffles: dict[str, ShufflePlan] = {}
+    readers = dict[str, int]()  # For each source of a shuffle edge, the number of tasks that read it.
+    maps = {stage.name for stage in graph.stages if not stage.is_reduce}
+    for stage, spec in zip(graph.stages, specs, strict=True):
+        if spec.tasks > settings.limits.tasks_max:
+            allowed = f"at most {settings.limits.tasks_max} (limits.tasks_max)"
+            raise SpecError(f"stage {stage.name}: found {spec.tasks} tasks, allowed: {allowed}")
+        if stage.is_reduce:
+            partitions = spec.tasks
+        elif spec.final:
+            partitions = 0
+        else:
+            partitions = 1
+        shuffles[stage.name] = plan_shuffle(
+            settings,
+            reducers=partitions,
+            hash_version=HASH_VERSION,
+            sort_values=stage.sort_values,
+            cuts=cuts if stage.samples_input else None,
+            is_in_memory=is_in_memory,
+        )
+        if stage.is_reduce:  # Its parents partition their output for it.
+            shuffles |= dict.fromkeys(maps.intersection(stage.parents), shuffles[stage.name])
+            readers |= dict.fromkeys(stage.parents, spec.tasks)
+    plans = []
+    parts = Counter[str]()
+    for stage, spec in zip(graph.stages, specs, strict=True):
+        first_partition = 0
+        first_part = 0
+        if spec.final:
+            first_partition = parts.total()
+            first_part = parts[spec.output]
+            parts[spec.output] += spec.tasks
+        batch_partitions = 0
+        if stage.stores_batches:
+            batch_partitions = readers.get(stage.name, 1)
+        plan = StagePlan(
+            **asdict(spec),
+            shuffle=shuffles[spec.name],
+            first_partition=first_partition,
+            first_part=first_part,
+            batch_partitions=batch_partitions,
+        )
+        plans.append(plan)
+    return plans
+
+
+def _with_write_stages(stages: list[StagePlan], regrouped: Container[str], regroup_bytes: int) -> list[StagePlan]:
+    """Append a final stage for each regrouped stage, to write its rows."""
+    result = list(stages)
+    for position, stage in enumerate(stages):
+        if stage.name in regrouped:
+            result[position] = replace(stage, regroup_bytes=regroup_bytes)
+            result.append(_side_stage(result, position, "write", stage.tasks, stage.output))
+    return result
+
+
+def _with_side_stages(graph: JobGraph, stages: list[StagePlan], section: InputSection) -> list[StagePlan]:
+    """Append a final stage for each stage that writes block files, to write its named outputs and kept records.
+
+    Such rows are stored in additional partitions of the block file, so they are lost and recomputed with it.
+    """
+    result = list(stages)
+    output = next(iter(graph.named_outputs), MAIN_OUTPUT)
+    for position, stage in enumerate(graph.stages):
+        plan = stages[position]
+        if plan.has_results or stage.has_builtin_reducer:
+            continue
+        keeps_unread = bool(stage.sources) and section.bad_records == "keep"
+        if not (graph.named_outputs or keeps_unread or graph.keeps_failed_records(stage)):
+            continue
+        tasks = 1  # Enough for bad records, which are only copied.
+        if graph.named_outputs and not stage.is_reduce:
+            tasks = plan.shuffle.reducers
+        result[position] = replace(plan, side_partitions=tasks)
+        result.append(_side_stage(result, position, "named", tasks, output))
+    return result
+
+
+def _side_stage(stages: Sequence[StagePlan], position: int, suffix: str, tasks: int, output: str) -> StagePlan:
+    """Return a stage to follow all `stages`, which writes the rows that the one at `position` has stored."""
+    parent = stages[position]
+    prefix = str(parent.name)
+    if len(prefix) > _NAME_CHARS_MAX:
+        prefix = str(position)
+    return StagePlan(
+        name=StageName(f"{prefix}.{suffix}"),
+        kind=TaskKind.REDUCE,
+        tasks=tasks,
+        final=True,
+        edges=(Edge(parent.name, EdgeKind.SHUFFLE),),
+        output=output,
+        is_side=True,
+        first_partition=sum(stage.tasks for stage in stages if stage.final),
+        shuffle=replace(parent.shuffle, reducers=tasks, sort_values=False, cuts=None),
+    )
+
+
+def plan_shuffle(
+    settings: Settings,
+    *,
+    reducers: int,
+    hash_version: int,
+    sort_values: bool = False,
+    cuts: list[bytes] | None = None,
+    is_in_memory: bool = False,
+) -> ShufflePlan:
+    """Plan one shuffle. `cuts` are the encoded range boundaries, or None for hash partitioning.
+
+    If the shuffle `is_in_memory`, its rows reach neither a disk nor a network, so compressing them would not pay off.
+    """
+    shuffle = settings.shuffle
+    compression = shuffle.compression
+    if compression == "auto":
+        compression = "none" if is_in_memory else "lz4"
+    resolved: dict[str, Any] = asdict(shuffle) | {
+        "buffer_bytes_max": _fitting(shuffle.buffer_bytes_max, settings.attempt.memory_bytes),
+        "fetch_bytes_max": _fitting(shuffle.fetch_bytes_max, settings.attempt.memory_bytes),
+        "compression": compression,
+    }
+    return ShufflePlan(reducers=reducers, hash_version=hash_version, sort_values=sort_values, cuts=cuts, **resolved)
+
+
+def _fitting(buffer_bytes: int, attempt_bytes: int) -> int:
+    """Cap a buffer size to fit in an attempt's memory. `attempt_bytes` is 0 if the job sets no limit.
+
+    The planner fixes this for all attempts, because the buffer size determines which rows are combined and every
+    attempt of a map must write the same rows.
+    """
+    if not attempt_bytes:
+        return buffer_bytes
+    return min(buffer_bytes, max(_BUFFER_BYTES_MIN, (attempt_bytes - _PROCESS_BYTES) // _BUFFERS))
+
+
+def with_splits(plan: JobPlan, files: list[InputFile], splits: Mapping[str, Sequence[list[FileRange]]]) -> JobPlan:
+    """Return a plan with other splits for each stage that reads any, and with the task counts that follow."""
+    stages = dict[str, StagePlan]()
+    parts = Counter[str]()
+    splits_before = 0
+    for stage in plan.stages:
+        tasks = stage.tasks
+        first_split = 0
+        if stage.reads_splits:
+            tasks = len(splits[stage.name])
+            first_split = splits_before
+            splits_before += tasks
+        elif stage.one_to_one:
+            tasks = stages[stage.one_to_one[0]].tasks
+        first_partition = 0
+        first_part = 0
+        if stage.final:
+            first_partition = parts.total()
+            if not stage.is_side:
+                first_part = parts[stage.output]
+            parts[stage.output] += tasks
+        stages[stage.name] = replace(
+            stage, tasks=tasks, first_split=first_split, first_partition=first_partition, first_part=first_part
+        )
+    packed = Splits.pack(split for stage in plan.stages for split in splits.get(stage.name, ()))
+    paths = group_inputs(files, packed)
+    return replace(plan, inputs=files, splits=packed, stages=list(stages.values()), input_paths=paths)
+
+
+# --- the command, for masters ----------------------------------------------------------------------------------------
+
+
+def build_job(
+    request: JobRequest,
+    settings: Settings,
+    plan: JobPlan,
+    code: Code,
+    *,
+    shown_sources: tuple[str, ...],
+    submitted_ms: int,
+) -> BuiltJob:
+    """Encode a plan, and build the command that submits it. Raise SpecError if the job is too large.
+
+    `shown_sources` appear in `status`, so they have no secrets.
+    """
+    options = request.options
+    plan_blob = encode_plan(plan)
+    not_promised = tuple(plan.output.not_promised)
+    if request.limit:
+        not_promised += (limit_note(request.limit),)
+    fills_slots = options["mappers"] or all(workload.fills_slots for workload in workloads_of(request.graph))
+    submit = SubmitJob(
+        job=plan.job,
+        name=plan.name,
+        output=plan.output.url,
+        plan=blob_hash(plan_blob),
+        code=plan.code,
+        stages=[stage.spec for stage in plan.stages],
+        failures_max=settings.attempt.failures_max,
+        submitted_ms=submitted_ms,
+        user=request.user,
+        not_promised=not_promised,
+        bad_records_max=plan.input.count_max,
+        max_error_rate=plan.input.max_error_rate,
+        params=mask_params({name: str(value) for name, value in request.params.items()}),
+        command=request.command,
+        speculative_max=_speculative_max(settings, sum(stage.tasks for stage in plan.stages)),
+        sources=shown_sources,
+        lock_service=settings.output.external_lock,
+        rules=_host_rules(plan, settings),
+        large_blobs=_large_blobs(plan_blob, code.bundle, code.spools, settings.limits),
+        keeps=_keeps(plan),
+        key=request.key,
+        labels={StageName(stage.name): _shortened(stage.label) for stage in request.graph.stages},
+        is_split_by_size=not fills_slots,
+        queue=options["queue"] or DEFAULT_QUEUE,
+        priority=Priority(options["priority"]),
+        slots_max=options["slots_max"] or 0,
+        resources=replace(request.graph.resources, memory_bytes=settings.attempt.memory_bytes),
+    )
+    return BuiltJob(
+        plan=plan,
+        blobs={plan.code: code.bundle, submit.plan: plan_blob},
+        submit=submit,
+        graph=request.graph,
+        spools=code.spools,
+    )
+
+
+def _keeps(plan: JobPlan) -> Keeping | None:
+    if plan.resume is not None and plan.resume.checkpoint:
+        return Keeping.CHECKPOINT
+    if plan.resume is not None and plan.resume.bytes_max:
+        return Keeping.WORKERS
+    return None
+
+
+def _shortened(label: str) -> str:
+    label = label.encode(errors="replace").decode()  # A file name may be in any encoding.
+    if len(label) <= _LABEL_CHARS_MAX:
+        return label
+    return f"{label[: _LABEL_CHARS_MAX - 3]}..."
+
+
+def _host_rules(plan: JobPlan, settings: Settings) -> HostRules:
+    attempt = settings.attempt
+    return HostRules(plan.input_paths, attempt.losses_max, attempt.access_timeout_ms, settings.output.commit_timeout_ms)
+
+
+def _speculative_max(settings: Settings, tasks: int) -> int:
+    """Return how many speculative attempts the job may start."""
+    percent = settings.attempt.speculation_percent
+    if not percent:
+        return 0
+    return max(_SPECULATIVE_MIN, tasks * percent // 100)
+
+
+def logged_bytes_max(limits: LimitsSection) -> int:
+    """Return the size above which a plan or the splits of an input become a large blob."""
+    return limits.job_bytes_max // _LOGGED_SHARE
+
+
+def _large_blobs(plan: bytes, code: bytes, spools: "Spools | None", limits: LimitsSection) -> tuple[LargeBlob, ...]:
+    """Return the blobs that bypass the log. Raise SpecError if the job is too large."""
+    if len(code) > limits.job_bytes_max:
+        raise SpecError(
+            f"limits.job_bytes_max: found code of {len(code)} bytes, allowed: at most {limits.job_bytes_max}; check "
+            "for large values in the functions' globals or closures, and ship them with files= instead; or raise the "
+            "limit (--set limits.job_bytes_max=N; a running cluster's is in its cluster.toml)"
+        )
+    sizes = {}
+    if spools:
+        sizes = {spool.hash: spool.size for spool in spools.by_name.values()}
+    if len(plan) > min(logged_bytes_max(limits), limits.job_bytes_max - len(code)):
+        if spools:
+            spools.check_room("input", len(plan))
+        sizes[blob_hash(plan)] = len(plan)
+    return tuple(LargeBlob(*blob) for blob in sizes.items())
+
+
+# --- the preferred hosts of each split, which are those of its files' extents ----------------------------------------
+
+Extents = Mapping[int, Sequence[Extent]]  # By file index, sorted by offset.
+_TINY_BYTES = 1 << 20  # Below this size, running the whole job on any one worker beats data locality.
+_END = attrgetter("end")
+
+
+def hosts_of_split(ranges: Sequence[FileRange], extents: Extents) -> list[DataHost]:
+    """Return the hosts that store most of a split, best first. Each has more than half as many bytes as the best.
+
+    A private host is returned alone, however little it stores, because it may be the only one that can run the task.
+    """
+    held: dict[DataHost, int] = {}
+    for file_range in ranges:
+        of_file = extents.get(file_range.file, ())
+        end = file_range.start + file_range.length
+        for position in range(bisect_right(of_file, file_range.start, key=_END), len(of_file)):
+            extent = of_file[position]
+            if extent.start >= end:
+                break
+            size = min(end, extent.end) - max(file_range.start, extent.start)
+            for host in extent.hosts:
+                if host.is_private:
+                    return [host]
+                held[host] = held.get(host, 0) + size
+    best = sorted(held, key=held.__getitem__, reverse=True)
+    return [host for host in best if 2 * held[host] > held[best[0]]]
+
+
+def with_locations(built: BuiltJob, extents: Extents, *, bytes_max: int) -> BuiltJob:
+    """Attach split locations to the job, if any are known and their blob fits in `bytes_max`."""
+    is_tiny = len(built.plan.splits) == 1 and sum(file.bytes for file in built.plan.inputs) <= _TINY_BYTES
+    if is_tiny and not any(host.is_private for host in hosts_of_split(built.plan.splits[0], extents)):
+        return built
+    blobs = dict(built.blobs)
+    submit = built.submit
+    for position, stage in enumerate(submit.stages):
+        if not (stage.reads_splits and extents):
+            continue
+        splits = range(stage.first_split, stage.first_split + stage.tasks)
+        blob = encode_locations(hosts_of_split(built.plan.splits[split], extents) for split in splits)
+        if 0 < len(blob) <= bytes_max:
+            name = blob_hash(blob)
+            blobs[name] = blob
+            submit = submit.located(name, position)
+    return replace(built, blobs=blobs, submit=submit)

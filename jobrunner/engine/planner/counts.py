@@ -1,0 +1,68 @@
+"""The split size and the number of reducers that follow from the size of a job's input.
+
+    input     split     maps      reducers (at least)
+    100 GB    32 MiB    2,981     94
+    1 TB      256 MiB   3,726     466
+    10 TB     512 MiB   18,627    2,329
+    100 TB    512 MiB   186,265   23,284
+
+A shuffle has one block for each map and reducer, so both kinds of task grow with the input: otherwise the number of
+blocks would grow with its square. The size alone gives a plan that works on any cluster, even one without workers yet.
+Free slots only raise the number of tasks.
+"""
+
+from collections.abc import Callable
+
+from jobrunner.support.encoding.integers import divide_up
+from jobrunner.support.settings.structs import InputSection
+
+SPLITS_PER_SLOT = 4  # Minimum for larger splits, so that the last one is a small fraction of the job's run time.
+STAGE_TASKS = 4_096  # Beyond this many tasks in a stage, larger tasks are preferred to more of them.
+
+_SPLIT_BYTES = InputSection().split_bytes
+_LARGE_SPLIT_BYTES = 512 << 20  # A larger split would make a task too expensive to lose.
+_SMALL_SPLIT_BYTES = 4 << 20  # Python takes about a second to shuffle such a split, far longer than to start a task.
+_SMALL_INPUT_SPLITS = 4
+_LIMIT_SHARE = 4  # Splits fill only this part of limits.tasks_max, because the ends of files add further ones.
+_REDUCER_BYTES_MIN = 1 << 30
+_SPLITS_PER_REDUCER = 8
+
+
+def split_bytes_for(input_bytes: int, *, slots: Callable[[], int], tasks_max: int) -> int:
+    """Return the default split size for an input. `slots` is called only for a large one."""
+    size = _SPLIT_BYTES
+    while size < _LARGE_SPLIT_BYTES and divide_up(input_bytes, size) > STAGE_TASKS:
+        if divide_up(input_bytes, 2 * size) < SPLITS_PER_SLOT * slots():
+            break
+        size *= 2
+    while divide_up(input_bytes, size) > max(1, tasks_max // _LIMIT_SHARE):
+        size *= 2
+    return size
+
+
+def small_split_bytes(input_bytes: int) -> int:
+    """Return the split size for a small input whose maps are slow, and lose nothing by being small.
+
+    It ignores the slots, so that a resumed run has the same splits on any cluster.
+    """
+    size = _SPLIT_BYTES
+    if input_bytes < 2 * _SMALL_SPLIT_BYTES:
+        return size
+    while size > _SMALL_SPLIT_BYTES and divide_up(input_bytes, size) < _SMALL_INPUT_SPLITS:
+        size //= 2
+    return size
+
+
+def default_reducers(input_bytes: int, *, slots: int, tasks_max: int, earlier: int = 0) -> int:
+    """Return the number of reducers of a run that gives none: one for each slot, in as many waves as the input needs.
+
+    `earlier` is the number that this function gave the run which is resumed, or 0. It is kept unless the input has more
+    than doubled, because any other number would discard all map output.
+    """
+    split_bytes = split_bytes_for(input_bytes, slots=lambda: 0, tasks_max=tasks_max)
+    reducer_bytes = max(_REDUCER_BYTES_MIN, _SPLITS_PER_REDUCER * split_bytes)
+    least = max(1, divide_up(input_bytes, reducer_bytes))
+    if 2 * earlier >= least:
+        return earlier
+    wave = max(1, slots)
+    return min(divide_up(least, wave) * wave, tasks_max)

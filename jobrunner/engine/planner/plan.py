@@ -1,0 +1,456 @@
+"""The JobPlan, its encoding as a blob, and the grouping of input files into paths.
+
+The client builds the plan once, and workers fetch it by hash. Masters never decode it, because SubmitJob has everything
+they need. A long list of files is stored apart from the plan, so that each task can fetch only its own split.
+"""
+
+import hashlib
+import math
+import sys
+import zlib
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import lru_cache
+from itertools import accumulate, chain, groupby, pairwise
+from operator import sub
+
+import msgspec
+
+from jobrunner.data.formats.registry import describe_format
+from jobrunner.data.storage.urls import shown_url
+from jobrunner.protocol.client import EdgeKind, StageSpec
+from jobrunner.protocol.values import BAD_RECORDS, INPUT_PATHS_MAX, MAIN_OUTPUT, InputPath, TaskKind
+from jobrunner.support.encoding.integers import from_little_endian, little_endian
+from jobrunner.support.errors import CorruptData, SpecError
+from jobrunner.support.ids import AttemptId, Hash, StageName
+from jobrunner.support.settings.structs import AttemptSection, StorageSection
+from jobrunner.support.spec.params import Params
+from jobrunner.support.spec.plan_values import (
+    CommitPlan,
+    FileRange,
+    InputFile,
+    InputPlan,
+    NewFiles,
+    OutputPlan,
+    PlannedFormat,
+    PlanValue,
+    ShufflePlan,
+)
+
+_PLAN_BYTES_MAX = 1 << 28  # Limit on the decompressed size, which excludes a stored listing.
+
+
+class Splits(PlanValue, array_like=True, frozen=True):
+    """The byte ranges of each map task, stored in columns so that a million tasks take tens of kilobytes.
+
+    Each column is a delta-encoded, zlib-compressed array of 64-bit little-endian integers.
+    """
+
+    ends: bytes  # Cumulative number of byte ranges at the end of each split.
+    file: bytes  # `file`, `start` and `length` each have one value per byte range.
+    start: bytes
+    length: bytes
+
+    @classmethod
+    def pack(cls, splits: Iterable[list[FileRange]]) -> "Splits":
+        ends = array("q")
+        file = array("q")
+        start = array("q")
+        length = array("q")
+        for split in splits:
+            for file_range in split:
+                file.append(file_range.file)
+                start.append(file_range.start)
+                length.append(file_range.length)
+            ends.append(len(file))
+        return cls(*map(_pack_column, (ends, file, start, length)))
+
+    def __len__(self) -> int:
+        return len(_columns(self)[0])
+
+    def __getitem__(self, partition: int) -> list[FileRange]:
+        """Return the byte ranges of one split. The first call decompresses all columns."""
+        ends, file, start, length = _columns(self)
+        first = ends[partition - 1] if partition else 0
+        return [FileRange(file[row], start[row], length[row]) for row in range(first, ends[partition])]
+
+    def files(self) -> list[int]:
+        """Return the indices of the files that some split reads, in order."""
+        return list(dict.fromkeys(_columns(self)[1]))
+
+    def reading(self, first: int, end: int) -> range:
+        """Return the partitions that read files `first` to `end - 1`, some of which must be in a split."""
+        ends, file, _, _ = _columns(self)
+        first_row = bisect_left(file, first)
+        end_row = bisect_left(file, end)
+        return range(bisect_right(ends, first_row), bisect_left(ends, end_row) + 1)
+
+    def __iter__(self) -> Iterator[list[FileRange]]:
+        return (self[partition] for partition in range(len(self)))
+
+
+def _pack_column(column: "array[int]") -> bytes:
+    differences = array("q", map(sub, column, chain((0,), column)))
+    return zlib.compress(little_endian(differences), 1)
+
+
+@lru_cache(maxsize=4)
+def _columns(splits: Splits) -> "tuple[array[int], array[int], array[int], array[int]]":
+    return (_unpack(splits.ends), _unpack(splits.file), _unpack(splits.start), _unpack(splits.length))
+
+
+def _unpack(packed: bytes) -> "array[int]":
+    differences = from_little_endian("q", _inflate(packed, bytes_max=sys.maxsize))
+    return array("q", accumulate(differences))
+
+
+def _inflate(data: bytes, *, bytes_max: int) -> bytes:
+    """Decompress data. Raise CorruptData if it is corrupt or exceeds `bytes_max`."""
+    inflater = zlib.decompressobj()
+    try:
+        whole = inflater.decompress(data, bytes_max)
+    except zlib.error as error:
+        raise CorruptData(f"cannot read the plan: {error}") from None
+    if not inflater.eof:
+        raise CorruptData(f"the plan is truncated or larger than {bytes_max} bytes")
+    return whole
+
+
+class TaskSplit(PlanValue, array_like=True, frozen=True):
+    """The input of one map task."""
+
+    number: int
+    files: list[InputFile]
+    ranges: list[FileRange]  # Their `file` is an index into `files`.
+    file_numbers: list[int]  # The index of each of `files` in `JobPlan.inputs`.
+
+    @property
+    def source(self) -> int:
+        """The index of the input that the split belongs to."""
+        if not self.files:
+            return 0
+        return self.files[0].source
+
+
+class StoredListing(PlanValue, frozen=True):
+    """The large blobs that replace a plan's files and splits, if there are more than `limits.plan_entries_max`."""
+
+    splits: Hash  # A file of records (see `storage.record_files`), with one TaskSplit for each split.
+    whole: Hash  # The result of `encode_listing`. Only the publisher and `replay` need it.
+    journal: Hash | None  # The run's own record for a store of finished work, which lists all splits too.
+    path_files: tuple[InputFile, ...]
+
+
+class _Listing(PlanValue, frozen=True):
+    inputs: list[InputFile]
+    splits: Splits
+    new_files: NewFiles | None
+
+
+class AttemptPlan(AttemptSection, frozen=True):
+    """The job's `attempt` settings."""
+
+    import_timeout_ms: int  # The only `worker` setting that a job chooses for itself.
+
+
+class StagePlan(StageSpec, frozen=True, kw_only=True):
+    """A stage as workers see it: its place in the graph, and how to run its tasks."""
+
+    shuffle: ShufflePlan  # How a map stage partitions its output, or how the input of a reduce stage is partitioned.
+    first_partition: int = 0  # Of a final stage: the number of tasks in all earlier final stages.
+    first_part: int = 0  # Of a final stage: the number of tasks in earlier stages that write the same output.
+    header_partitions: int = 0  # 1 if the reducers' partitions in a block file are followed by one with only headers.
+    # In a job with named outputs, a block file has this many more partitions for their rows. A side stage reads those.
+    side_partitions: int = 0
+    # If nonzero, the stage stores the rows of all outputs for a side stage, by partition directory. See the setting.
+    regroup_bytes: int = 0
+    # If nonzero, its block files hold record batches instead of pairs, in this many partitions.
+    batch_partitions: int = 0
+
+    @property
+    def has_results(self) -> bool:
+        """True if the stage's function yields the records of an output, whether or not the stage writes the files."""
+        return self.final or self.regroup_bytes > 0
+
+    @property
+    def output_partitions(self) -> int:
+        """The number of partitions in the stage's block files, before those for headers and for its side stage."""
+        if self.has_results:
+            return 0
+        if self.batch_partitions:
+            return self.batch_partitions
+        if self.kind is TaskKind.REDUCE:
+            return 1
+        return self.shuffle.reducers
+
+    @property
+    def one_to_one(self) -> list[StageName]:
+        """The parents of which each task reads one task."""
+        return [edge.source for edge in self.edges if edge.kind is EdgeKind.ONE_TO_ONE]
+
+    @property
+    def spec(self) -> StageSpec:
+        """The fields that masters need."""
+        return StageSpec(*msgspec.structs.astuple(self)[: len(StageSpec.__struct_fields__)])
+
+
+class Fingerprint(PlanValue, frozen=True):
+    """The code and settings that determine a stage's output. A stage that reads splits has one for each input."""
+
+    stage: str
+    source: int
+    parts: dict[str, str]  # Hashes, by the name that messages use.
+    variables: tuple[str, ...] = ()  # The environment variables that the stage or its ancestors may read.
+    uses_position: bool = False  # Its output may depend on a task's number.
+    frame: str = ""  # A hash of what must be unchanged even with `ignore_code_changes`.
+    files: tuple[str, ...] = ()  # The data files that the code names, which a native library may read.
+
+
+class ResumePlan(PlanValue, frozen=True, omit_defaults=True):
+    """Where a run keeps its finished work, and which work it reuses. See the package `resume`."""
+
+    lineage: str
+    run: str
+    bytes_max: int  # Of the local store. 0: keep nothing there.
+    checkpoint: str = ""  # A canonical URL.
+    slots: int = 0  # The slot count that the plan is sized for, or 0 if it does not depend on that.
+    reducers: int = 0  # The default number of reducers, or 0 if the run uses none.
+    fingerprints: tuple[Fingerprint, ...] = ()
+    classes: tuple[str, ...] = ()  # The names of the classes that rows refer to by number.
+    class_order: tuple[int, ...] = ()  # This field and the next are the arguments of `order_classes`.
+    memo_classes: int = 0
+    journals: tuple[tuple[str, str], ...] = ()  # Pairs of a store's URL and a file in the lineage's directory.
+    # By stage and partition: an index into `journals`, and the offset and length of the task's record.
+    reusable: dict[str, list[tuple[int, int, int] | None]] = msgspec.field(default_factory=dict)
+    environments: dict[str, dict[str, str]] = msgspec.field(default_factory=dict)  # Of those tasks, by id.
+    # By stage: the `FinishedTask.opened` of its ancestors. A change can reorder their rows, which digests ignore.
+    opened: dict[str, list[tuple[str, str]]] = msgspec.field(default_factory=dict)
+    checkpoint_key: str = ""  # Signs the files in the checkpoint, unless that is a private directory.
+
+    def record_of(self, attempt: AttemptId) -> tuple[int, int, int] | None:
+        """Return the location of the record that an attempt may reuse."""
+        if attempt.stage in self.reusable:
+            return self.reusable[attempt.stage][attempt.partition]
+        return None
+
+    @property
+    def variables(self) -> tuple[str, ...]:
+        """The environment variables that any stage may read."""
+        return tuple(dict.fromkeys(name for one in self.fingerprints for name in one.variables))
+
+
+class JobPlan(CommitPlan, frozen=True):
+    """Everything that a worker needs to run any attempt of the job, except the code.
+
+    With a `listing`, workers get no `inputs` and `splits`. Tasks therefore use only `split` and `path_files`.
+    """
+
+    name: str
+    code: Hash  # Hash of the code bundle.
+    params: Params
+    splits: Splits  # One for each task of the stages that read the job's input.
+    stages: list[StagePlan]  # In topological order.
+    sources: tuple[InputPlan, ...]  # Indexed by `InputFile.source`.
+    attempt: AttemptPlan
+    storage: StorageSection = msgspec.field(default_factory=StorageSection)
+    brings_files: bool = False  # The job has side files, packages or state that must be isolated from other jobs.
+    input_paths: tuple[InputPath, ...] = ()
+    # The large blobs that tasks read, by name. A worker stores them next to the plan.
+    large_blobs: dict[str, Hash] = msgspec.field(default_factory=dict)
+    split_limits: tuple[tuple[int, int], ...] = ()  # (split, how many of its records are read), for a trial run.
+    given_reducers: int | None = None  # The option of the run, on which the stages of a dataset depend.
+    seeds: tuple[int, ...] = ()  # Seeds for the global random number generators.
+    # The outputs by name, each a subdirectory of `output` with its own format. Empty if the job has only one.
+    outputs: dict[str, OutputPlan] = msgspec.field(default_factory=dict)
+    named_outputs: tuple[str, ...] = ()  # Those of `outputs` that functions write with `named_output`.
+    resume: ResumePlan | None = None  # None: the job keeps no finished work.
+    merge_files: bytes = b""  # As in OutputTarget.
+    listing: StoredListing | None = None
+    own_split: TaskSplit | None = None  # With a `listing`: the split of the attempt that a slot is running.
+
+    @property
+    def input(self) -> InputPlan:
+        """The plan of the first input. Its bad-record policy applies to the whole job."""
+        return self.sources[0]
+
+    @property
+    def path_files(self) -> tuple[InputFile, ...]:
+        """One file of each of `input_paths`."""
+        if self.listing is not None:
+            return self.listing.path_files
+        return tuple(self.inputs[path.file] for path in self.input_paths)
+
+    @property
+    def replay_blobs(self) -> list[Hash]:
+        """The large blobs that `replay` needs next to the plan."""
+        blobs = list(self.large_blobs.values())
+        if self.listing is not None:
+            blobs.append(self.listing.whole)
+        return blobs
+
+    def split(self, number: int) -> TaskSplit:
+        """Return a split. Raises IndexError if it is in a stored listing, and was not fetched."""
+        if self.own_split is not None and self.own_split.number == number:
+            return self.own_split
+        positions = dict[int, int]()
+        ranges = []
+        for file_range in self.splits[number]:
+            position = positions.setdefault(file_range.file, len(positions))
+            ranges.append(FileRange(position, file_range.start, file_range.length))
+        files = [_for_task(self.inputs[file]) for file in positions]
+        return TaskSplit(number, files, ranges, list(positions))
+
+    def split_for(self, attempt: AttemptId) -> TaskSplit | None:
+        """Return the split that an attempt reads, or None if its stage reads no splits."""
+        if not self.reads_split(attempt):
+            return None
+        return self.split(self.split_of(attempt))
+
+    def reads_split(self, attempt: AttemptId) -> bool:
+        stage = self.find_stage(attempt.stage)
+        return stage is not None and stage.reads_splits
+
+    def with_formats(self, convert: Callable[[int | str, PlannedFormat], PlannedFormat]) -> "JobPlan":
+        """Return a copy with converted formats. `convert` also receives the input's index or the output's name."""
+        replace = msgspec.structs.replace
+        return replace(
+            self,
+            sources=tuple(replace(one, format=convert(index, one.format)) for index, one in enumerate(self.sources)),
+            output=replace(self.output, format=convert(MAIN_OUTPUT, self.output.format)),
+            outputs={name: replace(one, format=convert(name, one.format)) for name, one in self.outputs.items()},
+        )
+
+    def find_stage(self, name: StageName) -> StagePlan | None:
+        """Return a stage, or None for the commit stages that the masters add."""
+        return next((stage for stage in self.stages if stage.name == name), None)
+
+    def stage(self, name: StageName) -> StagePlan:
+        stage = self.find_stage(name)
+        assert stage is not None, name
+        return stage
+
+    def split_of(self, attempt: AttemptId) -> int:
+        """Return the index of the split that an attempt reads."""
+        return self.stage(attempt.stage).first_split + attempt.partition
+
+    def output_of(self, attempt: AttemptId) -> OutputPlan:
+        """Return the output that an attempt of a final stage writes."""
+        return self.outputs.get(self.stage(attempt.stage).output, self.output)
+
+    def output_partition(self, attempt: AttemptId) -> int:
+        """Return the job-wide partition number that the committer uses for an attempt of a final stage."""
+        return self.stage(attempt.stage).first_partition + attempt.partition
+
+    def part_number(self, attempt: AttemptId, output: str) -> int:
+        """Return the number in the names of the parts that an attempt writes to an output."""
+        stage = self.stage(attempt.stage)
+        if stage.is_side or output in (BAD_RECORDS, *self.named_outputs):  # Tasks of all final stages write those.
+            return self.output_partition(attempt)
+        return stage.first_part + attempt.partition
+
+
+def _for_task(file: InputFile) -> InputFile:
+    """Drop the starts of all the file's splits, which each of them would otherwise repeat."""
+    if not file.starts:
+        return file
+    return msgspec.structs.replace(file, starts=())
+
+
+_decoder = msgspec.msgpack.Decoder(JobPlan)
+_encoder = msgspec.msgpack.Encoder(order="deterministic")
+
+
+def encode_plan(plan: JobPlan) -> bytes:
+    """Encode and compress a plan. Raise SpecError if workers would reject its size."""
+    if plan.listing is not None:
+        plan = _with_lists(plan, _Listing(inputs=[], splits=Splits.pack([]), new_files=None))
+    encoded = _encoder.encode(plan.with_formats(lambda _, format: describe_format(format)))
+    if len(encoded) >= _PLAN_BYTES_MAX:
+        found = f"a plan of {len(encoded) >> 20} MiB with {len(plan.inputs)} files"
+        raise SpecError(f"limits.plan_entries_max: found {found}, allowed: {_PLAN_BYTES_MAX >> 20} MiB")
+    return zlib.compress(encoded, 1)
+
+
+def decode_plan(data: bytes) -> JobPlan:
+    """Decode a plan. Raise CorruptData or msgspec.MsgspecError if the data is invalid."""
+    return _decoder.decode(_inflate(data, bytes_max=_PLAN_BYTES_MAX))
+
+
+def encode_split(split: TaskSplit) -> bytes:
+    return _encoder.encode(split)
+
+
+def with_own_split(plan: JobPlan, encoded: bytes) -> JobPlan:
+    """Return a worker's plan with a result of `encode_split`."""
+    return msgspec.structs.replace(plan, own_split=msgspec.msgpack.decode(encoded, type=TaskSplit))
+
+
+def encode_listing(plan: JobPlan) -> bytes:
+    """Encode the fields that `encode_plan` omits from a plan with a stored listing."""
+    listing = _Listing(inputs=plan.inputs, splits=plan.splits, new_files=plan.output.new_files)
+    return zlib.compress(_encoder.encode(listing), 1)
+
+
+def with_whole_listing(plan: JobPlan, encoded: bytes) -> JobPlan:
+    """Return a worker's plan with a result of `encode_listing`. Raises as `decode_plan` does."""
+    return _with_lists(plan, msgspec.msgpack.decode(_inflate(encoded, bytes_max=sys.maxsize), type=_Listing))
+
+
+def _with_lists(plan: JobPlan, listing: _Listing) -> JobPlan:
+    output = msgspec.structs.replace(plan.output, new_files=listing.new_files)
+    return msgspec.structs.replace(plan, inputs=listing.inputs, splits=listing.splits, output=output)
+
+
+def blob_hash(data: bytes) -> Hash:
+    """Return a blob's name: the hexadecimal SHA-256 digest of its bytes."""
+    return Hash(hashlib.sha256(data).hexdigest())
+
+
+# A job's input files are grouped by directory. Workers report access, and masters track it, per group.
+
+
+def group_inputs(files: Sequence[InputFile], splits: Splits) -> tuple[InputPath, ...]:
+    """Group consecutive files into at most INPUT_PATHS_MAX paths, at the deepest directory level that fits.
+
+    Only external files that are in some split count, because no task needs access to the others.
+    """
+    numbers = [number for number in splits.files() if files[number].is_external]
+    by_directory = groupby(numbers, key=lambda number: files[number].url.rpartition("/")[0])
+    runs = [(directory.split("/"), next(run)) for directory, run in by_directory]
+    depth = max((len(parts) for parts, _ in runs), default=0)
+    while len(runs) > INPUT_PATHS_MAX and depth > 1:
+        depth -= 1
+        shorter = [(parts[:depth], first) for parts, first in runs]
+        merged = [next(run) for _, run in groupby(shorter, key=lambda run: run[0])]
+        if len(merged) == 1:  # Many sibling directories, some of which may be mount points.
+            break
+        runs = merged
+    stride = max(1, math.ceil(len(runs) / INPUT_PATHS_MAX))
+    firsts = [first for _, first in runs[::stride]]
+    paths = []
+    for first, end in pairwise([*firsts, len(files)]):
+        own = numbers[bisect_left(numbers, first) : bisect_left(numbers, end)]
+        url = _common_path([files[number].url for number in own])
+        if len(firsts) > 1:
+            partitions = splits.reading(first, end)
+        else:
+            partitions = range(len(splits))
+        paths.append(InputPath(shown_url(url), first, partitions.start, partitions.stop))
+    return tuple(paths)
+
+
+def _common_path(urls: Sequence[str]) -> str:
+    """Return the leading components that all URLs share, or the first URL if they share none."""
+    shared = []
+    # Whatever the least and the greatest URL share, those between them share too.
+    for least, greatest in zip(min(urls).split("/"), max(urls).split("/"), strict=False):
+        if least != greatest:
+            break
+        shared.append(least)
+    return "/".join(shared) or urls[0]
+
+
+def path_of_file(paths: Sequence[InputPath], file: int) -> int:
+    """Return the index of the job path that contains an input file. Path 0 is the output."""
+    return max(1, bisect_right(paths, file, key=lambda path: path.file))

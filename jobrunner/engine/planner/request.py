@@ -1,0 +1,61 @@
+"""JobRequest: one run of a stage graph. `client.submission.preparation.make_request` validates and creates it."""
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+import msgspec
+from msgspec.structs import replace
+
+from jobrunner.data.formats.inputs import InputFormat
+from jobrunner.engine.graph.stages import JobGraph
+from jobrunner.support.ids import JobId
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.spec.job_key import JobKey
+from jobrunner.support.spec.plan_values import NewFiles
+
+if TYPE_CHECKING:
+    from jobrunner.protocol.run_options import SubmitOptions
+    from jobrunner.support.spec.params import Params
+
+
+class JobRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """One run of a job: its graph, its validated options, and the values that are derived from both."""
+
+    graph: JobGraph  # As this run executes it: the options `input` and `items` have replaced the job's own sources.
+    options: "SubmitOptions"  # Complete: an option that was not given has its default.
+    job: JobId  # New for each run.
+    key: JobKey | None = None  # Set if the option `job_id` is given.
+    name: str
+    input: tuple[tuple[str, ...], ...]  # The URLs of each source.
+    output: str
+    user: str
+    command: str  # Displayed by `status`, so it has no secrets.
+    new_files: NewFiles | None = None  # Those of incremental sources, once `prepare` has found them.
+    is_printed: bool = False  # The output is temporary: the caller prints or returns its records.
+
+    def sources(self) -> Iterator[tuple[tuple[str, ...], InputFormat]]:
+        """Yield the URLs and the format of each source."""
+        for urls, source in zip(self.input, self.graph.sources, strict=True):
+            yield urls, source.format
+
+    @property
+    def params(self) -> "Params":
+        params: Params = self.options["params"] or {}  # type: ignore[assignment]  # Validation has converted the values.
+        return params
+
+    @property
+    def limit(self) -> int:
+        """The number of records that a trial reads of each source, or 0 for a full run."""
+        return self.options["limit"] or 0
+
+
+def job_settings(graph: JobGraph, settings: Settings) -> Settings:
+    """Return the settings with the values that the job itself sets."""
+    overrides = dict(graph.settings)
+    if graph.resources.memory_bytes:
+        overrides["attempt.memory_bytes"] = graph.resources.memory_bytes
+    for key, value in overrides.items():
+        section_name, _, name = key.partition(".")
+        section = replace(getattr(settings, section_name), **{name: value})
+        settings = replace(settings, **{section_name: section})
+    return settings

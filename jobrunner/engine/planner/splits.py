@@ -1,0 +1,494 @@
+"""The division of a job's input into splits, one for each map task. `plan_splits` makes every such decision.
+
+How many tasks an input gets:
+
+    `mappers` is given                          that many tasks, shared by the inputs
+    a class with `setup_slot()`                 ten for each slot, so that a kill loses a tenth of the work
+    items, Files(), or an async function        a multiple of the slots, however small the input
+    a dataset's Parquet files                   a multiple of the slots, if each task still gets enough to read
+    otherwise                                   one task for each `input.split_bytes`, which grows as in `counts.py`
+
+Where a file may be cut:
+
+    its format chooses                          at the offsets that the format returns
+    large compressed text                       into equal shares of the text, if slots would otherwise be idle
+    small, and the number of tasks is given     into equal shares of its records
+    otherwise                                   at any byte, unless its format forbids it
+
+Row groups that a dataset's filter rules out count as if they were not in their file.
+
+Each byte belongs to exactly one byte range, and ranges are in file order. Files are read only through a `FileProbe`.
+"""
+
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from itertools import pairwise
+from typing import Protocol
+
+import msgspec
+from msgspec.structs import replace
+
+from jobrunner.data.formats.inputs import SHARED_BYTES_MAX, FileInputFormat, InputFormat, ReadContext, ScanWork
+from jobrunner.data.formats.registry import is_built_in
+from jobrunner.data.formats.textual.lines import LineFormat
+from jobrunner.data.storage.urls import compression_of
+from jobrunner.engine.planner.counts import SPLITS_PER_SLOT, small_split_bytes, split_bytes_for
+from jobrunner.support.encoding.integers import divide_up
+from jobrunner.support.settings.structs import InputSection, LimitsSection
+from jobrunner.support.spec.plan_values import FileRange, InputFile
+
+Split = list[FileRange]
+
+_SLOP_TENTHS = 11  # The last byte range of a file may be up to 1.1 times split_bytes.
+_SLACK_SHARE = 8  # If the number of tasks is given, a split may miss its size by 1/8 to keep a file whole.
+_CUT_SHARE = 4  # If the number of tasks is given, a file of less than 1/4 of a task's bytes stays whole.
+_TINY_FILE_BYTES = 1 << 20  # Reading all of such a file takes less time than starting a task.
+_SPLIT_FACTOR_MAX = 4  # For work that is cheap for each byte, splits are up to this many times as large.
+_SMALL_SPLITS_PER_SLOT = 10  # A kill loses the running task of each slot, which is this fraction of its work.
+_SMALL_SPLITS_MAX = 1_000  # Each may write a file, so a large cluster gets fewer for each slot.
+_SMALL_SPLIT_BYTES_MIN = 32  # Smaller ones would often have no record.
+_SCAN_BYTES_MIN = 4 << 20  # A scan is not spread over the slots in smaller splits than this.
+_FILES_UNLIMITED = 1 << 30
+_RANGES_MAX = {"gzip": 64, "xz": 16, "bz2": 16}  # With n ranges, a file is decompressed about n / 2 times.
+# A file is not examined if it fits in a split at this compression ratio. The higher one applies if its name shows that
+# it is compressed, since repetitive text such as a log shrinks a lot.
+_RATIO_MAX = 16
+_NAMED_RATIO_MAX = 4_096
+
+
+class Workload(msgspec.Struct, frozen=True, kw_only=True):
+    """The format of one input, and the needs of the functions that process it."""
+
+    format: InputFormat
+    fills_slots: bool = False  # The size of the input says little about the work.
+    prefers_small_splits: bool = False  # Repeating a task costs much more than starting one.
+    prefers_large_splits: bool = False
+    shuffles_every_pair: bool = False  # A function of one record makes pairs, which nothing combines.
+    takes_split: bool = False  # The function may rely on seeing a compressed or small file whole.
+    may_share_records: bool = True  # Several tasks may divide the records of a small file.
+    scan: ScanWork | None = None
+
+
+class SplitRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """Everything but the listing that decides a job's splits."""
+
+    workloads: Sequence[Workload]  # One for each input.
+    section: InputSection
+    slots: Callable[[], int]  # Asks the masters, so it is called only if the splits depend on it.
+    mappers: int | None = None
+    slots_max: int | None = None
+    tasks_max: int = LimitsSection().tasks_max
+
+    def split_bytes(self, size: int) -> int:
+        """Return the split size for an input of `size` bytes. One that the user has set stays as it is."""
+        if self.section.split_bytes != InputSection().split_bytes:
+            return self.section.split_bytes
+        return split_bytes_for(size, slots=self.usable_slots, tasks_max=self.tasks_max)
+
+    def wanted_tasks(self, source: int, size: int | None = None) -> int:
+        """Return the least number of tasks for an input of `size` bytes, or 0 if `split_bytes` decides."""
+        if self.mappers:
+            return divide_up(self.mappers, len(self.workloads))
+        workload = self.workloads[source]
+        if not workload.fills_slots:
+            return 0
+        slots = self.usable_slots()
+        if not workload.prefers_small_splits:
+            return slots
+        tasks_max = _SMALL_SPLITS_MAX
+        if size is not None:
+            tasks_max = min(tasks_max, size // _SMALL_SPLIT_BYTES_MIN)
+        return slots * max(1, min(_SMALL_SPLITS_PER_SLOT, tasks_max // slots))
+
+    def scan_tasks(self, size: int, work: ScanWork) -> int:
+        """Return the number of tasks for a dataset's scan of `size` bytes, or 0 if the user has set `split_bytes`."""
+        if self.section.split_bytes != InputSection().split_bytes:
+            return 0
+        read_bytes = int(size * max(work.share, 1 / _SPLIT_FACTOR_MAX))
+        tasks = max(1, divide_up(read_bytes, self.split_bytes(read_bytes)))
+        tasks_max = max(1, min(work.groups, size // _SCAN_BYTES_MIN))
+        if tasks >= tasks_max:
+            return tasks_max
+        slots = self.usable_slots()
+        return min(tasks_max, divide_up(tasks, slots) * slots)
+
+    def usable_slots(self) -> int:
+        slots = self.slots()
+        return max(1, min(slots, self.slots_max or slots))
+
+
+class Division(msgspec.Struct, frozen=True, kw_only=True):
+    """A job's input, divided into splits."""
+
+    files: Sequence[InputFile]  # The listing, with a note on each file that is not simply cut by bytes.
+    splits: Sequence[Sequence[Split]]  # For each input. No split is empty, so an empty input has none.
+    section: InputSection  # With the limits that were applied.
+    wanted_tasks: int = 0  # The sum over the inputs of files.
+    has_whole_files: bool = False  # Some file cannot be cut.
+    last_records: Sequence[int] = ()  # In a trial, the records to read from the last split of each input.
+
+    @property
+    def bytes(self) -> int:
+        """The size of the input. A file of unknown size counts as -1."""
+        return sum(file.bytes for file in self.files)
+
+    @property
+    def data_bytes(self) -> int:
+        """The size of what the tasks read, as far as it is known. It includes the data behind opaque splits."""
+        return sum(max(0, file.text_bytes or file.wanted_bytes) for file in self.files)
+
+
+class FileProbe(Protocol):
+    """The questions that only a file's content can answer."""
+
+    def whole_files(self, files: Sequence[InputFile], format: InputFormat, context: ReadContext) -> set[int]:
+        """Return the positions of the files that cannot be cut. Raises SpecError if one does not match the format."""
+
+    def split_starts(self, file: InputFile, format: FileInputFormat, context: ReadContext) -> Sequence[int]:
+        """Return the offsets at which a format that chooses its splits starts them."""
+
+    def compressed_text(self, file: InputFile, codecs: Container[str]) -> tuple[str, int] | None:
+        """Return the file's codec and the estimated size of its text, if it has one of `codecs` and can be cut."""
+
+
+def plan_splits(listed: Sequence[InputFile], request: SplitRequest, probe: FileProbe) -> Division:
+    """Divide the `listed` files, which are sorted by input. Raises SpecError if a file does not match its format."""
+    section = _effective_section(listed, request)
+    by_source = [list[InputFile]() for _ in request.workloads]
+    for file in listed:
+        by_source[file.source].append(file)
+    task_counts = _task_counts(by_source, request, section.split_bytes)
+    cutter = _Cutter(probe, section, slots=request.slots, input_bytes=_known_bytes(listed))
+
+    files = list[InputFile]()
+    splits = list[list[Split]]()
+    has_whole_files = False
+    for workload, own, tasks in zip(request.workloads, by_source, task_counts, strict=True):
+        marked, whole = cutter.mark(own, workload, tasks)
+        numbered = dict(enumerate(marked, start=len(files)))
+        whole_numbers = {len(files) + position for position in whole}
+        if workload.scan and not tasks:
+            tasks = request.scan_tasks(_stored_bytes(marked), workload.scan)
+        own_splits = _splits_of(numbered, whole_numbers, workload.format, tasks, section)
+        splits.append([[_in_file(piece, numbered[piece.file]) for piece in split] for split in own_splits])
+        files += marked
+        has_whole_files |= bool(whole)
+    return Division(
+        files=files, splits=splits, section=section, wanted_tasks=sum(task_counts), has_whole_files=has_whole_files
+    )
+
+
+def read_context(section: InputSection, tasks: int) -> ReadContext:
+    """Return the context in which the submitter calls a format."""
+    return ReadContext(
+        split_bytes=section.split_bytes, tasks=tasks, encoding=section.encoding, line_bytes_max=section.line_bytes_max
+    )
+
+
+# --- 1. how many tasks ------------------------------------------------------------------------------------------------
+
+
+def _effective_section(listed: Sequence[InputFile], request: SplitRequest) -> InputSection:
+    """Adapt the limits of a split to the job. A limit that the user has set stays as it is."""
+    section = request.section
+    default = InputSection()
+    split_bytes = request.split_bytes(_stored_bytes(listed))
+    prefers_large_splits = all(workload.prefers_large_splits for workload in request.workloads)
+    if section.split_bytes == default.split_bytes and prefers_large_splits:
+        large_bytes = _large_split_bytes(section.split_bytes, sum(file.bytes for file in listed), request.slots)
+        split_bytes = max(split_bytes, large_bytes)
+    if split_bytes == default.split_bytes and all(workload.shuffles_every_pair for workload in request.workloads):
+        split_bytes = small_split_bytes(_stored_bytes(listed))
+    return replace(section, split_bytes=split_bytes, split_files_max=_files_max(request))
+
+
+def _files_max(request: SplitRequest) -> int:
+    """Return the limit on the files in a split. `mappers` overrides the default."""
+    files_max = request.section.split_files_max
+    if request.mappers and files_max == InputSection().split_files_max:
+        return _FILES_UNLIMITED
+    return files_max
+
+
+def _large_split_bytes(split_bytes: int, input_bytes: int, slots: Callable[[], int]) -> int:
+    """Double the split size for as long as each slot still gets several splits."""
+    size = split_bytes
+    while size < split_bytes * _SPLIT_FACTOR_MAX:
+        splits = divide_up(input_bytes, 2 * size)
+        # The first test spares small inputs the request to the masters.
+        if splits < SPLITS_PER_SLOT or splits < SPLITS_PER_SLOT * slots():
+            break
+        size *= 2
+    return size
+
+
+def _task_counts(by_source: Sequence[Sequence[InputFile]], request: SplitRequest, split_bytes: int) -> list[int]:
+    """Return the number of tasks for each input. It is 0 if `split_bytes` decides, or the format already has."""
+    sizes = dict[int, int]()
+    other_tasks = 0
+    for source, files in enumerate(by_source):
+        if isinstance(request.workloads[source].format, FileInputFormat):
+            sizes[source] = _stored_bytes(files)
+        else:
+            other_tasks += len(files)
+    total_bytes = sum(sizes.values())
+
+    counts = [0] * len(by_source)
+    for source, size in sizes.items():
+        wanted = request.wanted_tasks(source, size)
+        if request.mappers and total_bytes:
+            counts[source] = max(1, round((request.mappers - other_tasks) * size / total_bytes))
+        elif request.mappers:
+            counts[source] = wanted
+        elif wanted:
+            for_bytes = divide_up(size, split_bytes)
+            for_files = divide_up(len(by_source[source]), request.section.split_files_max)
+            slots = request.usable_slots()
+            counts[source] = divide_up(max(for_bytes, for_files, wanted), slots) * slots
+    return counts
+
+
+# --- 2. where files may be cut ----------------------------------------------------------------------------------------
+
+
+class _Cutter:
+    """Notes in each `InputFile` how it is cut, if not by bytes, because its readers need to know."""
+
+    def __init__(self, probe: FileProbe, section: InputSection, *, slots: Callable[[], int], input_bytes: int) -> None:
+        self._probe = probe
+        self._section = section
+        self._slots = slots
+        self._input_bytes = input_bytes
+
+    def mark(self, files: list[InputFile], workload: Workload, tasks: int) -> tuple[list[InputFile], set[int]]:
+        """Return the files of one input with their notes, and the positions of those that stay whole."""
+        format = workload.format
+        context = read_context(self._section, tasks)
+        if not tasks:
+            files = self._with_ranges(
+                files, workload, split_bytes=context.split_bytes, slots=self._slots, total_bytes=self._input_bytes
+            )
+        if isinstance(format, FileInputFormat) and format.chooses_splits:
+            return self._with_starts(files, format, context), set()
+        if tasks and isinstance(format, FileInputFormat) and not format.one_record_per_file:
+            return self._mark_for_tasks(files, workload, format, context)
+        return files, self._probe.whole_files(files, format, context)
+
+    def _mark_for_tasks(
+        self, files: list[InputFile], workload: Workload, format: FileInputFormat, context: ReadContext
+    ) -> tuple[list[InputFile], set[int]]:
+        task_bytes = _task_bytes(files, context.tasks)
+        files = self._with_ranges(
+            files, workload, split_bytes=task_bytes, slots=lambda: context.tasks, total_bytes=_known_bytes(files)
+        )
+        # Only files above `split_bytes` are certain to be examined, so only those may be cut.
+        whole_bytes_max = task_bytes // _CUT_SHARE
+        whole = self._probe.whole_files(files, format, replace(context, split_bytes=whole_bytes_max))
+        marked = list(files)
+        for position, file in enumerate(files):
+            if file.bytes <= whole_bytes_max:
+                whole.add(position)
+            elif workload.may_share_records and _is_small(file, format, is_whole=position in whole):
+                # Dividing by records is more even than by bytes, and works for every format.
+                marked[position] = replace(file, by_records=True, ranges=0, text_bytes=0)
+                whole.discard(position)
+        return marked, whole
+
+    def _with_starts(self, files: list[InputFile], format: FileInputFormat, context: ReadContext) -> list[InputFile]:
+        if context.tasks:
+            context = replace(context, split_bytes=_task_bytes(files, context.tasks))
+        whole = self._probe.whole_files(files, format, context)
+        marked = []
+        for position, file in enumerate(files):
+            starts = self._probe.split_starts(file, format, context)
+            if position in whole:
+                starts = starts[:1]
+            marked.append(replace(file, starts=tuple(starts)))
+        return marked
+
+    def _with_ranges(
+        self,
+        files: list[InputFile],
+        workload: Workload,
+        *,
+        split_bytes: int,
+        slots: Callable[[], int],
+        total_bytes: int,
+    ) -> list[InputFile]:
+        """Set `ranges` for compressed text files that would otherwise leave slots idle.
+
+        Each task decompresses the text before its range too. If all start at once, none takes longer than a single
+        task would, so a file gets no more ranges than its share of the slots.
+        """
+        format = workload.format
+        is_plain_lines = isinstance(format, LineFormat) and is_built_in(format) and format.allows_splits
+        if workload.takes_split or not is_plain_lines:
+            return files
+        marked = list(files)
+        for position, file in enumerate(files):
+            ratio_max = _NAMED_RATIO_MAX if compression_of(file.url) else _RATIO_MAX
+            if file.bytes * ratio_max < split_bytes:
+                continue
+            share = int(slots() * file.bytes / total_bytes + 0.25)
+            if share < 2:
+                continue
+            found = self._probe.compressed_text(file, _RANGES_MAX)
+            if found is None:
+                continue
+            codec, text_bytes = found
+            ranges = min(share, round(text_bytes / split_bytes), _RANGES_MAX[codec])
+            if ranges > 1:
+                marked[position] = replace(file, ranges=ranges, text_bytes=text_bytes)
+        return marked
+
+
+def _is_small(file: InputFile, format: FileInputFormat, *, is_whole: bool) -> bool:
+    """Return True if several tasks may each read all of a file. The limit is higher if no other cut is even."""
+    has_no_cut = is_whole and not file.ranges
+    if has_no_cut or format.has_large_blocks:
+        return file.wanted_bytes <= SHARED_BYTES_MAX
+    return file.bytes <= _TINY_FILE_BYTES
+
+
+# --- 3. the splits ----------------------------------------------------------------------------------------------------
+
+
+def _splits_of(
+    files: Mapping[int, InputFile], whole: Container[int], format: InputFormat, tasks: int, section: InputSection
+) -> Iterable[Split]:
+    """Return the splits of one input, whose `files` are given by their index in the plan."""
+    if not isinstance(format, FileInputFormat):
+        return [[FileRange(number, 0, 1)] for number in files]
+    if any(file.starts for file in files.values()):
+        return _chosen_splits(files)
+    if tasks:
+        return _even_splits(files, whole, tasks, section, are_records=format.one_record_per_file)
+    return _sized_splits(files, whole, section)
+
+
+def _chosen_splits(files: Mapping[int, InputFile]) -> Iterator[Split]:
+    for number, file in files.items():
+        for start, end in pairwise((*file.starts, abs(file.bytes))):
+            yield [FileRange(number, start, end - start)]
+
+
+def _sized_splits(files: Mapping[int, InputFile], whole: Container[int], section: InputSection) -> Iterator[Split]:
+    """Cut large files and combine small ones, into splits of `split_bytes`. An empty file is in no split."""
+    split = Split()
+    filled = 0
+    for piece in _sized_pieces(files, whole, section.split_bytes):
+        is_full = filled + piece.length > section.split_bytes or len(split) >= section.split_files_max
+        if split and (is_full or piece.start):
+            yield split
+            split = []
+            filled = 0
+        split.append(piece)
+        filled += piece.length
+    if split:
+        yield split
+
+
+def _sized_pieces(files: Mapping[int, InputFile], whole: Container[int], split_bytes: int) -> Iterator[FileRange]:
+    for number, file in files.items():
+        if file.ranges:
+            yield from _pieces(number, file)
+            continue
+        size = abs(file.wanted_bytes)
+        start = 0
+        while (size - start) * 10 > split_bytes * _SLOP_TENTHS and number not in whole:
+            yield FileRange(number, start, split_bytes)
+            start += split_bytes
+        if size > start:
+            yield FileRange(number, start, size - start)
+
+
+def _even_splits(
+    files: Mapping[int, InputFile], whole: Container[int], tasks: int, section: InputSection, *, are_records: bool
+) -> Iterator[Split]:
+    """Yield about `tasks` splits of similar size, or fewer if the files cannot be cut.
+
+    If the files `are_records`, none is cut, empty ones count, and their number weighs as much as their size.
+    """
+    if are_records:
+        per_file = _stored_bytes(files.values()) // max(1, len(files)) + 1
+        cuttable = set[int]()
+    else:
+        per_file = 0
+        cuttable = {number for number, file in files.items() if number not in whole and not file.ranges}
+    pieces = list[FileRange]()
+    for number, file in files.items():
+        if file.bytes or are_records:
+            pieces += _pieces(number, file)
+
+    left = sum(piece.length + per_file for piece in pieces)  # Includes `split`.
+    split = Split()
+    filled = 0
+    for done, uncut_piece in enumerate(pieces):
+        piece = uncut_piece
+        while True:
+            target = divide_up(left, tasks)
+            room = target - filled
+            slack = target // _SLACK_SHARE
+            if piece.file in cuttable:
+                is_full = room <= slack
+            else:
+                is_needed_later = not cuttable and len(pieces) - done < tasks
+                is_full = is_needed_later or 2 * room < piece.length + per_file
+            is_closed = (is_full and tasks > 1) or len(split) >= section.split_files_max
+            if split and (is_closed or piece.start):
+                yield split
+                split = []
+                left -= filled
+                filled = 0
+                tasks = max(1, tasks - 1)
+            elif piece.file in cuttable and piece.length > room + slack:
+                split.append(FileRange(piece.file, piece.start, room))
+                piece = FileRange(piece.file, piece.start + room, piece.length - room)
+                filled = target
+            else:
+                break
+        split.append(piece)
+        filled += piece.length + per_file
+    if split:
+        yield split
+
+
+def _pieces(number: int, file: InputFile) -> list[FileRange]:
+    """Return a file as one range, or as the equal ranges of a compressed file that several tasks read."""
+    size = abs(file.wanted_bytes)
+    if not file.ranges:
+        return [FileRange(number, 0, size)]
+    offsets = sorted({size * step // file.ranges for step in range(file.ranges + 1)})
+    return [FileRange(number, start, end - start) for start, end in pairwise(offsets)]
+
+
+def _in_file(piece: FileRange, file: InputFile) -> FileRange:
+    """Convert a range of a file's wanted bytes to a range of all its bytes."""
+    if not file.spans:
+        return piece
+    start = _offset_in_file(piece.start, file)
+    end = _offset_in_file(piece.start + piece.length, file)
+    return FileRange(piece.file, start, end - start)
+
+
+def _offset_in_file(wanted_offset: int, file: InputFile) -> int:
+    if file.by_records or not wanted_offset:
+        return wanted_offset * file.bytes // file.wanted_bytes
+    left = wanted_offset
+    for start, end in file.spans:
+        if left < end - start:
+            return start + left
+        left -= end - start
+    return file.bytes
+
+
+def _stored_bytes(files: Iterable[InputFile]) -> int:
+    """Return the size of the files. An unknown size counts as 1 byte, so that such a file gets a range."""
+    return sum(abs(file.wanted_bytes) for file in files)
+
+
+def _known_bytes(files: Iterable[InputFile]) -> int:
+    return sum(max(0, file.bytes) for file in files)
+
+
+def _task_bytes(files: Iterable[InputFile], tasks: int) -> int:
+    return max(1, _stored_bytes(files) // tasks)

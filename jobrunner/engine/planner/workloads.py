@@ -1,0 +1,77 @@
+"""The needs of a job's functions that affect its splits. `splits.py` makes the decisions."""
+
+from collections.abc import Callable
+
+from jobrunner.engine.functions.decorators import (
+    has_slot_setup,
+    is_async,
+    is_batch,
+    is_fused,
+    stops_early,
+    takes_of,
+    takes_split,
+    user_functions,
+)
+from jobrunner.engine.functions.reducers import BuiltinReducer
+from jobrunner.engine.graph.stages import JobGraph, StageFunctions
+from jobrunner.engine.planner.splits import Workload
+
+
+def workloads_of(graph: JobGraph) -> list[Workload]:
+    """Return the workload of each of the job's sources."""
+    feeding = _feeding(graph, _is_expensive)
+    feeding_models = _feeding(graph, _keeps_model)
+    # Each map task may write a file to every partition, so fewer tasks write fewer files.
+    writes_partitions = len(graph.stages) == 1 and bool(graph.output_format.partitioning())
+    workloads = []
+    for stage in graph.stages:
+        for source in stage.sources:
+            format = source.format.underlying
+            has_unsized_work = format.has_unsized_work or format.one_record_per_file
+            # Such a task reads quickly, and a larger split combines more rows, so less data is written and merged.
+            combines_batches = is_batch(source.map) and isinstance(stage.functions.reduce, BuiltinReducer)
+            # The programs of Streaming and mrjob expect any split that Hadoop could give them.
+            needs_whole_files = takes_split(source.map) and takes_of(source.map) != "columns"
+            # A dataset's chain takes a whole split too, but the user's functions in it see only records or batches.
+            calls_per_record = is_fused(source.map) and bool(user_functions(source.map) or stage.name in feeding)
+            is_per_record = not (is_batch(source.map) or takes_split(source.map))
+            workload = Workload(
+                format=format,
+                fills_slots=has_unsized_work or stage.name in feeding or _is_expensive(source.map),
+                prefers_small_splits=stage.name in feeding_models or _keeps_model(source.map),
+                prefers_large_splits=combines_batches or writes_partitions,
+                shuffles_every_pair=is_per_record and _reduces_uncombined(stage.functions),
+                takes_split=needs_whole_files,
+                may_share_records=calls_per_record or not (needs_whole_files or takes_of(source.map) == "blocks"),
+                scan=source.format.scan_work,
+            )
+            workloads.append(workload)
+    return workloads
+
+
+def _reduces_uncombined(functions: StageFunctions) -> bool:
+    if functions.reduce is None or isinstance(functions.reduce, BuiltinReducer):
+        return False
+    return functions.combine is None
+
+
+def _feeding(graph: JobGraph, is_wanted: Callable[[object], bool]) -> set[str]:
+    """Return the stages that feed a map stage with a wanted function, which has only as many tasks as its parents."""
+    feeding = set[str]()
+    for stage in reversed(graph.stages):
+        if not stage.is_reduce and (stage.name in feeding or is_wanted(stage.functions.map)):
+            feeding.update(stage.parents)
+    return feeding
+
+
+def _is_expensive(function: object) -> bool:
+    """Return True for an async map function, and for a class with `setup_slot()`."""
+    return any(is_async(one) or has_slot_setup(one) for one in user_functions(function))
+
+
+def _keeps_model(function: object) -> bool:
+    """Return True for a class with `setup_slot()`, whose calls are slow while a further task costs it little.
+
+    That does not hold before a limit, because each task computes as many records as the limit allows.
+    """
+    return any(map(has_slot_setup, user_functions(function))) and not stops_early(function)

@@ -1,0 +1,521 @@
+"""The decision which finished tasks a run may reuse, and why the others run.
+
+A task is identified by its key, never by its number:
+
+    key = hash(fingerprint of its stage, byte ranges and versions of its files, keys of the tasks that it reads)
+
+A record with the same key is reusable if its files exist, and if the values that the task or its ancestors read are
+unchanged. The attempt checks the rest: its input digests, its environment, the files that it or its ancestors
+opened, and the checksums.
+
+With `ignores_code`, keys contain only the frame of each fingerprint. Such a run records which tasks it took from
+earlier code, so that no later run mistakes them, or what was computed from them, for the output of its own code.
+"""
+
+from bisect import bisect_left, bisect_right, insort
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache
+from itertools import chain, groupby
+from operator import attrgetter
+
+import msgspec
+from msgspec.structs import replace
+
+from jobrunner.data.storage.filesystem import is_file_server
+from jobrunner.data.storage.urls import is_local
+from jobrunner.engine.planner.plan import Fingerprint, StagePlan
+from jobrunner.engine.resume.records import (
+    JOURNAL,
+    POSITION,
+    TASK_COUNT,
+    Environment,
+    FinishedTask,
+    Run,
+    decode_record,
+    digest,
+    journal_lines,
+)
+from jobrunner.engine.resume.stores import WORKER, Store
+from jobrunner.protocol.client import EdgeKind
+from jobrunner.protocol.values import OutputFile, TaskKind
+from jobrunner.protocol.worker import OutputDone
+from jobrunner.support.spec.file_counts import KEPT
+from jobrunner.support.spec.plan_values import UNSIZED, FileRange, InputFile
+
+UNFINISHED = "they did not finish"
+_READS_MAX = 16  # Concurrent requests to a remote store.
+_NAMED_MAX = 3
+_OPENED_MAX = 1_000  # Files that the ancestors of a stage have opened. The plan lists them.
+_START = attrgetter("start")
+
+
+class KeptTask(msgspec.Struct, frozen=True):
+    """A record and its location."""
+
+    record: FinishedTask
+    store: str
+    journal: str
+    offset: int
+    length: int
+    is_complete: bool  # The store lists all of its files.
+
+
+class History(msgspec.Struct):
+    """The content of one lineage over all stores. A later entry of `tasks` is preferred."""
+
+    lineage: str
+    runs: dict[str, Run] = {}
+    environments: dict[str, dict[str, str]] = {}
+    tasks: list[KeptTask] = []
+    damaged: int = 0  # Unreadable lines.
+
+    @property
+    def latest(self) -> Run:
+        return self.runs[max(self.runs)]
+
+    def add(self, store: Store) -> None:
+        """Read the lineage's journals in a store. Raises OSError."""
+        store.check_origin(self.lineage)
+        names = set(store.names(self.lineage))
+        journals = sorted(name for name in names if name.endswith(JOURNAL))
+        is_parallel = not (is_local(store.url) or store.url.startswith(WORKER) or is_file_server(store.url))
+        with ThreadPoolExecutor(_READS_MAX if is_parallel else 1) as pool:
+            contents = pool.map(lambda name: store.read(f"{self.lineage}/{name}"), journals)
+            for journal, content in zip(journals, contents, strict=True):
+                self._add_journal(content, store=store.url, journal=journal, names=names)
+
+    def _add_journal(self, content: bytes, *, store: str, journal: str, names: set[str]) -> None:
+        """Add the records of a journal. `names` are the files that the store has in this lineage."""
+        for offset, line in journal_lines(content):
+            match record := decode_record(line):
+                case Run():
+                    self.runs[record.run] = record
+                case Environment():
+                    self.environments[record.id] = record.values
+                case FinishedTask():
+                    task = KeptTask(
+                        record=record,
+                        store=store,
+                        journal=journal,
+                        offset=offset,
+                        length=len(line),
+                        is_complete=names.issuperset(record.files),
+                    )
+                    self.tasks.append(task)
+                case None:
+                    self.damaged += 1
+
+    def known_tasks(self) -> Iterator[tuple[Run, KeptTask]]:
+        """Yield the tasks whose run and environment are known, each with its run."""
+        for task in self.tasks:
+            if task.record.run in self.runs and task.record.environment in self.environments:
+                yield self.runs[task.record.run], task
+
+
+# --- keys ------------------------------------------------------------------------------------------------------------
+
+
+def _split_of(run: Run, stage: StagePlan, partition: int) -> list[FileRange]:
+    """Return the byte ranges that a task reads. There are none if it reads other stages."""
+    if not stage.reads_splits:
+        return []
+    return run.splits[stage.first_split + partition]
+
+
+def _tasks_of(run: Run, name: str) -> int:
+    return next(stage.tasks for stage in run.stages if stage.name == name)
+
+
+def _source_of(run: Run, stage: StagePlan, partition: int) -> int | None:
+    ranges = _split_of(run, stage, partition)
+    if not ranges:
+        return None
+    return run.inputs[ranges[0].file].source
+
+
+def _fingerprints(run: Run) -> Callable[[str, int | None], Fingerprint | None]:
+    """Return a lookup by stage and input. A task without a file has the stage's first fingerprint."""
+    by_source: dict[tuple[str, int | None], Fingerprint] = {(one.stage, one.source): one for one in run.fingerprints}
+    by_source |= {(one.stage, None): one for one in reversed(run.fingerprints)}
+    return lambda stage, source: by_source.get((stage, source))
+
+
+def _has_version(file: InputFile) -> bool:
+    """Return whether a change to the file would be visible. An opaque split must pin its version itself."""
+    if file.split is not None:
+        return not file.is_unpinned
+    if file.etag:
+        return True
+    return file.mtime_ns > 0 and file.bytes != UNSIZED
+
+
+def _code(fingerprint: Fingerprint, *, ignores_code: bool) -> object:
+    if ignores_code:
+        return fingerprint.frame
+    return fingerprint.parts
+
+
+def task_keys(run: Run, *, ignores_code: bool = False) -> dict[str, list[str]]:
+    """Return the key of each task, by stage."""
+    find = _fingerprints(run)
+    keys: dict[str, list[str]] = {}
+    # A file without a version matches only within its own run.
+    files = [digest(replace(file, source=0), _has_version(file) or run.run) for file in run.inputs]
+
+    @cache
+    def of_stage(name: str, source: int | None) -> tuple[str, bool]:
+        fingerprint = find(name, source)
+        assert fingerprint is not None, name
+        return digest(name, _code(fingerprint, ignores_code=ignores_code)), fingerprint.uses_position
+
+    for stage in run.stages:
+        single = [keys[parent] for parent in stage.one_to_one]
+        whole = digest([keys[edge.source] for edge in stage.edges if edge.kind is not EdgeKind.ONE_TO_ONE])
+        keys[stage.name] = []
+        for partition in range(stage.tasks):
+            code, uses_position = of_stage(stage.name, _source_of(run, stage, partition))
+            split = [(files[one.file], one.start, one.length) for one in _split_of(run, stage, partition)]
+            parents = [parent[partition] for parent in single]
+            position = None
+            if uses_position or stage.kind is TaskKind.REDUCE:
+                position = partition
+            keys[stage.name].append(digest(code, split, whole, parents, position))
+    return keys
+
+
+# --- matching --------------------------------------------------------------------------------------------------------
+
+
+class StageMatch(msgspec.Struct):
+    """The reusable tasks of a stage by partition, and the number of other tasks by the reason why they run."""
+
+    reusable: dict[int, KeptTask] = {}
+    reasons: Counter[str] = msgspec.field(default_factory=Counter)
+    opened: set[tuple[str, str]] = set()  # The files that the stage's ancestors have opened in any run.
+    authors: dict[int, str] = {}  # By partition: the job whose other code produced the output, or "".
+
+    @property
+    def earlier_code(self) -> dict[str, list[int]]:
+        """The reusable partitions that other code produced, by its job."""
+        found: dict[str, list[int]] = {}
+        for partition in filter(self.authors.get, self.reusable):
+            found.setdefault(self.authors[partition], []).append(partition)
+        return found
+
+
+class _Matcher:
+    def __init__(self, run: Run, history: History, *, ignores_code: bool) -> None:
+        self._run = run
+        self._history = history
+        self._ignores_code = ignores_code
+        runs = {**history.runs, "": run}
+        self._exact_keys = {id: task_keys(one) for id, one in runs.items()}
+        if ignores_code:
+            used = {id: task_keys(one, ignores_code=True) for id, one in runs.items()}
+        else:
+            used = self._exact_keys
+        self._keys = used[""]
+        self._earlier_keys = {id: used[id] for id in history.runs}
+        self._authors: dict[tuple[str, str, int], str] = {}  # By run, stage and partition: the job of earlier code.
+        for id, earlier in history.runs.items():
+            for code in earlier.earlier_code:
+                self._authors |= {(id, code.stage, partition): code.job for partition in code.tasks}
+        self._mixed = {id: _mixed_stages(one) for id, one in history.runs.items()}
+        self._kept: dict[str, dict[str, list[KeptTask]]] = {}  # By stage and key.
+        for earlier, task in history.known_tasks():
+            attempt = task.record.report.attempt
+            key = self._earlier_keys[earlier.run][attempt.stage][attempt.partition]
+            by_key = self._kept.setdefault(attempt.stage, {})
+            by_key.setdefault(key, []).append(task)
+        reports = (task.record.report for _, task in history.known_tasks())
+        self._keeping = {report.attempt.stage for report in reports if KEPT in report.counters}
+        self._reads: dict[str, set[str]] = {}  # The values that each stage or its ancestors may have read.
+        self._opened: dict[str, set[tuple[str, str]]] = {}  # Likewise for files.
+        self._doubtful: set[str] = set()  # The stages that may have read files unobserved, and their descendants.
+        self._fingerprint = _fingerprints(run)
+        self._latest_fingerprint = _fingerprints(history.latest)
+        self._changed = {id: _changed_values(run, one) for id, one in history.runs.items()}
+
+    def match(self, stage: StagePlan) -> StageMatch:
+        """Match the tasks of a stage, after those of its parents."""
+        keys = self._keys[stage.name]
+        kept = self._kept.get(stage.name, {})
+        result = StageMatch()
+        inherited: set[str] = set()
+        for edge in stage.edges:
+            inherited |= self._reads[edge.source]
+            result.opened |= self._opened[edge.source]
+        reads = self._reads[stage.name] = set(inherited)
+        opened = self._opened[stage.name] = set(result.opened)
+        follows_doubt = any(edge.source in self._doubtful for edge in stage.edges)
+        if follows_doubt or any(task.record.doubt for tasks in kept.values() for task in tasks):
+            self._doubtful.add(stage.name)
+        planned = {key for keys in self._earlier_keys.values() for key in keys.get(stage.name, ())}
+        coalesced = self._coalesced_keys(stage.name)
+        for partition, key in enumerate(keys):
+            if key in planned:
+                reason = UNFINISHED
+            else:
+                reason = self._difference(stage, partition)
+            for task in kept.get(key, ()):
+                reads.update(task.record.reads)
+                opened.update(task.record.opened)
+                if task.record.doubt:
+                    reason = task.record.doubt
+                elif follows_doubt or len(result.opened) > _OPENED_MAX:
+                    reason = "the files that the tasks before them opened cannot be compared"
+                elif objection := self._objection(task, partition, inherited):
+                    reason = objection
+                elif (other := self._other_code(task, partition)) and not self._ignores_code:
+                    reason = "their output comes from earlier code"
+                elif not other or result.authors.get(partition) != "":  # The current code's output is preferred.
+                    result.reusable[partition] = task
+                    result.authors[partition] = other
+            if key not in kept and key not in coalesced:  # It may have read anything.
+                reads.update(*self._changed.values())
+            if partition not in result.reusable:
+                result.reasons[reason] += 1
+        return result
+
+    def _coalesced_keys(self, name: str) -> set[str]:
+        """Return the keys of the tasks that a run has planned but not needed, if all its other tasks have records.
+
+        Those records cover the stage's whole input, so they list every value that the stage reads.
+        """
+        finished: dict[tuple[str, int], set[int]] = {}  # The partitions, by run and its number of tasks.
+        for task in chain.from_iterable(self._kept.get(name, {}).values()):
+            record = task.record
+            finished.setdefault((record.run, record.stage_tasks), set()).add(record.report.attempt.partition)
+        keys: set[str] = set()
+        for (run, tasks), partitions in finished.items():
+            if len(partitions) == tasks:
+                keys.update(self._earlier_keys[run][name][tasks:])
+        return keys
+
+    def _other_code(self, task: KeptTask, partition: int) -> str:
+        """Return the job whose code produced a record or its input, or "" if that code is the current one."""
+        run = task.record.run
+        attempt = task.record.report.attempt
+        if job := self._authors.get((run, attempt.stage, attempt.partition)):
+            return job
+        earlier_key = self._exact_keys[run][attempt.stage][attempt.partition]
+        current_key = self._exact_keys[""][attempt.stage][partition]
+        if earlier_key == current_key and attempt.stage not in self._mixed[run]:
+            return ""
+        return self._history.runs[run].job
+
+    def _objection(self, task: KeptTask, partition: int, inherited: set[str]) -> str:
+        """Return why a record with the right key cannot be reused, or "".
+
+        The values that ancestors read count too, because they can change the order of rows, which digests ignore.
+        """
+        record = task.record
+        changed = self._changed[record.run]
+        if names := changed.intersection(record.reads) or changed & inherited:
+            return _changed(names)
+        earlier = self._history.runs[record.run]
+        keeps_classes = earlier.classes == self._run.classes[: len(earlier.classes)]
+        if not keeps_classes or earlier.memo_classes != self._run.memo_classes:
+            return "the job's classes changed"
+        if POSITION in record.reads and record.report.attempt.partition != partition:
+            return "they depend on their task number, which changed"
+        name = record.report.attempt.stage
+        if TASK_COUNT in record.reads and _tasks_of(earlier, name) != _tasks_of(self._run, name):
+            return "they depend on the number of tasks, which changed"
+        if any(counts.exceed(self._run.max_error_rate) for counts in record.report.notes.calls.values()):
+            return "too many of their calls failed"  # If a service was down, they would fail the job again.
+        if self._may_have_other_bad_records(name):
+            return "they write the kept records"
+        if task.is_complete:
+            return ""
+        return "their output was deleted to free space"
+
+    def _may_have_other_bad_records(self, name: str) -> bool:
+        """Return whether this is a side stage whose parent has kept records in any run.
+
+        No digest covers those, and a call may fail in one run of the parent but not in the next.
+        """
+        stage = next(stage for stage in self._run.stages if stage.name == name)
+        return stage.is_side and stage.edges[0].source in self._keeping
+
+    def _difference(self, stage: StagePlan, partition: int) -> str:
+        """Return why no earlier run had this task."""
+        source = _source_of(self._run, stage, partition)
+        now = self._fingerprint(stage.name, source)
+        before = self._latest_fingerprint(stage.name, source)
+        if now is None or before is None:
+            return "the stage or its input is new"
+        if _code(now, ignores_code=self._ignores_code) != _code(before, ignores_code=self._ignores_code):
+            if doubts := [name for name, value in now.parts.items() if value == self._run.run]:
+                return doubts[0]
+            differing = [name for name in now.parts if name in before.parts and now.parts[name] != before.parts[name]]
+            return _changed(differing or now.parts.keys() ^ before.parts.keys())
+        if source is None:
+            return "their input changed"
+        files = [self._run.inputs[one.file] for one in _split_of(self._run, stage, partition)]
+        if any(file.is_unpinned for file in files):
+            return "they read a database, which may have changed"
+        if all(map(_has_version, files)):
+            return "their input is new or changed"
+        return "their input has neither a modification time nor an ETag"
+
+    def drop_widened(self, matches: dict[str, StageMatch]) -> None:
+        """Drop the tables that may have their schema from a task which is not reused."""
+        reused = [task for one in matches.values() for task in one.reusable.values()]
+        reused_ids = set(map(id, reused))
+        widened: set[tuple[str, str]] = set()
+        for by_key in self._kept.values():
+            for tasks in by_key.values():
+                if reused_ids.isdisjoint(map(id, tasks)):
+                    widened.update(*map(_widened, tasks))
+        outputs = {output for output, _ in widened.difference(*map(_widened, reused))}
+        if not outputs:
+            return
+        for stage in self._run.stages:
+            result = matches[stage.name]
+            for partition, task in list(result.reusable.items()):
+                written = {stage.output, *(file.output for file in _files(task))}
+                if outputs & written & task.record.schemas.keys():
+                    del result.reusable[partition]
+                    result.reasons["their column types may come from a task that changed"] += 1
+
+
+def _changed_values(run: Run, earlier: Run) -> set[str]:
+    """Return the keys of `Run.values` that differ between two runs."""
+    return {name for name in {*run.values, *earlier.values} if run.values.get(name) != earlier.values.get(name)}
+
+
+def _mixed_stages(run: Run) -> set[str]:
+    """Return the stages of a run that read output of earlier code, directly or not."""
+    kept = {one.stage for one in run.earlier_code}
+    mixed: set[str] = set()
+    for stage in run.stages:
+        if any(edge.source in kept or edge.source in mixed for edge in stage.edges):
+            mixed.add(stage.name)
+    return mixed
+
+
+def _files(task: KeptTask) -> list[OutputFile]:
+    if not isinstance(task.record.report, OutputDone):
+        return []
+    return task.record.report.files
+
+
+def _widened(task: KeptTask) -> set[tuple[str, str]]:
+    """Return the outputs whose schema a task has set or widened, each with the new schema."""
+    return {(file.output, file.schema) for file in _files(task) if file.schema} - task.record.schemas.items()
+
+
+def _changed(names: Iterable[str]) -> str:
+    names = sorted(names)
+    more = ""
+    if len(names) > _NAMED_MAX:
+        more = f" and {len(names) - _NAMED_MAX} more"
+    return f"{', '.join(names[:_NAMED_MAX])}{more} changed"
+
+
+def match(run: Run, history: History, *, ignores_code: bool) -> dict[str, StageMatch]:
+    """Return what each stage of `run` may reuse."""
+    matcher = _Matcher(run, history, ignores_code=ignores_code)
+    matches: dict[str, StageMatch] = {stage.name: matcher.match(stage) for stage in run.stages}
+    matcher.drop_widened(matches)
+    return matches
+
+
+# --- splits ----------------------------------------------------------------------------------------------------------
+# Splits depend on the slot count, on settings and on neighbouring files. A resumed run therefore keeps the splits of
+# finished tasks, and uses its own only for the bytes in between. Records keep the order that a fresh run would read.
+
+
+def with_layout(file: InputFile, other: InputFile) -> InputFile:
+    """Return a file whose byte ranges stand for the same records as those of `other`."""
+    return replace(file, ranges=other.ranges, text_bytes=other.text_bytes, by_records=other.by_records)
+
+
+def _identity(file: InputFile) -> InputFile:
+    return with_layout(file, InputFile("", 0, 0))
+
+
+def keep_splits(
+    run: Run, history: History, *, ignores_code: bool
+) -> tuple[dict[int, InputFile], dict[str, list[list[FileRange]]]]:
+    """Return the splits of each stage that reads any, including those of finished tasks whose files are unchanged.
+
+    The first result maps file indexes to the earlier files whose layout those splits assume.
+    """
+    read = [one.file for split in run.splits for one in split]
+    numbers = {_identity(run.inputs[number]): number for number in read if _has_version(run.inputs[number])}
+    ranks = {number: rank for rank, number in enumerate(dict.fromkeys(read))}
+    find = _fingerprints(run)
+    earlier_finds = {id: _fingerprints(one) for id, one in history.runs.items()}
+    files: dict[int, InputFile] = {}
+    taken: dict[int, list[FileRange]] = {}
+    kept: dict[str, list[list[FileRange]]] = {}
+    for earlier, task in sorted(history.known_tasks(), key=lambda pair: pair[0].run, reverse=True):
+        attempt = task.record.report.attempt
+        stage = next((one for one in earlier.stages if one.name == attempt.stage and one.reads_splits), None)
+        if stage is None or not task.is_complete:
+            continue
+        source = _source_of(earlier, stage, attempt.partition)
+        now = find(stage.name, source)
+        before = earlier_finds[earlier.run](stage.name, source)
+        if now is None or before is None:
+            continue
+        if _code(now, ignores_code=ignores_code) != _code(before, ignores_code=ignores_code):
+            continue
+        old = _split_of(earlier, stage, attempt.partition)
+        split = [replace(one, file=numbers.get(_identity(earlier.inputs[one.file]), -1)) for one in old]
+        if not split or any(one.file < 0 for one in split):  # A file has changed or is no longer an input.
+            continue
+        wanted = {new.file: earlier.inputs[one.file] for new, one in zip(split, old, strict=True)}
+        consecutive = range(ranks[split[0].file], ranks[split[-1].file] + 1)
+        is_in_order = [ranks[file] for file in wanted] == list(consecutive)
+        is_free = not any(_overlapping(one, taken) for one in split)
+        keeps_layouts = all(files.get(number, file) == file for number, file in wanted.items())
+        if is_in_order and is_free and keeps_layouts:
+            files |= wanted
+            kept.setdefault(stage.name, []).append(split)
+            for one in split:
+                insort(taken.setdefault(one.file, []), one, key=_START)
+    roots = [stage for stage in run.stages if stage.reads_splits]
+    return files, {stage.name: _fill(run, stage, kept.get(stage.name, []), taken) for stage in roots}
+
+
+def _overlapping(whole: FileRange, taken: dict[int, list[FileRange]]) -> list[FileRange]:
+    """Return the ranges that overlap `whole`. Those of each file are disjoint and sorted."""
+    ranges = taken.get(whole.file, [])
+    if not whole.length:  # An empty file that is a record.
+        return ranges
+    first = bisect_right(ranges, whole.start, key=lambda one: one.start + one.length)
+    end = bisect_left(ranges, whole.start + whole.length, key=_START)
+    return ranges[first:end]
+
+
+def _fill(
+    run: Run, stage: StagePlan, kept: list[list[FileRange]], taken: dict[int, list[FileRange]]
+) -> list[list[FileRange]]:
+    """Return `kept` and the rest of the stage's own splits, in input order."""
+    own = [_split_of(run, stage, partition) for partition in range(stage.tasks)]
+    if not kept:
+        return own
+    # Each range is labelled with its split. Kept splits have negative numbers.
+    labelled = [(one, -1 - number) for number, split in enumerate(kept) for one in split]
+    for number, split in enumerate(own):
+        labelled += [(gap, number) for one in split for gap in _gaps(one, taken)]
+    labelled.sort(key=lambda pair: (pair[0].file, pair[0].start))
+    return [[one for one, _ in group] for _, group in groupby(labelled, key=lambda pair: pair[1])]
+
+
+def _gaps(whole: FileRange, taken: dict[int, list[FileRange]]) -> Iterator[FileRange]:
+    """Yield the parts of a byte range that are not taken."""
+    start = whole.start
+    end = whole.start + whole.length
+    overlapping = _overlapping(whole, taken)
+    for one in overlapping:
+        if one.start > start:
+            yield FileRange(whole.file, start, one.start - start)
+        start = one.start + one.length
+    if start < end or not overlapping:
+        yield FileRange(whole.file, start, end - start)

@@ -1,0 +1,173 @@
+"""The records of finished work, and their encoding as journals.
+
+A journal is a sequence of lines, each with the CRC-32 of a JSON object, a space and the object. Several processes may
+append to one journal, and a torn or damaged line affects no other. Records contain no parameter values or credentials.
+"""
+
+import hashlib
+from collections.abc import Iterator
+
+import msgspec
+
+from jobrunner.data.storage.urls import shown_url
+from jobrunner.engine.planner.plan import Fingerprint, JobPlan, Splits, StagePlan
+from jobrunner.protocol.worker import MapDone, OutputDone
+from jobrunner.support.encoding.checksum import crc32
+from jobrunner.support.spec.plan_values import EarlierCode, InputFile
+
+JOURNAL = ".jsonl"
+
+# The values that only some tasks depend on. The names appear in messages.
+ALL_PARAMETERS = "the parameters"
+BAD_RECORD_POLICY = "the policy for bad records"
+SEEDS = ("the seed of `random`", "the seed of `numpy.random`")  # In the order of `JobPlan.seeds`.
+POSITION = "the task's number"
+TASK_COUNT = "the number of tasks"
+
+
+class Record(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True, omit_defaults=True):
+    """Base class of journal lines."""
+
+
+class Run(Record, frozen=True):
+    """The parts of a run's plan that determine the output of its tasks."""
+
+    run: str
+    job: str
+    output: str
+    inputs: list[InputFile]
+    splits: Splits
+    stages: list[StagePlan]
+    fingerprints: tuple[Fingerprint, ...]
+    values: dict[str, str]  # Hashes of the values that only some tasks depend on.
+    seeds: tuple[int, ...]
+    classes: tuple[str, ...]  # This field and the next three are as in ResumePlan.
+    memo_classes: int
+    slots: int
+    reducers: int
+    earlier_code: tuple[EarlierCode, ...] = ()
+    max_error_rate: float | None = None
+
+
+class Environment(Record, frozen=True):
+    """The Python version, hash seed, installed packages and hashed environment variables with which tasks ran."""
+
+    id: str
+    values: dict[str, str]
+
+
+class FinishedTask(Record, frozen=True):
+    """An attempt's result. It is written after the files that it names, whose sizes and checksums are in `report`."""
+
+    run: str
+    environment: str
+    report: MapDone | OutputDone  # It lists every file, even if the masters received summaries.
+    block: str = ""  # The name of its block file, unless it wrote none.
+    block_bytes: int = 0  # The size of that file. In `report`, it may be that of a copy.
+    parts: tuple[str, ...] = ()  # The names of its output files, in the order of the report.
+    input: str = ""  # A hash of the ordered digests of the map output that it read.
+    reads: tuple[str, ...] = ()  # The keys of `Run.values` that it depends on, and possibly POSITION and TASK_COUNT.
+    schemas: dict[str, str] = {}  # The schemas that it was given, by output.
+    opened: tuple[tuple[str, str], ...] = ()  # The path and version of each file that its functions have opened.
+    doubt: str = ""  # Why `opened` is not known, in which case no other run may reuse it.
+    stage_tasks: int = 0  # As in `Start`.
+
+    @property
+    def files(self) -> tuple[str, ...]:
+        if self.block:
+            return (self.block, *self.parts)
+        return self.parts
+
+
+_encode = msgspec.json.Encoder().encode
+_decode = msgspec.json.Decoder(Run | Environment | FinishedTask).decode
+_encode_sorted = msgspec.msgpack.Encoder(order="deterministic").encode
+
+
+def digest(*values: object) -> str:
+    """Return a 96-bit hash of plain values and structs."""
+    return hashlib.sha256(_encode_sorted(values)).hexdigest()[:24]
+
+
+def parameter(name: str) -> str:
+    """Return a parameter's key in `Run.values`."""
+    return f"parameter {name!r}"
+
+
+def run_of(plan: JobPlan) -> Run:
+    """Return the record of a plan that keeps finished work."""
+    resume = plan.resume
+    assert resume is not None
+    values = {parameter(name): digest(resume.lineage, text) for name, text in plan.params.items()}
+    values[ALL_PARAMETERS] = digest(values)
+    values[BAD_RECORD_POLICY] = digest(
+        [(source.bad_records, source.on_error, source.retries) for source in plan.sources]
+    )
+    values |= zip(SEEDS, map(str, plan.seeds), strict=False)
+    return Run(
+        run=resume.run,
+        job=plan.job,
+        output=shown_url(plan.output.url),
+        inputs=list(map(_without_secrets, plan.inputs)),
+        splits=plan.splits,
+        stages=plan.stages,
+        fingerprints=resume.fingerprints,
+        values=values,
+        seeds=plan.seeds,
+        classes=resume.classes,
+        memo_classes=resume.memo_classes,
+        slots=resume.slots,
+        reducers=resume.reducers,
+        earlier_code=plan.output.earlier_code,
+        max_error_rate=plan.input.max_error_rate,
+    )
+
+
+def _without_secrets(file: InputFile) -> InputFile:
+    if file.split is not None:
+        return msgspec.structs.replace(file, split=hashlib.sha256(file.split).digest())
+    shown = shown_url(file.url)
+    if shown == file.url:
+        return file
+    return msgspec.structs.replace(file, url=f"{shown}#{digest(file.url)}")
+
+
+def encode_records(*records: Record) -> bytes:
+    """Return journal lines. Each starts with a line break, which terminates a torn predecessor."""
+    return b"".join([b"\n%08x %b" % (crc32(data), data) for data in map(_encode, records)])
+
+
+def decode_record(line: bytes) -> Run | Environment | FinishedTask | None:
+    """Return the record of one line, or None if it is damaged or from an incompatible version."""
+    data = line[9:]
+    if line[:9] != b"%08x " % crc32(data):
+        return None
+    try:
+        record: Run | Environment | FinishedTask = _decode(data)
+    except msgspec.MsgspecError:
+        return None
+    return record
+
+
+def journal_lines(journal: bytes) -> Iterator[tuple[int, bytes]]:
+    """Yield the offset and content of each line."""
+    offset = 0
+    for line in journal.split(b"\n"):
+        if line:
+            yield offset, line
+        offset += len(line) + 1
+
+
+def find_task(journal: bytes, token: int) -> FinishedTask | None:
+    """Return the record of the attempt with this token, without decoding the others."""
+    marker = b'"token":%d,' % token
+    at = -1
+    while (at := journal.find(marker, at + 1)) >= 0:
+        start = journal.rfind(b"\n", 0, at) + 1
+        end = journal.find(b"\n", at)
+        if end < 0:
+            end = len(journal)
+        record = decode_record(journal[start:end])
+        if isinstance(record, FinishedTask) and record.report.token == token:
+            return record
+    return None

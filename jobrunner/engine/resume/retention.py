@@ -1,0 +1,145 @@
+"""The limits on finished work in a local directory: its age, its size, and the free space of its disk.
+
+A file with a second hard link belongs to a running job and takes no extra space, so deleting it would free none.
+"""
+
+import contextlib
+import errno
+import os
+import shutil
+import time
+from pathlib import Path
+
+import msgspec
+
+from jobrunner.engine.resume.records import JOURNAL
+from jobrunner.engine.resume.stores import DirectoryStore
+from jobrunner.support.settings.structs import ResumeSection
+from jobrunner.support.system.files import remove_tree
+from jobrunner.support.system.ownership import other_writers
+
+FINISHED = "finished"  # The name of the store in a worker's directory, and in the user's cache.
+
+# A disk is short if less than a tenth of it is free, within these bounds.
+_SHORT_SHARE = 10
+_SHORT_BYTES_MIN = 16 << 20
+_SHORT_BYTES_MAX = 1 << 30
+
+
+class _Usage(msgspec.Struct):
+    """The disk usage of one lineage."""
+
+    path: str
+    written_at: float
+    files: list[tuple[int, str]] = []  # The size and path of each data file that is not shared.
+    journal_bytes: int = 0
+    is_in_use: bool = False
+
+    @property
+    def bytes(self) -> int:
+        return self.journal_bytes + sum(size for size, _ in self.files)
+
+
+def cache_store() -> DirectoryStore:
+    """Return the store of this user's embedded runs, which may not exist."""
+    cache = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
+    return DirectoryStore(os.path.abspath(os.path.join(cache, "jobrunner", FINISHED)))
+
+
+def stores_in_cluster_directory(directory: Path) -> list[DirectoryStore]:
+    """Return the stores of a cluster's workers on this machine, for use while they are not running."""
+    return [DirectoryStore(str(path)) for path in sorted(directory.absolute().glob(f"worker-*/{FINISHED}"))]
+
+
+def create_cache() -> str:
+    """Create the directory of `cache_store`, accessible only to this user, and return its path. Raises OSError."""
+    path = cache_store().url
+    os.makedirs(os.path.dirname(path), mode=0o700, exist_ok=True)
+    os.makedirs(path, mode=0o700, exist_ok=True)
+    if reason := other_writers(os.path.dirname(path)) or other_writers(path):
+        raise PermissionError(errno.EPERM, reason, path)
+    return path
+
+
+def is_disk_short(path: str) -> bool:
+    """Return whether the disk of `path` is low on bytes or inodes. Raises OSError."""
+    disk = os.statvfs(path)
+    share = disk.f_blocks * disk.f_frsize // _SHORT_SHARE
+    reserve = min(max(share, _SHORT_BYTES_MIN), _SHORT_BYTES_MAX)
+    lacks_bytes = disk.f_bavail * disk.f_frsize < reserve
+    lacks_inodes = disk.f_favail < disk.f_files // _SHORT_SHARE
+    return lacks_bytes or lacks_inodes
+
+
+def prune(root: str, limits: ResumeSection) -> None:
+    """Delete expired work, and then the oldest work while there is too much or the disk is short.
+
+    A run that keeps nothing itself applies the default size limit to the work of others. Ignores errors.
+    """
+    with contextlib.suppress(OSError):
+        usages = [_usage(os.path.join(root, name)) for name in DirectoryStore(root).lineages()]
+        bytes_max = limits.bytes_max or ResumeSection().bytes_max
+        excess = sum(usage.bytes for usage in usages) - bytes_max
+        expired_at = time.time() - limits.expiry_ms / 1000
+        for usage in sorted(usages, key=lambda usage: usage.written_at):
+            is_expired = usage.written_at < expired_at and not usage.is_in_use
+            if is_expired or is_disk_short(root):
+                excess -= _shrink(usage, usage.bytes)
+            elif excess > 0:
+                excess -= _shrink(usage, excess)
+
+
+def expire(root: str, limits: ResumeSection) -> None:
+    """Delete expired work, without measuring the rest. Ignores errors."""
+    with contextlib.suppress(OSError):
+        for name in DirectoryStore(root).lineages():
+            path = os.path.join(root, name)
+            if time.time() - os.stat(path).st_mtime > limits.expiry_ms / 1000:
+                remove_tree(path)
+
+
+def _usage(path: str) -> _Usage:
+    usage = _Usage(path, time.time())
+    with contextlib.suppress(FileNotFoundError), os.scandir(path) as entries:  # Another process may be deleting it.
+        usage.written_at = os.stat(path).st_mtime
+        for entry in entries:
+            status = entry.stat()
+            if entry.name.endswith(JOURNAL):
+                usage.journal_bytes += status.st_size
+            elif status.st_nlink > 1:
+                usage.is_in_use = True
+            else:
+                usage.files.append((status.st_size, entry.path))
+    return usage
+
+
+def _shrink(usage: _Usage, wanted_bytes: int) -> int:
+    """Free about `wanted_bytes` of a lineage, largest files first, and return the bytes freed."""
+    if wanted_bytes >= usage.bytes - usage.journal_bytes and not usage.is_in_use:
+        remove_tree(usage.path)
+        return usage.bytes
+    freed = 0
+    for size, path in sorted(usage.files, reverse=True):
+        if freed < wanted_bytes:
+            remove_tree(path)
+            freed += size
+    with contextlib.suppress(OSError):  # Deleting files must not postpone the expiry.
+        os.utime(usage.path, (usage.written_at, usage.written_at))
+    return freed
+
+
+def move_to_cache(root: str, limits: ResumeSection) -> None:
+    """Move the work in a directory on another file system to the user's cache, as far as it fits. Ignores errors."""
+    with contextlib.suppress(OSError):
+        for lineage in DirectoryStore(root).lineages():
+            target = os.path.join(create_cache(), lineage)
+            left = limits.bytes_max
+            os.makedirs(target, mode=0o700, exist_ok=True)
+            for path in sorted(Path(root, lineage).iterdir(), key=lambda path: path.suffix != JOURNAL):
+                left -= path.stat().st_size
+                if path.suffix == JOURNAL:  # The cache may have a journal of the same name, for the output files.
+                    with open(os.path.join(target, path.name), "ab") as journal:
+                        journal.write(path.read_bytes())
+                elif left >= 0 and not is_disk_short(target):
+                    shutil.move(path, os.path.join(target, path.name))
+                path.unlink(missing_ok=True)

@@ -1,0 +1,403 @@
+"""The places that hold finished work: a directory, the directory of another worker, or any fsspec store.
+
+A store has one directory for each lineage, and files are named `LINEAGE/NAME`. All methods raise OSError, which is
+FileNotFoundError for a missing file. Listing a missing directory returns nothing.
+"""
+
+import contextlib
+import errno
+import hmac
+import os
+import re
+import secrets
+import time
+from collections.abc import Iterable, Iterator
+from functools import cached_property
+from itertools import islice
+from typing import Any
+
+import msgspec
+
+from jobrunner.data.storage.filesystem import open_filesystem, stat_info
+from jobrunner.data.storage.urls import is_local, local_path, scheme_of, shown_url
+from jobrunner.engine.resume.records import JOURNAL, FinishedTask, digest, find_task
+from jobrunner.protocol.rpc.tls import Certificates, client_context
+from jobrunner.support.errors import CorruptData
+from jobrunner.support.system.files import TEMPORARY, RealFiles, name_in_errors, remove_tree
+from jobrunner.support.system.ownership import other_writers
+
+ROUTE = "/finished"  # Where a worker serves its store.
+WORKER = "worker://"
+CHUNK_BYTES = 4 << 20
+LINEAGE = re.compile(r"[0-9a-f]{24}\.[0-9a-f]{20}")
+FILE = re.compile(r"[0-9a-f]{20}(\.[0-9a-z]+){2}")
+
+_CHECKPOINT_ROOT = "_finished"  # Input listings skip names that start with an underscore.
+_BUCKETS = ("s3", "gs", "abfs")  # These have no directories, and `makedirs` would create a bucket.
+_WORKER_TIMEOUT_S = 10.0
+_SIGNATURE_BYTES = 65  # A line break and 64 hexadecimal digits.
+_PAGE_BYTES = 1 << 16  # Content per signature. A reader of a range transfers whole pages.
+_UNSIGNED_JOURNAL = b"unsigned"  # Read in place of a journal with a wrong signature. It counts as one damaged record.
+
+
+def new_id() -> str:
+    """Return the id of a run or lineage. Ids sort by time."""
+    return f"{time.time_ns() // 1_000_000:012x}{secrets.token_hex(4)}"
+
+
+def time_of(id: str) -> int:
+    """Return the Unix time in ms at which an id was created."""
+    return int(id[:12], 16)
+
+
+def started_ms(lineage: str) -> int:
+    """Return the Unix time at which a lineage began."""
+    return time_of(lineage.partition(".")[2])
+
+
+def scope_of(user: str, output: str | None = None) -> str:
+    """Return the prefix of a user's lineages for one output, or for all outputs."""
+    prefix = digest(user)[:8]
+    if output is None:
+        return prefix
+    return f"{prefix}{digest(user, output)[:16]}."
+
+
+def user_of(lineage: str) -> str:
+    """Return the prefix of all lineages of the same user."""
+    return lineage[:8]
+
+
+class Store:
+    """Base class of stores. `url` is accepted by `open_store`."""
+
+    url: str
+
+    def __str__(self) -> str:
+        return shown_url(self.url)
+
+    def names(self, directory: str = "") -> list[str]:
+        """Return the names in a lineage's directory, or at the top of the store."""
+        raise NotImplementedError
+
+    def chunks(self, name: str, start: int = 0, length: int | None = None) -> Iterator[bytes]:
+        """Yield the content of a file, or of a byte range of it."""
+        raise NotImplementedError
+
+    def delete(self, lineage: str) -> None:
+        raise NotImplementedError
+
+    def write(self, name: str, chunks: Iterable[bytes]) -> None:
+        """Write a file durably, in the directory of an existing lineage."""
+        raise NotImplementedError
+
+    def create(self, lineage: str) -> None:
+        """Create a lineage's directory, unless it exists."""
+        raise NotImplementedError
+
+    def written_ms(self, lineage: str) -> int:
+        """Return the Unix time of the last write to a lineage, or -1 if the store does not know it."""
+        raise NotImplementedError
+
+    def check_origin(self, lineage: str) -> None:
+        """Raise PermissionError if another user may have written a lineage's files, which contain pickles."""
+
+    def expired(self, scope: str, expiry_ms: int) -> list[str]:
+        """Return the lineages of a scope that have not been written to for this long."""
+        limit_ms = time.time() * 1000 - expiry_ms
+        old = (name for name in self.lineages(scope) if started_ms(name) < limit_ms)
+        return [name for name in old if 0 <= self.written_ms(name) < limit_ms]
+
+    def lineages(self, scope: str = "") -> list[str]:
+        """Return the lineages with a prefix from `scope_of`, oldest first for each output."""
+        return sorted(name for name in self.names() if name.startswith(scope) and LINEAGE.fullmatch(name))
+
+    def read(self, name: str, start: int = 0, length: int | None = None) -> bytes:
+        return b"".join(self.chunks(name, start, length))
+
+    def find(self, lineage: str, run: str, token: int) -> FinishedTask | None:
+        """Return the record of an attempt in a checkpoint, or None if it is missing or damaged."""
+        try:
+            return find_task(self.read(f"{lineage}/{run}.{token}{JOURNAL}"), token)
+        except FileNotFoundError:
+            return None
+
+    def superseded_by(self, lineage: str) -> list[str]:
+        """Return the lineages that are obsolete once a run of this one has committed."""
+        return [name for name in self.lineages(lineage.partition(".")[0]) if name <= lineage]
+
+
+class DirectoryStore(Store):
+    """A store on a local or mounted file system."""
+
+    def __init__(self, path: str) -> None:
+        self.url = path
+
+    def names(self, directory: str = "") -> list[str]:
+        try:
+            return os.listdir(os.path.join(self.url, directory))
+        except FileNotFoundError:
+            return []
+
+    def chunks(self, name: str, start: int = 0, length: int | None = None) -> Iterator[bytes]:
+        return file_chunks(os.path.join(self.url, name), start, length)
+
+    def delete(self, lineage: str) -> None:
+        path = os.path.join(self.url, lineage)
+        if not remove_tree(path):
+            raise OSError(errno.EIO, "cannot be deleted", path)
+
+    def write(self, name: str, chunks: Iterable[bytes]) -> None:
+        path = os.path.join(self.url, name)
+        with name_in_errors(path):
+            try:
+                with open(path + TEMPORARY, "wb", opener=_open_for_own_writing) as file:
+                    file.writelines(chunks)
+                    file.flush()
+                    os.fsync(file.fileno())
+                os.replace(path + TEMPORARY, path)
+            except BaseException:
+                remove_tree(path + TEMPORARY)
+                raise
+            RealFiles(waits=False).sync_dir(os.path.dirname(path))
+
+    def create(self, lineage: str) -> None:
+        os.makedirs(os.path.join(self.url, lineage), exist_ok=True)
+
+    def check_origin(self, lineage: str) -> None:
+        directory = os.path.join(self.url, lineage)
+        paths = [self.url, directory]
+        if os.path.isdir(directory) and os.stat(directory).st_mode & 0o011:  # Otherwise others cannot reach the files.
+            paths += [os.path.join(directory, name) for name in self.names(lineage)]
+        for path in paths:
+            if reason := other_writers(path):
+                raise PermissionError(errno.EPERM, f"{reason}, so it may contain their code", path)
+
+    def written_ms(self, lineage: str) -> int:
+        return os.stat(os.path.join(self.url, lineage)).st_mtime_ns // 1_000_000
+
+
+def _open_for_own_writing(path: str, flags: int) -> int:
+    """Create a file that only this user can change, whatever a worker's umask is."""
+    return os.open(path, flags, 0o644)
+
+
+def file_chunks(path: str, start: int = 0, length: int | None = None) -> Iterator[bytes]:
+    """Yield the content of a local file, or of a byte range of it."""
+    with open(path, "rb") as file:
+        file.seek(start)
+        if length is None:
+            yield from iter(lambda: file.read(CHUNK_BYTES), b"")
+        else:
+            yield file.read(length)
+
+
+class RemoteStore(Store):
+    """A store on any fsspec file system. Its methods also raise SpecError if no library supports the URL."""
+
+    def __init__(self, url: str) -> None:
+        self.url = url
+
+    @cached_property
+    def _opened(self) -> tuple[Any, str]:
+        return open_filesystem(self.url)
+
+    @contextlib.contextmanager
+    def _at(self, name: str) -> Iterator[tuple[Any, str]]:
+        """Yield the file system and a path in it, and convert the errors of its library."""
+        from jobrunner.data.storage.object_store import to_os_error
+
+        try:
+            filesystem, root = self._opened
+            yield filesystem, f"{root}/{name}".rstrip("/")
+        except Exception as error:
+            raise to_os_error(error, shown_url(f"{self.url}/{name}")) from error
+
+    def names(self, directory: str = "") -> list[str]:
+        with contextlib.suppress(FileNotFoundError), self._at(directory) as (filesystem, path):
+            filesystem.invalidate_cache()
+            return [name.rstrip("/").rpartition("/")[2] for name in filesystem.ls(path, detail=False)]
+        return []
+
+    def chunks(self, name: str, start: int = 0, length: int | None = None) -> Iterator[bytes]:
+        with self._at(name) as (filesystem, path):
+            if name.endswith(JOURNAL):  # Small, so one request is enough.
+                yield bytes(filesystem.cat_file(path))[start:][:length]
+                return
+            if length is not None:
+                yield bytes(filesystem.cat_file(path, start=start, end=start + length))
+                return
+            with filesystem.open(path, "rb") as file:
+                yield from iter(lambda: file.read(CHUNK_BYTES), b"")
+
+    def delete(self, lineage: str) -> None:
+        with contextlib.suppress(FileNotFoundError), self._at(lineage) as (filesystem, path):
+            filesystem.rm(path, recursive=True)
+
+    def write(self, name: str, chunks: Iterable[bytes]) -> None:
+        with self._at(name) as (filesystem, path), filesystem.open(path, "wb") as file:
+            for chunk in chunks:
+                file.write(chunk)
+
+    def create(self, lineage: str) -> None:
+        if scheme_of(self.url) not in _BUCKETS:
+            with self._at(lineage) as (filesystem, path):
+                filesystem.makedirs(path, exist_ok=True)
+
+    def written_ms(self, lineage: str) -> int:
+        with self._at(lineage) as (filesystem, path):
+            times = [stat_info(info, "").mtime_ns for info in filesystem.ls(path, detail=True)]
+        return max(times, default=-1) // 1_000_000
+
+
+class WorkerStore(Store):
+    """The store of a worker, which `worker/daemon/http_server.py` serves. Only its own attempts write to it."""
+
+    def __init__(self, address: str, token: str, certificates: Certificates | None) -> None:
+        self.url = WORKER + address
+        self._address = address
+        self._token = token
+        self._certificates = certificates
+
+    def __str__(self) -> str:
+        return f"the worker at {self._address}"
+
+    def names(self, directory: str = "") -> list[str]:
+        return msgspec.json.decode(b"".join(self._request("GET", f"?directory={directory}")), type=list[str])
+
+    def chunks(self, name: str, start: int = 0, length: int | None = None) -> Iterator[bytes]:
+        if length is None:
+            return self._request("GET", f"/{name}")
+        return self._request("GET", f"/{name}?start={start}&length={length}")
+
+    def delete(self, lineage: str) -> None:
+        b"".join(self._request("POST", f"/{lineage}/delete"))
+
+    def find(self, lineage: str, run: str, token: int) -> FinishedTask | None:
+        return find_task(b"".join(self._request("GET", f"/{lineage}?run={run}&attempt={token}")), token)
+
+    def _request(self, method: str, path: str) -> Iterator[bytes]:
+        import http.client  # Slow to import.
+
+        host, _, port = self._address.rpartition(":")
+        where = host.strip("[]"), int(port)
+        if self._certificates is None:
+            connection = http.client.HTTPConnection(*where, timeout=_WORKER_TIMEOUT_S)
+        else:
+            connection = http.client.HTTPSConnection(
+                *where, timeout=_WORKER_TIMEOUT_S, context=client_context(self._certificates)
+            )
+        try:
+            connection.request(method, ROUTE + path, headers={"Authorization": f"Bearer {self._token}"})
+            response = connection.getresponse()
+            if response.status != 200:
+                if response.status == 404:
+                    number = errno.ENOENT
+                else:
+                    number = errno.EIO
+                raise OSError(number, f"{response.status} {response.reason}", self._address)
+            yield from iter(lambda: response.read(CHUNK_BYTES), b"")
+        except http.client.HTTPException as error:
+            raise OSError(errno.EIO, f"{type(error).__name__}: {error}", self._address) from error
+        finally:
+            connection.close()
+
+
+class SignedStore(Store):
+    """A checkpoint whose files are signed page by page, so that a byte range can be verified (see signing.py).
+
+    A signature covers the file's name and the page's number and content. Only the last page is shorter than
+    _PAGE_BYTES, and may be empty, so a truncated file is detected too.
+    """
+
+    def __init__(self, store: Store, key: str) -> None:
+        self.url = store.url
+        self._store = store
+        self._key = bytes.fromhex(key)
+
+    def names(self, directory: str = "") -> list[str]:
+        return self._store.names(directory)
+
+    def chunks(self, name: str, start: int = 0, length: int | None = None) -> Iterator[bytes]:
+        """A data file with a wrong signature raises CorruptData instead of yielding that page."""
+        if not name.endswith(JOURNAL):
+            if length is None:
+                assert start == 0, "a range needs a length"
+                return self._verified(name)
+            return iter([self._verified_range(name, start, length)])
+        try:
+            journal = b"".join(self._verified(name))
+        except CorruptData:
+            journal = _UNSIGNED_JOURNAL
+        return iter([journal[start:][:length]])
+
+    def delete(self, lineage: str) -> None:
+        self._store.delete(lineage)
+
+    def write(self, name: str, chunks: Iterable[bytes]) -> None:
+        self._store.write(name, self._signed(name, chunks))
+
+    def create(self, lineage: str) -> None:
+        self._store.create(lineage)
+
+    def written_ms(self, lineage: str) -> int:
+        return self._store.written_ms(lineage)
+
+    def _signature(self, name: str, number: int, content: bytes) -> bytes:
+        signature = hmac.new(self._key, f"{name}\0{number}\0".encode(errors="surrogateescape"), "sha256")
+        signature.update(content)
+        return f"\n{signature.hexdigest()}".encode()
+
+    def _signed(self, name: str, chunks: Iterable[bytes]) -> Iterator[bytes]:
+        for number, content in enumerate(_pages(chunks, _PAGE_BYTES)):
+            yield content + self._signature(name, number, content)
+
+    def _content(self, name: str, number: int, page: bytes) -> bytes:
+        content = page[:-_SIGNATURE_BYTES]
+        if not hmac.compare_digest(page[-_SIGNATURE_BYTES:], self._signature(name, number, content)):
+            raise CorruptData(f"{self}/{name} has a wrong signature")
+        return content
+
+    def _verified(self, name: str) -> Iterator[bytes]:
+        for number, page in enumerate(_pages(self._store.chunks(name), _PAGE_BYTES + _SIGNATURE_BYTES)):
+            yield self._content(name, number, page)
+
+    def _verified_range(self, name: str, start: int, length: int) -> bytes:
+        stored_bytes = _PAGE_BYTES + _SIGNATURE_BYTES
+        first, skipped = divmod(start, _PAGE_BYTES)
+        count = -(-(skipped + length) // _PAGE_BYTES)
+        data = self._store.read(name, first * stored_bytes, count * stored_bytes)
+        contents = []
+        for number, page in enumerate(islice(_pages([data], stored_bytes), count), first):
+            contents.append(self._content(name, number, page))
+        return b"".join(contents)[skipped : skipped + length]
+
+
+def _pages(chunks: Iterable[bytes], size: int) -> Iterator[bytes]:
+    """Yield the same bytes in pieces of `size`, and then the rest, even if that is empty."""
+    rest = b""
+    for chunk in chunks:
+        data = rest + chunk
+        end = len(data) - len(data) % size
+        for start in range(0, end, size):
+            yield data[start : start + size]
+        rest = data[end:]
+    yield rest
+
+
+def open_store(url: str, token: str = "", certificates: Certificates | None = None, *, key: str = "") -> Store:
+    """Return the store with this `url`, without any I/O.
+
+    The cluster's token and certificates are for workers, and `key` is for a checkpoint.
+    """
+    if url.startswith(WORKER):
+        return WorkerStore(url.removeprefix(WORKER), token, certificates)
+    store = DirectoryStore(local_path(url)) if is_local(url) else RemoteStore(url)
+    if key and url.endswith(f"/{_CHECKPOINT_ROOT}"):
+        return SignedStore(store, key)
+    return store
+
+
+def checkpoint_store(checkpoint: str, key: str = "") -> Store:
+    """Return the store under the canonical URL of a checkpoint. Listing and deleting need no key."""
+    return open_store(f"{checkpoint}/{_CHECKPOINT_ROOT}", key=key)

@@ -1,0 +1,95 @@
+"""The versions of the files in `Job.depends_on`, which are part of the fingerprint of every stage."""
+
+import glob
+import os
+import secrets
+from collections.abc import Iterator
+
+from jobrunner.data.storage.filesystem import exists, is_directory, open_filesystem, stat_info, stat_input
+from jobrunner.data.storage.globs import expand_local, expand_remote
+from jobrunner.data.storage.urls import is_http, is_local, local_path, shown_url
+from jobrunner.engine.graph.stages import JobGraph
+from jobrunner.engine.resume.records import digest
+from jobrunner.engine.resume.task.opened_files import file_version
+from jobrunner.engine.shipping.packing.side_files import directory_of
+from jobrunner.support.errors import SpecError
+
+
+def dependency_versions(job: JobGraph) -> dict[str, str]:
+    """Return a hash for each of a job's dependencies, under the name that messages use. Raises SpecError."""
+    hashes = {}
+    for dependency in job.depends_on:
+        given = os.fspath(dependency)
+        shown = shown_url(given)
+        try:
+            if is_local(given):
+                versions = dict(_local_versions(local_path(given), home=directory_of(job)))
+            else:
+                versions = dict(_remote_versions(given))
+        except SpecError:
+            raise
+        except Exception as error:  # Each store's library has its own exception types.
+            raise SpecError(f"depends_on: cannot read {shown}: {shown_url(str(error))}") from error
+        if not versions:
+            raise SpecError(f"depends_on: found {shown!r}, but there is no such file or directory")
+        hashes[f"the dependency {shown!a}"] = digest(sorted(versions.items()))
+    return hashes
+
+
+def _local_versions(pattern: str, home: str | None) -> Iterator[tuple[bytes, str]]:
+    """Yield the path and version of each file. A relative path may start here or in `home`. Raises OSError."""
+    for base in ("", home or ""):
+        if exists(os.path.join(base, pattern)):
+            matches = [pattern]
+        else:
+            matches = expand_local(os.path.join(glob.escape(base), pattern))
+            if not os.path.isabs(pattern):
+                matches = [match.removeprefix(os.path.join(base, "")) for match in matches]
+        for match in matches:
+            top = os.path.join(base, match)
+            for path in _tree(top, ancestors=frozenset()):
+                # The name omits `base`, so that the job's directory may move.
+                name = os.path.join(match, os.path.relpath(path, top))
+                yield os.fsencode(f"{bool(base)} {name}"), _version(path)
+
+
+def _tree(path: str, ancestors: frozenset[str]) -> Iterator[str]:
+    """Yield a path and everything below it, following links unless they form a cycle."""
+    yield path
+    real = os.path.realpath(path)
+    if is_directory(path) and real not in ancestors:
+        for name in os.listdir(path):
+            if name != "__pycache__":  # Tasks write it.
+                yield from _tree(os.path.join(path, name), ancestors | {real})
+
+
+def _version(path: str) -> str:
+    if os.path.isdir(path):  # Its entries are listed separately.
+        return "directory"
+    return file_version(path) or _unknown()
+
+
+def _remote_versions(url: str) -> Iterator[tuple[bytes, str]]:
+    """Yield the name and version of each object that a URL, a prefix or a glob names."""
+    if is_http(url):
+        files = {url: stat_input(url)}
+    else:
+        filesystem, path = open_filesystem(url)
+        filesystem.invalidate_cache()
+        if glob.has_magic(path):
+            found = expand_remote(url, path)
+        else:
+            found = {path: filesystem.info(path)} if exists(url) else {}
+        for directory in [name for name, info in found.items() if info["type"] == "directory"]:
+            found |= expand_remote(url, f"{glob.escape(directory)}/**")
+        files = {name: stat_info(info, url) for name, info in found.items() if info["type"] != "directory"}
+    for name, file in files.items():
+        if file.etag or file.mtime_ns > 0:
+            yield name.encode(), f"{file.bytes} {file.etag or file.mtime_ns}"
+        else:
+            yield name.encode(), _unknown()
+
+
+def _unknown() -> str:
+    """Return a version that equals no other."""
+    return secrets.token_hex(8)

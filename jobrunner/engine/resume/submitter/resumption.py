@@ -1,0 +1,523 @@
+"""The submitter's side of finished work: fingerprints for every run, and the search for reusable tasks with `resume`.
+
+    stores ─► the last lineage of this user and output ─► its task counts, cut points and splits ─► plan ─► match
+
+A run always records its fingerprints, so that nobody has to plan for a resume.
+"""
+
+import contextlib
+import logging
+import os
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from functools import cache
+from typing import TYPE_CHECKING
+
+import msgspec
+from msgspec.structs import asdict, replace
+
+from jobrunner.commit.directory.paths import SUCCESS
+from jobrunner.commit.registry import committer_for
+from jobrunner.data.formats.registry import describe_format, load_format
+from jobrunner.data.storage.urls import (
+    canonical_url,
+    is_local,
+    local_path,
+    refuse_password,
+    refuse_ray_working_directory,
+    shown_url,
+)
+from jobrunner.engine.functions.decorators import takes_headers
+from jobrunner.engine.functions.pickling import memo_classes
+from jobrunner.engine.functions.user_function import combiner_of
+from jobrunner.engine.graph.stages import JobGraph, Stage
+from jobrunner.engine.planner.counts import default_reducers
+from jobrunner.engine.planner.plan import Fingerprint, JobPlan, ResumePlan, StagePlan
+from jobrunner.engine.resume.records import JOURNAL, Run, digest, encode_records, run_of
+from jobrunner.engine.resume.signing import checkpoint_key
+from jobrunner.engine.resume.stores import Store, checkpoint_store, new_id, scope_of, started_ms, time_of, user_of
+from jobrunner.engine.resume.submitter.stage_fingerprint import CodeFingerprint, JobFingerprinter
+from jobrunner.engine.shipping.bundle import open_code
+from jobrunner.engine.shipping.packing.snapshot import JobSnapshot
+from jobrunner.protocol.client import with_followers
+from jobrunner.protocol.values import MAIN_OUTPUT, TaskKind
+from jobrunner.support.errors import CorruptData, SpecError
+from jobrunner.support.ids import JobId, StageName
+from jobrunner.support.settings.structs import ResumeSection
+from jobrunner.support.spec.plan_values import EarlierCode, InputFile
+
+if TYPE_CHECKING:  # Only a resumed run needs the module.
+    from jobrunner.engine.resume.matching import History, KeptTask, StageMatch
+
+logger = logging.getLogger(__name__)
+
+_PARTS_MAX = 200  # Further parts of a fingerprint share one hash.
+_REASONS_MAX = 3
+_TEMPORARY_OUTPUT = "jobrunner-result-"
+# Output of old and new code fits together only if both place, combine and encode records alike. `ignore_code_changes`
+# therefore ignores the first two of these roles, compares the others without what they reach, and the rest in full.
+_REDUCING = ("combine function", "kind of reduce function")
+_FUNCTIONS = {"map function", "reduce function", *_REDUCING}
+
+# These fields do not affect a task's output, or are covered elsewhere. Any other field is part of the fingerprint.
+_PLAN_IGNORED = {
+    "job", "name", "code", "params", "splits", "stages", "sources", "inputs", "input_paths", "seeds", "output",
+    "outputs", "output_settings", "attempt", "storage", "brings_files", "large_blobs", "resume", "merge_files",
+    "listing", "own_split",
+}  # fmt: skip
+_STAGE_IGNORED = {
+    "name", "tasks", "locations", "first_split", "shuffle", "first_partition",
+    "first_part", "balancing",
+}  # fmt: skip
+_INPUT_IGNORED = {
+    "format", "split_bytes", "split_files_max", "locality", "directory_checks", "bad_records", "bad_records_max",
+    "on_error", "retries", "max_error_rate",
+}  # fmt: skip
+
+
+class KeptWork(msgspec.Struct, frozen=True):
+    """The stores of the cluster that will run a job, and when a job last committed its output there (Unix ms)."""
+
+    stores: Sequence[Store] = ()
+    committed_ms: int = 0
+
+
+def scope_for(user: str, output: str, job_name: str) -> str:
+    """Return the scope of a run. A result that is only printed or collected has a new directory each time."""
+    if output.startswith(os.path.join(os.path.realpath(tempfile.gettempdir()), _TEMPORARY_OUTPUT)):
+        output = f"the result of {job_name} in {os.getcwd()!a}"
+    return scope_of(user, output)
+
+
+def check_checkpoint(url: str, output: str) -> str:
+    """Return the canonical URL of a checkpoint for a canonical output. Raises SpecError."""
+    refuse_password(url, "checkpoint")
+    checkpoint = canonical_url(url)
+    refuse_ray_working_directory("checkpoint", checkpoint)
+    if f"{checkpoint}/".startswith(f"{output}/") or f"{output}/".startswith(f"{checkpoint_store(checkpoint).url}/"):
+        raise SpecError(f"checkpoint: found {shown_url(url)}, allowed: a location outside the output")
+    return checkpoint
+
+
+def find_history(scope: str, kept: KeptWork, checkpoint: str = "", key: str = "") -> "History | None":
+    """Return the last lineage of a scope that has a finished task, or None.
+
+    An inaccessible worker is skipped with a warning. An unreadable checkpoint raises SpecError or CorruptData.
+    """
+    from jobrunner.engine.resume.matching import History
+
+    shared = None
+    if checkpoint:
+        shared = checkpoint_store(checkpoint, key)
+    holders: dict[str, list[Store]] = {}
+
+    def read(store: Store, action: Callable[[Store], None]) -> None:
+        try:
+            action(store)
+        except OSError as error:
+            if store is shared:
+                raise SpecError(f"checkpoint: cannot read {store}: {error.strerror or error}") from error
+            logger.warning("resume: skipping the finished work of %s: %s", store, error.strerror or error)
+
+    def list_lineages(store: Store) -> None:
+        for lineage in store.lineages(scope):
+            holders.setdefault(lineage, []).append(store)
+
+    for store in kept.stores:
+        read(store, list_lineages)
+    if shared is not None:  # Last, so that its copy of a task is preferred: it outlives workers.
+        read(shared, list_lineages)
+    uncommitted = [lineage for lineage in holders if started_ms(lineage) > kept.committed_ms]
+    for lineage in sorted(uncommitted, reverse=True):
+        history = History(lineage)
+        for store in holders[lineage]:
+            read(store, history.add)
+        if shared in holders[lineage] and history.damaged and not any(history.known_tasks()):
+            if key:
+                raise SpecError(
+                    f"checkpoint: the work in {shared}/{lineage} is not signed with your key, so it may contain "
+                    "another user's code; set resume.key_file to the key of the first run, or run without --resume"
+                )
+            raise CorruptData(f"checkpoint: the records in {shared}/{lineage} are unreadable; run without --resume")
+        if history.damaged:
+            logger.warning("resume: ignoring %d records that are damaged or from another version", history.damaged)
+        if any(history.known_tasks()):
+            history.runs = {id: replace(run, inputs=_untouched(run)) for id, run in history.runs.items()}
+            return history
+    return None
+
+
+def _untouched(run: Run) -> list[InputFile]:
+    """Return a run's inputs, without the version of each local file whose inode has changed since the run began.
+
+    Tools such as `cp -p` and `tar` set the modification time of new content, but cannot set the time of that change.
+    The parts of a job's output are exempt, because deleting their links in a store changes their inodes.
+    """
+
+    @cache
+    def is_output(directory: str) -> bool:
+        if os.path.exists(os.path.join(directory, SUCCESS)):
+            return True
+        parent = os.path.dirname(directory)
+        return parent != directory and is_output(parent)
+
+    def is_touched(file: InputFile) -> bool:
+        if not (file.is_external and file.mtime_ns > 0 and is_local(file.url)):
+            return False
+        path = local_path(file.url)
+        try:
+            changed_ns = os.stat(path).st_ctime_ns
+        except OSError:
+            return False
+        began_ns = (time_of(run.run) + 1) * 1_000_000
+        return changed_ns > max(file.mtime_ns, began_ns) and not is_output(os.path.dirname(path))
+
+    inputs = []
+    for file in run.inputs:
+        if is_touched(file):
+            file = replace(file, mtime_ns=-1)
+        inputs.append(file)
+    return inputs
+
+
+class Resumption:
+    """The finished work of one submission. Its methods are called in the order in which they are defined."""
+
+    def __init__(
+        self, scope: str, settings: ResumeSection, checkpoint: str, kept: KeptWork | None, *, ignores_code: bool
+    ) -> None:
+        """Look for earlier work unless `kept` is None. Raises the errors of `find_history`."""
+        self._settings = settings
+        self._checkpoint = checkpoint
+        self._is_resuming = kept is not None
+        self._ignores_code = ignores_code
+        self._key = ""
+        if checkpoint:
+            self._key = checkpoint_key(checkpoint, scope, settings)
+        self._history = None
+        if kept is not None:
+            self._history = find_history(scope, kept, checkpoint, self._key)
+        self._run = new_id()
+        if self._history is None:
+            self._lineage = scope + self._run
+            self._slots = 0
+            self._reducers = 0
+        else:
+            self._lineage = self._history.lineage
+            self._slots = self._history.latest.slots
+            self._reducers = self._history.latest.reducers
+        self._code: JobCodeFingerprints | None = None
+
+    def planned_slots(self, slots: Callable[[], int]) -> Callable[[], int]:
+        """Return the slot count to plan for. It stays that of the first run, because tasks are sized by it."""
+
+        def planned() -> int:
+            self._slots = self._slots or slots()
+            return self._slots
+
+        return planned
+
+    def read_code(self, job: JobGraph, snapshot: JobSnapshot, code: bytes) -> None:
+        """Fingerprint the job's functions, before the submitter runs any of them. Raises SpecError."""
+        if self._settings.bytes_max or self._checkpoint or self._history:
+            self._code = JobCodeFingerprints(job, snapshot, code)
+
+    def planned_reducers(self, input_bytes: int, *, slots: int, tasks_max: int) -> int:
+        """Return the default number of reducers. It stays that of the first run, which may have had no workers."""
+        self._reducers = default_reducers(input_bytes, slots=slots, tasks_max=tasks_max, earlier=self._reducers)
+        return self._reducers
+
+    def earlier_cuts(self, job: JobGraph, reducers: int) -> list[bytes] | None:
+        """Return the cut points of the last run, if its first stage had the same code and number of reducers."""
+        if self._history is None or self._code is None or not job.samples_input:
+            return None
+        latest = self._history.latest
+        code = next(iter(self._code.stages.values()))
+        is_same = self._ignores_code or _limited(code.parts).items() <= latest.fingerprints[0].parts.items()
+        cuts = next((stage.shuffle.cuts for stage in latest.stages if stage.shuffle.cuts is not None), None)
+        if is_same and cuts is not None and len(cuts) == reducers - 1:
+            return cuts
+        return None
+
+    def complete(self, plan: JobPlan) -> JobPlan:
+        """Add the fingerprints and the reusable tasks to a plan, and report them. Raises SpecError."""
+        if self._code is not None:
+            resume = ResumePlan(
+                lineage=self._lineage,
+                run=self._run,
+                bytes_max=self._settings.bytes_max,
+                checkpoint=self._checkpoint,
+                checkpoint_key=self._key,
+                slots=self._slots,
+                reducers=self._reducers,
+            )
+            plan = self._code.added_to(plan, resume, self._history)
+        if self._history is not None and self._code is not None:
+            plan = self._continued(plan, self._code, self._history)
+        elif self._is_resuming:
+            logger.warning("resume: nothing to reuse: no finished work is kept for this output; running all tasks")
+        if self._checkpoint:
+            self._begin_checkpoint(plan)
+        return plan
+
+    def _continued(self, plan: JobPlan, code: "JobCodeFingerprints", history: "History") -> JobPlan:
+        """Return the plan with the seeds and splits of the last run, and with the tasks that it can reuse."""
+        assert plan.resume is not None
+        if self._ignores_code and -1 in plan.resume.class_order:
+            gone = plan.resume.classes[plan.resume.class_order.index(-1)]
+            raise SpecError(f"ignore_code_changes: kept rows may hold a class that the job no longer has: {gone}")
+        if not code.fingerprinter.may_be_seeded():
+            plan = replace(plan, seeds=history.latest.seeds)
+        plan = _with_earlier_splits(plan, history, ignores_code=self._ignores_code)
+        plan, matches = with_reusable(plan, history, ignores_code=self._ignores_code)
+        _refuse_second_append(plan, matches, history)
+        for line in _describe(plan, matches, history):
+            logger.warning("resume: %s", line)
+        return plan
+
+    def _begin_checkpoint(self, plan: JobPlan) -> None:
+        store = checkpoint_store(self._checkpoint, self._key)
+        try:
+            store.create(self._lineage)
+            store.write(f"{self._lineage}/{self._run}.run{JOURNAL}", [encode_records(run_of(plan))])
+        except OSError as error:
+            reason = shown_url(error.strerror or str(error))
+            raise SpecError(f"checkpoint: cannot write to {shown_url(self._checkpoint)}: {reason}") from error
+        with contextlib.suppress(OSError):
+            for lineage in store.expired(user_of(self._lineage), self._settings.expiry_ms):
+                if lineage != self._lineage:
+                    store.delete(lineage)
+
+
+# --- fingerprints ----------------------------------------------------------------------------------------------------
+
+
+class JobCodeFingerprints:
+    """The fingerprints of a job's code, by stage and input. A stage that reads no files has input 0."""
+
+    def __init__(self, job: JobGraph, snapshot: JobSnapshot, code: bytes) -> None:
+        self.fingerprinter = JobFingerprinter(snapshot, open_code(code))
+        formats: dict[int | str, object] = snapshot.roots.formats
+        functions = [function for stage in job.stages for _, function in stage.functions.by_role()]
+        named = {f"format of output {name}": formats[name] for name in job.named_outputs if name in formats}
+        self.stages: dict[tuple[str, int], CodeFingerprint] = {}
+        self._frames: dict[tuple[str, int], CodeFingerprint] = {}
+        for stage in job.stages:
+            sources = job.source_indexes(stage) or [0]
+            for source in sources:
+                roles = _function_roles(stage, source)
+                roles["input format"] = None
+                if stage.sources:
+                    roles["input format"] = formats.get(source)
+                if stage.output:  # Other stages leave their named outputs to a side stage.
+                    roles |= named
+                    roles[f"format of output {stage.output}"] = formats.get(stage.output)
+                self.stages[stage.name, source] = self.fingerprinter.of(dict(sorted(roles.items())), functions)
+                frame = {role: roles[role] for role in sorted(roles.keys() - _FUNCTIONS) if roles[role] is not None}
+                if frame:
+                    self._frames[stage.name, source] = self.fingerprinter.of(frame, functions)
+        written = {f"format of output {name}": formats.get(name) for name in job.outputs}
+        self._side_stage = self.fingerprinter.of(named | written, functions)
+        self._classes = self.fingerprinter.class_names()
+        self._dependencies: dict[str, str] = {}
+        if job.depends_on:
+            from jobrunner.engine.resume.submitter.dependencies import dependency_versions
+
+            self._dependencies = dependency_versions(job)
+
+    def added_to(self, plan: JobPlan, resume: ResumePlan, history: "History | None") -> JobPlan:
+        """Return the plan with `resume`, its fingerprints, and the class numbers of the rows in `history`."""
+        if history is None:
+            classes = tuple(dict.fromkeys(self._classes))
+            memo_size = memo_classes(len(classes))
+        else:  # Rows refer to classes by number, so the numbers of earlier runs must stay valid.
+            classes = tuple(dict.fromkeys([*history.latest.classes, *self._classes]))
+            memo_size = history.latest.memo_classes
+        numbers = {name: number for number, name in enumerate(self._classes)}
+        resume = replace(
+            resume,
+            fingerprints=self._fingerprints(plan, resume.run),
+            classes=classes,
+            class_order=tuple(numbers.get(name, -1) for name in classes),
+            memo_classes=memo_size,
+        )
+        return replace(plan, resume=resume)
+
+    def _fingerprints(self, plan: JobPlan, run: str) -> tuple[Fingerprint, ...]:
+        """Return a fingerprint for each stage and input. A doubt gets the id of the run, so it matches no other."""
+        shared = self._shared_parts(plan)
+        codes = self.stages | {(stage.name, 0): self._side_stage for stage in plan.stages if stage.is_side}
+        fingerprints: list[Fingerprint] = []
+        for (name, source), code in codes.items():
+            stage = plan.stage(StageName(name))
+            settings = shared | _settings_parts(plan, stage, source)
+            fixed = self._frames.get((name, source))
+            if stage.is_side:  # It has only formats.
+                fixed = code
+            variables = set(code.variables)
+            parents = {edge.source for edge in stage.edges}
+            for earlier in fingerprints:
+                if earlier.stage in parents:
+                    variables.update(earlier.variables)
+            fingerprint = Fingerprint(
+                stage=name,
+                source=source,
+                parts=_limited(code.parts) | dict.fromkeys(code.doubts, run) | settings,
+                variables=tuple(sorted(variables)),
+                uses_position=code.uses_position,
+                frame=_frame(settings, code, fixed, run),
+                files=self.fingerprinter.named_files(code, plan.params),
+            )
+            fingerprints.append(fingerprint)
+        return tuple(fingerprints)
+
+    def _shared_parts(self, plan: JobPlan) -> dict[str, str]:
+        """Return the hashes that belong to the fingerprint of every stage."""
+        fields = asdict(plan)
+        parts = {f"the job's {name}": digest(fields[name]) for name in fields if name not in _PLAN_IGNORED}
+        parts["a shipped file"] = digest(self.fingerprinter.bundle.files)
+        parts["the requirements"] = digest(self.fingerprinter.bundle.requirements)
+        return parts | self._dependencies
+
+
+def _frame(settings: dict[str, str], code: CodeFingerprint, fixed: CodeFingerprint | None, run: str) -> str:
+    """Hash what must be unchanged even with `ignore_code_changes`. `fixed` has the roles that count in full."""
+    reducing = [code.parts.get(f"the {role}") for role in _REDUCING]
+    if fixed is None:
+        return digest(settings, reducing)
+    if fixed.doubts:
+        return digest(settings, reducing, fixed.parts, run)
+    return digest(settings, reducing, fixed.parts)
+
+
+def _function_roles(stage: Stage, source: int) -> dict[str, object]:
+    """Return the functions that a stage's tasks use. A map task uses a built-in reducer, but no reduce function."""
+    if stage.is_reduce:
+        return {"reduce function": stage.functions.reduce}
+    functions = stage.functions.for_source(source)
+    return {
+        "map function": functions.map,
+        "combine function": combiner_of(functions),
+        "partition function": functions.partition,
+        "kind of reduce function": (functions.reduce is not None, takes_headers(functions.reduce)),
+    }
+
+
+def _limited(parts: dict[str, str]) -> dict[str, str]:
+    if len(parts) <= _PARTS_MAX:
+        return parts
+    items = sorted(parts.items())
+    return dict(items[:_PARTS_MAX]) | {"the code": digest(items[_PARTS_MAX:])}
+
+
+def _settings_parts(plan: JobPlan, stage: StagePlan, source: int) -> dict[str, str]:
+    shuffle = stage.shuffle
+    own = {name: value for name, value in asdict(stage).items() if name not in _STAGE_IGNORED}
+    parts = {
+        "the place of the stage in the job": digest(own),
+        "the number of reducers": digest(shuffle.reducers),
+        "the partitioning": digest(shuffle.hash_version, shuffle.cuts, shuffle.sort_values),
+    }
+    if stage.reads_splits:
+        given = plan.sources[source]
+        parts["an option of the input format"] = digest(describe_format(given.format))
+        parts |= {f"input.{name}": digest(value) for name, value in asdict(given).items() if name not in _INPUT_IGNORED}
+    if plan.merge_files:  # Any stage may convert the new rows, and only reduce stages read the table.
+        target = load_format(plan.output.format).target
+        parts["the schema of the table"] = digest(replace(target, merged_version=None))
+        if stage.kind is TaskKind.REDUCE:
+            parts["the table"] = digest(plan.merge_files)
+    outputs = plan.outputs or {MAIN_OUTPUT: plan.output}
+    for name, output in outputs.items():
+        if stage.has_results and name in (stage.output, *plan.named_outputs):
+            format = describe_format(output.format)
+            parts[f"an option of output {name}"] = digest(
+                format, output.extension, output.is_printed, bool(plan.outputs), output.schema
+            )
+    return parts
+
+
+# --- reusable tasks --------------------------------------------------------------------------------------------------
+
+
+def _with_earlier_splits(plan: JobPlan, history: "History", *, ignores_code: bool) -> JobPlan:
+    from jobrunner.engine.planner.build import with_splits
+    from jobrunner.engine.resume.matching import keep_splits, with_layout
+
+    if any(stage.kind is TaskKind.MAP and len(stage.one_to_one) > 1 for stage in plan.stages):
+        return plan  # Such a stage pairs the tasks of its parents by number.
+    earlier, splits = keep_splits(run_of(plan), history, ignores_code=ignores_code)
+    files = list(plan.inputs)
+    for number, file in earlier.items():
+        files[number] = with_layout(files[number], file)
+    return with_splits(plan, files, splits)
+
+
+def with_reusable(
+    plan: JobPlan, history: "History", *, ignores_code: bool = False
+) -> "tuple[JobPlan, dict[str, StageMatch]]":
+    """Return the plan with the location of each reusable task's record, and the outcome for each stage."""
+    from jobrunner.engine.resume.matching import match
+
+    assert plan.resume is not None
+    matches = match(run_of(plan), history, ignores_code=ignores_code)
+    journals: dict[tuple[str, str], int] = {}
+
+    def locate(task: "KeptTask | None") -> tuple[int, int, int] | None:
+        if task is None:
+            return None
+        journal = journals.setdefault((task.store, task.journal), len(journals))
+        return (journal, task.offset, task.length)
+
+    reusable: dict[str, list[tuple[int, int, int] | None]] = {}
+    for stage in plan.stages:
+        tasks = matches[stage.name].reusable
+        if tasks:
+            reusable[stage.name] = [locate(tasks.get(partition)) for partition in range(stage.tasks)]
+    used = {task.record.environment for one in matches.values() for task in one.reusable.values()}
+    environments = {id: history.environments[id] for id in used}
+    opened = {name: sorted(one.opened) for name, one in matches.items() if one.reusable and one.opened}
+    resume = replace(plan.resume, journals=tuple(journals), reusable=reusable, environments=environments, opened=opened)
+    earlier_code = list[EarlierCode]()
+    for name, one in matches.items():
+        earlier_code += [EarlierCode(name, job, tuple(partitions)) for job, partitions in one.earlier_code.items()]
+    output = replace(plan.output, earlier_code=tuple(earlier_code))
+    return replace(plan, resume=resume, output=output), matches
+
+
+def _refuse_second_append(plan: JobPlan, matches: "dict[str, StageMatch]", history: "History") -> None:
+    """Raise SpecError if the reused work is in the output table already: a run may be killed after its commit.
+
+    An incremental job needs no such check, since it reads no file that is in the table.
+    """
+    runs = {task.record.run for one in matches.values() for task in one.reusable.values()}
+    if runs and plan.output.new_files is None:
+        committer_for(plan).check_resumable(JobId(run.job) for id, run in history.runs.items() if id >= min(runs))
+
+
+def _describe(plan: JobPlan, matches: "dict[str, StageMatch]", history: "History") -> Iterator[str]:
+    from jobrunner.engine.resume.matching import UNFINISHED
+
+    if any(one.reusable for one in matches.values()):
+        yield f"continuing job {history.latest.job}"
+    else:
+        yield f"nothing to reuse from job {history.latest.job}; running all tasks"
+    coalesced = set[str]()
+    for stage in plan.stages:
+        if stage.balancing is not None and stage.balancing.coalesces:
+            coalesced.update(with_followers(plan.stages, stage.name))
+    for stage in plan.stages:
+        one = matches[stage.name]
+        tasks = str(stage.tasks)
+        reasons = one.reasons.copy()
+        if stage.name in coalesced:
+            tasks = f"at most {stage.tasks}"
+            del reasons[UNFINISHED]  # They may never have existed.
+        clauses = [f"{stage.name}: {len(one.reusable)} of {tasks} tasks can be reused"]
+        clauses += [f"{len(some)} of them ran with the code of job {job}" for job, some in one.earlier_code.items()]
+        common = reasons.most_common(_REASONS_MAX)
+        clauses += [f"{count} must run because {reason}" for reason, count in common]
+        others = reasons.total() - sum(count for _, count in common)
+        if others:
+            clauses.append(f"{others} for other reasons")
+        yield "; ".join(clauses)

@@ -1,0 +1,579 @@
+"""The fingerprint of the code that one stage runs: everything that its functions can reach, and nothing else.
+
+    functions ─► globals, closures, defaults, classes and modules, as `snapshot.py` finds them
+              ─► top-level statements that configure a library, or that create a value which cannot be compared
+              ─► the source of modules that only tasks import, and installed packages (`file_digests.py`)
+
+The result has one hash for each of these parts, under a name that tells the user what has changed. Comments and line
+numbers are in none of them.
+"""
+
+import ast
+import contextlib
+import decimal
+import dis
+import os
+import re
+import sys
+import typing
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from functools import lru_cache
+from itertools import islice, pairwise
+from pathlib import PurePath
+from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
+from typing import Any
+
+import msgspec
+
+from jobrunner.engine.functions.decorators import user_functions
+from jobrunner.engine.functions.rate_limit import CallLimits
+from jobrunner.engine.resume.records import digest
+from jobrunner.engine.resume.submitter.file_digests import PackageDigest, file_digest, package_digest
+from jobrunner.engine.resume.submitter.named_files import may_read_unseen, named_files
+from jobrunner.engine.shipping.bundle import MAIN_ALIAS, Bundle
+from jobrunner.engine.shipping.loading.fingerprint import (
+    global_names,
+    has_foreign_metaclass,
+    module_of_globals,
+    nested_code,
+)
+from jobrunner.engine.shipping.loading.importing import is_main_guard, parse_module
+from jobrunner.engine.shipping.loading.process_settings import LOOKUPS, looked_up, read_settings
+from jobrunner.engine.shipping.loading.restore import Place
+from jobrunner.engine.shipping.packing.local_modules import code_of_unimported, imported_names
+from jobrunner.engine.shipping.packing.snapshot import READS_ANY_ATTRIBUTE, JobSnapshot, ReachedValue
+from jobrunner.support.spec.params import Params
+
+_LARGE_BYTES = 1 << 16  # Larger values are not hashed again for each stage.
+# Larger collections and longer strings are not searched for file names.
+_TEXTS_MAX = 500
+_TEXT_CHARS_MAX = 20_000
+_WITHOUT_EFFECT = frozenset({"builtins", "jobrunner", "logging", "warnings"})  # Calling these changes no output.
+_ALWAYS_USED = frozenset({"codecs", "_codecs", "copyreg"})  # Python itself reads their registries.
+_HOOKS = frozenset({"setup", "setup_slot", "close"})
+_SETTER = re.compile(r"_?(set|init|configure|register|patch|install)(up|ialize|attr)?(_|$)")  # Called for its effect.
+_WRITE_MODE = re.compile(r"[awx][bt+]{0,2}")
+_UNPICKLERS = frozenset({"pickle", "_pickle", "cloudpickle", "dill", "joblib", "torch"})
+# pydantic derives these attributes from a model's fields and methods. They contain addresses, which vary by process.
+_DERIVED = re.compile(
+    r"__pydantic_(core_schema|validator|serializer|setattr_handlers|parent_namespace)__|__signature__"
+)
+_SEEDING = re.compile(rb"seed\w*\s*\(")
+
+
+class CodeFingerprint(msgspec.Struct, frozen=True):
+    """The result for one set of functions. `doubts` are reasons why their code cannot be compared between runs."""
+
+    parts: dict[str, str]
+    doubts: list[str]
+    variables: tuple[str, ...]  # The environment variables that the functions may read.
+    uses_position: bool
+    texts: frozenset[str] = frozenset()  # The strings that the functions reach, if they may read files unseen.
+
+
+class JobFingerprinter:
+    """A source of fingerprints for the stages of one job, given its snapshot and its code bundle."""
+
+    def __init__(self, snapshot: JobSnapshot, bundle: Bundle) -> None:
+        self.snapshot = snapshot
+        self.bundle = bundle
+        self.statements = {
+            "__main__" if module.name == MAIN_ALIAS else module.name: _statements(module.source)
+            for module in bundle.modules
+            if module.was_imported
+        }
+        self._packages: dict[str, PackageDigest] = {}
+
+    def of(self, functions: dict[str, Any], others: Iterable[Any] = ()) -> CodeFingerprint:
+        """Fingerprint functions by their role, such as "map function". `others` are those of other stages."""
+        try:
+            return _StageSnapshot(self, functions, others).result()
+        except Exception as error:  # Inspecting an object can run user code, which must not fail the submission.
+            doubt = f"the code cannot be inspected ({type(error).__name__})"
+            return CodeFingerprint(parts={}, doubts=[doubt], variables=(), uses_position=False)
+
+    def class_names(self) -> list[str]:
+        """Return a name for each of the snapshot's classes that identifies it in other runs of the job.
+
+        It includes the fields of a dataclass or named tuple, because shuffle rows store them by position.
+        """
+        classes = self.snapshot.classes
+        names = [f"{kind.__module__}.{kind.__qualname__}{_field_names(kind) or ''}" for kind in classes]
+        counts = Counter(names)
+        seen = Counter[str]()
+        for number, kind in enumerate(classes):
+            if counts[names[number]] > 1:
+                names[number] += f" {digest(self.of({'class': kind}).parts)}"
+            seen[names[number]] += 1
+            names[number] += "'" * (seen[names[number]] - 1)
+        return names
+
+    def named_files(self, code: CodeFingerprint, params: Params) -> tuple[str, ...]:
+        """Return the data files that the functions name, directly or through a parameter that they name."""
+        homes = sorted({os.path.dirname(module.file) for module in self.bundle.modules})
+        values = (str(value)[:_TEXT_CHARS_MAX] for name, value in params.items() if name in code.texts)
+        return named_files({*code.texts, *values}, homes)
+
+    def may_be_seeded(self) -> bool:
+        """Return False if the program has certainly not seeded a global random number generator."""
+        sources = [module.source for module in self.bundle.modules]
+        sources += [text.encode() for text in self.bundle.texts.values()]
+        if self.snapshot.is_own("__main__"):
+            try:
+                with open(vars(sys.modules["__main__"])["__file__"], "rb") as file:
+                    sources.append(file.read())
+            except (KeyError, TypeError, OSError):  # A notebook or a prompt.
+                return True
+        return any(map(_SEEDING.search, sources))
+
+    def packages(self, names: Iterable[str]) -> dict[str, str]:
+        """Return the digests of these installed packages, and of those that the small ones import."""
+        found: dict[str, str] = {}
+        unread = list(names)
+        for name in unread:
+            if name in found or name in sys.stdlib_module_names or name in ("jobrunner", ""):
+                continue
+            if name not in self._packages:
+                self._packages[name] = package_digest(name)
+            found[name] = self._packages[name].digest
+            unread += self._packages[name].imports
+        return found
+
+
+def _field_names(kind: type) -> list[str]:
+    if issubclass(kind, tuple):
+        return list(getattr(kind, "_fields", ()))
+    return list(getattr(kind, "__dataclass_fields__", ()))
+
+
+# --- top-level statements --------------------------------------------------------------------------------------------
+
+
+class _Statement(msgspec.Struct, frozen=True, eq=False):
+    """A statement that runs when a module is imported."""
+
+    node: ast.stmt
+    binds: frozenset[str]  # The globals that it assigns.
+    calls: frozenset[str]  # `a` for each call `a.b.c(...)` in it whose result is dropped, or that looks like a setter.
+    modifies: frozenset[str]  # `a` for each assignment to `a.b` or `a[b]` in it.
+
+
+@lru_cache(maxsize=256)
+def _statements(source: bytes) -> list[_Statement]:
+    try:
+        body = parse_module(source).body
+    except (SyntaxError, ValueError):
+        return []
+    return [_statement(node) for node in body if not is_main_guard(node)]
+
+
+def _statement(statement: ast.stmt) -> _Statement:
+    binds: set[str] = set()
+    calls: set[str] = set()
+    modifies: set[str] = set()
+    nodes: list[ast.AST] = [statement]
+    for node in nodes:
+        match node:
+            case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
+                binds.add(node.name)
+                calls.update(_root(one) for one in node.decorator_list if "register" in _called(one))
+                continue
+            case ast.alias():
+                binds.add(node.asname or node.name)
+            case ast.Name(ctx=ast.Store()):
+                binds.add(node.id)
+            case ast.Expr(value=ast.Call()):
+                calls.add(_root(node.value))
+            case ast.Call(func=ast.Name(id="setattr"), args=[target, *_]):
+                modifies.add(_root(target))
+            case ast.Call() if _SETTER.match(_called(node)):
+                calls.add(_root(node))
+            case ast.Attribute(ctx=ast.Store() | ast.Del()) | ast.Subscript(ctx=ast.Store() | ast.Del()):
+                modifies.add(_root(node))
+        nodes += ast.iter_child_nodes(node)
+    return _Statement(statement, binds=frozenset(binds), calls=frozenset(calls), modifies=frozenset(modifies))
+
+
+def _root(node: ast.expr) -> str:
+    while isinstance(node, ast.Attribute | ast.Subscript | ast.Call):
+        if isinstance(node, ast.Call):
+            node = node.func
+        else:
+            node = node.value
+    if not isinstance(node, ast.Name):
+        return ""
+    return node.id
+
+
+def _called(node: ast.expr) -> str:
+    """Return `c` for `a.b.c(...)`, and for the decorator `a.b.c`."""
+    if isinstance(node, ast.Call):
+        node = node.func
+    return str(getattr(node, "attr", None) or getattr(node, "id", ""))
+
+
+def _passed_globals(code: CodeType) -> Iterator[str]:
+    """Yield the globals that the code uses as a whole, and not just to read an attribute."""
+    for one in nested_code(code):
+        instructions = (each for each in dis.get_instructions(one) if each.opname != "EXTENDED_ARG")
+        for load, following in pairwise(instructions):
+            if load.opname == "LOAD_GLOBAL" and following.opname not in ("LOAD_ATTR", "LOAD_METHOD"):
+                yield load.argval
+
+
+def _function_ids(functions: Iterable[Any]) -> set[int]:
+    """Return the ids of the user's functions in these functions of stages. A dataset fuses several into one."""
+    found = (one for function in functions for one in user_functions(function))
+    return {id(one.__func__ if isinstance(one, MethodType) else one) for one in found}
+
+
+def _hints(function: Any) -> dict[str, Any]:
+    """Return the annotations of a function or `partial`, with strings evaluated."""
+    return typing.get_type_hints(getattr(function, "func", function), include_extras=True)
+
+
+def _package_of(value: object) -> str:
+    """Return the top-level module that defines a module, function, class or instance."""
+    if isinstance(value, ModuleType):
+        return value.__name__.partition(".")[0]
+    owner = None
+    if callable(value):
+        owner = getattr(value, "__self__", None)
+    if owner is None or isinstance(owner, ModuleType):
+        owner = value
+    if callable(owner):
+        name = getattr(owner, "__module__", None)
+    else:
+        name = type(owner).__module__
+    if not isinstance(name, str):
+        return ""
+    return name.partition(".")[0]
+
+
+# --- one stage -------------------------------------------------------------------------------------------------------
+
+
+class _StageSnapshot(JobSnapshot):
+    """The part of a job's snapshot that some of its functions reach."""
+
+    def __init__(self, job: JobFingerprinter, functions: dict[str, Any], others: Iterable[Any]) -> None:
+        self._job = job
+        self._packages: set[str] = set()  # Top-level names of the modules reached that do not ship with the job.
+        self._imported: set[str] = set()
+        self._labels: dict[int, str] = {}  # Class names, by id.
+        self._included: dict[_Statement, str] = {}  # With their modules.
+        self._doubts: list[str] = []
+        self._texts: set[str] = set()
+        # A class often has both the map and the reduce function as methods.
+        self._other_methods = _function_ids(others) - _function_ids(functions.values())
+        self._skipped: list[tuple[Any, Place]] = []
+        super().__init__(None, job.snapshot.home)
+        self._own |= job.snapshot._own
+        for role, function in functions.items():
+            if function is not None:
+                self._add_value(function, ("", role))
+        self._read_all()
+        while self._add_skipped() | self._add_statements() | self._add_unpickled():
+            self._read_all()
+
+    # --- what is reached ---
+
+    def visit(self, value: Any) -> None:
+        is_code = isinstance(value, type | ModuleType | FunctionType | BuiltinFunctionType)
+        if is_code and not self.is_own(package := _package_of(value)):
+            self._packages.add(package)
+        if issubclass(type(value), PurePath):
+            self._texts.add(str(value))
+        super().visit(value)
+
+    def _hash(self, name: str, parts: Any) -> tuple[bytes]:
+        if len(parts) <= _TEXTS_MAX and len(self._texts) < 10 * _TEXTS_MAX:
+            self._texts.update(part for part in parts if type(part) is str and len(part) <= _TEXT_CHARS_MAX)
+        return super()._hash(name, parts)
+
+    def _add_function(self, function: FunctionType) -> None:
+        super()._add_function(function)
+        if (module := module_of_globals(function)) is None or not self.is_own(module.__name__):
+            return
+        code = function.__code__
+        namespace = function.__globals__
+        modules = {name: namespace[name] for name in global_names(code) if isinstance(namespace.get(name), ModuleType)}
+        modules = {name: value for name, value in modules.items() if self.is_own(value.__name__)}
+        if modules:  # Disassembling is slow.
+            for name in modules.keys() & _passed_globals(code):  # The callee may read any attribute.
+                self._add_globals(modules[name].__name__, list(vars(modules[name])))
+        if "__doc__" in global_names(code):
+            self._add_value(module.__doc__, (module.__name__, "__doc__"))
+
+    def _add_class(self, kind: type) -> None:
+        """Also add the globals in annotations that are strings, which libraries evaluate to convert data."""
+        is_new = id(kind) not in self.class_numbers
+        super()._add_class(kind)
+        hints = vars(kind).get("__annotations__")
+        if not is_new or not self.is_own(kind.__module__) or not isinstance(hints, dict):
+            return
+        words = re.findall(r"\w+", repr([*hints.values()]))
+        namespace = vars(sys.modules[kind.__module__])
+        words = [word for word in words if id(namespace.get(word, word)) not in self._other_methods]
+        self.names |= dict.fromkeys(words)
+        self._add_globals(kind.__module__, words)
+
+    def _reads_any_global(self, code: CodeType, names: list[str]) -> bool:
+        """Unlike a whole job's snapshot, tell `eval(text)` from `model.eval()`."""
+        is_called = not {"globals", "eval", "exec"}.isdisjoint(global_names(code))
+        return is_called or "__globals__" in names or {"sys", "modules"} <= {*names}
+
+    def _add_imports(self, codes: Iterable[CodeType], package: str) -> None:
+        self._imported.update(imported_names(codes, package))
+        super()._add_imports(codes, package)
+
+    def _add_value(self, value: Any, place: Place) -> None:
+        if isinstance(value, staticmethod | classmethod):
+            function = value.__func__
+        else:
+            function = value
+        if isinstance(place[0], int) and id(function) in self._other_methods:
+            self._skipped.append((value, place))
+        else:
+            super()._add_value(value, place)
+
+    def _add_skipped(self) -> bool:
+        """Add the methods of other stages that this one may call. Return whether there were any."""
+        is_dynamic = not READS_ANY_ATTRIBUTE.isdisjoint(self.names)
+        skipped = self._skipped
+        self._skipped = []
+        for value, (number, name) in skipped:
+            kind = self.classes[int(number)]
+            has_own_bases = all(self.is_own(one.__module__) for one in kind.__mro__[:-1])
+            is_foreign = has_foreign_metaclass(kind) or not has_own_bases
+            is_called = name in self.names or name in _HOOKS or name.startswith("__")
+            if is_dynamic or is_foreign or is_called:
+                super()._add_value(value, (number, name))
+            else:
+                self._skipped.append((value, (number, name)))
+        return len(self._skipped) < len(skipped)
+
+    def _add_unpickled(self) -> bool:
+        """If the code loads a pickle, add the classes and functions that it may name. Return whether any is new."""
+        has_unpickler = _UNPICKLERS & (self._packages | self._imported)
+        if not has_unpickler or not self.names.keys() & {"load", "loads", "Unpickler"}:
+            return False
+        count = len(self._values)
+        for module in sorted({*self._job.statements, *self._job.snapshot.modules} & sys.modules.keys()):
+            for name, value in list(vars(sys.modules[module]).items()):
+                is_defined = isinstance(value, type | FunctionType) and value.__module__ == module
+                if is_defined and id(value) not in self._other_methods:
+                    self._add_value(value, (module, name))
+        return len(self._values) > count
+
+    def _add_statements(self) -> bool:
+        """Add the top-level statements whose effect no value shows, and what they use. Return whether any is new."""
+        handles = {self._global_of(place) for one in self._values.values() if one.handle for place in one.places}
+        count = len(self._included)
+        for module, statements in self._job.statements.items():
+            own_handles = {name for owner, name in handles if owner == module}
+            for one in statements:
+                if one in self._included or module not in sys.modules:
+                    continue
+                if own_handles & (one.binds | one.calls | one.modifies) or self._configures(module, one):
+                    self._include(module, one)
+        return len(self._included) > count
+
+    def _global_of(self, place: Place) -> tuple[str, str]:
+        """Return the module and the global through which an import creates the value at a place."""
+        owner, name = place
+        if isinstance(owner, int):
+            return self.classes[owner].__module__, self.classes[owner].__qualname__.partition(".")[0]
+        return owner, name.partition(".")[0]
+
+    def _configures(self, module: str, statement: _Statement) -> bool:
+        """Return whether a statement may change the behavior of a library that the functions use."""
+        namespace = vars(sys.modules[module])
+        for name in namespace.keys() & (statement.calls | statement.modifies):
+            value = namespace[name]
+            package = _package_of(value)
+            if self.is_own(package) and name in statement.calls and isinstance(value, FunctionType | ModuleType):
+                return True  # A function of the job may configure anything.
+            if self._may_use(package) and (callable(value) or isinstance(value, ModuleType)):
+                return True
+        return False
+
+    def _may_use(self, package: str) -> bool:
+        """Return whether the functions may use a library. Any third-party package may use any other."""
+        if package in _WITHOUT_EFFECT or self.is_own(package):
+            return False
+        used = self._packages | self._imported | _ALWAYS_USED
+        if package in sys.stdlib_module_names:
+            return package in used
+        others = {name.partition(".")[0] for name in used} - sys.stdlib_module_names - _WITHOUT_EFFECT - {""}
+        return not all(map(self.is_own, others))
+
+    def _include(self, module: str, statement: _Statement) -> None:
+        self._included[statement] = module
+        nodes = list(ast.walk(statement.node))
+        names = [node.id for node in nodes if isinstance(node, ast.Name)]
+        attributes = [node.attr for node in nodes if isinstance(node, ast.Attribute)]
+        self.names |= dict.fromkeys([*names, *attributes])
+        self._add_globals(module, names)
+
+    def _files_read(self, module: str, statement: _Statement) -> Iterator[str]:
+        """Yield the paths that a statement may pass to a library, such as the database that it opens."""
+        namespace = vars(sys.modules[module])
+        home = os.path.dirname(namespace.get("__file__") or "")
+        for call in (node for node in ast.walk(statement.node) if isinstance(node, ast.Call)):
+            if _root(call) in statement.calls and self.is_own(_package_of(namespace.get(_root(call)))):
+                continue
+            nodes = list(ast.walk(call))
+            values = [node.value for node in nodes if isinstance(node, ast.Constant)]
+            values += [namespace.get(node.id) for node in nodes if isinstance(node, ast.Name)]
+            texts = [str(value) for value in values if isinstance(value, str | PurePath)]
+            if not any(map(_WRITE_MODE.fullmatch, texts)):
+                paths = (os.path.join(start, text) for text in texts for start in ("", home))
+                yield from (path for path in paths if not path.endswith((".log", ".py")) and os.path.isfile(path))
+
+    # --- how it is hashed ---
+
+    def _read_value(self, one: ReachedValue) -> None:
+        known = self._job.snapshot._values.get(id(one.value))
+        classes = self._job.snapshot.class_numbers  # The whole job's fingerprints contain these numbers.
+        if known is None or known.rank[1] < _LARGE_BYTES or any(id(part) in classes for part in known.code):
+            super()._read_value(one)
+            return
+        one.fingerprint = known.fingerprint
+        one.handle = known.handle
+        for part in known.code:
+            self.visit(part)
+
+    def _of_object(self, value: Any) -> Any:
+        if id(value) in self.class_numbers:
+            return "class", self._label(value)
+        if type(value) is CallLimits:  # They change only the timing, and are often lowered after a failure.
+            return "limits"
+        return super()._of_object(value)
+
+    def _reduce(self, value: Any) -> list[Any]:
+        match f"{type(value).__module__.partition('.')[0]}.{type(value).__name__}":
+            case "pydantic.Decorator":  # Like those in _DERIVED, the other attributes of these two contain addresses.
+                return [value.func, value.info]
+            case "pydantic.TypeAdapter":
+                return [value._type, value._config]
+            case "pydantic.ValidateCallWrapper" if hasattr(value, "function"):  # It evaluates the annotations.
+                return [*super()._reduce(value), _hints(value.function)]
+            case "msgspec.Factory":  # It cannot be pickled.
+                return [value.factory]
+        return super()._reduce(value)
+
+    def _internals(self, kind: type) -> dict[str, Any]:
+        found = super()._internals(kind)
+        found = {name: found[name] for name in found if name != "__firstlineno__" and not _DERIVED.fullmatch(name)}
+        if issubclass(kind, msgspec.Struct):  # Its options are not in its `__dict__`.
+            config = kind.__struct_config__
+            found |= {f"option {name}": getattr(config, name) for name in dir(config) if not name.startswith("_")}
+            found["fields"] = kind.__struct_encode_fields__, kind.__struct_defaults__
+        return found
+
+    def _of_function(self, function: FunctionType) -> Any:
+        result = super()._of_function(function)
+        if self.is_named(function):
+            return result
+        annotations = {}
+        with contextlib.suppress(Exception):  # Python 3.14 evaluates them here.
+            annotations = function.__annotations__
+        code = function.__code__
+        return self._hash(
+            "function", [result, function.__qualname__, code.co_flags, code.co_posonlyargcount, annotations]
+        )
+
+    def _label(self, kind: type) -> str:
+        if id(kind) not in self._labels:
+            name = f"{kind.__module__}.{kind.__qualname__}"
+            namesakes = sum(label.rstrip("'") == name for label in self._labels.values())
+            self._labels[id(kind)] = name + "'" * namesakes
+        return self._labels[id(kind)]
+
+    def _name(self, place: Place) -> str:
+        owner, name = place
+        if isinstance(owner, int):
+            return f"{self._label(self.classes[owner])}.{name}"
+        if owner:
+            return f"{owner}.{name}"
+        return f"the {name}"
+
+    # --- the result ---
+
+    def result(self) -> CodeFingerprint:
+        parts: dict[str, str] = {}
+        for kind, shape in zip(list(self.classes), self._shapes, strict=True):
+            parts[f"class {self._label(kind)}"] = digest(shape, self.fingerprint(self._internals(kind)))
+        for one in list(self._values.values()):
+            names = [self._name(place) for place in one.places if "." not in place[1]]
+            parts |= dict.fromkeys(names, one.fingerprint.hex())
+            if not one.fingerprint or (one.handle and not any(map(self._is_created_by_import, one.places))):
+                self._doubts.append(f"{self._name(one.places[-1])} cannot be compared with its earlier value")
+        for module in dict.fromkeys(self._included.values()):
+            included = [ast.dump(one.node) for one in self._job.statements[module] if one in self._included]
+            parts[f"a top-level statement of {module}"] = digest(included)
+        for statement, module in self._included.items():
+            for path in self._files_read(module, statement):
+                parts[f"the file {os.path.relpath(path)!a}"] = file_digest(path)
+        parts |= self._module_parts()
+        if not {"import_module", "__import__"}.isdisjoint(self.names):
+            self._doubts.append("the code imports modules by computed names")
+        variables = self._variables()
+        parts["the environment variables that the code reads"] = digest(variables)
+        documented = (*self._functions.values(), *self.classes)
+        docstrings = {one.__doc__ for one in documented if isinstance(one.__doc__, str)}
+        texts: frozenset[str] = frozenset()
+        if may_read_unseen(self._packages, self.names):
+            texts = frozenset(self._texts - docstrings)
+        return CodeFingerprint(
+            parts=parts, doubts=self._doubts, variables=variables, uses_position="attempt_id" in self.names, texts=texts
+        )
+
+    def _is_created_by_import(self, place: Place) -> bool:
+        module, name = self._global_of(place)
+        return any(name in one.binds for one in self._job.statements.get(module, ()))
+
+    def _module_parts(self) -> dict[str, str]:
+        """Hash the modules that only tasks import, the installed packages, and their process-wide settings."""
+        parts = {}
+        shipped = {module.name for module in self._job.bundle.modules}
+        for name in sorted(self._imported):
+            if name in shipped and name not in sys.modules:
+                codes, _ = code_of_unimported(name)
+                parts[f"module {name}"] = self.fingerprint(list(codes)[:1]).hex()
+            elif name not in shipped and "." not in name and not self.is_own(name):
+                self._packages.add(name)
+        parts |= {f"package {name}": value for name, value in sorted(self._job.packages(self._packages).items())}
+        settings = read_settings()
+        for name in (decimal.__name__, *sorted({"locale", "numpy"} & self._packages & settings.keys())):
+            parts[f"a setting of {name}"] = digest(settings[name])
+        return parts
+
+    def _variables(self) -> tuple[str, ...]:
+        """Return the variables that are looked up by name. For other lookups, any string in the code may be a name.
+
+        A string such as "APP_" may be a prefix.
+        """
+        if LOOKUPS.isdisjoint(self.names) and not self._packages & {"os", "posixpath"}:
+            return ("TZ",)
+        codes = set(self.codes)
+        found = {name for one in self._functions.values() if one.__code__ in codes for name in looked_up(one)}
+        words = self._words_in_strings(codes)
+        prefixes = tuple(word for word in words if word.endswith("_") and word.strip("_"))
+        named = [name for name in os.environ if name in words or name.startswith(prefixes)]
+        return tuple(sorted({"TZ", *filter(None, found), *named} - {"_"}))
+
+    def _words_in_strings(self, codes: set[CodeType]) -> set[str]:
+        """Return the words in the strings that the stage reaches, or that are constants of its code."""
+        unimported = [code for name in self._imported - sys.modules.keys() for code in code_of_unimported(name)[0]]
+        values: list[Any] = [one.value for one in self._values.values()]
+        for code in (*codes, *unimported):
+            values += code.co_consts
+        for statement in self._included:
+            values += [node.value for node in ast.walk(statement.node) if isinstance(node, ast.Constant)]
+        collections = [value for value in values if type(value) in (tuple, list, set, frozenset, dict)]
+        for collection in collections:
+            values += islice(collection, 1_000)
+        return {word for text in values if type(text) is str for word in re.findall(r"\w+", text[:1_000])}

@@ -1,0 +1,441 @@
+"""The files that a job's import and its tasks read, so that finished work is not reused after they change.
+
+    audit events ─► is it the job's read? ─► path and version ─► the record of each task that may depend on it
+
+Python raises an audit event whenever it opens a file, lists a directory or connects to SQLite, whichever function asks
+for it. A task depends on its own reads, on those of the import, and on those of earlier tasks that may have left state
+in its process. If some reads cannot be known, the record has a doubt instead, and is never reused.
+
+Native code raises no events. `resume/submitter/named_files.py` and `Job.depends_on` cover what it reads.
+"""
+
+import contextlib
+import hashlib
+import importlib.util
+import linecache
+import mmap
+import os
+import re
+import shutil
+import stat
+import sys
+import threading
+from collections.abc import Callable, Collection, Iterable, Iterator
+from functools import cache, lru_cache
+from types import FrameType
+from typing import Any
+from urllib.parse import unquote, urlsplit
+
+import msgspec
+
+from jobrunner.data.formats.detection import escape_surrogates
+from jobrunner.engine.shipping.loading import audit
+from jobrunner.engine.shipping.loading.importing import OWN_DIRECTORY, is_installed
+from jobrunner.support.system import portability
+
+FILES_MAX = 1_000  # Each record lists its files, so their number must be limited.
+_HASHED_BYTES_MAX = 1 << 16
+_SPECIAL = "special"  # The version of a device, a pipe or a socket.
+
+# Each doubt completes "the task runs because".
+_TOO_MANY = f"they read more than {FILES_MAX} files, which should be the input instead, with Files()"
+_CHILD_READ = "a child process read files"
+_CHILD_STARTED = "they started another Python interpreter, whose reads cannot be observed"
+_OPENED_DIRECTORY = "they opened a directory with os.open, and reads relative to it cannot be observed"
+_READ_TABLE = "they read a table or a remote output with open_output, which should be an input instead"
+
+# What these modules open is input, output or source code, which is compared elsewhere or not at all.
+_OWN_IO_PATHS = (
+    "data/",
+    "commit/",
+    "engine/resume/",
+    "engine/runtime/finished_work.py",
+    "engine/shuffle/files/",
+    "support/system/files.py",
+    "support/system/portability.py",
+    "engine/shipping/loading/side_files.py",
+)
+_OWN_IO = tuple(OWN_DIRECTORY + path for path in _OWN_IO_PATHS)
+_OPEN_OUTPUT = tuple(
+    OWN_DIRECTORY + name for name in ("commit/open_output.py", "commit/reader.py")
+)  # The job calls it.
+_STORE_THREAD = "fsspecIO"  # It reads the credentials and certificates of object stores.
+# These search the directories in sys.path, whose entries change with every output that is written beside the job.
+_MODULE_SEARCH = re.compile(r"importlib|pkg_resources")
+_MODULE_LISTING = re.compile(r"importlib|pkg_resources|pkgutil")  # A job may list its own plugins with pkgutil.
+# multiprocessing and its derivatives start an interpreter without an event, and then open a pipe to it in these files.
+_STARTS_INTERPRETER = re.compile(r"/popen_(spawn|forkserver|loky)\w*\.py$")
+_INTERPRETER = re.compile(r"""(^|[\s/"'])python[\d.]*($|[\s"'])""")
+_PYTHON_SCRIPT = re.compile(rb"#!(/bin/sh\n'''exec' )?[^\n]*python")  # pip writes the longer form for long paths.
+_COMMAND_WORD = re.compile(r"[\w./+-]+")
+_COMMAND_WORDS_MAX = 64
+
+
+class Reads(msgspec.Struct, frozen=True):
+    """What a task depends on: pairs of a path and its version, or else the reason why they are not known."""
+
+    files: tuple[tuple[str, str], ...] = ()
+    doubt: str = ""
+
+    def are_current(self) -> bool:
+        """Return whether the files are known to be unchanged."""
+        return not self.doubt and all(file_version(path) == version for path, version in self.files)
+
+
+def file_version(path: str) -> str:
+    """Return a value that changes with a file or with the names in a directory, or "" if it cannot be read.
+
+    That is a hash for a small file, and the size and modification time for a large one.
+    """
+    with contextlib.suppress(OSError, ValueError):
+        status = os.stat(path)
+        if stat.S_ISDIR(status.st_mode):
+            return _hash(b"/".join(sorted(os.listdir(os.fsencode(path)))))
+        if not stat.S_ISREG(status.st_mode):
+            return _SPECIAL
+        if status.st_size > _HASHED_BYTES_MAX:
+            return f"{status.st_size} {status.st_mtime_ns}{_log_version(path)}"
+        with open(path, "rb", buffering=0) as file:
+            return _hash(file.read()) + _log_version(path)
+    return ""
+
+
+def _hash(content: bytes) -> str:
+    return hashlib.sha256(content).hexdigest()[:24]
+
+
+def _log_version(path: str) -> str:
+    """Describe the write-ahead log of SQLite or DuckDB, which has changes that the database file still lacks."""
+    for suffix in ("-wal", ".wal"):
+        with contextlib.suppress(OSError):
+            if (status := os.stat(path + suffix)).st_size:
+                return f" {status.st_size} {status.st_mtime_ns}"
+    return ""
+
+
+class _File(msgspec.Struct, frozen=True):
+    path: str  # Under which a later run finds it.
+    real: str  # Without symbolic links.
+    version: str  # Before it was first read.
+    is_input: bool  # The task's key covers it, but not the keys of later tasks that remember its content.
+
+    def is_deleted(self) -> bool:
+        return bool(self.version) and not os.path.exists(self.real)
+
+
+class ReadObserver:
+    """The reads of one process. A forked process continues with a copy."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        """Forget everything, and observe nothing until the next `observing`."""
+        self._imported = Reads()
+        self._remembered: set[tuple[str, str]] = set()  # From the tasks since the last `forget_tasks`.
+        self._last_input: set[tuple[str, str]] = set()  # What the last task has opened of its own input.
+        self._doubt = ""
+        # The import or task that is being observed. Files are keyed by their absolute paths.
+        self._read: dict[str, _File | None] = {}  # None: the file does not count.
+        self._writable: set[str] = set()  # Those of `_read` that were also opened for writing.
+        self._created: set[str] = set()  # Written before they were read.
+        self._directory = ""
+        self._working_directory = ""
+        self._input: Callable[[], Collection[str]] = tuple
+        self._opens_input = False
+        self._idle_thread: int | None = None  # Between tasks, this thread runs only our own code. Others may not.
+        self._pid = 0
+        self._child_flags: list[mmap.mmap] = []  # A byte of shared memory, which a forked child sets if it reads.
+
+    @contextlib.contextmanager
+    def observing(
+        self,
+        directory: str,
+        *,
+        named: Iterable[str] = (),
+        input: Callable[[], Collection[str]] = tuple,
+        opens_input: bool = False,
+    ) -> Iterator[None]:
+        """Observe an import or a task, and add what it has read to `reads`.
+
+        directory:   The worker's. It holds shipped files and scratch space, which do not count.
+        named:       Files that count as read if they exist.
+        input:       Returns the real paths of the task's input, which is compared elsewhere.
+        opens_input: The records are files that functions open. Later tasks are assumed not to remember them.
+        """
+        _start_listening()
+        if self._pid != os.getpid():  # A slot keeps the flag of the import, whose children may serve it.
+            self._pid = os.getpid()
+            self._child_flags.append(mmap.mmap(-1, 1))
+        self._directory = directory
+        self._working_directory = _absolute(".")
+        self._input = cache(input)
+        self._opens_input = opens_input
+        self._remembered |= self._last_input
+        self._last_input = set()
+        for path in filter(os.path.isfile, named):
+            self._note_read(path)
+        self._idle_thread = None
+        try:
+            yield
+        finally:
+            self._idle_thread = threading.get_ident()
+            self._finish()
+
+    @property
+    def reads(self) -> Reads:
+        """Everything that the last task may depend on."""
+        files = {*self._imported.files, *self._remembered}
+        doubt = self._imported.doubt or self._doubt
+        if any(flag[0] for flag in self._child_flags):
+            doubt = _CHILD_READ
+        if len(files) > FILES_MAX:
+            doubt = _TOO_MANY
+        if doubt:
+            return Reads(doubt=doubt)
+        return Reads(tuple(sorted(files)))
+
+    def end_import(self, doubt: str = "") -> None:
+        """Make all tasks depend on what has been observed so far, and give them any `doubt` about it."""
+        self._doubt = self._doubt or doubt
+        self._imported = self.reads
+        self.forget_tasks()
+
+    def forget_tasks(self) -> None:
+        """Forget what tasks have read, because no later one can remember it."""
+        self._remembered = set()
+        self._last_input = set()
+        self._doubt = ""
+
+    def _finish(self) -> None:
+        """Remember the files that were read, except the working files, which were also changed or deleted."""
+        read = self._read
+        writable = self._writable
+        self._read = {}
+        self._writable = set()
+        self._created = set()
+        for absolute, file in list(read.items()):  # Another thread may still add one.
+            if file is None or len(self._remembered) > FILES_MAX:
+                continue
+            is_changed = absolute in writable and file_version(file.real) != file.version
+            if is_changed or file.is_deleted():
+                continue
+            was_temporary_link = file.version and not os.path.exists(absolute)
+            path = file.path
+            if was_temporary_link:
+                path = file.real
+            entry = (escape_surrogates(path), file.version)
+            if file.is_input:
+                self._last_input.add(entry)
+            else:
+                self._remembered.add(entry)
+
+    # --- events ---
+
+    def on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if not self._pid or self._idle_thread == threading.get_ident():
+            return
+        try:
+            _HANDLERS[event](self, *arguments)
+        except (OSError, TypeError, ValueError):  # The arguments are invalid, which the caller is about to learn.
+            pass
+
+    def _on_open(self, file: str | bytes | int, mode: str | None, flags: int) -> None:
+        if isinstance(file, int):
+            if any(_STARTS_INTERPRETER.search(caller) for caller in _callers()):
+                self._add_doubt(_CHILD_STARTED)
+            return
+        path = os.fsdecode(file)
+        if is_installed(path) or not _is_for_job():
+            return
+        if mode is None and self._opens_data_directory(path):
+            self._add_doubt(_OPENED_DIRECTORY)
+        if path.endswith(".pyc"):  # An import does not open the source if the cached bytecode is current.
+            with contextlib.suppress(ValueError):
+                path = importlib.util.source_from_cache(path)
+        access = flags & os.O_ACCMODE
+        absolute = _absolute(path)
+        starts_empty = flags & (os.O_TRUNC | os.O_EXCL)
+        if access != os.O_WRONLY and not starts_empty:
+            self._note_read(path)
+        if access == os.O_RDONLY:
+            return
+        if absolute in self._read:
+            self._writable.add(absolute)
+        elif (starts_empty or not os.path.exists(absolute)) and len(self._created) < FILES_MAX:
+            self._created.add(absolute)
+
+    def _opens_data_directory(self, path: str) -> bool:
+        """Return whether `os.open` is about to return a `dir_fd`, which the events of later calls leave out."""
+        if not os.path.isdir(path) or self._is_exempt(os.path.realpath(path) + os.sep):
+            return False
+        return next(_callers(), "") != shutil.__file__  # `rmtree` only deletes.
+
+    def _on_listing(self, directory: str | bytes | int | None) -> None:
+        if isinstance(directory, int):
+            return
+        path = os.fsdecode(directory or ".")
+        if path in sys.path or path == os.getcwd():
+            ignored = _MODULE_LISTING
+        else:
+            ignored = _MODULE_SEARCH
+        if not is_installed(path + os.sep) and _is_for_job(unless=ignored):
+            self._note_read(path)
+
+    def _on_sqlite(self, database: str | bytes) -> None:
+        path = os.fsdecode(database)
+        if path.startswith("file:"):
+            path = unquote(urlsplit(path).path)
+        if path not in ("", ":memory:") and _is_for_job():
+            self._note_read(path)
+
+    def _on_library(self, name: str | bytes | None) -> None:
+        path = os.fsdecode(name or "")
+        if os.sep in path and _is_for_job():  # The loader searches the system for any other name.
+            self._note_read(path)
+
+    def _on_program(self, program: str | bytes | None, arguments: Any = (), *others: object) -> None:
+        if isinstance(arguments, str | bytes | os.PathLike):
+            words = [arguments]
+        else:
+            words = list(arguments)
+        command = " ".join(map(os.fsdecode, [program or "", *words]))
+        if _is_for_job() and _starts_python(command):
+            self._add_doubt(_CHILD_STARTED)
+
+    def _on_table(self, url: str) -> None:
+        self._add_doubt(_READ_TABLE)
+
+    def _add_doubt(self, doubt: str) -> None:
+        self._doubt = self._doubt or doubt
+        if os.getpid() != self._pid:
+            self._child_flags[-1][0] = 1
+
+    def _note_read(self, path: str) -> None:
+        absolute = _absolute(path)
+        if absolute in self._read or absolute in self._created or self._doubt or self._imported.doubt:
+            return
+        file = self._identify(path, absolute)
+        if file is not None and os.getpid() != self._pid:
+            if not file.is_input:
+                self._add_doubt(_CHILD_READ)
+        elif len(self._read) <= FILES_MAX:
+            self._read[absolute] = file
+        elif file is not None:
+            self._make_room()
+            self._read[absolute] = file
+
+    def _make_room(self) -> None:
+        """Drop the entries of files that do not count or are deleted. Give up if that leaves too many."""
+        for absolute, file in list(self._read.items()):
+            if file is None or file.is_deleted():
+                self._read.pop(absolute, None)
+        if len(self._read) >= FILES_MAX:
+            self._add_doubt(_TOO_MANY)
+
+    def _identify(self, path: str, absolute: str) -> _File | None:
+        """Return a file's path and version, or None if it does not count."""
+        real = os.path.realpath(path)
+        if self._is_exempt(real):
+            return None
+        is_input = real in self._input()
+        if is_input and self._opens_input:
+            return None
+        if _absolute(".") != self._working_directory:
+            path = absolute
+        own = (self._directory + os.sep, os.path.realpath(self._directory) + os.sep)
+        if path.startswith(own):  # A link to a shipped file, whose directory differs in each run.
+            path = real
+        version = file_version(path)
+        if version == _SPECIAL:
+            return None
+        return _File(path, real, version, is_input)
+
+    def _is_exempt(self, real: str) -> bool:
+        own = os.path.realpath(self._directory) + os.sep
+        return real.startswith((own, *portability.KERNEL_DIRECTORIES)) or is_installed(real)
+
+
+_HANDLERS: dict[str, Callable[..., None]] = {
+    "open": ReadObserver._on_open,
+    "os.listdir": ReadObserver._on_listing,
+    "os.scandir": ReadObserver._on_listing,
+    "sqlite3.connect": ReadObserver._on_sqlite,
+    "ctypes.dlopen": ReadObserver._on_library,
+    "subprocess.Popen": ReadObserver._on_program,
+    "os.exec": ReadObserver._on_program,
+    "os.posix_spawn": ReadObserver._on_program,
+    "os.system": ReadObserver._on_program,
+    "jobrunner.unobserved_output": ReadObserver._on_table,
+}
+
+observer = ReadObserver()
+
+
+@cache
+def _start_listening() -> None:
+    audit.listen(_HANDLERS, observer.on_event)
+
+
+def _absolute(path: str) -> str:
+    try:
+        if os.pardir in path:  # `abspath` would cancel it against a symbolic link.
+            return os.path.join(os.getcwd(), path)
+        return os.path.abspath(path)
+    except OSError:  # The working directory has been deleted.
+        return path
+
+
+def _starts_python(command: str) -> bool:
+    """Return whether a command line names a Python interpreter, or an executable script that starts one."""
+    if sys.executable in command or _INTERPRETER.search(command):
+        return True
+    words = _COMMAND_WORD.findall(command)[:_COMMAND_WORDS_MAX]
+    return any(_is_python_script(word, os.getcwd()) for word in words)
+
+
+@lru_cache(maxsize=256)
+def _is_python_script(name: str, working_directory: str) -> bool:
+    program = shutil.which(name)
+    if program is None or not os.path.isfile(program):
+        return False
+    with contextlib.suppress(OSError), open(program, "rb") as file:
+        return _PYTHON_SCRIPT.match(file.read(512)) is not None
+    return False
+
+
+def _callers() -> Iterator[str]:
+    """Yield the file of each function that has led to the current event, starting with the innermost."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and frame.f_code.co_filename != audit.__file__:
+        frame = frame.f_back
+    while frame is not None and (frame := frame.f_back) is not None:
+        yield frame.f_code.co_filename
+
+
+def _is_for_job(unless: re.Pattern[str] | None = None) -> bool:
+    """Return whether the current event is the job's, and not part of our own I/O or of a library that matches `unless`.
+
+    The job's function may itself come from a library, so anything that we are not known to do counts.
+    """
+    is_own_io = False
+    callee = ""
+    for file in _callers():
+        if callee == linecache.__file__ != file:  # Libraries call it for the source lines of tracebacks and warnings.
+            return not _is_library(file) and not file.startswith(OWN_DIRECTORY)
+        callee = file
+        if file.startswith(_OPEN_OUTPUT):
+            return True
+        if file.startswith(_OWN_IO):
+            if file == __file__:
+                return False
+            is_own_io = True
+        elif file.startswith(OWN_DIRECTORY) or not _is_library(file):
+            return not is_own_io
+        elif unless is not None and unless.search(file):
+            return False
+    return not is_own_io and threading.current_thread().name != _STORE_THREAD
+
+
+def _is_library(file: str) -> bool:
+    return is_installed(file) or file.startswith("<frozen ")

@@ -1,0 +1,199 @@
+"""The reading of a map task's input, and the adapters that make every map function a stage function.
+
+    InputReader ─► records, batches ... ─► adapter ─► the function's results
+
+A stage function is called once with the whole input. For any other function, an adapter makes the calls: one for each
+record or batch, in turn or concurrently. Adapters yield iterables of results, so that single results pass only through
+iterators that run in C.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from itertools import chain
+from operator import length_hint
+from typing import Any, cast
+
+import pyarrow as pa
+
+from jobrunner.data.formats.textual.lines import BatchReader, count_lines
+from jobrunner.data.formats.values.object_reuse import copy_pair_if_mutable
+from jobrunner.engine.functions.context import Task
+from jobrunner.engine.functions.decorators import Takes
+from jobrunner.engine.functions.timing import as_input
+from jobrunner.engine.functions.user_function import TimedCalls, UserFunction, items_of
+from jobrunner.engine.runtime.inputs import MapInput, StepOutput
+from jobrunner.engine.runtime.record_errors import Guard, guard_for
+from jobrunner.engine.runtime.user_code import BatchPositions, ProgressMeter, RecordCursor, next_step
+from jobrunner.engine.shuffle.kernels.groups import read_once
+from jobrunner.engine.shuffle.timing import phased
+from jobrunner.support.spec.error_policy import ErrorPolicy
+
+_Parts = Iterator[Iterable[Any]]
+
+
+class InputReader:
+    """The input of a map attempt in the form that its function takes. Reading counts records and reports progress."""
+
+    def __init__(self, source: MapInput, task: Task) -> None:
+        self.input = source
+        self.task = task
+        self.cursor = task.cursor = RecordCursor()
+        task.bad_records = source.bad
+        self._whole_split = task.split  # The input sets `task.split` to each chunk as it is read.
+        self._records = 0
+        self._step: Iterator[object] = iter(())
+
+    @property
+    def records(self) -> int:
+        """The number of records read so far."""
+        return self._records - length_hint(self._step)  # A limit stops in the middle of a step.
+
+    def read(self, takes: Takes) -> Iterable[object]:
+        """Return the argument of a stage function."""
+        if takes == "records":
+            return read_once(as_input(self.steps()))
+        if takes == "rows":
+            return self._rows()
+        if takes == "stored":
+            return cast(StepOutput, self.input).stored
+        return as_input(self._batches(takes))
+
+    def leave(self) -> None:
+        """Clear the current record and restore `task.split`, which still describes the last chunk."""
+        self.cursor.leave()
+        self.task.split = self._whole_split
+
+    def steps(self) -> Iterator[Iterator[object]]:
+        """Yield the records in steps, reporting progress after each step."""
+        size = 1
+        clock = self.task.clock
+        for source in self.input.records():
+            for records in phased("read", source):
+                self.cursor.enter(source, len(records))
+                end = 0
+                while end < len(records):
+                    started = clock()
+                    step = records[end : end + size]
+                    end += len(step)
+                    self._records += len(step)
+                    self._step = self.cursor.step(step, end)
+                    yield self._step
+                    self.task.progress()
+                    size = next_step(size, clock() - started)
+                self.cursor.leave()
+        self.leave()
+
+    def _batches(self, takes: Takes) -> Iterator[pa.RecordBatch | bytes]:
+        for source in self.input.batches():
+            batches: Iterable[pa.RecordBatch | bytes]
+            if takes == "blocks" and hasattr(source, "blocks"):
+                batches = cast(BatchReader, source).blocks()
+            else:
+                batches = source.batches()
+            for batch in phased("read", batches):
+                if takes != "columns":  # Such a function reads far ahead, so a position would mislead.
+                    self.cursor.enter(source)
+                if isinstance(batch, bytes):
+                    self._records += count_lines(batch)
+                else:
+                    self._records += len(batch)
+                self.task.progress()
+                self.cursor.origins[id(batch)] = BatchPositions(source, len(batch))
+                try:
+                    yield batch
+                finally:
+                    del self.cursor.origins[id(batch)]
+                self.cursor.leave()
+        self.leave()
+
+    def _rows(self) -> Iterator[pa.RecordBatch]:
+        for rows in cast(StepOutput, self.input).rows():
+            yield rows
+            self.task.progress()
+
+
+def map_results(function: UserFunction, reader: InputReader, policy: ErrorPolicy | None = None) -> Iterator[Any]:
+    """Lazily yield the results of setup(), of the function for the whole input, and of close().
+
+    A caller that consumes results in bulk must report progress itself. For slow records, progress is reported here as
+    their results are consumed.
+    """
+    return chain.from_iterable(_parts(function, reader, policy))
+
+
+def _parts(function: UserFunction, reader: InputReader, policy: ErrorPolicy | None) -> _Parts:
+    watch = ProgressMeter(reader.task.progress).watch
+    yield watch(function.opening())
+    if function.is_concurrent:
+        yield from _concurrently(function, reader, policy)
+    elif function.whole:
+        call = TimedCalls(function.call, function.label, gives_many=True).call
+        yield watch(items_of(call(reader.read(function.takes)), counted=function.counted))
+    elif function.takes != "records":
+        call = TimedCalls(function.call, function.label, gives_many=function.gives != "tables").call
+        yield from (function.items(call(batch)) for batch in reader.read(function.takes))
+    elif policy is not None:
+        yield from _each_guarded(function, reader, Guard(policy, function.limits))
+    else:
+        yield from _each_record(function, reader)
+    reader.leave()
+    yield watch(function.closing())
+
+
+def _each_record(function: UserFunction, reader: InputReader) -> _Parts:
+    watch = ProgressMeter(reader.task.progress).watch
+    calls = TimedCalls(function.call, function.label, gives_many=True)
+    for step in reader.steps():
+        is_slow = length_hint(step) == 1
+        for call, records in calls.runs(step):
+            if function.always_iterable:
+                pairs = chain.from_iterable(map(call, records))
+            else:
+                pairs = chain.from_iterable(function.results(call, records))
+            if is_slow:
+                yield watch(pairs)
+            else:
+                yield pairs
+
+
+def _each_guarded(function: UserFunction, reader: InputReader, guard: Guard) -> _Parts:
+    def pairs_of(call: Callable[[object], object], record: object) -> Iterable[Any]:
+        return map(copy_pair_if_mutable, function.items(call(record)))
+
+    calls = TimedCalls(function.call, function.label, gives_many=True)
+    for call, records in calls.runs(chain.from_iterable(reader.steps())):
+        yield from guard.each(partial(pairs_of, call), records)
+
+
+def _concurrently(function: UserFunction, reader: InputReader, policy: ErrorPolicy | None) -> _Parts:
+    """Yield the results of async calls in input order, with the cursor at the record of each."""
+    from jobrunner.engine.runtime.async_calls import AsyncCalls  # Lazy: asyncio is slow to import.
+
+    arguments: Iterable[object]
+    if function.takes == "records":
+        calls = AsyncCalls(
+            function,
+            returned=lambda result: map(copy_pair_if_mutable, function.items(result)),
+            yielded=lambda pair: (copy_pair_if_mutable(pair),),
+            guard=guard_for(policy, function.limits),
+        )
+        arguments = chain.from_iterable(reader.steps())
+    else:
+
+        def own_items(result: object) -> Iterable[Any]:
+            return map(_copy_if_table, function.items(result))
+
+        calls = AsyncCalls(function, returned=own_items, yielded=own_items, batches=True)
+        arguments = reader.read(function.takes)
+    if function.whole:
+        arguments = [reader.read(function.takes)]
+    return calls.run(arguments)
+
+
+def _copy_if_table(item: object) -> object:
+    """A table may share the memory of a numpy array, which a later call overwrites while the table waits."""
+    if isinstance(item, pa.RecordBatch):
+        return pa.RecordBatch.from_arrays([pa.concat_arrays([column]) for column in item.columns], schema=item.schema)
+    if isinstance(item, pa.Table):
+        return pa.Table.from_batches(map(_copy_if_table, item.to_batches()), item.schema)
+    return item

@@ -1,0 +1,311 @@
+"""Concurrent calls of an async function, or of a blocking one in threads, with results in the order of the input.
+
+    records ──► window: [finished] [running] [finished] [waiting for a permit] ──► results of the oldest call
+
+Three limits bound the memory: the calls in flight, the window of calls whose results have not been consumed, and the
+items that an async generator may produce ahead of the consumer.
+
+The task's thread reads the records and consumes the results, and the slot's event loop makes the calls in another
+thread. The code on either side may therefore be slow without delaying a call. The threads share deques, and values that
+only one of them assigns.
+"""
+
+import asyncio
+import inspect
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import aclosing, suppress
+from functools import partial
+from itertools import count
+from typing import Any, TypeVar
+
+import msgspec
+
+from jobrunner.data.formats.values.object_reuse import is_large, own_copy
+from jobrunner.engine.functions.context import PROGRESS_S, AsyncCall, SharedSplit, SplitInfo, current_call, task
+from jobrunner.engine.functions.rate_limit import RateLimiter
+from jobrunner.engine.functions.slot_state import slot_state
+from jobrunner.engine.functions.timing import FunctionTimer
+from jobrunner.engine.functions.user_function import UserFunction
+from jobrunner.engine.runtime.record_errors import Guard
+from jobrunner.engine.runtime.user_code import Mark, RecordCursor, blame_record
+
+CONCURRENCY = 16  # The default number of calls in flight.
+WINDOW_FACTOR = 16  # A slow call stalls the others only after this multiple of the concurrency has been started.
+ITEMS_MAX = 256  # An async generator is paused while this many of its items are waiting.
+
+Item = TypeVar("Item")
+
+
+class _Call(msgspec.Struct, eq=False):
+    record: object  # The argument, or the copy of it that a guard needs.
+    split: SplitInfo | SharedSplit | None
+    mark: Mark | None  # The input record from which the argument comes.
+    items: deque[Any] = msgspec.field(default_factory=deque)
+    named_rows: deque[tuple[str, Any]] = msgspec.field(default_factory=deque)
+    error: BaseException | None = None
+    is_done: bool = False
+    consumed: "asyncio.Future[None] | None" = None  # A paused generator waits for this.
+
+
+class AsyncCalls:
+    """The concurrent calls of one function in one task.
+
+    returned: Converts the result of a call to items that user code can no longer modify.
+    yielded:  Does the same for each item of an async generator.
+    batches:  The arguments are large, so no more of them are held than there are calls in flight.
+    guard:    Repeats or skips failed calls. The items of a call are then held until it has succeeded.
+    blames:   The argument is not the input record, so the failure report must show it.
+    """
+
+    def __init__(
+        self,
+        function: UserFunction,
+        *,
+        returned: Callable[[Any], Iterable[Any]],
+        yielded: Callable[[Any], Iterable[Any]],
+        batches: bool = False,
+        guard: Guard | None = None,
+        blames: bool = False,
+    ) -> None:
+        self._function = function.call
+        self._is_blocking = not function.is_async
+        self._timer = FunctionTimer(function.label)  # Calls overlap, so it measures how long they hold up the task.
+        self._returned = returned
+        self._yielded = yielded
+        self._guard = guard
+        self._skips = guard is not None and guard.policy.on_error != "fail"
+        self._blames = blames
+        self._reads_input = function.whole
+        self._task = task()
+        self._loop = slot_state().loop
+        self._cursor: RecordCursor = self._task.cursor or RecordCursor()
+        self._limiter: RateLimiter | None = None
+        if function.limits.rate:
+            self._limiter = slot_state().limiter(function.limits)
+        self._concurrency = function.limits.concurrency or CONCURRENCY
+        if batches:
+            self._window_max = self._concurrency
+            self._items_max = 1
+        else:
+            self._window_max = self._concurrency * WINDOW_FACTOR
+            self._items_max = ITEMS_MAX
+        self._changed = threading.Event()  # A call has finished, or has produced items.
+        self._unstarted: deque[tuple[_Call, object]] = deque()  # Calls on their way to the loop, with arguments.
+        # Owned by the task's thread.
+        self._window: deque[_Call] = deque()
+        self._started = 0
+        # Owned by the event loop.
+        self._running: dict[_Call, asyncio.Task[None]] = {}  # In the order of the input.
+        self._finished = 0
+        self._is_stopped = False  # No further call may start.
+        self._turn = asyncio.Lock()  # Calls take their permits in order.
+
+    # --- in the task's thread ---
+
+    def run(self, arguments: Iterable[object]) -> Iterator[Iterable[Any]]:
+        """Call the function for each argument, and yield the items in the same order. Raises the first call's error.
+
+        The items of an async generator may come in several parts. While the consumer handles a result,
+        `task().split` and the task's cursor are those of the argument.
+        """
+        window = self._window
+        unread = iter(arguments)
+        has_more = True
+        try:
+            while has_more or window:
+                if has_more and self._has_capacity:
+                    has_more = self._start_next(unread)
+                elif window and self._is_ready(window[0]):
+                    yield from self._consume(window[0])
+                else:
+                    self._timer.call(self._changed.wait)
+                    self._changed.clear()  # Before the conditions are checked again, so that no change is missed.
+        finally:
+            if window:
+                self._loop.cancel(self._stop)
+
+    @property
+    def _has_capacity(self) -> bool:
+        in_flight = self._started - self._finished
+        return in_flight < self._concurrency and len(self._window) < self._window_max and not self._is_stopped
+
+    def _is_ready(self, call: _Call) -> bool:
+        return call.is_done or (bool(call.items) and self._guard is None)
+
+    def _start_next(self, unread: Iterator[object]) -> bool:
+        """Start a call for the next argument. Return False if there is none."""
+        for argument in unread:
+            mark = None if self._reads_input else self._cursor.mark()
+            call = _Call(argument, self._task.split, mark)
+            if self._guard is not None:
+                call.record = self._guard.original(argument)
+            self._window.append(call)
+            self._started += 1
+            self._unstarted.append((call, argument))
+            if len(self._unstarted) == 1:  # Otherwise the loop has yet to empty the deque. Waking it is expensive.
+                self._loop.call_soon(self._start_calls)
+            return True
+        return False
+
+    def _consume(self, call: _Call) -> Iterator[Iterable[Any]]:
+        is_done = call.is_done  # Read before the items, so that none can follow.
+        items = _take_all(call.items)
+        error = None
+        if is_done:
+            self._window.popleft()
+            error = call.error
+        else:
+            self._loop.call_soon(partial(_resume, call))
+        if self._reads_input:  # The function itself moves the cursor.
+            yield self._settle(call, items, error)
+        else:
+            split_before = self._task.split
+            pinned_before = self._cursor.pinned
+            self._task.split = call.split
+            self._cursor.pinned = call.mark
+            for name, row in _take_all(call.named_rows):
+                self._task.write_named(name, row)
+            yield self._settle(call, items, error)
+            self._task.split = split_before
+            self._cursor.pinned = pinned_before
+        self._task.progress()
+
+    def _settle(self, call: _Call, items: list[Any], error: BaseException | None) -> Iterable[Any]:
+        if error is not None and self._blames:
+            blame_record(error, call.record)
+        if self._guard is not None:
+            return self._guard.settle(call.record, items, error)
+        if error is not None:
+            raise error
+        return items
+
+    # --- in the event loop ---
+
+    def _start_calls(self) -> None:
+        while self._unstarted:
+            call, argument = self._unstarted.popleft()
+            if not self._is_stopped:
+                self._running[call] = asyncio.create_task(self._call(call, argument))
+
+    def _stop(self) -> "list[asyncio.Task[None]]":
+        """Start no further call, and return those in flight."""
+        self._is_stopped = True
+        return list(self._running.values())
+
+    async def _call(self, call: _Call, argument: object) -> None:
+        context = AsyncCall(call.split, call.named_rows)
+        if not self._reads_input:
+            current_call.set(context)
+        try:
+            if self._guard is None:
+                await self._try(call, argument)
+            else:
+                await self._try_repeatedly(call, argument, self._guard)
+        except BaseException as error:  # Includes SystemExit, and a CancelledError that user code lets escape.
+            call.error = error
+            self._cancel_after(call)
+        context.named_rows = None
+        del self._running[call]
+        self._finished += 1
+        call.is_done = True
+        self._notify()
+
+    async def _try(self, call: _Call, argument: object) -> None:
+        if self._limiter is not None:
+            await self._take_permit(self._limiter)
+        if self._is_blocking:
+            call.items.extend(await self._call_in_thread(argument))
+        else:
+            await self._call_in_loop(call, argument)
+        self._task.progress()
+
+    async def _call_in_loop(self, call: _Call, argument: object) -> None:
+        result = self._function(argument)
+        if inspect.isasyncgen(result):
+            async with aclosing(result):
+                async for item in result:
+                    await self._add(call, item)
+        else:
+            call.items.extend(self._returned(await result))
+
+    async def _call_in_thread(self, argument: object) -> list[Any]:
+        in_thread = asyncio.create_task(asyncio.to_thread(self._call_to_end, argument))
+        try:
+            return await asyncio.shield(in_thread)
+        except asyncio.CancelledError:  # A thread cannot be stopped, and should not outlive close() or its task.
+            with suppress(Exception):
+                await in_thread
+            raise
+
+    async def _try_repeatedly(self, call: _Call, argument: object, guard: Guard) -> None:
+        for tries in count(1):
+            try:
+                await self._try(call, argument)
+                return
+            except Exception as error:
+                if not guard.is_retried(error, tries):
+                    raise
+            call.items.clear()
+            call.named_rows.clear()
+            argument = own_copy(call.record)
+            for pause_s in guard.pauses(tries):
+                await asyncio.sleep(pause_s)
+
+    def _notify(self) -> None:
+        if not self._changed.is_set():
+            self._changed.set()
+
+    async def _add(self, call: _Call, item: object) -> None:
+        call.items.extend(self._yielded(item))
+        self._task.progress()
+        if self._guard is not None:
+            return
+        self._notify()
+        if len(call.items) >= self._items_max or is_large(item):
+            while call.items:
+                call.consumed = asyncio.get_running_loop().create_future()
+                await call.consumed
+
+    def _cancel_after(self, failed: _Call) -> None:
+        """Stop the calls after a failed one. Earlier ones continue, so that a retry reports the same record."""
+        if self._skips or self._is_stopped:
+            return
+        self._is_stopped = True
+        for call, running in reversed(self._running.items()):
+            if call is failed:
+                break
+            running.cancel()
+
+    async def _take_permit(self, limiter: RateLimiter) -> None:
+        async with self._turn:
+            while (delay_s := limiter.take()) != 0:
+                if delay_s is None:
+                    await asyncio.to_thread(limiter.renew)
+                else:
+                    await asyncio.sleep(min(delay_s, PROGRESS_S))
+                self._task.progress()
+
+    # --- in the thread of a blocking call ---
+
+    def _call_to_end(self, argument: object) -> list[Any]:
+        """Return the items of a call. A lazy result may block too, and this thread's next call may reuse a buffer."""
+        items = []
+        try:
+            for item in self._returned(self._function(argument)):
+                items.append(item)
+                self._task.progress()
+        except StopIteration as error:  # A future cannot hold it.
+            raise RuntimeError("the function raised StopIteration") from error
+        return items
+
+
+def _take_all(shared: deque[Item]) -> list[Item]:
+    """Remove and return the items of a deque, to which another thread may be appending."""
+    return [shared.popleft() for _ in range(len(shared))]
+
+
+def _resume(call: _Call) -> None:
+    if call.consumed is not None and not call.consumed.done():
+        call.consumed.set_result(None)

@@ -1,0 +1,540 @@
+"""An attempt's use of finished work: copy a matching result instead of running, and keep its own result.
+
+    the attempt that the masters name ─► verify and copy, or fail ─┬─► link into the local store, and
+    the record that the plan names ────► verify and copy, or run ──┘   upload to the checkpoint
+
+A copy is reported like any other result, so its counters and files count exactly once.
+"""
+
+import contextlib
+import errno
+import os
+import re
+import shutil
+import sys
+from collections.abc import Callable, Iterator
+from functools import cache
+from pathlib import Path
+from types import TracebackType
+
+import msgspec
+from msgspec.structs import replace
+
+import jobrunner
+from jobrunner.commit.committer import AttemptFiles
+from jobrunner.commit.directory.attempt import OutputWriter
+from jobrunner.commit.directory.paths import part_name
+from jobrunner.data.formats.binary.whole_files import Files
+from jobrunner.data.storage.urls import is_local
+from jobrunner.engine.functions.pickling import order_classes
+from jobrunner.engine.functions.random_numbers import drawn_generators
+from jobrunner.engine.planner.plan import JobPlan
+from jobrunner.engine.resume import records, retention
+from jobrunner.engine.resume.records import Environment, FinishedTask, digest, encode_records
+from jobrunner.engine.resume.stores import WORKER, Store, checkpoint_store, file_chunks, open_store
+from jobrunner.engine.resume.task import opened_files
+from jobrunner.engine.runtime import ipc
+from jobrunner.engine.runtime.inputs import TaskStorage
+from jobrunner.engine.shuffle.files.blocks import adopt_block, block_file
+from jobrunner.engine.shuffle.reduce_side.fetch import LostOutput
+from jobrunner.protocol.values import OutputFile
+from jobrunner.protocol.worker import EarlierAttempt, LossKind, MapDone, MapOutputs, OutputDone, Start
+from jobrunner.support.errors import CorruptData, StorageFailed
+from jobrunner.support.settings.structs import ResumeSection
+from jobrunner.support.spec import params
+from jobrunner.support.spec.column_types import is_row_schema, merge_schemas
+from jobrunner.support.spec.notes import TEXT_CHARS_MAX
+from jobrunner.support.system.files import make_directories, open_named, remove_tree
+
+Done = MapDone | OutputDone
+
+_VARIABLE = "environment variable "
+_HASH_SEED = "the hash seed (PYTHONHASHSEED)"
+_READS_MAX = 100  # A task that asks for more parameters depends on all of them.
+_NAMING_TASKS_MAX = 100  # In a larger stage, reasons name no file, because the masters keep every distinct reason.
+_DISTRIBUTION = re.compile(r"(.+?)-(.+)\.(?:dist|egg)-info")
+_PART_NUMBER = re.compile(r"part-\d+(?=[^/]*$)")
+
+
+class _NotReusable(Exception):
+    """A record cannot be used. The message completes "the task runs because"."""
+
+
+def run_or_reuse(
+    run: ipc.ExecuteAttempt, plan: JobPlan, progress: Callable[[], None], compute: Callable[[TaskStorage], Done]
+) -> Done:
+    """Return a copy of the task's finished work, or else the result of `compute`, and keep it.
+
+    Raises the errors of `compute`, LostOutput if the output of a draining worker cannot be copied, and StorageFailed if
+    the checkpoint is inaccessible. Errors of the local store are ignored.
+    """
+    assert plan.resume is not None
+    attempt = _Attempt(run, plan, progress)
+    order_classes(plan.resume.class_order, plan.resume.memo_classes)
+    try:
+        return attempt.finish(compute)
+    except (OSError, StorageFailed) as error:
+        for root in run.finished:
+            _free_disk(root, error)
+        raise
+    finally:
+        attempt.close()
+
+
+def _free_disk(root: str, error: BaseException) -> None:
+    """Delete finished work at once if an attempt has filled its disk, so that the retry has more space."""
+    cause = error if isinstance(error, OSError) else error.__cause__
+    if isinstance(cause, OSError) and cause.errno in (errno.ENOSPC, errno.EDQUOT):
+        with contextlib.suppress(OSError, TypeError):  # Without a path, the agent decides by the free space.
+            path = Path(cause.filename)
+            if next(filter(Path.exists, path.parents)).stat().st_dev == os.stat(root).st_dev:
+                retention.prune(root, ResumeSection(bytes_max=1))
+
+
+class _Attempt(TaskStorage):
+    """One attempt. As its storage, it notes where the attempt's output files are."""
+
+    def __init__(self, run: ipc.ExecuteAttempt, plan: JobPlan, progress: Callable[[], None]) -> None:
+        resume = plan.resume
+        assert resume is not None
+        self._run = run
+        self._start = run.start
+        self._plan = plan
+        self._resume = resume
+        self._progress = progress
+        self._local = run.finished if resume.bytes_max else ()
+        self._checkpoint: Store | None = None
+        if resume.checkpoint:
+            self._checkpoint = checkpoint_store(resume.checkpoint, resume.checkpoint_key)
+        self._environment = environment_of(resume.variables)
+        self._writers: list[tuple[str, OutputWriter]] = []  # Of its output files, each with the name of its output.
+        self._files: dict[str, str | _Copy] = {}  # The local path or the copy of each output file, by name.
+        stage = plan.stage(run.start.attempt.stage)
+        self._side_partitions = stage.side_partitions
+        self._schemas = dict(run.start.schemas)
+        if run.start.schema:
+            self._schemas[stage.output] = run.start.schema
+
+    def finish(self, compute: Callable[[TaskStorage], Done]) -> Done:
+        if self._start.earlier is not None:
+            return self._take_over(self._start.earlier)
+        stage = self._start.attempt.stage
+        rerun_reason = ""
+        if location := self._resume.record_of(self._start.attempt):
+            try:
+                store, record = self._earlier_run(*location)
+                done = self._copy(store, record)
+            except _NotReusable as reason:
+                rerun_reason = str(reason)[:TEXT_CHARS_MAX]
+            else:
+                self._keep(replace(record, report=done), store)
+                return done
+        named = {path for one in self._resume.fingerprints if one.stage == stage for path in one.files}
+        opens_input = any(isinstance(source.format, Files) for source in self._plan.sources)
+        with opened_files.observer.observing(
+            self._run.directory, named=named, input=self._input_files, opens_input=opens_input
+        ):
+            done = compute(self)
+        observed = opened_files.observer.reads
+        record = FinishedTask(
+            run="",
+            environment="",
+            report=done,
+            input=self._input(),
+            reads=_values_read(done, has_side_partitions=self._side_partitions > 1),
+            schemas=self._schemas,
+            opened=observed.files,
+            doubt=observed.doubt,
+        )
+        self._keep(record)
+        if rerun_reason:
+            return replace(done, notes=replace(done.notes, rerun_reason=rerun_reason))
+        return done
+
+    def close(self) -> None:
+        for copy in self._files.values():
+            if isinstance(copy, _Copy):
+                copy.delete()
+
+    # --- finding a record ---
+
+    def _open(self, url: str) -> Store:
+        return open_store(url, self._run.cluster_token, self._run.certificates, key=self._resume.checkpoint_key)
+
+    def _take_over(self, earlier: EarlierAttempt) -> Done:
+        """Copy the output of a draining worker. The task's input may be gone, so the masters decide on a rerun."""
+        store = self._open(WORKER + earlier.address)
+        try:
+            with self._reading(store):
+                record = store.find(self._resume.lineage, self._resume.run, earlier.token)
+            if record is None:
+                raise _NotReusable("their output was deleted")
+            done = self._copy(store, record)
+        except _NotReusable as reason:
+            raise LostOutput([self._start.attempt], LossKind.MISSING, str(reason)) from None
+        self._keep(replace(record, report=done), store)
+        return done
+
+    def _earlier_run(self, journal: int, offset: int, length: int) -> tuple[Store, FinishedTask]:
+        resume = self._resume
+        stage = self._start.attempt.stage
+        url, name = resume.journals[journal]
+        store = self._open(url)
+        with self._reading(store):
+            record = records.decode_record(store.read(f"{resume.lineage}/{name}", offset, length))
+        if not isinstance(record, FinishedTask):
+            raise _NotReusable("their record is damaged")
+        variables = {_VARIABLE + name for one in resume.fingerprints if one.stage == stage for name in one.variables}
+        for name, value in resume.environments[record.environment].items():
+            is_used = name in variables or not name.startswith(_VARIABLE)
+            if is_used and self._environment.values.get(name) != value:
+                raise _NotReusable(f"{name} changed")
+        for path, version in (*record.opened, *resume.opened.get(stage, ())):
+            if opened_files.file_version(path) != version:
+                if len(resume.reusable[stage]) > _NAMING_TASKS_MAX:
+                    raise _NotReusable("a file that the code opens changed")
+                raise _NotReusable(f"the file {path!r} changed")
+        if record.input != self._input():
+            raise _NotReusable("a task that they read produced different output")
+        return store, record
+
+    @contextlib.contextmanager
+    def _reading(self, store: Store) -> Iterator[None]:
+        """Convert the errors of a store. Only an inaccessible checkpoint fails the attempt.
+
+        A timeout leaves a mark among the job's scratch directories, or each of its tasks would wait in turn.
+        """
+        silent_mark = Path(self._run.scratch).with_name(f"silent-{digest(store.url)}")
+        if silent_mark.exists():
+            raise _NotReusable(f"{store} could not be read")
+        try:
+            yield
+        except FileNotFoundError:
+            raise _NotReusable("their output was deleted") from None
+        except CorruptData:
+            raise _NotReusable("their output is damaged") from None
+        except OSError as error:
+            if self._is_checkpoint(store):
+                raise StorageFailed(f"cannot read the checkpoint: {error}") from None
+            if isinstance(error, TimeoutError) or error.errno == errno.EHOSTUNREACH:
+                make_directories(silent_mark, levels=2)
+            raise _NotReusable(f"{store} could not be read") from None
+
+    def _is_checkpoint(self, store: Store) -> bool:
+        return self._checkpoint is not None and store.url == self._checkpoint.url
+
+    def _input_files(self) -> set[str]:
+        """Return the real paths of the local files in the attempt's split, whose versions are in the task's key."""
+        split = self._plan.split_for(self._start.attempt)
+        if split is None:
+            return set()
+        return {os.path.realpath(file.url) for file in split.files if file.split is None and is_local(file.url)}
+
+    def _input(self) -> str:
+        """Return a hash of the digests of the attempt's input, in the order in which it reads them."""
+        if not self._run.outputs:
+            return ""
+        digests = []
+        for edge, outputs in zip(self._start.inputs, self._run.outputs, strict=True):
+            of_edge = msgspec.msgpack.decode(outputs.read(), type=MapOutputs).digest
+            if edge.share:
+                of_edge = of_edge[edge.share.first : edge.share.last]
+            digests.append(of_edge)
+        partitions = [edge.share and (edge.share.reducer, edge.share.partitions) for edge in self._start.inputs]
+        return digest(digests, partitions)
+
+    # --- copying ---
+
+    def _copy(self, store: Store, record: FinishedTask) -> Done:
+        """Make a record's files the output of this attempt, and return its report. Raises _NotReusable."""
+        start = self._start
+        report = record.report
+        params_read = {name: is_read for name, is_read in report.notes.params_read.items() if name in self._plan.params}
+        notes = replace(report.notes, params_read=params_read, is_reused=True)
+        report = replace(report, attempt=start.attempt, token=start.token, notes=notes)
+        if isinstance(report, OutputDone):
+            return replace(report, files=self._copy_parts(store, record, report.files))
+        if record.block:
+            return replace(report, bytes=self._copy_block(store, record, report))
+        return report
+
+    def _chunks(self, store: Store, name: str) -> Iterator[bytes]:
+        with self._reading(store):
+            for chunk in store.chunks(f"{self._resume.lineage}/{name}"):
+                self._progress()
+                yield chunk
+
+    def _copy_block(self, store: Store, record: FinishedTask, report: MapDone) -> int:
+        path = Path(self._block)
+        make_directories(path.parent, levels=3)  # blocks/<job>/<stage>
+        copy = path.with_suffix(".tmp")
+        try:
+            with open_named(copy) as file:
+                file.writelines(self._chunks(store, record.block))
+            return adopt_block(copy, path, report)
+        except CorruptData:
+            raise _NotReusable("their output is damaged") from None
+        finally:
+            copy.unlink(missing_ok=True)
+
+    def _copy_parts(self, store: Store, record: FinishedTask, files: list[OutputFile]) -> list[OutputFile]:
+        for output_name, schema in self._schemas.items():
+            if _is_narrow(schema, [file for file in files if file.output == output_name]):
+                raise _NotReusable("other parts have wider column types")
+        with self.open_attempt(self._plan, self._start) as output:
+            for file, kept in zip(files, record.parts, strict=True):
+                writer = output.create(self._renumbered(file), file.output)
+                for chunk in self._chunks(store, kept):
+                    writer.write(chunk)
+                writer.records = file.records
+                writer.types = file.types
+                writer.schema = file.schema
+                writer.flush()
+                copied = writer.describe(file.output)
+                if (copied.bytes, copied.checksum) != (file.bytes, file.checksum):
+                    raise _NotReusable("their output is damaged")
+                writer.finish()
+            return output.seal()
+
+    def _renumbered(self, file: OutputFile) -> str:
+        """Return the name that this attempt gives to an earlier one's file."""
+        number = self._plan.part_number(self._start.attempt, file.output)
+        return _PART_NUMBER.sub(part_name(number, ""), file.file, count=1)
+
+    @property
+    def _block(self) -> str:
+        return block_file(self._run.directory + "/blocks", self._start.attempt, self._start.token)
+
+    # --- keeping ---
+
+    def open_attempt(self, plan: JobPlan, start: Start) -> AttemptFiles:
+        self.close()  # A copy that turned out to be damaged has created the same files.
+        self._writers = []
+        self._files = {}
+        return _WatchedFiles(super().open_attempt(plan, start), self._watch)
+
+    def _watch(self, output: str, writer: OutputWriter) -> None:
+        """Note the path of an output file, or copy it to the scratch directory if it is not local."""
+        self._writers.append((output, writer))
+        if writer.path:
+            self._files[writer.name] = writer.path
+        elif self._checkpoint is not None or (self._local and not retention.is_disk_short(self._run.directory)):
+            make_directories(os.path.dirname(self._run.scratch), levels=1)
+            path = f"{self._run.scratch}.{len(self._files)}"
+            bytes_max = None  # A checkpoint needs every file.
+            if self._checkpoint is None:
+                bytes_max = self._resume.bytes_max
+            copy = self._files[writer.name] = _Copy(path, bytes_max)
+            writer.on_write = copy.write
+
+    def _keep(self, record: FinishedTask, source: Store | None = None) -> None:
+        """Store an attempt's result. If it was copied from a `source`, that store's files are not written again."""
+        done = record.report
+        resume = self._resume
+        has_block = isinstance(done, MapDone) and done.bytes > 0
+        if isinstance(done, OutputDone):  # The report may have only summaries.
+            done = replace(done, files=[writer.describe(output) for output, writer in self._writers])
+        paths = [self._path_of(writer) for _, writer in self._writers]
+        if has_block:
+            paths.insert(0, self._block)
+        names = [f"{resume.run}.{done.token}.{number}" for number in range(len(paths))]
+        # These notes describe the attempt, not its result.
+        notes = replace(done.notes, phase_us={}, phase_bytes={}, functions=(), warnings=(), is_reused=False)
+        in_source = replace(
+            record,
+            run=resume.run,
+            environment=self._environment.id,
+            report=replace(done, notes=notes),
+            stage_tasks=self._start.stage_tasks,
+        )
+        if has_block:
+            own = replace(in_source, block=names[0], block_bytes=os.path.getsize(self._block), parts=tuple(names[1:]))
+        else:
+            own = replace(in_source, block="", block_bytes=0, parts=tuple(names))
+        if self._local and all(paths):
+            with contextlib.suppress(OSError):
+                if source is not None and source.url in self._local:
+                    self._keep_locally(source.url, in_source, [])
+                else:
+                    self._keep_locally(self._root_for(paths), own, paths)
+        if self._checkpoint is None:
+            return
+        if source is not None and self._is_checkpoint(source):
+            self._upload(self._checkpoint, in_source, [])
+        else:
+            self._upload(self._checkpoint, own, paths)
+
+    def _path_of(self, writer: OutputWriter) -> str:
+        """Return the local path of an output file or of its complete copy, or ""."""
+        file = self._files.get(writer.name, "")
+        if isinstance(file, _Copy):
+            return file.finish()
+        return file
+
+    def _root_for(self, paths: list[str]) -> str:
+        """Return the local store that is on the file system of these files, if there is a choice."""
+        if not paths:
+            return self._local[0]
+        for root in self._local[1:]:
+            if os.stat(root).st_dev == os.stat(paths[-1]).st_dev != os.stat(self._run.directory).st_dev:
+                return root
+        return self._local[0]
+
+    def _keep_locally(self, root: str, record: FinishedTask, paths: list[str]) -> None:
+        directory = f"{root}/{self._resume.lineage}"
+        journal = f"{directory}/{record.run}.{record.environment}{records.JOURNAL}"
+        try:
+            descriptor = os.open(journal, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
+            head: tuple[records.Record, ...] = ()
+        except FileNotFoundError:  # Slots that race here each write the first lines, which is harmless.
+            make_directories(directory, levels=2)
+            descriptor = os.open(journal, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            head = (self._environment,)
+            if self._plan.listing is None:
+                head = (records.run_of(self._plan), *head)
+        try:
+            if head:
+                os.write(descriptor, encode_records(*head))
+            self._link_run(f"{directory}/{record.run}.run{records.JOURNAL}")
+            if all(self._link(path, f"{directory}/{name}") for path, name in zip(paths, record.files, strict=False)):
+                os.write(descriptor, encode_records(record))
+        finally:
+            os.close(descriptor)
+
+    def _link_run(self, kept: str) -> None:
+        """Keep the record of a run with a stored listing, if this worker is one of the few that have fetched it."""
+        listing = self._plan.listing
+        if listing is None or listing.journal is None or os.path.exists(kept):
+            return
+        blob = os.path.join(os.path.dirname(self._run.plan), listing.journal)
+        if os.path.exists(blob):
+            self._link(blob, kept)
+
+    def _link(self, path: str, kept: str) -> bool:
+        """Link a file into the local store, or copy it from another file system. Return False if it does not fit."""
+        try:
+            os.link(path, kept)
+        except FileExistsError:  # Copying would overwrite the file that it is linked to.
+            return False
+        except OSError:
+            if os.path.getsize(path) > self._resume.bytes_max or retention.is_disk_short(os.path.dirname(kept)):
+                return False
+            try:
+                shutil.copyfile(path, kept)
+            except OSError:
+                remove_tree(kept)
+                raise
+        return True
+
+    def _upload(self, store: Store, record: FinishedTask, paths: list[str]) -> None:
+        def chunks(path: str) -> Iterator[bytes]:
+            for chunk in file_chunks(path):
+                self._progress()
+                yield chunk
+
+        lineage = self._resume.lineage
+        try:
+            for path, name in zip(paths, record.files, strict=False):
+                store.write(f"{lineage}/{name}", chunks(path))
+            name = f"{lineage}/{record.run}.{record.report.token}{records.JOURNAL}"
+            store.write(name, [encode_records(self._environment, record)])
+        except OSError as error:
+            hint = ""
+            if is_local(store.url) and isinstance(error, FileNotFoundError):
+                hint = "; it must be storage that the submitter and all workers share"
+            raise StorageFailed(f"cannot write to the checkpoint: {error}{hint}") from None
+
+
+class _WatchedFiles:
+    """The output files of an attempt, with a callback for each new one."""
+
+    def __init__(self, files: AttemptFiles, on_create: Callable[[str, OutputWriter], None]) -> None:
+        self._files = files
+        self._on_create = on_create
+        self.seal = files.seal
+        self.discard = files.discard
+
+    def create(self, file_name: str, output: str = "main") -> OutputWriter:
+        writer = self._files.create(file_name, output)
+        self._on_create(output, writer)
+        return writer
+
+    def __enter__(self) -> "_WatchedFiles":
+        self._files.__enter__()
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._files.__exit__(kind, error, trace)
+
+
+class _Copy:
+    """A local copy of a file that is written to an object store. With `bytes_max`, it is dropped if it does not fit."""
+
+    def __init__(self, path: str, bytes_max: int | None) -> None:
+        self._path = path
+        self._bytes_max = bytes_max
+        self._bytes = 0
+        self.write(b"")
+
+    def write(self, data: bytes | memoryview) -> None:
+        self._bytes += len(data)
+        try:
+            if self._bytes_max is not None and self._bytes > self._bytes_max:
+                self.delete()
+            if self._path:
+                with open_named(self._path, "a") as file:  # An attempt may have more files than descriptors.
+                    file.write(data)
+        except OSError:
+            self.delete()
+            if self._bytes_max is None:
+                raise
+
+    def finish(self) -> str:
+        """Return the path of the complete copy, or ""."""
+        return self._path
+
+    def delete(self) -> None:
+        if self._path:
+            remove_tree(self._path)
+        self._path = ""
+
+
+def _is_narrow(schema: str, files: list[OutputFile]) -> bool:
+    """Return whether the masters would have an attempt write these files of an output again, given its schema."""
+    if own := {file.schema for file in files if file.schema}:
+        return any(merge_schemas(schema, one) != one for one in own)
+    return is_row_schema(schema) and any(file.records for file in files)
+
+
+def _values_read(done: Done, *, has_side_partitions: bool) -> tuple[str, ...]:
+    """Return the `FinishedTask.reads` of the attempt that has just run in this process."""
+    asked = params.asked
+    drawn = drawn_generators()
+    reads = [seed for seed, is_drawn in zip(records.SEEDS, drawn, strict=False) if is_drawn]
+    if any(drawn) or params.TASK_NUMBER in asked or has_side_partitions:  # The number selects the side partition.
+        reads.append(records.POSITION)
+    if params.TASK_COUNT in asked:
+        reads.append(records.TASK_COUNT)
+    if params.ALL in asked or len(asked) > _READS_MAX:
+        reads.append(records.ALL_PARAMETERS)
+    else:
+        reads += [records.parameter(name) for name in asked - {params.TASK_NUMBER, params.TASK_COUNT}]
+    if "input.bad_records" in done.counters:
+        reads.append(records.BAD_RECORD_POLICY)
+    return tuple(reads)
+
+
+@cache
+def environment_of(variables: tuple[str, ...]) -> Environment:
+    """Describe this process's interpreter, hash seed, packages and given variables, once the job's code is loaded."""
+    values = {"the version of Python": sys.version.partition(" ")[0], "package jobrunner": jobrunner.__version__}
+    values[_HASH_SEED] = digest(hash("jobrunner"))  # A random seed has no number, but it has an effect.
+    for directory in sys.path:
+        with contextlib.suppress(OSError):
+            for name in sorted(name for name in os.listdir(directory or ".") if name.endswith("-info")):
+                if found := _DISTRIBUTION.fullmatch(name):
+                    values.setdefault(f"package {found[1].lower()}", found[2])
+    values |= {_VARIABLE + name: digest(os.environb.get(os.fsencode(name))) for name in variables}
+    return Environment(digest(values), values)

@@ -1,0 +1,307 @@
+"""Task input (an input split or upstream task output) and the storage interface used by attempts."""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager
+from functools import partial
+from pathlib import Path
+from typing import Any, BinaryIO, NoReturn, Protocol, cast
+
+import msgspec
+import pyarrow as pa
+
+from jobrunner.commit.committer import AttemptFiles
+from jobrunner.commit.directory.attempt import OutputWriter
+from jobrunner.commit.registry import committer_for
+from jobrunner.data.formats.bad_records import BadRecords
+from jobrunner.data.formats.inputs import RecordReader, open_file_range
+from jobrunner.data.formats.limit import RecordBudget
+from jobrunner.data.formats.outputs import PartWriter, writing
+from jobrunner.data.formats.values.batches import NoColumns, batches_of
+from jobrunner.data.formats.values.row_buffer import RowBuffer
+from jobrunner.data.formats.values.spool import Workspace
+from jobrunner.data.storage.urls import is_local, local_path, shown_url
+from jobrunner.engine.functions.context import SharedSplit, SplitInfo, StoredBatches, Task
+from jobrunner.engine.planner.plan import JobPlan, TaskSplit
+from jobrunner.engine.resume.task.checkpoint_blocks import CheckpointBlocks
+from jobrunner.engine.runtime import ipc
+from jobrunner.engine.shuffle.files.batch_blocks import StoredRuns
+from jobrunner.engine.shuffle.files.runs import Run, StoredRun
+from jobrunner.engine.shuffle.kernels.columns import plain_columns
+from jobrunner.engine.shuffle.reduce_side.fetch import FetchedRuns, OpenCopy, OutputTracker, fetch_runs
+from jobrunner.engine.shuffle.reduce_side.reduce import pairs_of
+from jobrunner.engine.shuffle.timing import stopwatch
+from jobrunner.protocol.worker import EdgeInput, MapOutputs, Start, combine_digests
+from jobrunner.support.errors import Fatal, TaskError
+from jobrunner.support.spec.file_counts import UNDECODABLE, count_file
+from jobrunner.support.spec.plan_values import FileRange, InputFile, ShufflePlan
+
+
+class MapInput(Protocol):
+    """The records of one map attempt, as a sequence of sources."""
+
+    bad: BadRecords  # Collects unreadable records and records for which the map function raises.
+
+    @property
+    def bytes(self) -> int: ...
+    def records(self) -> Iterator[RecordReader]: ...
+    def batches(self) -> Iterator[RecordReader]: ...
+    def counters(self, records: int) -> dict[str, int]:
+        """Return the input counters, given the number of records read."""
+        ...
+
+    def undecodable_lines(self) -> dict[str, int]:
+        """Return the number of lines with undecodable bytes in the first few files that have any."""
+        ...
+
+
+class Split:
+    """A list of byte ranges in the job's input files. With a `limit`, only that many of their records are read."""
+
+    def __init__(self, plan: JobPlan, split: TaskSplit, task: Task, bad: BadRecords, limit: int = 0) -> None:
+        self._budget = RecordBudget(limit) if limit else None
+        self._plan = plan
+        self._files = split.files
+        self._ranges = split.ranges
+        self._task = task
+        self.bad = bad
+        self._counters: dict[str, int] = {}
+        self._url = ""  # Of the latest file.
+        self._undecodable: dict[str, int] = {}  # By file.
+        self._undecodable_total = 0  # The value of the counter when `_undecodable` was last updated.
+        # setup() and close() have no current record, so they see the split as a whole.
+        if len(split.files) == 1:
+            task.split = split_info(split.files, FileRange(0, split.ranges[0].start, self.bytes))
+        elif split.files:
+            task.split = SharedSplit(len(split.files))
+
+    @property
+    def bytes(self) -> int:
+        return sum(file_range.length for file_range in self._ranges if self._files[file_range.file].split is None)
+
+    def records(self) -> Iterator[RecordReader]:
+        return self._open_ranges(batches=False)
+
+    def batches(self) -> Iterator[RecordReader]:
+        return self._open_ranges(batches=True)
+
+    def counters(self, records: int) -> dict[str, int]:
+        return {"input.records": records, "input.bytes": self.bytes, **self._counters}
+
+    def undecodable_lines(self) -> dict[str, int]:
+        self._count_undecodable()
+        return self._undecodable
+
+    def _count_undecodable(self) -> None:
+        """Attribute the lines that were counted since the last call to the latest file."""
+        total = self._counters.get(UNDECODABLE, 0)
+        if total != self._undecodable_total:
+            count_file(self._undecodable, shown_url(self._url), total - self._undecodable_total)
+            self._undecodable_total = total
+
+    def _open_ranges(self, *, batches: bool) -> Iterator[RecordReader]:
+        """Open each chunk, after setting `task().split` and the bad-record policy."""
+        files = self._files
+        task = self._task
+        budget = self._budget
+        open_range = budget.open_file_range if budget else open_file_range
+        for file_range in self._ranges:
+            if budget and not budget.left:
+                return
+            self._count_undecodable()
+            self._url = files[file_range.file].url
+            task.split = split_info(files, file_range)
+            plan = self.bad.plan = self._plan.sources[files[file_range.file].source]
+            yield open_range(
+                plan, files, file_range, self._counters, self.bad.unread, batches=batches, progress=task.progress
+            )
+
+
+def split_info(files: Sequence[InputFile], file_range: FileRange) -> SplitInfo:
+    """Return the `task().split` value for a chunk."""
+    url = files[file_range.file].url
+    if files[file_range.file].split is not None:
+        return SplitInfo(url, 0, 0)
+    if is_local(url):
+        url = local_path(url)
+    return SplitInfo(url, file_range.start, file_range.length)
+
+
+class StepOutput:
+    """Pairs written by one task of the previous step, sorted by key. They are not counted as job input."""
+
+    bytes = 0
+
+    def __init__(self, fetched: "FetchedInput", bad: BadRecords) -> None:
+        self._runs = fetched.runs
+        self.stored = fetched.stored
+        self.bad = bad
+
+    def records(self) -> Iterator[RecordReader]:
+        yield _PairSource(self._runs)
+
+    def batches(self) -> Iterator[RecordReader]:
+        yield _PairSource(self._runs)
+
+    def rows(self) -> Iterator[pa.RecordBatch]:
+        """Yield the batches of shuffle rows, without decoding them."""
+        for run in self._runs:
+            yield from run.batches()
+
+    def counters(self, records: int) -> dict[str, int]:
+        return {}
+
+    def undecodable_lines(self) -> dict[str, int]:
+        return {}
+
+
+class _PairSource(RecordReader):
+    """A reader of pairs, or of record batches with key and value columns. Its records have no file position."""
+
+    def __init__(self, runs: Sequence[Run]) -> None:
+        self._runs = runs
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        for run in self._runs:
+            yield from map(list, map(pairs_of, run.batches()))
+
+    def batches(self) -> Iterator[pa.RecordBatch]:
+        for run in self._runs:
+            for rows in run.batches():
+                columns = plain_columns(rows)
+                if columns:
+                    yield pa.record_batch(list(columns), ["key", "value"])
+                else:
+                    yield from _pair_batches(list(pairs_of(rows)))
+
+
+def _pair_batches(pairs: list[tuple[object, object]]) -> Iterator[pa.RecordBatch]:
+    """Convert pairs to record batches with columns key and value. Raises TaskError if Arrow has no type for them."""
+    try:
+        yield from batches_of(pairs)
+    except NoColumns as error:
+        reason = f"cannot convert the previous step's pairs to Arrow columns: {error}"
+        raise TaskError(f"{reason}; remove @batch from the map function to process them individually") from error
+
+
+class FetchedInput(msgspec.Struct, frozen=True):
+    """The input of an attempt over its one-to-one or shuffle edges, which carry either pairs or batches."""
+
+    runs: list[StoredRun]
+    stored: list[StoredBatches]  # One for each edge.
+    input_digest: int  # Over all edges, including broadcasts.
+
+
+def fetch_input(
+    run: ipc.ExecuteAttempt, plan: JobPlan, limits: ShufflePlan, task: Task, tracker: OutputTracker | None
+) -> FetchedInput:
+    """Fetch the map output of all edges of an attempt into memory and its scratch directory.
+
+    The returned runs are ordered by edge, then by map task, so values with equal keys have a deterministic order. The
+    runs of broadcast edges go to `task.broadcasts` instead. `tracker` follows output that is lost.
+
+    Raises LostOutput, Denied, StorageFailed or OSError.
+    """
+    edges = run.start.inputs
+    if len(edges) > 1:
+        limits = msgspec.structs.replace(limits, fetch_bytes_max=limits.fetch_bytes_max // len(edges))
+    is_side = plan.stage(run.start.attempt.stage).is_side
+    first_partition = 0
+    if is_side:
+        parent = plan.stage(edges[0].stage)
+        first_partition = parent.output_partitions + parent.header_partitions
+    runs = list[StoredRun]()
+    stored = list[StoredBatches]()
+    open_copy = None
+    if edges and plan.resume is not None and plan.resume.checkpoint:
+        open_copy = CheckpointBlocks(plan.resume).open
+    digests = []
+    size = 0
+    for edge, outputs in zip(edges, run.outputs, strict=True):
+        fetched = _fetch_edge(
+            run, edge, outputs, limits, task.progress, first_partition, tracker=tracker, open_copy=open_copy
+        )
+        digests.append(fetched.input_digest)
+        size += fetched.bytes
+        has_batches = plan.stage(edge.stage).batch_partitions > 0 and not is_side
+        if edge.is_broadcast and has_batches:
+            task.broadcasts[edge.stage] = partial(_refuse_pairs, edge.stage)
+            task.stored_broadcasts[edge.stage] = StoredRuns(fetched.runs, task.progress)
+        elif edge.is_broadcast:
+            task.broadcasts[edge.stage] = partial(_read_pairs, fetched.runs, task.progress)
+        elif has_batches:
+            stored.append(StoredRuns(fetched.runs, task.progress))
+        else:
+            runs += fetched.runs
+    stopwatch.moved("fetch", size)
+    return FetchedInput(runs, stored, combine_digests(digests))
+
+
+def _fetch_edge(
+    run: ipc.ExecuteAttempt,
+    edge: EdgeInput,
+    outputs: ipc.Outputs,
+    limits: ShufflePlan,
+    progress: Callable[[], None],
+    first_partition: int,
+    *,
+    tracker: OutputTracker | None,
+    open_copy: OpenCopy | None,
+) -> FetchedRuns:
+    own = first_partition + run.start.attempt.partition
+    partitions = range(own, own + 1)
+    maps = None
+    if edge.share:
+        partitions = range(edge.share.reducer, edge.share.reducer + edge.share.partitions)
+        maps = range(edge.share.first, edge.share.last)
+    return fetch_runs(
+        msgspec.msgpack.decode(outputs.read(), type=MapOutputs),
+        partitions,
+        maps,
+        own_directory=run.directory_id,
+        blocks_root=Path(run.directory, "blocks"),
+        job=run.start.attempt.job,
+        stage=edge.stage,
+        cluster_token=run.cluster_token,
+        certificates=run.certificates,
+        plan=limits,
+        scratch=Path(run.scratch),
+        progress=progress,
+        tracker=tracker,
+        open_copy=open_copy,
+    )
+
+
+def _refuse_pairs(stage: str) -> NoReturn:
+    raise Fatal(f"broadcast: found {stage!r}, which stores batches, allowed: a stage that stores pairs")
+
+
+def _read_pairs(runs: Sequence[Run], progress: Callable[[], None]) -> Iterator[tuple[Any, Any]]:
+    for run in runs:
+        for rows in run.batches():
+            progress()
+            yield from pairs_of(rows)
+
+
+class TaskStorage:
+    """Access to an attempt's input split and output part. `run_inline` substitutes in-memory lists for these files."""
+
+    def open_split(self, plan: JobPlan, task: Task, bad: BadRecords) -> MapInput:
+        split = plan.split(plan.split_of(task.attempt_id))
+        return Split(plan=plan, split=split, task=task, bad=bad, limit=dict(plan.split_limits).get(split.number, 0))
+
+    def open_attempt(self, plan: JobPlan, start: Start) -> AttemptFiles:
+        return committer_for(plan).open_attempt(
+            plan.output_partition(start.attempt), start.attempt.attempt, start.token
+        )
+
+    def write_part(
+        self, plan: JobPlan, start: Start, file: OutputWriter, workspace: Workspace
+    ) -> AbstractContextManager[PartWriter]:
+        return writing(plan.output_of(start.attempt), cast("BinaryIO", file), start.schema, workspace)
+
+    def buffer_rows(self, plan: JobPlan, start: Start, output: str, buffer: RowBuffer) -> RowBuffer:
+        """Return the buffer through which an attempt writes rows to an output."""
+        return buffer
+
+
+FILES = TaskStorage()

@@ -1,0 +1,318 @@
+"""Messages between the agent, its fork servers and its slots, framed over Unix sockets.
+
+A frame is a 4-byte little-endian length followed by a msgpack struct. File descriptors are attached to the first byte
+of their frame, so frames and descriptors arrive in the same order.
+
+    agent ──► fork server:  AgentHello, StartForkServer, ImportModules, ForkSlot, KillChild, WarnChild
+    agent ──► slot:         ImportModules (spare slots only), CallsGranted, InputLocated, InputMoved
+                            and, on a separate socket, ExecuteAttempt
+    agent ◄── fork server:  ModulesImported, ImportFailed, ChildForked, ChildExited
+    agent ◄── slot:         ModulesImported, ImportFailed, ProgressMade, InputStalled, InputWanted, CallsWanted,
+                            Finished
+
+Both ends always run the same version, because they are forked from the same process.
+"""
+
+import array
+import fcntl
+import socket
+import struct
+import termios
+import threading
+from pathlib import Path
+from typing import Any, Generic, TypeVar
+
+import msgspec
+
+from jobrunner.engine.resume.task.opened_files import Reads
+from jobrunner.protocol.map_outputs import ExpectedOwners
+from jobrunner.protocol.rpc.tls import Certificates
+from jobrunner.protocol.values import EndCause, TaskKind
+from jobrunner.protocol.worker import Ended, LossKind, ReserveCalls, Start
+from jobrunner.support.ids import AttemptId, StageName, Token
+from jobrunner.support.system import portability
+
+_LENGTH = struct.Struct("<I")
+_READ_BYTES = 262_144
+FDS_MAX = 4
+CAN_PREFETCH = portability.CAN_WATCH_PIPE  # A slot must be able to detect that the agent has drained its output.
+ATTEMPT_BYTES_MAX = 65_536  # Each attempt is one packet.
+OUTPUTS_BYTES_MAX = 4_096  # Limit for inline outputs in such a packet.
+
+
+class IpcMessage(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True):
+    pass
+
+
+# --- agent to fork server --------------------------------------------------------------------------------------------
+
+
+class AgentHello(IpcMessage, frozen=True):
+    """First message to the base fork server, which exits when the process `agent` dies."""
+
+    agent: int
+
+
+class StartForkServer(IpcMessage, frozen=True):
+    """Fork a spare fork server. Descriptors: its socket, stdout and stderr."""
+
+    child: int
+
+
+class ImportModules(IpcMessage, frozen=True):
+    """First message to a spare fork server or slot: import this job's modules."""
+
+    code: str  # Path of the code bundle.
+    plan: str  # Path of the plan.
+    import_timeout_ms: int
+
+
+class ForkSlot(IpcMessage, frozen=True):
+    """Fork a slot. Descriptors: its socket, stdout, stderr and its attempt socket.
+
+    A slot forked from the base fork server imports `code` on its first attempt, or waits for ImportModules.
+    """
+
+    child: int
+    code: str = ""
+    waits: bool = False
+    warm_up_directory: str = ""  # If set, a spare slot warms up using this directory.
+
+
+class KillChild(IpcMessage, frozen=True):
+    """Kill a child's process group. The response is ChildExited."""
+
+    child: int
+
+
+class WarnChild(IpcMessage, frozen=True):
+    """Signal a slot that it has exceeded its memory limit."""
+
+    child: int
+
+
+# --- fork server to agent --------------------------------------------------------------------------------------------
+
+
+class ModulesImported(IpcMessage, frozen=True):
+    """The job's modules were imported successfully.
+
+    Slots must not be forked from this process if `threads` exceeds 1 or the import left `open_files`, whose offsets and
+    connections the children would share. A later job may use the modules only while `reads` are current.
+    """
+
+    threads: int
+    open_files: int = 0
+    reads: Reads = Reads()
+
+
+class ImportFailed(IpcMessage, frozen=True):
+    """Importing the job's modules raised an error."""
+
+    cause: EndCause
+    message: str
+    traceback: str
+
+
+class ChildForked(IpcMessage, frozen=True):
+    child: int
+    pid: int
+
+
+class ChildExited(IpcMessage, frozen=True):
+    """A child and its process group have exited. `signal` is 0 unless it was killed by a signal.
+
+    `error` is set if the child could not be started.
+    """
+
+    child: int
+    status: int
+    signal: int
+    error: str = ""
+
+
+# --- agent to slot ---------------------------------------------------------------------------------------------------
+
+
+class Outputs(msgspec.Struct, frozen=True, array_like=True):
+    """Encoded MapOutputs or Winners, either inline or, if large, in a file."""
+
+    file: str = ""
+    data: bytes = b""
+
+    def read(self) -> bytes:
+        if self.file:
+            return Path(self.file).read_bytes()
+        return self.data
+
+
+class ExecuteAttempt(IpcMessage, frozen=True):
+    """Run one attempt. All data from the masters is in the message or its files: slots never contact the masters."""
+
+    start: Start
+    plan: str  # Path of the JobPlan.
+    directory: str  # The worker directory, which contains the block files.
+    scratch: str  # The slot's private directory. It may not exist yet. The agent deletes it after the slot exits.
+    directory_id: str
+    cluster_token: str
+    certificates: Certificates | None = None
+    memory_bytes: int = 0  # The attempt's memory limit, or 0 for none.
+    outputs: tuple[Outputs, ...] = ()  # The MapOutputs of each of `start.inputs`, or the Winners to publish.
+    gpus: tuple[str, ...] = ()  # Assigned to the slot for its whole lifetime.
+    finished: tuple[str, ...] = ()  # The directories in which to keep finished work. See AgentConfig.
+    split: str = ""  # Path of the attempt's TaskSplit, if the plan has a stored listing.
+
+
+class CallsGranted(IpcMessage, frozen=True):
+    """The response to CallsWanted: the fields of a Reservation, or the reason why the masters refuse."""
+
+    delay_s: float
+    count: int
+    refusal: str = ""
+
+
+class InputLocated(IpcMessage, frozen=True):
+    """The response to InputWanted: the current MapOutputs of that stage."""
+
+    outputs: Outputs
+
+
+class InputMoved(IpcMessage, frozen=True):
+    """The response to InputStalled: the maps that have left their expected owner, as far as the agent knows yet."""
+
+    numbers: list[int]
+
+
+# --- slot to agent ---------------------------------------------------------------------------------------------------
+
+
+class ProgressMade(IpcMessage, frozen=True):
+    token: Token
+
+
+class InputStalled(IpcMessage, frozen=True):
+    """A worker that the attempt fetches from is silent. The attempt keeps its slot, and repeats this meanwhile."""
+
+    token: Token
+    expected: ExpectedOwners
+
+
+class InputWanted(IpcMessage, frozen=True):
+    """The attempt has fetched all that it can of a stage's output, and waits for the maps in `missing`.
+
+    `lost` lists outputs that it could not read where they should be, all for the reason `kind`.
+    """
+
+    token: Token
+    stage: StageName
+    missing: list[int]
+    lost: list[AttemptId]
+    kind: LossKind
+
+
+class CallsWanted(IpcMessage, frozen=True):
+    """The attempt needs permits under a rate limit. A slot has one such request pending at most."""
+
+    request: ReserveCalls
+
+
+class Finished(IpcMessage, frozen=True):
+    """The attempt has finished, and the agent has drained its stdout and stderr.
+
+    A `spent` slot must not be reused, because the attempt may have left state in the process.
+    """
+
+    report: Ended
+    kind: TaskKind
+    run_us: int = 0
+    spent: bool = False
+
+
+ToForkServer = AgentHello | StartForkServer | ImportModules | ForkSlot | KillChild | WarnChild
+ForkServerRequest = StartForkServer | ForkSlot | ImportModules
+FromForkServer = ModulesImported | ImportFailed | ChildForked | ChildExited
+AttemptEvent = ProgressMade | InputStalled | InputWanted | CallsWanted | Finished
+SlotResponse = CallsGranted | InputLocated | InputMoved
+FromSlot = AttemptEvent | ModulesImported | ImportFailed
+
+encode = msgspec.msgpack.Encoder().encode
+_T = TypeVar("_T")
+
+
+def frame(message: IpcMessage) -> bytes:
+    body = encode(message)
+    return _LENGTH.pack(len(body)) + body
+
+
+def has_unread_bytes(fd: int) -> bool:
+    """Return whether a pipe has unread bytes, or False if unknown. `fd` may be either end."""
+    count = array.array("i", [0])
+    try:
+        fcntl.ioctl(fd, termios.FIONREAD, count)
+    except OSError:  # User code closed or replaced the descriptor.
+        return False
+    return count[0] > 0
+
+
+class FrameDecoder(Generic[_T]):
+    """An incremental decoder that splits a byte stream into messages."""
+
+    def __init__(self, kind: Any) -> None:
+        self._decode = msgspec.msgpack.Decoder(kind).decode
+        self._data = bytearray()
+
+    def feed(self, data: bytes) -> list[_T]:
+        self._data += data
+        messages: list[_T] = []
+        start = 0
+        while len(self._data) - start >= _LENGTH.size:
+            (length,) = _LENGTH.unpack_from(self._data, start)
+            end = start + _LENGTH.size + length
+            if end > len(self._data):
+                break
+            messages.append(self._decode(bytes(self._data[start + _LENGTH.size : end])))
+            start = end
+        del self._data[:start]
+        return messages
+
+
+class MessageSocket(Generic[_T]):
+    """The blocking end of a socket, for fork servers and slots. The agent's end is `child_io.Link`."""
+
+    def __init__(self, sock: socket.socket, kind: Any) -> None:
+        self.socket = sock
+        self.fds: list[int] = []  # Received but not yet consumed, in order.
+        self.waiting: list[_T] = []  # Received but not yet consumed.
+        self._frames = FrameDecoder[_T](kind)
+        self._sending = threading.Lock()
+
+    def send(self, message: IpcMessage) -> None:
+        """Send one frame. Thread-safe."""
+        with self._sending:
+            self.socket.sendall(frame(message))
+
+    def receive(self) -> list[_T] | None:
+        """Wait for the next messages. Return at least one, or None if the other end is closed."""
+        while not self.waiting:
+            data, fds, _, _ = socket.recv_fds(self.socket, _READ_BYTES, FDS_MAX)
+            self.fds += fds
+            if not data:
+                return None
+            self.waiting = self._frames.feed(data)
+        messages = self.waiting
+        self.waiting = []
+        return messages
+
+    def receive_one(self) -> _T | None:
+        """Wait for the next message. Return None if the other end is closed."""
+        messages = self.receive()
+        if messages is None:
+            return None
+        self.waiting = messages[1:]
+        return messages[0]
+
+    def take_fds(self, count: int) -> list[int]:
+        taken = self.fds[:count]
+        self.fds = self.fds[count:]
+        assert len(taken) == count, (taken, count)
+        return taken

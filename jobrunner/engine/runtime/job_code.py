@@ -1,0 +1,246 @@
+"""Loading of a job's modules, functions, packages and side files into the executing process.
+
+Modules are imported from the code bundle, as submitted. See `shipping/loading/importing.py`.
+"""
+
+import importlib
+import os
+import sys
+from collections.abc import Callable, Sequence
+from functools import partial
+from importlib.util import find_spec
+
+import msgspec
+
+from jobrunner.data.formats.registry import load_format, require_extras
+from jobrunner.data.storage.blobs import use_blobs
+from jobrunner.data.storage.filesystem import preload, use_config_dir
+from jobrunner.engine.functions.decorators import PAIR_TABLES, gives_of
+from jobrunner.engine.functions.pickling import pickle_by_value
+from jobrunner.engine.functions.random_numbers import seed_task
+from jobrunner.engine.functions.timing import function_times
+from jobrunner.engine.graph.stages import StageFunctions
+from jobrunner.engine.planner.plan import JobPlan, StagePlan, decode_plan, with_whole_listing
+from jobrunner.engine.resume.task import opened_files
+from jobrunner.engine.runtime import ipc
+from jobrunner.engine.runtime.finished_work import environment_of, run_or_reuse
+from jobrunner.engine.runtime.inputs import FILES, TaskStorage
+from jobrunner.engine.runtime.map_task import run_map
+from jobrunner.engine.runtime.reduce_task import run_reduce
+from jobrunner.engine.runtime.user_code import coroutines_awaited
+from jobrunner.engine.shipping.bundle import Bundle, JobFunctions, open_code
+from jobrunner.engine.shipping.loading.importing import import_warnings, importing, serve_modules
+from jobrunner.engine.shipping.loading.process_reuse import may_leave_state
+from jobrunner.engine.shuffle.reduce_side.fetch import OutputTracker
+from jobrunner.engine.shuffle.timing import stopwatch
+from jobrunner.protocol.values import TaskKind
+from jobrunner.protocol.worker import MapDone, OutputDone
+from jobrunner.support.system import portability
+
+_INHERITED = "their process shared the modules of a program that was started without PYTHONHASHSEED=0"
+
+
+class StageCode(msgspec.Struct, frozen=True):
+    """The plan and functions of one stage.
+
+    An attempt of a `stateful` stage may leave state in its process, so the process should not be reused. With
+    `reuse_processes`, any attempt may, and the job has asked for reuse all the same.
+    """
+
+    plan: JobPlan
+    functions: StageFunctions
+    stateful: bool = False
+    reuse_processes: bool = False
+
+    def run_attempt(
+        self,
+        run: ipc.ExecuteAttempt,
+        progress: Callable[[], None],
+        tracker: OutputTracker | None,
+        storage: TaskStorage = FILES,
+    ) -> MapDone | OutputDone:
+        """Run an attempt. Raises LostOutput and propagates errors from user code and I/O."""
+        seed_task(run.start.attempt.task, self.plan.seeds)
+        pickle_by_value(is_on=self.reuse_processes)
+        if self.plan.resume is None or storage is not FILES:
+            return self._compute(run, progress, tracker, storage)
+        try:
+            return run_or_reuse(run, self.plan, progress, partial(self._compute, run, progress, tracker))
+        finally:
+            if not (self.stateful or self.reuse_processes):  # No later task can remember what this one has read.
+                opened_files.observer.forget_tasks()
+
+    def _compute(
+        self,
+        run: ipc.ExecuteAttempt,
+        progress: Callable[[], None],
+        tracker: OutputTracker | None,
+        storage: TaskStorage,
+    ) -> MapDone | OutputDone:
+        function_times.begin()
+        run_task = run_reduce if run.start.kind is TaskKind.REDUCE else run_map
+        with coroutines_awaited():
+            done = run_task(run, self.plan, self.functions, progress, tracker, storage=storage)
+        notes = msgspec.structs.replace(
+            done.notes,
+            phase_us=stopwatch.spent_us(),
+            phase_bytes=stopwatch.moved_bytes(),
+            functions=function_times.notes(),
+            warnings=(*done.notes.warnings, *sorted(import_warnings)),
+        )
+        return msgspec.structs.replace(done, notes=notes)
+
+
+class JobCode(msgspec.Struct, frozen=True):
+    """A job's plan and functions. `stateful` has the positions of the stages that may leave state in their process."""
+
+    plan: JobPlan
+    plan_file: str
+    functions: JobFunctions
+    stateful: range = range(0)
+    open_files: int = 0  # Number of files that the import left open.
+    reuse_processes: bool = False
+
+    def for_job(self, plan_file: str) -> "JobCode":
+        """Return a copy with the plan of another job that uses the same code."""
+        return JobCode(
+            load_plan(plan_file), plan_file, self.functions, self.stateful, reuse_processes=self.reuse_processes
+        )
+
+    def plan_with_formats(self) -> JobPlan:
+        """Return the plan with format objects in place of their descriptions. Raises SpecError."""
+        shipped = self.functions.formats
+        return self.plan.with_formats(lambda key, format: shipped[key] if key in shipped else load_format(format))
+
+    def by_stage(self) -> dict[str, StageCode]:
+        plan = self.plan_with_formats()
+        return {
+            stage.name: StageCode(
+                plan, _functions_of(stage, self.functions), position in self.stateful, self.reuse_processes
+            )
+            for position, stage in enumerate(self.plan.stages)
+        }
+
+
+def load_code(code_file: str, plan_file: str) -> JobCode:
+    """Import the job's modules into this process, propagating any error they raise."""
+    plan = load_plan(plan_file)  # Read first: the agent deletes it when the job ends, but jobs can share code.
+    with open(code_file, "rb") as file:
+        bundle = open_code(file.read())
+    here = f"{sys.version_info.major}.{sys.version_info.minor}"
+    if bundle.python != here:
+        raise RuntimeError(f"the job was submitted with Python {bundle.python}, this worker runs {here}")
+    worker_directory = os.path.dirname(os.path.dirname(code_file))
+    if bundle.requirements is not None:
+        from jobrunner.engine.shipping.loading.environment import (
+            enter_environment,  # Lazy: most jobs have no requirements.
+        )
+
+        enter_environment(bundle.requirements, worker_directory)
+    sys.path[:0] = [path for path in bundle.sys_path if path not in sys.path]
+    serve_modules(bundle)
+    _check_installed(bundle.installed)
+    if bundle.files:
+        from jobrunner.engine.shipping.loading.side_files import enter_files
+
+        enter_files(bundle.files, code_file)
+    preload(_urls_of(plan))
+    len(plan.splits)  # Decode the splits once, before slots are forked.
+    files = portability.open_files()
+    directory = ""
+    if bundle.files:
+        directory = os.getcwd()
+    functions = _import_functions(bundle, worker_directory)
+    if directory:  # A module may have changed directory, but tasks expect their side files here.
+        os.chdir(directory)
+    if plan.resume is not None:
+        environment_of(plan.resume.variables)  # Cached before slots are forked, and before tasks change variables.
+    if bundle.reuse_processes:
+        stateful = range(0)
+    else:
+        stateful = _stateful_stages(plan, functions)
+    code = JobCode(
+        plan=plan,
+        plan_file=plan_file,
+        functions=functions,
+        stateful=stateful,
+        open_files=len(portability.open_files() - files),
+        reuse_processes=bundle.reuse_processes,
+    )
+    _import_format_libraries(code.plan_with_formats())
+    maps = [function for stage in functions.stages.values() for function in (stage.map, *stage.maps)]
+    if any(gives_of(function) in PAIR_TABLES for function in maps):
+        import numpy.ma  # noqa: F401 - pyarrow imports it when a function makes a column of a numpy array
+    return code
+
+
+def _urls_of(plan: JobPlan) -> list[str]:
+    """Return the URLs that the job's tasks access."""
+    urls = [plan.output.url]
+    if plan.resume:
+        urls.append(plan.resume.checkpoint)
+    return urls + [file.url for file in (*plan.path_files, *plan.inputs) if file.split is None]
+
+
+def _import_format_libraries(plan: JobPlan) -> None:
+    """Import them once, before slots are forked. Raises SpecError if an extra is missing."""
+    formats = [source.format.underlying for source in plan.sources]
+    formats += [output.format for output in (plan.output, *plan.outputs.values())]
+    require_extras(formats, where="on this worker")
+    for format in formats:
+        for module in format.preload:
+            importlib.import_module(module)
+
+
+def _import_functions(bundle: Bundle, worker_directory: str) -> JobFunctions:
+    """Import the job's modules, and note the files that they read. Later jobs with the same code may share them."""
+    is_inherited = any(module.name in sys.modules for module in bundle.modules)
+    with importing(), opened_files.observer.observing(worker_directory):
+        functions = bundle.load()
+    opened_files.observer.end_import(doubt=_INHERITED if is_inherited else "")
+    return functions
+
+
+def load_plan(plan_file: str) -> JobPlan:
+    with open(plan_file, "rb") as file:
+        plan = decode_plan(file.read())
+    use_config_dir(plan.storage.config_dir)
+    use_blobs(plan.large_blobs, os.path.dirname(os.path.abspath(plan_file)))
+    return plan
+
+
+def load_whole_plan(plan_file: str) -> JobPlan:
+    """Load a plan with all its files and splits. A stored listing must be next to it."""
+    plan = load_plan(plan_file)
+    if plan.listing is None:
+        return plan
+    with open(os.path.join(os.path.dirname(plan_file), plan.listing.whole), "rb") as file:
+        return with_whole_listing(plan, file.read())
+
+
+def _functions_of(stage: StagePlan, functions: JobFunctions) -> StageFunctions:
+    if stage.is_side:  # The planner has added it, and it runs no function.
+        return StageFunctions()
+    return functions.stages[stage.name]
+
+
+def _stateful_stages(plan: JobPlan, functions: JobFunctions) -> range:
+    """Return the positions of the first stateful stage and all later stages, which may call methods on its values."""
+    if functions.formats:  # A custom format is an object with attributes, and any stage may read or write with it.
+        return range(len(plan.stages))
+    for position, stage in enumerate(plan.stages):
+        own = _functions_of(stage, functions)
+        if stage.kind is TaskKind.MAP:
+            is_stateful = may_leave_state((own.map, *own.maps, own.combine, own.partition))
+        else:
+            is_stateful = may_leave_state((own.reduce,))
+        if is_stateful:
+            return range(position, len(plan.stages))
+    return range(0)
+
+
+def _check_installed(names: Sequence[str]) -> None:
+    """Raise ModuleNotFoundError early for missing modules, instead of when a function imports them."""
+    missing = [name for name in names if name not in sys.modules and find_spec(name) is None]
+    if missing:
+        raise ModuleNotFoundError(f"No module named {' and '.join(map(repr, missing))}", name=missing[0])

@@ -1,0 +1,158 @@
+"""Execution of map attempts.
+
+    input split ─────────────┬─► InputReader ─► stage function ─► write_results
+    earlier stages' output ──┘
+
+An attempt's pairs form one lazy stream. The shuffle divides this stream by content, never by time, so every attempt of
+a task writes the same output.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import msgspec
+
+from jobrunner.data.formats.bad_records import BadRecords
+from jobrunner.data.formats.outputs import BadOutput
+from jobrunner.engine.functions.context import Task, running
+from jobrunner.engine.functions.decorators import PAIR_TABLES, is_batch, takes_split
+from jobrunner.engine.functions.keys import UnsupportedKey
+from jobrunner.engine.functions.reducers import BadValue
+from jobrunner.engine.functions.user_function import BadPair, BadResult, UserFunction, forward, prepare_map, short_name
+from jobrunner.engine.graph.stages import StageFunctions
+from jobrunner.engine.planner.plan import JobPlan, StagePlan
+from jobrunner.engine.runtime import ipc
+from jobrunner.engine.runtime.adapters import InputReader, map_results
+from jobrunner.engine.runtime.inputs import FILES, MapInput, StepOutput, TaskStorage, fetch_input
+from jobrunner.engine.runtime.results import write_results
+from jobrunner.engine.runtime.user_code import UserCodeError, name_function_in_errors
+from jobrunner.engine.shuffle.reduce_side.fetch import OutputTracker
+from jobrunner.engine.shuffle.timing import stopwatch
+from jobrunner.protocol.worker import MapDone, OutputDone
+from jobrunner.support.errors import BadInput
+from jobrunner.support.failpoints import failpoint
+from jobrunner.support.spec.error_policy import error_policy
+from jobrunner.support.spec.notes import AttemptNotes, CallCounts
+from jobrunner.support.system.files import empty_directory
+
+_BAD_OUTPUT = (UnsupportedKey, BadPair, BadValue, BadOutput)
+
+
+def run_map(
+    run: ipc.ExecuteAttempt,
+    plan: JobPlan,
+    code: StageFunctions,
+    progress: Callable[[], None],
+    tracker: OutputTracker | None,
+    *,
+    storage: TaskStorage = FILES,
+) -> MapDone | OutputDone:
+    """Run a map attempt. If it reads the previous step's output, `tracker` follows what is lost of that.
+
+    Raises LostOutput and propagates errors from user code and I/O.
+    """
+    failpoint("map.start")
+    stage = plan.stage(run.start.attempt.stage)
+    stopwatch.begin("fetch" if run.outputs else "map")
+    task = Task(run.start.attempt, plan.params, run.scratch + "/user", on_progress=progress, plan=plan)
+    if code.maps and stage.reads_splits:
+        code = code.for_source(plan.split(plan.split_of(run.start.attempt)).source)
+    try:
+        records, input_digest = _open_input(run, plan, stage, task, tracker, storage)
+        with running(task):
+            mapper = MapRunner(records, prepare_map(code), task, name=_name_of_map(code, stage))
+            done = write_results(run, plan, code, mapper, input_digest, storage)
+        stopwatch.moved("read", records.bytes)
+        return done
+    finally:
+        empty_directory(run.scratch)
+
+
+def _name_of_map(code: StageFunctions, stage: StagePlan) -> str:
+    """Return the name under which the calls of a Job's map function are counted, or "" for any other function.
+
+    The name has no line number, because a resumed run adds up the counts of tasks from before and after an edit.
+    """
+    if code.map is forward or takes_split(code.map) or is_batch(code.map):
+        return ""
+    name = short_name(code.map)
+    if code.maps:
+        name += f" of input {code.maps.index(code.map) + 1}"
+    if stage.name != "map":
+        name += f" in {stage.name}"
+    return name
+
+
+def _open_input(
+    run: ipc.ExecuteAttempt,
+    plan: JobPlan,
+    stage: StagePlan,
+    task: Task,
+    tracker: OutputTracker | None,
+    storage: TaskStorage,
+) -> tuple[MapInput, int]:
+    """Return the attempt's records, and the digest of the map output that it reads."""
+    bad = BadRecords(plan.input)
+    if not run.outputs:
+        return storage.open_split(plan, task, bad), 0
+    fetched = fetch_input(run, plan, stage.shuffle, task, tracker)
+    stopwatch.switch("map")
+    if stage.reads_splits:
+        records = storage.open_split(plan, task, bad)
+    else:
+        records = StepOutput(fetched, bad)
+    return records, fetched.input_digest
+
+
+class MapRunner:
+    """The `Runner` of a map attempt. With a `name`, the calls of its function are counted."""
+
+    def __init__(self, records: MapInput, function: UserFunction, task: Task, *, name: str = "") -> None:
+        self.function = function
+        self.task = task
+        self.gives = function.gives
+        self.written = 0
+        self.bad = records.bad
+        self._name = name
+        self._input = records
+        self._reader = InputReader(records, task)
+
+    def results(self) -> Iterator[Any]:
+        policy = error_policy(self.bad.plan.on_error, self.bad.plan.retries)
+        if policy is None or not self._name:
+            return map_results(self.function, self._reader)
+        return map_results(self.function, self._reader, msgspec.structs.replace(policy, name=self._name))
+
+    def tally(self) -> tuple[dict[str, int], AttemptNotes]:
+        """Return the attempt's nonzero counters, and its notes."""
+        bad = self.bad
+        calls = bad.calls
+        if self._name and not calls:  # A resumed run with `on_error` may reuse this task.
+            calls = {self._name: CallCounts(self._reader.records)}
+        ours = {**self._input.counters(self._reader.records), "map.output_records": self.written}
+        nonzero = {name: count for name, count in ours.items() if count}
+        notes = msgspec.structs.replace(
+            self.task.notes(), bad_records=bad.by_file, calls=calls, undecodable_lines=self._input.undecodable_lines()
+        )
+        return {**self.task.counted(), **nonzero, **bad.counters}, notes
+
+    @contextmanager
+    def locate_errors(self) -> Iterator[None]:
+        """Wrap errors in a UserCodeError with the position of the current record.
+
+        Errors about invalid results name the function. An invalid pair has no position, because it is detected too
+        late.
+        """
+        try:
+            with name_function_in_errors(f"map function {self.function.name}", *_BAD_OUTPUT):
+                yield
+        except BaseException as error:
+            if isinstance(error, UnicodeDecodeError) and self.gives in PAIR_TABLES:
+                remedy = "set input.encoding correctly, or set input.errors = replace"
+                error.add_note(f"a column contains undecodable bytes: {remedy}")
+            position = self._reader.cursor.position()
+            is_late = isinstance(error, _BAD_OUTPUT) and not isinstance(error, BadResult)
+            if position is None or is_late or isinstance(error, BadInput | GeneratorExit):
+                raise
+            raise UserCodeError(error, position, self._reader.cursor.shown_record()) from error

@@ -1,0 +1,462 @@
+"""The outputs of an attempt: the job's result, as pairs or rows, and its named outputs.
+
+    final stage      results ──► PartWriter or RowBuffer ──► staged parts
+                     named_output() ──► RowBuffer ─────────► staged parts
+    regrouped stage  all rows ──► RowBuffer ──► parcels in the block file ─► side stage ──► RowBuffer ──► staged parts
+    other stages     named_output() ──► side partition of the block file ──► side stage ──► RowBuffer ──► staged parts
+
+In each case, the rows of a named output are stored together with the attempt's other results, so they count exactly
+when those do. Kept bad records are the rows of a reserved named output, BAD_RECORDS.
+"""
+
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import AbstractContextManager, contextmanager
+from itertools import chain, count
+from pathlib import Path
+from typing import Any, BinaryIO, TypeAlias, cast
+
+import msgspec
+import pyarrow as pa
+
+from jobrunner.commit.committer import AttemptFiles
+from jobrunner.commit.directory.attempt import OutputWriter
+from jobrunner.commit.directory.paths import part_name
+from jobrunner.data.formats.bad_records import KeptRecordFormat
+from jobrunner.data.formats.outputs import BadOutput, PartWriter, describe, writing_rows
+from jobrunner.data.formats.registry import row_output
+from jobrunner.data.formats.values.file_sizes import FileDivision
+from jobrunner.data.formats.values.object_reuse import MIXED_RESULTS, is_pair, is_row
+from jobrunner.data.formats.values.row_buffer import Parcel, RowBuffer, as_bad_output
+from jobrunner.data.formats.values.rows import capture_rows, capture_table
+from jobrunner.data.formats.values.spool import Spool, Workspace
+from jobrunner.engine.functions.context import Task
+from jobrunner.engine.functions.keys import encode_keys
+from jobrunner.engine.planner.plan import JobPlan
+from jobrunner.engine.runtime import ipc
+from jobrunner.engine.runtime.inputs import TaskStorage
+from jobrunner.engine.runtime.user_code import name_function_in_errors
+from jobrunner.engine.shuffle.files.blocks import block_path
+from jobrunner.engine.shuffle.kernels.columns import make_rows, plain_cells, plain_columns, value_column
+from jobrunner.engine.shuffle.map_side.batch_rows import table_pairs
+from jobrunner.engine.shuffle.map_side.writer import write_partitions
+from jobrunner.engine.shuffle.reduce_side.reduce import pairs_of
+from jobrunner.engine.shuffle.timing import phase, stopwatch
+from jobrunner.protocol.values import FOOTPRINT, MAIN_OUTPUT, RESERVED_OUTPUTS
+from jobrunner.protocol.worker import MapDone, OutputDone, Start
+from jobrunner.support.errors import Fatal
+from jobrunner.support.spec.column_types import NO_PAIRS, is_row_schema
+from jobrunner.support.spec.notes import TallyFunction
+from jobrunner.support.spec.plan_values import OutputPlan
+
+_NOTHING = object()
+_SYNCS_MAX = 8  # Finished parts that are synced in the background while the next one is written.
+_NAMED_ROWS = 256  # Rows of a named output that are captured before they are converted.
+_SIDE_KEY = ""  # All rows of a side partition have the same key, so the merge keeps their order.
+
+Chunk: TypeAlias = list[dict[str, Any]] | pa.RecordBatch | Parcel  # The rows in a list are captured.
+
+
+class NamedRows:
+    """The receiver of an attempt's calls to `named_output(name).write`. It passes them on to `store` in chunks."""
+
+    def __init__(self, task: Task, names: Sequence[str], store: Callable[[str, Chunk], None]) -> None:
+        self._store = store
+        self._rows: dict[str, list[dict[str, Any]]] = {name: [] for name in names}
+        self._lock = threading.Lock()  # User code may write from its own threads.
+        self._error: Exception | None = None
+        self._barred_thread: int | None = None
+        task.write_named = self.write
+
+    def write(self, name: str, row: Any) -> None:
+        """Add a row or a table. Raises BadOutput, Fatal, OSError."""
+        if name not in self._rows:
+            fix = f"declare it with Job(outputs={{{name!r}: JsonLines()}})"
+            self._error = Fatal(f"named_output: found {name!r}, allowed: {', '.join(self._rows) or 'none'}; {fix}")
+            raise self._error
+        if self._barred_thread == threading.get_ident():
+            self._error = Fatal(
+                f"named_output({name!r}): written from a combine or partition function, which may run any number of "
+                "times; allowed: map and reduce functions"
+            )
+            raise self._error
+        with self._lock:
+            if type(row) is dict or not isinstance(row, pa.Table | pa.RecordBatch):
+                rows = self._rows[name]
+                try:
+                    rows += capture_rows((row,))
+                except ValueError:
+                    with _naming(name), as_bad_output():
+                        raise
+                if len(rows) >= _NAMED_ROWS:
+                    self._pass_on(name)
+                return
+            with _naming(name), as_bad_output():
+                batches = [pa.RecordBatch.from_struct_array(column) for column in capture_table(row)]
+            self._pass_on(name, *batches)
+
+    def write_reserved(self, name: str, rows: list[dict[str, Any]]) -> None:
+        """Add captured rows to an output that user code cannot name. Raises BadOutput, OSError."""
+        with self._lock:
+            for start in range(0, len(rows), _NAMED_ROWS):
+                self._store(name, rows[start : start + _NAMED_ROWS])
+
+    def flush(self) -> None:
+        """Pass on the remaining rows. Raises any earlier error again, in case user code caught it."""
+        if self._error is not None:
+            raise self._error
+        for name in self._rows:
+            self._pass_on(name)
+
+    def only_in(self, results: Iterable[Any]) -> Iterator[Any]:
+        """From now on, allow this thread to write only while it computes the next item of `results`."""
+        thread = threading.get_ident()
+        self._barred_thread = thread
+
+        def guarded() -> Iterator[Any]:
+            self._barred_thread = None
+            for item in results:
+                self._barred_thread = thread
+                yield item
+                self._barred_thread = None
+            self._barred_thread = thread
+
+        return guarded()
+
+    def _pass_on(self, name: str, *batches: pa.RecordBatch) -> None:
+        rows = self._rows[name]
+        self._rows[name] = []
+        try:
+            with _naming(name):
+                if rows:
+                    self._store(name, rows)
+                for batch in batches:
+                    self._store(name, batch)
+        except Exception as error:
+            self._error = self._error or error
+            raise
+
+
+def _naming(name: str) -> AbstractContextManager[None]:
+    if name == MAIN_OUTPUT:
+        return name_function_in_errors("the output", BadOutput)
+    return name_function_in_errors(f"named output {name!r}", BadOutput)
+
+
+class SidePartitions:
+    """The named outputs of an attempt that writes a block file. They follow its other partitions."""
+
+    def __init__(self, plan: JobPlan, start: Start, task: Task) -> None:
+        self._stage = plan.stage(start.attempt.stage)
+        self._partition = start.attempt.partition
+        self._count = self._stage.side_partitions
+        self._spool = Spool(_workspace(task))
+        self._positions = list[int]()
+        names = plan.named_outputs if self._count else ()
+        self.named = NamedRows(task, names, self._store)
+
+    def _store(self, name: str, chunk: Chunk) -> None:
+        self._positions.append(self._spool.add(_side_row(name, chunk)))
+
+    def partitions(self) -> tuple[list[Iterable[pa.RecordBatch]], bool]:
+        """Return the sorted batches of each side partition, and whether there are any."""
+        self.named.flush()
+        partitions: list[Iterable[pa.RecordBatch]] = [() for _ in range(self._count)]
+        if self._positions:
+            tables = map(self._spool.read, self._positions)
+            partitions[self._partition % self._count] = chain.from_iterable(table.to_batches() for table in tables)
+        return partitions, bool(self._positions)
+
+
+class FinalOutputs:
+    """The outputs of an attempt, from `open_outputs`. Write its results once, and then call `finish`.
+
+    Methods raise BadOutput, OSError, and any error of the code that produces the results.
+    """
+
+    def __init__(
+        self, plan: JobPlan, run: ipc.ExecuteAttempt, task: Task, storage: TaskStorage, files: AttemptFiles
+    ) -> None:
+        self._plan = plan
+        self._task = task
+        self._storage = storage
+        self._files = files
+        self._start = run.start
+        self._blocks = Path(run.directory, "blocks")
+        self._stage = plan.stage(run.start.attempt.stage)
+        self._output = plan.output_of(run.start.attempt)
+        self._buffers: dict[str, RowBuffer] = {}
+        names = plan.named_outputs
+        if plan.merge_files:
+            names += (FOOTPRINT,)
+        self.named = NamedRows(task, names, self._add_named)
+
+    # --- the result ---
+
+    def write(self, results: Iterable[Any]) -> int:
+        """Write pairs or rows, and return the number of records. The first item decides which they are."""
+        rest = iter(results)
+        first = next(rest, _NOTHING)
+        if first is _NOTHING:
+            return self._write_nothing()
+        items: Iterator[Any] = chain((first,), rest)
+        if is_row(first) or (self._expects_rows and not is_pair(first)):
+            return self._write_rows(lambda buffer: buffer.add_all(items))
+        with self._writing_pairs() as writer:
+            writer.write_pairs(items)
+        return writer.records
+
+    def write_batches(self, batches: Iterable[pa.RecordBatch]) -> int:
+        """Write the rows of record batches, whatever their columns, and return their number."""
+        rest = iter(batches)
+        first = next(rest, None)
+        if first is None:
+            return self._write_nothing()
+        return self._write_rows(lambda buffer: buffer.add_tables(chain((first,), rest)))
+
+    def write_tables(self, tables: Iterable[pa.Table | pa.RecordBatch]) -> int:
+        """Write the results of a batch function, and return the number of their rows."""
+        rest = (table for table in tables if len(table) or (table.num_columns and not _has_pairs(table)))
+        first = next(rest, None)
+        if first is None:
+            return self._write_nothing()
+
+        def same_kind() -> Iterator[pa.Table | pa.RecordBatch]:
+            for table in chain((first,), rest):
+                if _has_pairs(table) != _has_pairs(first):
+                    columns = f"the columns {table.schema.names} after one with {first.schema.names}"
+                    raise BadOutput(f"got a table with {columns}: {MIXED_RESULTS}")
+                yield table
+
+        if _has_pairs(first):
+            return self.write(chain.from_iterable(map(table_pairs, same_kind())))
+        return self._write_rows(lambda buffer: buffer.add_tables(same_kind()))
+
+    def write_columns(self, tables: Iterable[pa.Table | pa.RecordBatch]) -> int:
+        """Write pairs from plain columns, in columnar form if the format supports it. Count them."""
+        with self._writing_pairs() as writer:
+            for table in tables:
+                if not writer.write_columns(table.column("key"), table.column("value")):
+                    writer.write_pairs(table_pairs(table))
+        return writer.records
+
+    def write_shuffle_rows(self, batches: Iterable[pa.RecordBatch]) -> int:
+        """Write shuffle rows as pairs, in columnar form if the format supports it, and return their number."""
+        rest = filter(len, batches)
+        first = next(rest, None)
+        if first is None:
+            return self._write_nothing()
+        with self._writing_pairs() as writer:
+            for rows in chain((first,), rest):
+                if writer.accepts_cells:
+                    cells = plain_cells(rows)
+                    if cells and writer.write_cells(*cells):
+                        continue
+                columns = plain_columns(rows)
+                if columns is None or not writer.write_columns(*columns):
+                    writer.write_pairs(pairs_of(rows))
+        return writer.records
+
+    @contextmanager
+    def _writing_pairs(self) -> Iterator[PartWriter]:
+        """Open the part for at least one pair."""
+        if reason := self._output.format.rows_required():
+            raise BadOutput(f"got (key, value) pairs, but {reason}: yield rows, such as {{'id': key, 'total': value}}")
+        if self._expects_rows:
+            raise BadOutput(f"got (key, value) pairs, and another task got rows: {MIXED_RESULTS}")
+        with self._writing_part() as (_, writer):
+            yield writer
+
+    @property
+    def _expects_rows(self) -> bool:
+        return is_row_schema(self._start.schema) or bool(self._output.schema or self._output.format.rows_required())
+
+    @contextmanager
+    def _writing_part(self) -> Iterator[tuple[OutputWriter, PartWriter]]:
+        file = self._create(self._stage.output, "", self._output.extension)
+        with self._storage.write_part(self._plan, self._start, file, _workspace(self._task)) as writer:
+            yield file, writer
+        describe(file, writer)
+
+    def _write_nothing(self) -> int:
+        if self._expects_rows:
+            return self._write_rows(lambda buffer: None)
+        with self._writing_part() as (file, _):
+            pass
+        format = self._output.format
+        if format.writes_rows() and format.shares_schema and not file.schema:
+            file.schema = NO_PAIRS  # If other tasks yield rows, this part is rewritten with their schema.
+        return 0
+
+    def _write_rows(self, fill: Callable[[RowBuffer], object]) -> int:
+        buffer = self._buffer(self._stage.output, self._start.schema)
+        fill(buffer)
+        self._store_result(buffer)
+        return buffer.records
+
+    def _store_result(self, buffer: RowBuffer) -> None:
+        self._write_parts(self._stage.output, buffer)
+
+    # --- named outputs ---
+
+    def write_side_partition(self, pairs: Iterable[tuple[str, Any]]) -> None:
+        """Write what `SidePartitions` or `_RegroupedOutputs` of the previous stage have stored."""
+        for _, (name, chunk, *_) in pairs:
+            with _naming(name):
+                self._add_named(name, chunk)
+            self._task.progress()
+
+    def _add_named(self, name: str, chunk: Chunk) -> None:
+        if name not in self._buffers:
+            if name == self._stage.output:
+                schema = self._start.schema
+            else:
+                schema = self._start.schemas.get(name, "")
+            self._buffers[name] = self._buffer(name, schema)
+        if isinstance(chunk, list):
+            self._buffers[name].add_rows(chunk)
+        elif isinstance(chunk, tuple):
+            self._buffers[name].add_parcel(chunk)
+        else:
+            self._buffers[name].add_table(chunk)
+
+    def finish(self, input_digest: int, tally: TallyFunction) -> OutputDone | MapDone:
+        """Write the named outputs, make all files durable, and return the attempt's report."""
+        self.named.flush()
+        for name, buffer in self._buffers.items():
+            if buffer.records:
+                with _naming(name):
+                    self._write_parts(name, buffer)
+        self._task.progress()
+        with phase("sync"):
+            files = self._files.seal()
+        stopwatch.moved("sync", sum(file.bytes for file in files))
+        counters, notes = tally()
+        return OutputDone(
+            attempt=self._start.attempt,
+            token=self._start.token,
+            files=files,
+            input_digest=input_digest,
+            counters=counters,
+            notes=notes,
+        )
+
+    # --- part files ---
+
+    def _row_output(self, name: str) -> OutputPlan:
+        """Return the plan with which the rows of an output are written. Raises BadOutput."""
+        if name in RESERVED_OUTPUTS:
+            format = KeptRecordFormat()
+            return msgspec.structs.replace(self._plan.output, format=format, extension=format.extension, schema="")
+        return row_output(self._plan.outputs.get(name, self._plan.output))
+
+    def _buffer(self, name: str, schema: str) -> RowBuffer:
+        output = self._row_output(name)
+        bytes_max = self._stage.shuffle.buffer_bytes // (2 + len(self._plan.named_outputs))
+        buffer = RowBuffer(
+            output.format, schema, planned=output.schema, workspace=_workspace(self._task), bytes_max=bytes_max
+        )
+        return self._storage.buffer_rows(self._plan, self._start, name, buffer)
+
+    def _create(self, name: str, directory: str, extension: str) -> OutputWriter:
+        """Create a part. In a job with several outputs, it is in its output's subdirectory."""
+        plan = self._plan
+        number = plan.part_number(self._start.attempt, name)
+        if plan.outputs or name in RESERVED_OUTPUTS:
+            directory = f"{name}/{directory}"
+        return self._files.create(directory + part_name(number, extension), name)
+
+    def _write_parts(self, name: str, buffer: RowBuffer) -> None:
+        output = self._row_output(name)
+        schema = buffer.file_schema()
+        syncs = deque[Future[None]]()
+        with ThreadPoolExecutor(_SYNCS_MAX, "sync") as pool:  # It starts no thread if there is only one file.
+            files = _files_of(buffer, output.format.file_bytes_max())
+            for number, (directory, suffix, division) in enumerate(files):
+                file = self._create(name, directory, suffix + output.extension)
+                with writing_rows(output, cast("BinaryIO", file), schema) as writer:
+                    for batch in division.batches(file.tell):
+                        writer.write_batch(batch)
+                file.records = writer.records
+                # The first part has the types of all the attempt's parts. Reserved outputs have none to agree on.
+                if number == 0 and name not in RESERVED_OUTPUTS:
+                    file.schema = buffer.schema
+                    file.types = buffer.types
+                if len(syncs) >= _SYNCS_MAX:
+                    syncs.popleft().result()
+                if directory or suffix:
+                    syncs.append(pool.submit(file.finish))
+            for sync in syncs:
+                sync.result()
+
+
+class _RegroupedOutputs(FinalOutputs):
+    """The outputs of a stage that stages no files, and stores its rows for the tasks of a side stage instead."""
+
+    def _store_result(self, buffer: RowBuffer) -> None:
+        self._buffers[self._stage.output] = buffer
+
+    def finish(self, input_digest: int, tally: TallyFunction) -> MapDone:
+        self.named.flush()
+        attempt = self._start.attempt
+        token = self._start.token
+        stage = self._stage
+        numbers = count()
+        regrouped = {
+            name: buffer.regrouped(attempt.partition, stage.tasks, stage.regroup_bytes)
+            for name, buffer in self._buffers.items()
+        }
+
+        def next_partition() -> Iterator[pa.RecordBatch]:
+            for name, writers in regrouped.items():
+                with _naming(name):
+                    for parcel in next(writers):  # The number makes the digest depend on the order.
+                        yield _side_row(name, parcel, next(numbers))
+
+        path = block_path(self._blocks, attempt, token)
+        partitions = (next_partition() for _ in range(stage.tasks))
+        summary = write_partitions(path, partitions, stage.shuffle, attempt, token, input_digest, tally)
+        counters, notes = tally()
+        return MapDone(
+            attempt=attempt,
+            token=token,
+            digest=summary.digest,
+            rows=summary.rows,
+            bytes=summary.bytes,
+            counters=counters,
+            notes=notes,
+            input_digest=input_digest,
+        )
+
+
+@contextmanager
+def open_outputs(plan: JobPlan, run: ipc.ExecuteAttempt, task: Task, storage: TaskStorage) -> Iterator[FinalOutputs]:
+    """Open the outputs of an attempt whose stage `has_results`. Its files are discarded unless it finishes."""
+    if plan.stage(run.start.attempt.stage).regroup_bytes:
+        yield _RegroupedOutputs(plan=plan, run=run, task=task, storage=storage, files=cast(AttemptFiles, None))
+        return
+    with storage.open_attempt(plan, run.start) as files:
+        yield FinalOutputs(plan=plan, run=run, task=task, storage=storage, files=files)
+
+
+def _files_of(buffer: RowBuffer, bytes_max: int | None) -> Iterator[tuple[str, str, FileDivision]]:
+    """Yield the directory of each file, the suffix of its name, and the source of its batches."""
+    for directory, batches in buffer.parts():
+        division = FileDivision(batches, bytes_max)
+        for suffix in division.suffixes():
+            yield directory, suffix, division
+
+
+def _side_row(*value: object) -> pa.RecordBatch:
+    """Return a shuffle row for a side stage. Its value starts with the name of an output and a Chunk."""
+    return make_rows(encode_keys([_SIDE_KEY]), value_column([value]))
+
+
+def _workspace(task: Task) -> Workspace:
+    return Workspace(lambda: task.scratch_directory, task.progress)
+
+
+def _has_pairs(table: pa.Table | pa.RecordBatch) -> bool:
+    return sorted(table.schema.names) == ["key", "value"]

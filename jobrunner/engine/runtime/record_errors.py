@@ -1,0 +1,130 @@
+"""The calls of a function with `on_error` or `retries`, for jobs and datasets alike.
+
+    record ─► call ─► all its results ──────────────────────────► the next operator, or the shuffle
+               ▲ └─► error ─► no try left ─► "fail": raise
+               └─── pause ◄────┘             "skip", "keep": BadRecords
+
+A guard holds the results of a call until it has succeeded, so a call that fails halfway leaves none. Neither the code
+that produces the record nor the code that consumes the results runs inside a guard, so their errors pass it by.
+"""
+
+import random
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+from jobrunner.data.formats.bad_records import BadRecords
+from jobrunner.data.formats.values.object_reuse import own_copy
+from jobrunner.engine.functions.context import PROGRESS_S, AsyncCall, current_call, task
+from jobrunner.engine.functions.rate_limit import RETRY_DELAY_MAX_S, CallLimits
+from jobrunner.engine.runtime.user_code import RecordCursor, original_error, summary
+from jobrunner.support.errors import JobrunnerError
+from jobrunner.support.spec.error_policy import ErrorPolicy
+
+_JITTER = 0.25  # The share by which a pause may be shorter, so that concurrent calls do not return together.
+
+_jitter = random.SystemRandom()  # The global generator belongs to the user's functions, whose results depend on it.
+
+Results = Callable[[Any], Iterable[Any]]  # Calls the function for a record, perhaps lazily.
+
+
+class Guard:
+    """The policy of one function in one task. `dropped` stands for the results of a record that is skipped."""
+
+    def __init__(self, policy: ErrorPolicy, limits: CallLimits, *, dropped: tuple[object, ...] = ()) -> None:
+        self.policy = policy
+        self._first_pause_s = limits.retry_delay_s
+        self._dropped = dropped
+        self._task = task()
+        self._bad: BadRecords = self._task.bad_records
+        self._cursor: RecordCursor = self._task.cursor or RecordCursor()
+        self._counts = self._bad.calls_of(policy)
+        self._needs_original = policy.retries > 0 or policy.on_error == "keep"
+
+    def original(self, record: object) -> object:
+        """Return the record as a later try or the output needs it, whatever the function does to its argument."""
+        if self._needs_original:
+            return own_copy(record)
+        return record
+
+    def is_retried(self, error: BaseException, tries: int) -> bool:
+        """Return whether another try follows the last of `tries`."""
+        return tries <= self.policy.retries and _may_be_caused_by_record(error)
+
+    def pauses(self, tries: int) -> Iterator[float]:
+        """Yield the seconds to sleep after `tries` have failed, in pieces, and report progress after each."""
+        left_s = min(RETRY_DELAY_MAX_S, self._first_pause_s * 2 ** (tries - 1)) * _jitter.uniform(1 - _JITTER, 1)
+        while left_s > 0:
+            yield min(left_s, PROGRESS_S)
+            left_s -= PROGRESS_S
+            self._task.progress()
+
+    def settle(self, original: object, results: Iterable[Any], error: BaseException | None) -> Iterable[Any]:
+        """Count the current record after its last try, and return its results. Raises `error` unless it is skipped."""
+        self._counts.records += 1
+        if error is None:
+            return results
+        if not _may_be_caused_by_record(error):
+            raise error
+        if self.policy.on_error == "fail":
+            original_error(error).add_note(f"(the last of {self.policy.retries + 1} tries)")
+            raise error
+        reason = summary(original_error(error))
+        self._bad.failed(self.policy, self._cursor.exact_position(), original, reason)
+        return self._dropped
+
+    def each(self, results_of: Results, records: Iterable[object]) -> Iterator[Iterable[Any]]:
+        """Call a function that is not async for each record, and yield the results of each."""
+        call = self._call_once
+        if self.policy.retries:
+            call = self._call_with_retries
+        for record in records:
+            yield call(results_of, record)
+
+    def _call_once(self, results_of: Results, record: object) -> Iterable[Any]:
+        original = self.original(record)
+        return self.settle(original, *self._try(results_of, record))
+
+    def _call_with_retries(self, results_of: Results, record: object) -> Iterable[Any]:
+        """Only the last try writes to named outputs."""
+        original = self.original(record)
+        named_rows = deque[tuple[str, object]]()
+        context = AsyncCall(self._task.split, named_rows)
+        token = current_call.set(context)
+        try:
+            results, error = self._try(results_of, record)
+            tries = 1
+            while error is not None and self.is_retried(error, tries):
+                for pause_s in self.pauses(tries):
+                    time.sleep(pause_s)
+                named_rows.clear()
+                results, error = self._try(results_of, own_copy(original))
+                tries += 1
+        finally:
+            current_call.reset(token)
+            context.named_rows = None
+        for name, row in named_rows:
+            self._task.write_named(name, row)
+        return self.settle(original, results, error)
+
+    def _try(self, results_of: Results, record: object) -> tuple[list[Any], Exception | None]:
+        results = []
+        try:
+            for result in results_of(record):
+                results.append(result)
+                self._task.progress()
+        except Exception as error:
+            return [], error
+        return results, None
+
+
+def guard_for(policy: ErrorPolicy | None, limits: CallLimits, *, dropped: tuple[object, ...] = ()) -> Guard | None:
+    if policy is None:
+        return None
+    return Guard(policy, limits, dropped=dropped)
+
+
+def _may_be_caused_by_record(error: BaseException) -> bool:
+    """Return False for a fault of the job or the worker, for which skipping would drop every record."""
+    return isinstance(error, Exception) and not isinstance(error, JobrunnerError | MemoryError | ImportError)

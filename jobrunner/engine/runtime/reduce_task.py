@@ -1,0 +1,163 @@
+"""Execution of reduce attempts.
+
+    map outputs ─► fetch ─► merge ─► stage function ─► write_results
+
+All input is fetched before user code runs, so lost map output is detected before any work is wasted.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pyarrow as pa
+
+from jobrunner.data.formats.bad_records import BadRecords
+from jobrunner.data.formats.outputs import BadOutput
+from jobrunner.engine.functions.context import Task, running
+from jobrunner.engine.functions.decorators import Gives, gives_of, takes_of, takes_split
+from jobrunner.engine.functions.keys import UnsupportedKey
+from jobrunner.engine.functions.reducers import BadValue
+from jobrunner.engine.functions.user_function import BadPair, function_name, prepare_function
+from jobrunner.engine.graph.stages import StageFunctions
+from jobrunner.engine.planner.plan import JobPlan, StagePlan
+from jobrunner.engine.runtime import ipc
+from jobrunner.engine.runtime.inputs import FILES, FetchedInput, TaskStorage, fetch_input
+from jobrunner.engine.runtime.outputs import open_outputs
+from jobrunner.engine.runtime.results import write_results
+from jobrunner.engine.runtime.user_code import StepTimer, name_function_in_errors, raised_by_user
+from jobrunner.engine.shuffle.files.merge import merge_all
+from jobrunner.engine.shuffle.files.runs import Run, StoredRun, join_small_runs
+from jobrunner.engine.shuffle.kernels.groups import NO_KEY, Groups
+from jobrunner.engine.shuffle.reduce_side.fetch import OutputTracker
+from jobrunner.engine.shuffle.reduce_side.reduce import gives_rows, pairs_of, reduce_partition, reduce_rows
+from jobrunner.engine.shuffle.timing import stopwatch
+from jobrunner.protocol.worker import MapDone, OutputDone
+from jobrunner.support.failpoints import failpoint
+from jobrunner.support.spec.notes import AttemptNotes, empty_tally
+from jobrunner.support.spec.plan_values import ShufflePlan
+from jobrunner.support.system.files import empty_directory
+
+
+def _write_side_partition(
+    run: ipc.ExecuteAttempt, plan: JobPlan, task: Task, tracker: OutputTracker | None, storage: TaskStorage
+) -> OutputDone | MapDone:
+    """Write the rows that the previous stage has stored for a side stage. Raises BadOutput, LostOutput, OSError."""
+    stage = plan.stage(run.start.attempt.stage)
+    fetched = fetch_input(run, plan, stage.shuffle, task, tracker)
+    stopwatch.switch("reduce")
+    with open_outputs(plan, run, task, storage) as outputs:
+        for rows in merge_all(_watched(fetched.runs, stage.shuffle, task), stage.shuffle, Path(run.scratch), None):
+            outputs.write_side_partition(pairs_of(rows))
+        return outputs.finish(fetched.input_digest, empty_tally)
+
+
+def run_reduce(
+    run: ipc.ExecuteAttempt,
+    plan: JobPlan,
+    code: StageFunctions,
+    progress: Callable[[], None],
+    tracker: OutputTracker | None,
+    *,
+    storage: TaskStorage = FILES,
+) -> OutputDone | MapDone:
+    """Run a reduce attempt. `tracker` follows what is lost of its input.
+
+    Raises LostOutput and propagates errors from user code and I/O.
+    """
+    failpoint("reduce.start")
+    stopwatch.begin("fetch")
+    scratch = Path(run.scratch)
+    task = Task(run.start.attempt, plan.params, str(scratch / "user"), on_progress=progress, plan=plan)
+    stage = plan.stage(run.start.attempt.stage)
+    try:
+        if stage.is_side:
+            with running(task):  # A custom format may use task() and param().
+                return _write_side_partition(run, plan, task, tracker, storage)
+        fetched = fetch_input(run, plan, stage.shuffle, task, tracker)
+        failpoint("reduce.fetched")
+        stopwatch.switch("reduce")
+        with running(task):
+            reducer = ReduceRunner(fetched, code.reduce, stage, task, scratch)
+            return write_results(run, plan, code, reducer, fetched.input_digest, storage)
+    finally:
+        empty_directory(run.scratch)
+
+
+class ReduceRunner:
+    """The `Runner` of a reduce attempt."""
+
+    def __init__(self, fetched: FetchedInput, reducer: Any, stage: StagePlan, task: Task, scratch: Path) -> None:
+        self.task = task
+        self.bad = task.bad_records = BadRecords(task.plan.input)
+        self.written = 0
+        self.gives: Gives = "records"
+        if takes_split(reducer):
+            self.gives = gives_of(reducer)
+        elif gives_rows(reducer) and not stage.shuffle.sort_values and not stage.side_partitions:
+            self.gives = "rows"
+        self._fetched = fetched
+        self._reducer = reducer
+        self._stage = stage
+        self._scratch = scratch
+        self._groups = Groups(StepTimer(task.progress))
+
+    def results(self) -> Iterator[Any]:
+        return chain.from_iterable(self._call())
+
+    def _call(self) -> Iterator[Iterable[Any]]:
+        runs = _watched(self._fetched.runs, self._stage.shuffle, self.task)
+        if takes_of(self._reducer) == "stored":
+            function = prepare_function(self._reducer, "reduce")
+            yield function.around(function.call(self._fetched.stored))
+        elif self.gives == "rows":
+            yield reduce_rows(runs, self._reducer, self._stage.shuffle, self._scratch)
+        else:
+            yield reduce_partition(runs, self._reducer, self._stage.shuffle, self._scratch, self._groups)
+
+    @contextmanager
+    def locate_errors(self) -> Iterator[None]:
+        """Name the function in errors about its results, and the current key in its own errors and MemoryErrors."""
+        kinds: tuple[type[Exception], ...] = (BadPair, BadValue, UnsupportedKey)
+        if self._stage.has_results:
+            kinds = (BadPair, BadOutput)
+        with name_function_in_errors(f"reduce function {function_name(self._reducer)}", *kinds):
+            try:
+                yield
+            except Exception as error:
+                key = self._groups.key
+                if key is not NO_KEY and isinstance(error, MemoryError):
+                    error.args = (f"{error}; at key {key!r:.200}",)
+                elif key is not NO_KEY and raised_by_user(error):
+                    error.add_note(f"(at key {key!r:.200})")
+                raise
+
+    def tally(self) -> tuple[dict[str, int], AttemptNotes]:
+        counters = self.task.counted()
+        if self.written:
+            counters["reduce.output_records"] = self.written
+        return counters | self.bad.counters, msgspec.structs.replace(self.task.notes(), calls=self.bad.calls)
+
+
+def _watched(runs: Sequence[StoredRun], limits: ShufflePlan, task: Task) -> list[Run]:
+    """Return the runs to merge."""
+    return [WatchedRun(run, task.progress) for run in join_small_runs(runs, limits)]
+
+
+class WatchedRun:
+    """A run that reports progress for each batch that is read from it."""
+
+    def __init__(self, run: Run, progress: Callable[[], None]) -> None:
+        self._run = run
+        self._progress = progress
+
+    @property
+    def peak(self) -> int:
+        return self._run.peak
+
+    def batches(self) -> Iterator[pa.RecordBatch]:
+        for batch in self._run.batches():
+            self._progress()
+            yield batch

@@ -1,0 +1,186 @@
+"""In-process replay of an attempt for debugging. The job's output is never modified.
+
+A map rereads its split, which must be unchanged. A reduce first needs all maps of its step, and any earlier steps that
+they depend on: it reuses their finished work if the plan names it, and otherwise reruns them.
+`run_inline` uses the same mechanism to run a whole job.
+"""
+
+from collections.abc import Callable, Mapping
+from itertools import count
+from pathlib import Path
+
+import msgspec
+
+from jobrunner.commit.registry import committer_for
+from jobrunner.engine.planner.plan import JobPlan, blob_hash
+from jobrunner.engine.runtime import ipc
+from jobrunner.engine.runtime.inputs import FILES, TaskStorage
+from jobrunner.engine.runtime.job_code import JobCode, load_code, load_whole_plan
+from jobrunner.protocol.balancing import PartitionSizes, Slice, choose_slices, shares_of
+from jobrunner.protocol.client import EdgeKind, StageSpec
+from jobrunner.protocol.rpc.tls import Certificates
+from jobrunner.protocol.worker import BlockOwner, EdgeInput, MapDone, MapOutputs, OutputDone, Start
+from jobrunner.support.errors import SpecError
+from jobrunner.support.ids import AttemptId, SessionId, StageName, Token
+
+_HERE = "replay"  # Placeholder for a worker's directory id.
+
+
+def plan_of(plan_file: str, attempt: AttemptId) -> tuple[JobPlan, StageSpec]:
+    """Return the job's plan and the attempt's stage. Raises CorruptData, or SpecError if there is no such task."""
+    try:
+        plan = load_whole_plan(plan_file)
+    except FileNotFoundError:
+        raise SpecError(f"{attempt}: the job's list of input files is no longer kept") from None
+    stages = {stage.name: stage for stage in plan.stages}
+    stage = stages.get(attempt.stage)
+    if stage is None:
+        raise SpecError(f"{attempt}: found stage {attempt.stage!r}, allowed: {', '.join(stages)}")
+    if attempt.partition >= stage.tasks:
+        raise SpecError(f"{attempt}: stage {stage.name} has tasks 0 to {stage.tasks - 1}")
+    return plan, stage
+
+
+class Replay(msgspec.Struct):
+    """A replay that writes only to the empty directory `home`. `log` receives one line per upstream task."""
+
+    plan_file: str
+    code_file: str
+    home: Path
+    log: Callable[[str], None]
+    cluster_token: str = ""  # This field and the next give access to the finished work on workers.
+    certificates: Certificates | None = None
+
+    def run(self, attempt: AttemptId, plan: JobPlan, stage: StageSpec) -> MapDone | OutputDone:
+        """Run the attempt. `plan` and `stage` come from `plan_of`.
+
+        Propagates errors from user code, imports and I/O.
+        """
+        output = msgspec.structs.replace(plan.output, url=str(self.home / "output"), commit="directory")
+        plan = msgspec.structs.replace(plan, output=output)
+        code = JobCode(plan, self.plan_file, load_code(self.code_file, self.plan_file).functions)
+        if stage.final:
+            committer = committer_for(plan)
+            committer.write_sentinel()
+            committer.set_up()
+        attempts = LocalAttempts(code, self.home, log=self.log)
+        attempts.cluster_token = self.cluster_token
+        attempts.certificates = self.certificates
+        return attempts.run(attempt)
+
+
+class LocalAttempts:
+    """An in-process substitute for a slot, for one job. Map output is stored in the directory `home`."""
+
+    def __init__(
+        self, code: JobCode, home: Path, *, storage: TaskStorage = FILES, log: Callable[[str], None] = lambda text: None
+    ) -> None:
+        self.plan_file = code.plan_file
+        self.home = home
+        self.log = log
+        self._storage = storage
+        self.finished: tuple[str, ...] = ()  # This attribute and the next two are as in ExecuteAttempt.
+        self.cluster_token = ""
+        self.certificates: Certificates | None = None
+        self._resume = code.plan.resume
+        self._tokens = count(1)
+        self._specs = {spec.name: spec for spec in code.plan.stages}
+        self._code = code.by_stage()
+        self._done: dict[AttemptId, MapDone] = {}
+        self._job = code.plan.job
+        self._slices: dict[StageName, list[Slice]] = {}
+        (home / "blocks").mkdir()
+
+    def run(self, attempt: AttemptId, *, schemas: Mapping[str, str] | None = None) -> MapDone | OutputDone:
+        """Run an attempt after its upstream tasks. `schemas` are those of the tables written so far, by output."""
+        spec = self._specs[attempt.stage]
+        if attempt.partition >= (tasks := self.tasks_of(spec.name)):
+            raise SpecError(f"{attempt}: stage {spec.name} has tasks 0 to {tasks - 1}")
+        shares = shares_of(spec, self._slices_of(spec), attempt.partition, self.tasks_of)
+        edges = tuple(
+            EdgeInput(edge.source, share=share, is_broadcast=edge.kind is EdgeKind.BROADCAST) for edge, share in shares
+        )
+        outputs = tuple(self._run_sources(attempt, edge) for edge in edges)
+        others = dict(schemas or {})
+        token = Token(next(self._tokens))
+        schema = others.pop(spec.output, "")
+        start = Start(
+            attempt, token, spec.kind, blob_hash(b""), schema=schema, inputs=edges, schemas=others, stage_tasks=tasks
+        )
+        run = ipc.ExecuteAttempt(
+            start,
+            plan=self.plan_file,
+            directory=str(self.home),
+            scratch=str(self.home / "scratch"),
+            directory_id=_HERE,
+            cluster_token=self.cluster_token,
+            certificates=self.certificates,
+            outputs=outputs,
+            finished=self.finished,
+        )
+        done = self._code[spec.name].run_attempt(run, lambda: None, None, self._storage)
+        if isinstance(done, MapDone):
+            self._done[attempt] = done
+        return done
+
+    def tasks_of(self, name: StageName) -> int:
+        """Return the number of tasks of a stage. If that depends on the size of its input, run the upstream tasks."""
+        spec = self._specs[name]
+        if spec.one_to_one:
+            return self.tasks_of(spec.one_to_one[0])
+        return len(self._slices_of(spec)) or spec.tasks
+
+    def _slices_of(self, spec: StageSpec) -> list[Slice]:
+        """Return the slices that the masters would choose."""
+        if spec.balancing is None:
+            return []
+        if spec.name not in self._slices:
+            maps = [self.tasks_of(edge.source) for edge in spec.edges]
+            sizes = [PartitionSizes() for _ in spec.edges]
+            for edge, tasks, of_edge in zip(spec.edges, maps, sizes, strict=True):
+                for done in self._finish(spec.name, edge.source, range(tasks)).values():
+                    if edge.kind is EdgeKind.SHUFFLE and done.weights is not None:
+                        of_edge.add(done.weights, file_bytes=done.bytes, file_rows=done.rows)
+            self._slices[spec.name] = choose_slices(spec.balancing, spec.tasks, sizes, maps)
+        return self._slices[spec.name]
+
+    def _run_sources(self, reader: AttemptId, edge: EdgeInput) -> ipc.Outputs:
+        """Run the unfinished tasks whose output an edge carries, and return their MapOutputs."""
+        tasks = self.tasks_of(edge.stage)
+        partitions = range(tasks)
+        if edge.share:
+            partitions = range(edge.share.first, edge.share.last)
+        done = self._finish(str(reader), edge.stage, partitions)
+        return ipc.Outputs(data=msgspec.msgpack.encode(_map_outputs(done, tasks)))
+
+    def _finish(self, reader: str, source: StageName, partitions: range) -> dict[int, MapDone]:
+        """Return the results of some tasks of a stage, running those that have not run yet."""
+        done = dict[int, MapDone]()
+        for partition in partitions:
+            attempt = AttemptId(self._job, source, partition, 0)
+            if attempt not in self._done:
+                verb = "running"
+                if self._resume and self._resume.record_of(attempt):
+                    verb = "reusing"
+                self.log(f"{reader}: {verb} upstream task {source} {partition + 1} of {self.tasks_of(source)}")
+                self.run(attempt)
+            done[partition] = self._done[attempt]
+        return done
+
+
+def _map_outputs(done: dict[int, MapDone], tasks: int) -> MapOutputs:
+    """Build MapOutputs for local outputs. Tasks that did not run get zeros, which are never read."""
+    outputs = MapOutputs(
+        version=0,
+        owners=[BlockOwner(SessionId(0), _HERE, "")],
+        owner=[0] * tasks,
+        attempt=[0] * tasks,
+        token=[Token(0)] * tasks,
+        digest=[0] * tasks,
+        bytes=[0] * tasks,
+    )
+    for partition, report in done.items():
+        outputs.token[partition] = report.token
+        outputs.digest[partition] = report.digest
+        outputs.bytes[partition] = report.bytes
+    return outputs

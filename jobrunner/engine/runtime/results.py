@@ -1,0 +1,220 @@
+"""The destination of a stage function's results, which is the same for map and reduce attempts.
+
+    results ─┬─► FinalOutputs ─► staged parts ─► OutputDone
+             ├─► MapOutputWriter ─► block file of pairs ─► MapDone
+             └─► BatchWriter ─► block file of batches ─► MapDone
+
+What the function declares that it gives selects the method that writes them.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack
+from functools import partial
+from itertools import starmap
+from pathlib import Path
+from typing import Any, Protocol
+
+import pyarrow as pa
+
+from jobrunner.data.formats.bad_records import BadRecords
+from jobrunner.engine.functions.context import Task
+from jobrunner.engine.functions.decorators import Gives, takes_headers
+from jobrunner.engine.functions.user_function import combiner_of
+from jobrunner.engine.graph.stages import StageFunctions
+from jobrunner.engine.planner.plan import JobPlan, StagePlan
+from jobrunner.engine.runtime import ipc
+from jobrunner.engine.runtime.inputs import TaskStorage
+from jobrunner.engine.runtime.outputs import FinalOutputs, SidePartitions, open_outputs
+from jobrunner.engine.runtime.user_code import ProgressMeter, StepTimer
+from jobrunner.engine.shuffle.files.blocks import block_file
+from jobrunner.engine.shuffle.kernels.groups import Groups
+from jobrunner.engine.shuffle.map_side.batch_writer import BatchWriter
+from jobrunner.engine.shuffle.map_side.writer import NO_ROWS, BlockSummary, MapOutputWriter, write_block
+from jobrunner.engine.shuffle.repartition import ForwardRows, sampled_cuts
+from jobrunner.engine.shuffle.timing import stopwatch
+from jobrunner.protocol.values import BAD_RECORDS, TaskKind
+from jobrunner.protocol.worker import MapDone, OutputDone
+from jobrunner.support.spec.notes import AttemptNotes, TallyFunction
+
+_OUTPUT_METHODS: dict[Gives, Callable[[FinalOutputs, Iterable[Any]], int]] = {
+    "records": FinalOutputs.write,
+    "tables": FinalOutputs.write_tables,
+    "columns": FinalOutputs.write_columns,
+    "rows": FinalOutputs.write_shuffle_rows,
+    "batches": FinalOutputs.write_batches,
+}
+
+
+class Runner(Protocol):
+    """The function of a map or reduce attempt, applied to its input."""
+
+    task: Task
+    bad: BadRecords
+    gives: Gives
+    written: int  # The number of records that the results amount to. Their writer sets it.
+
+    def results(self) -> Iterator[Any]:
+        """Return the results. No user code runs before the first is requested."""
+        ...
+
+    def locate_errors(self) -> AbstractContextManager[None]:
+        """Add the function's name and the current record or key to the errors of the block."""
+        ...
+
+    def tally(self) -> tuple[dict[str, int], AttemptNotes]: ...
+
+
+def write_results(
+    run: ipc.ExecuteAttempt,
+    plan: JobPlan,
+    code: StageFunctions,
+    runner: Runner,
+    input_digest: int,
+    storage: TaskStorage,
+) -> MapDone | OutputDone:
+    """Write all results of an attempt, and return its report. Propagates errors from user code and I/O."""
+    stage = plan.stage(run.start.attempt.stage)
+    if stage.has_results:
+        with open_outputs(plan, run, runner.task, storage) as outputs:
+            runner.bad.store = partial(outputs.named.write_reserved, BAD_RECORDS)
+            with runner.locate_errors():
+                results = ProgressMeter(runner.task.progress).watch(runner.results())
+                runner.written = _OUTPUT_METHODS[runner.gives](outputs, results)
+            runner.bad.flush()
+            return outputs.finish(input_digest, runner.tally)
+    is_reduce = stage.kind is TaskKind.REDUCE
+    if is_reduce and runner.gives == "rows":
+        summary = _store_sorted(run, stage, runner, input_digest)
+    else:
+        summary = _store(run, plan, code, runner, input_digest)
+    stopwatch.moved("reduce" if is_reduce else "write", summary.bytes)
+    has_weights = summary is not NO_ROWS and (not is_reduce or stage.batch_partitions > 0)
+    return _block_report(run, summary, input_digest, runner.tally, has_weights=has_weights)
+
+
+def _block_report(
+    run: ipc.ExecuteAttempt,
+    summary: BlockSummary,
+    input_digest: int,
+    tally: TallyFunction,
+    *,
+    has_weights: bool,
+) -> MapDone:
+    """Return the report of an attempt that has written a block file, or NO_ROWS."""
+    counters, notes = tally()
+    return MapDone(
+        attempt=run.start.attempt,
+        token=run.start.token,
+        digest=summary.digest,
+        rows=summary.rows,
+        bytes=summary.bytes,
+        counters=counters,
+        notes=notes,
+        input_digest=input_digest,
+        weights=summary.weights if has_weights else None,
+    )
+
+
+def _block_of(run: ipc.ExecuteAttempt) -> str:
+    """Return the path of the attempt's block file."""
+    return block_file(run.directory + "/blocks", run.start.attempt, run.start.token)
+
+
+def _store(
+    run: ipc.ExecuteAttempt, plan: JobPlan, code: StageFunctions, runner: Runner, input_digest: int
+) -> BlockSummary:
+    stage = plan.stage(run.start.attempt.stage)
+    task = runner.task
+    side = SidePartitions(plan, run.start, task)
+    runner.bad.store = partial(side.named.write_reserved, BAD_RECORDS)
+    results = runner.results()
+    if plan.named_outputs and stage.kind is TaskKind.MAP and (code.combine is not None or code.partition is not None):
+        results = side.named.only_in(results)
+    with ExitStack() as stack:
+        writer: BatchWriter | MapOutputWriter
+        if runner.gives == "partitioned":
+            writer = stack.enter_context(_batch_writer(run, stage, task))
+            add = partial(_add_batches, writer)
+        else:
+            writer = _pair_writer(run, stage, code, task)
+            add = partial(_add_pairs, writer, runner)
+        with runner.locate_errors():
+            runner.written = add(results)
+        task.progress()
+        runner.bad.flush()
+        side_partitions, has_side_rows = side.partitions()
+        if writer.empty and not has_side_rows:  # Write no file: readers skip outputs of 0 bytes.
+            return NO_ROWS
+        if stage.header_partitions:
+            assert isinstance(writer, MapOutputWriter)
+            side_partitions.insert(0, writer.headers)
+        summary = writer.finish(runner.tally, input_digest, side_partitions)
+    side.named.flush()  # A partition function may have tried to write.
+    return summary
+
+
+def _add_batches(writer: BatchWriter, results: Iterator[Any]) -> int:
+    return sum(starmap(writer.add, results))
+
+
+def _add_pairs(writer: MapOutputWriter, runner: Runner, results: Iterator[Any]) -> int:
+    if runner.gives == "records":
+        count = writer.add(results, runner.task.progress)
+    elif runner.gives == "rows":
+        count = sum(map(writer.add_rows, results))
+    else:
+        count = sum(map(writer.add_table, results))
+    writer.end()
+    return count
+
+
+def _batch_writer(run: ipc.ExecuteAttempt, stage: StagePlan, task: Task) -> BatchWriter:
+    return BatchWriter(
+        scratch_dir=Path(run.scratch),
+        path=Path(_block_of(run)),
+        attempt=run.start.attempt,
+        token=run.start.token,
+        partitions=stage.batch_partitions,
+        plan=stage.shuffle,
+        progress=task.progress,
+    )
+
+
+def _pair_writer(run: ipc.ExecuteAttempt, stage: StagePlan, code: StageFunctions, task: Task) -> MapOutputWriter:
+    scratch = run.scratch
+    cuts = stage.shuffle.cuts
+    if stage.kind is TaskKind.REDUCE:  # Its functions and cuts are those of the shuffle that it reads.
+        scratch += "/given"
+        code = StageFunctions()
+        cuts = None
+    elif isinstance(code.map, ForwardRows) and code.map.by_range:
+        cuts = sampled_cuts(stage.output_partitions)
+    return MapOutputWriter(
+        scratch_dir=scratch,
+        path=_block_of(run),
+        attempt=run.start.attempt,
+        token=run.start.token,
+        reducers=stage.output_partitions,
+        plan=stage.shuffle,
+        combine=combiner_of(code),
+        partition_fn=None if cuts is not None else code.partition,
+        is_reduced=code.reduce is not None,
+        cuts=cuts,
+        groups=Groups(StepTimer(task.progress)),
+        has_headers=takes_headers(code.reduce),
+    )
+
+
+def _store_sorted(run: ipc.ExecuteAttempt, stage: StagePlan, runner: Runner, input_digest: int) -> BlockSummary:
+    """Stream the shuffle rows of a reducer to the file. They are in order, so they need no buffer."""
+
+    def counted() -> Iterator[pa.RecordBatch]:
+        for rows in runner.results():
+            runner.written += len(rows)
+            yield rows
+
+    path = Path(_block_of(run))
+    with runner.locate_errors():
+        return write_block(
+            path, counted(), stage.shuffle, run.start.attempt, run.start.token, input_digest, runner.tally
+        )

@@ -1,0 +1,413 @@
+"""Support for calling user code: record counting, progress tracking, and error reports without jobrunner's frames."""
+
+import contextlib
+import importlib.util
+import os
+import re
+import sys
+import sysconfig
+import threading
+import time
+import traceback
+import warnings
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from itertools import chain, compress, repeat
+from operator import length_hint
+from types import CoroutineType, TracebackType
+from typing import Any
+
+import msgspec
+
+import jobrunner
+from jobrunner.data.formats.detection import escape_surrogates
+from jobrunner.data.formats.inputs import BadRecord, InputChanged, RecordReader
+from jobrunner.engine.functions.user_function import AWAIT_IT
+from jobrunner.protocol.values import EndCause
+from jobrunner.support.errors import BadInput, CorruptData, Fatal, Refused, StorageFailed, TaskError
+from jobrunner.support.ids import RecordPosition
+
+_OURS = os.path.dirname(os.path.abspath(jobrunner.__file__)) + os.sep
+_CALLERS = (_OURS, "<frozen ", contextlib.__file__)  # Code through which jobrunner reaches user code.
+_LIBRARIES = (
+    "<frozen ",
+    *("fsspec/", "numpy/", "pyarrow/"),  # Cython frames have relative file names, such as pyarrow/ipc.pxi.
+    *(
+        os.path.dirname(spec.origin) + os.sep
+        for spec in map(importlib.util.find_spec, ("fsspec", "numpy", "pyarrow"))  # Does not import them.
+        if spec is not None and spec.origin
+    ),
+)
+_STANDARD = sysconfig.get_paths()["stdlib"] + os.sep
+_MESSAGE_CHARS_MAX = 2_000
+_TRACEBACK_CHARS_MAX = 16_000
+RECORD_CHARS_MAX = 500
+_NO_MODULE = (
+    "(not installed on this worker: install the package there, or list it in --requirements FILE; "
+    "your own modules ship with the job if an import statement names them)"
+)
+_BAD_RECORD = "(input.bad_records = skip ignores such records; keep also stores them with the output)"
+_STORAGE_ERRORS = (OSError, StorageFailed, CorruptData, Refused)
+_BLAMED = "__jobrunner_record__"
+_UNAWAITED = ("error", re.compile("coroutine .* was never awaited"), RuntimeWarning, None, 0)  # A warning filter.
+_QUICK_S = 0.001  # A faster step doubles the step size.
+_SLOW_S = 0.05  # A slower step resets the step size to 1.
+_STEP_MAX = 4_096
+
+
+class UserCodeError(Exception):
+    """A wrapper for an error raised while mapping the record at `position`. `record` is a prefix of that record."""
+
+    def __init__(self, error: BaseException, position: RecordPosition, record: str = "") -> None:
+        super().__init__(summary(error))
+        self.error = error
+        self.position = position
+        self.record = record
+
+
+class FailureReport(msgspec.Struct, frozen=True):
+    """An error as reported to the masters and the user."""
+
+    cause: EndCause
+    message: str
+    traceback: str
+    position: RecordPosition | None = None
+    record: str = ""
+
+
+# --- progress --------------------------------------------------------------------------------------------------------
+#
+# Records flow through `map`, `chain` and `compress`, which run in C, because per-record Python code would cost more
+# than many map functions do. Records are therefore processed in steps. A step is a short iterator whose length hint is
+# the number of remaining items, from which the record count and the current record can be derived at any time.
+
+
+class ProgressMeter:
+    """An item counter that calls `progress` after each step."""
+
+    def __init__(self, progress: Callable[[], None]) -> None:
+        self._progress = progress
+        self._passed = 0  # Items in earlier steps.
+        self._step: repeat[bool] = repeat(True, 0)
+        self._size = 0
+
+    @property
+    def count(self) -> int:
+        return self._passed + self._size - length_hint(self._step)
+
+    def watch(self, items: Iterable[Any]) -> Iterator[Any]:
+        """Yield and count `items`. The count accumulates over successive calls."""
+        self._end_step(self.count)
+        return compress(items, chain.from_iterable(self._steps()))
+
+    def _end_step(self, passed: int) -> None:
+        self._passed = passed
+        self._size = 0
+        self._step = repeat(True, 0)
+
+    def _steps(self) -> Iterator[Iterable[bool]]:
+        size = 1
+        while True:
+            started = time.monotonic()
+            self._size = size
+            self._step = repeat(True, size)
+            yield self._step
+            self._end_step(self._passed + size)
+            self._progress()
+            size = next_step(size, time.monotonic() - started)
+
+
+class Mark(msgspec.Struct, frozen=True, gc=False):
+    """A place of a RecordCursor. One is made for each record that is read ahead, so it must be cheap."""
+
+    source: RecordReader | None = None
+    index: int = 0  # In the source's record list.
+    record: object = msgspec.UNSET  # Unset for a batch.
+
+    def position(self) -> RecordPosition | None:
+        if self.source is None:
+            return None
+        return self.source.position(max(0, self.index))
+
+    def shown_record(self) -> str:
+        if self.record is msgspec.UNSET:
+            return ""
+        return _shown_record(self.record)
+
+
+class BatchPositions(RecordReader):
+    """The positions of the rows of a source's current batch. They are saved only once, however many slices ask."""
+
+    def __init__(self, source: RecordReader, rows: int) -> None:
+        self._source = source
+        self._rows = rows
+        self._saved: RecordReader | None = None
+
+    def position(self, record: int) -> RecordPosition | None:
+        return self._source.position(record)
+
+    def positions(self, count: int) -> RecordReader:
+        if self._saved is None:
+            self._saved = self._source.positions(self._rows)
+        return self._saved
+
+
+class RecordCursor:
+    """The position of the record that the map function is processing."""
+
+    def __init__(self) -> None:
+        self._source: RecordReader | None = None
+        self._end = 0  # End index of the current step in the source's latest record list.
+        self._step: Iterator[object] = iter(())
+        self._records: list[object] = []  # Records of the current step.
+        self._count = 0
+        self._positions: RecordReader | None = None
+        self.pinned: Mark | None = None  # A mark that overrides the current record.
+        self.origins: dict[int, RecordReader] = {}  # The positions of the rows of batches in use, by the batch's id.
+
+    def enter(self, source: RecordReader, count: int = 1) -> None:
+        """Start a new batch, or a list of `count` records, from `source`."""
+        self._source = source
+        self._end = 0
+        self._step = iter(())
+        self._records = []
+        self._count = count
+        self._positions = None
+
+    def leave(self) -> None:
+        """Clear the current record until the next `enter`."""
+        self._source = None
+
+    def step(self, records: list[object], end: int) -> Iterator[object]:
+        """Return an iterator over a slice of the record list that ends at index `end`."""
+        self._end = end
+        self._step = iter(records)
+        self._records = records
+        return self._step
+
+    def mark(self) -> Mark:
+        """Return the place of the current record, which stays valid when the cursor advances."""
+        if self.pinned is not None:
+            return self.pinned
+        if self._source is None:
+            return Mark()
+        if self._positions is None:
+            self._positions = self._source.positions(self._count)
+        behind = length_hint(self._step) + 1
+        if behind > len(self._records):
+            return Mark(self._positions, self._end - behind)
+        return Mark(self._positions, self._end - behind, self._records[-behind])
+
+    def position(self) -> RecordPosition | None:
+        """Return the position of the current record or batch, or None if it is not from a file."""
+        if self.pinned is not None:
+            return self.pinned.position()
+        if self._source is None:
+            return None
+        return self._source.position(max(0, self._end - length_hint(self._step) - 1))
+
+    def exact_position(self) -> RecordPosition | None:
+        """Like `position`, but None if the cursor is at a whole batch."""
+        if self.pinned is not None and self.pinned.record is msgspec.UNSET:
+            return None
+        if self.pinned is None and not self._records:
+            return None
+        return self.position()
+
+    def shown_record(self) -> str:
+        """Return a prefix of the current record, or "" for a batch."""
+        if self.pinned is not None:
+            return self.pinned.shown_record()
+        index = len(self._records) - length_hint(self._step) - 1
+        if 0 <= index < len(self._records):
+            return _shown_record(self._records[index])
+        return ""
+
+
+def _shown_record(record: object) -> str:
+    """Return a prefix of a record for display, using repr() for non-strings."""
+    try:
+        if isinstance(record, str):
+            text = record[:RECORD_CHARS_MAX]
+        else:
+            text = repr(record)
+    except Exception:  # __repr__ may be user code.
+        return ""
+    return escape_surrogates(text[:RECORD_CHARS_MAX])
+
+
+class StepTimer:
+    """A callback that reports progress after each step and returns the next step size."""
+
+    def __init__(self, progress: Callable[[], None]) -> None:
+        self._progress = progress
+        self._started = time.monotonic()
+
+    def __call__(self, size: int) -> int:
+        now = time.monotonic()
+        started = self._started
+        self._started = now
+        self._progress()
+        return next_step(size, now - started)
+
+
+def next_step(size: int, seconds: float) -> int:
+    """Return the next step size, given that `size` items took `seconds`. Slow items are processed one at a time."""
+    if seconds < _QUICK_S:
+        return min(size * 2, _STEP_MAX)
+    if seconds > _SLOW_S:
+        return 1
+    return size
+
+
+# --- errors ----------------------------------------------------------------------------------------------------------
+
+
+@contextmanager
+def name_function_in_errors(name: str, *kinds: type[BaseException]) -> Iterator[None]:
+    """Prefix the function's name to errors of the given types, which indicate invalid results."""
+    try:
+        yield
+    except kinds as error:
+        fields = getattr(error, "fields", {})
+        raise type(error)(f"{name}: {error}", **fields) from error.__cause__
+
+
+@contextmanager
+def coroutines_awaited() -> Iterator[None]:
+    """Raise Fatal after the block if synchronous code in it has dropped a coroutine, which therefore never ran.
+
+    This finds coroutines anywhere in a record, at no cost per record: Python warns when it deletes one. Async code is
+    exempt, because libraries drop coroutines harmlessly when a call is cancelled.
+    """
+    thread = threading.get_ident()
+    dropped: list[str] = []
+    previous_hook = sys.unraisablehook
+
+    def note(unraisable: "sys.UnraisableHookArgs") -> None:
+        is_unawaited = isinstance(unraisable.object, CoroutineType) and unraisable.exc_type is RuntimeWarning
+        if not is_unawaited or threading.get_ident() != thread or _is_in_event_loop():
+            previous_hook(unraisable)
+        elif not dropped:
+            dropped.append(str(unraisable.exc_value))
+
+    warnings.filters.insert(0, _UNAWAITED)  # type: ignore[attr-defined]
+    sys.unraisablehook = note
+    try:
+        yield
+    finally:
+        sys.unraisablehook = previous_hook
+        with contextlib.suppress(ValueError):  # User code has reset the filters.
+            warnings.filters.remove(_UNAWAITED)  # type: ignore[attr-defined]
+    if dropped:
+        raise Fatal(f"{dropped[0]}, so it never ran: {AWAIT_IT}")
+
+
+def _is_in_event_loop() -> bool:
+    asyncio = sys.modules.get("asyncio")
+    return asyncio is not None and asyncio._get_running_loop() is not None
+
+
+def original_error(error: BaseException) -> BaseException:
+    """Return the error that user code raised, without wrappers.
+
+    Python converts a StopIteration that escapes a generator into a RuntimeError, whose traceback lacks the user's line.
+    """
+    if isinstance(error, UserCodeError):
+        error = error.error
+    cause = error.__cause__
+    if isinstance(cause, StopIteration) and str(error) == "generator raised StopIteration":
+        return cause
+    return error
+
+
+def blame_record(error: BaseException, record: object) -> None:
+    """Make the failure report show `record`, the argument of a function that follows others in its stage."""
+    error.__dict__.setdefault(_BLAMED, _shown_record(record))
+
+
+def describe_failure(error: BaseException) -> FailureReport:
+    """Build the failure report for an error that terminated an attempt."""
+    position = None
+    record = ""
+    if isinstance(error, UserCodeError):
+        position = error.position
+        record = error.record
+        if not record and _BLAMED in original_error(error).__dict__:
+            position = RecordPosition(position.url, -1)  # The offset is that of a batch's first row, not of this one.
+    elif isinstance(error, BadInput):
+        position = RecordPosition(error.fields["url"], error.fields["offset"])
+        if isinstance(error, BadRecord):
+            error.add_note(_BAD_RECORD)
+    error = original_error(error)
+    record = error.__dict__.get(_BLAMED, record)
+    if isinstance(error, ModuleNotFoundError):
+        error.add_note(_NO_MODULE)
+    return FailureReport(
+        cause=_cause(error), message=summary(error), traceback=user_traceback(error), position=position, record=record
+    )
+
+
+def summary(error: BaseException) -> str:
+    """Return the last line that Python prints for an error."""
+    try:
+        text = "".join(traceback.format_exception_only(error)).strip()
+        if type(error).__module__.startswith("jobrunner."):
+            text = text.removeprefix(f"{type(error).__module__}.")
+        if text == "StopIteration":
+            text += ": next() found nothing; next(items, None) would return None"
+    except Exception:  # The error's __str__ may be user code.
+        text = type(error).__name__
+    return escape_surrogates(text[:_MESSAGE_CHARS_MAX])
+
+
+def user_traceback(error: BaseException) -> str:
+    """Return the traceback, starting at the first frame outside jobrunner.
+
+    It is empty if no user code was running (as with `map=len`), for errors about invalid results, and for errors of
+    the storage that jobrunner itself uses.
+    """
+    foreign = first_foreign(error)
+    if foreign is None or (isinstance(error, (TaskError, *_STORAGE_ERRORS)) and not raised_by_user(error)):
+        return ""
+    try:
+        shown = traceback.TracebackException(type(error), error, foreign)
+        while shown.stack[-1].filename.startswith(_OURS):  # Frames of param() or the memory signal handler.
+            shown.stack.pop()
+        text = "".join(shown.format())
+    except Exception:
+        return summary(error)
+    if len(text) > _TRACEBACK_CHARS_MAX:
+        half = _TRACEBACK_CHARS_MAX // 2
+        text = text[:half] + "\n... (shortened)\n" + text[-half:]
+    return escape_surrogates(text)
+
+
+def _cause(error: BaseException) -> EndCause:
+    if isinstance(error, MemoryError):
+        return EndCause.MEMORY
+    if isinstance(error, Fatal):
+        return EndCause.FATAL
+    if isinstance(error, InputChanged):
+        return EndCause.INPUT_CHANGED
+    if isinstance(error, _STORAGE_ERRORS) and not raised_by_user(error):
+        return EndCause.STORAGE
+    return EndCause.EXCEPTION
+
+
+def first_foreign(error: BaseException) -> TracebackType | None:
+    """Return the first frame that belongs neither to jobrunner, nor to Python's import system or contextlib."""
+    trace = error.__traceback__
+    while trace is not None and trace.tb_frame.f_code.co_filename.startswith(_CALLERS):
+        trace = trace.tb_next
+    return trace
+
+
+def raised_by_user(error: BaseException) -> bool:
+    """Return whether jobrunner was calling user code, not one of its own libraries, when the error was raised."""
+    trace = first_foreign(error)
+    if trace is None:
+        return False
+    file = trace.tb_frame.f_code.co_filename
+    standard = file.startswith(_STANDARD) and "-packages" not in file
+    return not standard and not file.startswith(_LIBRARIES)

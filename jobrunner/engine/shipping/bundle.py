@@ -1,0 +1,158 @@
+"""The code bundle: a single blob with a job's functions, module sources and side files.
+
+The client builds the bundle and only worker processes open it. It is opaque to the masters.
+"""
+
+import functools
+import io
+import pickle
+import weakref
+import zlib
+from collections import ChainMap
+from collections.abc import Callable
+from types import CodeType
+from typing import TYPE_CHECKING, Any
+
+import cloudpickle
+import msgspec
+
+if TYPE_CHECKING:
+    from jobrunner.engine.graph.stages import StageFunctions
+
+MAIN_ALIAS = "__jobrunner_main__"  # Workers import the submitter's script under this name.
+_NO_FILE = "<dynamic-code>"  # cloudpickle writes this in place of a file name.
+
+
+class JobFunctions(msgspec.Struct, frozen=True):
+    """The part of a stage graph that is pickled for the workers. The plan has the rest."""
+
+    stages: "dict[str, StageFunctions]"  # By name.
+    formats: dict[int | str, Any] = {}  # Those that are not built in, by source index or output name.
+
+
+class ModuleSource(msgspec.Struct, frozen=True, array_like=True):
+    """A module shipped with the job. `file` is its path on the client, or "" for a namespace package."""
+
+    name: str
+    file: str
+    source: bytes = b""
+    search: list[str] | None = None  # A package's submodule search path; None for a plain module.
+    was_imported: bool = False  # The submitter has run its top level, so a worker must not repeat the side effects.
+
+
+class SideFile(msgspec.Struct, frozen=True, array_like=True):
+    """A file shipped with the job. `name` is relative to the working directory, where archives are extracted."""
+
+    name: str
+    data: bytes
+    archive: bool = False
+    executable: bool = False
+    is_stored: bool = False  # `data` only refers to the content. See `storage.blobs.read_stored`.
+
+
+class Requirements(msgspec.Struct, frozen=True):
+    """Python dependencies in requirements.txt format. `packages` holds the files that the text references."""
+
+    text: str
+    packages: list[SideFile] = []
+
+
+class Bundle(msgspec.Struct, frozen=True):
+    """A job's code. `python` is the submitter's major.minor version; `texts` holds function source lines by file."""
+
+    pickled: bytes
+    sys_path: list[str]
+    python: str
+    modules: list[ModuleSource] = []
+    texts: dict[str, str] = {}
+    files: list[SideFile] = []
+    requirements: Requirements | None = None
+    installed: list[str] = []  # Imported top-level modules that must be installed on the worker.
+    reuse_processes: bool = False
+
+    def load(self) -> JobFunctions:
+        """Unpickle the functions. This imports user code and propagates any exception from it.
+
+        The caller must first add `sys_path` to sys.path and make `modules` importable.
+        """
+        functions: JobFunctions = pickle.loads(self.pickled)
+        return functions
+
+
+def pickle_code(value: Any) -> bytes:
+    """Pickle functions, or values that contain functions. Pickling errors propagate."""
+    data = io.BytesIO()
+    CodePickler(data).dump(value)
+    return data.getvalue()
+
+
+def pack_code(bundle: Bundle) -> bytes:
+    return zlib.compress(msgspec.msgpack.encode(bundle), 1)
+
+
+def open_code(data: bytes) -> Bundle:
+    return msgspec.msgpack.decode(zlib.decompress(data), type=Bundle)
+
+
+class CodePickler(cloudpickle.Pickler):  # type: ignore[misc]
+    """A pickler that also supports cached properties and weak dictionaries, which cloudpickle rejects."""
+
+    def __init__(self, file: io.BytesIO) -> None:
+        self.dispatch_table = REDUCERS
+        super().__init__(file)
+
+
+def _reduce_code(code: CodeType) -> tuple[Callable[..., CodeType], tuple[Any, ...]]:
+    """Preserve the file name, so that tracebacks and pdb show source lines. cloudpickle drops it as of 3.1.3."""
+    make, arguments = cloudpickle.Pickler.dispatch_table[CodeType](code)
+    return make, tuple(code.co_filename if argument == _NO_FILE else argument for argument in arguments)
+
+
+CachedFunction: Any = type(functools.cache(len))
+
+
+def reduce_cached(cached: Any) -> Any:
+    """Pickle a functools.cache or lru_cache wrapper by value, with an empty cache."""
+    state = {name: value for name, value in vars(cached).items() if name not in ("__wrapped__", "cache_parameters")}
+    return _make_cached, (cached.__wrapped__, cached.cache_parameters()), state
+
+
+def _make_cached(function: Callable[..., Any], parameters: dict[str, Any]) -> Any:
+    return functools.lru_cache(**parameters)(function)
+
+
+def reduce_validated_call(value: Any) -> Any:
+    """Pickle the core of a `pydantic.validate_call` by its arguments. Return None for any other value.
+
+    Its own state includes all globals of the function's module, and cannot be unpickled.
+    """
+    if type(value).__name__ == "ValidateCallWrapper" and hasattr(value, "config_wrapper"):
+        return type(value), (value.function, value.config_wrapper.config_dict, value.validate_return, None)
+    return None
+
+
+def _reduce_cached_property(cached: "functools.cached_property[Any]") -> Any:
+    """Pickle a cached property without the unpicklable lock that it holds in Python 3.11."""
+    return _make_cached_property, (cached.func, cached.attrname)
+
+
+def _make_cached_property(function: Callable[..., Any], name: str | None) -> "functools.cached_property[Any]":
+    instance = functools.cached_property(function)
+    if name is not None:
+        instance.__set_name__(object, name)
+    return instance
+
+
+def _reduce_weak(weak: Any) -> Any:
+    return type(weak), (dict(weak),)
+
+
+REDUCERS: ChainMap[type, Callable[[Any], Any]] = ChainMap(
+    {
+        CodeType: _reduce_code,
+        functools.cached_property: _reduce_cached_property,
+        weakref.WeakKeyDictionary: _reduce_weak,  # functools.singledispatch uses one.
+        weakref.WeakValueDictionary: _reduce_weak,
+    },
+    cloudpickle.Pickler.dispatch_table,
+)

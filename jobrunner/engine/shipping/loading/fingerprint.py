@@ -1,0 +1,304 @@
+"""Fingerprints of Python values. Equal values have equal fingerprints across processes.
+
+Hashing a pickle would not work, because its bytes depend on object identity and set iteration order. A fingerprint
+hashes the components that pickle would save, bottom up. Classes and modules are identified by name, and functions by
+their code, defaults and closure, but not their globals.
+"""
+
+import contextlib
+import dis
+import hashlib
+import inspect
+import marshal
+import os
+import sys
+import threading
+from collections.abc import Iterable
+from contextvars import ContextVar
+from enum import EnumType
+from functools import lru_cache
+from itertools import chain
+from pickle import PickleBuffer
+from types import CellType, CodeType, FunctionType, ModuleType
+from typing import Any
+
+from jobrunner.engine.functions.random_numbers import global_generator_name, is_generator
+from jobrunner.engine.shipping.bundle import MAIN_ALIAS, REDUCERS, CachedFunction, reduce_validated_call
+
+ATOMS = frozenset({type(None), bool, int, float, complex, str, bytes, type(...)})
+LARGE_ATOM_BYTES = 1024
+MISSING: Any = object()
+_MARSHAL_VERSION = 2  # The last version whose output does not depend on identity or interning.
+_FEW_PARTS = 64
+# Instances from these modules are plain containers, so holding a lock does not make them handles.
+CONTAINER_MODULES = frozenset({"argparse", "builtins", "collections", "functools", "types"})
+_FIELD_LISTS = ("__dataclass_fields__", "__pydantic_fields__", "__attrs_attrs__")
+_FIELD_OPTIONS = ("metadata", "alias", "annotation", "validator", "converter")
+
+
+class Fingerprinter:
+    """Base class for computing fingerprints. Subclasses override `visit` to discover the objects a value references.
+
+    After a call to `fingerprint`, `size` approximates the value's size in bytes and exceeds the size of any component.
+    """
+
+    def __init__(self) -> None:
+        self.class_numbers: dict[int, int] = {}  # By id. These classes are identified by number, not by name.
+        self.generators: dict[int, object] = {}  # All RNGs seen so far, by id.
+        self.size = 0
+        self.has_own_instance = False
+        self.handle: type | None = None  # Type of the last handle in the value. Handles are hashed by type only.
+        self._is_ordered = True
+        self._classes_by_name = False
+        self._opaque = 0  # Number of unpicklable objects.
+        self._memo: dict[int, tuple[object, object]] = {}  # Keeps the objects alive, so that their ids stay unique.
+
+    def is_own(self, module: str | None) -> bool:
+        """Return whether this module ships with the job."""
+        raise NotImplementedError
+
+    def visit(self, value: Any) -> None:
+        """Handle an object before its components are visited. Not called for small atoms."""
+
+    def fingerprint(self, value: object, *, is_ordered: bool = True) -> bytes:
+        """Return the value's fingerprint. Unless `is_ordered`, ignore dict order, as `==` does.
+
+        A value that is nested too deeply has an empty fingerprint, which callers must never treat as a match.
+        """
+        self.size = 0
+        self.has_own_instance = False
+        self.handle = None
+        self._is_ordered = is_ordered
+        try:
+            (digest,) = self._hash("", [value])
+            return digest
+        except RecursionError:
+            return b""
+        finally:
+            self._memo = {}
+
+    def shape(self, kind: type) -> bytes:
+        """Return a fingerprint of the parts of a class that setting an attribute cannot change."""
+        parts: list[Any] = [kind.__name__, *kind.__bases__]
+        if isinstance(kind, EnumType):
+            members: Any = kind.__members__
+            parts += [(name, member._value_) for name, member in members.items()]
+        elif has_foreign_metaclass(kind):  # For example pydantic's, which compiles field defaults.
+            with contextlib.suppress(Exception):
+                parts += [(one.name, one.default) for one in inspect.signature(kind).parameters.values()]
+                parts.append(vars(kind).get("model_config"))
+        for name in _FIELD_LISTS:
+            fields = vars(kind).get(name, ())
+            if isinstance(fields, dict):
+                fields = fields.values()
+            for field in fields:
+                parts += [getattr(field, option, None) for option in _FIELD_OPTIONS]
+        self._classes_by_name = True  # The worker has not resolved later classes yet.
+        try:
+            return self.fingerprint([parts, [self.class_numbers.get(id(base)) for base in kind.__bases__]])
+        finally:
+            self._classes_by_name = False
+
+    def is_named(self, value: Any) -> bool:
+        """Return whether a function or class can be looked up by name in an installed module."""
+        module = getattr(value, "__module__", None)
+        if self.is_own(module) or (isinstance(value, FunctionType) and self.has_own_globals(value)):
+            return False
+        return look_up(sys.modules.get(module or ""), value.__qualname__) is value
+
+    def has_own_globals(self, function: FunctionType) -> bool:
+        module = module_of_globals(function)
+        return module is not None and self.is_own(module.__name__)
+
+    def _of(self, value: Any) -> Any:
+        """Return a small, marshallable representation of `value`."""
+        kind = type(value)
+        if kind in ATOMS:
+            return value
+        if known := self._memo.get(id(value)):
+            _, representation = known
+            return representation
+        self.visit(value)
+        self._memo[id(value)] = value, ("cycle",)
+        if kind in (list, tuple):
+            result = self._hash(kind.__name__, value)
+        elif kind is dict and self._is_ordered:
+            result = self._hash("dict", [*value, *value.values()])
+        elif kind is dict:
+            items = zip(map(self._of, value), map(self._of, value.values()), strict=True)
+            result = self._hash_unordered("dict", items)
+        elif kind in (set, frozenset):
+            result = self._hash_unordered(kind.__name__, map(self._of, value))
+        else:
+            result = self._of_object(value)
+        self._memo[id(value)] = value, result
+        return result
+
+    def _hash(self, name: str, parts: Any) -> tuple[bytes]:
+        if ATOMS.issuperset(map(type, parts)):  # The fast path for large tables of plain values.
+            represented = parts
+        else:
+            represented = [self._of(part) for part in parts]
+        data = marshal.dumps((name, represented), _MARSHAL_VERSION)
+        self.size += len(data)
+        if len(data) > LARGE_ATOM_BYTES and len(parts) < _FEW_PARTS:
+            for part in filter(is_large_atom, parts):
+                self.visit(part)
+        return (hashlib.sha256(data).digest()[:16],)
+
+    def _hash_unordered(self, name: str, represented: Iterable[Any]) -> tuple[bytes]:
+        return self._hash(name, sorted(marshal.dumps(part, _MARSHAL_VERSION) for part in represented))
+
+    def _of_object(self, value: Any) -> Any:
+        kind = type(value)
+        if issubclass(kind, type):
+            if id(value) in self.class_numbers and not self._classes_by_name:
+                return "class", self.class_numbers[id(value)]
+            return "class", f"{_plain_name(value.__module__)}.{value.__qualname__}"
+        if issubclass(kind, ModuleType):
+            return "module", _plain_name(value.__name__)
+        if kind is FunctionType:
+            return self._of_function(value)
+        if kind is CodeType:
+            names = (value.co_names, value.co_varnames, value.co_freevars, value.co_argcount, value.co_kwonlyargcount)
+            return self._hash("code", [value.co_code, value.co_exceptiontable, value.co_consts, *names])
+        if kind is CellType:
+            try:
+                return self._hash("cell", [value.cell_contents])
+            except ValueError:  # The cell is empty.
+                return ("cell",)
+        if kind in (PickleBuffer, bytearray):
+            data = PickleBuffer(value).raw()
+            self.size += len(data)
+            return (hashlib.sha256(data).digest(),)
+        if name := global_generator_name(value):
+            return "generator", name
+        return self._of_instance(value)
+
+    def _of_function(self, function: FunctionType) -> Any:
+        if self.is_named(function):
+            return "function", function.__module__, function.__qualname__
+        parts: list[object] = [function.__code__, function.__defaults__, function.__kwdefaults__, function.__closure__]
+        parts += [vars(function), _plain_name(function.__globals__.get("__name__"))]
+        if module_of_globals(function) is None:  # Created by exec, so its globals are pickled with it.
+            parts += [function.__globals__.get(name) for name in global_names(function.__code__)]
+        return self._hash("function", parts)
+
+    def _of_instance(self, value: Any) -> Any:
+        kind = type(value)
+        opaque = self._opaque
+        is_container = type(value).__module__ in CONTAINER_MODULES
+        if is_generator(value):
+            self.generators[id(value)] = value
+        try:
+            parts = self._reduce(value)
+        except RecursionError:
+            raise
+        except Exception:  # Possibly a lock or a connection, or an error in a user-defined __reduce__.
+            self._opaque += 1
+            if kind is ContextVar:
+                parts = [kind, value.get(None)]
+            else:
+                parts = [kind, getattr(value, "__dict__", None)]
+            is_container = kind in (ContextVar, threading.local)
+        result = self._hash("object", parts)
+        if id(kind) in self.class_numbers:
+            self.has_own_instance = True
+        elif self._opaque > opaque and not is_container:  # Handles, such as clients, differ per process.
+            if kind.__module__ not in ("_thread", "threading"):  # A lock has no state that is worth a warning.
+                self.handle = kind
+            return "handle", kind.__qualname__
+        return result
+
+    def _reduce(self, value: Any) -> list[Any]:
+        """Return the components that pickle would save."""
+        if type(value) is CachedFunction and not self.is_named(value):
+            return [value.__wrapped__, value.cache_parameters()]
+        reduced = _reduce_like_pickler(value)
+        if isinstance(reduced, str):  # The name of a global.
+            module = getattr(value, "__module__", None)
+            self.visit(sys.modules.get(module or ""))
+            attributes = None
+            if self.is_own(module):
+                attributes = getattr(value, "__dict__", None)
+            return [_plain_name(module), reduced, attributes]
+        make, arguments, state, items, pairs = (*reduced, None, None, None)[:5]
+        if getattr(make, "__name__", "") == "_restore_array" and make.__module__ == "pyarrow.lib":
+            arguments = _without_null_counts(reduced[1][0])
+        return [make, arguments, state, items and list(items), pairs and dict(pairs)]
+
+
+def _without_null_counts(array: tuple[Any, ...] | None) -> tuple[object, ...] | None:
+    """Return the pickled parts of an Arrow array without its null count, which is -1 until something has read it."""
+    if array is None:
+        return None
+    kind, length, _, offset, buffers, children, dictionary = array
+    return kind, length, offset, buffers, list(map(_without_null_counts, children)), _without_null_counts(dictionary)
+
+
+def _reduce_like_pickler(value: object) -> Any:
+    if value is os.environ:
+        return reduce_environment(value)
+    if reducer := REDUCERS.get(type(value)):
+        return reducer(value)
+    return reduce_validated_call(value) or value.__reduce_ex__(5)
+
+
+def reduce_environment(environment: object) -> tuple[object, ...]:
+    """Pickle `os.environ` by reference, because the submitter's variables may hold credentials."""
+    return getattr, (os, "environ")
+
+
+def is_large_atom(value: Any) -> bool:
+    return type(value) in (str, bytes) and len(value) >= LARGE_ATOM_BYTES
+
+
+def has_foreign_metaclass(kind: type) -> bool:
+    return type(kind).__module__ not in ("builtins", "abc", "enum")
+
+
+def look_up(owner: object, path: str) -> Any:
+    """Return the attribute at a dotted path, or MISSING. The `__getattr__` of a module or class is not called."""
+    for name in path.split("."):
+        if owner is None or owner is MISSING:
+            return MISSING
+        if isinstance(owner, ModuleType | type):
+            owner = vars(owner).get(name, MISSING)
+        else:
+            owner = getattr(owner, name, MISSING)
+    return owner
+
+
+def module_of_globals(function: FunctionType) -> ModuleType | None:
+    """Return the imported module that provides the function's globals, if any."""
+    module = sys.modules.get(function.__globals__.get("__name__") or "")
+    if getattr(module, "__dict__", None) is function.__globals__:
+        return module
+    return None
+
+
+def nested_code(code: CodeType) -> Iterable[CodeType]:
+    """Return a code object and all code objects nested in it."""
+    found = [code]
+    for one in found:
+        found += [const for const in one.co_consts if isinstance(const, CodeType)]
+    return found
+
+
+@lru_cache(maxsize=1024)
+def operations(code: CodeType) -> tuple[tuple[str, str], ...]:
+    """Return the distinct name operations, such as ("STORE_GLOBAL", "total"), including those of nested code."""
+    instructions = chain.from_iterable(map(dis.get_instructions, nested_code(code)))
+    named = (*dis.hasname, *dis.hasfree)
+    return tuple(dict.fromkeys((one.opname, one.argval) for one in instructions if one.opcode in named))
+
+
+def global_names(code: CodeType) -> list[str]:
+    """Return the names of the globals that the code may use."""
+    return [name for operation, name in operations(code) if "GLOBAL" in operation or operation == "LOAD_NAME"]
+
+
+def _plain_name(module: str | None) -> str | None:
+    if module == MAIN_ALIAS:
+        return "__main__"
+    return module

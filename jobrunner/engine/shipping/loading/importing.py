@@ -1,0 +1,235 @@
+"""Import of a job's modules on a worker, from the submitted source and guarded against side effects.
+
+Each module keeps its client-side file name, so tracebacks refer to that file, and a module can find adjacent files when
+it runs on the same machine. Tracebacks and pdb show the submitted source even if the file has since changed.
+
+The top level runs unchanged, and `restore.py` then supplies the submitter's values. A statement that raises, for
+example because it needs the submitter's files or command line, fails the job with the advice to use the main guard.
+"""
+
+import ast
+import contextlib
+import linecache
+import os
+import stat
+import sys
+import threading
+import traceback
+from collections.abc import Iterator, Sequence
+from functools import cache
+from importlib.machinery import ModuleSpec, SourceFileLoader
+from importlib.util import decode_source, spec_from_file_location
+from types import CodeType, ModuleType
+from typing import Any
+
+import jobrunner
+from jobrunner.engine.functions.random_numbers import importing_in_task
+from jobrunner.engine.shipping.bundle import Bundle, ModuleSource
+from jobrunner.engine.shipping.loading import audit
+from jobrunner.support.errors import Fatal, SpecError
+from jobrunner.support.spec.notes import TEXT_CHARS_MAX
+from jobrunner.support.system.gc_pause import gc_paused
+
+OWN_DIRECTORY = os.path.dirname(os.path.abspath(jobrunner.__file__)) + os.sep
+_STANDARD = os.path.dirname(os.path.abspath(os.__file__)) + os.sep
+_INSTALLED = tuple(part + os.sep for part in ("site-packages", "dist-packages", ".whl", ".egg"))
+_parsing: "dict[int, threading.Lock]" = {}  # By pid, because a fork lacks the thread that may hold its parent's lock.
+
+
+def is_installed(file: str) -> bool:
+    """Return True if the file belongs to the standard library, an installed package or jobrunner."""
+    return file.startswith((OWN_DIRECTORY, _STANDARD)) or any(part in file for part in _INSTALLED)
+
+
+# Prevents a worker's import from repeating side effects that must happen only once, in the submitter. At its top level,
+# a script may submit a job, delete its output directory or write its input.
+
+_IMPORTING = "JOBRUNNER_IMPORTING"  # An environment variable, so that `jobrunner run` in a subprocess inherits it.
+FIX = 'move this under `if __name__ == "__main__":`'
+_PATH_ARGUMENTS = {"open": (0,), "os.remove": (0,), "os.truncate": (0,), "os.rename": (0, 1), "shutil.rmtree": (0,)}
+_OPEN_FLAGS = 2  # The position of the flags among the arguments of the event `open`.
+_importing_threads: list[int] = []  # Threads whose file operations are checked.
+_created: set[str] = set()  # Paths created by the import, which it may therefore modify.
+
+
+@contextlib.contextmanager
+def importing() -> Iterator[None]:
+    """Forbid starting jobs and clusters, and hide the worker's command line from imported modules."""
+    os.environ[_IMPORTING] = "1"
+    arguments = sys.argv
+    sys.argv = sys.argv[:1]
+    try:
+        yield
+    finally:
+        os.environ.pop(_IMPORTING, None)
+        sys.argv = arguments
+
+
+def is_importing() -> bool:
+    """Return whether a worker is importing a job's modules in this process."""
+    return _IMPORTING in os.environ
+
+
+def refuse_during_import() -> None:
+    """Raise SpecError if a worker is importing a job's modules. Otherwise every worker would resubmit the job."""
+    if is_importing():
+        raise SpecError(f"cannot start a job or cluster during a worker's import: {FIX}")
+
+
+@contextlib.contextmanager
+def files_protected() -> Iterator[None]:
+    """Raise PermissionError in Python code that deletes, moves or overwrites existing data.
+
+    This only prevents accidents: subprocesses and native libraries are not checked.
+    """
+    _install_hook()
+    _importing_threads.append(threading.get_ident())
+    try:
+        yield
+    finally:
+        _importing_threads.pop()
+
+
+@cache
+def _install_hook() -> None:
+    audit.listen(["os.mkdir", *_PATH_ARGUMENTS], _audit)
+
+
+def _audit(event: str, arguments: tuple[Any, ...]) -> None:
+    if not _importing_threads or threading.get_ident() not in _importing_threads:
+        return
+    if event in ("os.mkdir", "open") and not isinstance(arguments[0], int):
+        creates = event == "os.mkdir" or arguments[_OPEN_FLAGS] & os.O_CREAT
+        if creates and not os.path.lexists(arguments[0]):
+            _created.add(os.path.abspath(os.fsdecode(arguments[0])))
+    if event == "open" and not arguments[_OPEN_FLAGS] & os.O_TRUNC:
+        return
+    if event == "os.remove" and arguments[1] != -1:  # Uses dir_fd, as in shutil.rmtree, which is checked itself.
+        return
+    for index in _PATH_ARGUMENTS.get(event, ()):
+        if isinstance(arguments[index], int):  # A file descriptor.
+            continue
+        path = os.path.abspath(os.fsdecode(arguments[index]))
+        if _holds_data(path):
+            raise PermissionError(f"a worker's import must not delete or overwrite {path}")
+
+
+def _holds_data(path: str) -> bool:
+    try:
+        status = os.stat(path)
+    except OSError:
+        return False
+    is_data = stat.S_ISDIR(status.st_mode) or (stat.S_ISREG(status.st_mode) and status.st_size > 0)
+    return is_data and path not in _created and not path.endswith(".pyc")
+
+
+_ON_IMPORT = "failed when a worker imported the file"
+_WARNINGS_MAX = 3
+import_warnings: set[str] = set()
+
+
+def serve_modules(bundle: Bundle) -> None:
+    """Install an import hook that loads modules from the bundle."""
+    for module in bundle.modules:
+        if module.file:
+            _show_lines(module.file, module.source)
+    for file, text in bundle.texts.items():
+        _show_lines(file, text.encode())
+    sys.meta_path.insert(0, _BundleFinder({module.name: module for module in bundle.modules}))
+
+
+def _show_lines(file: str, source: bytes) -> None:
+    """Register `source` in linecache so that tracebacks show it for `file`."""
+    try:
+        lines = decode_source(source).splitlines(keepends=True)
+    except (SyntaxError, UnicodeDecodeError):
+        return
+    linecache.cache[file] = (len(source), None, lines, file)  # Without an mtime, linecache never checks the file.
+
+
+class _BundleFinder:
+    def __init__(self, modules: dict[str, ModuleSource]) -> None:
+        self._modules = modules
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        module = self._modules.get(name)
+        if module is None:
+            return None
+        if not module.file:
+            spec = ModuleSpec(name, None, is_package=True)
+            spec.submodule_search_locations = module.search
+            return spec
+        return spec_from_file_location(
+            name, module.file, loader=_BundleLoader(module), submodule_search_locations=module.search
+        )
+
+
+class _BundleLoader(SourceFileLoader):
+    """A loader for a module's submitted source. Package data files are read from disk."""
+
+    def __init__(self, module: ModuleSource) -> None:
+        super().__init__(module.name, module.file)
+        self._module = module
+
+    def get_data(self, path: str) -> bytes:
+        if path == self.path:
+            return self._module.source
+        return super().get_data(path)
+
+    def path_stats(self, path: str) -> dict[str, float]:
+        raise OSError("cached bytecode may not match the submitted source")
+
+    def exec_module(self, module: ModuleType) -> None:
+        if not self._module.was_imported:
+            with importing_in_task(module):  # `restore` adopts the RNGs that were reachable at submission.
+                super().exec_module(module)
+            return
+        tree = parse_module(self._module.source, self.path)
+        code = compile(tree, self.path, "exec", dont_inherit=True)
+        may_change_files = any(map(_may_change_files, tree.body))
+        try:
+            with files_protected() if may_change_files else contextlib.nullcontext():
+                exec(code, vars(module))
+        except (Exception, SystemExit) as error:  # argparse exits if it lacks an argument.
+            _advise_main_guard(error, code)
+            raise
+
+
+def _advise_main_guard(error: BaseException, code: CodeType) -> None:
+    """Note which top-level statement of `code` has raised the error, unless a module that it imports already has."""
+    if isinstance(error, Fatal) or any(_ON_IMPORT in note for note in getattr(error, "__notes__", ())):
+        return
+    for frame, line in traceback.walk_tb(error.__traceback__):
+        if frame.f_code is code:
+            where = f"{os.path.basename(code.co_filename)}, line {line}"
+            error.add_note(f"{where} {_ON_IMPORT}; if only the submitter needs to run it, {FIX}")
+
+
+def warn(message: str, detail: str = "") -> None:
+    """Log a warning about the import. The submitter gets `message` through the notes of each task."""
+    print(f"jobrunner: {message}" + (f": {detail}" if detail else ""), file=sys.stderr)
+    if len(import_warnings) < _WARNINGS_MAX:
+        import_warnings.add(message[:TEXT_CHARS_MAX])
+
+
+def _may_change_files(statement: ast.stmt) -> bool:
+    """Return False for common harmless statements, so that most jobs avoid the overhead of an audit hook."""
+    match statement:
+        case ast.Import() | ast.ImportFrom() | ast.FunctionDef() | ast.ClassDef():
+            return False
+        case ast.Assign(value=ast.Call(func=ast.Name(id="Job") | ast.Attribute(attr="Job"))):
+            return False
+    return not is_main_guard(statement) and any(isinstance(node, ast.Call) for node in ast.walk(statement))
+
+
+def parse_module(source: str | bytes, path: str = "<unknown>") -> ast.Module:
+    """Like `ast.parse`, which in Python 3.11.5 to 3.11.7 fails if a finalizer lets another thread parse meanwhile."""
+    with _parsing.setdefault(os.getpid(), threading.Lock()), gc_paused(freezes=False):
+        return ast.parse(source, path)
+
+
+def is_main_guard(statement: ast.stmt) -> bool:
+    guards = ("__name__ == '__main__'", "'__main__' == __name__")
+    return isinstance(statement, ast.If) and ast.unparse(statement.test) in guards

@@ -1,0 +1,137 @@
+"""Static analysis that decides whether a process can be reused after it has run a job's functions.
+
+Reuse is safe if the functions are stateless: they assign only to local variables, and every reachable object is
+- a value whose exact type is known to be immutable,
+- another stateless function, or
+- a function or class from a module in `_STATELESS_MODULES`.
+
+Anything else, such as a list, a user-defined class or another library, is treated as state. A false positive costs only
+one fork per task, which `Job(reuse_processes=True)` avoids.
+"""
+
+import builtins
+import contextlib
+import datetime
+import os
+import re
+import struct
+import sys
+from collections.abc import Iterable
+from decimal import Decimal
+from fractions import Fraction
+from functools import partial
+from pathlib import PosixPath, PurePosixPath
+from types import BuiltinFunctionType, FunctionType, MethodDescriptorType, MethodType, ModuleType
+from typing import Any
+
+from jobrunner.engine.functions import reducers
+from jobrunner.engine.functions.decorators import user_functions
+from jobrunner.engine.functions.random_numbers import global_generator_name
+from jobrunner.engine.shipping.loading.fingerprint import ATOMS, global_names, look_up, operations
+from jobrunner.engine.shuffle import repartition
+from jobrunner.engine.shuffle.kernels.words import WordCounter
+
+_IMMUTABLE = ATOMS | {
+    *(range, Decimal, Fraction, re.Pattern, struct.Struct, PosixPath, PurePosixPath, MethodDescriptorType),
+    *(datetime.date, datetime.datetime, datetime.time, datetime.timedelta, datetime.timezone),
+}
+_STATELESS_MODULES = frozenset(  # Includes submodules. The global RNGs are reseeded for each task.
+    """
+    base64 binascii bisect builtins collections datetime fractions functools genericpath hashlib heapq itertools
+    jobrunner json math numpy operator pathlib posixpath pyarrow random re statistics string struct time unicodedata
+    urllib.parse zlib
+    """.split()  # noqa: SIM905 - a list would take a line for each
+)
+_STATELESS_FUNCTIONS = (open, os.getpid, os.getenv)
+_UNSAFE_NAMES = re.compile(  # Reflection, and functions that change a setting of a stateless module.
+    r"__(?!name__)\w+__|(get|set|del)attr|attrgetter|methodcaller|globals|vars|eval|exec|(f|gi|tb)_(globals|frame)"
+    r"|set_\w+|seterr\w*|setbufsize|register\w*|tzset|update_wrapper|wraps|keywords"
+)
+_ASSIGNMENTS = frozenset({"STORE_GLOBAL", "DELETE_GLOBAL", "STORE_ATTR", "DELETE_ATTR"})
+
+
+def may_leave_state(functions: Iterable[object]) -> bool:
+    """Return False only if calling these functions cannot affect a later task in the same process."""
+    waiting = [one for function in functions for one in user_functions(function) if not _is_built_in(one)]
+    seen: dict[int, object] = {}
+    names: set[str] = set()
+    modules: list[ModuleType] = []
+    while waiting:
+        value = waiting.pop()
+        if id(value) not in seen:
+            seen[id(value)] = value
+            if type(value) is ModuleType:
+                modules.append(value)
+            elif (parts := _parts(value, names)) is None:
+                return True
+            else:
+                waiting += parts
+        if not waiting:  # A module can be passed to any function, so treat every name as a possible attribute.
+            found = (vars(module)[name] for module in modules for name in names & vars(module).keys())
+            waiting = [value for value in found if id(value) not in seen]
+    return any("__getattr__" in vars(module) and not _is_stateless_module(module.__name__) for module in modules)
+
+
+def _is_built_in(function: object) -> bool:
+    """Return whether this is a built-in jobrunner callable, which is copied for each task."""
+    return type(function) is WordCounter or type(function).__module__ in (reducers.__name__, repartition.__name__)
+
+
+def _parts(value: Any, names: set[str]) -> Iterable[object] | None:
+    """Return the objects reachable from a value, or None if it is stateful. Add the names it uses to `names`."""
+    kind = type(value)
+    if kind in _IMMUTABLE or _is_stateless(value):
+        return ()
+    if kind in (tuple, frozenset):
+        if ATOMS.issuperset(map(type, value)):  # Spares a large table of constants the search.
+            return ()
+        return tuple(value)
+    if kind is partial:
+        return [value.func, *value.args, *value.keywords.values(), *vars(value).values()]
+    if kind in (MethodType, BuiltinFunctionType) and global_generator_name(value.__self__):
+        return ()
+    if kind is BuiltinFunctionType and not isinstance(value.__self__, ModuleType | None):
+        return [value.__self__]
+    if kind is FunctionType:
+        return _function_parts(value, names)
+    return None
+
+
+def _function_parts(function: FunctionType, names: set[str]) -> list[object] | None:
+    code = function.__code__
+    parts = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values(), *vars(function).values()]
+    for operation, name in operations(code):
+        assigns_closure = operation in ("STORE_DEREF", "DELETE_DEREF") and name in code.co_freevars
+        if operation in _ASSIGNMENTS or assigns_closure or _UNSAFE_NAMES.fullmatch(name):
+            return None
+        if operation == "IMPORT_NAME":
+            if not _is_stateless_module(name) or name not in sys.modules:
+                return None
+            parts += [sys.modules[name], sys.modules[name.partition(".")[0]]]
+        names.add(name)
+    for cell in function.__closure__ or ():
+        with contextlib.suppress(ValueError):  # The cell is empty.
+            parts.append(cell.cell_contents)
+    return parts + [function.__globals__.get(name, vars(builtins).get(name)) for name in global_names(code)]
+
+
+def _is_stateless(value: object) -> bool:
+    """Return whether this is a function or class of a stateless module."""
+    if any(value is function for function in _STATELESS_FUNCTIONS):
+        return True
+    numpy = sys.modules.get("numpy")
+    if numpy is not None and type(value) is numpy.ufunc:
+        return True
+    if not callable(value):
+        return False
+    module = getattr(value, "__module__", None)
+    name = getattr(value, "__name__", None)
+    if not isinstance(module, str) or not isinstance(name, str):
+        return False
+    if not _is_stateless_module(module.lstrip("_")) or _UNSAFE_NAMES.fullmatch(name):  # Such as `_functools`.
+        return False
+    return look_up(sys.modules.get(module), name) is value
+
+
+def _is_stateless_module(name: str) -> bool:
+    return name in _STATELESS_MODULES or name.partition(".")[0] in _STATELESS_MODULES

@@ -1,0 +1,148 @@
+"""Ships the submitter's process-wide settings, such as the decimal context and environment variables that it has set.
+
+A worker reruns a module's top-level code, but not code under a script's main guard or in a notebook cell.
+"""
+
+import dis
+import importlib
+import logging
+import os
+import sys
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from types import FunctionType, ModuleType
+from typing import Any
+
+from jobrunner.engine.shipping.loading.fingerprint import nested_code
+from jobrunner.engine.shipping.loading.importing import warn
+from jobrunner.support.system import portability
+
+logger = logging.getLogger(__name__)
+
+_DECIMAL = ("prec", "rounding", "Emin", "Emax", "capitals", "clamp")
+_LOCALE = ("LC_COLLATE", "LC_MONETARY", "LC_NUMERIC", "LC_TIME")
+LOOKUPS = frozenset({"environ", "getenv", "expandvars"})
+
+
+def _read_decimal(decimal: ModuleType) -> tuple[object, ...]:
+    context = decimal.getcontext()
+    traps = sorted(signal.__name__ for signal, is_trapped in context.traps.items() if is_trapped)
+    return *(getattr(context, name) for name in _DECIMAL), traps
+
+
+def _write_decimal(decimal: ModuleType, value: Sequence[Any]) -> None:
+    *parts, traps = value
+    context = decimal.getcontext()
+    for name, part in zip(_DECIMAL, parts, strict=True):
+        setattr(context, name, part)
+    for signal in list(context.traps):
+        context.traps[signal] = signal.__name__ in traps
+
+
+def _write_locale(locale: ModuleType, values: dict[str, str]) -> None:
+    for category, name in values.items():
+        try:
+            locale.setlocale(getattr(locale, category), name)
+        except locale.Error:
+            warn(f"the submitter's locale {name} is not installed on this worker, so tasks do not use it")
+
+
+def _read_locale(locale: ModuleType) -> dict[str, str]:
+    return {category: locale.setlocale(getattr(locale, category)) for category in _LOCALE}
+
+
+def _read_numpy(numpy: ModuleType) -> dict[str, str]:
+    # The modes "call" and "log" would need the submitter's callback.
+    return {error: mode for error, mode in numpy.geterr().items() if mode not in ("call", "log")}
+
+
+def _write_numpy(numpy: ModuleType, modes: dict[str, str]) -> None:
+    numpy.seterr(**modes)
+
+
+def _read_sys(sys: ModuleType) -> tuple[int, int]:
+    return sys.getrecursionlimit(), sys.get_int_max_str_digits()
+
+
+def _write_sys(sys: ModuleType, limits: Sequence[int]) -> None:
+    recursion_limit, digits_max = limits
+    sys.setrecursionlimit(recursion_limit)
+    sys.set_int_max_str_digits(digits_max)
+
+
+_SETTINGS: dict[str, tuple[Callable[[ModuleType], object], Callable[[ModuleType, Any], None]]] = {  # By module.
+    "decimal": (_read_decimal, _write_decimal),
+    "locale": (_read_locale, _write_locale),
+    "numpy": (_read_numpy, _write_numpy),
+    "sys": (_read_sys, _write_sys),
+}
+
+
+def read_settings() -> dict[str, Any]:
+    """Return the settings of the modules that this process has imported, as plain values."""
+    return {name: read(sys.modules[name]) for name, (read, _) in _SETTINGS.items() if name in sys.modules}
+
+
+def apply_settings(settings: Mapping[str, object]) -> None:
+    """Apply the result of `read_settings` to this process."""
+    for name, value in settings.items():
+        _, write = _SETTINGS[name]
+        write(importlib.import_module(name), value)
+
+
+def read_variables(functions: Iterable[FunctionType]) -> dict[bytes, bytes]:
+    """Return the environment variables that this program has set and that the functions read by name, including TZ.
+
+    Inherited variables, which often hold credentials, are never returned.
+    """
+    lookups = {name for function in functions for name in looked_up(function)}
+    if not lookups and "TZ" not in os.environ:
+        return {}
+    inherited = portability.initial_environment()
+    changed = {name: value for name, value in os.environ.items() if inherited.get(name) != value}
+    is_reliable = 2 * len(inherited.keys() & os.environ.keys()) > len(inherited)  # setproctitle erases it.
+    sent = {name: changed[name] for name in sorted(changed) if is_reliable and name in {*lookups, "TZ"}}
+    may_be_read = changed.keys() if None in lookups else changed.keys() & lookups
+    if unsent := sorted(may_be_read - sent.keys()):
+        advice = "if tasks need one, copy its value to a global"
+        logger.warning("environment variables that are not sent to workers: %.200s; %s", ", ".join(unsent), advice)
+    return {os.fsencode(name): os.fsencode(value) for name, value in sent.items()}
+
+
+def apply_variables(variables: Mapping[bytes, bytes]) -> None:
+    """Set the result of `read_variables`, except for variables that this worker was started with."""
+    if not variables:
+        return
+    inherited = portability.initial_environment()
+    for encoded_name, encoded_value in variables.items():
+        name = os.fsdecode(encoded_name)
+        value = os.fsdecode(encoded_value)
+        if name not in inherited:
+            os.environ[name] = value
+        elif os.environ.get(name) != value:
+            warn(f"tasks use this worker's environment variable {name}, not the value that the submitter has set")
+    if b"TZ" in variables:
+        time.tzset()
+
+
+def looked_up(function: FunctionType) -> Iterator[str | None]:
+    """Yield the name in each lookup such as `os.getenv("NAME")`, or None if the name is computed."""
+    for code in nested_code(function.__code__):
+        if LOOKUPS.isdisjoint(code.co_names):
+            continue
+        loads = [one for one in dis.get_instructions(code) if one.opname.startswith("LOAD_") and one.argval != "get"]
+        for load, argument in zip(loads, [*loads[1:], None], strict=True):
+            if load.opcode in dis.hasname and load.argval in LOOKUPS:
+                yield _variable_name(function, load, argument)
+
+
+def _variable_name(function: FunctionType, lookup: dis.Instruction, argument: dis.Instruction | None) -> str | None:
+    """Return the name that `lookup` is given, if the next load is a constant or a global that holds it."""
+    if argument is None or lookup.argval == "expandvars":  # Its argument is a text with any number of names.
+        return None
+    name = None
+    if argument.opname == "LOAD_CONST":
+        name = argument.argval
+    elif argument.opname == "LOAD_GLOBAL":
+        name = function.__globals__.get(argument.argval)
+    return name if isinstance(name, str) else None

@@ -1,0 +1,277 @@
+"""Restoration of the submitter's global values on a worker. The counterpart is `shipping/packing/snapshot.py`.
+
+    import the modules ─► find or rebuild each class ─► compare each value ─► replace those that differ ─► the functions
+
+If the import produces an equal value, that object is kept, so that references from libraries and other values remain
+valid.
+"""
+
+import builtins
+import contextlib
+import importlib
+import io
+import pickle
+import sys
+from collections.abc import Callable
+from types import CellType, CodeType, FunctionType, ModuleType
+from typing import Any
+
+import msgspec
+
+from jobrunner.engine.functions.pickling import register_classes
+from jobrunner.engine.functions.random_numbers import adopt_generators
+from jobrunner.engine.shipping.bundle import MAIN_ALIAS, CachedFunction
+from jobrunner.engine.shipping.loading.fingerprint import MISSING, Fingerprinter, look_up
+from jobrunner.engine.shipping.loading.importing import warn
+from jobrunner.engine.shipping.loading.process_settings import apply_settings, apply_variables
+from jobrunner.support.errors import Fatal
+
+Place = tuple[str | int, str]  # A module name or class number, and an attribute path within it.
+
+
+class SavedModule(msgspec.Struct, frozen=True, array_like=True):
+    """A module of the job. A non-importable module, such as a notebook's, starts empty."""
+
+    name: str
+    is_importable: bool
+    package: str | None = None
+    file: str | None = None
+
+
+class SavedClass(msgspec.Struct, frozen=True, array_like=True):
+    """A class of the job. It is rebuilt from pickles unless the import defines one with the same shape at `place`."""
+
+    name: str
+    place: Place | None
+    shape: bytes
+    skeleton: bytes | None  # None if the class cannot be pickled.
+    internals: dict[str, bytes]  # Attributes set by Python or a metaclass. All others are SavedValues.
+
+
+class SavedValue(msgspec.Struct, frozen=True, array_like=True):
+    """An object in the submitter and the variables that refer to it."""
+
+    name: str
+    places: list[Place]
+    fingerprint: bytes
+    problem: str = ""  # Why the value was not pickled, in which case the import must create it.
+    is_assigned: bool = False  # The job's functions assign to it.
+    may_differ: bool = False  # A per-process object, such as a helper module's client or pool.
+    group: int = -1  # Values in the same group share objects, so they are kept or replaced together.
+
+
+class SavedJob(msgspec.Struct, frozen=True, array_like=True):
+    """A job snapshot. `pickles` holds the picklable `values`, then the functions. Each may refer to earlier ones."""
+
+    modules: list[SavedModule]
+    submodules: list[str]  # Submodules of installed packages.
+    classes: list[SavedClass]
+    values: list[SavedValue]
+    pickles: bytes
+    has_generators: bool
+    settings: dict[str, Any] = {}  # See process_settings.py.
+    variables: dict[bytes, bytes] = {}
+
+
+def restore(encoded: bytes) -> Any:
+    """Import the modules of an encoded SavedJob, restore their values, and return the functions.
+
+    Raises Fatal for a value that was neither shipped nor recreated by the import. Propagates unpickling errors.
+    """
+    return _Restorer(msgspec.msgpack.decode(encoded, type=SavedJob)).run()
+
+
+def make_function(code: CodeType, module: ModuleType, closure: tuple[CellType, ...] | None) -> FunctionType:
+    """Create a function that shares the module's globals instead of copying them."""
+    return FunctionType(code, vars(module), closure=closure)
+
+
+def set_attributes(target: object, attributes: dict[str, object]) -> None:
+    for name, value in attributes.items():
+        setattr(target, name, value)
+
+
+def make_cell() -> CellType:
+    return CellType()
+
+
+class _Unpickler(pickle.Unpickler):
+    def __init__(self, data: bytes, resolve: Callable[[Any], Any]) -> None:
+        super().__init__(io.BufferedReader(io.BytesIO(data)))
+        self._resolve = resolve
+
+    def persistent_load(self, reference: Any) -> Any:
+        return self._resolve(reference)
+
+
+class _Restorer(Fingerprinter):
+    def __init__(self, snapshot: SavedJob) -> None:
+        super().__init__()
+        self._snapshot = snapshot
+        self._modules: dict[str, ModuleType] = {}
+        self._classes: dict[int, type] = {}
+        self._unset: list[tuple[type, str, bytes]] = []  # Internals of rebuilt classes.
+        self._values: list[object] = []
+        self._kept: dict[int, object] = {}  # Imported objects that matched a SavedValue, by id.
+
+    def is_own(self, module: str | None) -> bool:
+        return module in self._modules or module == MAIN_ALIAS
+
+    def run(self) -> Any:
+        snapshot = self._snapshot
+        for module in snapshot.modules:
+            if not module.is_importable:  # Create these first, because other modules may import them.
+                self._modules[module.name] = _empty_module(module)
+        for module in snapshot.modules:
+            if module.is_importable:
+                self._modules[module.name] = _import(module.name)
+        for module in snapshot.modules:
+            if not module.is_importable:  # One of those imports may have replaced it, by loading its file.
+                self._modules[module.name] = sys.modules.get(module.name, self._modules[module.name])
+        for name in snapshot.submodules:
+            with contextlib.suppress(ImportError):  # The name may refer to an attribute instead of a submodule.
+                importlib.import_module(name)
+        register_classes([self._class(number) for number in range(len(snapshot.classes))])
+        self._set_internals(is_last_try=False)
+        pickles = _Unpickler(snapshot.pickles, self._resolve)
+        self._restore_values(pickles)
+        self._set_internals(is_last_try=True)
+        functions = pickles.load()
+        apply_settings(snapshot.settings)
+        apply_variables(snapshot.variables)
+        if snapshot.has_generators:
+            self.generators.clear()
+            self.fingerprint([self._values, functions])
+            adopt_generators(self.generators.values())
+        return functions
+
+    def _restore_values(self, pickles: _Unpickler) -> None:
+        """Give each variable the imported object if that equals the submitter's value, or else the pickled one."""
+        values = self._snapshot.values
+        # Compare all values before replacing any, because one may contain another.
+        imported = [self._find_equal(value) for value in values]
+        differing = {value.group for value, found in zip(values, imported, strict=True) if found is MISSING}
+        pinned = {value.group for value in values if value.problem}  # Only the import can create these.
+        replaced = differing - pinned
+        for value, found in zip(values, imported, strict=True):
+            chosen = found
+            if not value.problem:
+                shipped = pickles.load()  # Even if it is not used, because the pickles form one stream.
+                if found is MISSING or value.group in replaced:
+                    chosen = shipped
+            self._values.append(chosen)
+            if differing and type(found) is CachedFunction:  # Cached results may depend on replaced values.
+                found.cache_clear()
+            for place in value.places:
+                self._assign(place, chosen)
+
+    def _look_up(self, place: Place) -> Any:
+        _, path = place
+        return look_up(self._owner(place), path)
+
+    def _resolve(self, reference: tuple[str, Any]) -> Any:
+        kind, key = reference
+        if kind == "module":
+            return self._modules[key]
+        if kind == "class":
+            return self._class(key)
+        return self._values[key]
+
+    def _owner(self, place: Place) -> ModuleType | type:
+        owner, _ = place
+        if isinstance(owner, str):
+            return self._modules[owner]
+        return self._classes[owner]
+
+    def _assign(self, place: Place, value: object) -> None:
+        _, path = place
+        if "." not in path and self._look_up(place) is not value:  # Dotted paths into a Job are read-only.
+            setattr(self._owner(place), path, value)
+
+    def _class(self, number: int) -> type:
+        if number in self._classes:
+            return self._classes[number]
+        record = self._snapshot.classes[number]
+        kind = MISSING
+        if record.place is not None:
+            kind = self._look_up(record.place)
+        if not isinstance(kind, type) or id(kind) in self.class_numbers or self.shape(kind) != record.shape:
+            if record.skeleton is None:
+                raise Fatal(
+                    f"class {record.name} cannot be pickled, and the import on this worker does not reproduce it; "
+                    "define it at the top level of a module, independent of files and environment"
+                )
+            kind = _Unpickler(record.skeleton, self._resolve).load()
+            self._unset += [(kind, name, data) for name, data in record.internals.items()]
+            if record.place is not None:
+                self._assign(record.place, kind)
+        self._classes[number] = kind
+        self.class_numbers[id(kind)] = number
+        return kind  # type: ignore[no-any-return]
+
+    def _set_internals(self, *, is_last_try: bool) -> None:
+        """Set the internals of rebuilt classes. This takes two passes: instances and internals can need each other."""
+        unset = self._unset
+        self._unset = []
+        for kind, name, data in unset:
+            try:
+                setattr(kind, name, _Unpickler(data, self._resolve).load())
+            except Exception:
+                if is_last_try:
+                    raise
+                self._unset.append((kind, name, data))
+
+    def _find_equal(self, value: SavedValue) -> Any:
+        """Return the imported object that equals the value, or MISSING if the pickled value should be used."""
+        found = [self._look_up(place) for place in value.places]
+        candidates = {id(one): one for one in found if one is not MISSING}
+        for one in candidates.values():
+            is_taken = id(one) in self._kept and not value.problem  # Distinct objects in the submitter.
+            if is_taken or not value.fingerprint:  # A value that is nested too deeply has no fingerprint.
+                continue
+            if self.fingerprint(one, is_ordered=not value.problem) == value.fingerprint:
+                self._kept[id(one)] = one
+                return one
+        if not value.problem:
+            return MISSING
+        for one in candidates.values():
+            if one is None and value.is_assigned:  # For example, a connection that each process opens lazily.
+                return None
+            if value.may_differ or self._is_incomparable(one):
+                consequence = "tasks use the one created by this worker's import"
+                warn(f"{value.name} cannot be compared with the submitter's value; {consequence}")
+                return one
+        outcome = "does not set it"
+        if candidates:
+            outcome = "produces a value that differs from the submitter's"
+        raise Fatal(
+            f"{value.name} cannot be sent to workers ({value.problem}), and the import on this worker {outcome}; build "
+            "it at import from data that every worker has (sort what comes from a set), or in setup(), or in a "
+            "function with functools.cache"
+        )
+
+    def _is_incomparable(self, value: object) -> bool:
+        """Return whether even a copy has a different fingerprint. PyTorch tensors, for example, pickle an address."""
+        fingerprint = self.fingerprint(value, is_ordered=False)
+        if not fingerprint:
+            return True
+        try:
+            copy = pickle.loads(pickle.dumps(value, 5))
+        except Exception:
+            return False
+        return self.fingerprint(copy, is_ordered=False) != fingerprint
+
+
+def _import(name: str) -> ModuleType:
+    if name != "__main__":
+        return importlib.import_module(name)
+    sys.modules[name] = importlib.import_module(MAIN_ALIAS)  # Import under an alias so that its main guard is false.
+    return sys.modules[name]
+
+
+def _empty_module(module: SavedModule) -> ModuleType:
+    made = sys.modules[module.name] = ModuleType(module.name)
+    vars(made).update(__package__=module.package, __builtins__=builtins)
+    if module.file is not None:
+        made.__file__ = module.file
+    return made

@@ -1,0 +1,33 @@
+"""The search for calls of `hash()` in the code that a job's functions can reach."""
+
+from typing import Any
+
+from jobrunner.engine.graph.stages import JobGraph
+from jobrunner.engine.shipping.loading.fingerprint import global_names
+from jobrunner.engine.shipping.packing.pickling import shipped_functions
+from jobrunner.engine.shipping.packing.snapshot import JobSnapshot
+
+_ITEMS_MAX = 1_000  # A larger collection holds data, which would take long to search.
+
+
+def calls_hash(job: JobGraph) -> bool:
+    """Return whether the job's own code uses `hash`, other than to define the hash of an object."""
+    search = _Search(job)
+    return search.has_reference or any(
+        "hash" in global_names(code) for code in search.codes if code.co_name != "__hash__"
+    )
+
+
+class _Search(JobSnapshot):
+    def __init__(self, job: JobGraph) -> None:
+        self.has_reference = False  # The function itself is a value, such as the key of a dataset.
+        super().__init__(shipped_functions(job), job.module)
+
+    def visit(self, value: Any) -> None:
+        self.has_reference |= value is hash
+        super().visit(value)
+
+    def _of(self, value: Any) -> Any:
+        if isinstance(value, list | tuple | dict | set | frozenset) and len(value) > _ITEMS_MAX:
+            return None
+        return super()._of(value)

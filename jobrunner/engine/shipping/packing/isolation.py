@@ -1,0 +1,299 @@
+"""The isolation of tasks that run in the user's own process.
+
+On a cluster, each task starts from the state at submission, because it runs in its own fork. Inline tasks share one
+heap, so there is a rule instead: a task must not change a variable or an object that the job's functions can reach.
+
+    refused after the task    globals, class attributes, closure variables, default arguments, and their contents
+    allowed                   random generators, which each task reseeds, and mocks
+    allowed, and reset        functools caches, process-wide settings, the environment, lazily imported modules
+
+A change cannot be undone, so later jobs that reach it are refused too, until the user has set the variable again.
+"""
+
+import gc
+import os
+import sys
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cached_property
+from types import FunctionType, ModuleType
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import msgspec
+
+from jobrunner.engine.functions.random_numbers import is_generator
+from jobrunner.engine.shipping.bundle import CachedFunction
+from jobrunner.engine.shipping.loading.fingerprint import ATOMS, MISSING, Fingerprinter
+from jobrunner.engine.shipping.loading.process_settings import apply_settings, read_settings
+from jobrunner.engine.shipping.packing.local_modules import is_local_module
+from jobrunner.engine.shipping.packing.snapshot import JobSnapshot
+from jobrunner.support.errors import SpecError
+
+_LARGE_BYTES = 1 << 20  # Comparing a larger value after each task could take longer than the task.
+_FAILED_RUNS_MAX = 100  # Each remembered run keeps its values alive.
+
+
+class _Variable(msgspec.Struct, frozen=True):
+    """A name in a module or class, and the object that it referred to before the first task."""
+
+    owner: ModuleType | type
+    name: str
+    value: object
+
+    def is_rebound(self) -> bool:
+        now = vars(self.owner).get(self.name, MISSING)
+        if now is self.value or type(now) is ModuleType:  # An import inside a function binds a module.
+            return False
+        is_atom = type(now) in ATOMS and type(now) is type(self.value)
+        return not (is_atom and now == self.value)
+
+
+class _Content(msgspec.Struct, frozen=True):
+    """An object, and its fingerprint before the first task."""
+
+    description: str
+    value: object
+    fingerprint: bytes
+    is_large: bool
+
+
+class _Cache(msgspec.Struct, frozen=True):
+    """The state of a functools cache between tasks."""
+
+    hits: int
+    misses: int
+    results: bytes  # Their fingerprint.
+
+
+class Isolation(Fingerprinter):
+    """The state that the functions in `snapshot` can reach, as it is before the first task."""
+
+    def __init__(self, snapshot: JobSnapshot) -> None:
+        super().__init__()
+        self._snapshot = snapshot
+        self.class_numbers = snapshot.class_numbers
+        self._imported = set(sys.modules)
+        self._cached_functions: set[Any] = set()
+        self._unset_properties: list[tuple[dict[str, object], str]] = []  # An instance's __dict__ and a key.
+        self._cached_properties: dict[type, list[str]] = {}
+        self._rebound: list[_Variable] = []  # With the values that a failed run has left in them.
+        self._changed: list[_Content] = []
+
+        owners = _owners_of(snapshot)
+        names = [name for name in snapshot.names if not name.startswith("__")]
+        self._variables = [_Variable(owner, name, vars(owner).get(name, MISSING)) for owner in owners for name in names]
+        self._class_attributes = {kind: set(vars(kind)) for kind in snapshot.classes}
+
+        watched = {id(value): (name, value) for name, value in _state_of(snapshot) if type(value) not in ATOMS}
+        # One watched object stands in another only as a reference, so a change is blamed on the innermost.
+        self._references = {key: (value, ("watched", key)) for key, (_, value) in watched.items()}
+        self._is_finding_caches = True
+        self._contents = []
+        for description, value in watched.values():
+            fingerprint = self._own_fingerprint(value)
+            self._contents.append(_Content(description, value, fingerprint, is_large=self.size > _LARGE_BYTES))
+        self._is_finding_caches = False
+        self._caches = {function: self._cache_of(function) for function in self._cached_functions}
+
+    @contextmanager
+    def task(self) -> Iterator[None]:
+        """Run one task in the block. Raises SpecError if it has changed any but a large object."""
+        with self._remembering_changes():
+            with self.process():
+                yield
+            for variable in self._rebound_variables():
+                raise _refusal(_describe(variable))
+            self._check_contents(large=False)
+
+    def check_large_objects(self) -> None:
+        """Raise SpecError if any task has changed a large object. Call this before the result is used."""
+        with self._remembering_changes():
+            self._check_contents(large=True)
+
+    def leftover_in(self, snapshot: JobSnapshot) -> str | None:
+        """Describe a change by this run's tasks that is still in effect, and that another job's snapshot reaches."""
+        owners = _owners_of(snapshot)
+        for variable in self._rebound:
+            is_reached = variable.name in snapshot.names and variable.owner in owners
+            if is_reached and not variable.is_rebound():
+                return _describe(variable)
+        reached = {id(value) for _, value in _state_of(snapshot)}
+        for content in self._changed:
+            if id(content.value) in reached and self._has_changed(content):
+                return content.description
+        return None
+
+    def _rebound_variables(self) -> Iterator[_Variable]:
+        yield from (variable for variable in self._variables if variable.is_rebound())
+        # `setattr` creates names that no code spells out. Python and libraries cache in names with underscores.
+        for kind, before in self._class_attributes.items():
+            for name in sorted(vars(kind).keys() - before):
+                if not name.startswith("_"):
+                    yield _Variable(kind, name, MISSING)
+
+    @contextmanager
+    def _remembering_changes(self) -> Iterator[None]:
+        """If the block fails, for whatever reason, record everything that tasks have changed."""
+        try:
+            yield
+        except BaseException:
+            for variable in self._rebound_variables():
+                value = vars(variable.owner).get(variable.name, MISSING)
+                self._rebound.append(_Variable(variable.owner, variable.name, value))
+            self._changed = [content for content in self._contents if self._has_changed(content)]
+            if self._rebound or self._changed:
+                _failed_runs.append(self)
+            raise
+
+    @contextmanager
+    def process(self) -> Iterator[None]:
+        """Run what one process of a worker would in the block. Afterwards, reset what tasks are allowed to change."""
+        settings = read_settings()
+        environment = dict(os.environ)
+        try:
+            yield
+        finally:
+            apply_settings(settings)
+            _restore_environment(environment)
+            self._clear_caches()
+            self._forget_imports()
+
+    def _clear_caches(self) -> None:
+        """Drop what tasks have cached, since it may depend on the task or on the parameters of this run."""
+        for function, before in self._caches.items():
+            if self._has_cache_changed(function, before):
+                function.cache_clear()
+                self._caches[function] = self._cache_of(function)
+        for attributes, name in self._unset_properties:
+            attributes.pop(name, None)
+
+    def _has_cache_changed(self, function: Any, before: _Cache) -> bool:
+        """Return whether a task has added a result to a cache, or modified one that was cached before the run."""
+        info = function.cache_info()
+        if info.misses != before.misses:
+            return True
+        return info.hits != before.hits and self._cache_of(function).results != before.results
+
+    def _forget_imports(self) -> None:
+        """Make the next task import again the job's modules that only tasks import, which no snapshot covers."""
+        for name in sys.modules.keys() - self._imported:
+            if is_local_module(name):
+                del sys.modules[name]
+            else:
+                self._imported.add(name)
+
+    def _check_contents(self, *, large: bool) -> None:
+        for content in self._contents:
+            if content.is_large == large and self._has_changed(content):
+                raise _refusal(content.description)
+
+    def _has_changed(self, content: _Content) -> bool:
+        now = self._own_fingerprint(content.value)
+        # An object that pickles differently each time cannot be compared.
+        return now != content.fingerprint and now == self._own_fingerprint(content.value)
+
+    # --- fingerprints -------------------------------------------------------------------------------------------------
+
+    def _own_fingerprint(self, value: object) -> bytes:
+        """Return the fingerprint of a watched object, without the contents of other watched objects."""
+        self._memo = dict(self._references)
+        del self._memo[id(value)]
+        return self.fingerprint(value)
+
+    def _cache_of(self, function: Any) -> _Cache:
+        info = function.cache_info()
+        results = b""
+        if info.currsize:
+            self._memo = dict(self._references)
+            results = self.fingerprint(gc.get_referents(function))  # A cache has no other access to its results.
+        return _Cache(hits=info.hits, misses=info.misses, results=results)
+
+    def is_own(self, module: str | None) -> bool:
+        return self._snapshot.is_own(module)
+
+    def visit(self, value: Any) -> None:
+        if not self._is_finding_caches:
+            return
+        kind = type(value)
+        if kind is CachedFunction and not self.is_named(value):
+            self._cached_functions.add(value)
+        if kind not in self._cached_properties:
+            self._cached_properties[kind] = _cached_properties(kind)
+        for name in self._cached_properties[kind]:
+            attributes = getattr(value, "__dict__", None)
+            if type(attributes) is dict and name not in attributes:
+                self._unset_properties.append((attributes, name))
+
+    def _of_object(self, value: Any) -> Any:
+        # functools.singledispatch has its cache in a WeakKeyDictionary.
+        if is_generator(value) or _is_mock(value) or type(value) is WeakKeyDictionary:
+            return ("may change",)
+        return super()._of_object(value)
+
+
+_failed_runs: deque[Isolation] = deque(maxlen=_FAILED_RUNS_MAX)
+
+
+def refuse_leftover_state(snapshot: JobSnapshot) -> None:
+    """Raise SpecError if a job would start from what a task of an earlier inline run has left in this process."""
+    for run in _failed_runs:
+        description = run.leftover_in(snapshot)
+        if description is not None:
+            raise SpecError(
+                f"{description} still holds what a task of an earlier inline run or preview left in it; "
+                "run the statement that defines it again"
+            )
+
+
+def _owners_of(snapshot: JobSnapshot) -> list[ModuleType | type]:
+    modules = [sys.modules[name] for name in sorted(snapshot.used)]
+    return [*modules, *snapshot.classes]
+
+
+def _state_of(snapshot: JobSnapshot) -> Iterator[tuple[str, object]]:
+    """Yield a description and an object for everything that can hold state. The last description of an object wins."""
+    yield "an object that one of the job's functions is bound to", snapshot.roots
+    for function in snapshot.functions():
+        name = function.__qualname__
+        for default in (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()):
+            yield f"a default argument of {name}", default
+        for variable, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+            yield f"closure variable {variable!r} of {name}", cell
+    yield from snapshot.described_values()
+
+
+def _describe(variable: _Variable) -> str:
+    if isinstance(variable.owner, type):
+        return f"attribute {variable.name!r} of class {variable.owner.__qualname__}"
+    return f"global {variable.name!r} of {variable.owner.__name__}"
+
+
+def _refusal(description: str) -> SpecError:
+    return SpecError(
+        f"a task changed {description}, which other tasks would not see on a cluster, and it stays changed here; "
+        "keep the state in the instance of a class or in a function with functools.cache, count with counter(), or "
+        "pass reuse_processes=True if the output does not depend on what earlier tasks leave"
+    )
+
+
+def _restore_environment(before: dict[str, str]) -> None:
+    for name in os.environ.keys() - before.keys():
+        del os.environ[name]
+    for name, value in before.items():
+        if os.environ.get(name) != value:
+            os.environ[name] = value
+
+
+def _cached_properties(kind: type) -> list[str]:
+    return [name for base in kind.__mro__ for name, value in vars(base).items() if type(value) is cached_property]
+
+
+def _is_mock(value: object) -> bool:
+    mock = sys.modules.get("unittest.mock")
+    if mock is None:
+        return False
+    if type(value) is FunctionType:  # `create_autospec` wraps its mock in a function.
+        value = vars(value).get("mock")
+    return issubclass(type(value), mock.NonCallableMock)

@@ -1,0 +1,298 @@
+"""Discovery of the local (not installed) modules that must ship with a job.
+
+    functions ──► their modules and imports ──► local modules ──► their imports ──► ...
+
+Imports are found by scanning bytecode, which covers imports inside functions and does not import anything.
+"""
+
+import contextlib
+import dis
+import importlib.util
+import linecache
+import os
+import sys
+from collections.abc import Iterable, Iterator
+from functools import cache, lru_cache
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from itertools import accumulate
+from opcode import opmap
+from types import CodeType, ModuleType
+from typing import Any
+
+import jobrunner
+from jobrunner.engine.shipping.bundle import MAIN_ALIAS, ModuleSource
+from jobrunner.engine.shipping.loading.fingerprint import nested_code
+from jobrunner.engine.shipping.loading.importing import is_installed
+from jobrunner.support.errors import SpecError
+
+MODULES_MAX = 2_000
+_IMPORT = opmap["IMPORT_NAME"]
+# Code that uses one of these names may import any module.
+_DYNAMIC = frozenset({"import_module", "__import__", "iter_modules", "walk_packages"})
+# Code that uses one of these names may treat its imports as optional.
+_GUARDS = frozenset({"ImportError", "ModuleNotFoundError", "Exception", "BaseException", "suppress", "TYPE_CHECKING"})
+
+
+_job_files: set[str] = set()
+
+
+def add_job_file(path: str) -> None:
+    """Ship this file with its jobs, even if it is located among installed packages."""
+    _job_files.add(path)
+
+
+def find_modules(
+    names: Iterable[str], codes: Iterable[CodeType], optional: Iterable[str]
+) -> tuple[list[ModuleSource], list[str]]:
+    """Return the local modules that these modules and functions depend on, and the names of installed dependencies.
+
+    Packages imported only by the `optional` modules, such as the submitting script, are not required on workers.
+    Raises SpecError if there are more than MODULES_MAX local modules.
+    """
+    search = _ModuleSearch()
+    for name in names:
+        search.need(name)
+    search.scan(codes, package="")
+    search.finish()
+    installed = set(search.installed)
+    for name in optional:
+        if name == "__main__":
+            search.add_main()
+        else:
+            search.need(name)
+    modules = search.finish()
+    return modules, sorted(name for name in installed if _is_installed_here(name))
+
+
+def is_local_module(name: str) -> bool:
+    """Return True if the module is already imported and is not part of an installed package."""
+    spec = _loaded_spec(name)
+    return spec is not None and _is_local(spec)
+
+
+def has_made_up_name(name: str) -> bool:
+    """Return True if a program has loaded the module's file under another name, as Airflow does with a DAG's file."""
+    spec = _loaded_spec(name)
+    if spec is None or not spec.has_location or spec.origin is None or spec.origin in _job_files:
+        return False
+    file_name = os.path.basename(spec.origin).removesuffix(".py")
+    return file_name not in (name.rpartition(".")[2], "__init__")
+
+
+def imported_names(codes: Iterable[CodeType], package: str) -> Iterator[str]:
+    """Yield the names of all modules that this code may import, resolving relative imports against `package`."""
+    for code in codes:
+        if not _DYNAMIC.isdisjoint(code.co_names):
+            yield from _loaded()
+        for name, members in _imports(code, package):
+            yield from accumulate(name.split("."), "{}.{}".format)
+            yield from (f"{name}.{member}" for member in members)
+
+
+def code_of_unimported(name: str) -> tuple[Iterable[CodeType], str]:
+    """Return the code objects of a local module that has not been imported, and its package name."""
+    with contextlib.suppress(OSError, SyntaxError, ValueError):
+        spec = _ModuleSearch()._spec(name)
+        if spec is not None and spec.has_location and spec.origin:
+            with open(spec.origin, "rb") as file:
+                return nested_code(compile(file.read(), spec.origin, "exec", dont_inherit=True)), spec.parent or ""
+    return (), ""
+
+
+class _ModuleSearch:
+    def __init__(self) -> None:
+        self._found: dict[str, ModuleSource] = {}
+        self._unread: list[str] = []
+        self._specs: dict[str, ModuleSpec | None] = {}
+        self._dynamic = False
+        self.installed: set[str] = set()
+
+    def need(self, name: str) -> None:
+        """Add the module `name` and its parent packages, if they are local."""
+        if name in self._found or self._spec(name) is None:
+            return
+        if "." in name:
+            self.need(name.rpartition(".")[0])
+        if len(self._found) == MODULES_MAX:
+            raise SpecError(
+                f"the job's functions import more than {MODULES_MAX} modules that are not installed, {name!r} among "
+                "them: install the largest packages (pip install), here and on the workers"
+            )
+        self._found[name] = ModuleSource(name, "")
+        self._unread.append(name)
+
+    def add_main(self) -> None:
+        """Add the running script."""
+        main = sys.modules["__main__"]
+        file = str(main.__file__)
+        try:
+            with open(file, "rb") as opened:
+                source = opened.read()
+        except OSError:
+            source = "".join(linecache.getlines(file)).encode()
+        self._found[MAIN_ALIAS] = ModuleSource(MAIN_ALIAS, file, source, was_imported=True)
+        if main.__package__:
+            self.need(main.__package__)
+        self.scan(_compiled(source, file), package=main.__package__ or "")
+
+    def scan(self, codes: Iterable[CodeType], *, package: str) -> None:
+        """Add the modules that `codes` import, resolving relative imports against `package`."""
+        for code in codes:
+            if not self._dynamic and not _DYNAMIC.isdisjoint(code.co_names):
+                self._dynamic = True
+                for name in _loaded():
+                    self.need(name)
+            for name, members in _imports(code, package):
+                self.need(name)
+                if self._spec(name) is not None:
+                    for member in members:  # A member may be a module.
+                        self.need(f"{name}.{member}")
+                elif _GUARDS.isdisjoint(code.co_names):
+                    self.installed.add(name.partition(".")[0])
+
+    def finish(self) -> list[ModuleSource]:
+        """Read the added modules, follow their imports transitively, and return all modules found."""
+        while self._unread:
+            name = self._unread.pop()
+            spec = self._spec(name)
+            assert spec is not None, name
+            if spec.submodule_search_locations is None:
+                search = None
+                package = name.rpartition(".")[0]
+            else:
+                search = [*spec.submodule_search_locations]
+                package = name
+            if not spec.has_location:
+                self._found[name] = ModuleSource(name, "", search=search)
+                continue
+            assert spec.origin is not None, name
+            loader: Any = spec.loader
+            if not hasattr(loader, "get_code"):  # The pytest loader provides neither source nor code.
+                loader = SourceFileLoader(name, spec.origin)
+            source = loader.get_data(spec.origin)
+            self._found[name] = ModuleSource(
+                name=name, file=spec.origin, source=source, search=search, was_imported=name in sys.modules
+            )
+            self.scan(_compiled(source, spec.origin), package=package)
+        return [self._found[name] for name in sorted(self._found)]
+
+    def _spec(self, name: str) -> ModuleSpec | None:
+        """Return the spec of a local module, or None for any other name."""
+        if name not in self._specs:
+            if name in sys.modules:
+                spec = _loaded_spec(name)
+            else:
+                spec = self._find(name)
+            if spec is not None and _is_local(spec):
+                self._specs[name] = spec
+            else:
+                self._specs[name] = None
+        return self._specs[name]
+
+    def _find(self, name: str) -> ModuleSpec | None:
+        """Find a module's spec without importing its parent packages."""
+        above = name.rpartition(".")[0]
+        if not above:
+            if name in sys.stdlib_module_names:
+                return None
+            return importlib.util.find_spec(name)
+        package = self._spec(above)
+        if package is None or package.submodule_search_locations is None:
+            return None
+        return PathFinder.find_spec(name, package.submodule_search_locations)
+
+
+def _is_installed_here(name: str) -> bool:
+    """Return True if `name` is a third-party top-level module installed here, and hence required on workers."""
+    if name in sys.stdlib_module_names or name == jobrunner.__name__:
+        return False
+    return name in sys.modules or importlib.util.find_spec(name) is not None
+
+
+def _loaded() -> list[str]:
+    """Return the names of the local modules that this process has imported."""
+    specs = ((name, _loaded_spec(name)) for name in list(sys.modules))
+    return [name for name, spec in specs if spec is not None and _is_local(spec)]
+
+
+def _loaded_spec(name: str) -> ModuleSpec | None:
+    """Return the spec of the imported module `name`, or None for `__main__` and module aliases."""
+    module = sys.modules.get(name)
+    if not isinstance(module, ModuleType):
+        return None
+    spec = module.__dict__.get("__spec__")  # getattr would trigger the import of a lazy module.
+    if isinstance(spec, ModuleSpec) and spec.name == name:
+        return spec
+    return None
+
+
+def _is_local(spec: ModuleSpec) -> bool:
+    """Return True for a Python source file, or a directory of such files, that is not installed."""
+    if spec.has_location:
+        file = spec.origin or ""
+        if not file.endswith(".py"):
+            return False
+    elif spec.submodule_search_locations:
+        file = os.path.join(next(iter(spec.submodule_search_locations)), "")
+    else:
+        return False
+    if file in _job_files:
+        return True
+    if is_installed(file):
+        return False
+    root = import_root(spec.name, file, is_package=spec.submodule_search_locations is not None)
+    return not _has_packages(root)
+
+
+def import_root(name: str, file: str, *, is_package: bool) -> str:
+    """Return the entry of sys.path under which the module `name` is found in `file`."""
+    root = os.path.dirname(file)
+    for _ in range(name.count(".")):
+        root = os.path.dirname(root)
+    if is_package:
+        return os.path.dirname(root)
+    return root
+
+
+@cache
+def _has_packages(directory: str) -> bool:
+    """Return True if pip has installed packages in this directory, as `pip install --target` does."""
+    try:
+        return any(name.endswith(".dist-info") for name in os.listdir(directory))
+    except OSError:  # The path is inside an archive.
+        return False
+
+
+@lru_cache(maxsize=4 * MODULES_MAX)  # Code objects compare by value, so a modified file misses the cache.
+def _import_statements(code: CodeType) -> list[tuple[int, str, tuple[str, ...]]]:
+    """Return the number of leading dots, the module name and the imported names of each import."""
+    instructions = [one for one in dis.get_instructions(code) if one.opcode != dis.EXTENDED_ARG]
+    statements = []
+    for number, instruction in enumerate(instructions):
+        if instruction.opcode == _IMPORT:
+            level, members = (one.argval for one in instructions[number - 2 : number])
+            statements.append((level, instruction.argval, members or ()))
+    return statements
+
+
+def _imports(code: CodeType, package: str) -> Iterator[tuple[str, tuple[str, ...]]]:
+    """Yield (module name, imported names) for each import in a code object."""
+    if _IMPORT not in code.co_code[::2]:
+        return
+    for level, name, members in _import_statements(code):
+        if not level:
+            yield name, members
+        elif package:
+            above = package.rsplit(".", level - 1)[0]
+            absolute = f"{above}.{name}".rstrip(".")  # In `from . import x`, the name is empty.
+            yield absolute, members
+
+
+@lru_cache(maxsize=MODULES_MAX)  # Each job visits its modules in the same order, so a smaller cache would never hit.
+def _compiled(source: bytes, file: str) -> Iterable[CodeType]:
+    """Return the module's code objects that contain imports."""
+    try:
+        codes = nested_code(compile(source, file, "exec", dont_inherit=True))
+    except (SyntaxError, ValueError):  # Importing the module in a task raises the same error.
+        return []
+    return [code for code in codes if _IMPORT in code.co_code[::2] or not _DYNAMIC.isdisjoint(code.co_names)]

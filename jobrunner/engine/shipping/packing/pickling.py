@@ -1,0 +1,204 @@
+"""Serialization of a job's functions and their dependencies into a code bundle.
+
+Local modules ship as source, so workers run the submitted code even if the files change later. `snapshot.py` adds the
+values that the functions can reach. Installed packages are imported from the worker's own environment.
+"""
+
+import contextlib
+import inspect
+import linecache
+import os
+import sys
+from collections.abc import Iterable, Iterator
+from types import CodeType
+from typing import Any
+
+import msgspec
+
+from jobrunner.data.formats.registry import is_built_in
+from jobrunner.data.storage.blobs import Spools
+from jobrunner.engine.functions.random_numbers import advance_generators
+from jobrunner.engine.graph.stages import JobGraph
+from jobrunner.engine.shipping.bundle import (
+    Bundle,
+    JobFunctions,
+    ModuleSource,
+    Requirements,
+    SideFile,
+    pack_code,
+    pickle_code,
+)
+from jobrunner.engine.shipping.loading.importing import is_installed
+from jobrunner.engine.shipping.packing.isolation import refuse_leftover_state
+from jobrunner.engine.shipping.packing.local_modules import find_modules, import_root
+from jobrunner.engine.shipping.packing.snapshot import JobSnapshot
+from jobrunner.engine.shipping.packing.table_writes import refuse_table_writes
+from jobrunner.support.errors import SpecError
+
+_FILES_SHARE = 16  # Side files take at most 1/16 of the bundle's limit. Those that do not fit become a large blob.
+_VALUES_BYTES_MIN = 1 << 16  # Minimum budget for values, so that an oversized bundle is blamed on its files.
+
+
+def pack_job(
+    job: JobGraph, spools: Spools | None = None, *, snapshot: JobSnapshot | None = None, bytes_max: int = 1 << 30
+) -> bytes:
+    """Serialize the job's functions and everything they ship with. Large side files are added to `spools`.
+
+    The job's global random generators are advanced afterwards, so that its next run gets different numbers.
+    Raises SpecError naming any unpicklable function or global, or code that exceeds `bytes_max`.
+    """
+    snapshot = snapshot or snapshot_of(job)
+    packed = pack_snapshot(job, snapshot, spools or Spools(sys.maxsize), bytes_max=bytes_max)
+    advance_generators(snapshot.values())
+    return packed
+
+
+def snapshot_of(job: JobGraph) -> JobSnapshot:
+    return JobSnapshot(shipped_functions(job), job.module)
+
+
+def pack_snapshot(job: JobGraph, snapshot: JobSnapshot, spools: Spools, *, bytes_max: int) -> bytes:
+    """Serialize a job as `pack_job` does, without side effects."""
+    if not job.keeps_processes:  # Such a job declares that its output does not depend on what earlier tasks leave.
+        refuse_leftover_state(snapshot)
+    imported = [name for name, module in snapshot.modules.items() if module.is_importable]
+    modules, installed = find_modules([name for name in imported if name in snapshot.used], snapshot.codes, imported)
+    refuse_table_writes([module for module in modules if _is_run(module, snapshot)], imported)
+    python = f"{sys.version_info.major}.{sys.version_info.minor}"
+    files = _side_files(job, spools, bytes_max // _FILES_SHARE)
+    requirements = _requirements(job)
+    texts = _function_sources(snapshot.codes, modules)
+    bundle = Bundle(
+        pickled=b"",
+        sys_path=_sys_path(job),
+        python=python,
+        modules=modules,
+        texts=texts,
+        files=files,
+        requirements=requirements,
+        installed=installed,
+        reuse_processes=job.keeps_processes,
+    )
+    sizes = {module.name: len(module.source) for module in modules}
+    sizes |= {file.name: len(file.data) for file in files}
+    if requirements:
+        sizes |= {package.name: len(package.data) for package in requirements.packages}
+    taken = sum(sizes.values()) + sum(map(len, texts.values()))
+    if taken > bytes_max // 16:  # Compress an extra time only if the exact size may matter.
+        taken = len(pack_code(bundle))
+    try:
+        pickled = snapshot.pickle(max(_VALUES_BYTES_MIN, (bytes_max - taken) * 63 // 64))
+    except SpecError:
+        raise
+    except Exception as error:  # Pickling runs user-defined __reduce__ and __getstate__ methods.
+        raise _unpicklable(job, error) from error
+    packed = pack_code(msgspec.structs.replace(bundle, pickled=pickled))
+    if len(packed) > bytes_max and sum(sizes.values()) > len(pickled):
+        largest = sorted(sizes, key=lambda name: sizes[name], reverse=True)[:3]
+        named = ", ".join(f"{name} of {sizes[name] / (1 << 20):.1f} MiB" for name in largest)
+        allowed = f"{bytes_max} bytes of modules and packages, compressed (limits.job_bytes_max)"
+        raise SpecError(f"the job ships {len(packed)} bytes, mostly in {named}; allowed: {allowed}")
+    return packed
+
+
+def _is_run(module: ModuleSource, snapshot: JobSnapshot) -> bool:
+    """Return False for a module that starts empty on workers, because its top level submits the job."""
+    saved = snapshot.modules.get(module.name)
+    return saved is None or saved.is_importable
+
+
+def _side_files(job: JobGraph, spools: Spools, bytes_max: int) -> list[SideFile]:
+    if not (job.files or job.archives):
+        return []
+    from jobrunner.engine.shipping.packing.side_files import read_side_files
+
+    return read_side_files(job, spools, bytes_max=bytes_max)
+
+
+def _requirements(job: JobGraph) -> Requirements | None:
+    if not job.requirements:
+        return None
+    from jobrunner.engine.shipping.packing.side_files import read_requirements
+
+    return read_requirements(job)
+
+
+def _function_sources(codes: Iterable[CodeType], modules: list[ModuleSource]) -> dict[str, str]:
+    """Return the source of functions defined outside the job's modules, such as in notebook cells, for tracebacks."""
+    known = {module.file for module in modules}
+    files = {code.co_filename for code in codes}
+    texts = {file: "".join(linecache.getlines(file)) for file in sorted(files - known) if not is_installed(file)}
+    return {file: text for file, text in texts.items() if text}
+
+
+def shipped_functions(job: JobGraph) -> JobFunctions:
+    """Return the part of the graph that is pickled. It has no URL or label, so runs on other data share their code."""
+    return JobFunctions({stage.name: stage.functions for stage in job.stages}, _custom_formats(job))
+
+
+def _custom_formats(job: JobGraph) -> dict[int | str, Any]:
+    """Return the formats that ship with the job, by source index or output name."""
+    formats: dict[int | str, Any] = {index: source.format for index, source in enumerate(job.sources)}
+    formats.update(job.outputs.items())
+    formats.update(job.named_outputs.items())
+    return {key: format for key, format in formats.items() if not is_built_in(format)}
+
+
+def _functions(job: JobGraph) -> Iterator[tuple[str, Any]]:
+    """Yield (argument name, function) for each function and custom format of the job."""
+    for stage in job.stages:
+        yield from stage.functions.by_role()
+    for key, format in _custom_formats(job).items():
+        yield "input_format" if isinstance(key, int) else "output_format", format
+
+
+def _sys_path(job: JobGraph) -> list[str]:
+    """Return the directories that workers prepend to sys.path: the script's and the functions' import roots."""
+    paths = [os.path.abspath(path) for path in sys.path[:1]]
+    for _, function in _functions(job):
+        module = sys.modules.get(getattr(function, "__module__", None) or "")
+        file = getattr(module, "__file__", None)
+        if module is None or file is None or module.__name__ == "__main__":
+            continue
+        is_package = os.path.basename(file) == "__init__.py"
+        paths.append(import_root(module.__name__, os.path.abspath(file), is_package=is_package))
+    installed = {os.path.abspath(path) for path in sys.path if path.endswith(("site-packages", "dist-packages"))}
+    return [path for path in dict.fromkeys(paths) if path not in installed and os.path.isdir(path)]
+
+
+def _unpicklable(job: JobGraph, error: Exception) -> SpecError:
+    """Return an error that names the unpicklable function and the variable responsible."""
+    from jobrunner.engine.functions.user_function import function_name
+
+    for key, function in _functions(job):
+        reason = _pickling_error(function)
+        if reason is None:
+            continue
+        culprit = next((name for name, value in _variables(function) if _pickling_error(value) is not None), None)
+        detail = ""
+        if culprit:
+            detail = f" (it refers to {culprit!r})"
+        what = "function"
+        if key.endswith("_format"):
+            what = "format"
+        name = function_name(function)
+        return SpecError(f"{key}: {what} {name} cannot be sent to workers{detail}: {reason}", function=name)
+    return SpecError(f"the job's functions cannot be sent to workers: {type(error).__name__}: {error}")
+
+
+def _pickling_error(value: object) -> str | None:
+    """Return why `value` cannot be pickled, or None if it can."""
+    try:
+        pickle_code(value)
+    except Exception as error:
+        return " ".join(f"{type(error).__name__}: {error}".split())
+    return None
+
+
+def _variables(function: Any) -> Iterator[tuple[str, object]]:
+    """Yield (name, value) for a function's globals and closure variables, or for an object's attributes."""
+    with contextlib.suppress(TypeError, ValueError):
+        variables = inspect.getclosurevars(function)
+        yield from {**variables.globals, **variables.nonlocals}.items()
+        return
+    yield from getattr(function, "__dict__", {}).items()

@@ -1,0 +1,183 @@
+"""Loading of the files that ship with a job: `Job.files`, `Job.archives` and `Job.requirements`."""
+
+import inspect
+import os
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from itertools import accumulate
+from pathlib import Path
+
+import msgspec
+
+from jobrunner.data.storage.blobs import CHUNK_BYTES, Spools
+from jobrunner.data.storage.filesystem import raise_unless_absent
+from jobrunner.engine.graph.stages import JobGraph
+from jobrunner.engine.shipping.bundle import Requirements, SideFile
+from jobrunner.support.errors import SpecError
+from jobrunner.support.extras import NOT_ON_PYPI, is_jobrunner
+
+_PACKAGE = Path(os.path.abspath(__file__)).parents[3]
+_ARCHIVES = (".zip", ".jar", ".tar", ".tgz", ".tar.gz", ".tar.bz2", ".tar.xz")
+_NESTED = re.compile(r"(?:-r|--requirement)[ =]*(.+)")
+_LOCAL = re.compile(r"(?:file://)?([^:]+\.(?:whl|tar\.gz|zip))(\[.*\])?")  # A built package with optional extras.
+_DEPTH_MAX = 20
+
+
+class _Found(msgspec.Struct, frozen=True):
+    key: str  # The argument of Job that names it.
+    path: str
+    size: int
+
+
+def read_side_files(job: JobGraph, spools: Spools, *, bytes_max: int) -> list[SideFile]:
+    """Read the job's files and archives, each under the name that tasks use to open it. Raises SpecError.
+
+    The smallest ones, up to `bytes_max` in total, are returned with their content. The others are streamed to a blob.
+    """
+    found = _find_files(job)
+    by_size = sorted(found, key=lambda name: found[name].size)
+    totals = accumulate(found[name].size for name in by_size)
+    large = sorted(name for name, total in zip(by_size, totals, strict=True) if total > bytes_max)
+    references = {}
+    if large:
+        largest = found[by_size[-1]]
+        spools.check_room(f"{largest.key}: {largest.path}", sum(found[name].size for name in large))
+        spool = spools.create("<files>")
+        offsets = {name: spool.append(_chunks(found[name])) for name in large}
+        spool.finish()
+        references = {name: spool.reference(offsets[name]) for name in large}
+    return [
+        SideFile(
+            name=name,
+            data=references.get(name) or b"".join(_chunks(file)),
+            archive=file.key == "archives",
+            executable=os.access(file.path, os.X_OK),
+            is_stored=name in references,
+        )
+        for name, file in found.items()
+    ]
+
+
+def _find_files(job: JobGraph) -> dict[str, _Found]:
+    """Return the job's files and archives by their names in tasks."""
+    home = directory_of(job)
+    found: dict[str, _Found] = {}
+    for key, paths in (("files", job.files), ("archives", job.archives)):
+        for given in [os.fspath(path) for path in paths]:
+            top, top_name = _split(key, given, home)
+            if key == "archives" and not (os.path.isfile(top) and top.lower().endswith(_ARCHIVES)):
+                raise SpecError(f"{key}: found {given!r}, allowed: one of {', '.join(_ARCHIVES)}")
+            for path, name in _tree(top, top_name):
+                if name in found:
+                    raise SpecError(f"{key}: found two named {name!r}, allowed: one; rename one with PATH#NAME")
+                with _read_errors(key, path):
+                    found[name] = _Found(key, path, os.path.getsize(path))
+    return found
+
+
+def _chunks(file: _Found) -> Iterator[bytes]:
+    with _read_errors(file.key, file.path), open(file.path, "rb") as opened:
+        yield from iter(lambda: opened.read(CHUNK_BYTES), b"")
+
+
+@contextmanager
+def _read_errors(key: str, path: str) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise SpecError(f"{key}: {path} cannot be read: {error.strerror}") from error
+
+
+def _split(key: str, given: str, home: str | None) -> tuple[str, str]:
+    """Parse PATH or PATH#NAME into (path, name)."""
+    if "#" in given and not os.path.exists(given):
+        path, _, name = given.rpartition("#")
+    else:
+        path = given
+        name = ""
+    if "://" in path:
+        raise SpecError(f"{key}: found {path!r}, allowed: local files; open URLs in the function instead")
+    candidates = dict.fromkeys(os.path.join(base, path) for base in (os.getcwd(), home) if base is not None)
+    files = [file for file in candidates if os.path.exists(file)]
+    if not files:
+        raise SpecError(f"{key}: found {path!r}, but there is no such file" + (f", nor in {home}" if home else ""))
+    if len(files) > 1 and not os.path.samefile(*files):
+        raise SpecError(f"{key}: found {path!r} both here and next to the job file, allowed: one; use an absolute path")
+    name = name or os.path.basename(os.path.abspath(path))
+    if os.path.isabs(name) or ".." in name.split("/") or not name:
+        raise SpecError(f"{key}: found the name {name!r}, allowed: a relative path without ..")
+    return files[0], os.path.normpath(name)
+
+
+def _tree(path: str, name: str) -> Iterator[tuple[str, str]]:
+    """Yield (path, name in the task) for a file, or for each file under a directory."""
+    if not os.path.isdir(path):
+        yield path, name
+        return
+    for directory, _, files in os.walk(path, onerror=raise_unless_absent):
+        inner = os.path.normpath(os.path.join(name, os.path.relpath(directory, path)))
+        yield from ((os.path.join(directory, file), os.path.join(inner, file)) for file in sorted(files))
+
+
+def directory_of(job: JobGraph) -> str | None:
+    """Return the directory of the file that defines the first of the user's functions that has a file, or None."""
+    for function in job.user_functions():
+        definition = inspect.unwrap(function)
+        if not (inspect.isroutine(definition) or isinstance(definition, type)):
+            definition = type(definition)
+        try:
+            file = os.path.abspath(inspect.getfile(definition))
+        except (TypeError, OSError):  # The function is a built-in or was defined interactively.
+            continue
+        if os.path.isfile(file) and not Path(file).is_relative_to(_PACKAGE):
+            return os.path.dirname(file)
+    return None
+
+
+def read_requirements(job: JobGraph) -> Requirements:
+    """Read `Job.requirements`, following `-r` includes.
+
+    Local package files ship with the job. Raises SpecError for a missing file, or for a source directory, which workers
+    cannot access.
+    """
+    packages: dict[str, SideFile] = {}
+    if isinstance(job.requirements, str | os.PathLike):
+        lines = _lines_of(Path(job.requirements), packages, _DEPTH_MAX)
+    else:
+        lines = _resolved(job.requirements, Path.cwd(), packages, _DEPTH_MAX)
+    return Requirements("\n".join(lines), list(packages.values()))
+
+
+def _lines_of(file: Path, packages: dict[str, SideFile], depth: int) -> Iterator[str]:
+    try:
+        text = file.read_text("utf-8")
+    except (OSError, UnicodeDecodeError) as error:
+        raise SpecError(f"requirements: {file} cannot be read: {getattr(error, 'strerror', None) or error}") from error
+    if not depth:
+        raise SpecError(f"requirements: {file} is nested in more than {_DEPTH_MAX} levels of -r includes")
+    yield from _resolved(text.replace("\\\n", " ").splitlines(), file.parent, packages, depth)
+
+
+def _resolved(lines: Sequence[str], home: Path, packages: dict[str, SideFile], depth: int) -> Iterator[str]:
+    """Yield the requirement lines for workers, and add local package files to `packages`."""
+    for line in lines:
+        line = re.sub(r"(^|\s+)#.*", "", line).strip()
+        if nested := _NESTED.fullmatch(line):
+            yield from _lines_of(home / nested[1], packages, depth - 1)
+        elif local := _LOCAL.fullmatch(line):
+            file = next((file for file in (Path(local[1]), home / local[1]) if file.is_file()), None)
+            if file is None:
+                raise SpecError(f"requirements: found {line!r}, but there is no such file")
+            packages[file.name] = SideFile(file.name, file.read_bytes())
+            yield f"./{file.name}{local[2] or ''}"
+        elif line.startswith(("-e", "--editable", ".", "/")):
+            raise SpecError(
+                f"requirements: found {line!r}, allowed: package names, URLs and built packages (pip wheel); "
+                "modules that the job imports from source directories are shipped automatically"
+            )
+        elif is_jobrunner(line):  # Workers already have it.
+            if "[" in line:
+                raise SpecError(f"requirements: found {line!r}, allowed: the libraries of those extras; {NOT_ON_PYPI}")
+        elif line:
+            yield line

@@ -1,0 +1,614 @@
+"""Capture of the values that a job's functions can reach in the submitter. See also `shipping/loading/restore.py`.
+
+    stages ─► the job's functions and classes ─► the globals and attributes they use ─► functions in those ─► ...
+
+Workers import the job's modules, but the submitter may have modified a global after import, or computed it from a file
+that workers lack. Each value is therefore fingerprinted, and also pickled in case the worker's copy differs. Oversized
+and unpicklable values get only a fingerprint.
+"""
+
+import ast
+import contextlib
+import io
+import linecache
+import logging
+import os
+import re
+import sys
+import zlib
+from collections.abc import Iterable, Iterator, Mapping
+from enum import Enum, EnumType
+from functools import lru_cache
+from types import (
+    CellType,
+    CodeType,
+    FrameType,
+    FunctionType,
+    GetSetDescriptorType,
+    MemberDescriptorType,
+    ModuleType,
+)
+from typing import Any
+
+import cloudpickle
+import msgspec
+
+from jobrunner.engine.functions.random_numbers import global_generator, global_generator_name
+from jobrunner.engine.graph.stages import FrontEnd
+from jobrunner.engine.shipping.bundle import (
+    CachedFunction,
+    CodePickler,
+    pickle_code,
+    reduce_cached,
+    reduce_validated_call,
+)
+from jobrunner.engine.shipping.loading import restore
+from jobrunner.engine.shipping.loading.fingerprint import (
+    ATOMS,
+    Fingerprinter,
+    global_names,
+    has_foreign_metaclass,
+    is_large_atom,
+    look_up,
+    module_of_globals,
+    nested_code,
+    operations,
+    reduce_environment,
+)
+from jobrunner.engine.shipping.loading.importing import is_main_guard, parse_module
+from jobrunner.engine.shipping.loading.process_settings import read_settings, read_variables
+from jobrunner.engine.shipping.loading.restore import Place
+from jobrunner.engine.shipping.packing.local_modules import (
+    code_of_unimported,
+    has_made_up_name,
+    imported_names,
+    is_local_module,
+)
+from jobrunner.support.errors import SpecError
+
+READS_ANY_ATTRIBUTE = frozenset(
+    {"getattr", "hasattr", "vars", "dir", "__dict__", "attrgetter", "methodcaller", "getmembers"}
+)
+_READS_ANY_GLOBAL = frozenset({"globals", "eval", "exec", "__globals__", "modules"})
+_READS_GLOBALS_IN_TEXT = frozenset({"query", "sql", "execute"})  # pandas and DuckDB resolve globals in query strings.
+_NAME_IN_TEXT = re.compile(r"(?:@|\b(?:from|join)\s+)(\w+)", re.IGNORECASE)
+_METHODS = (FunctionType, staticmethod, classmethod, property)
+_FUNCTION_ATTRIBUTES = ("__name__", "__qualname__", "__module__", "__doc__", "__defaults__", "__kwdefaults__")
+_CHUNK_BYTES = 1 << 20
+
+logger = logging.getLogger(__name__)
+
+
+class ReachedValue(msgspec.Struct, eq=False):
+    """A global or class attribute that the functions can reach."""
+
+    value: object
+    places: list[Place] = msgspec.field(default_factory=list)
+    fingerprint: bytes = b""
+    rank: tuple[bool, int] = (False, 0)  # Orders components before containers, and methods before instances.
+    problem: str = ""
+    is_too_large: bool = False
+    handle: type | None = None
+    code: list[Any] = []  # The functions, classes and modules in it.
+    linked: "ReachedValue | None" = None  # Union-find parent among values that share an object.
+
+    @property
+    def group(self) -> "ReachedValue":
+        one = self
+        while one.linked is not None:
+            one = one.linked
+        return one
+
+
+class JobSnapshot(Fingerprinter):
+    """Everything currently reachable from `roots`. `home` is the module that defined the job; workers import it first.
+
+    `modules` and `classes` hold the job's reachable modules and classes, and `codes` the code objects of its functions.
+    """
+
+    def __init__(self, roots: Any, home: str) -> None:
+        super().__init__()
+        self.modules: dict[str, restore.SavedModule] = {}
+        self.codes: list[CodeType] = []
+        self.used: set[str] = set()  # Modules reachable from the roots, which may exclude `home`.
+        self.roots = roots
+        self.home = home
+        self._reading: ReachedValue | None = None
+        self._holders: dict[int, tuple[object, ReachedValue]] = {}  # Instance id -> first value that contains it.
+        self._scanned: set[str] = set()
+        self._annotations: list[object] = []  # Pickled with their functions, but not compared.
+        self._own: dict[str | None, bool] = {}
+        self._globals: dict[int, list[Place]] = {}  # Value id -> its locations in `modules`.
+        self._values: dict[int, ReachedValue] = {}
+        self._unread: list[ReachedValue] = []
+        self.classes: list[type] = []
+        self._shapes: list[bytes] = []
+        self._functions: dict[int, FunctionType] = {}
+        self.names: dict[str, None] = {}  # Names used by any of the functions.
+        self._assigned: set[str] = set()
+        self._module_values: dict[str, ModuleType] = {}  # Modules whose attributes the functions can read.
+        self._libraries: dict[str, None] = {}  # Likewise, for installed modules.
+        if self.is_own(home):
+            self._add_module(home)
+            self.used.clear()
+        self.fingerprint(roots)
+        self._read_all()
+
+    def is_own(self, module: str | None) -> bool:
+        if module not in self._own:
+            self._own[module] = module in sys.modules and (module == "__main__" or is_local_module(module or ""))
+        return self._own[module]
+
+    # --- reachability ------------------------------------------------------------------------------------------------
+
+    def visit(self, value: Any) -> None:
+        kind = type(value)
+        if self._reading and issubclass(kind, type | ModuleType | FunctionType):
+            self._reading.code.append(value)
+        if issubclass(kind, type):
+            self._add_class(value)
+            return
+        if issubclass(kind, ModuleType):
+            if self.is_own(value.__name__) and sys.modules[value.__name__] is value:
+                self._add_module(value.__name__)
+                self._module_values[value.__name__] = value
+            else:
+                self._libraries[value.__name__] = None
+            return
+        if self._reading and self._has_identity(kind):
+            _, holder = self._holders.setdefault(id(value), (value, self._reading))
+            if holder.group is not self._reading.group:
+                self._reading.group.linked = holder.group
+        if kind is FunctionType and id(value) not in self._functions and not self.is_named(value):
+            self._add_function(value)
+        is_singleton = value is None or (kind is tuple and not value)  # Unrelated globals share such an object.
+        if id(value) not in self._values and not is_singleton:
+            for place in self._globals.get(id(value), ()):
+                self._add_value(value, place)
+
+    def _has_identity(self, kind: type) -> bool:
+        """Return whether the job may compare instances by identity, so that values which share one must stay so."""
+        return kind is object or (self.is_own(kind.__module__) and not issubclass(kind, Enum))
+
+    def _read_all(self) -> None:
+        while True:
+            self._add_module_attributes()
+            self._add_subclasses()
+            if not self._unread and not self._annotations and len(self._shapes) == len(self.classes):
+                return
+            while len(self._shapes) < len(self.classes):
+                kind = self.classes[len(self._shapes)]
+                self._shapes.append(self.shape(kind))
+                self.fingerprint(self._internals(kind))
+            while self._annotations:
+                self.fingerprint(self._annotations.pop())
+            while self._unread:
+                self._reading = self._unread.pop()
+                self._read_value(self._reading)
+            self._reading = None
+
+    def _add_module_attributes(self) -> None:
+        """Add the attributes that the functions may read from the modules that they can reach."""
+        for name, module in list(self._module_values.items()):
+            if READS_ANY_ATTRIBUTE.isdisjoint(self.names):
+                self._add_globals(name, [*self.names, "__getattr__"])
+            else:
+                self._add_globals(name, _public(module))
+
+    def _add_subclasses(self) -> None:
+        if "__subclasses__" not in self.names:
+            return
+        for base in self.classes:  # The list grows, so this also finds the subclasses of subclasses.
+            subclasses: list[type] = type.__subclasses__(base)
+            for subclass in subclasses:
+                self._add_class(subclass)
+
+    def _read_value(self, one: ReachedValue) -> None:
+        one.fingerprint = self.fingerprint(one.value)
+        one.rank = (self.has_own_instance, self.size)
+        one.handle = self.handle
+
+    def _reads_any_global(self, code: CodeType, names: list[str]) -> bool:
+        return not _READS_ANY_GLOBAL.isdisjoint(names)
+
+    def _add_module(self, name: str) -> None:
+        self.used.add(name)
+        if name in self.modules:
+            return
+        module = sys.modules[name]
+        namespace = vars(module)
+        self.modules[name] = restore.SavedModule(
+            name, _is_importable(name), namespace.get("__package__"), namespace.get("__file__")
+        )
+        for key in _public(module):
+            value = namespace[key]
+            self._globals.setdefault(id(value), []).append((name, key))
+            if issubclass(type(value), FrontEnd):
+                for part in value.function_attributes:
+                    self._globals.setdefault(id(getattr(value, part)), []).append((name, f"{key}.{part}"))
+
+    def _add_function(self, function: FunctionType) -> None:
+        self._functions[id(function)] = function
+        code = function.__code__
+        module = module_of_globals(function)
+        if module is not None and not self.is_own(module.__name__):  # A wrapper from a library's decorator.
+            return
+        codes = nested_code(code)
+        self.codes += codes
+        self._annotations.append(_annotations(function))
+        names = [name for _, name in operations(code)]
+        self.names |= dict.fromkeys(names)
+        self._assigned |= {name for operation, name in operations(code) if operation == "STORE_GLOBAL"}
+        self._add_imports(codes, function.__globals__.get("__package__") or "")
+        if module is not None:
+            self._add_module(module.__name__)
+            if self._reads_any_global(code, names):
+                self._add_globals(module.__name__, _public(module))
+            else:
+                self._add_globals(module.__name__, global_names(code))
+            if not _READS_GLOBALS_IN_TEXT.isdisjoint(names):
+                texts = " ".join(const for one in codes for const in one.co_consts if isinstance(const, str))
+                self._add_globals(module.__name__, _NAME_IN_TEXT.findall(texts))
+
+    def _add_imports(self, codes: Iterable[CodeType], package: str) -> None:
+        """Add the job's modules that this code imports, including through modules that only tasks will import."""
+        for name in imported_names(codes, package):
+            if self.is_own(name):
+                self.visit(sys.modules[name])
+            elif name not in sys.modules and name not in self._scanned:
+                self._scanned.add(name)
+                inner, around = code_of_unimported(name)
+                self.names |= {name: None for code in inner for name in code.co_names}
+                self._add_imports(inner, around)
+
+    def _add_globals(self, module: str, names: Iterable[str]) -> None:
+        namespace = vars(sys.modules[module])
+        for name in names:
+            if name in namespace and (not _is_special(name) or name in ("__getattr__", "__version__")):
+                self._add_value(namespace[name], (module, name))
+
+    def _add_value(self, value: object, place: Place) -> None:
+        one = self._values.get(id(value))
+        if one is None:
+            one = self._values[id(value)] = ReachedValue(value)
+            self._unread.append(one)
+        if place not in one.places:
+            one.places.append(place)
+
+    def _add_class(self, kind: type) -> None:
+        if id(kind) in self.class_numbers or self.is_named(kind):
+            return
+        if self.is_own(kind.__module__):
+            self._add_module(kind.__module__)
+        elif kind.__module__ in sys.modules and kind.__module__ not in ("types", "abc"):  # Set by make_dataclass.
+            return
+        for base in (*kind.__bases__, type(kind)):  # Bases get lower numbers, so that workers restore them first.
+            self._add_class(base)
+        number = self.class_numbers[id(kind)] = len(self.classes)
+        self.classes.append(kind)
+        for name, value in vars(kind).items():
+            if _is_ordinary_attribute(kind, name, value):
+                self._add_value(value, (number, name))
+
+    def _internals(self, kind: type) -> dict[str, Any]:
+        """Return the attributes that are needed only to rebuild the class."""
+        _, _, (attributes, _), *_ = _reduce_class(kind)
+        internals = {
+            name: value
+            for name, value in attributes.items()
+            if name != "_abc_impl" and not _is_ordinary_attribute(kind, name, value)
+        }
+        return internals | {"__qualname__": kind.__qualname__}
+
+    # --- pickling ----------------------------------------------------------------------------------------------------
+
+    def pickle(self, bytes_max: int) -> bytes:
+        """Return a pickle that restores the values and loads as the roots. `bytes_max` limits the compressed values.
+
+        Raises SpecError for a value that can be neither shipped nor imported. Errors from pickling the roots propagate.
+        """
+        values = sorted(self._values.values(), key=lambda one: one.rank)
+        try:
+            pickles = self._pickle_values(values, _LimitedBuffer(bytes_max))
+        except Exception:
+            self._mark_skipped(values, bytes_max)
+            pickles = self._pickle_values(values, _LimitedBuffer(sys.maxsize))
+        classes = [self._class_record(number, bytes_max) for number in range(len(self.classes))]
+        numbers = {one: number for number, one in enumerate(values)}
+        records = [self._value_record(one, numbers[one.group]) for one in values]
+        modules = list(self.modules.values())
+        snapshot = restore.SavedJob(
+            modules=modules,
+            submodules=self._submodules(),
+            classes=classes,
+            values=records,
+            pickles=pickles,
+            has_generators=bool(self.generators),
+            settings=read_settings(),
+            variables=read_variables(self.functions()),
+        )
+        return pickle_code(_Call(restore.restore, (msgspec.msgpack.encode(snapshot),)))
+
+    def _value_record(self, one: ReachedValue, group: int) -> restore.SavedValue:
+        name = self._describe(one)
+        _, variable = one.places[0]
+        is_assigned = variable in self._assigned
+        if one.problem and one.handle is not None:
+            kind = f"{one.handle.__module__}.{one.handle.__qualname__}"
+            logger.warning("%s: a %s cannot be sent to workers; tasks use the one created on import", name, kind)
+        is_of_helper = all(isinstance(owner, str) and owner not in (self.home, "__main__") for owner, _ in one.places)
+        may_differ = is_of_helper and not one.is_too_large
+        return restore.SavedValue(
+            name=name,
+            places=one.places,
+            fingerprint=one.fingerprint,
+            problem=one.problem,
+            is_assigned=is_assigned,
+            may_differ=may_differ,
+            group=group,
+        )
+
+    def values(self) -> list[Any]:
+        """Return the globals and class attributes that the roots can reach."""
+        return [one.value for one in self._values.values()]
+
+    def described_values(self) -> list[tuple[str, object]]:
+        """Return each of the `values` with its description, such as "global 'TOTAL' of __main__"."""
+        return [(self._describe(one), one.value) for one in self._values.values()]
+
+    def functions(self) -> list[FunctionType]:
+        """Return the reachable functions that are defined in the job's own modules."""
+        codes = set(self.codes)  # Excludes the wrappers of libraries.
+        return [function for function in self._functions.values() if function.__code__ in codes]
+
+    def _submodules(self) -> list[str]:
+        """Return the submodules that functions may access as attributes, as after `import xml.dom` in another cell."""
+        found = list(self._libraries)
+        for package in found:
+            found += [f"{package}.{name}" for name in self.names if f"{package}.{name}" in sys.modules]
+        return found[len(self._libraries) :]
+
+    def _pickle_values(self, values: list[ReachedValue], sink: "_LimitedBuffer") -> bytes:
+        earlier: dict[int, int] = {}
+        pickler = _SnapshotPickler(sink, self, earlier)
+        for number, one in enumerate(values):
+            if not one.problem:
+                pickler.dump(one.value)
+            earlier[id(one.value)] = number
+        pickler.dump(self.roots)
+        return sink.getvalue()
+
+    def _mark_skipped(self, values: list[ReachedValue], bytes_max: int) -> None:
+        """Mark unpicklable values as skipped, then the largest ones until the rest fit."""
+        earlier: dict[int, int] = {}
+        sizes: dict[ReachedValue, int] = {}
+        too_large = f"it does not fit into limits.job_bytes_max, which leaves {bytes_max} bytes for it, compressed"
+        for number, one in enumerate(values):
+            try:
+                sink = _LimitedBuffer(bytes_max)
+                _SnapshotPickler(sink, self, earlier).dump(one.value)
+                sizes[one] = len(zlib.compress(sink.getvalue(), 1))
+            except _TooLarge:
+                one.problem = too_large
+            except Exception as error:  # Pickling runs user-defined __reduce__ and __getstate__ methods.
+                one.problem = " ".join(f"{type(error).__name__}: {error}".split())
+            earlier[id(one.value)] = number
+        total = sum(sizes.values())
+        for one in sorted(filter(self._may_be_imported, sizes), key=lambda one: -sizes[one]):
+            if total > bytes_max:
+                one.problem = too_large
+                total -= sizes[one]
+        for one in values:
+            one.is_too_large = one.problem == too_large
+            if one.problem and not self._may_be_imported(one):
+                raise SpecError(
+                    f"{self._describe(one)} cannot be sent to workers: {one.problem}; build it in setup(), or at the "
+                    'top level of a file that starts the job only under `if __name__ == "__main__":`'
+                )
+            if one.problem:  # A dict built from a set has a different order in each process.
+                one.fingerprint = self.fingerprint(one.value, is_ordered=False)
+
+    def _may_be_imported(self, one: ReachedValue) -> bool:
+        modules = (self._module_of(owner) for owner, _ in one.places)
+        return any(module is not None and self.modules[module].is_importable for module in modules)
+
+    def _module_of(self, owner: str | int) -> str | None:
+        """Return the module in which a worker finds the owner of a place, or None for a class without a name."""
+        if isinstance(owner, str):
+            return owner
+        place = self._class_place(owner)
+        if place is None:
+            return None
+        module, _ = place
+        return str(module)
+
+    def _class_place(self, number: int) -> Place | None:
+        kind = self.classes[number]
+        if kind.__module__ in self.modules and look_up(sys.modules[kind.__module__], kind.__qualname__) is kind:
+            return kind.__module__, kind.__qualname__
+        return next(iter(self._globals.get(id(kind), ())), None)
+
+    def _class_record(self, number: int, bytes_max: int) -> restore.SavedClass:
+        def pickled(value: object) -> bytes:
+            sink = _LimitedBuffer(bytes_max)
+            _SnapshotPickler(sink, self, {}).dump(value)
+            return sink.getvalue()
+
+        kind = self.classes[number]
+        skeleton = None
+        internals = {}
+        with contextlib.suppress(Exception):  # Workers report the error if they need these pickles.
+            make, arguments = _reduce_class(kind)[:2]
+            internals = {name: pickled(value) for name, value in self._internals(kind).items()}
+            skeleton = pickled(_Call(make, (*arguments[:-2], None, None)))  # Omits cloudpickle's random id.
+        name = f"{kind.__module__}.{kind.__qualname__}"
+        return restore.SavedClass(
+            name=name,
+            place=self._class_place(number),
+            shape=self._shapes[number],
+            skeleton=skeleton,
+            internals=internals,
+        )
+
+    def _describe(self, one: ReachedValue) -> str:
+        owner, name = one.places[0]
+        if isinstance(owner, str):
+            return f"global {name!r} of {owner}"
+        return f"attribute {name!r} of class {self.classes[owner].__qualname__}"
+
+
+class _Call:
+    """An object that unpickles as the result of a function call."""
+
+    def __init__(self, function: object, arguments: tuple[object, ...]) -> None:
+        self._call = function, arguments
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return self._call
+
+
+class _SnapshotPickler(CodePickler):
+    """A pickler that stores the job's modules, classes and `earlier` values by reference."""
+
+    def __init__(self, file: io.BytesIO, snapshot: JobSnapshot, earlier: Mapping[int, int]) -> None:
+        super().__init__(file)
+        self._snapshot = snapshot
+        self._earlier = earlier
+
+    def persistent_id(self, value: Any) -> tuple[str, int | str] | None:
+        kind = type(value)
+        if kind in ATOMS and not is_large_atom(value):
+            return None
+        if id(value) in self._snapshot.class_numbers:
+            return "class", self._snapshot.class_numbers[id(value)]
+        if kind is ModuleType and value.__name__ in self._snapshot.modules and sys.modules[value.__name__] is value:
+            return "module", value.__name__
+        if id(value) in self._earlier:
+            return ("value", self._earlier[id(value)])
+        return None
+
+    def reducer_override(self, value: Any) -> Any:
+        kind = type(value)
+        snapshot = self._snapshot
+        if kind is FunctionType and not snapshot.is_named(value):
+            module = module_of_globals(value)
+            if module is None or module.__name__ not in snapshot.modules:
+                return self._dynamic_function_reduce(value)
+            attributes = {name: getattr(value, name) for name in (*_FUNCTION_ATTRIBUTES, "__dict__")}
+            attributes["__annotations__"] = _annotations(value)
+            arguments = value.__code__, module, value.__closure__
+            return restore.make_function, arguments, attributes, None, None, restore.set_attributes
+        if kind is CellType:  # Filled after creation, to support shared and recursive closures.
+            with contextlib.suppress(ValueError):
+                return restore.make_cell, (), {"cell_contents": value.cell_contents}, None, None, restore.set_attributes
+            return restore.make_cell, ()
+        if kind is CachedFunction and not snapshot.is_named(value):
+            return reduce_cached(value)
+        if value is os.environ:
+            return reduce_environment(value)
+        if name := global_generator_name(value):
+            return global_generator, (name,)
+        return reduce_validated_call(value) or super().reducer_override(value)
+
+
+class _TooLarge(Exception):
+    pass
+
+
+class _LimitedBuffer(io.BytesIO):
+    """A buffer that raises _TooLarge once its compressed size exceeds `bytes_max`."""
+
+    def __init__(self, bytes_max: int) -> None:
+        super().__init__()
+        self._bytes_max = bytes_max
+        self._compressor: zlib._Compress | None = None
+        self._compressed = 0
+
+    def write(self, data: Any) -> int:
+        if hasattr(data, "raw"):
+            view = data.raw()
+        else:
+            view = memoryview(data)
+        for start in range(0, len(view), _CHUNK_BYTES):
+            chunk = view[start : start + _CHUNK_BYTES]
+            super().write(chunk)
+            if self._compressor is None and self.tell() > self._bytes_max:
+                self._compressor = zlib.compressobj(1)
+                chunk = self.getvalue()  # Compression starts only now, so it must catch up.
+            if self._compressor is not None:
+                self._compressed += len(self._compressor.compress(chunk) + self._compressor.flush(zlib.Z_SYNC_FLUSH))
+                if self._compressed > self._bytes_max:
+                    raise _TooLarge
+        return len(view)
+
+
+def _reduce_class(kind: type) -> Any:
+    return cloudpickle.cloudpickle._dynamic_class_reduce(kind)
+
+
+def _annotations(function: FunctionType) -> dict[str, object]:
+    try:
+        return function.__annotations__
+    except Exception:  # Python 3.14 evaluates annotations here, and they may use TYPE_CHECKING-only names.
+        return {}
+
+
+def _is_special(name: str) -> bool:
+    return name.startswith("__") and name.endswith("__")
+
+
+def _public(module: ModuleType) -> list[str]:
+    return [name for name in list(vars(module)) if isinstance(name, str) and not _is_special(name)]
+
+
+def _is_ordinary_attribute(kind: type, name: str, value: object) -> bool:
+    """Return False for class attributes that are internal to Python or to a metaclass."""
+    if isinstance(value, _METHODS):
+        return name not in ("__annotate__", "__annotate_func__", "__dict__", "_new_member_", "__new_member__")
+    if _is_special(name) or name == "_abc_impl" or isinstance(value, MemberDescriptorType | GetSetDescriptorType):
+        return False
+    if isinstance(kind, EnumType):
+        return not name.startswith("_") and name not in kind.__members__
+    is_plain = type(value) in ATOMS or type(value) in (tuple, list, dict, set, frozenset)
+    return not has_foreign_metaclass(kind) or (is_plain and not name.startswith("_"))
+
+
+def _is_importable(name: str) -> bool:
+    """Return whether a worker can import the module without executing the line that submits this job."""
+    namespace = vars(sys.modules[name])
+    if has_made_up_name(name) and any(frame.f_globals is namespace for frame in _running_frames()):
+        return False  # Its top level may work only inside the program that has loaded it and called it.
+    if name != "__main__" and not getattr(namespace["__spec__"], "_initializing", False):
+        return True
+    file = namespace.get("__file__")
+    if isinstance(file, str):
+        guards = _guarded_lines("".join(linecache.getlines(file)))
+    else:
+        guards = []
+    for frame in _running_frames():
+        if frame.f_globals is namespace and frame.f_code.co_name == "<module>":
+            return frame.f_code.co_filename == file and any(frame.f_lineno in lines for lines in guards)
+    return bool(guards)
+
+
+def _running_frames() -> Iterator[FrameType]:
+    """Yield the frames of all threads."""
+    for innermost in sys._current_frames().values():
+        frame: FrameType | None = innermost
+        while frame is not None:
+            yield frame
+            frame = frame.f_back
+
+
+@lru_cache(maxsize=8)
+def _guarded_lines(source: str) -> list[range]:
+    """Return the lines of each `if __name__ == "__main__":` block."""
+    try:
+        statements = parse_module(source).body
+    except SyntaxError:
+        return []
+    return [
+        range(one.lineno, (one.body[-1].end_lineno or 0) + 1)
+        for one in statements
+        if isinstance(one, ast.If) and is_main_guard(one)
+    ]

@@ -1,0 +1,141 @@
+"""Refusal of a job whose modules write a table at their top level, which every worker's import would repeat.
+
+A worker protects files from Python code (see `shipping/loading/importing.py`), but libraries write tables in native
+code. So the submitter recognizes such calls by their names.
+"""
+
+import ast
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate
+
+from jobrunner.engine.shipping.bundle import MAIN_ALIAS, ModuleSource
+from jobrunner.engine.shipping.loading.importing import FIX, is_main_guard, parse_module
+from jobrunner.engine.shipping.packing.local_modules import imported_names
+from jobrunner.support.errors import SpecError
+
+_FORMATS = (
+    "avro|csv|database|dataset|delta|deltalake|excel|feather|iceberg|ipc|json|ndjson|orc|parquet|sql|table|to_dataset"
+)
+_WRITE = f"(write|sink|to)_({_FORMATS})"
+# If its result is used, a call such as `to_table(...)` or `to_json(...)` converts a value instead.
+_CERTAIN_FUNCTION = f"(write|sink)_({_FORMATS})"
+_CERTAIN_METHOD = f"{_CERTAIN_FUNCTION}|to_(csv|feather|parquet|sql)"
+# These methods have common names, so they count only on what one of the following functions has returned.
+_TABLE_METHOD = "add_files|append|delete|dynamic_partition_overwrite|merge|overwrite|update|upsert"
+_OPENS_TABLE = "DeltaTable|create_table|create_table_if_not_exists|load_table"
+_NOT_FILES = ("None", "sys.stdout", "sys.stderr")
+
+
+def refuse_table_writes(modules: Sequence[ModuleSource], roots: Iterable[str]) -> None:
+    """Raise SpecError if a worker that imports the `roots` would repeat a write of the submitter."""
+    pattern = f"{_WRITE}|{_OPENS_TABLE}".encode()
+    if not any(module.was_imported and re.search(pattern, module.source) for module in modules):
+        return  # Most jobs need no syntax tree.
+    unread = {module.name: module for module in modules if module.was_imported}
+    pending = list(roots)
+    if "__main__" in pending:
+        pending.append(MAIN_ALIAS)
+    while pending:
+        for name in accumulate(pending.pop().split("."), "{}.{}".format):
+            if (module := unread.pop(name, None)) is not None:
+                nodes = _top_level_of(module)
+                _refuse_writes(nodes, module.file)
+                pending += _imports(nodes, module)
+
+
+def _top_level_of(module: ModuleSource) -> list[ast.AST]:
+    try:
+        return list(_run_on_import(parse_module(module.source, module.file)))
+    except (SyntaxError, ValueError):  # The file was edited after its import. Workers report the error.
+        return []
+
+
+def _run_on_import(tree: ast.Module) -> Iterator[ast.AST]:
+    """Yield the nodes that a worker's import may run, in the order of the source."""
+    pending: list[ast.AST] = [tree]
+    while pending:
+        node = pending.pop()
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda):
+            continue
+        if isinstance(node, ast.If) and _needs_main(node):
+            pending += reversed(node.orelse)
+            continue
+        yield node
+        pending += reversed(list(ast.iter_child_nodes(node)))
+
+
+def _needs_main(statement: ast.If) -> bool:
+    """Return True for a main guard, also one with further conditions."""
+    conditions = [statement.test]
+    if isinstance(statement.test, ast.BoolOp) and isinstance(statement.test.op, ast.And):
+        conditions = statement.test.values
+    return any(is_main_guard(ast.If(condition, [], [])) for condition in conditions)
+
+
+def _refuse_writes(nodes: Sequence[ast.AST], file: str) -> None:
+    statements = {node.value for node in nodes if isinstance(node, ast.Expr)}
+    tables = _table_variables(nodes)
+    for node in nodes:
+        if not isinstance(node, ast.Call):
+            continue
+        if _writes_file(node, is_statement=node in statements) or _changes_table(node, tables):
+            raise SpecError(
+                f"{file}, line {node.lineno}: {_called_name(node)}() writes a table at the top level, and would run "
+                f"again on every worker that imports the file: {FIX}"
+            )
+
+
+def _writes_file(call: ast.Call, *, is_statement: bool) -> bool:
+    name = _called_name(call)
+    if call.args and ast.unparse(call.args[0]) in _NOT_FILES:
+        return False
+    if is_statement:
+        return bool(call.args or call.keywords) and re.fullmatch(_WRITE, name) is not None
+    if not call.args:  # Without a path, `to_csv` returns text.
+        return False
+    if isinstance(call.func, ast.Attribute):
+        return re.fullmatch(_CERTAIN_METHOD, name) is not None
+    return re.fullmatch(_CERTAIN_FUNCTION, name) is not None
+
+
+def _changes_table(call: ast.Call, tables: set[str]) -> bool:
+    """Return whether a call commits to an Iceberg or Delta table, which may be in one of the variables `tables`."""
+    if not isinstance(call.func, ast.Attribute) or not re.fullmatch(_TABLE_METHOD, call.func.attr):
+        return False
+    receiver = call.func.value
+    return _opens_table(receiver) or ast.unparse(receiver) in tables
+
+
+def _table_variables(nodes: Iterable[ast.AST]) -> set[str]:
+    variables = set[str]()
+    for node in nodes:
+        if isinstance(node, ast.Assign) and _opens_table(node.value):
+            variables.update(map(ast.unparse, node.targets))
+    return variables
+
+
+def _opens_table(node: ast.expr) -> bool:
+    if not isinstance(node, ast.Call):
+        return False
+    name = _called_name(node)
+    # A plain function named `load_table` is the user's own. A catalog's is a method.
+    is_method = isinstance(node.func, ast.Attribute)
+    return name == "DeltaTable" or (is_method and re.fullmatch(_OPENS_TABLE, name) is not None)
+
+
+def _called_name(call: ast.Call) -> str:
+    match call.func:
+        case ast.Attribute(attr=name) | ast.Name(id=name):
+            return name
+        case _:
+            return ""
+
+
+def _imports(nodes: Iterable[ast.AST], module: ModuleSource) -> Iterator[str]:
+    """Yield the names of the modules that the import statements among `nodes` may import."""
+    statements: list[ast.stmt] = [node for node in nodes if isinstance(node, ast.Import | ast.ImportFrom)]
+    code = compile(ast.Module(statements, []), module.file, "exec", dont_inherit=True)
+    is_package = module.search is not None
+    package = module.name if is_package else module.name.rpartition(".")[0]
+    return imported_names([code], package)

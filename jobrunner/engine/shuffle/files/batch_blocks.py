@@ -1,0 +1,155 @@
+"""Blocks that hold record batches of any schema, in the order in which they were written.
+
+Each batch is a frame (see `frames.py`), whose layout is the position of its schema in the block file's list of schemas.
+If a column is not flat, such as a list or a dictionary, the body is an Arrow IPC stream without its schema.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import cached_property, lru_cache
+
+import msgspec
+import pyarrow as pa
+
+from jobrunner.engine.shuffle.files.blocks import PartitionFile
+from jobrunner.engine.shuffle.files.frames import (
+    LAYOUTS_MAX,
+    ColumnEncoder,
+    Frame,
+    decode_columns,
+    is_flat,
+    write_frame,
+)
+from jobrunner.engine.shuffle.files.runs import StoredRun
+from jobrunner.engine.shuffle.kernels.batches import without_columns
+from jobrunner.support.errors import TaskError
+
+_JOINED_BYTES_MAX = 1 << 16  # Consecutive frames are decoded into one batch up to this size.
+_MESSAGE_PREFIX_BYTES = 8  # An IPC message starts with a marker and the length of its metadata, of 4 bytes each.
+_EXTENSION_KEY = b"ARROW:extension:name"
+
+
+class _Layout(msgspec.Struct, frozen=True):
+    schema: pa.Schema
+    types: list[pa.DataType]
+    message: bytes  # The schema, as it starts an IPC stream.
+    is_flat: bool
+
+
+def _layout_of(schema: pa.Schema, message: bytes) -> _Layout:
+    return _Layout(schema=schema, types=schema.types, message=message, is_flat=all(map(_is_flat_field, schema)))
+
+
+def _is_flat_field(field: pa.Field) -> bool:
+    """A process that has not registered an extension type sees its storage type, but must choose the same encoding."""
+    return is_flat(field.type) and _EXTENSION_KEY not in (field.metadata or {})
+
+
+class BatchEncoder:
+    """A writer of batches as frames, which collects the schemas of one block file."""
+
+    def __init__(self, compression: str) -> None:
+        self._compression = compression
+        self._numbers: dict[bytes, int] = {}  # By schema message.
+        self._latest: _Layout | None = None
+
+    @property
+    def schemas(self) -> bytes:
+        """The encoded list of schemas, which readers need."""
+        return msgspec.msgpack.encode(list(self._numbers))
+
+    def write(self, file: PartitionFile, batch: pa.RecordBatch) -> None:
+        """Append a batch with at least one row to the current partition of `file`. Raises TaskError."""
+        layout = self._layout(batch.schema)
+        has_nulls = False
+        if layout.is_flat:
+            encoder = ColumnEncoder(batch.columns, [0, len(batch)])
+            pieces = encoder.pieces(0)
+            has_nulls = encoder.has_nulls
+        else:
+            pieces = [_stream_without_schema(batch)]
+        number = self._numbers[layout.message]
+        write_frame(file, pieces, layout=number, rows=len(batch), has_nulls=has_nulls, compression=self._compression)
+
+    def _layout(self, schema: pa.Schema) -> _Layout:
+        if self._latest is None or not schema.equals(self._latest.schema, check_metadata=True):
+            self._latest = _layout_of(schema, schema.serialize().to_pybytes())
+            self._numbers.setdefault(self._latest.message, len(self._numbers))
+            if len(self._numbers) > LAYOUTS_MAX:
+                raise TaskError(f"cannot shuffle batches with more than {LAYOUTS_MAX} different schemas from one task")
+        return self._latest
+
+
+def _stream_without_schema(batch: pa.RecordBatch) -> memoryview:
+    sink = pa.BufferOutputStream()
+    with pa.ipc.new_stream(sink, batch.schema, options=pa.ipc.IpcWriteOptions(use_threads=False)) as writer:
+        writer.write_batch(batch)
+    stream = memoryview(sink.getvalue())
+    schema_bytes = int.from_bytes(stream[4:_MESSAGE_PREFIX_BYTES], "little")
+    return stream[_MESSAGE_PREFIX_BYTES + schema_bytes :]
+
+
+class StoredRuns:
+    """The `StoredBatches` of one edge: the fetched blocks of the parent tasks. Raises CorruptData."""
+
+    def __init__(self, runs: Sequence[StoredRun], progress: Callable[[], None]) -> None:
+        self._runs = runs
+        self._progress = progress
+
+    def __iter__(self) -> Iterator[pa.RecordBatch]:
+        for layout, frames in self._groups():
+            self._progress()
+            yield _decode(frames, layout)
+
+    def _groups(self) -> Iterator[tuple[_Layout, list[Frame]]]:
+        """Yield the frames of each batch: a single one, or consecutive small ones with the same flat schema."""
+        layouts_of = lru_cache(maxsize=1)(_decode_layouts)  # Most block files have the same schemas.
+        held: list[Frame] = []
+        held_layout = None
+        held_bytes = 0
+        for run in self._runs:
+            for frame in run.frames():
+                layout = layouts_of(run.schemas)[frame.header.layout]
+                size = max(frame.header.size, frame.header.rows)
+                is_full = held_bytes + size > _JOINED_BYTES_MAX
+                if held_layout is not None and (is_full or layout.message != held_layout.message or not layout.is_flat):
+                    yield held_layout, held
+                    held = []
+                    held_bytes = 0
+                held.append(frame)
+                held_layout = layout
+                held_bytes += size
+        if held_layout is not None:
+            yield held_layout, held
+
+    @property
+    def rows(self) -> int:
+        return self._totals[0]
+
+    @property
+    def bytes(self) -> int:
+        return self._totals[1]
+
+    @cached_property
+    def _totals(self) -> tuple[int, int]:
+        rows = 0
+        size = 0
+        for run in self._runs:
+            for header in run.headers():
+                rows += header.rows
+                size += header.size
+        return rows, size
+
+
+def _decode_layouts(schemas: bytes) -> list[_Layout]:
+    messages = msgspec.msgpack.decode(schemas, type=list[bytes])
+    return [_layout_of(pa.ipc.read_schema(pa.py_buffer(message)), message) for message in messages]
+
+
+def _decode(frames: list[Frame], layout: _Layout) -> pa.RecordBatch:
+    if not layout.is_flat:
+        (frame,) = frames
+        stream = pa.py_buffer(b"".join([layout.message, frame.body()]))
+        return pa.ipc.open_stream(stream, options=pa.ipc.IpcReadOptions(use_threads=False)).read_next_batch()
+    if not layout.types:
+        return without_columns(sum(frame.header.rows for frame in frames))
+    return pa.RecordBatch.from_arrays(decode_columns(frames, layout.types), schema=layout.schema)

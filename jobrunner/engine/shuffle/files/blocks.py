@@ -1,0 +1,434 @@
+"""Block files, which hold a map attempt's output on its worker's local disk, and the protocol for fetching them.
+
+    magic (8) │ block 0 │ block 1 ... │ index │ description: msgpack │ schemas │ trailer
+
+A block is one partition of the output: pairs, stably sorted by key (see `runs.py`), or record batches (see
+`batch_blocks.py`). An empty block has length 0. The index has 12 bytes for each block: its end and its checksum. A
+reader needs only the trailer, the schemas and the entries of its own blocks, so its cost does not depend on their
+number. Only files with record batches have schemas. Numbers are little-endian.
+
+A file is written under a temporary name and then renamed, so a file with its final name is complete. It is not synced,
+so a power failure can corrupt it. All parts have checksums, and the map is rerun if one does not match.
+
+The path is JOB/STAGE/<partition>-<attempt>-<token>.jrb under the worker's blocks directory. This module never decodes
+rows, so agents can use it without pyarrow.
+"""
+
+import contextlib
+import os
+import struct
+from collections.abc import Callable, Iterable, Iterator
+from enum import IntEnum
+from functools import partial
+from operator import add
+from pathlib import Path
+from types import TracebackType
+from typing import BinaryIO, Final, Literal
+
+import msgspec
+
+from jobrunner.protocol.values import Weights
+from jobrunner.protocol.worker import BlockOffer, MapDone
+from jobrunner.support.encoding.checksum import crc32
+from jobrunner.support.errors import CorruptData
+from jobrunner.support.failpoints import failpoint
+from jobrunner.support.ids import AttemptId, Token
+from jobrunner.support.spec.notes import AttemptNotes, TallyFunction, empty_tally
+from jobrunner.support.system.files import open_named
+
+SUFFIX = ".jrb"
+CHUNK_BYTES = 1 << 18  # Read size.
+
+ROWS_VERSION: Final = 3  # Version of the key and value encoding. Workers must not exchange rows of different versions.
+
+_MAGIC = b"JRBLOCK%d" % ROWS_VERSION
+_ENTRY = struct.Struct("<QI")  # The offset of a block's end, and the crc32 of its bytes.
+_FIELDS = struct.Struct("<QQIIII")  # Those of `_Trailer` before `schemas`, and the length of the schemas.
+_END = struct.Struct("<I8s")  # The crc32 of the schemas and the fields, and the magic.
+_TRAILER_BYTES = _FIELDS.size + _END.size
+
+ReadAt = Callable[[int, int], bytes]  # Takes a length and an offset, like `os.pread`.
+
+
+class _Trailer(msgspec.Struct, frozen=True):
+    digest: int
+    index_offset: int
+    partitions: int
+    description_length: int
+    description_checksum: int
+    schemas: bytes
+
+
+class Description(msgspec.Struct, frozen=True, array_like=True):
+    """What a map reports about its output, in case the worker exits before it has reported it."""
+
+    attempt: AttemptId
+    token: Token
+    rows: int
+    weights: Weights
+    counters: dict[str, int]
+    notes: AttemptNotes
+    input_digest: int  # The digest of the map outputs that the attempt read.
+
+
+class BlockIndex(msgspec.Struct, frozen=True):
+    """The places of consecutive blocks of a file. Each list has one entry per block."""
+
+    digest: int  # Of the whole output.
+    schemas: bytes
+    offsets: list[int]
+    lengths: list[int]
+    checksums: list[int]
+
+
+_decoder = msgspec.msgpack.Decoder(Description)
+
+
+def block_file(root: str, attempt: AttemptId, token: Token) -> str:
+    """Return the path of an attempt's block file under the blocks directory `root`."""
+    return f"{root}/{attempt.job}/{attempt.stage}/{attempt.partition}-{attempt.attempt}-{token}{SUFFIX}"
+
+
+def block_path(root: Path, attempt: AttemptId, token: Token) -> Path:
+    """Return `block_file` as a Path."""
+    return Path(block_file(str(root), attempt, token))
+
+
+class PartitionFile:
+    """A writer of partitioned files that records the length, row count and checksum of each partition.
+
+    Call `end` after each partition. Leaving the `with` block without calling `finish` or `publish` deletes the file.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.offsets: list[int] = []
+        self.lengths: list[int] = []
+        self.rows: list[int] = []
+        self.checksums: list[int] = []
+        self._file: BinaryIO = open_named(path)
+        self.position = self._file.write(_MAGIC)
+        self._start = self.position  # Of the current partition.
+        self._checksum = 0
+        self._finished = False
+
+    def __enter__(self) -> "PartitionFile":
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._file.close()
+        if not self._finished:
+            self.path.unlink(missing_ok=True)
+
+    def write(self, data: bytes | memoryview) -> None:
+        self._checksum = crc32(data, self._checksum)
+        self.position += self._file.write(data)
+
+    def end(self, rows: int) -> None:
+        """End the current partition, which has `rows` rows, and start the next."""
+        self.offsets.append(self._start)
+        self.lengths.append(self.position - self._start)
+        self.rows.append(rows)
+        self.checksums.append(self._checksum)
+        self._start = self.position
+        self._checksum = 0
+
+    def close(self) -> None:
+        """Close the file, which can then be read until the `with` block ends."""
+        self._file.close()
+
+    def finish(self) -> None:
+        """Close and keep the file. Used for spills, which only this process reads."""
+        self._file.close()
+        self._finished = True
+
+    def publish(
+        self,
+        path: Path,
+        *,
+        attempt: AttemptId,
+        token: Token,
+        digest: int,
+        weights: Weights,
+        schemas: bytes = b"",
+        tally: TallyFunction = empty_tally,
+        input_digest: int = 0,
+    ) -> int:
+        """Append the index, rename the file to `path` and return its size in bytes."""
+        counters, notes = tally()
+        description = Description(
+            attempt=attempt,
+            token=token,
+            rows=sum(self.rows),
+            weights=weights,
+            counters=counters,
+            notes=notes,
+            input_digest=input_digest,
+        )
+        index = BlockIndex(
+            digest=digest, schemas=schemas, offsets=self.offsets, lengths=self.lengths, checksums=self.checksums
+        )
+        size = self.position + self._file.write(_encode_tail(index, description))
+        self._file.close()
+        failpoint("map.block.temp")
+        os.replace(self.path, path)
+        self._finished = True
+        failpoint("map.block.after")
+        return size
+
+
+def _encode_tail(index: BlockIndex, description: Description) -> bytes:
+    """Return all that follows the last block of a file."""
+    ends = map(add, index.offsets, index.lengths)
+    entries = b"".join(map(_ENTRY.pack, ends, index.checksums))
+    described = msgspec.msgpack.encode(description)
+    fields = _FIELDS.pack(
+        index.digest, _blocks_end(index), len(index.lengths), len(described), crc32(described), len(index.schemas)
+    )
+    end = _END.pack(crc32(index.schemas + fields), _MAGIC)
+    return b"".join([entries, described, index.schemas, fields, end])
+
+
+def _blocks_end(index: BlockIndex) -> int:
+    return len(_MAGIC) + sum(index.lengths)
+
+
+def adopt_block(copy: Path, path: Path, report: MapDone) -> int:
+    """Verify a copy of another attempt's block file, and move it to `path` as the output that `report` describes.
+
+    Return its new size in bytes. Raises CorruptData if it is damaged or has other rows.
+    """
+    with BlockReader(copy) as reader:
+        index = reader.index()
+        description = reader.description()
+        for partition in range(len(index.lengths)):
+            reader.check(index, partition)
+    if index.digest != report.digest or description.rows < report.rows:  # A report does not count header rows.
+        raise CorruptData(f"{copy}: not the recorded output", path=str(copy))
+    description = msgspec.structs.replace(
+        description, attempt=report.attempt, token=report.token, counters=report.counters, notes=report.notes
+    )
+    with open(copy, "r+b") as file:
+        file.seek(_blocks_end(index))
+        file.write(_encode_tail(index, description))
+        size = file.truncate()
+    os.replace(copy, path)
+    return size
+
+
+def locate_blocks(read_at: ReadAt, size: int, partitions: range | None, name: str) -> BlockIndex:
+    """Read the index entries of some partitions, or of all, from a block file of `size` bytes.
+
+    Raises CorruptData, which names the file `name`. A damaged entry that is still plausible fails its block's checksum.
+    """
+    trailer = _read_trailer(read_at, size, name)
+    if partitions is None:
+        partitions = range(trailer.partitions)
+    if partitions.stop > trailer.partitions:
+        raise CorruptData(f"{name}: has {trailer.partitions} partitions, not {partitions.stop}", path=name)
+    first = max(partitions.start - 1, 0)  # A block starts where the previous one ends.
+    length = (partitions.stop - first) * _ENTRY.size
+    data = _read_exactly(read_at, length, trailer.index_offset + first * _ENTRY.size, name)
+    entries = _ENTRY.iter_unpack(data)
+    start = len(_MAGIC)
+    if partitions.start:
+        start, _ = next(entries)
+    index = BlockIndex(digest=trailer.digest, schemas=trailer.schemas, offsets=[], lengths=[], checksums=[])
+    for end, checksum in entries:
+        if not len(_MAGIC) <= start <= end <= trailer.index_offset:
+            raise CorruptData(f"{name}: the index is damaged", path=name)
+        index.offsets.append(start)
+        index.lengths.append(end - start)
+        index.checksums.append(checksum)
+        start = end
+    return index
+
+
+def _read_trailer(read_at: ReadAt, size: int, name: str) -> _Trailer:
+    if size < len(_MAGIC) + _TRAILER_BYTES:
+        raise CorruptData(f"{name}: {size} bytes is too short for a block file", path=name)
+    data = _read_exactly(read_at, _TRAILER_BYTES, size - _TRAILER_BYTES, name)
+    digest, index_offset, partitions, described, described_checksum, schemas_length = _FIELDS.unpack_from(data)
+    checksum, magic = _END.unpack_from(data, _FIELDS.size)
+    schemas_offset = index_offset + partitions * _ENTRY.size + described
+    if magic != _MAGIC or schemas_offset + schemas_length + _TRAILER_BYTES != size:
+        raise CorruptData(f"{name}: not a block file, or torn", path=name)
+    schemas = _read_exactly(read_at, schemas_length, schemas_offset, name)
+    if crc32(schemas + data[: _FIELDS.size]) != checksum:
+        raise CorruptData(f"{name}: the trailer is damaged", path=name)
+    return _Trailer(digest, index_offset, partitions, described, described_checksum, schemas)
+
+
+def _read_exactly(read_at: ReadAt, length: int, offset: int, name: str) -> bytes:
+    data = b""
+    while len(data) < length:  # One call reads less than 2 GiB.
+        more = read_at(length - len(data), offset + len(data))
+        if not more:
+            raise CorruptData(f"{name}: ends {length - len(data)} bytes early", path=name)
+        data += more
+    return data
+
+
+class BlockReader:
+    """An open block file. Use it in a `with` block. Raises FileNotFoundError, and CorruptData that names the file."""
+
+    def __init__(self, path: Path | str) -> None:
+        self.name = str(path)
+        self._descriptor = os.open(path, os.O_RDONLY)
+        self._read_at = partial(os.pread, self._descriptor)
+
+    def __enter__(self) -> "BlockReader":
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        os.close(self._descriptor)
+
+    def _size(self) -> int:
+        return os.lseek(self._descriptor, 0, os.SEEK_END)
+
+    def index(self, partitions: range | None = None) -> BlockIndex:
+        """Return the places of the blocks of some partitions, or of all."""
+        return locate_blocks(self._read_at, self._size(), partitions, self.name)
+
+    def description(self) -> Description:
+        trailer = _read_trailer(self._read_at, self._size(), self.name)
+        data = self.read(trailer.index_offset + trailer.partitions * _ENTRY.size, trailer.description_length)
+        if crc32(data) != trailer.description_checksum:
+            raise CorruptData(f"{self.name}: the description is damaged", path=self.name)
+        try:
+            return _decoder.decode(data)
+        except msgspec.DecodeError as error:
+            raise CorruptData(f"{self.name}: the description is not readable: {error}", path=self.name) from error
+
+    def read(self, offset: int, length: int) -> bytes:
+        """Return bytes without verifying them."""
+        return _read_exactly(self._read_at, length, offset, self.name)
+
+    def block(self, index: BlockIndex, number: int) -> bytes:
+        """Read and verify the block that is at position `number` of `index`."""
+        data = self.read(index.offsets[number], index.lengths[number])
+        self._compare(crc32(data), index, number)
+        return data
+
+    def check(self, index: BlockIndex, number: int) -> None:
+        """Verify a block like `block`, without retaining its data."""
+        checksum = 0
+        end = index.offsets[number] + index.lengths[number]
+        for start in range(index.offsets[number], end, CHUNK_BYTES):
+            checksum = crc32(self.read(start, min(CHUNK_BYTES, end - start)), checksum)
+        self._compare(checksum, index, number)
+
+    def _compare(self, checksum: int, index: BlockIndex, number: int) -> None:
+        if checksum != index.checksums[number]:
+            raise CorruptData(f"{self.name}: the block at byte {index.offsets[number]} is damaged", path=self.name)
+
+
+def read_index(path: Path) -> BlockIndex:
+    """Read the whole index of a block file. Raises CorruptData (naming the file) or FileNotFoundError."""
+    with BlockReader(path) as file:
+        return file.index()
+
+
+def read_range(path: Path | str, offset: int, length: int) -> Iterator[bytes]:
+    """Yield a file range in chunks. Raises CorruptData if the file is truncated."""
+    if not length:
+        return
+    with open(path, "rb", buffering=0) as file:
+        file.seek(offset)
+        while length:
+            data = file.read(min(length, CHUNK_BYTES))
+            if not data:
+                raise CorruptData(f"{path}: ends {length} bytes early", path=str(path))
+            length -= len(data)
+            yield data
+
+
+def read_partition_bytes(path: Path, partition: int) -> bytes:
+    """Read and verify one block. Raises CorruptData, FileNotFoundError."""
+    with BlockReader(path) as file:
+        return file.block(file.index(range(partition, partition + 1)), 0)
+
+
+def scan_blocks(root: Path) -> list[BlockOffer]:
+    """Return all complete block files under `root`, sorted by attempt, and delete all other files.
+
+    The agent calls this at startup, before any attempt runs. It does not verify the blocks: reducers do.
+    """
+    offers = []
+    for directory, _, names in os.walk(root):
+        for name in names:
+            path = Path(directory, name)
+            offer = None
+            if name.endswith(SUFFIX):
+                offer = _offer(root, path)
+            if offer is None:
+                path.unlink(missing_ok=True)
+            else:
+                offers.append(offer)
+    return sorted(offers, key=lambda offer: (offer.attempt, offer.token))
+
+
+def delete_blocks(root: Path, blocks: Iterable[BlockOffer]) -> None:
+    """Delete the files of these blocks, ignoring disk errors."""
+    for block in blocks:
+        with contextlib.suppress(OSError):
+            block_path(root, block.attempt, block.token).unlink(missing_ok=True)
+
+
+def _offer(root: Path, path: Path) -> BlockOffer | None:
+    try:
+        with BlockReader(path) as file:
+            digest = file.index(range(0)).digest
+            description = file.description()
+    except (CorruptData, OSError):
+        return None
+    if block_path(root, description.attempt, description.token) != path:
+        return None
+    return BlockOffer(
+        attempt=description.attempt,
+        token=description.token,
+        digest=digest,
+        rows=description.rows,
+        bytes=path.stat().st_size,
+        counters=description.counters,
+        notes=description.notes,
+        input_digest=description.input_digest,
+        weights=description.weights,
+    )
+
+
+# A reducer fetches map output from another worker's agent with `POST /blocks`.
+#
+#     request:   BlocksRequest as msgpack
+#     response:  for each map, in request order, a HEADER, and if its status is OK:
+#                the schemas, unless they equal the previous ones │ a PLACE for each block │ the blocks
+#
+# If a response is truncated, the reducer keeps the blocks of the complete maps and requests the rest again.
+
+PATH = "/blocks"
+MAPS_MAX = 2_000  # Keeps requests well below the server's size limit.
+BLOCKS_MAX = 100_000  # In a request for more than one map. The server holds their index entries.
+
+
+class BlocksRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A request for the partitions from `first` up to but excluding `end` of the given map outputs."""
+
+    job: str
+    stage: str
+    first: int
+    end: int
+    maps: list[tuple[int, int, int]]  # (partition, attempt, token)
+    rows_version: Literal[3]  # ROWS_VERSION
+
+
+class Status(IntEnum):
+    OK = 0
+    MISSING = 1
+    CORRUPT = 2
+
+
+# Map partition, status, digest of the whole output, whether schemas follow, their length, their crc32.
+HEADER = struct.Struct("<IBQ?II")
+PLACE = struct.Struct("<QI")  # The length and the crc32 of a block.

@@ -1,0 +1,275 @@
+"""Bounded-memory merging of sorted runs, optionally folding rows with equal keys.
+
+Rows are ordered by key, then by the position of their run in `runs`, then by their position in the run. Rows with equal
+keys therefore stay in map order regardless of batch sizes.
+
+Source: Knuth, The Art of Computer Programming, volume 3, section 5.4.1 (merging blocks).
+"""
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import numpy as np
+import pyarrow as pa
+
+from jobrunner.engine.functions.keys import Zones, encode_ints
+from jobrunner.engine.functions.reducers import BuiltinReducer
+from jobrunner.engine.shuffle.files.blocks import PartitionFile
+from jobrunner.engine.shuffle.files.runs import FileRun, RowsRun, Run, write_partition
+from jobrunner.engine.shuffle.kernels.columns import ENCODED, concat_rows, make_rows, rows_bytes, values_list
+from jobrunner.engine.shuffle.kernels.fold import fold_sorted
+from jobrunner.engine.shuffle.kernels.groups import sorted_values, value_ranks
+from jobrunner.engine.shuffle.kernels.sorting import first_word, first_words, sort_order, sorted_chunks
+from jobrunner.support.encoding.arrow import numbers_of
+from jobrunner.support.spec.plan_values import ShufflePlan
+from jobrunner.support.system.files import make_directories
+
+
+def merge_batches(runs: Sequence[Run]) -> Iterator[pa.RecordBatch]:
+    """Merge sorted runs into one sorted stream of non-empty batches, whose value types may differ.
+
+    Holds two batches per run in memory and opens all runs at once; use `merge_all` for many runs.
+    """
+    if len(runs) == 1:
+        yield from runs[0].batches()
+        return
+    heads = [_Head(run) for run in runs]
+    heads = [head for head in heads if head.batch is not None]
+    while heads:
+        slices = _take_safe(heads)
+        if len(slices) == 1:
+            yield slices[0]
+        else:
+            joined = concat_rows(slices)
+            yield from sorted_chunks(joined, sort_order(joined.column("key")))
+        heads = [head for head in heads if head.refill()]
+
+
+class _Head:
+    """A cursor over a run: the current batch (None at the end), its first unmerged row, and the next batch."""
+
+    def __init__(self, run: Run) -> None:
+        self.source = run.batches()
+        self.batch: pa.RecordBatch = next(self.source, None)
+        self.ahead: pa.RecordBatch | None = next(self.source, None)
+        self._open()
+
+    def _open(self) -> None:
+        self._row = 0
+        if self.batch is not None:
+            self._keys = self.batch.column("key")
+            self._words = first_words(self._keys)
+            self.last: bytes = self._keys[len(self._keys) - 1].as_py()
+
+    def before(self, bound: bytes, word: np.uint64, *, equal: bool) -> int:
+        """Count the remaining rows less than `bound`, or less than or equal to it if `equal`.
+
+        `word` is the first word of `bound`. Only rows with the same first word are converted to Python objects.
+        """
+        start = self._row + int(self._words[self._row :].searchsorted(word))
+        if start == len(self._words) or self._words[start] != word:
+            return start - self._row
+        stop = start + int(self._words[start:].searchsorted(word, "right"))
+        if equal:
+            return bisect_right(_Keys(self._keys), bound, start, stop) - self._row
+        return bisect_left(_Keys(self._keys), bound, start, stop) - self._row
+
+    def take(self, count: int) -> pa.RecordBatch:
+        """Return the next `count` rows."""
+        first = self._row
+        self._row += count
+        return self.batch.slice(first, count)
+
+    def rest(self) -> pa.RecordBatch:
+        """Return the remaining rows of this batch."""
+        return self.take(len(self._words) - self._row)
+
+    def refill(self) -> bool:
+        """Advance to the next batch if this one is exhausted. Return False at the end of the run."""
+        if self._row == len(self._words):
+            self.batch = self.ahead
+            self.ahead = next(self.source, None)
+            self._open()
+        return self.batch is not None
+
+
+class _Keys:
+    """A key column as a sequence for bisect. Only the rows that bisect accesses become Python objects."""
+
+    def __init__(self, column: pa.Array) -> None:
+        self.column = column
+
+    def __len__(self) -> int:
+        return len(self.column)
+
+    def __getitem__(self, row: int) -> bytes:
+        key: bytes = self.column[row].as_py()
+        return key
+
+
+def _take_safe(heads: list[_Head]) -> list[pa.RecordBatch]:
+    """Take from each run the rows that are known to precede all unread rows.
+
+    The bound is the smallest last key of the current batches, among runs that have another batch. Rows equal to the
+    bound are taken from that run and earlier ones. In later runs they must wait, because the bounding run may have
+    more.
+    """
+    unfinished = [(head.last, number) for number, head in enumerate(heads) if head.ahead is not None]
+    if not unfinished:
+        return [head.rest() for head in heads]
+    bound, last_run = min(unfinished)
+    word = first_word(bound)
+    slices = []
+    for number, head in enumerate(heads):
+        count = head.before(bound, word, equal=number <= last_run)
+        if count:
+            slices.append(head.take(count))
+    return slices
+
+
+def merge_all(
+    runs: Sequence[Run], limits: ShufflePlan, scratch: Path, fold: BuiltinReducer | None = None
+) -> Iterator[pa.RecordBatch]:
+    """Merge any number of runs, writing intermediate passes to `scratch`, which is created on demand.
+
+    The fan-in is at most merge_runs_max, and lower if batches are large: one batch of each run must fit in
+    `merge_bytes`. With `fold`, rows with equal keys are folded, so the resulting keys are distinct.
+    """
+    level = 0
+    groups = list(_groups(runs, limits))
+    while len(groups) > 1:
+        make_directories(scratch, levels=2)  # <job>/<slot>
+        merged: list[Run] = []
+        for number, group in enumerate(groups):
+            path = scratch / f"merge-{level}-{number}.run"
+            merged.append(_write_run(path, group, limits, fold))
+        _remove_pass(scratch, level - 1)
+        runs = merged
+        groups = list(_groups(runs, limits))
+        level += 1
+    yield from _merge_and_fold(runs, fold)
+    _remove_pass(scratch, level - 1)
+
+
+def _merge_and_fold(runs: Sequence[Run], fold: BuiltinReducer | None) -> Iterator[pa.RecordBatch]:
+    batches = merge_batches(runs)
+    if fold is None:
+        return batches
+    return fold_batches(batches, fold)
+
+
+def _groups(runs: Sequence[Run], limits: ShufflePlan) -> Iterator[Sequence[Run]]:
+    """Yield groups of adjacent runs to merge together.
+
+    The grouping depends only on the runs, so merges are reproducible.
+    """
+    start = 0
+    size = 0
+    for end, run in enumerate(runs):
+        peak = run.peak or limits.batch_bytes
+        size += peak
+        count = end - start
+        if count >= limits.merge_runs_max or (count >= 2 and size > limits.merge_bytes):
+            yield runs[start:end]
+            start = end
+            size = peak
+    yield runs[start:]
+
+
+def _write_run(path: Path, group: Sequence[Run], limits: ShufflePlan, fold: BuiltinReducer | None) -> FileRun:
+    with PartitionFile(path) as file:
+        write_partition(file, _merge_and_fold(group, fold), limits)
+        file.finish()
+    return FileRun(path, file.offsets[0], file.lengths[0])
+
+
+def _remove_pass(scratch: Path, level: int) -> None:
+    if level < 0:
+        return
+    for path in scratch.glob(f"merge-{level}-*.run"):
+        path.unlink()
+
+
+def fold_batches(batches: Iterable[pa.RecordBatch], reducer: BuiltinReducer) -> Iterator[pa.RecordBatch]:
+    """Fold a sorted stream so that its keys are distinct. Batches may differ in value type. Raises BadValue."""
+    held: pa.RecordBatch | None = None  # Partial result of the last key, which may continue in the next batch.
+    for batch in batches:
+        if held is None:
+            rows = fold_sorted(batch, reducer)
+        else:
+            rows = fold_sorted(concat_rows([held, batch]), reducer)
+        held = rows.slice(len(rows) - 1)
+        if len(rows) > 1:
+            yield rows.slice(0, len(rows) - 1)
+    if held is not None:
+        yield held
+
+
+def sort_group(
+    limits: ShufflePlan, scratch: Path, key: object, batches: Iterator[pa.RecordBatch]
+) -> Iterator[list[object]]:
+    """Yield the values of one key's rows, stably sorted, in lists. Raises BadValue.
+
+    A group that is too large to hold as Python objects is sorted externally, in a subdirectory of `scratch`.
+    """
+    held = _take_bytes(batches, limits.buffer_bytes // 16)
+    more = next(batches, None)
+    if more is None:
+        values = chain.from_iterable(values_list(rows.column("value")) for rows in held)
+        yield sorted_values(key, list(values))
+        return
+    batches = chain(held, [more], batches)
+    zones = Zones()
+    del held, more
+
+    def until_zones_are_mixed() -> Iterator[pa.RecordBatch]:
+        for rows in batches:
+            yield _keyed_by_value(key, rows.column("value"), zones)
+            if zones.are_mixed:
+                return
+
+    make_directories(scratch, levels=2)
+    with TemporaryDirectory(dir=scratch, ignore_cleanup_errors=True) as directory:
+        merged = _sort_externally(until_zones_are_mixed(), limits, Path(directory, "first"))
+        if zones.are_mixed:  # The order has changed, so the values that were read already are sorted again.
+            keyed = (_keyed_by_value(key, rows.column("value"), zones) for rows in chain(merged, batches))
+            merged = _sort_externally(keyed, limits, Path(directory, "second"))
+        for rows in merged:
+            yield values_list(rows.column("value"))
+
+
+def _sort_externally(
+    batches: Iterator[pa.RecordBatch], limits: ShufflePlan, directory: Path
+) -> Iterator[pa.RecordBatch]:
+    """Write all batches to a new directory as sorted runs, and return their lazy merge."""
+    directory.mkdir()
+    runs: list[Run] = []
+    while held := _take_bytes(batches, limits.buffer_bytes // 4):
+        rows = concat_rows(held)
+        run = RowsRun(rows, sort_order(rows.column("key")), limits)
+        runs.append(_write_run(directory / f"{len(runs)}.run", [run], limits, None))
+    return merge_all(runs, limits, directory)
+
+
+def _take_bytes(batches: Iterator[pa.RecordBatch], bytes_max: int) -> list[pa.RecordBatch]:
+    """Take batches until their size reaches `bytes_max`."""
+    taken = []
+    size = 0
+    for rows in batches:
+        taken.append(rows)
+        size += rows_bytes(rows)
+        if size >= bytes_max:
+            break
+    return taken
+
+
+def _keyed_by_value(key: object, values: pa.Array, zones: Zones) -> pa.RecordBatch:
+    """Return rows whose keys are the canonical encodings of their values. Adds the values' zones to `zones`."""
+    if values.type == ENCODED:
+        return make_rows(values, values)
+    if pa.types.is_int64(values.type):
+        return make_rows(encode_ints(numbers_of(values)), values)
+    return make_rows(value_ranks(key, values_list(values), zones), values)

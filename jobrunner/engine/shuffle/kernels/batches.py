@@ -1,0 +1,249 @@
+"""Operations on record batches of any Arrow types: their size, joining and cutting them, and their digest."""
+
+import hashlib
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from jobrunner.support.encoding.arrow import Integers, cast_bytes, number_column, numbers_of
+from jobrunner.support.encoding.checksum import crc32
+
+_DECODED_BYTES = 1 << 22  # Dictionaries and runs are decoded in steps of about this size.
+
+
+def batch_bytes(batch: pa.RecordBatch | pa.Array) -> int:
+    """Return the size of the values, without the rest of the buffers of which they are a slice."""
+    try:
+        return int(batch.nbytes)
+    except (pa.ArrowTypeError, pa.ArrowNotImplementedError):  # Arrow cannot measure a slice of a view type.
+        return int(batch.get_total_buffer_size())
+
+
+def without_columns(rows: int) -> pa.RecordBatch:
+    """Return a batch that has rows, but no columns."""
+    return pa.RecordBatch.from_struct_array(pa.Array.from_buffers(pa.struct([]), rows, [None], children=[]))
+
+
+def join_batches(batches: Sequence[pa.RecordBatch]) -> list[pa.RecordBatch]:
+    """Copy batches of one schema into a new one. Return them as they are if their dictionaries do not fit in one."""
+    schema = batches[0].schema
+    if not schema.names:
+        return [without_columns(sum(map(len, batches)))]
+    try:
+        columns = [pa.concat_arrays(chunks) for chunks in zip(*(batch.columns for batch in batches), strict=True)]
+    except (pa.ArrowInvalid, pa.ArrowNotImplementedError):
+        return list(batches)
+    return [pa.RecordBatch.from_arrays(columns, schema=schema)]
+
+
+def cut_batch(batch: pa.RecordBatch, *, rows_max: int, bytes_max: int) -> Iterator[tuple[pa.RecordBatch, int]]:
+    """Yield slices within the limits, each with its `batch_bytes`. A slice is larger only if cutting does not help."""
+    batch = _with_used_dictionaries(batch)
+    size = batch_bytes(batch)
+    if len(batch) > rows_max or (len(batch) > 1 and size > bytes_max):
+        middle = len(batch) // 2
+        halves = (batch.slice(0, middle), batch.slice(middle, len(batch) - middle))
+        halves = (_with_used_dictionaries(halves[0]), _with_used_dictionaries(halves[1]))
+        is_shared = 2 * sum(map(batch_bytes, halves)) > 3 * size  # Each half would repeat most of the bytes.
+        if len(batch) > rows_max or not is_shared:
+            for half in halves:
+                yield from cut_batch(half, rows_max=rows_max, bytes_max=bytes_max)
+            return
+    yield batch, size
+
+
+def _with_used_dictionaries(batch: pa.RecordBatch) -> pa.RecordBatch:
+    """Drop unused dictionary entries where they outnumber the rows, since every stored batch has its own dictionary."""
+    for number, kind in enumerate(batch.schema.types):
+        if not isinstance(kind, pa.DictionaryType) or kind.ordered:
+            continue
+        column = batch.column(number)
+        if len(column.dictionary) > len(column):
+            used = pc.dictionary_encode(column.indices)
+            dictionary = _take(column.dictionary, numbers_of(used.dictionary))
+            column = pa.DictionaryArray.from_arrays(used.indices.cast(kind.index_type), dictionary)
+            batch = batch.set_column(number, batch.schema.field(number), column)
+    return batch
+
+
+def _take(array: pa.Array, indices: Integers) -> pa.Array:
+    """Return the values at some positions, also for the types that `take` does not support."""
+    if not len(indices):
+        return array.slice(0, 0)
+    indices = indices.astype(np.int64, copy=False)
+    try:
+        return array.take(number_column(indices))
+    except pa.ArrowNotImplementedError:
+        starts = [0, *(np.flatnonzero(np.diff(indices) != 1) + 1).tolist(), len(indices)]
+        return pa.concat_arrays([array.slice(int(indices[start]), end - start) for start, end in pairwise(starts)])
+
+
+# --- the digest ------------------------------------------------------------------------------------------------------
+
+
+class BatchDigest:
+    """A digest of the names, types, values and order of the rows in a sequence of batches.
+
+    It does not depend on batch boundaries, offsets, padding, the layout of dictionaries or runs, or bytes under nulls.
+    """
+
+    def __init__(self) -> None:
+        self._earlier = hashlib.blake2b(digest_size=8)  # Of the rows before the latest change of types.
+        self._schema: pa.Schema | None = None
+        self._types = ""
+        self._rows = _Checksums()
+
+    def add(self, batch: pa.RecordBatch) -> None:
+        """Add a batch with at least one row."""
+        schema = batch.schema
+        if self._schema is None or not schema.equals(self._schema):
+            self._schema = schema
+            types = _describe(pa.struct(list(schema)))
+            if types != self._types:
+                self._earlier.update(self._latest())
+                self._types = types
+                self._rows = _Checksums()
+        self._rows.count += len(batch)
+        for number, column in enumerate(batch.columns):
+            self._rows.child(number).add(column)
+
+    def digest(self) -> bytes:
+        whole = self._earlier.copy()
+        whole.update(self._latest())
+        return whole.digest()
+
+    def _latest(self) -> bytes:
+        return repr((self._types, self._rows.state())).encode()
+
+
+def _describe(kind: pa.DataType) -> str:
+    """Return a description of a type in which a dictionary or a run is the type of its values."""
+    if isinstance(kind, pa.DictionaryType | pa.RunEndEncodedType):
+        return _describe(kind.value_type)
+    if not kind.num_fields or isinstance(kind, pa.BaseExtensionType):
+        return str(kind)
+    fields = map(kind.field, range(kind.num_fields))
+    return f"{kind.id}{[(field.name, _describe(field.type)) for field in fields]}"
+
+
+class _Checksums:
+    """Running checksums of one column, or of one level of a nested column.
+
+    Each covers a stream of bytes that is the same however the column is cut: the positions of the nulls, and the other
+    values. Lengths, fields and list items are columns of their own.
+    """
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._nulls = 0
+        self._values = 0
+        self._children: dict[int, _Checksums] = {}
+
+    def child(self, number: int) -> "_Checksums":
+        if number not in self._children:
+            self._children[number] = _Checksums()
+        return self._children[number]
+
+    def state(self) -> tuple[object, ...]:
+        children = [(number, child.state()) for number, child in sorted(self._children.items()) if child.count]
+        return (self.count, self._nulls, self._values, children)
+
+    def add(self, array: pa.Array) -> None:
+        if not len(array):
+            return
+        kind = array.type
+        if isinstance(kind, pa.BaseExtensionType):
+            self.add(array.storage)
+        elif isinstance(kind, pa.DictionaryType):
+            self._add_dictionary(array)
+        elif isinstance(kind, pa.RunEndEncodedType):
+            ends = numbers_of(array.run_ends)
+            positions = np.arange(array.offset, array.offset + len(array))
+            self._add_decoded(array.values, np.searchsorted(ends, positions, side="right"))
+        elif pa.types.is_string_view(kind):
+            self.add(cast_bytes(array, pa.string()))
+        elif pa.types.is_binary_view(kind):
+            self.add(cast_bytes(array, pa.binary()))
+        elif array.null_count:
+            is_valid = numbers_of(array.is_valid()).view(bool)
+            self._add_nulls(is_valid)
+            self._add_values(_take(array, np.flatnonzero(is_valid)))
+        else:
+            self.count += len(array)
+            self._add_values(array)
+
+    def _add_nulls(self, is_valid: np.ndarray) -> None:
+        positions = np.flatnonzero(~is_valid).astype(np.int64, copy=False) + self.count
+        self._nulls = crc32(positions.data, self._nulls)
+        self.count += len(is_valid)
+
+    def _add_dictionary(self, array: pa.DictionaryArray) -> None:
+        dictionary = array.dictionary
+        indices = array.indices
+        if indices.null_count:  # A null index and an index of a null entry are the same value.
+            null = pa.nulls(1, dictionary.type)
+            indices = indices.cast(pa.int64()).fill_null(number_column(np.array([len(dictionary)], np.int64))[0])
+            dictionary = pa.concat_arrays([dictionary, null])
+        self._add_decoded(dictionary, numbers_of(indices))
+
+    def _add_decoded(self, values: pa.Array, indices: Integers) -> None:
+        step = 1 + _DECODED_BYTES * len(values) // (1 + batch_bytes(values))
+        for start in range(0, len(indices), step):
+            self.add(_take(values, indices[start : start + step]))
+
+    def _add_values(self, array: pa.Array) -> None:
+        """Add an array without nulls."""
+        if not len(array):
+            return
+        kind = array.type
+        if isinstance(kind, pa.StructType):
+            for number in range(kind.num_fields):
+                self.child(number).add(array.field(number))
+        elif isinstance(kind, pa.UnionType):
+            self._add_union(array)
+        elif isinstance(kind, pa.ListType | pa.LargeListType | pa.MapType):
+            start, end = self._add_lengths(array, is_large=isinstance(kind, pa.LargeListType))
+            self.child(1).add(array.values.slice(start, end - start))
+        elif isinstance(kind, pa.FixedSizeListType):
+            self.child(1).add(array.flatten())
+        elif isinstance(kind, pa.ListViewType | pa.LargeListViewType):
+            self.child(0).add(array.sizes)
+            self.child(1).add(array.flatten())
+        elif kind.id in _BINARY_IDS:
+            start, end = self._add_lengths(array, is_large=kind.id in _LARGE_BINARY_IDS)
+            self._add_bytes(array.buffers()[2], start, end)
+        elif pa.types.is_boolean(kind):
+            self._values = crc32(numbers_of(array).data, self._values)
+        else:
+            width = kind.byte_width
+            self._add_bytes(array.buffers()[1], width * array.offset, width * (array.offset + len(array)))
+
+    def _add_bytes(self, buffer: pa.Buffer | None, start: int, end: int) -> None:
+        if buffer is not None:
+            self._values = crc32(memoryview(buffer)[start:end], self._values)
+
+    def _add_lengths(self, array: pa.Array, *, is_large: bool) -> tuple[int, int]:
+        """Add the lengths of strings or lists, and return the range of their content."""
+        dtype = np.dtype(np.int64 if is_large else np.int32)
+        offsets = np.frombuffer(array.buffers()[1], dtype, len(array) + 1, array.offset * dtype.itemsize)
+        lengths = self.child(0)
+        lengths.count += len(array)
+        lengths._values = crc32((offsets[1:] - offsets[:-1]).data, lengths._values)
+        return int(offsets[0]), int(offsets[-1])
+
+    def _add_union(self, array: pa.UnionArray) -> None:
+        buffers = array.buffers()
+        codes = np.frombuffer(buffers[1], np.int8, len(array), array.offset)
+        self._values = crc32(codes.data, self._values)
+        for number, code in enumerate(array.type.type_codes):
+            positions: Integers = np.flatnonzero(codes == code)
+            if array.type.mode == "dense":
+                positions = np.frombuffer(buffers[2], np.int32, len(array), 4 * array.offset)[positions]
+            self.child(number).add(_take(array.field(number), positions))
+
+
+_LARGE_BINARY_IDS = frozenset({pa.large_string().id, pa.large_binary().id})
+_BINARY_IDS = _LARGE_BINARY_IDS | {pa.string().id, pa.binary().id}

@@ -1,0 +1,191 @@
+"""Vectorized built-in reducers, which fold rows with equal keys into one row.
+
+Sums never overflow: int64 is used only if max(abs) * rows is below 2^63, and Python ints otherwise. Floats are added in
+row order, so the sum is the same on every machine.
+"""
+
+from bisect import bisect_left
+from collections.abc import Callable
+from itertools import pairwise
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from jobrunner.engine.functions.reducers import BuiltinReducer, Count, Distinct, First, Max, Min, Sum, TopK
+from jobrunner.engine.shuffle.kernels.columns import (
+    KeyColumns,
+    is_mean,
+    key_prefixes,
+    keys_of,
+    make_rows,
+    mean_column,
+    value_column,
+    values_list,
+)
+from jobrunner.engine.shuffle.kernels.key_counts import as_array, count_rows
+from jobrunner.engine.shuffle.kernels.sorting import sort_rows
+from jobrunner.support.encoding.arrow import Integers, aggregate, number_column, numbers_of
+
+_DECODED_ROWS = 4_096
+_KERNELS: dict[type[BuiltinReducer], str] = {Sum: "sum", Count: "sum", Min: "min", Max: "max", Distinct: "min"}
+_UFUNCS: dict[type[BuiltinReducer], np.ufunc] = {
+    Sum: np.add,
+    Count: np.add,
+    Min: np.minimum,
+    Max: np.maximum,
+    Distinct: np.minimum,
+}
+
+
+def fold_rows(rows: pa.RecordBatch, reducer: BuiltinReducer) -> pa.RecordBatch:
+    """Fold partial results into one row per key, in no particular order. Raises BadValue naming key and value."""
+    if len(rows) == 0:
+        return rows
+    if isinstance(reducer, First) or not vectorises(rows.column("value"), reducer):
+        return fold_sorted(sort_rows(rows), reducer)
+    return with_first_originals(_fold_by_hash(rows, reducer), keys_of(rows))
+
+
+def _fold_by_hash(rows: pa.RecordBatch, reducer: BuiltinReducer) -> pa.RecordBatch:
+    if is_mean(rows.column("value")):
+        return _fold_means(rows)
+    if isinstance(reducer, Sum | Count):
+        each = constant(rows.column("value"))
+        if each is not None:  # Counting keys is faster than summing values.
+            counted = count_rows(rows.column("key"))
+            totals = numbers_of(counted.column("value")) * each
+            return make_rows(counted.column("key"), number_column(totals))
+    kernel = _KERNELS[type(reducer)]
+    grouped = aggregate(pa.Table.from_batches([rows]), [("value", kernel)]).combine_chunks()
+    return make_rows(as_array(grouped.column("key")), as_array(grouped.column(f"value_{kernel}")))
+
+
+def with_first_originals(folded: pa.RecordBatch, keys: KeyColumns) -> pa.RecordBatch:
+    """Give each folded row the original of the first equal key in `keys`."""
+    if keys.originals is None:
+        return folded
+    firsts = pc.index_in(folded.column("key"), value_set=keys.encoded)
+    return make_rows(folded.column("key"), folded.column("value"), keys.originals.take(firsts))
+
+
+def fold_sorted(rows: pa.RecordBatch, reducer: BuiltinReducer) -> pa.RecordBatch:
+    """Fold non-empty rows that are sorted by key, as `fold_rows` does, keeping the result sorted."""
+    firsts = group_starts(rows.column("key"))
+    values = rows.column("value")
+    if len(firsts) == len(rows):
+        return rows
+    if isinstance(reducer, First):
+        return rows.take(number_column(firsts))
+    if not vectorises(values, reducer):
+        return _fold_in_python(rows, firsts, reducer, reducer.fold)
+    if is_mean(values) or (pa.types.is_float64(values.type) and isinstance(reducer, Sum)):
+        # numpy does not add in row order. Arrow does, but does not preserve key order.
+        return sort_rows(fold_rows(rows, reducer))
+    folded = _UFUNCS[type(reducer)].reduceat(numbers_of(values), firsts)
+    return keys_of(rows).take(number_column(firsts)).with_values(number_column(folded))
+
+
+def _fold_means(rows: pa.RecordBatch) -> pa.RecordBatch:
+    """Fold columnar partial results of Mean(). Keys may be in any order."""
+    totals = rows.column("value").field(0)
+    counts = rows.column("value").field(1)
+    table = pa.table({"key": rows.column("key"), "total": totals, "count": counts})
+    grouped = aggregate(table, [("total", "sum"), ("count", "sum")])
+    means = mean_column(as_array(grouped.column("total_sum")), as_array(grouped.column("count_sum")))
+    return make_rows(as_array(grouped.column("key")), means)
+
+
+def gather_rows(rows: pa.RecordBatch, reducer: TopK) -> pa.RecordBatch:
+    """Convert map values to partial results, one row per key, sorted by key. Raises BadValue naming the key."""
+    if len(rows) == 0:
+        return rows
+    rows = sort_rows(rows)
+    return _fold_in_python(rows, group_starts(rows.column("key")), reducer, reducer.gather)
+
+
+def _fold_in_python(
+    rows: pa.RecordBatch, firsts: Integers, reducer: BuiltinReducer, fold: Callable[[list[object]], object]
+) -> pa.RecordBatch:
+    """Apply `fold` to the values of each key of sorted rows. `firsts` holds the first row of each key."""
+    keys = keys_of(rows).take(number_column(firsts))
+    column = rows.column("value")
+    folded: list[object] = []
+    values: list[object] = []
+    base = 0  # The row of the first of `values`.
+    for start, end in pairwise([*firsts.tolist(), len(rows)]):
+        if end > base + len(values):  # Python objects are much larger than rows, so decode only a few at a time.
+            base = start
+            values = values_list(column.slice(start, max(end - start, _DECODED_ROWS)))
+        group = values[start - base : end - base]
+        try:
+            folded.append(fold(group))
+        except TypeError as error:
+            (key,) = keys.take(number_column(np.array([len(folded)]))).to_list()
+            raise reducer.refuse(key, _first_refused(group, fold), error) from error
+    return keys.with_values(value_column(folded))
+
+
+def _first_refused(values: list[object], fold: Callable[[list[object]], object]) -> object:
+    """Return the last value of the shortest prefix that cannot be folded."""
+
+    def fails(count: int) -> bool:
+        try:
+            fold(values[: count + 1])
+        except TypeError:
+            return True
+        return False
+
+    return values[bisect_left(range(len(values) - 1), True, key=fails)]
+
+
+def count_distinct(rows: pa.RecordBatch) -> pa.RecordBatch:
+    """Return a (key, number of values) row for each key of sorted rows with distinct composite keys."""
+    keys = key_prefixes(rows.column("key"))
+    firsts = group_starts(keys)
+    counts = number_column(np.add.reduceat(numbers_of(rows.column("value")), firsts))
+    return KeyColumns(keys, keys_of(rows).originals).take(number_column(firsts)).with_values(counts)
+
+
+def group_starts(keys: pa.Array) -> Integers:
+    """Return the index of the first row of each key (int64 array) in a sorted, non-empty column."""
+    count = len(keys)
+    changes = numbers_of(pc.not_equal(keys.slice(1), keys.slice(0, count - 1)))
+    return np.concatenate(([0], np.flatnonzero(changes) + 1))
+
+
+def vectorises(values: pa.Array, reducer: BuiltinReducer) -> bool:
+    """Return True if vectorized kernels produce exactly the same results as Python for these partial results."""
+    if isinstance(reducer, First):
+        return True
+    if is_mean(values):
+        return _sums_fit(values.field(0))
+    if pa.types.is_float64(values.type):
+        if isinstance(reducer, Sum):
+            return True
+        # For NaNs and signed zeros, Arrow's result depends on its version and the CPU. Python's does not.
+        floats = numbers_of(values)
+        doubtful = np.isnan(floats) | ((floats == 0) & np.signbit(floats))
+        return isinstance(reducer, Min | Max) and not bool(doubtful.any())
+    if not pa.types.is_int64(values.type):
+        return False
+    return isinstance(reducer, Min | Max | Distinct) or _sums_fit(values)
+
+
+def constant(values: pa.Array) -> int | None:
+    """Return the value of a constant int64 column, or None for any other column."""
+    if not pa.types.is_int64(values.type):
+        return None
+    numbers = numbers_of(values)
+    if numbers.min() == numbers.max():
+        return int(numbers[0])
+    return None
+
+
+def _sums_fit(values: pa.Array) -> bool:
+    """Return True if no sum of these numbers can overflow. Always True for floats."""
+    if pa.types.is_float64(values.type):
+        return True
+    numbers = numbers_of(values)
+    largest = max(-int(numbers.min()), int(numbers.max()))
+    return largest * len(values) < 1 << 63

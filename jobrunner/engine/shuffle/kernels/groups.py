@@ -1,0 +1,273 @@
+"""Grouping of a sorted row stream by key, for reduce and combine functions.
+
+A function receives a single-use iterator over a key's values. Iterating a second time, or after the function has
+returned, raises an error instead of silently yielding nothing.
+
+A batch is decoded at once, and the groups that end in it are slices of one list. Only its last group, which may
+continue in any number of later batches, is streamed.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, repeat
+from operator import length_hint
+from typing import Any, NoReturn
+
+import numpy as np
+import pyarrow as pa
+
+from jobrunner.engine.functions.keys import Zones, by_instant, has_native_order
+from jobrunner.engine.functions.timing import as_input
+from jobrunner.engine.functions.user_function import TimedCalls, UserFunction, items_of
+from jobrunner.engine.shuffle.kernels.columns import concat_keys, encode_values, keys_of, make_rows, values_list
+from jobrunner.engine.shuffle.kernels.fold import group_starts
+from jobrunner.engine.shuffle.kernels.sorting import sort_order
+from jobrunner.support.encoding.arrow import Integers, number_column
+from jobrunner.support.errors import TaskError
+
+NO_KEY = object()
+_EXPIRED = object()
+_STREAMED = 1 << 62  # The size of a group whose end has not been read yet.
+
+# Takes a key and its rows in batches, and yields its values in sorted order, in lists.
+GroupSorter = Callable[[object, Iterator[pa.RecordBatch]], Iterator[list[object]]]
+
+
+class ReadTwice(TaskError):
+    """User code iterated over an exhausted or expired iterator."""
+
+
+def _describe(key: object) -> str:
+    if key is NO_KEY:
+        return "records"
+    return f"values of key {key!r:.200}"
+
+
+def _too_late(key: object) -> ReadTwice:
+    return ReadTwice(f"the {_describe(key)} were read after their group ended: keep a list of them, not the iterator")
+
+
+class Values:
+    """An iterator for user code that raises ReadTwice if a new loop starts after it is exhausted.
+
+    `iter()` returns a plain iterator without this check. One instance is created per key, so there is no `__init__`:
+    set `source` to a list or a Stream, and `key`. Setting `items` to _EXPIRED invalidates the iterator.
+    """
+
+    source: "list[object] | Stream"
+    key: object = NO_KEY
+    items: Any = None
+
+    def __iter__(self) -> Iterator[Any]:
+        if self.items is None:
+            self.items = iter(self.source)
+        elif self.items is _EXPIRED:
+            raise _too_late(self.key)
+        elif self._is_exhausted():
+            raise ReadTwice(
+                f"the {_describe(self.key)} were already consumed: to iterate over them again, convert them to a list "
+                "first; to continue where another loop stopped, call iter() on them first"
+            )
+        return self.items  # type: ignore[no-any-return]
+
+    def __next__(self) -> Any:
+        if self.items is None:
+            self.items = iter(self.source)
+        elif self.items is _EXPIRED:
+            raise _too_late(self.key)
+        return next(self.items)
+
+    def _is_exhausted(self) -> bool:
+        """Return True if the iterator has raised StopIteration, not merely yielded the last item."""
+        if isinstance(self.source, Stream):
+            return self.source.is_exhausted
+        self.source.append(None)  # A list iterator sees new items until it has raised StopIteration.
+        remaining = length_hint(self.items)
+        self.source.pop()
+        return not remaining
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(repr(self))
+
+    def __repr__(self) -> str:
+        return f"<the {_describe(self.key)} are an iterator: convert them to a list>"
+
+
+class Stream:
+    """Items that are produced in parts. It can be iterated once."""
+
+    def __init__(self, parts: Iterable[Iterable[object]]) -> None:
+        self.is_exhausted = False
+        self._parts = parts
+
+    def __iter__(self) -> Iterator[object]:
+        return chain.from_iterable(self._until_end())
+
+    def _until_end(self) -> Iterator[Iterable[object]]:
+        yield from self._parts
+        self.is_exhausted = True
+
+
+def read_once(parts: Iterable[Iterable[object]]) -> Values:
+    """Return a single-use iterator over the items of all parts."""
+    items = Values()
+    items.source = Stream(parts)
+    return items
+
+
+class Groups:
+    """A caller of a reduce or combine function for each key of a sorted stream.
+
+    Values are passed in steps. After each step, `next_step` receives the step's size in values and returns the
+    size of the next one, which lets the caller report progress.
+    """
+
+    def __init__(self, next_step: Callable[[int], int] | None = None) -> None:
+        self.key = NO_KEY  # The key of the latest call.
+        self._next_step = next_step or (lambda size: size)
+        if next_step is None:
+            self._step = _STREAMED - 1  # Only streamed groups are larger.
+        else:
+            self._step = 1
+        self._rest: pa.RecordBatch | None = None  # The rows that follow the streamed group in its last batch.
+
+    def apply(
+        self, function: UserFunction, batches: Iterable[pa.RecordBatch], sorter: GroupSorter | None = None
+    ) -> Iterator[Any]:
+        """Call the function with each key and its values, and yield the pairs that it emits.
+
+        The key is the group's first key in its original form. Values that the function does not read are skipped. With
+        `sorter`, which handles streamed groups, the values are sorted. Raises BadResult, BadValue, ReadTwice.
+        """
+        return chain.from_iterable(self._results(function, self._groups(iter(batches), sorter)))
+
+    def apply_to_lists(
+        self, function: UserFunction, keys: Iterable[object], lists: list[list[object]]
+    ) -> Iterator[Any]:
+        """Like `apply`, for groups that are already in memory."""
+        groups = zip(keys, lists, map(len, lists), strict=True)
+        return chain.from_iterable(self._results(function, iter([groups])))
+
+    def _results(self, function: UserFunction, all_groups: Iterator[Any]) -> Iterator[Iterable[object]]:
+        calls = TimedCalls(function.call, function.label, gives_many=True)
+        is_checked = function.always_iterable
+        left = self._step  # Values until the next step.
+        for call, groups in calls.runs(chain.from_iterable(all_groups)):
+            for key, source, size in groups:
+                left -= size
+                if left < 0:
+                    self._step = self._next_step(self._step)
+                    left = self._step - size
+                values = Values()
+                self.key = values.key = key
+                if left >= 0:
+                    values.source = source
+                    if is_checked:
+                        yield call(key, values)
+                    else:
+                        yield items_of(call(key, values))
+                else:
+                    if size < _STREAMED:
+                        source = iter([source])
+                    ended: list[bool] = []
+                    values.source = Stream(self._in_steps(key, source, ended))
+                    yield items_of(call(key, values))
+                    ended.append(True)
+                values.items = _EXPIRED
+
+    def _groups(
+        self, batches: Iterator[pa.RecordBatch], sorter: GroupSorter | None
+    ) -> Iterator[Iterable[tuple[object, object, int]]]:
+        """Yield iterables of (key, list of values, size), or of (key, iterator of lists, _STREAMED)."""
+        rows = next(batches, None)
+        while rows is not None:
+            starts = group_starts(rows.column(0))
+            first_keys = keys_of(rows)
+            if len(starts) < len(rows):
+                first_keys = first_keys.take(number_column(starts))
+            keys = first_keys.to_list()
+            last_key = keys.pop()
+            last_start = int(starts[-1])
+            if keys:
+                value_lists = _value_lists(keys, rows, starts, sorts=sorter is not None)
+                yield zip(keys, value_lists, np.diff(starts).tolist(), strict=True)
+            streamed = self._rows_of_group(rows.slice(last_start), batches)
+            if sorter:
+                lists = sorter(last_key, streamed)
+            else:
+                lists = (values_list(some.column(1)) for some in streamed)
+            yield [(last_key, as_input(lists), _STREAMED)]
+            deque(streamed, 0)  # Skips the rows that the function has not read.
+            rows = self._rest
+
+    def _rows_of_group(self, rows: pa.RecordBatch, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        """Yield `rows`, which have one key, and that key's rows in later batches. Then set `_rest`."""
+        key = rows.column(0)[0]
+        while rows is not None and rows.column(0)[len(rows) - 1] == key:
+            yield rows
+            rows = next(batches, None)
+        if rows is not None and rows.column(0)[0] == key:
+            end = int(group_starts(rows.column(0))[1])
+            yield rows.slice(0, end)
+            rows = rows.slice(end)
+        self._rest = rows
+
+    def _in_steps(self, key: object, lists: Iterator[list[object]], ended: list[bool]) -> Iterator[Iterable[object]]:
+        """Yield a group's values in steps. Raises ReadTwice once `ended` is not empty."""
+        while not ended:
+            some = next(lists, None)
+            if some is None:
+                return
+            start = 0
+            while start < len(some) and not ended:
+                step = some[start : start + self._step]
+                start += len(step)
+                yield step
+                if len(step) == self._step:
+                    self._step = self._next_step(self._step)
+        raise _too_late(key)
+
+
+def _value_lists(keys: list[object], rows: pa.RecordBatch, starts: Integers, *, sorts: bool) -> Iterator[list[object]]:
+    """Return the values of each group in a batch except the last."""
+    bounds = starts.tolist()
+    values = values_list(rows.column(1).slice(0, bounds[-1]))
+    lists = map(values.__getitem__, map(slice, bounds, bounds[1:]))
+    if sorts:
+        return map(sorted_values, keys, lists, repeat(has_native_order(values)))
+    return lists
+
+
+def sorted_values(key: object, values: list[Any], is_native: bool = False) -> list[Any]:
+    """Stably sort values in the order of keys. `is_native` asserts `has_native_order`. Raises BadValue naming `key`."""
+    if is_native or has_native_order(values):
+        try:
+            return sorted(values)
+        except TypeError:  # Values of different kinds, such as None and numbers.
+            pass
+    order = sort_order(value_ranks(key, values, Zones()))
+    return list(map(values.__getitem__, order.tolist()))
+
+
+def value_ranks(key: object, values: list[object], zones: Zones) -> pa.Array:
+    """Return a binary column in the order of a key's values, after adding their zones to `zones`. Raises BadValue."""
+    zones.add_keys(values)
+    if zones.are_mixed:
+        values = list(map(by_instant, values))
+    return encode_values(repeat(key), values, why="sort_values")
+
+
+def with_first_keys(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    """Give each row of a sorted stream the original key of its group's first row."""
+    last = None  # The last row of the previous batch.
+    for rows in batches:
+        parts = [keys_of(some) for some in (last, rows) if some is not None]
+        if any(part.originals is not None for part in parts):
+            keys = concat_keys(parts)
+            starts = group_starts(keys.encoded)
+            sizes = np.diff(starts, append=len(keys))
+            firsts = np.repeat(starts, sizes)[-len(rows) :]
+            assert keys.originals is not None
+            rows = make_rows(rows.column(0), rows.column(1), keys.originals.take(number_column(firsts)))
+        last = rows.slice(len(rows) - 1)
+        yield rows

@@ -1,0 +1,374 @@
+"""Counting the occurrences of each key.
+
+Short strings are counted as integers, because sorting integers is faster than grouping strings.
+
+    strings ─┬─► up to 8 bytes: one integer ───► sort, count runs ─┬─► rows (key, count)
+             ├─► up to 16 bytes: two integers ─► group ────────────┤
+             └─► longer: unchanged ────────────► group ────────────┘
+
+A string's integer consists of its zero-padded bytes. That is unambiguous only for strings without zero bytes, so all
+others are grouped unchanged. The integer 0 marks strings that are empty or too long.
+
+`TextCounter` handles more strings than fit in memory by periodically emitting rows, at points that depend only on the
+data.
+"""
+
+from collections.abc import Sequence
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from jobrunner.engine.shuffle.kernels.columns import concat_rows, make_rows
+from jobrunner.support.encoding.arrow import (
+    Bytes,
+    Integers,
+    Words,
+    aggregate,
+    binary_column,
+    binary_scalar,
+    number_column,
+    numbers_of,
+)
+
+SHORT = 8  # Longest string, in bytes, that fits in one integer.
+DOUBLE = 16  # Longest string that fits in two.
+
+_CHUNK_ROWS = 1 << 14  # Strings are converted in chunks that fit in the CPU cache.
+_ONES = np.uint64(0x0101010101010101)
+_ODD = np.uint64(0x9E3779B97F4A7C15)
+_ODD_INVERSE = np.uint64(pow(0x9E3779B97F4A7C15, -1, 1 << 64))
+_HALF = np.uint64(32)
+
+
+def group_keys(keys: pa.Array | pa.ChunkedArray) -> pa.RecordBatch:
+    """Return unordered (key, count) rows for an array or chunked array of any type."""
+    grouped = aggregate(pa.table({"key": keys}), [("", "count_all")])
+    return make_rows(as_array(grouped.column("key")), as_array(grouped.column("count_all")))
+
+
+def common_first_byte(column: pa.Array) -> bytes:
+    """Return the first byte shared by all strings of a non-empty pa.BinaryArray, or b"" if there is none."""
+    raw, offsets = text_bytes(column)
+    if np.diff(offsets).all() and (raw[offsets[:-1]] == raw[0]).all():
+        return bytes(raw[:1])
+    return b""
+
+
+def text_bytes(column: pa.Array) -> tuple[Bytes, Integers]:
+    """Return the data of a non-empty pa.BinaryArray, and the offsets of its strings in that data."""
+    offsets = np.frombuffer(column.buffers()[1], np.int32)[column.offset : column.offset + len(column) + 1]
+    start = int(offsets[0])
+    end = int(offsets[-1])
+    if end > start:
+        raw = np.frombuffer(column.buffers()[2], np.uint8)[start:end]
+    else:
+        raw = np.zeros(0, np.uint8)
+    if start:
+        offsets = offsets - start
+    return raw, offsets
+
+
+def load_strings(raw: Bytes, offsets: Integers, out: Words, skip: int) -> tuple[pa.Table, Integers]:
+    """Convert strings without zero bytes to integers, ignoring their first `skip` bytes.
+
+    Writes short strings to `out`, and 0 for the others. Returns the two-integer strings as `load_doubles` does, and the
+    indices of longer ones.
+    """
+    loads = every_eight_bytes(np.concatenate((raw, np.zeros(SHORT, np.uint8))))
+    chunks = []
+    for first in range(0, len(out), _CHUNK_ROWS):
+        cuts = offsets[first : first + _CHUNK_ROWS + 1].astype(np.int64)
+        starts = cuts[:-1] + skip
+        too_long = load_short(loads, starts, cuts[1:] - starts, out[first : first + _CHUNK_ROWS])
+        chunks.append(first + too_long)
+    longer = np.concatenate(chunks)
+    starts = offsets[longer].astype(np.int64) + skip
+    doubles, long = load_doubles(loads, starts, offsets[longer + 1] - starts)
+    return doubles, longer[long]
+
+
+def every_eight_bytes(codes: Bytes) -> Words:
+    """Return a view of a byte array whose element i is the 64-bit integer that starts at byte i."""
+    return np.lib.stride_tricks.as_strided(codes[:SHORT].view("<u8"), shape=(len(codes) - SHORT + 1,), strides=(1,))
+
+
+def load_short(loads: Words, starts: Integers, lengths: Integers, out: Words) -> Integers:
+    """Write the given strings to `out` as integers, or 0 if too long. Return the indices of the long ones."""
+    unused = SHORT - lengths
+    unused *= 8  # Number of loaded bits past the end of the string.
+    np.left_shift(loads[starts], unused.view(np.uint64), out=out)  # numpy returns 0 for shifts of 64 or more.
+    return np.flatnonzero(unused < 0)
+
+
+def load_doubles(loads: Words, starts: Integers, lengths: Integers) -> tuple[pa.Table, Integers]:
+    """Convert strings longer than `SHORT` to two integers each.
+
+    Returns a table with the columns first, last and count (all 1), and the indices of strings longer than `DOUBLE`.
+    """
+    unused = 8 * (DOUBLE - lengths)
+    long = np.flatnonzero(unused < 0)
+    if len(long):
+        starts = np.delete(starts, long)
+        unused = np.delete(unused, long)
+    columns = {
+        "first": _scramble(loads[starts]),
+        "last": _scramble(loads[starts + SHORT] << unused.view(np.uint64)),
+        "count": np.ones(len(starts), np.int64),
+    }
+    return pa.table({name: number_column(column) for name, column in columns.items()}), long
+
+
+def _scramble(words: Words) -> Words:
+    """Apply a bijective mixing function to integers.
+
+    Without it, sequential strings such as "key 1000017" collide heavily in Arrow's hash table.
+    """
+    words = words * _ODD
+    words ^= words >> _HALF
+    return words
+
+
+def _unscramble(scrambled: Words) -> Words:
+    """Undo `_scramble`."""
+    return (scrambled ^ (scrambled >> _HALF)) * _ODD_INVERSE
+
+
+def sum_doubles(doubles: Sequence[pa.Table]) -> pa.Table:
+    """Merge tables with the columns first, last and count, summing the counts of equal strings."""
+    grouped = aggregate(pa.concat_tables(doubles), [("count", "sum")], ["first", "last"])
+    return grouped.rename_columns(["first", "last", "count"])
+
+
+def double_rows(doubles: pa.Table, head: bytes) -> pa.RecordBatch:
+    """Convert a table from `sum_doubles` to (string, count) rows, prefixing each string with `head`."""
+    words = [_unscramble(numbers_of(as_array(doubles.column(name)))) for name in ("first", "last")]
+    return make_rows(decode_strings(words, head), as_array(doubles.column("count")))
+
+
+def count_runs(words: Words) -> tuple[Words, Integers]:
+    """Return the sorted distinct non-zero words and their counts. Sorts `words` in place."""
+    words.sort()
+    starts = np.flatnonzero(words[1:] != words[:-1]) + 1
+    if words[0]:
+        starts = np.concatenate(([0], starts))
+    return words[starts], np.diff(starts, append=len(words))
+
+
+def sum_runs(runs: Sequence[tuple[Words, Integers]]) -> tuple[Words, Integers]:
+    """Merge (words, counts) pairs into one pair with sorted, distinct words."""
+    words = np.concatenate([words for words, _ in runs])
+    counts = np.concatenate([counts for _, counts in runs])
+    if not len(words):
+        return words, counts
+    order = np.argsort(words)
+    words = words[order]
+    starts = np.concatenate(([0], np.flatnonzero(words[1:] != words[:-1]) + 1))
+    return words[starts], np.add.reduceat(counts[order], starts)
+
+
+def decode_strings(words: Sequence[Words], head: bytes) -> pa.Array:
+    """Convert integers back to a pa.binary() column, prefixing each string with `head`.
+
+    `words` has one array per eight bytes of the strings.
+    """
+    count = len(words[0])
+    cells = np.empty((count, len(head) + SHORT * len(words)), np.uint8)
+    cells[:, : len(head)] = np.frombuffer(head, np.uint8)
+    cuts = np.zeros(count + 1, np.int32)
+    for at, integers in enumerate(words):
+        letters = integers.astype("<u8", copy=False).view(np.uint8)
+        start = len(head) + SHORT * at
+        cells[:, start : start + SHORT] = letters.reshape(-1, SHORT)
+        cuts[1:] += ((letters != 0).view(np.uint64) * _ONES >> np.uint64(56)).astype(np.int32)  # Sums eight flags.
+    cuts[1:] += len(head)
+    np.cumsum(cuts, out=cuts)
+    letters = cells.reshape(-1)
+    data = letters.compress(letters != 0)
+    return pa.Array.from_buffers(pa.binary(), count, [None, pa.py_buffer(cuts), pa.py_buffer(data)])
+
+
+def add_prefix(column: pa.Array, head: bytes) -> pa.Array:
+    """Prefix each string of a pa.BinaryArray with `head`."""
+    if not head:
+        return column
+    return pc.binary_join_element_wise(binary_scalar(head), column, binary_scalar(b""))
+
+
+def remove_first_byte(column: pa.Array) -> pa.Array:
+    """Remove the first byte of each string of a pa.BinaryArray. No string may be empty."""
+    raw, offsets = text_bytes(column)
+    kept = np.ones(len(raw), bool)
+    kept[offsets[:-1]] = False
+    cuts = offsets - np.arange(len(offsets), dtype=np.int32)
+    return pa.Array.from_buffers(pa.binary(), len(column), [None, pa.py_buffer(cuts), pa.py_buffer(raw[kept])])
+
+
+def as_array(column: pa.ChunkedArray) -> pa.Array:
+    """Return a table column as a single array."""
+    if column.num_chunks == 1:
+        return column.chunk(0)
+    return column.combine_chunks()
+
+
+_LONG_BYTES_MAX = 1 << 23  # Pending long strings are grouped once they reach this size.
+_FEW_ROWS = 8_000  # Up to this size, Arrow's hash table is faster than converting to integers.
+
+
+def count_rows(keys: pa.Array) -> pa.RecordBatch:
+    """Return unordered (key, count) rows for an encoded key column."""
+    if len(keys) <= _FEW_ROWS:
+        return make_rows(*pc.value_counts(keys).flatten())
+    counter = TextCounter(len(keys))
+    head = common_first_byte(keys)
+    if counter.add_short(keys, len(head)):
+        return counter.take(head)
+    return group_keys(keys)
+
+
+class TextCounter:
+    """A bounded-memory string counter: up to `short_max` short strings, and proportional amounts of longer ones.
+
+    Call `add` with string columns, and `take` once `full` returns True.
+    """
+
+    def __init__(self, short_max: int) -> None:
+        self._short_max = short_max
+        self._integers: Words | None = None  # Pending short strings; 0 marks other strings.
+        self._filled = 0  # Number of entries used in `_integers`.
+        self._slices: list[pa.Array] = []  # Pending long strings.
+        self._slices_bytes = 0
+        self._pairs: list[pa.Table] = []  # Pending two-integer strings.
+        self._pairs_bytes = 0
+        self._short: list[tuple[Words, Integers]] = []  # Counted: distinct strings as integers, and their counts.
+        self._doubles: list[pa.Table] = []  # Counted: tables from `sum_doubles`.
+        self._long: list[pa.RecordBatch] = []  # Counted: (string, count) rows of long strings.
+        self._are_disjoint = True  # No string occurs in more than one of these three lists.
+        self._rows = 0  # Total rows in the three lists.
+        self._empty = 0
+
+    def add(self, texts: pa.Array) -> None:
+        """Count a non-empty pa.BinaryArray without nulls."""
+        if not self.add_short(texts):
+            self._are_disjoint = False
+            self.add_long(texts)
+            self._group()  # User code may own the memory of `texts` and reuse it.
+
+    def add_short(self, texts: pa.Array, skip: int = 0) -> bool:
+        """Count the strings if most of them fit in integers, ignoring their first byte if `skip` is 1.
+
+        Otherwise, count nothing and return False.
+        """
+        raw, offsets = text_bytes(texts)
+        sizes = np.diff(offsets)
+        are_mostly_long = np.count_nonzero(sizes > skip + DOUBLE) * 2 > len(sizes)
+        if are_mostly_long or not raw.all():  # Integers cannot represent zero bytes.
+            return False
+        self._empty += int(np.count_nonzero(sizes == skip))
+        doubles, long = load_strings(raw, offsets, self.reserve(len(sizes)), skip)
+        self.add_doubles(doubles)
+        if len(long):
+            others = texts.take(number_column(long))
+            if skip:
+                others = remove_first_byte(others)
+            self.add_long(others)
+        return True
+
+    def reserve(self, count: int) -> Words:
+        """Reserve an array for `count` short strings as integers. The caller fills it; zeros are not counted."""
+        if self._integers is None:
+            self._integers = np.empty(self._short_max, np.uint64)
+        if self._filled + count > len(self._integers):
+            self._sort()
+            if count > len(self._integers):
+                self._integers = np.empty(count, np.uint64)
+        self._filled += count
+        return self._integers[self._filled - count : self._filled]
+
+    def add_doubles(self, doubles: pa.Table) -> None:
+        """Count two-integer strings, as returned by `load_doubles`."""
+        if len(doubles):
+            self._pairs.append(doubles)
+            self._pairs_bytes += doubles.nbytes
+        if self._pairs_bytes >= 8 * self._short_max:
+            self._group_doubles()
+
+    def add_long(self, texts: pa.Array) -> None:
+        """Count a pa.BinaryArray of strings that do not fit in integers."""
+        if len(texts):
+            self._slices.append(texts)
+            self._slices_bytes += texts.nbytes
+        if self._slices_bytes >= _LONG_BYTES_MAX:
+            self._group()
+
+    def full(self) -> bool:
+        """Return True if there are so many distinct strings that the caller should call `take`."""
+        if self._rows < self._short_max // 2:
+            return False
+        self._fold()
+        return self._rows > self._short_max // 4
+
+    def take(self, head: bytes = b"") -> pa.RecordBatch:
+        """Return and reset the counts, as unordered (string, count) rows with distinct strings prefixed by `head`."""
+        self._sort()
+        self._group_doubles()
+        self._group()
+        self._fold()
+        rows = [make_rows(decode_strings([texts], head), number_column(counts)) for texts, counts in self._short]
+        rows += [double_rows(texts, head) for texts in self._doubles]
+        rows += [make_rows(add_prefix(each.column("key"), head), each.column("value")) for each in self._long]
+        if self._empty:
+            rows.append(make_rows(binary_column([head]), number_column(np.array([self._empty], np.int64))))
+        are_disjoint = self._are_disjoint
+        self._are_disjoint = True
+        self._short = []
+        self._doubles = []
+        self._long = []
+        self._rows = 0
+        self._empty = 0
+        if not rows:
+            rows.append(make_rows(pa.nulls(0, pa.binary()), pa.nulls(0, pa.int64())))
+        joined = concat_rows(rows)
+        if are_disjoint:
+            return joined
+        return _summed([joined])
+
+    def _sort(self) -> None:
+        """Count the pending short strings."""
+        if self._filled:
+            assert self._integers is not None
+            words, counts = count_runs(self._integers[: self._filled])
+            self._short.append((words, counts))
+            self._rows += len(words)
+            self._filled = 0
+
+    def _group_doubles(self) -> None:
+        """Count the pending two-integer strings."""
+        if self._pairs:
+            self._doubles.append(sum_doubles(self._pairs))
+            self._rows += len(self._doubles[-1])
+            self._pairs = []
+            self._pairs_bytes = 0
+
+    def _group(self) -> None:
+        """Count the pending long strings."""
+        if self._slices:
+            self._long.append(group_keys(pa.chunked_array(self._slices)))
+            self._rows += len(self._long[-1])
+            self._slices = []
+            self._slices_bytes = 0
+
+    def _fold(self) -> None:
+        if len(self._short) > 1:
+            self._short = [sum_runs(self._short)]
+        if len(self._doubles) > 1:
+            self._doubles = [sum_doubles(self._doubles)]
+        if len(self._long) > 1:
+            self._long = [_summed(self._long)]
+        self._rows = sum(len(texts) for texts, _ in self._short) + sum(map(len, self._doubles + self._long))
+
+
+def _summed(rows: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
+    """Merge batches of counts, summing the counts of equal strings."""
+    grouped = aggregate(pa.Table.from_batches(rows), [("value", "sum")])
+    return make_rows(as_array(grouped.column("key")), as_array(grouped.column("value_sum")))

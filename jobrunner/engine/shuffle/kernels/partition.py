@@ -1,0 +1,338 @@
+"""Hash partitioning, map output digests and heavy hitter detection.
+
+jrhash1 is a 64-bit hash of an encoded key: partition = (hash >> 32) * reducers >> 32. It must never change, because all
+machines and versions have to agree; tests pin its values. A different hash would need a new HASH_VERSION.
+
+The digest of a map output is the sum of its row hashes modulo 2^64, each weighted by its partition. It is independent
+of row order, so it shows whether a rerun map sent the same rows to the same reducers. All output is digested, so this
+hash is cheaper: each word of a row is multiplied by a per-position constant, and the sum is mixed once.
+
+Source: Lemire, Kaser, Strongly universal string hashing is fast, 2014 (multilinear hashing).
+"""
+
+import hashlib
+import zlib
+from collections.abc import Callable, Iterable
+from heapq import nsmallest
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from jobrunner.engine.functions.keys import encode_key, normalize_key, without_tags
+from jobrunner.engine.functions.timing import FunctionTimer
+from jobrunner.engine.functions.user_function import BadResult, prepare_function, reducer_number
+from jobrunner.engine.shuffle.kernels.columns import KeyColumns, column_offsets, concat_keys, is_mean
+from jobrunner.protocol.values import KEYS_MAX, KeyWeight
+from jobrunner.support.encoding.arrow import Bytes, Integers, Words, number_column, numbers_of
+from jobrunner.support.errors import TaskError
+
+HASH_VERSION = 1
+
+ReducerNumbers = np.ndarray[Any, np.dtype[np.uint32]]
+
+
+_M1 = np.uint64(0xBF58476D1CE4E5B9)
+_M2 = np.uint64(0x94D049BB133111EB)
+_G = np.uint64(0x9E3779B97F4A7C15)
+_MASK = np.array([(1 << (8 * i)) - 1 for i in range(8)] + [(1 << 64) - 1], dtype=np.uint64)
+_NAN = np.uint64(0x7FF8000000000000)
+_LONG = 256  # Longer rows are hashed individually; otherwise every 8 bytes of one would cost a vectorized pass.
+
+
+def mix(x: Words) -> Words:
+    """Apply the splitmix64 finalizer (Steele, Lea, Flood, OOPSLA 2014)."""
+    x = (x ^ (x >> np.uint64(30))) * _M1
+    x = (x ^ (x >> np.uint64(27))) * _M2
+    return x ^ (x >> np.uint64(31))
+
+
+# Pseudorandom odd constants, one per word of a row.
+_FACTORS: Words = mix(np.arange(1, _LONG // 8 + 1, dtype=np.uint64) * _G) | np.uint64(1)
+
+
+def hash_column(column: pa.Array) -> Words:
+    """Return jrhash1 of each row of an array of bytes or text without nulls."""
+    if len(column) == 0:
+        return np.empty(0, np.uint64)
+    starts, lengths, padded, words = row_words(column)
+    hashes = mix((lengths.astype(np.uint64) + np.uint64(1)) * _G)
+    rows = np.flatnonzero(lengths <= _LONG)
+    offset = 0
+    while True:
+        rows = rows[lengths[rows] > offset]
+        if not len(rows):
+            break
+        word = words[starts[rows] + offset] & _MASK[np.minimum(lengths[rows] - offset, 8)]
+        hashes[rows] = mix((hashes[rows] ^ word) * _G)
+        offset += 8
+    _hash_long(hashes, starts, lengths, padded)
+    return hashes
+
+
+def row_words(column: pa.Array) -> tuple[Integers, Integers, Bytes, Words]:
+    """Prepare a column so that numpy can read its rows eight bytes at a time.
+
+    Returns the start and length of each row, the padded data, and a view whose element i is the 64-bit integer that
+    starts at byte i.
+    """
+    offsets = column_offsets(column)
+    lengths = offsets[1:] - offsets[:-1]
+    start = int(offsets[0])
+    size = int(offsets[-1]) - start
+    padded = np.zeros(size + 8, np.uint8)  # The padding allows an 8-byte read in the last row.
+    if size:
+        padded[:size] = np.frombuffer(column.buffers()[2], dtype=np.uint8)[start : start + size]
+    words = np.lib.stride_tricks.as_strided(padded[:8].view("<u8"), shape=(size + 1,), strides=(1,))
+    return offsets[:-1] - start, lengths, padded, words
+
+
+def _hash_long(hashes: Words, starts: Integers, lengths: Integers, padded: Bytes) -> None:
+    for row in np.flatnonzero(lengths > _LONG).tolist():
+        body = padded[starts[row] : starts[row] + lengths[row]]
+        digest = hashlib.blake2b(body.data, digest_size=8).digest()
+        hashes[row] = np.uint64(int.from_bytes(digest, "little"))
+
+
+def partition_of(hashes: Words, reducers: int) -> ReducerNumbers:
+    """Return the reducer of each key hash, in [0, reducers). `reducers` is at most 2^32."""
+    return (((hashes >> np.uint64(32)) * np.uint64(reducers)) >> np.uint64(32)).astype(np.uint32)
+
+
+class PartitionFunction:
+    """The user's partition function, for one attempt."""
+
+    def __init__(self, function: object, reducers: int) -> None:
+        self._function = prepare_function(function, "partition")
+        self._timer = FunctionTimer(self._function.label)
+        self._reducers = reducers
+        self._take_nothing("setup()", self._function.opening())
+
+    def numbers(self, keys: KeyColumns) -> ReducerNumbers:
+        """Return the reducer of each key. Raises BadResult."""
+        if self._function.takes == "columns":  # One of jobrunner's own, which takes a column of bytes.
+            return np.asarray(self._function.call(without_tags(keys.encoded), self._reducers), np.uint32)
+        if keys.originals is None:
+            call = self._function.call
+        else:
+            call = self._call_normalized
+        return np.array(self._timer.call(self._numbers_of, call, keys.to_list()), np.uint32)
+
+    def _numbers_of(self, call: Callable[[object, int], object], keys: list[object]) -> list[int]:
+        numbers = []
+        reducers = self._reducers
+        for key in keys:
+            number = call(key, reducers)
+            if type(number) is int and 0 <= number < reducers:
+                numbers.append(number)
+            else:
+                numbers.append(self._number(number, key))
+        return numbers
+
+    def _call_normalized(self, key: object, reducers: int) -> object:
+        """Call the function so that equal keys, such as 1 and 1.0, get one reducer even if it uses `str(key)`."""
+        try:
+            return self._function.call(normalize_key(key), reducers)
+        except (AttributeError, TypeError):  # The function needs the key's own type, such as a named tuple's fields.
+            return self._function.call(key, reducers)
+
+    def close(self) -> None:
+        """Call close() on the user's function. Call this once, after the last key."""
+        self._take_nothing("close()", self._function.closing())
+
+    def _number(self, result: object, key: object) -> int:
+        try:
+            return reducer_number(result, key, self._reducers)
+        except BadResult as error:
+            raise TaskError(f"partition function {self._function.name}: {error}") from error
+
+    def _take_nothing(self, what: str, pairs: Iterable[object]) -> None:
+        for pair in pairs:
+            reason = "only map, combine and reduce functions can yield pairs"
+            raise TaskError(f"partition function {self._function.name}: {what} yielded {pair!r:.200}: {reason}")
+
+
+def row_hashes(keys: pa.Array, values: pa.Array) -> Words:
+    """Return the digest hash of each (key, value) row. `values` may have any type from columns.py."""
+    return mix(mix(_row_sums(keys)) ^ _hash_values(values))
+
+
+class OutputDigest:
+    """The digest of one map output."""
+
+    def __init__(self) -> None:
+        self.value = 0
+
+    def add(self, partition: int, hashes: Words) -> None:
+        """Add the `row_hashes` of some rows of a partition."""
+        total = int(np.add.reduce(hashes, dtype=np.uint64))
+        weight = 2 * partition + 1  # An odd factor loses no bit of the sum.
+        self.value = (self.value + weight * total) % (1 << 64)
+
+    def add_span(self, first: int, counts: Integers, hashes: Words) -> None:
+        """Like `add`, for `counts[i]` consecutive rows of each partition `first + i`."""
+        weights = 2 * np.arange(first, first + len(counts), dtype=np.uint64) + np.uint64(1)
+        total = int(np.add.reduce(hashes * np.repeat(weights, counts), dtype=np.uint64))
+        self.value = (self.value + total) % (1 << 64)
+
+
+def _row_sums(column: pa.Array) -> Words:
+    """Return the digest hash of each row of a binary or large_binary array without nulls.
+
+    A row is read as the words at offsets 0, 8, 16, ..., plus its last 8 bytes if there is a remainder. Rows shorter
+    than 8 bytes are zero-padded.
+    """
+    if len(column) == 0:
+        return np.empty(0, np.uint64)
+    offsets = column_offsets(column)
+    width = int(offsets[1] - offsets[0])
+    if 8 <= width <= _LONG and bool((np.diff(offsets) == width).all()):
+        return _sums_of_one_width(column, int(offsets[0]), width)
+    starts, lengths, padded, words = row_words(column)
+    sums: Words = (lengths.astype(np.uint64) + np.uint64(1)) * _G
+    sums += _weigh(words[starts] & _MASK.take(lengths, mode="clip"), 0)
+    rows = np.flatnonzero((lengths > 8) & (lengths <= _LONG))
+    offset = 8
+    while len(rows):
+        sums[rows] += _weigh(words[starts[rows] + np.minimum(offset, lengths[rows] - 8)], offset)
+        offset += 8
+        rows = rows[lengths[rows] > offset]
+    _hash_long(sums, starts, lengths, padded)
+    return sums
+
+
+def _sums_of_one_width(column: pa.Array, start: int, width: int) -> Words:
+    """Compute `_row_sums` for fixed-width rows, one column of words at a time and without copying rows."""
+    count = len(column)
+    data = column.buffers()[2]
+    initial = (width + 1) * int(_G) % (1 << 64)
+    sums: Words = np.full(count, np.uint64(initial))
+    words = np.empty(count, np.uint64)
+    spare = np.empty(count, np.uint64)
+    for offset in range(0, width, 8):
+        words[:] = np.ndarray((count,), "<u8", data, start + min(offset, width - 8), (width,))
+        sums += _weigh(words, offset, spare)
+    return sums
+
+
+def _weigh(words: Words, offset: int, spare: Words | None = None) -> Words:
+    """Multiply the words at byte `offset` of their rows by the constant for that position.
+
+    Overwrites `words` and `spare`.
+    """
+    words ^= np.right_shift(words, np.uint64(32), out=spare)
+    words *= _FACTORS[offset // 8]
+    return words
+
+
+def _hash_values(values: pa.Array) -> Words:
+    if pa.types.is_large_binary(values.type):
+        return _row_sums(values) * _M2
+    if pa.types.is_binary(values.type):
+        return _row_sums(values) * _M1
+    if is_mean(values):
+        return mix(_hash_values(values.field(0)) ^ _hash_values(values.field(1)) * _M2)
+    bits: Words = np.frombuffer(values.buffers()[1], np.uint64)[values.offset : values.offset + len(values)]
+    if pa.types.is_int64(values.type):
+        return mix(bits + _G)
+    nans = np.isnan(bits.view(np.float64))  # A sum may produce any NaN bit pattern, so normalize them.
+    if nans.any():
+        bits = np.where(nans, _NAN, bits)
+    return mix(bits + _M1)
+
+
+# The most frequent keys are estimated by sampling, and `status` reports them when a partition is skewed.
+#
+# Each full buffer contributes up to a few thousand rows. They are spread evenly but with jitter, because the data may
+# be periodic. Sampling is deterministic, so a rerun map finds the same keys.
+
+_WHOLE_ROWS = 512
+_SAMPLE_MAX = 4096
+_KEPT_MAX = 1024
+_HELD_ROWS = 32_768  # Pending samples are aggregated once they reach either limit.
+_HELD_BYTES = 1 << 20
+_SHARE_MIN = 1_000  # Keys with less than a thousandth of the rows are too rare to estimate from a sample.
+_SHOWN_CHARS = 64
+
+
+class HeavyHitters:
+    """Estimated row counts for the most frequent keys of one map attempt."""
+
+    def __init__(self) -> None:
+        self._rows = 0
+        self._sampled = 0
+        self._keys: list[KeyColumns] = []  # The most frequent so far, followed by pending samples.
+        self._weights: list[np.ndarray] = []  # The number of rows that each key represents.
+        self._held_rows = 0
+        self._held_bytes = 0
+
+    def add(self, keys: Any, encode: Callable[[Any], KeyColumns] = lambda keys: keys) -> None:
+        """Sample KeyColumns, or a table's column of keys if `encode` converts that to KeyColumns."""
+        rows = len(keys)
+        if not rows:
+            return
+        if rows <= _WHOLE_ROWS:
+            size = rows
+        else:
+            size = min(_SAMPLE_MAX, max(_WHOLE_ROWS, rows // 32))
+        some = keys.take(number_column(_sample_rows(rows, size)))  # A slice would keep all of `keys` in memory.
+        sample = encode(some)
+        self._rows += rows
+        self._sampled += size
+        self._hold(sample, np.full(size, rows / size))
+        if self._held_rows >= _HELD_ROWS or self._held_bytes >= _HELD_BYTES:
+            self._count()
+
+    def heaviest(self) -> tuple[KeyWeight, ...]:
+        """Return up to KEYS_MAX keys, most frequent first, omitting those too rare to estimate."""
+        self._count()
+        if not self._keys:
+            return ()
+        (keys,) = self._keys
+        (weights,) = self._weights
+        least = 0.0
+        if self._sampled < self._rows:
+            least = self._rows / _SHARE_MIN
+        counts = weights.tolist()
+        encoded = keys.encoded.to_pylist()
+        frequent = [(-rows, encoded[index], index) for index, rows in enumerate(counts) if rows > least]
+        indices = [index for _, _, index in nsmallest(KEYS_MAX, frequent)]
+        heaviest = keys.take(number_column(np.array(indices, np.int64))).to_list()
+        return tuple(KeyWeight(_shown(key), round(counts[index])) for key, index in zip(heaviest, indices, strict=True))
+
+    def _hold(self, keys: KeyColumns, weights: np.ndarray) -> None:
+        self._keys.append(keys)
+        self._weights.append(weights)
+        self._held_rows += len(keys)
+        self._held_bytes += keys.bytes
+
+    def _count(self) -> None:
+        """Aggregate equal keys and keep only the most frequent."""
+        if not self._keys:
+            return
+        held = concat_keys(self._keys)
+        groups = numbers_of(held.encoded.dictionary_encode().indices)
+        weights = np.bincount(groups, np.concatenate(self._weights))
+        heaviest = np.argsort(-weights, kind="stable")[:_KEPT_MAX]
+        firsts = np.flatnonzero(np.diff(np.maximum.accumulate(groups), prepend=-1))  # Groups are numbered in order.
+        self._keys = [held.take(number_column(firsts[heaviest]))]
+        self._weights = [weights[heaviest]]
+        self._held_rows = 0  # Only pending samples count towards the limits.
+        self._held_bytes = 0
+
+
+def _sample_rows(rows: int, size: int) -> Integers:
+    """Choose `size` of `rows` row indices: one from each of `size` equal intervals, with deterministic jitter."""
+    steps = np.arange(size, dtype=np.int64)
+    jitter = (steps * 2_654_435_761 >> 7) % (rows // size)
+    return steps * rows // size + jitter
+
+
+def _shown(key: object) -> str:
+    try:
+        text = repr(key)
+    except ValueError:  # Python refuses to print an int with thousands of digits.
+        text = f"<{type(key).__name__} #{zlib.crc32(encode_key(key)):08x}>"
+    if len(text) <= _SHOWN_CHARS:
+        return text
+    return f"{text[:_SHOWN_CHARS]}... #{zlib.crc32(text.encode()):08x}"

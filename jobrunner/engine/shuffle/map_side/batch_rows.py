@@ -1,0 +1,275 @@
+"""Conversion of tables from batch functions to shuffle rows, with the same result as for equivalent pairs.
+
+    key and value columns of any Arrow type ─► fold, if keys are plain strings ─► encode the rest ─► rows
+
+Strings and numbers are converted a column at a time. Nulls and other types are converted value by value in Python.
+"""
+
+from collections.abc import Iterator, Sequence
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+
+from jobrunner.engine.functions.keys import encode_ints, fixed_width
+from jobrunner.engine.functions.reducers import BuiltinReducer, Mean, Sum, TopK
+from jobrunner.engine.functions.user_function import BadPair
+from jobrunner.engine.shuffle.kernels.columns import (
+    KeyColumns,
+    cells_of,
+    concat_rows,
+    encode_values,
+    key_columns,
+    make_rows,
+)
+from jobrunner.engine.shuffle.kernels.fold import fold_rows, gather_rows, vectorises, with_first_originals
+from jobrunner.engine.shuffle.kernels.key_counts import TextCounter, add_prefix, common_first_byte, count_rows
+from jobrunner.engine.shuffle.map_side.buffer import partial_column, partial_numbers
+from jobrunner.support.encoding.arrow import Bytes, NoPythonValue, cast_bytes, copy_cells, numbers_of, python_values
+
+_STR = b"\x06"
+_BYTES = b"\x07"
+
+
+class BareRows(msgspec.Struct, frozen=True):
+    """Unencoded rows with fixed-width keys and fixed-width values."""
+
+    tags: tuple[bytes, bytes]
+    keys: Bytes
+    values: Bytes
+
+    @property
+    def bytes(self) -> int:
+        """The encoded size of these rows, as measured by `rows_bytes`."""
+        width: int = self.keys.shape[1] + 1 + self.values.shape[1] + 1 + 8
+        return width * len(self.keys)
+
+
+def bare_rows(keys: pa.Array, values: pa.Array) -> BareRows | None:
+    """Return the columns as BareRows, or None unless both are fixed-width strings or bytes."""
+    key_tag, raw_keys = _raw_text(keys)
+    value_tag, raw_values = _raw_text(values)
+    if not key_tag or not value_tag:
+        return None
+    key_cells = cells_of(raw_keys)
+    value_cells = cells_of(raw_values)
+    if key_cells is None or value_cells is None:
+        return None
+    return BareRows((key_tag, value_tag), _owned(key_cells), _owned(value_cells))
+
+
+def _owned(cells: Bytes) -> Bytes:
+    """Copy writable memory, because user code may own it and reuse it."""
+    if cells.flags.writeable:
+        return cells.copy()
+    return cells
+
+
+def join_rows(held: Sequence[pa.RecordBatch | BareRows]) -> pa.RecordBatch:
+    """Concatenate one or more row batches and BareRows into a single batch.
+
+    BareRows of the same shape are copied only once.
+    """
+    shapes = {(rows.tags, rows.keys.shape[1], rows.values.shape[1]) for rows in held if isinstance(rows, BareRows)}
+    if not shapes:
+        return concat_rows(held)
+    if len(shapes) > 1 or not all(isinstance(rows, BareRows) for rows in held):
+        return concat_rows([join_rows([rows]) for rows in held])
+    key_tag, value_tag = held[0].tags
+    keys = _tagged_cells([rows.keys for rows in held], key_tag)
+    values = _tagged_cells([rows.values for rows in held], value_tag)
+    return make_rows(keys, values)
+
+
+def table_chunks(table: object, *, bytes_max: int, keys_only: bool) -> Iterator[tuple[pa.Array, pa.Array | None]]:
+    """Yield a table's key and value columns in chunks of about `bytes_max` bytes. Values are None if `keys_only`.
+
+    Raises BadPair if the columns are not `key` and `value`.
+    """
+    if not isinstance(table, pa.RecordBatch | pa.Table):
+        wanted = "a pa.RecordBatch or pa.Table with columns key and value"
+        raise BadPair(f"expected {wanted}, got {table!r:.200} of type {type(table).__name__}")
+    names = list(table.schema.names)
+    wanted_names = [["key", "value"], ["value", "key"]]
+    allowed = "key and value"
+    if keys_only:
+        wanted_names.append(["key"])
+        allowed = "key and optionally value"
+    if names not in wanted_names:
+        raise BadPair(f"expected a table with columns {allowed}, got columns {', '.join(names) or 'none'}")
+    chunks = [table]
+    if isinstance(table, pa.Table):
+        chunks = table.to_batches()
+    for chunk in chunks:
+        if not len(chunk):
+            continue
+        rows_max = max(1, bytes_max * len(chunk) // (chunk.nbytes + 1))
+        for start in range(0, len(chunk), rows_max):
+            some = chunk.slice(start, rows_max)
+            keys = _plain(some.column("key"))
+            if keys_only:
+                yield keys, None
+            else:
+                yield keys, _plain(some.column("value"))
+
+
+def table_pairs(table: object) -> Iterator[tuple[object, object]]:
+    """Yield the rows of a table as pairs of Python values. Raises BadPair."""
+    for keys, values in table_chunks(table, bytes_max=1 << 22, keys_only=False):
+        yield from zip(_values(keys), _values(values), strict=True)
+
+
+def rows_of(keys: pa.Array, values: pa.Array, reducer: BuiltinReducer | None) -> pa.RecordBatch:
+    """Encode two columns as rows, and fold them if there is a reducer. Raises UnsupportedKey, BadValue."""
+    column = _mapped(keys, values, reducer)
+    if reducer is None:
+        return column_keys(keys).with_values(column)
+    if isinstance(reducer, TopK):
+        return gather_rows(column_keys(keys).with_values(column), reducer)
+    tag, raw = _raw_text(keys)
+    if tag and vectorises(column, reducer):
+        rows = fold_rows(make_rows(raw, column), reducer)
+        return make_rows(_with_tag(rows.column("key"), tag), rows.column("value"))
+    return fold_rows(column_keys(keys).with_values(column), reducer)
+
+
+class CountedKeys:
+    """A key counter for Count() that accumulates across columns. User code may reuse a column's memory after `add`."""
+
+    def __init__(self, short_max: int) -> None:
+        self._counter = TextCounter(short_max)
+        self._tag = b""  # First byte of the encoded keys in the counter.
+
+    def add(self, keys: pa.Array) -> Iterator[pa.RecordBatch]:
+        """Count a non-empty table column. Yields (key, count) rows when the counter is full."""
+        tag, raw = _raw_text(keys)
+        yield from self._turn_to(tag)
+        if tag:
+            self._counter.add(raw)
+            yield from self._take_some()
+        else:
+            encoded = column_keys(keys)
+            yield with_first_originals(count_rows(encoded.encoded), encoded)
+
+    def add_encoded(self, keys: pa.Array) -> Iterator[pa.RecordBatch]:
+        """Count a non-empty encoded column. Yields rows when the counter is full."""
+        tag = common_first_byte(keys)
+        if tag in (_STR, _BYTES):
+            yield from self._turn_to(tag)
+            if self._counter.add_short(keys, len(tag)):
+                yield from self._take_some()
+                return
+        yield count_rows(keys)
+
+    def _turn_to(self, tag: bytes) -> Iterator[pa.RecordBatch]:
+        """Switch to keys with this tag, yielding the rows counted under the previous one."""
+        if tag != self._tag:
+            yield from self.take()
+            self._tag = tag
+
+    def _take_some(self) -> Iterator[pa.RecordBatch]:
+        if self._counter.full():
+            yield self._counter.take(self._tag)
+
+    def take(self) -> Iterator[pa.RecordBatch]:
+        """Yield the remaining rows."""
+        if self._tag:
+            yield self._counter.take(self._tag)
+            self._tag = b""
+
+
+def column_keys(keys: pa.Array) -> KeyColumns:
+    """Encode a table's column of keys, of any Arrow type. Raises UnsupportedKey."""
+    encoded = _encode_natively(keys)
+    if encoded is not None:
+        return KeyColumns(encoded)
+    try:
+        distinct = keys.dictionary_encode("encode")
+    except pa.ArrowNotImplementedError:
+        return key_columns(_values(keys))
+    return key_columns(_values(distinct.dictionary)).take(distinct.indices)
+
+
+def _encode_natively(column: pa.Array) -> pa.Array | None:
+    """Encode a column of strings, bytes, ints or nulls like keys. Return None for any other column."""
+    tag, raw = _raw_text(column)
+    if tag:
+        return _with_tag(raw, tag)
+    if pa.types.is_null(column.type):
+        return fixed_width(np.full((len(column), 1), 1, np.uint8))
+    if column.null_count == 0 and pa.types.is_integer(column.type) and column.type != pa.uint64():
+        return encode_ints(numbers_of(column.cast(pa.int64())))
+    return None
+
+
+def _plain(column: pa.Array) -> pa.Array:
+    """Normalize a column's physical layout, such as dictionary encoding, without changing its values."""
+    kind = column.type
+    if pa.types.is_dictionary(kind):
+        return _plain(column.dictionary_decode())
+    if pa.types.is_large_string(kind) or kind == pa.string_view():
+        return cast_bytes(column, pa.string())
+    if pa.types.is_fixed_size_binary(kind) and kind.byte_width and column.null_count == 0:
+        cells = np.frombuffer(column.buffers()[1], np.uint8).reshape(-1, kind.byte_width)
+        return fixed_width(cells[column.offset : column.offset + len(column)])  # Unlike a cast, this does not copy.
+    if pa.types.is_large_binary(kind) or pa.types.is_fixed_size_binary(kind) or kind == pa.binary_view():
+        return cast_bytes(column, pa.binary())
+    return column
+
+
+def _raw_text(keys: pa.Array) -> tuple[bytes, pa.Array | None]:
+    """Return the tag and raw bytes of a string or binary column without nulls. The tag is empty for other columns."""
+    if keys.null_count == 0 and pa.types.is_string(keys.type):
+        return _STR, keys.view(pa.binary())
+    if keys.null_count == 0 and pa.types.is_binary(keys.type):
+        return _BYTES, keys
+    return b"", None
+
+
+def _with_tag(raw: pa.Array, tag: bytes) -> pa.Array:
+    cells = cells_of(raw)
+    if cells is not None:  # Fast path for fixed-width rows.
+        return _tagged_cells([cells], tag)
+    return add_prefix(raw, tag)
+
+
+def _tagged_cells(parts: Sequence[Bytes], tag: bytes) -> pa.Array:
+    cells = np.empty((sum(map(len, parts)), parts[0].shape[1] + 1), np.uint8)
+    end = 0
+    for part in parts:
+        start = end
+        end += len(part)
+        copy_cells(part, cells[start:end, 1:])
+        cells[start:end, 0] = tag[0]  # These rows are still in the CPU cache.
+    return fixed_width(cells)
+
+
+def _mapped(keys: pa.Array, values: pa.Array, reducer: BuiltinReducer | None) -> pa.Array:
+    """Return the column that `partial_column` would build from these values. Raises BadValue."""
+    kind = values.type
+    adds = isinstance(reducer, Sum | Mean)
+    if values.null_count == 0:
+        fits_int64 = pa.types.is_integer(kind) and kind != pa.uint64()
+        # The numbers are copied, because user code may own their memory and reuse it.
+        if fits_int64 or (pa.types.is_boolean(kind) and adds):
+            return partial_numbers(numbers_of(values.cast(pa.int64())).copy(), reducer)
+        if pa.types.is_float64(kind):
+            return partial_numbers(numbers_of(values).copy(), reducer)
+    if not adds and (encoded := _encode_natively(values)) is not None:
+        return encoded
+    return partial_column(_values(keys), _values(values), reducer)
+
+
+def distinct_values(keys: pa.Array, values: pa.Array) -> pa.Array:
+    """Encode a table's values like keys, for Distinct(). Raises BadValue."""
+    encoded = _encode_natively(values)
+    if encoded is None:
+        return encode_values(_values(keys), _values(values), why="Distinct()")
+    return encoded
+
+
+def _values(column: pa.Array) -> list[object]:
+    try:
+        return python_values(column)
+    except NoPythonValue as error:
+        raise BadPair(f"a column of {error}") from error

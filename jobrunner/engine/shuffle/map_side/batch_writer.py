@@ -1,0 +1,235 @@
+"""The writer of a block file whose partitions hold record batches, which a stage function has partitioned itself.
+
+    (partition, batch) ─► held batches ─┬─► spill file ─► block file
+                                        └──────────────► block file   (the rest, or all of a single partition)
+
+Nothing is sorted or merged. A batch is encoded once, and only small batches are copied, to join them.
+"""
+
+import hashlib
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+import msgspec
+import pyarrow as pa
+
+from jobrunner.engine.shuffle.files.batch_blocks import BatchEncoder
+from jobrunner.engine.shuffle.files.blocks import PartitionFile, read_range
+from jobrunner.engine.shuffle.files.runs import write_partition
+from jobrunner.engine.shuffle.kernels.batches import BatchDigest, cut_batch, join_batches
+from jobrunner.engine.shuffle.map_side.writer import BlockSummary
+from jobrunner.engine.shuffle.timing import phase
+from jobrunner.protocol.values import Weights, heaviest_partitions
+from jobrunner.support.ids import AttemptId, Token
+from jobrunner.support.spec.notes import TallyFunction, empty_tally
+from jobrunner.support.spec.plan_values import ShufflePlan
+from jobrunner.support.system.files import make_directories
+
+# In multiples of the batches of a shuffle of pairs. Batches of less than one such unit are joined.
+_JOINED_UNITS = 4
+_BATCH_UNITS_MAX = 8
+_COLUMN_BYTES = 512  # The memory of the objects that describe a held column.
+
+_Sized = tuple[pa.RecordBatch, int]  # A batch and its `batch_bytes`.
+
+
+class _Partition(msgspec.Struct):
+    held: list[_Sized] = []
+    spilled: list[tuple[int, int]] = []  # Offsets and lengths in the spill file.
+    digest: BatchDigest = msgspec.field(default_factory=BatchDigest)
+    rows: int = 0  # Those that have been encoded.
+
+
+class BatchWriter:
+    """The writer of one attempt's block file. In a `with` block, call `add` any number of times, then `finish` once.
+
+    It holds at most `plan.buffer_bytes`, and one more batch. A batch must not change after it has been added.
+    """
+
+    def __init__(
+        self,
+        *,
+        scratch_dir: Path,
+        path: Path,
+        attempt: AttemptId,
+        token: Token,
+        partitions: int,
+        plan: ShufflePlan,
+        progress: Callable[[], None],
+    ) -> None:
+        self._spill_path = scratch_dir / "batches.spill"
+        self._path = path
+        self._attempt = attempt
+        self._token = token
+        self._count = partitions
+        self._plan = plan
+        self._progress = progress
+        self._encoder = BatchEncoder(plan.compression)
+        self._partitions: dict[int, _Partition] = {}  # Those with rows.
+        self._held_rows = 0
+        self._held_bytes = 0  # Of the values.
+        self._memory_bytes = 0  # Of all buffers that the held batches keep alive.
+        self._shared: set[tuple[int, int]] = set()  # The address and size of each buffer of the held slices.
+        self._files = ExitStack()
+        self._block: PartitionFile | None = None
+        self._spill: PartitionFile | None = None
+        self._spills = 0
+
+    def __enter__(self) -> "BatchWriter":
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        """Delete the spill file, and the block file unless it is finished."""
+        self._files.close()
+
+    @property
+    def empty(self) -> bool:
+        """True if there are no rows, and hence no file to write."""
+        return not self._partitions
+
+    def add(self, partition: int, batch: pa.RecordBatch) -> int:
+        """Append a batch to a partition, and return its number of rows."""
+        assert 0 <= partition < self._count, (partition, self._count)
+        if not len(batch):
+            return 0
+        if partition not in self._partitions:
+            self._partitions[int(partition)] = _Partition()
+        rows_max = _BATCH_UNITS_MAX * self._plan.batch_rows_max
+        bytes_max = _BATCH_UNITS_MAX * self._plan.batch_bytes
+        for piece, size in cut_batch(batch, rows_max=rows_max, bytes_max=bytes_max):
+            self._hold(self._partitions[partition], piece, size)
+            is_streamed = self._count == 1 and self._has_units(self._held_rows, self._held_bytes, _JOINED_UNITS)
+            if is_streamed or self._memory_bytes >= self._plan.buffer_bytes:
+                with phase("write"):
+                    self._release()
+        self._progress()
+        return len(batch)
+
+    def _hold(self, partition: _Partition, batch: pa.RecordBatch, size: int) -> None:
+        memory = batch.get_total_buffer_size()
+        is_slice = memory > size + size // 4
+        is_written_now = self._count == 1 and self._has_units(len(batch), size, 1)
+        if is_slice and 2 * memory > self._plan.buffer_bytes and not is_written_now:
+            (batch,) = join_batches([batch])  # Otherwise every slice of this parent would cause a spill.
+            memory = batch.get_total_buffer_size()
+        elif is_slice:
+            memory -= self._counted_bytes(batch)
+        partition.held.append((batch, size))
+        self._held_rows += len(batch)
+        self._held_bytes += size
+        self._memory_bytes += memory + _COLUMN_BYTES * (1 + batch.num_columns)
+
+    def _counted_bytes(self, batch: pa.RecordBatch) -> int:
+        """Note the buffers of a slice, and return the size of those that an earlier slice has already kept alive."""
+        buffers = {(one.address, one.size) for column in batch.columns for one in column.buffers() if one is not None}
+        counted = sum(size for _, size in buffers & self._shared)
+        self._shared |= buffers
+        return counted
+
+    def _has_units(self, rows: int, size: int, units: int) -> bool:
+        return rows >= units * self._plan.batch_rows_max or size >= units * self._plan.batch_bytes
+
+    def _release(self) -> None:
+        """Write all held batches to the spill file, or to the block file if it has only one partition."""
+        if self._count == 1:
+            self._encode(self._partitions[0], self._block_file())
+        else:
+            if self._spill is None:
+                make_directories(self._spill_path.parent, levels=3)  # <job>/<slot>, or a directory in it.
+                self._spill = self._files.enter_context(PartitionFile(self._spill_path))
+            self._spills += 1
+            for partition in self._partitions.values():
+                start = self._spill.position
+                self._encode(partition, self._spill)
+                if self._spill.position > start:
+                    partition.spilled.append((start, self._spill.position - start))
+        self._held_rows = 0
+        self._held_bytes = 0
+        self._memory_bytes = 0
+        self._shared.clear()
+
+    def _block_file(self) -> PartitionFile:
+        if self._block is None:
+            make_directories(self._path.parent, levels=3)  # blocks/<job>/<stage>
+            self._block = self._files.enter_context(PartitionFile(self._path.with_suffix(".tmp")))
+        return self._block
+
+    def _encode(self, partition: _Partition, file: PartitionFile) -> None:
+        for batch in self._joined(partition.held):
+            partition.digest.add(batch)
+            self._encoder.write(file, batch)
+            partition.rows += len(batch)
+            self._progress()
+        partition.held = []
+
+    def _joined(self, held: list[_Sized]) -> Iterator[pa.RecordBatch]:
+        """Yield the batches, with consecutive small ones of the same schema as one."""
+        small: list[pa.RecordBatch] = []
+        small_rows = 0
+        small_bytes = 0
+        for batch, size in held:
+            is_large = self._has_units(len(batch), size, 1)
+            is_full = self._has_units(small_rows, small_bytes, _JOINED_UNITS)
+            if small and (is_large or is_full or not batch.schema.equals(small[0].schema, check_metadata=True)):
+                yield from _as_one(small)
+                small = []
+                small_rows = 0
+                small_bytes = 0
+            if is_large:
+                yield batch
+            else:
+                small.append(batch)
+                small_rows += len(batch)
+                small_bytes += size
+        yield from _as_one(small)
+
+    def finish(
+        self,
+        tally: TallyFunction = empty_tally,
+        input_digest: int = 0,
+        side_partitions: Sequence[Iterable[pa.RecordBatch]] = (),
+    ) -> BlockSummary:
+        """Complete the block file and rename it into place, as `MapOutputWriter.finish` does."""
+        with phase("write"):
+            if self._spill is not None:
+                self._spill.close()
+            file = self._block_file()
+            digests = hashlib.blake2b(digest_size=8)
+            for number in range(self._count):
+                rows = 0
+                if partition := self._partitions.get(number):
+                    self._complete(partition, file)
+                    digests.update(number.to_bytes(8, "little") + partition.digest.digest())
+                    rows = partition.rows
+                file.end(rows)
+            weights = Weights(heaviest_partitions(file.lengths, file.rows))
+            for batches in side_partitions:
+                write_partition(file, batches, self._plan)
+            digest = 0
+            if not self.empty:
+                digest = int.from_bytes(digests.digest(), "little")
+            size = file.publish(
+                self._path,
+                attempt=self._attempt,
+                token=self._token,
+                digest=digest,
+                weights=weights,
+                schemas=self._encoder.schemas,
+                tally=tally,
+                input_digest=input_digest,
+            )
+        return BlockSummary(digest=digest, rows=sum(file.rows), bytes=size, spills=self._spills, weights=weights)
+
+    def _complete(self, partition: _Partition, file: PartitionFile) -> None:
+        for offset, length in partition.spilled:
+            for chunk in read_range(self._spill_path, offset, length):
+                file.write(chunk)
+            self._progress()
+        self._encode(partition, file)
+
+
+def _as_one(small: list[pa.RecordBatch]) -> list[pa.RecordBatch]:
+    if len(small) < 2:
+        return small
+    return join_batches(small)

@@ -1,0 +1,205 @@
+"""The HTTP handler that serves block file partitions to remote reducers. Runs in the agent, without pyarrow.
+
+Bytes are sent verbatim, and the reducer verifies them. Without TLS, large partitions are sent with sendfile; all others
+are read in small chunks. Files are read in threads so that a slow disk does not delay heartbeats.
+
+The agent's server has already authenticated requests with the cluster token.
+"""
+
+import asyncio
+import contextlib
+import os
+import re
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from itertools import chain
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+from aiohttp import web
+
+from jobrunner.engine.shuffle.files.blocks import (
+    BLOCKS_MAX,
+    CHUNK_BYTES,
+    HEADER,
+    PLACE,
+    BlockReader,
+    BlocksRequest,
+    Status,
+    block_file,
+    read_range,
+)
+from jobrunner.support.encoding.checksum import crc32
+from jobrunner.support.errors import CorruptData
+from jobrunner.support.ids import STAGE_PATTERN, AttemptId, StageName, Token, parse_job_id
+
+Result = TypeVar("Result")
+
+_STAGE = re.compile(STAGE_PATTERN)
+_READ_BYTES_MAX = 1 << 18  # Larger partitions are sent with sendfile.
+_DRAIN_POLL_S = 0.001
+_EARLY_BYTES_MAX = 1 << 20  # The first small blocks of a response are read with their index, while the file is open.
+
+_decoder = msgspec.msgpack.Decoder(BlocksRequest)
+
+
+def blocks_handler(
+    root: Path, on_sent: Callable[[int], None] = lambda count: None
+) -> Callable[[web.Request], Awaitable[web.StreamResponse]]:
+    """Return the `POST /blocks` handler for the block files under `root`. `on_sent` receives each response size."""
+
+    async def handle(request: web.Request) -> web.StreamResponse:
+        try:
+            query = _decoder.decode(await request.read())
+            parse_job_id(query.job)
+        except (msgspec.MsgspecError, ValueError) as error:
+            return web.Response(status=400, text=f"{error}\n")
+        if not _STAGE.fullmatch(query.stage) or not 0 <= query.first < query.end:
+            return web.Response(status=400, text="no such stage or partitions\n")
+        if len(query.maps) > 1 and len(query.maps) * (query.end - query.first) > BLOCKS_MAX:
+            return web.Response(status=400, text=f"more than {BLOCKS_MAX} blocks\n")
+        answers = await _in_thread(lambda: list(_answers(str(root), query)))
+        size = sum(len(answer.head) + answer.length for answer in answers)
+        if not any(answer.length for answer in answers):
+            on_sent(size)
+            return web.Response(body=b"".join(answer.head for answer in answers))
+        response = web.StreamResponse(headers={"Content-Type": "application/octet-stream"})
+        response.content_length = size
+        with contextlib.suppress(ConnectionError):  # The reducer has received everything, or was killed.
+            await response.prepare(request)
+            await _send(request, response, answers)
+            on_sent(size)
+            await response.write_eof()
+        return response
+
+    return handle
+
+
+class _Answer(msgspec.Struct, frozen=True):
+    """The response for one map: bytes in memory, and then a file range, which may be empty."""
+
+    head: bytes
+    path: str = ""
+    offset: int = 0
+    length: int = 0
+
+
+def _answers(root: str, query: BlocksRequest) -> Iterator[_Answer]:
+    job = parse_job_id(query.job)
+    partitions = range(query.first, query.end)
+    early_bytes = 0
+    sent_schemas = b""
+    for partition, number, token in query.maps:
+        path = block_file(root, AttemptId(job, StageName(query.stage), partition, number), Token(token))
+        data = b""
+        try:
+            with BlockReader(path) as file:
+                index = file.index(partitions)
+                length = sum(index.lengths)
+                if length <= _READ_BYTES_MAX and early_bytes + length <= _EARLY_BYTES_MAX:
+                    data = file.read(index.offsets[0], length)
+        except FileNotFoundError:
+            yield _Answer(HEADER.pack(partition, Status.MISSING, 0, False, 0, 0))
+            continue
+        except (CorruptData, OSError):
+            yield _Answer(HEADER.pack(partition, Status.CORRUPT, 0, False, 0, 0))
+            continue
+        early_bytes += len(data)
+        has_schemas = index.schemas != sent_schemas
+        pieces = [
+            HEADER.pack(partition, Status.OK, index.digest, has_schemas, len(index.schemas), crc32(index.schemas))
+        ]
+        if has_schemas:
+            pieces.append(index.schemas)
+            sent_schemas = index.schemas
+        pieces += map(PLACE.pack, index.lengths, index.checksums)
+        pieces.append(data)
+        yield _Answer(b"".join(pieces), path, index.offsets[0], length - len(data))
+
+
+async def _send(request: web.Request, response: web.StreamResponse, answers: list[_Answer]) -> None:
+    """Send the answers. Raises CorruptData for a truncated file, which closes the connection to alert the reducer."""
+    transport = request.transport
+    if transport is None:
+        raise ConnectionResetError("the reducer hung up")
+    whole_max = None
+    if transport.get_extra_info("sslcontext") is None:  # sendfile cannot encrypt.
+        whole_max = _READ_BYTES_MAX
+    chunks = _chunks(answers, whole_max=whole_max)
+    while chunk := await _in_thread(next, chunks, b""):
+        if isinstance(chunk, bytes):
+            await response.write(chunk)
+        else:
+            while transport.get_write_buffer_size():  # Flush earlier writes first.
+                await asyncio.sleep(_DRAIN_POLL_S)
+            await _send_range(transport, chunk)
+
+
+def _chunks(answers: Iterable[_Answer], *, whole_max: int | None) -> Iterator[bytes | _Answer]:
+    """Yield chunks of about CHUNK_BYTES. For a range longer than `whole_max`, yield the head, then the answer."""
+    held: list[bytes] = []
+    size = 0
+    for answer in answers:
+        is_large = whole_max is not None and answer.length > whole_max
+        body: Iterable[bytes] = ()
+        if not is_large:
+            body = read_range(answer.path, answer.offset, answer.length)
+        for data in chain((answer.head,), body):
+            held.append(data)
+            size += len(data)
+            if size >= CHUNK_BYTES:
+                yield b"".join(held)
+                held = []
+                size = 0
+        if is_large:
+            if held:
+                yield b"".join(held)
+                held = []
+                size = 0
+            yield answer
+    if held:
+        yield b"".join(held)
+
+
+async def _send_range(transport: asyncio.Transport, answer: _Answer) -> None:
+    """Send a file range to a non-TLS socket whose transport has been drained. uvloop has no sendfile."""
+    offset = answer.offset
+    end = answer.offset + answer.length
+    file = await _in_thread(open, answer.path, "rb", 0)
+    socket = os.dup(transport.get_extra_info("socket").fileno())  # asyncio refuses to watch a transport's fd.
+    try:
+        while offset < end:
+            try:
+                sent = await _in_thread(os.sendfile, socket, file.fileno(), offset, end - offset)
+            except BlockingIOError:
+                await _writable(socket)
+                continue
+            if not sent:
+                raise CorruptData(f"{answer.path}: ends {end - offset} bytes early", path=answer.path)
+            offset += sent
+    finally:
+        os.close(socket)
+        file.close()
+
+
+async def _writable(socket: int) -> None:
+    loop = asyncio.get_running_loop()
+    ready = asyncio.Event()
+    loop.add_writer(socket, ready.set)
+    try:
+        await ready.wait()
+    finally:
+        loop.remove_writer(socket)
+
+
+async def _in_thread(call: Callable[..., Result], *arguments: object) -> Result:
+    """Run a call like asyncio.to_thread, but wait for the thread to finish on cancellation.
+
+    Otherwise the caller could close files that the thread is still using.
+    """
+    work = asyncio.ensure_future(asyncio.to_thread(call, *arguments))
+    try:
+        return await asyncio.shield(work)
+    except asyncio.CancelledError:
+        await asyncio.wait([work])
+        raise

@@ -1,0 +1,298 @@
+"""Combiners, which aggregate the rows of a map attempt before they are written.
+
+    combine=              class              rows after combine()
+    None                  NoCombiner         all rows
+    a function            FunctionCombiner   the pairs that the function yields
+    Count()               CountCombiner      (key, count)
+    Sum()                 SumCombiner        (key, sum)
+    Distinct()            DistinctCombiner   one for each key and distinct value
+    TopK(n)               TopCombiner        (key, its largest values)
+    Min(), Mean() ...     FoldCombiner       (key, partial result)
+
+`combiner_for` selects the class. Separate calls to combine() may emit the same key; built-in reducers fold such rows
+again when they are spilled or merged.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from itertools import chain, compress
+from operator import itemgetter, not_
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from jobrunner.engine.functions.keys import UnsupportedKey
+from jobrunner.engine.functions.reducers import BadValue, BuiltinReducer, Count, Distinct, Sum, TopK
+from jobrunner.engine.functions.user_function import BadPair, prepare_function
+from jobrunner.engine.shuffle.kernels.columns import KeyColumns, compose, concat_rows, keys_of, make_rows
+from jobrunner.engine.shuffle.kernels.fold import constant, fold_rows, gather_rows, with_first_originals
+from jobrunner.engine.shuffle.kernels.groups import NO_KEY, Groups, sorted_values
+from jobrunner.engine.shuffle.kernels.key_counts import count_rows
+from jobrunner.engine.shuffle.map_side.batch_rows import (
+    BareRows,
+    CountedKeys,
+    bare_rows,
+    column_keys,
+    distinct_values,
+    rows_of,
+)
+from jobrunner.engine.shuffle.map_side.buffer import ROWS_MAX, DistinctBuffer, GroupBuffer, KeyOnlyBuffer, PairBuffer
+from jobrunner.support.encoding.arrow import binary_scalar, number_column
+from jobrunner.support.errors import TaskError
+
+Combine = BuiltinReducer | Callable[[Any, Iterator[Any]], Any]
+
+_TRIAL_ROWS = 100_000  # A combine function is bypassed unless it has removed half of the rows after this many.
+_SINGLES_MAX = 10_000  # Above this threshold, keys with a single value bypass the combine function.
+
+
+def combiner_for(
+    combine: Combine | None, bytes_max: int, groups: Groups, *, merges_keys: bool, sorts_values: bool
+) -> "NoCombiner":
+    """Return the combiner for a job's `combine`, with a buffer of `bytes_max`.
+
+    `groups` calls a combine function. See PairBuffer for `merges_keys`.
+    """
+    match combine:
+        case None:
+            return NoCombiner(PairBuffer(bytes_max, merges_keys=merges_keys))
+        case Count():
+            return CountCombiner(KeyOnlyBuffer(bytes_max), combine, bytes_max // 16)
+        case Sum():
+            return SumCombiner(PairBuffer(bytes_max, combine), combine, bytes_max // 16)
+        case TopK():
+            return TopCombiner(PairBuffer(bytes_max), combine)
+        case Distinct():
+            return DistinctCombiner(DistinctBuffer(bytes_max), combine)
+        case BuiltinReducer():
+            return FoldCombiner(PairBuffer(bytes_max, combine), combine)
+    return FunctionCombiner(PairBuffer(bytes_max), combine, bytes_max, groups, sorts_values=sorts_values)
+
+
+class NoCombiner:
+    """A pass-through combiner, and the base class of all others."""
+
+    # Folds rows with equal keys in later passes; None if they must not be folded.
+    reducer: BuiltinReducer | None = None
+
+    def __init__(self, buffer: PairBuffer) -> None:
+        self._buffer = buffer
+
+    @property
+    def buffer(self) -> PairBuffer | GroupBuffer:
+        """The buffer for the next pairs."""
+        return self._buffer
+
+    def flush(self, sample: Callable[[KeyColumns], None]) -> Iterable[pa.RecordBatch]:
+        """Empty the buffer and return its combined rows. `sample` receives the keys. Raises BadValue, TaskError."""
+        keys, values = self._buffer.take()
+        sample(keys)
+        return self.combine(keys, values)
+
+    def opening(self) -> Iterable[pa.RecordBatch]:
+        """Call the combine function's setup() and yield the rows that it emits."""
+        return ()
+
+    def combine(self, keys: KeyColumns, values: pa.Array) -> Iterable[pa.RecordBatch]:
+        """Return the combined rows of a buffer, in any order. Raises BadValue, TaskError."""
+        return [keys.with_values(values)]
+
+    def combine_table(self, keys: pa.Array, values: pa.Array) -> Iterable[pa.RecordBatch | BareRows]:
+        """Return the combined rows of two unencoded table columns. Raises UnsupportedKey, BadValue."""
+        return [bare_rows(keys, values) or rows_of(keys, values, None)]
+
+    @property
+    def has_delayed_rows(self) -> bool:
+        return False
+
+    def take_delayed_rows(self) -> Iterable[pa.RecordBatch]:
+        """Return rows that combine() has held back."""
+        return ()
+
+    def closing(self) -> Iterable[pa.RecordBatch]:
+        """Call the combine function's close() and yield the rows that it emits."""
+        return ()
+
+
+class FoldCombiner(NoCombiner):
+    """A combiner that folds rows into one per key with a built-in reducer."""
+
+    reducer: BuiltinReducer
+
+    def __init__(self, buffer: PairBuffer, reducer: BuiltinReducer) -> None:
+        super().__init__(buffer)
+        self.reducer = reducer
+
+    def combine(self, keys: KeyColumns, values: pa.Array) -> Iterable[pa.RecordBatch]:
+        return [fold_rows(keys.with_values(values), self.reducer)]
+
+    def combine_table(self, keys: pa.Array, values: pa.Array) -> Iterable[pa.RecordBatch]:
+        return [rows_of(keys, values, self.reducer)]
+
+
+class DistinctCombiner(FoldCombiner):
+    """A combiner that drops repeated values. Its rows have composite keys, and the value 1, or 0 for a header."""
+
+    def combine(self, keys: KeyColumns, values: pa.Array) -> Iterable[pa.RecordBatch]:
+        zeros = number_column(np.zeros(len(keys), np.int64))
+        firsts = keys_of(fold_rows(keys.with_values(zeros), self.reducer))
+        headers = make_rows(compose(firsts.encoded, binary_scalar(b"")), zeros[: len(firsts)], firsts.originals)
+        distinct = compose(keys.encoded, values).unique()
+        ones = number_column(np.ones(len(distinct), np.int64))
+        return [concat_rows([headers, make_rows(distinct, ones)])]
+
+    def combine_table(self, keys: pa.Array, values: pa.Array) -> Iterable[pa.RecordBatch]:
+        return self.combine(column_keys(keys), distinct_values(keys, values))
+
+
+class TopCombiner(FoldCombiner):
+    """A combiner that keeps the largest values of each key."""
+
+    reducer: TopK
+
+    def combine(self, keys: KeyColumns, values: pa.Array) -> Iterable[pa.RecordBatch]:
+        return [gather_rows(keys.with_values(values), self.reducer)]
+
+
+class CountCombiner(FoldCombiner):
+    """A combiner that counts keys. While keys are highly repetitive, it accumulates counts across buffers.
+
+    It holds back rows until `count_bytes` of short keys are pending.
+    """
+
+    def __init__(self, buffer: PairBuffer, reducer: BuiltinReducer, count_bytes: int) -> None:
+        super().__init__(buffer, reducer)
+        self._count_bytes = count_bytes
+        self._counted: CountedKeys | None = None
+        self._keys_repeat = False
+
+    def combine(self, keys: KeyColumns, values: pa.Array) -> Iterable[pa.RecordBatch]:
+        return self._count(keys)
+
+    def combine_table(self, keys: pa.Array, values: pa.Array) -> Iterable[pa.RecordBatch]:
+        return self._counter().add(keys)
+
+    def _counter(self) -> CountedKeys:
+        if self._counted is None:
+            self._counted = CountedKeys(self._count_bytes)
+        return self._counted
+
+    def _count(self, columns: KeyColumns) -> Iterable[pa.RecordBatch]:
+        keys = columns.encoded
+        if columns.originals is not None:  # Rows that were held back come first, because they have the earlier keys.
+            return [*self.take_delayed_rows(), with_first_originals(count_rows(keys), columns)]
+        if self._counted is None and not self._keys_repeat:
+            rows = count_rows(keys)
+            self._keys_repeat = len(keys) >= ROWS_MAX and len(rows) * 4 < len(keys)
+            return [rows]
+        counter = self._counter()
+        rows_given = list(counter.add_encoded(keys))
+        if rows_given:  # The counter was full or the keys are not strings, so start over.
+            rows_given += counter.take()
+            self._counted = None
+            self._keys_repeat = False
+        return rows_given
+
+    @property
+    def has_delayed_rows(self) -> bool:
+        return self._counted is not None
+
+    def take_delayed_rows(self) -> Iterable[pa.RecordBatch]:
+        if self._counted is None:
+            return ()
+        return self._counted.take()
+
+
+class SumCombiner(CountCombiner):
+    """A combiner that sums values. In the common case that all values are 1, it counts keys instead."""
+
+    def combine(self, keys: KeyColumns, values: pa.Array) -> Iterable[pa.RecordBatch]:
+        if constant(values) == 1:
+            return self._count(keys)
+        if keys.originals is not None:
+            earlier = self.take_delayed_rows()
+        else:
+            earlier = ()
+        return [*earlier, fold_rows(keys.with_values(values), self.reducer)]
+
+    def combine_table(self, keys: pa.Array, values: pa.Array) -> Iterable[pa.RecordBatch]:
+        return [rows_of(keys, values, self.reducer)]
+
+
+class FunctionCombiner(NoCombiner):
+    """A combiner that calls the user's combine function, unless that proves to remove too few rows.
+
+    Rows from the function's setup() and close() are not combined again.
+    """
+
+    def __init__(
+        self, buffer: PairBuffer, function: object, bytes_max: int, caller: Groups, *, sorts_values: bool
+    ) -> None:
+        super().__init__(buffer)  # For the function's output, and for all pairs once the function is bypassed.
+        self._groups = GroupBuffer(bytes_max * 3 // 2)  # Combined rows need less memory.
+        self._caller = caller
+        self._function = prepare_function(function, "combine")
+        self._sorts_values = sorts_values
+        self._rows_in = 0
+        self._rows_out = 0
+
+    @property
+    def buffer(self) -> PairBuffer | GroupBuffer:
+        pays = self._rows_in < _TRIAL_ROWS or self._rows_out * 2 <= self._rows_in
+        if pays:
+            return self._groups
+        return self._buffer
+
+    def opening(self) -> Iterable[pa.RecordBatch]:
+        return self._rows_from(self._function.opening)
+
+    def flush(self, sample: Callable[[KeyColumns], None]) -> Iterable[pa.RecordBatch]:
+        if not self._groups.rows:
+            return super().flush(sample)
+        self._rows_in += self._groups.rows
+        combined = list(self._rows_from(self._combine_groups))
+        for rows in combined:
+            self._rows_out += len(rows)
+            sample(keys_of(rows))
+        return combined
+
+    def _combine_groups(self) -> Iterator[object]:
+        keys, lists = self._groups.take()
+        singles: Iterable[tuple[object, object]] = ()
+        is_single = [len(values) == 1 for values in lists]
+        if is_single.count(True) > _SINGLES_MAX:
+            single_values = map(itemgetter(0), compress(lists, is_single))
+            singles = zip(compress(keys, is_single), single_values, strict=True)
+            keys = list(compress(keys, map(not_, is_single)))
+            lists = list(compress(lists, map(not_, is_single)))
+        if self._sorts_values:
+            lists = list(map(sorted_values, keys, lists))
+        return chain(singles, self._caller.apply_to_lists(self._function, keys, lists))
+
+    def closing(self) -> Iterable[pa.RecordBatch]:
+        return self._rows_from(self._function.closing)
+
+    def _rows_from(self, emit: Callable[[], Iterable[object]]) -> Iterator[pa.RecordBatch]:
+        """Call `emit` and yield the pairs that it returns as batches of rows."""
+        assert not self._buffer.rows
+        with self._naming_function():
+            pairs = iter(emit())
+            output = self._buffer
+            while (count := output.fill(pairs)) or output.rows:
+                if output.is_full or not count:
+                    keys, values = output.take()
+                    yield keys.with_values(values)
+
+    @contextmanager
+    def _naming_function(self) -> Iterator[None]:
+        """Attribute errors to the combine function rather than to the map function that is running at the time."""
+        self._caller.key = NO_KEY
+        try:
+            yield
+        except (BadPair, BadValue, UnsupportedKey) as error:
+            raise TaskError(f"combine function {self._function.name}: {error}") from error
+        except Exception as error:
+            if self._caller.key is not NO_KEY:
+                error.add_note(f"(in combine function {self._function.name}, at key {self._caller.key!r:.200})")
+            raise

@@ -1,0 +1,580 @@
+"""The map output writer, which turns an attempt's pairs or tables into one block file.
+
+    pairs ─► PairBuffer ─► combiner ─┬─► held rows ─► sorted spills ─► merge ─► block file
+    tables ──────────────► combiner ─┘   (half of the memory)
+
+A map that is rerun on the same input must write the same rows. Combining and spilling therefore depend only on the
+pairs and how they are divided among calls to `add`, never on timing or free memory.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain
+from pathlib import Path
+
+import msgspec
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from jobrunner.engine.functions.keys import encode_key
+from jobrunner.engine.functions.reducers import Distinct
+from jobrunner.engine.functions.user_function import BadPair
+from jobrunner.engine.shuffle.files.blocks import PartitionFile
+from jobrunner.engine.shuffle.files.merge import merge_all
+from jobrunner.engine.shuffle.files.runs import (
+    FileRun,
+    RowsRun,
+    join_small_runs,
+    read_rows,
+    write_partition,
+    write_span,
+)
+from jobrunner.engine.shuffle.kernels.columns import (
+    KeyColumns,
+    concat_rows,
+    encode_values,
+    key_columns,
+    key_prefixes,
+    keys_of,
+    largest_row,
+    rows_bytes,
+    value_column,
+    values_list,
+)
+from jobrunner.engine.shuffle.kernels.fold import fold_rows, fold_sorted, group_starts
+from jobrunner.engine.shuffle.kernels.groups import Groups
+from jobrunner.engine.shuffle.kernels.partition import (
+    HeavyHitters,
+    OutputDigest,
+    PartitionFunction,
+    ReducerNumbers,
+    hash_column,
+    partition_of,
+    row_hashes,
+)
+from jobrunner.engine.shuffle.kernels.sorting import (
+    cut_order,
+    has_repeated_keys,
+    sort_groups,
+    sort_order,
+    sorted_chunks,
+)
+from jobrunner.engine.shuffle.map_side.batch_rows import BareRows, column_keys, join_rows, table_chunks, table_pairs
+from jobrunner.engine.shuffle.map_side.buffer import GroupBuffer, KeyOnlyBuffer, PairBuffer, chunks
+from jobrunner.engine.shuffle.map_side.combiner import Combine, combiner_for
+from jobrunner.engine.shuffle.timing import phase, phased
+from jobrunner.protocol.values import KeyWeight, Weights, heaviest_partitions
+from jobrunner.support.encoding.arrow import Integers, binary_scalar, number_column
+from jobrunner.support.ids import AttemptId, Token
+from jobrunner.support.spec.notes import TallyFunction, empty_tally
+from jobrunner.support.spec.plan_values import ShufflePlan
+from jobrunner.support.system.files import make_directories
+
+
+def _ignore_progress() -> None:
+    pass
+
+
+class BlockSummary(msgspec.Struct, frozen=True):
+    """A summary of a finished block file, as reported in `protocol.worker.MapDone`."""
+
+    digest: int
+    rows: int
+    bytes: int
+    spills: int
+    weights: Weights
+
+
+# Represents empty map output, which has no file.
+NO_ROWS = BlockSummary(digest=0, rows=0, bytes=0, spills=0, weights=Weights())
+
+
+class Span(msgspec.Struct, frozen=True):
+    """Consecutive partitions, which are written together: the sorted rows of one after another, and their counts."""
+
+    batches: Iterable[pa.RecordBatch]
+    counts: list[int]
+
+
+class _Partitioned(msgspec.Struct, frozen=True):
+    """Rows in memory, ordered by reducer and then by key. `order` and `key_order` are as for `sorted_chunks`."""
+
+    rows: pa.RecordBatch
+    order: Integers
+    key_order: Integers | None
+    bounds: Integers  # The position in `order` at which each reducer starts, and the end.
+
+    def run(self, reducers: range, plan: ShufflePlan) -> RowsRun:
+        part = slice(self.bounds[reducers.start], self.bounds[reducers.stop])
+        if self.key_order is None:
+            return RowsRun(self.rows, self.order[part], plan)
+        return RowsRun(self.rows, self.order[part], plan, self.key_order[part])
+
+    def span(self, reducers: range, plan: ShufflePlan) -> Span:
+        counts = np.diff(self.bounds[reducers.start : reducers.stop + 1])
+        return Span(self.run(reducers, plan).chunks(), counts.tolist())
+
+
+class _Spill(msgspec.Struct, frozen=True):
+    """A file with one sorted run for each reducer."""
+
+    path: Path
+    bounds: Integers  # The offset of each run, and the end.
+    counts: Integers
+    sizes: Integers  # Uncompressed.
+
+    def run(self, reducers: range) -> FileRun:
+        start = int(self.bounds[reducers.start])
+        return FileRun(self.path, start, int(self.bounds[reducers.stop]) - start)
+
+
+class MapOutputWriter:
+    """The writer of one map attempt's block file. Not thread-safe.
+
+    Call `add`, `add_table` or `add_rows` any number of times, then `finish` once. These methods raise
+    UnsupportedKey, BadPair or BadValue for invalid output from user code.
+    """
+
+    def __init__(
+        self,
+        scratch_dir: str | Path,
+        path: str | Path,
+        attempt: AttemptId,
+        token: Token,
+        reducers: int,
+        plan: ShufflePlan,
+        combine: Combine | None = None,
+        partition_fn: Callable[..., object] | None = None,
+        *,
+        is_reduced: bool = True,
+        cuts: Sequence[bytes] | None = None,
+        groups: Groups | None = None,
+        has_headers: bool = False,
+    ) -> None:
+        """Prepare to write to `path`. Spills go to `scratch_dir`, which is created on demand.
+
+        Pass the job's reducer as `combine` if it is built in. `combine` and `partition_fn` are the user's objects; the
+        writer calls their setup() and close(). Keys are partitioned by `cuts` (the encoded first key of each reducer
+        after the first) if given, otherwise by `partition_fn`, otherwise by hash. Unless the output `is_reduced`, its
+        readers see single pairs, so each pair keeps its own key even if an earlier key is equal. `groups` calls a
+        combine function, and can report its progress. With `has_headers`, rows with the key None go to every reducer.
+        """
+        assert cuts is None or len(cuts) == reducers - 1
+        self._scratch_dir = scratch_dir  # Most small tasks never need these two as Path objects.
+        self._path = path
+        self._attempt = attempt
+        self._token = token
+        self._reducers = reducers
+        self._plan = plan
+        self._partition_fn = partition_fn
+        self._cuts = cuts
+        self._has_headers = has_headers
+        self._partitioner: PartitionFunction | None = None  # Created lazily from `partition_fn`.
+        self._half = plan.buffer_bytes // 2  # One half is for the pair buffer, and the other for held rows.
+        self._held_max = self._half
+        self._is_composite = isinstance(combine, Distinct)
+        self._sorts_values = plan.sort_values and is_reduced
+        self._combiner = combiner_for(
+            combine, self._half, groups or Groups(), merges_keys=is_reduced, sorts_values=self._sorts_values
+        )
+        self._flush_phase = "map" if combine is None else "combine"  # Only jobs that combine report that phase.
+        self._is_ended = False
+        self._held: list[pa.RecordBatch | BareRows] = []  # Combined but unsorted.
+        self._held_bytes = 0
+        self._headers: list[pa.RecordBatch] = []  # Rows that start every partition.
+        self._spills: list[_Spill] = []
+        self._heavy_hitters = HeavyHitters()
+        self._hold_all(self._combiner.opening())
+
+    def add(self, pairs: Iterable[object], progress: Callable[[], None] = _ignore_progress) -> int:
+        """Add (key, value) pairs, as tuples or lists, and return their count. Calls `progress` after every chunk.
+
+        For Count(), the items are bare keys and (key, 1) pairs.
+        """
+        total = 0
+        for rows in self._fill(iter(pairs)):
+            if self._buffer.is_full:
+                self._flush()
+            total += rows
+            progress()
+        return total
+
+    def _fill(self, source: Iterator[object]) -> Iterator[int]:
+        """Move the items to the buffer a chunk at a time, and yield the size of each chunk."""
+        if isinstance(self._buffer, KeyOnlyBuffer):
+            for chunk in chunks(source):
+                yield self._buffer.add_counted(chunk)
+        else:
+            while rows := self._buffer.fill(source):  # The combiner may switch to another buffer at any flush.
+                yield rows
+
+    def add_table(self, table: pa.RecordBatch | pa.Table) -> int:
+        """Add a pa.RecordBatch or pa.Table with the columns `key` and `value`, and return its row count.
+
+        Count() needs no `value` column. The output is the same as from `add` with these rows as pairs, but rows are
+        combined in larger chunks. Raises BadPair for other columns.
+        """
+        if isinstance(self._buffer, GroupBuffer):
+            return self.add(table_pairs(table))
+        if self._combiner.reducer is None:
+            self._held_max = self._half * 3 // 2  # The pair buffer stays empty, so held rows can use its memory.
+        keys_only = isinstance(self._buffer, KeyOnlyBuffer)
+        for keys, values in table_chunks(table, bytes_max=self._half // 2, keys_only=keys_only):
+            self._flush()
+            self._heavy_hitters.add(keys, column_keys)
+            self._hold_all(self._combiner.combine_table(keys, values))
+        return len(table)
+
+    def add_rows(self, rows: pa.RecordBatch) -> int:
+        """Add a batch of shuffle rows that another task has already combined, and return its row count."""
+        if not self._is_composite:
+            self._heavy_hitters.add(keys_of(rows))
+        self._hold_all([rows])
+        return len(rows)
+
+    def _flush(self) -> None:
+        """Combine the buffered rows and add them to the held rows."""
+        if not self._buffer.rows:
+            return
+        with phase(self._flush_phase):
+            combined = list(self._combiner.flush(self._heavy_hitters.add))
+        self._hold_all(combined)
+
+    def _hold_all(self, batches: Iterable[pa.RecordBatch | BareRows]) -> None:
+        """Hold combined rows, folding or spilling all held rows when they exceed their memory budget."""
+        for rows in batches:
+            self._hold(rows)
+            if self._held_bytes < self._held_max:
+                continue
+            reducer = self._combiner.reducer
+            if reducer is not None and len(self._held) > 1:
+                folded = fold_rows(concat_rows(self._held), reducer)
+                self._held = []
+                self._held_bytes = 0
+                self._hold(folded)
+            if self._held_bytes >= self._half // 2:  # Folding did not help enough.
+                self._spill()
+
+    def _hold(self, rows: pa.RecordBatch | BareRows) -> None:
+        if self._has_headers:
+            assert not isinstance(rows, BareRows)
+            is_header = pc.equal(rows.column("key"), binary_scalar(encode_key(None)))
+            if is_header.true_count:
+                self._headers.append(rows.filter(is_header))
+                rows = rows.filter(pc.invert(is_header))
+            if not len(rows):
+                return
+        if isinstance(rows, BareRows):
+            size = rows.bytes
+        else:
+            size = rows_bytes(rows)
+        if size > self._plan.record_bytes_max:
+            self._check_largest(join_rows([rows]))
+        if self._sorts_values and not self._held:  # Reducers sort the values. This reports most mistakes early.
+            first = join_rows([rows]).slice(0, 1)
+            encode_values(keys_of(first).to_list(), values_list(first.column("value")), why="sort_values")
+        self._held.append(rows)
+        self._held_bytes += size
+
+    def _check_largest(self, rows: pa.RecordBatch) -> None:
+        """Raise BadPair if any row is larger than shuffle.record_bytes_max."""
+        row, size = largest_row(rows)
+        if size > self._plan.record_bytes_max:
+            keys = keys_of(rows)
+            if self._is_composite:  # The key's header row, which comes first, has its original.
+                keys = KeyColumns(key_prefixes(keys.encoded), keys.originals)
+                row = keys.encoded.index(keys.encoded[row]).as_py()
+            (key,) = keys.take(number_column(np.array([row]))).to_list()
+            raise BadPair(
+                f"the pair with key {key!r:.200} is {size} bytes, more than shuffle.record_bytes_max = "
+                f"{self._plan.record_bytes_max} bytes"
+            )
+
+    @property
+    def _buffer(self) -> PairBuffer | GroupBuffer:
+        return self._combiner.buffer
+
+    @property
+    def _scratch(self) -> Path:
+        return Path(self._scratch_dir)
+
+    @property
+    def headers(self) -> list[pa.RecordBatch]:
+        """The rows that start every partition. Valid after `end`."""
+        return self._headers
+
+    @property
+    def empty(self) -> bool:
+        """True if there are no rows, and hence no file to write. Valid after `end`."""
+        return not (self._buffer.rows or self._held or self._headers or self._spills or self._combiner.has_delayed_rows)
+
+    def _spill(self) -> None:
+        """Spill the held rows to the scratch directory, as one sorted run per reducer."""
+        make_directories(self._scratch, levels=3)  # <job>/<slot>, or a directory in it.
+        path = self._scratch / f"spill-{len(self._spills)}.run"
+        with phase("write"), PartitionFile(path) as file:
+            held = join_rows(self._held)
+            self._held = []
+            self._held_bytes = 0
+            span = self._partitioned(held).span(range(self._reducers), self._plan)
+            sizes = write_span(file, span.batches, span.counts, self._plan)
+            file.finish()
+        bounds = np.array([*file.offsets, file.position])
+        self._spills.append(_Spill(path=path, bounds=bounds, counts=np.array(span.counts), sizes=np.array(sizes)))
+
+    def _partitioned(self, rows: pa.RecordBatch) -> _Partitioned:
+        """Order the rows by reducer, and then stably by key."""
+        with phase("sort"):
+            if self._is_composite:
+                keys = key_prefixes(rows.column("key"))
+            else:
+                keys = rows.column("key")
+            is_hashed = self._cuts is None and self._reducers > 1 and len(rows) > 0
+            if is_hashed and (self._partition_fn is not None or has_repeated_keys(keys)):
+                return self._partitioned_by_group(rows, keys)
+            order = sort_order(rows.column("key"))
+            bounds: Integers = np.full(self._reducers + 1, len(order))
+            bounds[0] = 0
+            if self._cuts is not None:
+                bounds[1:-1] = cut_order(rows.column("key"), order, self._cuts, composite=self._is_composite)
+            elif is_hashed:
+                numbers = partition_of(hash_column(keys), self._reducers)[order]
+                by_reducer, bounds = self._by_reducer(numbers)
+                order = order[by_reducer]
+            return _Partitioned(rows=rows, order=order, key_order=None, bounds=bounds)
+
+    def _partitioned_by_group(self, rows: pa.RecordBatch, keys: pa.Array) -> _Partitioned:
+        """Like `_partitioned`, choosing the reducer once for each distinct key."""
+        if self._is_composite:
+            order = sort_order(rows.column("key"))
+            sizes = np.diff(group_starts(keys.take(number_column(order))), append=len(order))
+        else:
+            order, sizes = sort_groups(keys)
+        starts = np.cumsum(sizes) - sizes
+        firsts = order[starts]
+        distinct = KeyColumns(keys, keys_of(rows).originals).take(number_column(firsts))
+        groups, group_bounds = self._by_reducer(self._partition_keys(distinct))
+        counts = sizes[groups]
+        new_starts = _bounds_of(counts)
+        positions = np.repeat(starts[groups] - new_starts[:-1], counts)
+        positions += np.arange(len(positions))
+        order = order[positions]
+        del positions
+        key_order = None
+        if not self._is_composite:
+            key_order = np.repeat(firsts[groups], counts)
+        return _Partitioned(rows=rows, order=order, key_order=key_order, bounds=new_starts[group_bounds])
+
+    def _by_reducer(self, numbers: np.ndarray) -> tuple[Integers, Integers]:
+        """Return the indices that stably sort reducer numbers, and the bounds of each reducer's range."""
+        if self._reducers <= 65_536:
+            numbers = numbers.astype(np.uint16)  # numpy uses radix sort for 16-bit integers.
+        order = np.argsort(numbers, kind="stable")
+        return order, _bounds_of(np.bincount(numbers, minlength=self._reducers))
+
+    def _partition_keys(self, keys: KeyColumns) -> ReducerNumbers:
+        if self._partition_fn is None:
+            return partition_of(hash_column(keys.encoded), self._reducers)
+        if self._partitioner is None:
+            self._partitioner = PartitionFunction(self._partition_fn, self._reducers)
+        return self._partitioner.numbers(keys)
+
+    def end(self) -> None:
+        """Combine the remaining pairs and call the combine function's close(). Idempotent."""
+        if self._is_ended:
+            return
+        self._flush()
+        self._is_ended = True
+        self._hold_all(self._combiner.closing())
+
+    def finish(
+        self,
+        tally: TallyFunction = empty_tally,
+        input_digest: int = 0,
+        side_partitions: Sequence[Iterable[pa.RecordBatch]] = (),
+    ) -> BlockSummary:
+        """Merge all rows into the block file and rename it into place. The file is not synced.
+
+        The file also stores `input_digest` and the result of `tally`, which is called after all user code has run.
+        `side_partitions`, each given as sorted batches, follow the reducers' partitions and are not in the digest.
+        """
+        self.end()
+        if self._combiner.has_delayed_rows:
+            with phase("combine"):
+                self._hold_all(self._combiner.take_delayed_rows())
+        reducer = self._combiner.reducer
+        if reducer is not None and len(self._held) > 1:
+            with phase("combine"):
+                self._held = [fold_rows(concat_rows(self._held), reducer)]
+        with phase("write"):
+            return self._write(tally, input_digest, side_partitions)
+
+    def _write(
+        self,
+        tally: TallyFunction,
+        input_digest: int,
+        side_partitions: Sequence[Iterable[pa.RecordBatch]],
+    ) -> BlockSummary:
+        if self._held:
+            held = join_rows(self._held)
+        else:
+            held = key_columns([]).with_values(value_column([]))
+        self._held = []
+        summary = write_partitions(
+            Path(self._path),
+            self._final_partitions(self._partitioned(held)),
+            self._plan,
+            attempt=self._attempt,
+            token=self._token,
+            input_digest=input_digest,
+            tally=tally,
+            side_partitions=side_partitions,
+            keys=self._heavy_hitters.heaviest(),
+        )
+        if self._partitioner is not None:
+            self._partitioner.close()
+        for spill in self._spills:
+            spill.path.unlink(missing_ok=True)
+        rows = summary.rows - self._reducers * sum(map(len, self._headers))
+        return msgspec.structs.replace(summary, rows=rows, spills=len(self._spills))
+
+    def _final_partitions(self, held: _Partitioned) -> Iterator[Span | Iterable[pa.RecordBatch]]:
+        """Yield the sorted batches of each reducer, or of several at once."""
+        if not (self._spills or self._headers):
+            yield held.span(range(self._reducers), self._plan)
+            return
+        for reducers in self._merged_ranges(held):
+            if len(reducers) > 1:
+                with phase("merge"):
+                    span = self._merged_span(held, reducers)
+                yield span
+                continue
+            last = held.run(reducers, self._plan)
+            batches = last.chunks()
+            if self._spills:
+                runs = join_small_runs([spill.run(reducers) for spill in self._spills], self._plan)
+                batches = phased("merge", merge_all([*runs, last], self._plan, self._scratch, self._combiner.reducer))
+            yield chain(self._headers, batches)
+
+    def _merged_ranges(self, held: _Partitioned) -> Iterator[range]:
+        """Divide the reducers into ranges that have about a batch of rows at most, or a single reducer."""
+        if self._headers:
+            yield from (range(reducer, reducer + 1) for reducer in range(self._reducers))
+            return
+        row_bytes = rows_bytes(held.rows) // max(len(held.rows), 1)
+        sizes = np.diff(held.bounds) * row_bytes
+        for spill in self._spills:
+            sizes += spill.sizes
+        totals = _bounds_of(sizes)
+        first = 0
+        while first < self._reducers:
+            fitting = int(totals.searchsorted(totals[first] + self._plan.batch_bytes, side="right")) - 1
+            end = max(fitting, first + 1)
+            yield range(first, end)
+            first = end
+
+    def _merged_span(self, held: _Partitioned, reducers: range) -> Span:
+        """Merge the spilled and the held rows of several reducers with one sort."""
+        last = held.span(reducers, self._plan)
+        parts = [read_rows([run]) for spill in self._spills if (run := spill.run(reducers)).length]
+        parts += last.batches
+        if not parts:
+            return Span([], last.counts)
+        rows = concat_rows(parts)
+        counts = [spill.counts[reducers.start : reducers.stop] for spill in self._spills]
+        counts.append(np.array(last.counts))
+        numbers = np.concatenate([np.repeat(np.arange(len(reducers)), some) for some in counts])
+        order = sort_order(rows.column("key"))
+        numbers = numbers[order]
+        if self._combiner.reducer is not None:
+            rows = concat_rows(list(sorted_chunks(rows, order)))
+            numbers = numbers[group_starts(rows.column("key"))]
+            rows = fold_sorted(rows, self._combiner.reducer)
+            assert len(rows) == len(numbers)
+            order = np.arange(len(rows))
+        order = order[np.argsort(numbers, kind="stable")]
+        return Span(sorted_chunks(rows, order), np.bincount(numbers, minlength=len(reducers)).tolist())
+
+
+def _bounds_of(counts: Integers) -> Integers:
+    """Return 0 and the running totals of `counts`."""
+    bounds = np.zeros(len(counts) + 1, np.int64)
+    np.cumsum(counts, out=bounds[1:])
+    return bounds
+
+
+def write_block(
+    path: Path,
+    batches: Iterator[pa.RecordBatch],
+    plan: ShufflePlan,
+    attempt: AttemptId,
+    token: Token,
+    input_digest: int,
+    tally: TallyFunction = empty_tally,
+) -> BlockSummary:
+    """Write sorted batches as a single-partition block file. If there are no rows, write nothing and return NO_ROWS.
+
+    `tally` is called after the last batch.
+    """
+    first = next(batches, None)
+    if first is None:
+        return NO_ROWS
+    return write_partitions(path, [chain((first,), batches)], plan, attempt, token, input_digest, tally)
+
+
+def write_partitions(
+    path: Path,
+    partitions: Iterable[Span | Iterable[pa.RecordBatch]],
+    plan: ShufflePlan,
+    attempt: AttemptId,
+    token: Token,
+    input_digest: int,
+    tally: TallyFunction,
+    *,
+    side_partitions: Iterable[Iterable[pa.RecordBatch]] = (),
+    keys: tuple[KeyWeight, ...] = (),
+) -> BlockSummary:
+    """Write a block file, given the sorted batches of each partition. `tally` is called after the last batch.
+
+    `side_partitions` come last, and have no part in the digest and the weights. `keys` are the heaviest keys.
+    """
+    make_directories(path.parent, levels=3)  # blocks/<job>/<stage>
+    digest = OutputDigest()
+    with PartitionFile(path.with_suffix(".tmp")) as file:
+        for part in partitions:
+            first = len(file.lengths)
+            if isinstance(part, Span):
+                write_span(file, _digested_span(part, first, digest), part.counts, plan)
+            else:
+                write_partition(file, _digested(part, first, digest), plan)
+        weights = Weights(heaviest_partitions(file.lengths, file.rows), keys)
+        for batches in side_partitions:
+            write_partition(file, batches, plan)
+        size = file.publish(
+            path,
+            attempt=attempt,
+            token=token,
+            digest=digest.value,
+            weights=weights,
+            tally=tally,
+            input_digest=input_digest,
+        )
+    return BlockSummary(digest=digest.value, rows=sum(file.rows), bytes=size, spills=0, weights=weights)
+
+
+def _digested(batches: Iterable[pa.RecordBatch], partition: int, digest: OutputDigest) -> Iterator[pa.RecordBatch]:
+    """Yield the batches of a partition, and add each to the digest."""
+    for batch in batches:
+        digest.add(partition, row_hashes(batch.column("key"), batch.column("value")))
+        yield batch
+
+
+def _digested_span(span: Span, first: int, digest: OutputDigest) -> Iterator[pa.RecordBatch]:
+    """Yield the batches of a span that starts at partition `first`, and add each to the digest."""
+    bounds = _bounds_of(np.array(span.counts))
+    position = 0
+    for batch in span.batches:
+        counts = np.diff(bounds.clip(position, position + len(batch)))
+        digest.add_span(first, counts, row_hashes(batch.column("key"), batch.column("value")))
+        position += len(batch)
+        yield batch

@@ -1,0 +1,73 @@
+"""Connections to other workers' block servers, which a slot keeps open between attempts. A TLS handshake takes 9 ms."""
+
+import atexit
+import threading
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from jobrunner.protocol.rpc.tls import Certificates, client_context
+
+if TYPE_CHECKING:
+    import http.client
+
+IDLE_MAX = 64  # For each slot. An agent therefore holds about 64 idle connections for each of its own slots.
+
+
+class Peer(msgspec.Struct, frozen=True):
+    address: str
+    certificates: Certificates | None
+
+    def connect(self, *, timeout_s: float) -> "http.client.HTTPConnection":
+        """Open a new connection. Raises OSError."""
+        import http.client  # Slow to import, and needed only with more than one worker.
+
+        host, _, port = self.address.rpartition(":")
+        host = host.strip("[]")
+        if self.certificates is None:
+            connection = http.client.HTTPConnection(host, int(port), timeout=timeout_s)
+        else:
+            context = client_context(self.certificates)
+            connection = http.client.HTTPSConnection(host, int(port), timeout=timeout_s, context=context)
+        try:
+            connection.connect()
+        except BaseException:
+            connection.close()
+            raise
+        return connection
+
+
+class IdleConnections:
+    """At most one open connection for each peer, and IDLE_MAX in all. The oldest is closed first. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._connections: dict[Peer, http.client.HTTPConnection] = {}  # Oldest first.
+
+    def has(self, peer: Peer) -> bool:
+        return peer in self._connections
+
+    def take(self, peer: Peer) -> "http.client.HTTPConnection | None":
+        """Remove and return the peer's connection, which the peer may have closed."""
+        with self._lock:
+            return self._connections.pop(peer, None)
+
+    def put(self, peer: Peer, connection: "http.client.HTTPConnection") -> None:
+        """Keep a connection that has no request in progress."""
+        with self._lock:
+            if peer in self._connections:
+                self._connections.pop(peer).close()
+            self._connections[peer] = connection
+            if len(self._connections) > IDLE_MAX:
+                oldest = next(iter(self._connections))
+                self._connections.pop(oldest).close()
+
+    def close(self) -> None:
+        with self._lock:
+            for connection in self._connections.values():
+                connection.close()
+            self._connections.clear()
+
+
+idle_connections = IdleConnections()
+atexit.register(idle_connections.close)

@@ -1,0 +1,626 @@
+"""Fetching a range of partitions from every map output, as runs. Runs in a slot.
+
+    on this worker's disk   small blocks are read; large ones are verified now and read later
+    on other workers        one HTTP request per worker for all its maps, on a connection that later attempts reuse
+
+Up to fetch_bytes_max is kept in memory, and the rest spills to the scratch directory. All data is verified against the
+checksum in the block's index, and every index against the digest that the masters recorded.
+
+An unresponsive worker is tried up to fetch_retries_max times without progress, unless the masters give up on it first.
+What a worker cannot serve is read from the job's checkpoint, if it has one. Otherwise the reducer keeps what it has,
+reports the rest, and waits for it.
+"""
+
+import random
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
+from contextlib import ExitStack, suppress
+from functools import partial
+from operator import itemgetter
+from pathlib import Path
+from typing import TYPE_CHECKING, BinaryIO, TypeVar
+
+import msgspec
+import pyarrow as pa
+
+from jobrunner.engine.shuffle.files.blocks import (
+    BLOCKS_MAX,
+    CHUNK_BYTES,
+    HEADER,
+    MAPS_MAX,
+    PATH,
+    PLACE,
+    ROWS_VERSION,
+    BlockIndex,
+    BlockReader,
+    BlocksRequest,
+    ReadAt,
+    Status,
+    block_file,
+    locate_blocks,
+)
+from jobrunner.engine.shuffle.files.runs import BytesRun, FileRun, StoredRun
+from jobrunner.engine.shuffle.reduce_side.connections import Peer, idle_connections
+from jobrunner.protocol.map_outputs import ExpectedOwners, replaced_outputs
+from jobrunner.protocol.rpc.tls import Certificates
+from jobrunner.protocol.worker import LossKind, MapOutputs, Place
+from jobrunner.support.encoding.checksum import crc32
+from jobrunner.support.errors import CorruptData, Denied, JobrunnerError, StorageFailed
+from jobrunner.support.ids import AttemptId, JobId, SessionId, StageName, Token
+from jobrunner.support.spec.plan_values import ShufflePlan
+from jobrunner.support.system.files import make_directories, open_named
+
+if TYPE_CHECKING:
+    import http.client
+
+_RANGE_BYTES_MAX = 8 << 20  # Per request to a checkpoint.
+_COPIED_BYTES_MAX = 1 << 20  # Larger local blocks stay in their file until they are needed.
+
+MapRuns = dict[int, BytesRun | FileRun]  # The non-empty blocks of one map, by partition.
+
+
+class LostOutput(JobrunnerError):
+    """Map outputs that cannot be read, all for the same reason."""
+
+    def __init__(self, lost: Sequence[AttemptId], kind: LossKind, message: str) -> None:
+        super().__init__(f"{len(lost)} map outputs {kind}: {message}")
+        self.lost = tuple(lost)
+        self.kind = kind
+
+
+class FetchedRuns(msgspec.Struct, frozen=True):
+    """A run for each non-empty block, ordered by partition and then by map."""
+
+    runs: list[StoredRun]
+    input_digest: int  # The sum modulo 2^64 of the map outputs' digests.
+    bytes: int  # Total size of the runs.
+
+
+class Lost(msgspec.Struct, frozen=True):
+    """The reason that one map's output is lost."""
+
+    kind: LossKind
+    message: str
+
+
+class MissingOutputs(msgspec.Struct, frozen=True):
+    """The maps of a stage that a reducer still lacks. Of these, `lost` were not readable, all for the reason `kind`."""
+
+    stage: StageName
+    numbers: list[int]
+    lost: list[AttemptId]
+    kind: LossKind
+
+
+class OutputTracker(msgspec.Struct, frozen=True):
+    """A reducer's access to newer locations than those that it started with."""
+
+    wait: Callable[[MissingOutputs], MapOutputs]  # Returns them once it is worth trying again.
+    moved: Callable[[ExpectedOwners], list[int]]  # Returns, at once, the maps that are known to have left their owner.
+
+
+class BlockCopy(msgspec.Struct, frozen=True):
+    """A block file in a checkpoint."""
+
+    name: str
+    size: int
+    read_at: ReadAt
+
+
+OpenCopy = Callable[[Token], BlockCopy]  # It and `read_at` raise FileNotFoundError, CorruptData and StorageFailed.
+
+
+class _Budget:
+    """The remaining memory budget for fetched data. Thread-safe."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self._left = bytes_max
+        self._lock = threading.Lock()
+
+    def take(self, count: int) -> bool:
+        with self._lock:
+            if count > self._left:
+                return False
+            self._left -= count
+            return True
+
+
+class Fetch(msgspec.Struct):
+    """The state of one `fetch_runs` call, shared by its threads."""
+
+    outputs: MapOutputs
+    partitions: range
+    job: JobId
+    stage: StageName
+    limits: ShufflePlan
+    scratch: Path
+    cluster_token: str
+    certificates: Certificates | None
+    progress: Callable[[], None]
+    tracker: OutputTracker | None
+    budget: _Budget
+    runs: list[MapRuns | None]  # None until a map has been fetched.
+    lost: dict[int, Lost] = msgspec.field(default_factory=dict)
+
+    def attempt(self, number: int) -> AttemptId:
+        return AttemptId(self.job, self.stage, number, self.outputs.attempt[number])
+
+
+def fetch_runs(
+    outputs: MapOutputs,
+    partitions: range,
+    numbers: range | None = None,
+    *,
+    own_directory: str,
+    blocks_root: Path,
+    job: JobId,
+    stage: StageName,
+    cluster_token: str,
+    certificates: Certificates | None = None,
+    plan: ShufflePlan,
+    scratch: Path,
+    progress: Callable[[], None] = lambda: None,
+    tracker: OutputTracker | None = None,
+    open_copy: OpenCopy | None = None,
+) -> FetchedRuns:
+    """Fetch consecutive `partitions` from all map outputs of `stage`, or only from the maps in `numbers`.
+
+    Empty map outputs have no file and produce no run. Runs may be stored in `scratch`, so keep it until they have been
+    read. `progress` is called, possibly from other threads, whenever data arrives.
+
+    Raises Denied, StorageFailed, OSError from the local disk, and LostOutput: if a rerun has replaced an output with a
+    different one, or if one is missing and there is no `tracker`.
+    """
+    count = len(outputs.owner)
+    if numbers is None:
+        numbers = range(count)
+    fetch = Fetch(
+        outputs=outputs,
+        partitions=partitions,
+        job=job,
+        stage=stage,
+        limits=plan,
+        scratch=scratch,
+        cluster_token=cluster_token,
+        certificates=certificates,
+        progress=progress,
+        tracker=tracker,
+        budget=_Budget(plan.fetch_bytes_max),
+        runs=[None] * count,
+    )
+    missing = list(numbers)
+    while True:
+        _fetch_from_workers(fetch, missing, own_directory, blocks_root)
+        if open_copy is not None:
+            _fetch_from_checkpoint(fetch, missing, open_copy)
+        missing = [number for number in missing if fetch.runs[number] is None]
+        if not missing:
+            break
+        _wait_for_more(fetch, missing)
+        if replaced := replaced_outputs(outputs, fetch.outputs, numbers):
+            attempts = [fetch.attempt(number) for number in replaced]
+            raise LostOutput(attempts, LossKind.MISSING, "their reruns gave different output")
+    runs = ordered_runs(fetch.runs)
+    digest = sum(outputs.digest[number] for number in numbers) % (1 << 64)
+    return FetchedRuns(list(runs), digest, sum(run.length for run in runs))
+
+
+def ordered_runs(by_map: Sequence[MapRuns | None]) -> list[BytesRun | FileRun]:
+    """Return the runs ordered by partition, and then by map."""
+    blocks = [block for runs in by_map if runs for block in runs.items()]
+    blocks.sort(key=itemgetter(0))
+    return [run for _, run in blocks]
+
+
+def _fetch_from_workers(fetch: Fetch, numbers: list[int], own_directory: str, blocks_root: Path) -> None:
+    """Fetch those of the outputs that are on a worker, into `fetch.runs` and `fetch.lost`."""
+    outputs = fetch.outputs
+    remote: dict[int, list[int]] = {}
+    for number in numbers:
+        owner = outputs.owner[number]
+        if not outputs.bytes[number]:
+            fetch.runs[number] = {}
+        elif outputs.owners[owner].directory == own_directory:
+            _fetch_local(fetch, number, blocks_root)
+        elif outputs.owners[owner].address:
+            remote.setdefault(owner, []).append(number)
+    if remote:
+        fetch_remote(fetch, remote)
+
+
+def _wait_for_more(fetch: Fetch, missing: list[int]) -> None:
+    """Report the outputs that could not be read, and wait for newer locations. Without a tracker, raise LostOutput.
+
+    Missing outputs are reported before corrupt ones, and those before unreachable ones.
+    """
+    kinds = {lost.kind for lost in fetch.lost.values()}
+    kind = next((kind for kind in LossKind if kind in kinds), LossKind.MISSING)
+    numbers = sorted(number for number, lost in fetch.lost.items() if lost.kind is kind)
+    attempts = [fetch.attempt(number) for number in numbers]
+    if fetch.tracker is None and numbers:
+        raise LostOutput(attempts, kind, fetch.lost[numbers[0]].message)
+    if fetch.tracker is None:
+        raise LostOutput([fetch.attempt(number) for number in missing], kind, "no worker has them")
+    fetch.outputs = fetch.tracker.wait(MissingOutputs(fetch.stage, missing, attempts, kind))
+    fetch.lost = {}
+
+
+def _fetch_from_checkpoint(fetch: Fetch, numbers: list[int], open_copy: OpenCopy) -> None:
+    """Fetch those of the outputs whose worker is lost, or has failed to serve them."""
+    outputs = fetch.outputs
+    wanted = []
+    for number in numbers:
+        place = outputs.owners[outputs.owner[number]].place
+        if fetch.runs[number] is None and (place is Place.CHECKPOINT or number in fetch.lost):
+            wanted.append(number)
+    if wanted:
+        with ThreadPoolExecutor(min(_STREAMS_MAX, len(wanted)), "fetch") as pool:
+            list(pool.map(partial(_fetch_copy, fetch, open_copy), wanted))
+
+
+def _fetch_copy(fetch: Fetch, open_copy: OpenCopy, number: int) -> None:
+    """Read one map's blocks from the checkpoint. If that fails too, its worker's failure is the one to report."""
+    try:
+        copy = open_copy(Token(fetch.outputs.token[number]))
+        index = locate_blocks(copy.read_at, copy.size, fetch.partitions, copy.name)
+        if index.digest != fetch.outputs.digest[number]:
+            raise CorruptData(f"{copy.name}: digest does not match the recorded one", path=copy.name)
+        runs: MapRuns = {}
+        for position, partition in enumerate(fetch.partitions):
+            if index.lengths[position]:
+                runs[partition] = _copy_block(fetch, copy, index, position, fetch.scratch / f"copy-{number}.run")
+    except FileNotFoundError as error:
+        fetch.lost.setdefault(number, Lost(LossKind.MISSING, str(error)))
+    except CorruptData as error:
+        fetch.lost.setdefault(number, Lost(LossKind.CORRUPT, str(error)))
+    else:
+        fetch.runs[number] = runs
+        fetch.lost.pop(number, None)
+    fetch.progress()
+
+
+def _copy_block(fetch: Fetch, copy: BlockCopy, index: BlockIndex, position: int, spill: Path) -> BytesRun | FileRun:
+    """Read and verify one block, into memory or to the end of the file `spill`."""
+    length = index.lengths[position]
+    pieces = _verified_pieces(copy, index, position, fetch.progress)
+    if fetch.budget.take(length):
+        return BytesRun(b"".join(pieces), copy.name, schemas=index.schemas)
+    _on_disk(lambda: make_directories(spill.parent, levels=2))  # <job>/<slot>
+    file = _on_disk(open_named, spill, "a")
+    try:
+        offset = file.tell()
+        for piece in pieces:
+            _on_disk(file.write, piece)
+    finally:
+        _on_disk(file.close)
+    return FileRun(spill, offset, length, schemas=index.schemas)
+
+
+def _verified_pieces(
+    copy: BlockCopy, index: BlockIndex, position: int, progress: Callable[[], None]
+) -> Iterator[bytes]:
+    """Yield a block in pieces. After the last one, raise CorruptData if they are not that block."""
+    end = index.offsets[position] + index.lengths[position]
+    checksum = 0
+    for start in range(index.offsets[position], end, _RANGE_BYTES_MAX):
+        piece = copy.read_at(min(_RANGE_BYTES_MAX, end - start), start)
+        checksum = crc32(piece, checksum)
+        progress()
+        yield piece
+    if checksum != index.checksums[position]:
+        raise CorruptData(f"{copy.name}: a block is damaged", path=copy.name)
+
+
+def _fetch_local(fetch: Fetch, number: int, root: Path) -> None:
+    token = Token(fetch.outputs.token[number])
+    path = block_file(str(root), fetch.attempt(number), token)
+    try:
+        fetch.runs[number] = local_runs(path, fetch.partitions, fetch.outputs.digest[number], fetch.budget)
+        fetch.progress()
+    except FileNotFoundError:
+        fetch.lost[number] = Lost(LossKind.MISSING, f"{path} does not exist")
+    except CorruptData as error:
+        fetch.lost[number] = Lost(LossKind.CORRUPT, str(error))
+
+
+def local_runs(path: Path | str, partitions: range, digest: int, budget: _Budget) -> MapRuns:
+    """Verify some blocks of a file whose output must have `digest`. Raises CorruptData, FileNotFoundError."""
+    runs: MapRuns = {}
+    with BlockReader(path) as file:
+        index = file.index(partitions)
+        if index.digest != digest:
+            raise CorruptData(f"{path}: digest does not match the recorded one", path=str(path))
+        for number, length in enumerate(index.lengths):
+            if length and length <= _COPIED_BYTES_MAX and budget.take(length):
+                runs[partitions[number]] = BytesRun(file.block(index, number), file.name, schemas=index.schemas)
+                continue
+            file.check(index, number)
+            if length:
+                runs[partitions[number]] = FileRun(Path(path), index.offsets[number], length, schemas=index.schemas)
+    return runs
+
+
+T = TypeVar("T")
+_STREAMS_MAX = 4  # Workers fetched from concurrently.
+_BACKOFF_S = 0.05
+_BACKOFF_S_MAX = 1.0
+_SILENT_S = 0.5  # After this long without data from a worker, a reducer asks whether it still has its outputs.
+_CONNECT_SHARE = 0.4  # Of shuffle.fetch_timeout_ms. A firewall that drops packets is detected only by this timeout.
+_DAMAGED_MAX = 2  # Checksum mismatches per map. One may be a network error; two indicate a corrupt file.
+
+
+def fetch_remote(fetch: Fetch, numbers: dict[int, list[int]]) -> None:
+    """Fetch from other workers into `fetch.runs` and `fetch.lost`. Raises Denied.
+
+    `numbers` lists the maps of each owner. Those of an owner that is abandoned end up in neither.
+    """
+    sources = [_Source(fetch, owner, numbers[owner]) for owner in _visiting_order(fetch, list(numbers))]
+    with ThreadPoolExecutor(min(_STREAMS_MAX, len(sources)), "fetch") as pool:
+        unfinished = {pool.submit(source.fetch): source for source in sources}
+        try:
+            while unfinished:
+                finished, _ = wait(unfinished, _SILENT_S, FIRST_EXCEPTION)
+                for future in finished:
+                    del unfinished[future]
+                    future.result()
+                _abandon_lost(fetch, list(unfinished.values()))
+        finally:
+            for source in unfinished.values():
+                source.abandon()
+
+
+def _abandon_lost(fetch: Fetch, sources: list["_Source"]) -> None:
+    """If a worker is silent, abandon those that no longer own the output that they are to send next."""
+    if fetch.tracker is None or not any(source.is_silent for source in sources):
+        return
+    by_next_map = {todo[0]: source for source in sources if (todo := source.todo)}
+    owners = {number: source.session for number, source in by_next_map.items()}
+    for number in fetch.tracker.moved(ExpectedOwners(fetch.stage, fetch.outputs.version, owners)):
+        by_next_map[number].abandon()
+
+
+def _visiting_order(fetch: Fetch, owners: list[int]) -> list[int]:
+    """Return the owners in an order that differs between reducers, so that a few workers do not serve all at once.
+
+    Those with an idle connection come first, before new connections displace it.
+    """
+    shuffled = random.Random(fetch.partitions.start).sample(owners, len(owners))
+    return sorted(shuffled, key=lambda owner: not idle_connections.has(_peer_of(fetch, owner)))
+
+
+def _peer_of(fetch: Fetch, owner: int) -> Peer:
+    return Peer(fetch.outputs.owners[owner].address, fetch.certificates)
+
+
+class _Source:
+    """A fetcher for all map outputs on one worker, using one connection at a time.
+
+    One thread runs `fetch`. Another may read the public attributes, and call `abandon`.
+    """
+
+    def __init__(self, fetch: Fetch, owner: int, numbers: list[int]) -> None:
+        self.session: SessionId = fetch.outputs.owners[owner].session
+        self.todo = numbers  # Replaced after each request, and never changed in place.
+        self._fetch = fetch
+        self._peer = _peer_of(fetch, owner)
+        self._address = self._peer.address
+        self._damaged: dict[int, int] = {}
+        self._spill = fetch.scratch / f"fetch-{owner}.run"
+        self._spill_file: BinaryIO | None = None  # Open until the end of the current response.
+        self._schemas = b""  # The latest ones in the current response.
+        self._heard_at: float | None = None  # None until it is this worker's turn.
+        self._is_abandoned = False
+        self._socket: socket.socket | None = None  # That of the current request.
+        self._lock = threading.Lock()  # Guards the last two.
+
+    @property
+    def is_silent(self) -> bool:
+        return self._heard_at is not None and time.monotonic() - self._heard_at >= _SILENT_S
+
+    def abandon(self) -> None:
+        """Make `fetch` return without blaming the worker. Only the opening of a connection is not interrupted."""
+        with self._lock, suppress(OSError):  # The worker may have reset the connection.
+            self._is_abandoned = True
+            if self._socket is not None:
+                self._socket.shutdown(socket.SHUT_RDWR)
+
+    def fetch(self) -> None:
+        """Record the runs of each map, or the reason that its output is lost."""
+        import http.client  # Slow to import, and needed only with more than one worker.
+
+        tries = 0
+        reason = ""
+        self._heard_at = time.monotonic()
+        maps_max = min(MAPS_MAX, max(BLOCKS_MAX // len(self._fetch.partitions), 1))
+        while self.todo and not self._is_abandoned:
+            if tries >= self._fetch.limits.fetch_retries_max:
+                for number in self.todo:
+                    self._fetch.lost[number] = Lost(LossKind.UNREACHABLE, f"{self._address}: {reason}")
+                return
+            if tries:
+                time.sleep(min(_BACKOFF_S * 2 ** (tries - 1), _BACKOFF_S_MAX))
+            tries += 1
+            try:
+                self._request(self.todo[:maps_max])
+            except (OSError, http.client.HTTPException) as error:
+                reason = f"{type(error).__name__}: {error}"
+            finally:
+                self._watch(None)
+            unread = (number for number in self.todo if self._fetch.runs[number] is None)
+            left = [number for number in unread if number not in self._fetch.lost]
+            if len(left) < len(self.todo):
+                tries = 0
+            self.todo = left
+
+    def _progress(self) -> None:
+        self._heard_at = time.monotonic()
+        self._fetch.progress()
+
+    def _watch(self, connected: socket.socket | None) -> None:
+        """Set the socket that `abandon` shuts down. It gets a duplicate, which has no TLS state and stays open."""
+        with self._lock:
+            if self._socket is not None:
+                self._socket.close()
+                self._socket = None
+            if connected is None:
+                return
+            if self._is_abandoned:
+                raise ConnectionAbortedError
+            self._socket = socket.fromfd(connected.fileno(), connected.family, connected.type)
+
+    def _request(self, numbers: list[int]) -> None:
+        """Send one request and process the response. Raises OSError, HTTPException."""
+        with ExitStack() as closing:
+            connection, response = self._send(self._query(numbers), closing)
+            if response.status in (401, 403):
+                raise Denied(f"{self._address}: {response.status} {response.reason}", address=self._address)
+            if response.status != 200:
+                raise ConnectionError(f"{response.status} {response.reason}")
+            self._schemas = b""
+            try:
+                for number in numbers:
+                    self._take(response, number)
+            finally:
+                self._close_spill()
+            if response.isclosed() and not response.will_close:  # All of the response has been read.
+                closing.pop_all()
+                idle_connections.put(self._peer, connection)
+
+    def _query(self, numbers: list[int]) -> bytes:
+        fetch = self._fetch
+        query = BlocksRequest(
+            job=fetch.job,
+            stage=fetch.stage,
+            first=fetch.partitions.start,
+            end=fetch.partitions.stop,
+            maps=[(number, fetch.outputs.attempt[number], fetch.outputs.token[number]) for number in numbers],
+            rows_version=ROWS_VERSION,
+        )
+        return msgspec.msgpack.encode(query)
+
+    def _send(self, body: bytes, closing: ExitStack) -> tuple["http.client.HTTPConnection", "http.client.HTTPResponse"]:
+        """Send a request on an idle connection, or else on a new one. `closing` closes it."""
+        connection = idle_connections.take(self._peer)
+        if connection is not None:
+            try:
+                return connection, self._post(connection, body, closing)
+            except TimeoutError:
+                raise
+            except OSError:  # The worker may have closed the connection while it was idle, which is no failure.
+                if self._is_abandoned:
+                    raise
+                connection.close()
+        connection = self._peer.connect(timeout_s=_CONNECT_SHARE * self._fetch.limits.fetch_timeout_ms / 1000)
+        return connection, self._post(connection, body, closing)
+
+    def _post(
+        self, connection: "http.client.HTTPConnection", body: bytes, closing: ExitStack
+    ) -> "http.client.HTTPResponse":
+        closing.callback(connection.close)
+        self._watch(connection.sock)
+        connection.sock.settimeout(self._fetch.limits.fetch_timeout_ms / 1000)
+        connection.request("POST", PATH, body, {"Authorization": f"Bearer {self._fetch.cluster_token}"})
+        return closing.enter_context(connection.getresponse())
+
+    def _take(self, response: "http.client.HTTPResponse", number: int) -> None:
+        """Read the part of the response for one map."""
+        header = HEADER.unpack(_read(response, HEADER.size))
+        partition, status, digest, has_schemas, schemas_length, schemas_checksum = header
+        if partition != number:
+            raise ConnectionError(f"requested map {number}, got {partition}")
+        fetch = self._fetch
+        if status != Status.OK:
+            if status == Status.MISSING:
+                kind = LossKind.MISSING
+            else:
+                kind = LossKind.CORRUPT
+            fetch.lost[number] = Lost(kind, f"{self._address} has no complete output of map {number}")
+            return
+        if has_schemas:
+            self._schemas = _read(response, schemas_length)
+        is_intact = crc32(self._schemas) == schemas_checksum
+        places = PLACE.iter_unpack(_read(response, PLACE.size * len(fetch.partitions)))
+        runs: MapRuns = {}
+        for partition, (length, checksum) in zip(fetch.partitions, places, strict=True):
+            received_checksum = 0
+            if length:
+                runs[partition], received_checksum = self._keep(response, length)
+            is_intact = is_intact and received_checksum == checksum
+        self._progress()
+        if digest != fetch.outputs.digest[number]:
+            fetch.lost[number] = Lost(LossKind.CORRUPT, f"{self._address}: map {number} is not the recorded output")
+        elif is_intact:
+            fetch.runs[number] = runs
+        else:
+            self._damaged[number] = self._damaged.get(number, 0) + 1
+            if self._damaged[number] >= _DAMAGED_MAX:
+                fetch.lost[number] = Lost(LossKind.CORRUPT, f"{self._address}: map {number} has a wrong checksum")
+
+    def _keep(self, response: "http.client.HTTPResponse", length: int) -> tuple[BytesRun | FileRun, int]:
+        """Read a block into memory or to disk. Return the run and its checksum."""
+        if not self._fetch.budget.take(length):
+            return self._keep_on_disk(response, length)
+        if length <= CHUNK_BYTES:
+            small = _read(response, length)
+            return BytesRun(small, self._address, schemas=self._schemas), crc32(small)
+        checksum = 0
+        data = memoryview(pa.allocate_buffer(length))  # A bytearray would be zero-filled first.
+        for start in range(0, length, CHUNK_BYTES):
+            chunk = data[start : start + CHUNK_BYTES]
+            _fill(response, chunk)
+            checksum = crc32(chunk, checksum)
+            self._progress()
+        return BytesRun(data, self._address, schemas=self._schemas), checksum
+
+    def _keep_on_disk(self, response: "http.client.HTTPResponse", length: int) -> tuple[FileRun, int]:
+        if self._spill_file is None:
+            _on_disk(lambda: make_directories(self._spill.parent, levels=2))  # <job>/<slot>
+            self._spill_file = _on_disk(open_named, self._spill, "a")
+        offset = self._spill_file.tell()
+        checksum = 0
+        buffer = memoryview(bytearray(min(length, CHUNK_BYTES)))
+        for start in range(0, length, CHUNK_BYTES):
+            chunk = buffer[: length - start]
+            _fill(response, chunk)
+            checksum = crc32(chunk, checksum)
+            _on_disk(self._spill_file.write, chunk)
+            self._progress()
+        return FileRun(self._spill, offset, length, schemas=self._schemas), checksum
+
+    def _close_spill(self) -> None:
+        file = self._spill_file
+        self._spill_file = None
+        if file is not None:
+            _on_disk(file.close)
+
+
+def _on_disk(action: Callable[..., T], *arguments: object) -> T:
+    """Run a local disk operation, converting OSError to StorageFailed so that the remote worker is not blamed."""
+    try:
+        return action(*arguments)
+    except OSError as error:
+        raise StorageFailed(str(error)) from error
+
+
+def _read(response: "http.client.HTTPResponse", length: int) -> bytes:
+    """Read exactly `length` bytes. Raises IncompleteRead if the response is truncated."""
+    data = response.read(length)
+    if len(data) < length:
+        from http.client import IncompleteRead
+
+        raise IncompleteRead(data, length - len(data))
+    return data
+
+
+def _fill(response: "http.client.HTTPResponse", buffer: memoryview) -> None:
+    """Fill `buffer` from the response. Raises IncompleteRead if the response is truncated."""
+    while buffer:
+        count = response.readinto(buffer)
+        if not count:
+            from http.client import IncompleteRead
+
+            raise IncompleteRead(b"", len(buffer))
+        buffer = buffer[count:]

@@ -1,0 +1,129 @@
+"""Reduction of one partition's sorted runs to output pairs, in key order."""
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+
+from jobrunner.engine.functions.reducers import BuiltinReducer, Count, Distinct, Each
+from jobrunner.engine.functions.user_function import UserFunction, prepare_function
+from jobrunner.engine.shuffle.files.merge import fold_batches, merge_all, sort_group
+from jobrunner.engine.shuffle.files.runs import Run
+from jobrunner.engine.shuffle.kernels.columns import (
+    concat_rows,
+    cut_rows,
+    keys_of,
+    plain_columns,
+    rows_bytes,
+    values_list,
+)
+from jobrunner.engine.shuffle.kernels.fold import count_distinct, fold_rows, fold_sorted, vectorises
+from jobrunner.engine.shuffle.kernels.groups import Groups, with_first_keys
+from jobrunner.engine.shuffle.kernels.sorting import sort_order, sorted_chunks
+from jobrunner.support.spec.plan_values import ShufflePlan
+
+_EACH_GROUP = UserFunction("groups", lambda key, values: ((key, values),), always_iterable=True)
+
+
+def reduce_partition(
+    runs: Sequence[Run], reducer: object, limits: ShufflePlan, scratch: Path, groups: Groups | None = None
+) -> Iterator[Any]:
+    """Yield the output pairs of one reducer.
+
+    `runs` must be in map order. `scratch` is a directory for multi-pass merges. With a built-in reducer, the
+    runs must contain its partial results, so the maps must have used it as their combiner.
+
+    Any other reducer is user code. Its setup() and close() run, and `groups` calls it for each key, unless it is a
+    stage function.
+
+    Raises CorruptData, BadValue, BadResult, and propagates exceptions from user code.
+    """
+    if isinstance(reducer, BuiltinReducer):
+        return chain.from_iterable(_finish(_folded_runs(runs, reducer, limits, scratch), reducer))
+    function = prepare_function(reducer, "reduce")
+    sorter = None
+    if limits.sort_values:
+        sorter = partial(sort_group, limits, scratch)
+    groups = groups or Groups()
+    batches = merge_all(runs, limits, scratch)
+    if function.takes == "groups":
+        results = function.call(groups.apply(_EACH_GROUP, batches, sorter))
+    elif function.takes == "columns":
+        results = function.call(map(_as_columns, batches))
+    else:
+        results = groups.apply(function, batches, sorter)
+    return function.around(results)
+
+
+def reduce_rows(
+    runs: Sequence[Run], reducer: "BuiltinReducer | Each", limits: ShufflePlan, scratch: Path
+) -> Iterator[pa.RecordBatch]:
+    """Yield the output as (key, value) rows. Requires `gives_rows(reducer)`."""
+    if isinstance(reducer, BuiltinReducer):
+        return _folded_runs(runs, reducer, limits, scratch)
+    return with_first_keys(merge_all(runs, limits, scratch))
+
+
+def _as_columns(rows: pa.RecordBatch) -> pa.RecordBatch:
+    columns = plain_columns(rows)
+    assert columns is not None, "a function that takes columns needs plain keys and values"
+    return pa.record_batch(list(columns), ["key", "value"])
+
+
+def gives_rows(reducer: object) -> bool:
+    """Return True if the reducer's rows are its final output, with no need to convert them to Python values."""
+    if isinstance(reducer, BuiltinReducer):
+        return type(reducer).finish is BuiltinReducer.finish and not isinstance(reducer, Distinct)
+    return isinstance(reducer, Each)
+
+
+def pairs_of(rows: pa.RecordBatch) -> Iterator[tuple[Any, Any]]:
+    """Return rows as pairs of Python values."""
+    return zip(keys_of(rows).to_list(), values_list(rows.column("value")), strict=True)
+
+
+def _folded_runs(
+    runs: Sequence[Run], reducer: BuiltinReducer, limits: ShufflePlan, scratch: Path
+) -> Iterator[pa.RecordBatch]:
+    """Yield sorted, folded rows with distinct keys.
+
+    If all rows fit in memory, they are folded first, which leaves fewer to sort. Either way, rows with equal keys are
+    folded in the order of `runs`, so the result is the same.
+    """
+    rows = _rows_that_fit(runs, limits)
+    if rows is None or not vectorises(rows.column("value"), reducer):
+        yield from merge_all(runs, limits, scratch, reducer)
+        return
+    if len(runs) == 1:
+        yield from cut_rows(fold_sorted(rows, reducer), rows_max=limits.batch_rows_max, bytes_max=limits.batch_bytes)
+        return
+    folded = fold_rows(rows, reducer)
+    yield from sorted_chunks(folded, sort_order(folded.column("key")))
+
+
+def _rows_that_fit(runs: Sequence[Run], limits: ShufflePlan) -> pa.RecordBatch | None:
+    """Return the rows of all runs in order. Return None if there are none, or if they exceed half of the buffer."""
+    held = []
+    size = 0
+    for batch in chain.from_iterable(run.batches() for run in runs):
+        held.append(batch)
+        size += rows_bytes(batch)
+        if size > limits.buffer_bytes // 2:  # Concatenating the batches doubles memory use.
+            return None
+    if not held:
+        return None
+    return concat_rows(held)
+
+
+def _finish(batches: Iterator[pa.RecordBatch], reducer: BuiltinReducer) -> Iterator[Iterator[tuple[object, object]]]:
+    """Convert folded batches with distinct keys to iterators of output pairs."""
+    if isinstance(reducer, Distinct):
+        batches = fold_batches(map(count_distinct, batches), Count())
+        reducer = Count()
+    for rows in batches:
+        keys = keys_of(rows).to_list()
+        results = map(reducer.finish, values_list(rows.column("value")))
+        yield zip(keys, results, strict=True)

@@ -1,0 +1,84 @@
+"""Functions of the stages that only move shuffle rows, and of those that sample keys for TotalOrder().
+
+    parent ─┬─► sample ─► cuts ─┐ (broadcast)
+            └───────────────► ranges ─► reduce
+
+The submitter can sample only the job's input. Any other stage stores its output unpartitioned, and the `ranges` stage
+partitions it once the cut points are known. No user function runs twice, and no value is unpickled on the way.
+Submitters import this module, so it must not import pyarrow or numpy at the top.
+"""
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from jobrunner.engine.functions.context import task
+from jobrunner.engine.functions.decorators import stage_function
+from jobrunner.engine.functions.total_order import CUT_BYTES_MAX, CUT_KEYS, EvenRows, cut_points, task_keys
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+# The sizes of samples, unless there are many reducers.
+_TASK_KEYS = 512
+_STAGE_KEYS = 65_536
+_MERGED_KEYS = 8_192
+
+
+@stage_function("rows", "rows")
+class ForwardRows(msgspec.Struct, frozen=True):
+    """A map function that passes on shuffle rows as they are. With `by_range`, its stage partitions them by range."""
+
+    by_range: bool = False
+
+    def __call__(self, batches: Iterator["pa.RecordBatch"]) -> Iterator["pa.RecordBatch"]:
+        return batches
+
+
+@stage_function("rows", "records")
+class SampleKeys(msgspec.Struct, frozen=True):
+    """A map function that emits evenly spaced keys of sorted rows, with the number of rows that each stands for."""
+
+    is_composite: bool  # The rows are those of Distinct().
+
+    def __call__(self, batches: Iterator["pa.RecordBatch"]) -> Iterator[tuple[bytes, int]]:
+        from jobrunner.engine.shuffle.kernels.columns import key_prefixes
+
+        own = task()
+        wanted = task_keys(
+            tasks=own.stage_tasks, reducers=own.reducers_max, stage_keys=_STAGE_KEYS, usual_keys=_TASK_KEYS
+        )
+        even = EvenRows(wanted, own.partition)
+        sample: list[bytes] = []
+        for rows in batches:
+            if self.is_composite:
+                keys = key_prefixes(rows.column("key"))
+            else:
+                keys = rows.column("key")
+            kept, chosen = even.advance(len(keys))
+            sample = sample[kept] + [keys[row].as_py()[:CUT_BYTES_MAX] for row in chosen]
+        yield from ((key, even.stride) for key in sample)
+
+
+@stage_function("groups", "records")
+def merge_samples(groups: Iterator[tuple[bytes, Iterator[int]]]) -> Iterator[tuple[bytes, None]]:
+    """Reduce the samples of all tasks to one of bounded size, in which each key stands for the same number of rows."""
+    merged_keys = max(_MERGED_KEYS, CUT_KEYS * task().reducers_max)
+    sample: list[bytes] = []
+    stride = 1
+    seen = 0
+    for key, weights in groups:
+        seen += sum(weights)
+        while seen // stride > 2 * merged_keys:
+            sample = sample[::2]
+            stride *= 2
+        wanted = (seen + stride - 1) // stride
+        sample += [key] * (wanted - len(sample))
+    yield from ((key, None) for key in sample)
+
+
+def sampled_cuts(reducers: int) -> list[bytes]:
+    """Return the cut points for a task whose only broadcast edge carries the result of `merge_samples`."""
+    (read,) = task().broadcasts.values()
+    return cut_points((key for key, _ in read()), reducers)

@@ -1,0 +1,105 @@
+"""Parsing and validation of the lock service URL in `output.external_lock`.
+
+Example: zookeeper://zk1:2181,zk2:2181/jobs?auth=/etc/jobrunner/zookeeper
+"""
+
+import re
+from importlib.util import find_spec
+
+import msgspec
+
+from jobrunner.support.errors import SpecError
+from jobrunner.support.extras import install_command
+
+_PORTS = {"zookeeper": 2181, "etcd": 2379, "consul": 8500}
+_LIBRARIES = {"zookeeper": "kazoo", "etcd": "etcd3gw", "consul": "consul"}
+_OPTIONS = ("auth", "ca", "cert", "key")  # Each is the path of a file on the masters' hosts.
+_RECIPES = ("kazoo", "curator")
+_ALLOWED = "zookeeper://HOST:PORT/PATH, etcd://... or consul://..."
+_URL = re.compile(r"(?P<kind>[a-z]+)://(?P<hosts>[^/?#]+)(?P<path>/[^?#]*)?(\?(?P<options>[^#]*))?")
+_HOST = re.compile(r"(?P<name>\[[0-9a-fA-F:.]+\]|[\w.-]+)(:(?P<port>\d{1,5}))?")
+_CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\uf8ff\ufff0-\uffff]")  # ZooKeeper rejects these in names.
+
+
+class ExternalLockAddress(msgspec.Struct, frozen=True):
+    """A parsed lock service URL. `shown` omits the path and options. `hosts` are interchangeable."""
+
+    kind: str
+    shown: str
+    hosts: tuple[tuple[str, int], ...]
+    path: str  # "" or "/PATH".
+    options: dict[str, str]
+
+    def lock_name(self, output: str) -> str:
+        """Return the name of an output's lock, in the form that the service's own tools accept.
+
+        The part after the URL's path contains no `/`, because in etcd a lock on `a` would also wait for `a/b`.
+        """
+        name = f"{self.path}/{output.replace('/', ':')}"
+        if self.kind == "consul":
+            return name.removeprefix("/")
+        return name
+
+
+def parse_external_lock(url: str) -> ExternalLockAddress:
+    """Parse a lock service URL. Raises SpecError, never including a possible password in the message."""
+    match = _URL.fullmatch(url)
+    if "@" in url.partition("?")[0]:
+        raise SpecError(
+            "output.external_lock: found a user or password, allowed: ?auth=FILE, "
+            "a file on the masters' hosts that holds it"
+        )
+    if match is None or match["kind"] not in _PORTS:
+        raise SpecError(f"output.external_lock: found {url.partition('?')[0]!r}, allowed: {_ALLOWED}")
+    kind = match["kind"]
+    hosts = []
+    for text in match["hosts"].split(","):
+        host = _HOST.fullmatch(text)
+        if host is None or not 0 < int(host["port"] or 1) < 65_536:
+            raise SpecError(
+                f"output.external_lock: found {text!r}, allowed: HOST or HOST:PORT, with commas if there are several"
+            )
+        hosts.append((host["name"].strip("[]"), int(host["port"] or _PORTS[kind])))
+    path = (match["path"] or "").rstrip("/")
+    if "//" in path or _CONTROL.search(path) or {".", ".."} & {*path.split("/")}:
+        raise SpecError(f"output.external_lock: found the path {path!r}, allowed: names with one / between them")
+    return ExternalLockAddress(
+        kind=kind,
+        shown=f"{kind}://{match['hosts']}",
+        hosts=tuple(hosts),
+        path=path,
+        options=_options(kind, match["options"] or ""),
+    )
+
+
+def _options(kind: str, text: str) -> dict[str, str]:
+    options = {}
+    for part in filter(None, text.split("&")):
+        name, _, value = part.partition("=")
+        if name == "recipe" and kind == "zookeeper":
+            if value not in _RECIPES:
+                raise SpecError(f"output.external_lock: found recipe={value}, allowed: {' or '.join(_RECIPES)}")
+        elif name not in _OPTIONS:
+            allowed = list(_OPTIONS)
+            if kind == "zookeeper":
+                allowed.append("recipe")
+            raise SpecError(f"output.external_lock: found the option {name!r}, allowed: {', '.join(allowed)}")
+        elif not value.startswith("/"):
+            raise SpecError(f"output.external_lock: found {name}={value}, allowed: the absolute path of a file")
+        options[name] = value
+    tls_files = options.keys() & {"ca", "cert", "key"}
+    if tls_files not in (set(), {"ca"}, {"ca", "cert", "key"}):
+        raise SpecError("output.external_lock: found only some of ca, cert and key, allowed: ca alone, or all three")
+    return options
+
+
+def check_external_lock(url: str, output: str) -> None:
+    """Check that this process is able to request the external lock for `output`. Raises SpecError."""
+    address = parse_external_lock(url)
+    if _CONTROL.search(output):
+        raise SpecError(f"output.external_lock: found the output {output!r}, allowed: names without control characters")
+    if find_spec(_LIBRARIES[address.kind]) is None:
+        raise SpecError(
+            f"output.external_lock: {address.kind}:// needs a library that is not installed where the masters run: "
+            f"{install_command(address.kind)}"
+        )

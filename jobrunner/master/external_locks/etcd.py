@@ -1,0 +1,94 @@
+"""An etcd session that follows the recipe of `etcdctl lock` and the Go client's `concurrency` package.
+
+Each contender creates a key such as NAME/326963a02758b407, with its lease id in hex. The oldest key holds the lock.
+"""
+
+import contextlib
+import json
+from collections.abc import Iterator
+
+import requests
+from etcd3gw.client import Etcd3Client
+from etcd3gw.exceptions import Etcd3Exception
+from etcd3gw.lease import Lease
+
+from jobrunner.master.external_locks.address import ExternalLockAddress
+from jobrunner.master.external_locks.session import CALL_S, TTL_S, ExternalLockError, ExternalSessionEnded, read_secret
+from jobrunner.support.ids import JobId
+
+_FINAL = ("permission denied", "authentication failed", "user name is empty", "authentication is not enabled")
+
+
+class EtcdSession:
+    def __init__(self, address: ExternalLockAddress, id: str) -> None:
+        host, port = address.hosts[0]
+        options = address.options
+        self._http = http = requests.Session()
+        http.verify = options.get("ca", True)
+        if "cert" in options:
+            http.cert = (options["cert"], options["key"])
+        protocol = "https" if "ca" in options else "http"
+        self._client = Etcd3Client(host, port, protocol, timeout=CALL_S, session=http)
+        with _errors():
+            if secret := read_secret(address):
+                user, _, password = secret.partition(":")
+                credentials = {"name": user, "password": password}
+                response = self._client.post(self._client.get_url("/auth/authenticate"), json=credentials)
+                http.headers["Authorization"] = response["token"]
+            if id:
+                self._lease = Lease(int(id), self._client)
+            else:
+                self._lease = self._client.lease(TTL_S)
+        self.id = str(self._lease.id)
+
+    def renew(self) -> None:
+        with _errors():
+            if self._lease.refresh() <= 0:
+                raise ExternalSessionEnded
+
+    def take(self, lock: str, job: JobId) -> str:
+        own = self._key(lock)
+        with _errors():
+            queue = self._queue(lock)
+            if own not in queue:
+                self._client.create(own, f"jobrunner job {job}", self._lease)
+                queue = self._queue(lock)
+        holder = next(iter(queue), "")
+        if holder == own:
+            return ""
+        return queue.get(holder) or f"lease {holder.rpartition('/')[2]}"
+
+    def _queue(self, lock: str) -> dict[str, str]:
+        """Return the keys of the holder and the waiters in queue order, mapped to their owners' descriptions."""
+        found = self._client.get_prefix(f"{lock}/", sort_order="ascend", sort_target="create")
+        return {one["key"].decode(errors="replace"): value.decode(errors="replace").strip() for value, one in found}
+
+    def _key(self, lock: str) -> str:
+        return f"{lock}/{self._lease.id:x}"
+
+    def release(self, lock: str, job: JobId) -> None:
+        with _errors():
+            self._client.delete(self._key(lock))
+
+    def end(self) -> None:
+        with contextlib.suppress(ExternalSessionEnded), _errors():
+            self._lease.revoke()
+        self.leave()
+
+    def leave(self) -> None:
+        self._http.close()
+
+
+@contextlib.contextmanager
+def _errors() -> Iterator[None]:
+    """Classify errors as transient or permanent. etcd3gw uses one exception class for most of them."""
+    try:
+        yield
+    except Etcd3Exception as error:
+        try:
+            text = json.loads(error.detail_text or "")["message"]
+        except (ValueError, KeyError, TypeError):  # No response, or not one from etcd.
+            raise error from None
+        if "lease not found" in text:
+            raise ExternalSessionEnded from None
+        raise ExternalLockError(text, is_final=any(reason in text for reason in _FINAL)) from None

@@ -1,0 +1,157 @@
+"""A ZooKeeper session that follows kazoo's `Lock` recipe, or Curator's `InterProcessMutex` with `recipe=curator`.
+
+    PATH/j-...__lock__0000000007     ephemeral and sequential: the lowest number holds the lock
+
+The two recipes ignore each other's nodes. This implementation waits for both kinds, and for kazoo's read locks.
+"""
+
+import logging
+import re
+import socket
+from typing import Any
+
+from kazoo.client import KazooClient
+from kazoo.exceptions import AuthFailedError, NoAuthError, NodeExistsError, NoNodeError
+from kazoo.handlers.threading import SequentialThreadingHandler
+
+from jobrunner.master.external_locks.address import ExternalLockAddress
+from jobrunner.master.external_locks.session import CALL_S, TTL_S, ExternalLockError, ExternalSessionEnded, read_secret
+from jobrunner.support.ids import JobId
+
+_NODES = {"kazoo": "{}__lock__", "curator": "_c_{}-lock-"}
+_QUEUE_NODE = re.compile(r"(?:__r?lock__|lock-)(-?\d{10})$")
+
+logger = logging.getLogger(__name__)
+logger.setLevel(logging.ERROR)  # At lower levels, kazoo logs every disconnect and even passwords.
+
+
+class _Handler(SequentialThreadingHandler):  # type: ignore[misc]
+    """A handler that can disconnect permanently. kazoo itself can only close the session, which releases all locks."""
+
+    _is_cut = False
+    _socket: socket.socket | None = None
+
+    def create_connection(self, *args: Any, **options: Any) -> Any:
+        if self._is_cut:
+            raise OSError("cut")
+        self._socket = super().create_connection(*args, **options)
+        return self._socket
+
+    def cut(self) -> None:
+        self._is_cut = True
+        if self._socket is not None:
+            try:
+                self._socket.shutdown(socket.SHUT_RDWR)
+            except OSError:  # Already closed.
+                pass
+
+
+class ZooKeeperSession:
+    def __init__(self, address: ExternalLockAddress, id: str) -> None:
+        client_id = None
+        if id:
+            number, _, password = id.partition(":")
+            client_id = (int(number), bytes.fromhex(password))
+        auth_data = None
+        if secret := read_secret(address):
+            auth_data = [("digest", secret)]
+        hosts = ",".join(f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in address.hosts)
+        options = address.options
+        self._node = _NODES[options.get("recipe", "kazoo")]
+        self._handler = _Handler()
+        self._client = KazooClient(
+            hosts,
+            timeout=TTL_S,
+            client_id=client_id,
+            handler=self._handler,
+            auth_data=auth_data,
+            use_ssl="ca" in options,
+            ca=options.get("ca"),
+            certfile=options.get("cert"),
+            keyfile=options.get("key"),
+            logger=logger,
+        )
+        self._client.start_async().wait(CALL_S)
+        try:
+            self.id = self._current()
+        except Exception:
+            self.leave()
+            raise
+        if id and self.id != id:
+            self.end()
+            raise ExternalSessionEnded
+
+    def _current(self) -> str:
+        """Return the client's current session id. kazoo silently replaces an expired session."""
+        if self._client.client_id is None:
+            raise ConnectionError
+        number, password = self._client.client_id
+        return f"{number}:{password.hex()}"
+
+    def _call(self, call: str, *args: Any, **options: Any) -> Any:
+        """Call a client method with a timeout of CALL_S."""
+        if self._current() != self.id:
+            raise ExternalSessionEnded
+        try:
+            return getattr(self._client, f"{call}_async")(*args, **options).get(timeout=CALL_S)
+        except (AuthFailedError, NoAuthError):
+            raise ExternalLockError("ZooKeeper denied permission; check the auth option", is_final=True) from None
+
+    def renew(self) -> None:
+        """Sync the server with the ZooKeeper leader. kazoo sends the heartbeats itself."""
+        self._call("sync", "/")
+
+    def take(self, lock: str, job: JobId) -> str:
+        queue = self._queue(lock)
+        own = self._own(queue, job)
+        if own is None:
+            node = f"{lock}/{self._node.format(job)}"
+            try:
+                self._call(
+                    "create", node, f"jobrunner job {job}".encode(), ephemeral=True, sequence=True, makepath=True
+                )
+            except NodeExistsError:  # Another client created the path concurrently.
+                pass
+            queue = self._queue(lock)
+            own = self._own(queue, job)
+        if not queue:
+            return "nobody"
+        if queue[0] == own:
+            return ""
+        return self._describe(lock, queue[0])
+
+    def _own(self, queue: list[str], job: JobId) -> str | None:
+        return next((node for node in queue if node.startswith(self._node.format(job))), None)
+
+    def _queue(self, lock: str) -> list[str]:
+        """Return the nodes of the holder and the waiters in queue order."""
+        try:
+            nodes = self._call("get_children", lock)
+        except NoNodeError:
+            return []
+        numbered = [(match[1], node) for node in nodes if (match := _QUEUE_NODE.search(node))]
+        return [node for _, node in sorted(numbered)]
+
+    def _describe(self, lock: str, node: str) -> str:
+        try:
+            data, status = self._call("get", f"{lock}/{node}")
+        except NoNodeError:
+            return "a client that is releasing it"
+        return data.decode(errors="replace").strip() or f"session {status.owner_session_id:#x}"
+
+    def release(self, lock: str, job: JobId) -> None:
+        """Delete this job's node. The parent path is kept because other clients may be about to use it."""
+        own = self._own(self._queue(lock), job)
+        if own is not None:
+            try:
+                self._call("delete", f"{lock}/{own}")
+            except NoNodeError:
+                pass
+
+    def end(self) -> None:
+        self._client.stop()
+        self._client.close()
+
+    def leave(self) -> None:
+        self._handler.cut()
+        self.end()

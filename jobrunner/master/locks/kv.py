@@ -1,0 +1,229 @@
+"""Key-value store: keys with revisions, transactions, ephemeral keys, and watches.
+
+Every transaction that modifies the store creates one revision, shared by all its changes. The store retains a
+size-limited history of whole revisions. A client that requests older changes gets Compacted and must re-read all keys.
+
+All masters apply the same operations in log order, with the same result.
+"""
+
+from bisect import bisect_left, bisect_right
+from collections import deque
+from collections.abc import Sequence
+from itertools import islice
+
+from jobrunner.master.locks.limits import LockLimits
+from jobrunner.protocol.locks import (
+    Compare,
+    Delete,
+    Get,
+    KeyChange,
+    Keys,
+    KeyStep,
+    KeyValue,
+    Put,
+    Transact,
+    Transacted,
+)
+from jobrunner.support.errors import Compacted, Refused
+from jobrunner.support.ids import ClientId
+
+CHANGE_BYTES = 64  # Overhead of a retained change, excluding its key and value.
+_WITHIN = 1 << 40  # Greater than any revision. See `_start_within`.
+
+Staged = dict[str, KeyValue | None]
+
+
+class KvStore:
+    def __init__(self) -> None:
+        self.items: dict[str, KeyValue] = {}
+        self.revision = 0
+        self.bytes = 0  # Size of all keys and values.
+        self.of_client: dict[ClientId, dict[str, None]] = {}  # Ephemeral keys by client.
+        self.history: deque[KeyChange] = deque()
+        self.history_bytes = 0
+        self.compacted = 0  # Changes up to this revision have been discarded.
+        self._sorted: list[str] | None = None
+
+    def transact(self, client: ClientId, request: Transact, limits: LockLimits) -> Transacted:
+        """Apply a transaction atomically. Raises Refused, leaving the store unchanged."""
+        if len(request.compares) + len(request.then) + len(request.otherwise) > limits.steps_max:
+            raise Refused(f"a transaction has at most {limits.steps_max} steps: locks.steps_max")
+        succeeded = all(self._holds(compare) for compare in request.compares)
+        staged: Staged = {}
+        steps = request.then if succeeded else request.otherwise
+        results = [self._step(client, step, staged, limits) for step in steps]
+        self._check_capacity(staged, limits)
+        self._commit(staged, limits)
+        return Transacted(self.revision, succeeded, results)
+
+    def end_client(self, client: ClientId, limits: LockLimits) -> None:
+        """Delete the ephemeral keys of a client, in one revision."""
+        self._commit(dict.fromkeys(self.of_client.get(client, {})), limits)
+
+    def _holds(self, compare: Compare) -> bool:
+        item = self.items.get(compare.key)
+        if item is None:  # A missing key has the revisions 0, and no value.
+            return compare.modified in (None, 0) and compare.created in (None, 0) and compare.value is None
+        return (
+            compare.modified in (None, item.modified)
+            and compare.created in (None, item.created)
+            and compare.value in (None, item.value)
+        )
+
+    def _step(self, client: ClientId, step: KeyStep, staged: Staged, limits: LockLimits) -> KeyValue | None:
+        if not step.key or len(step.key.encode()) > limits.name_bytes_max:
+            raise Refused(f"a key has 1 to {limits.name_bytes_max} bytes")
+        if step.key in staged:
+            before = staged[step.key]
+        else:
+            before = self.items.get(step.key)
+        if isinstance(step, Get):
+            return before
+        if isinstance(step, Delete):
+            staged[step.key] = None
+            return before
+        if len(step.value) > limits.value_bytes_max:
+            limit = f"locks.value_bytes_max is {limits.value_bytes_max}"
+            raise Refused(f"value of {step.key}: {len(step.value)} bytes; {limit}")
+        revision = self.revision + 1
+        item = KeyValue(
+            key=step.key,
+            value=step.value,
+            created=before.created if before else revision,
+            modified=revision,
+            client=client if step.ephemeral else ClientId(0),
+        )
+        staged[step.key] = item
+        return item
+
+    def _check_capacity(self, staged: Staged, limits: LockLimits) -> None:
+        growth = sum(_size(item) - _size(self.items.get(key)) for key, item in staged.items())
+        if growth > 0 and self.bytes + growth > limits.kv_bytes_max:
+            raise Refused(f"{self.bytes} bytes are stored: locks.kv_bytes_max is {limits.kv_bytes_max}")
+
+    def _commit(self, staged: Staged, limits: LockLimits) -> None:
+        changed = {key: item for key, item in staged.items() if item is not None or key in self.items}
+        if not changed:
+            return
+        self.revision += 1
+        for key, item in changed.items():
+            self._replace(key, item)
+            value = item.value if item is not None else None
+            self.history.append(KeyChange(self.revision, key, value))
+            self.history_bytes += _change_bytes(self.history[-1])
+        while self.history and self.history_bytes > limits.history_bytes_max:
+            self._compact_one()
+
+    def _replace(self, key: str, item: KeyValue | None) -> None:
+        before = self.items.get(key)
+        self.bytes += _size(item) - _size(before)
+        if before is not None and before.client:
+            keys = self.of_client[before.client]
+            del keys[key]
+            if not keys:
+                del self.of_client[before.client]
+        if (before is None) != (item is None):
+            self._sorted = None
+        if item is None:
+            del self.items[key]
+            return
+        self.items[key] = item
+        if item.client:
+            self.of_client.setdefault(item.client, {})[key] = None
+
+    def _compact_one(self) -> None:
+        """Discard the entire oldest revision, since a partial one is useless to a watch."""
+        self.compacted = self.history[0].revision
+        while self.history and self.history[0].revision == self.compacted:
+            self.history_bytes -= _change_bytes(self.history.popleft())
+
+    def result_bytes(self, step: KeyStep) -> int:
+        """Return the size of the key and value that a step would return now."""
+        if isinstance(step, Put):
+            return len(step.key.encode()) + len(step.value)
+        return _size(self.items.get(step.key))
+
+    def read(self, prefix: str, *, exact: bool, after: str, bytes_max: int) -> Keys:
+        """Return as many items as fit in `bytes_max` (at least one), sorted by key."""
+        if exact:
+            item = self.items.get(prefix)
+            if item is None:
+                return Keys(self.revision, [], more=False)
+            return Keys(self.revision, [item], more=False)
+        if self._sorted is None:
+            self._sorted = sorted(self.items)
+        items: list[KeyValue] = []
+        budget = bytes_max
+        first = max(bisect_left(self._sorted, prefix), bisect_right(self._sorted, after))
+        for key in islice(self._sorted, first, None):
+            if not key.startswith(prefix):
+                break
+            item = self.items[key]
+            budget -= _size(item) + CHANGE_BYTES
+            if budget < 0 and items:
+                return Keys(self.revision, items, more=True)
+            items.append(item)
+        return Keys(self.revision, items, more=False)
+
+    def changes(self, prefix: str, start: int, *, bytes_max: int) -> tuple[list[KeyChange], int]:
+        """Return a page of changes from `start`, and the `start` of the next page. Raises Compacted.
+
+        `start` is a revision or a previously returned cursor. A page holds up to `bytes_max`, but at least one change.
+        A revision is split only if it alone exceeds the limit.
+        """
+        revision, skipped = _parse_start(start)
+        if revision <= self.compacted:
+            raise Compacted(
+                f"revision {revision} was requested, but changes up to {self.compacted} have been compacted",
+                compacted=self.compacted,
+            )
+        wanted = (change for change in self._history_from(revision) if change.key.startswith(prefix))
+        changes: list[KeyChange] = []
+        whole = 0  # Number of changes that belong to complete revisions.
+        budget = bytes_max
+        for change in islice(wanted, skipped, None):
+            if changes and changes[-1].revision != change.revision:
+                whole = len(changes)
+            budget -= _change_bytes(change)
+            if budget < 0 and whole:
+                return changes[:whole], change.revision
+            if budget < 0 and changes:
+                return changes, _start_within(change.revision, skipped + len(changes))
+            changes.append(change)
+        return changes, max(revision, self.revision + 1)
+
+    def _history_from(self, revision: int) -> Sequence[KeyChange]:
+        """Return the retained changes from `revision`. Scan from the end, because watches are rarely far behind."""
+        changes: list[KeyChange] = []
+        for change in reversed(self.history):
+            if change.revision < revision:
+                break
+            changes.append(change)
+        changes.reverse()
+        return changes
+
+
+def _size(item: KeyValue | None) -> int:
+    if item is None:
+        return 0
+    return len(item.key.encode()) + len(item.value)
+
+
+def _change_bytes(change: KeyChange) -> int:
+    return len(change.key.encode()) + len(change.value or b"") + CHANGE_BYTES
+
+
+def _start_within(revision: int, skipped: int) -> int:
+    """Return a cursor into a revision, positioned after `skipped` changes under the watched prefix.
+
+    It is encoded as a single negative number, which clients pass back unchanged.
+    """
+    return -(skipped * _WITHIN + revision)
+
+
+def _parse_start(start: int) -> tuple[int, int]:
+    """Return the revision of `start`, and how many of its changes to skip."""
+    if start > -_WITHIN:
+        return start, 0
+    skipped, revision = divmod(-start, _WITHIN)
+    return revision, skipped

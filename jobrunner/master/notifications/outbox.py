@@ -1,0 +1,75 @@
+"""The replicated outbox of undelivered notifications.
+
+Source: the transactional outbox. Richardson, Microservices Patterns, section 3.3.7.
+"""
+
+import msgspec
+
+from jobrunner.support.ids import JobId
+from jobrunner.support.settings.structs import NotificationEvent
+
+TRIES_MAX = 8
+
+
+class Notification(msgspec.Struct, frozen=True, array_like=True):
+    """A job event addressed to one sink."""
+
+    sink: str
+    job: JobId
+    event: NotificationEvent
+    at_ms: int  # Time of the event.
+    tries: int = 0  # Failed delivery attempts.
+
+
+class NotificationOutbox(msgspec.Struct, array_like=True):
+    """Pending notifications. `wanted` holds each sink's subscribed events, from the leader's settings.
+
+    A notification is removed on delivery, after TRIES_MAX failed attempts, or when its job is purged.
+    """
+
+    wanted: dict[str, tuple[NotificationEvent, ...]] = {}
+    pending: dict[JobId, list[Notification]] = {}  # In event order.
+    given_up: dict[str, int] = {}  # Number of dropped notifications by sink.
+
+    def set_wanted(self, wanted: dict[str, tuple[NotificationEvent, ...]]) -> None:
+        """Replace the subscriptions, and drop pending notifications that no longer match."""
+        self.wanted = wanted
+        for job, notifications in list(self.pending.items()):
+            self._keep(job, [one for one in notifications if one.event in wanted.get(one.sink, ())])
+
+    def add(self, job: JobId, event: str, at_ms: int) -> None:
+        """Add a notification for each sink that subscribes to `event`."""
+        for sink, events in self.wanted.items():
+            for wanted in events:
+                if wanted == event:
+                    self.pending.setdefault(job, []).append(Notification(sink, job, wanted, at_ms))
+
+    def record(self, job: JobId, sink: str, event: NotificationEvent, problem: str) -> bool:
+        """Record a delivery attempt (`problem` is "" on success). Return True if retries are now exhausted."""
+        notifications = self.pending.get(job, [])
+        found = [one for one in notifications if (one.sink, one.event) == (sink, event)]
+        if not found:
+            return False  # Already recorded by an earlier leader.
+        one = found[0]
+        failed = bool(problem)
+        if failed and one.tries + 1 < TRIES_MAX:
+            notifications[notifications.index(one)] = msgspec.structs.replace(one, tries=one.tries + 1)
+            return False
+        self._keep(job, [other for other in notifications if other is not one])
+        if failed:
+            self._count_given_up(one.sink)
+        return failed
+
+    def forget(self, job: JobId) -> None:
+        """Drop the notifications of a purged job, whose status is no longer available."""
+        for notification in self.pending.pop(job, []):
+            self._count_given_up(notification.sink)
+
+    def _keep(self, job: JobId, notifications: list[Notification]) -> None:
+        if notifications:
+            self.pending[job] = notifications
+        else:
+            del self.pending[job]
+
+    def _count_given_up(self, sink: str) -> None:
+        self.given_up[sink] = self.given_up.get(sink, 0) + 1

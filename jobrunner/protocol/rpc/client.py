@@ -1,0 +1,512 @@
+"""RPC client for the masters. It keeps a connection to each master and routes every call to the leader.
+
+A call is retried until it gets a response or its deadline passes:
+
+    not connected ──a master connects──► call a master ──response──► done
+                                           │        ▲
+        not the leader, unavailable,       │        │ immediately for the first attempts,
+        unresponsive, or leader changed    ▼        │ then with exponential backoff
+                                         choose the next master:
+                                         the hinted one, else the known leader, else round robin
+
+    deadline passed ──► Unavailable if nothing was sent, Unknown if an attempt may have been executed
+
+Every attempt sends the same message with the same ids, so the masters can detect duplicates.
+
+A master is unresponsive if no frame has arrived for several beacon intervals. The client counts ticks of
+`session.beacon_ms` rather than seconds, so suspending its process counts as only one missed tick.
+"""
+
+import asyncio
+import math
+import random
+from collections.abc import Callable, Sequence
+from typing import BinaryIO, NamedTuple
+
+import msgspec
+
+from jobrunner.protocol.rpc.channel import Role
+from jobrunner.protocol.rpc.connection import Connection
+from jobrunner.protocol.rpc.dialer import (
+    Backoff,
+    Decode,
+    Dialer,
+    OnConnection,
+    OnPush,
+    OnRequest,
+    Session,
+    connect,
+    fetch,
+)
+from jobrunner.protocol.rpc.tls import certificates_of
+from jobrunner.protocol.rpc.transfer import BlobId, BlobRequest, download, post
+from jobrunner.support.errors import Denied, NotLeader, Refused, Unavailable, Unknown
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.system.clock import Clock, SystemClock
+
+_BEACONS_MISSED = 3  # Intervals without a frame after which a master is unresponsive.
+_LAST_ATTEMPT_S = 0.25
+_QUICK_ATTEMPTS = 3  # Attempts without backoff: one hint, a newer hint, and a wrong one.
+_PAUSE_START_S = 0.005
+_PAUSE_MAX_S = 0.2
+_REDIAL_START_S = 0.02
+_REDIAL_MAX_S = 1.0
+_HINTED_MAX = 16  # Limit on addresses learned only from leader hints.
+
+
+class _AttemptAbandoned(Exception):
+    """The client abandoned an attempt in order to retry."""
+
+
+class _Attempt(NamedTuple):
+    connection: Connection
+    tick: int
+
+
+class _LeaderSearch:
+    """The retry state of one call."""
+
+    def __init__(self, deadline: float, rng: random.Random) -> None:
+        self.deadline = deadline
+        self.hint = ""  # The leader's address according to the last response.
+        self.last = ""  # Address of the master that was called last.
+        self.attempts = 0
+        self.sent = False  # An attempt was sent and not rejected, so it may have been executed.
+        self.failure: Exception | None = None
+        self.backoff = Backoff(_PAUSE_START_S, _PAUSE_MAX_S, rng)
+
+
+class MasterClient:
+    """Connections to all masters of a cluster. Must be created inside a running event loop.
+
+    `on_push(connection, message)` receives every pushed message. It must forward leader announcements to `set_leader`
+    and membership announcements to `set_masters`. `on_connected(connection)` is called before anything is received on a
+    new connection. `on_request(message)` handles requests from masters.
+    """
+
+    def __init__(
+        self,
+        addresses: Sequence[str],
+        *,
+        cluster_id: str,
+        cluster_token: str,
+        role: Role,
+        identity: str = "",
+        name: str = "",
+        decode: Decode,
+        on_push: OnPush | None = None,
+        on_request: OnRequest | None = None,
+        on_connected: OnConnection | None = None,
+        on_disconnected: OnConnection | None = None,
+        settings: Settings,
+        rng: random.Random | None = None,
+        clock: Clock | None = None,
+    ) -> None:
+        self.addresses = tuple(addresses)
+        self.leader_address = ""
+        self.leader_epoch = 0
+        self.session = Session(cluster_token, certificates_of(settings.cluster))
+        self._cluster_id = cluster_id
+        self._role: Role = role
+        self._identity = identity
+        self._name = name
+        self._decode = decode
+        self._on_push = on_push
+        self._on_request = on_request
+        self._on_connected = on_connected
+        self._on_disconnected = on_disconnected
+        self._settings = settings
+        self._rng = rng or random.Random()
+        self._clock = clock or SystemClock()
+        self._loop = asyncio.get_running_loop()
+        self._closed = False
+        self._changed: asyncio.Future[None] = self._loop.create_future()
+        self._attempts: dict[asyncio.Future[msgspec.Struct], _Attempt] = {}
+        self._tick = 0
+        self._frames: dict[str, int] = {}  # Frames received as of the last tick, by address.
+        self._silent_ticks: dict[str, int] = {}  # Ticks since the last frame, by address.
+        self._silent_ticks_max = _BEACONS_MISSED
+        self._dialers: dict[str, Dialer] = {}
+        self._dropping: set[asyncio.Task[None]] = set()
+        self._masters_index = 0
+        for address in self.addresses:
+            self._keep_connected(address)
+        self._ticker = self._loop.create_task(self._watch())
+
+    # --- calls ---
+
+    async def call(
+        self,
+        message: msgspec.Struct,
+        *,
+        deadline_s: float | None = None,
+        timeout_s: float | None = None,
+        idempotent: bool = True,
+    ) -> msgspec.Struct:
+        """Send `message` to the leader and return the reply.
+
+        `timeout_s` limits each attempt (default: limits.call_timeout_ms) and `deadline_s` the whole call (default:
+        limits.connect_timeout_ms). Unavailable is retried. If `idempotent` is False, Unknown is raised instead of
+        resending a request that may have been executed.
+
+        Raises Unavailable, Unknown, SpecError, Denied (by every master), or the error that the leader raised.
+        """
+        limits = self._settings.limits
+        if deadline_s is None:
+            deadline_s = limits.connect_timeout_ms / 1000
+        if timeout_s is None:
+            timeout_s = limits.call_timeout_ms / 1000
+        search = _LeaderSearch(self._clock.now() + deadline_s, self._rng)
+        while (left_s := search.deadline - self._clock.now()) > 0:
+            if self._closed:
+                search.failure = Unavailable("the client was closed")
+                break
+            # A retry too close to the deadline would turn a definite failure into an unknown outcome.
+            is_too_late = search.attempts > 0 and left_s < min(_LAST_ATTEMPT_S, deadline_s / 4)
+            if is_too_late:
+                connection = None
+            else:
+                connection = self._choose_master(search)
+            if connection is None:
+                self._raise_if_denied()
+                await self._wait_for_change(left_s)
+                continue
+            epoch = self.leader_epoch
+            try:
+                return await self._attempt(connection, message, min(timeout_s, left_s), search)
+            except NotLeader as error:
+                search.failure = error
+                search.hint = self._process_hint(connection, str(getattr(error, "leader", "")), epoch)
+            except (Unavailable, _AttemptAbandoned) as error:
+                search.failure = error
+                if search.sent and not idempotent:
+                    raise Unknown(f"{error}; the request may or may not have been executed") from None
+            await self._pause(search, connection)
+        raise self._make_failure(search, deadline_s)
+
+    async def _attempt(
+        self, connection: Connection, message: msgspec.Struct, timeout_s: float, search: _LeaderSearch
+    ) -> msgspec.Struct:
+        call, future = connection.send_request(message, timeout_s=timeout_s)
+        self._attempts[future] = _Attempt(connection, self._tick)
+        try:
+            return await future
+        except Unknown:
+            search.sent = True
+            raise
+        finally:
+            del self._attempts[future]
+            search.sent |= connection.forget(call)  # True if an attempt was abandoned after it was sent.
+
+    def _choose_master(self, search: _LeaderSearch) -> Connection | None:
+        """Return the hinted master, else the leader if it is responsive, else the next master in round-robin order."""
+        open_ = {address: dialer.connection for address, dialer in self._dialers.items() if dialer.connection}
+        hinted = open_.get(search.hint)
+        search.hint = ""
+        if hinted is not None:
+            return hinted
+        leader = open_.get(self.leader_address)
+        if leader is not None and not self._is_silent(leader):
+            return leader
+        others = [address for address in open_ if open_[address] is not leader]
+        if not others:
+            return leader
+        after = 0
+        if search.last in others:
+            after = others.index(search.last) + 1
+        return open_[others[after % len(others)]]
+
+    async def _pause(self, search: _LeaderSearch, tried: Connection) -> None:
+        """Back off before the next attempt. The first few retries are immediate if they go to another master."""
+        search.last = tried.address
+        search.attempts += 1
+        if search.attempts <= _QUICK_ATTEMPTS and (search.hint or self.leader_address != tried.address):
+            return
+        left_s = search.deadline - self._clock.now()
+        await self._wait_for_change(min(search.backoff.pause_s(), max(left_s, 0)))
+
+    def _make_failure(self, search: _LeaderSearch, deadline_s: float) -> Unavailable:
+        failures = [dialer.failure for dialer in self._dialers.values() if dialer.failure]
+        reason = search.failure
+        if search.last:
+            what = "responded as leader"
+        else:
+            what = "could be reached"
+            if failures:
+                reason = failures[-1]
+        text = f"no master of {', '.join(self._dialers)} {what} for {deadline_s:g} s"
+        if reason:
+            text += f" ({reason})"
+        if search.sent:
+            return Unknown(f"{text}; the request may or may not have been executed")
+        return Unavailable(text)
+
+    def _raise_if_denied(self) -> None:
+        failures = [dialer.failure for dialer in self._dialers.values()]
+        if failures and all(isinstance(failure, Denied) for failure in failures):
+            raise Denied("; ".join(str(failure) for failure in failures))
+
+    # --- leader discovery ---
+
+    def set_leader(self, epoch: int, address: str, beacon_ms: int = 0, *, source: Connection) -> None:
+        """Record a master's announcement of the leader of `epoch` ("" if unknown). The highest epoch wins.
+
+        A master that is cut off from the leader also announces "", so within an epoch only the leader itself can clear
+        the address. `beacon_ms` is the interval of the leader's beacons, if it is longer than the setting.
+        """
+        if epoch < self.leader_epoch:
+            return
+        self._silent_ticks_max = _BEACONS_MISSED * max(1, math.ceil(beacon_ms / self._settings.session.beacon_ms))
+        if not address and epoch == self.leader_epoch and source.address != self.leader_address:
+            return
+        self.leader_epoch = epoch
+        if address == self.leader_address:
+            return
+        self.leader_address = address
+        self._dial_hinted(address)
+        if self.connection(address) is not None:
+            self._abandon_attempts(lambda each: each.connection.address != address)
+        self._notify()
+
+    def set_masters(self, index: int, addresses: Sequence[str]) -> None:
+        """Connect to added masters and disconnect from removed ones, given the membership at log `index`.
+
+        The seed addresses stay connected because they may be aliases of current masters.
+        """
+        if index < self._masters_index or not addresses:
+            return
+        self._masters_index = index
+        for address in addresses:
+            if address not in self._dialers:
+                self._keep_connected(address)
+        stay = {*addresses, *self.addresses}
+        for address in [address for address in self._dialers if address not in stay]:
+            if address == self.leader_address:
+                self.leader_address = ""
+            task = self._loop.create_task(self._drop(self._dialers.pop(address)))
+            self._dropping.add(task)
+            task.add_done_callback(self._dropping.discard)
+
+    async def _drop(self, dialer: Dialer) -> None:
+        """Close the connection to a removed master. Its outstanding calls are retried on another master."""
+        await dialer.stop()
+        self._notify()
+
+    def _process_hint(self, refused_by: Connection, hint: str, epoch: int) -> str:
+        """Process the leader hint of a NotLeader error. Return the address to try next, or "".
+
+        A hint carries no epoch, so it replaces the known leader only if there is none or if that leader rejected the
+        call. `epoch` is the epoch known when the call was sent. A leader announced since then takes precedence.
+        """
+        if self.leader_address == refused_by.address:
+            if self.leader_epoch > epoch:
+                return refused_by.address
+            self.leader_address = ""
+        if hint in ("", refused_by.address):
+            return ""
+        self._dial_hinted(hint)
+        if not self.leader_address:
+            self.leader_address = hint
+        return hint
+
+    def _is_silent(self, connection: Connection) -> bool:
+        return self._silent_ticks.get(connection.address, 0) >= self._silent_ticks_max
+
+    async def _watch(self) -> None:
+        while True:
+            await asyncio.sleep(self._settings.session.beacon_ms / 1000)
+            self._tick += 1
+            for address, dialer in self._dialers.items():
+                frames = 0
+                if dialer.connection:
+                    frames = dialer.connection.frames_received
+                heard = frames != self._frames.get(address)
+                if heard:
+                    self._silent_ticks[address] = 0
+                else:
+                    self._silent_ticks[address] = self._silent_ticks.get(address, 0) + 1
+                self._frames[address] = frames
+            if len(self.connected) > 1:
+                self._abandon_attempts(
+                    lambda each: self._is_silent(each.connection) and self._tick - each.tick >= _BEACONS_MISSED
+                )
+
+    def _abandon_attempts(self, condition: "Callable[[_Attempt], bool]") -> None:
+        for future, each in list(self._attempts.items()):
+            if condition(each) and not future.done():
+                future.set_exception(
+                    _AttemptAbandoned(f"{each.connection.peer} is no longer the leader or is unresponsive")
+                )
+
+    # --- connections ---
+
+    @property
+    def connected(self) -> list[str]:
+        """Addresses of all masters with an open connection."""
+        return [address for address, dialer in self._dialers.items() if dialer.connection]
+
+    def connection(self, address: str) -> Connection | None:
+        """Return the open connection to a master, for requests that do not need the leader."""
+        dialer = self._dialers.get(address)
+        if not dialer:
+            return None
+        return dialer.connection
+
+    def any_follower(self) -> Connection | None:
+        """Return the open connection to a random master other than the leader, if there is one."""
+        followers = [address for address in self.connected if address != self.leader_address]
+        if not followers:
+            return None
+        return self.connection(self._rng.choice(followers))
+
+    async def wait_connected(self, timeout_s: float) -> bool:
+        """Wait until a master is connected. Return False on timeout. Raises Denied if all masters deny access."""
+        deadline = self._clock.now() + timeout_s
+        while not self.connected and (left_s := deadline - self._clock.now()) > 0 and not self._closed:
+            self._raise_if_denied()
+            await self._wait_for_change(left_s)
+        return bool(self.connected)
+
+    async def fetch(self, path: str, *, bytes_max: int, timeout_s: float | None = None) -> bytes:
+        """Fetch the value at `path` from the leader, falling back to other connected masters.
+
+        Every master eventually stores every blob. Raises the last master's Unavailable, Refused or Denied error.
+        """
+        if timeout_s is None:
+            timeout_s = self._settings.limits.call_timeout_ms / 1000
+        await self.wait_connected(timeout_s)
+        failure: Refused | Unavailable = Unavailable(f"no master of {', '.join(self._dialers)} is connected")
+        for address in sorted(self.connected, key=lambda each: each != self.leader_address):
+            try:
+                return await fetch(self.session, address, path, bytes_max=bytes_max, timeout_s=timeout_s)
+            except (Refused, Unavailable) as error:
+                failure = error
+        raise failure
+
+    async def call_any(self, message: msgspec.Struct) -> msgspec.Struct:
+        """Send a read that any master can answer. Followers are asked first, to spare the leader.
+
+        Raises the last master's Unavailable or Refused error.
+        """
+        timeout_s = self._settings.limits.call_timeout_ms / 1000
+        await self.wait_connected(timeout_s)
+        failure: Refused | Unavailable = Unavailable(f"no master of {', '.join(self._dialers)} is connected")
+        for address in self._by_preference(leader_first=False):
+            connection = self.connection(address)
+            if connection is None:
+                continue
+            try:
+                return await connection.call(message, timeout_s)
+            except (Refused, Unavailable) as error:
+                failure = error
+        raise failure
+
+    async def download_blob(self, blob: BlobId, path: str) -> None:
+        """Store a large blob at `path`. Followers are asked first, to spare the leader. See `transfer.download`."""
+        await self.wait_connected(self._settings.limits.call_timeout_ms / 1000)
+        addresses = self._by_preference(leader_first=False)
+        bytes_max = self._settings.limits.job_data_bytes_max
+        await download(self.session, addresses, blob, path, bytes_max=bytes_max, is_durable=False)
+
+    async def upload_blob(self, blob: BlobId, file: BinaryIO, size: int) -> None:
+        """Store a large blob on a commit quorum of the masters, through any one of them.
+
+        Raises Refused if all masters refuse it, and Unavailable limits.connect_timeout_ms after the first failure.
+        """
+        timeout_s = self._settings.limits.connect_timeout_ms / 1000
+        deadline = math.inf
+        while await self.wait_connected(timeout_s):
+            errors = []
+            for address in self._by_preference(leader_first=True):
+                try:
+                    return await self._upload_to(address, blob, file, size)
+                except (Refused, Unavailable) as error:
+                    errors.append(error)
+            deadline = min(deadline, self._clock.now() + timeout_s)
+            if self._clock.now() >= deadline or all(isinstance(error, Refused) for error in errors):
+                raise errors[0]
+            await asyncio.sleep(_REDIAL_MAX_S)
+        raise Unavailable(f"no master of {', '.join(self._dialers)} could be reached for {timeout_s:g} s")
+
+    async def _upload_to(self, address: str, blob: BlobId, file: BinaryIO, size: int) -> None:
+        try:
+            status = await post(self.session, address, BlobRequest("replicate", blob))
+        except Refused as error:
+            if error.fields.get("status") != 404:
+                raise
+            file.seek(0)
+            await post(self.session, address, BlobRequest("put", blob, size), file)
+            status = 202
+        while status == 202:  # Each copy ends, because a transfer fails if it stalls.
+            status = await post(self.session, address, BlobRequest("replicate", blob))
+
+    def _by_preference(self, *, leader_first: bool) -> list[str]:
+        """Return the connected masters in random order, except for the leader. Unresponsive ones come last."""
+        return sorted(
+            self._rng.sample(self.connected, len(self.connected)),
+            key=lambda each: (
+                self._silent_ticks.get(each, 0) >= self._silent_ticks_max,
+                (each == self.leader_address) != leader_first,
+            ),
+        )
+
+    async def close(self) -> None:
+        """Close all connections and fail outstanding calls. Idempotent."""
+        if self._closed:
+            return
+        self._closed = True
+        self._ticker.cancel()
+        await asyncio.gather(*(dialer.stop() for dialer in self._dialers.values()), *self._dropping)
+        self._notify()
+        await self.session.close()
+
+    def _dial_hinted(self, address: str) -> None:
+        if address and address not in self._dialers and len(self._dialers) < len(self.addresses) + _HINTED_MAX:
+            self._keep_connected(address)
+
+    def _keep_connected(self, address: str) -> None:
+        async def dial() -> Connection:
+            return await connect(
+                address,
+                cluster_id=self._cluster_id,
+                cluster_token=self.session.cluster_token,
+                role=self._role,
+                identity=self._identity,
+                name=self._name,
+                decode=self._decode,
+                on_push=self._on_push,
+                on_request=self._on_request,
+                settings=self._settings,
+                timeout_s=self._settings.limits.call_timeout_ms / 1000,
+                clock=self._clock,
+            )
+
+        self._dialers[address] = Dialer(
+            dial,
+            on_up=self._connection_opened,
+            on_down=self._connection_lost,
+            on_failure=self._notify,
+            backoff=Backoff(_REDIAL_START_S, _REDIAL_MAX_S, self._rng),
+            stable_s=_REDIAL_MAX_S,
+        )
+
+    def _connection_opened(self, connection: Connection) -> None:
+        self._silent_ticks[connection.address] = 0
+        self._notify()
+        if self._on_connected:
+            self._on_connected(connection)
+
+    def _connection_lost(self, connection: Connection) -> None:
+        if self.leader_address == connection.address:
+            self.leader_address = ""  # If it is still the leader, it will announce that on reconnect.
+        self._notify()
+        if self._on_disconnected:
+            self._on_disconnected(connection)
+
+    def _notify(self) -> None:
+        self._changed.set_result(None)
+        self._changed = self._loop.create_future()
+
+    async def _wait_for_change(self, timeout_s: float) -> None:
+        """Wait up to `timeout_s` for a connection or the leader to change."""
+        await asyncio.wait((self._changed,), timeout=timeout_s)

@@ -1,0 +1,459 @@
+"""One end of a connection: a wire, its channel, and the I/O between them.
+
+A reader task processes frames in order. Replies complete calls, pushes go to the handler, and each request runs in its
+own task. Sending never blocks: a writer task absorbs backpressure from the peer.
+
+When the queue is full, pushes are dropped and calls raise Unavailable. A peer that does not read its replies, or reads
+nothing for session.ttl_ms, is disconnected.
+"""
+
+import asyncio
+import contextlib
+import logging
+import socket as sockets
+from collections.abc import Callable
+from functools import partial
+from math import inf
+from typing import Protocol
+
+import msgspec
+
+from jobrunner.protocol.rpc.channel import BadFrame, Channel, Envelope, Failure, Push, Reply, Request, remote_error
+from jobrunner.protocol.rpc.turns import TurnQuota
+from jobrunner.protocol.rpc.wire import Wire
+from jobrunner.support.errors import JobrunnerError, Refused, SpecError, Unavailable, Unknown
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.system import portability
+from jobrunner.support.system.clock import Clock, SystemClock
+
+logger = logging.getLogger(__name__)
+
+_AT_ONCE_BYTES = 16_384  # Less than the high-water mark of any transport.
+_FLUSH_S = 0.2  # How long `close` waits for the queue to drain. A healthy peer needs a millisecond.
+# The kernel drops the connection after this many session.ttl_ms periods without a TCP acknowledgement.
+_UNACKNOWLEDGED_TTLS = 3
+
+
+class Handler(Protocol):
+    """Application callbacks for a connection. All methods except `on_request` must return immediately."""
+
+    def decode(self, role: str, body: bytes) -> msgspec.Struct:
+        """Decode a message from a peer with the given role. Any exception closes the connection."""
+        ...
+
+    async def on_request(self, peer: "Connection", message: msgspec.Struct) -> msgspec.Struct:
+        """Return the reply, or raise a JobrunnerError for the caller. Cancelled at the caller's deadline."""
+        ...
+
+    def on_push(self, peer: "Connection", message: msgspec.Struct) -> None:
+        """Handle a pushed message. Raise Refused on a protocol violation to close the connection."""
+        ...
+
+    def on_open(self, peer: "Connection") -> None: ...
+
+    def on_close(self, peer: "Connection") -> None:
+        """Handle a closed connection. Called asynchronously, once for every `on_open`."""
+        ...
+
+
+Respond = Callable[[msgspec.Struct | JobrunnerError], None]
+FastPath = Callable[["Connection", msgspec.Struct, Respond], bool]
+
+
+class Peer(msgspec.Struct, frozen=True):
+    """The remote end, as identified by the handshake. `address` is the remote address of the connection."""
+
+    role: str
+    identity: str
+    name: str
+    address: str
+    reached_at: str = ""  # A master's advertised listen address.
+
+    def __str__(self) -> str:
+        return f"{self.name or self.role} at {self.address}"
+
+
+class Outbox:
+    """Connections with responses deferred to the end of the event loop iteration, to coalesce them into one frame.
+
+    Call `flush` to send them earlier when no more responses are expected.
+    """
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._waiting: dict[Connection, None] = {}
+
+    @property
+    def waiting(self) -> int:
+        return len(self._waiting)
+
+    def add(self, connection: "Connection") -> None:
+        if not self._waiting:
+            self._loop.call_soon(self.flush)
+        self._waiting[connection] = None
+
+    def flush(self) -> None:
+        waiting = self._waiting
+        self._waiting = {}
+        for connection in waiting:
+            connection.flush()
+
+
+class Connection:
+    """An open connection to `peer`. `closed` is set on disconnect. `frames_received` serves as a liveness signal."""
+
+    def __init__(
+        self,
+        wire: Wire,
+        peer: Peer,
+        *,
+        handler: Handler,
+        settings: Settings,
+        clock: Clock | None = None,
+        fast_path: FastPath | None = None,
+        outbox: Outbox | None = None,
+        quota: TurnQuota | None = None,
+    ) -> None:
+        """Wrap a wire that has completed the handshake.
+
+        `fast_path` is tried before `on_request` to avoid creating a task for frequent requests. It returns True to
+        accept the request, and must then call its third argument once with the response, at any time. Responses are
+        batched in `outbox`, by default one per connection. Each incoming frame waits for `quota`.
+        """
+        self.peer = peer
+        self.role = peer.role
+        self.identity = peer.identity
+        self.name = peer.name
+        self.address = peer.address
+        self.closed = asyncio.Event()
+        self._open = True
+        self.frames_received = 0
+        self._wire = wire
+        self._transport = wire.transport
+        self._wrote_this_turn = False
+        self._handler = handler
+        self._fast_path = fast_path
+        self._outbox = outbox or Outbox()
+        self._quota = quota
+        self._clock = clock or SystemClock()
+        self._channel = Channel(
+            frame_bytes_max=settings.limits.frame_bytes_max,
+            queue_bytes_max=settings.raft.queue_bytes_max,
+            calls_max=settings.limits.calls_max,
+        )
+        self._frame_bytes_max = settings.limits.frame_bytes_max
+        self._stall_s = settings.session.ttl_ms / 1000
+        self._loop = asyncio.get_running_loop()
+        self._futures: dict[int, asyncio.Future[msgspec.Struct]] = {}
+        self._tasks: dict[int, asyncio.Task[None]] = {}  # By request id.
+        self._runner: asyncio.Task[None] | None = None
+        self._reader: asyncio.Task[None] | None = None
+        self._writer: asyncio.Task[None] | None = None
+        self._wake: asyncio.Future[None] | None = None  # Awaited by the writer while it is idle.
+        self._writing_since: float | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = inf  # The deadline that `_timer` is set for.
+        _limit_unacknowledged(wire.transport, settings.session.ttl_ms * _UNACKNOWLEDGED_TTLS)
+
+    def __repr__(self) -> str:
+        return f"<Connection to {self.peer}{', closed' if self.closed.is_set() else ''}>"
+
+    # --- public interface ---
+
+    def push(self, message: msgspec.Struct | bytes) -> bool:
+        """Send a one-way message. Return False if it was dropped because the queue is full or the peer is gone.
+
+        `bytes` must be a single msgpack value. Raises SpecError if the message does not fit in a frame.
+        """
+        if not self._open:
+            return False
+        if not self._channel.push(message):
+            if self._writing_since is not None and self._clock.now() - self._writing_since > self._stall_s:
+                self._end(f"nothing read for {self._stall_s:g} s, and the queue is full")
+            return False
+        self._flush()
+        return True
+
+    def send_request(
+        self, message: msgspec.Struct | bytes, *, timeout_s: float
+    ) -> "tuple[int, asyncio.Future[msgspec.Struct]]":
+        """Send a request. Return its id (for `forget`) and a future for the reply. Raises the same errors as `call`."""
+        if not self._open:
+            raise Unavailable(f"the connection to {self.peer} is closed")
+        call = self._channel.call(message, now=self._clock.now(), timeout_s=timeout_s)
+        future: asyncio.Future[msgspec.Struct] = self._loop.create_future()
+        self._futures[call] = future
+        self._flush()
+        self._arm_timer()
+        return call, future
+
+    def forget(self, call: int) -> bool:
+        """Abandon a call. Return True if it was already sent and may therefore be executed."""
+        return self._futures.pop(call, None) is not None and self._channel.forget(call)
+
+    async def call(self, message: msgspec.Struct | bytes, timeout_s: float) -> msgspec.Struct:
+        """Send a request and return the reply.
+
+        Raises Unavailable if it was not sent, Unknown on a disconnect or timeout after it was sent, SpecError if it
+        does not fit in a frame, or the error that the peer raised.
+        """
+        call, future = self.send_request(message, timeout_s=timeout_s)
+        try:
+            return await future
+        finally:
+            self.forget(call)
+
+    def flush(self) -> None:
+        """Write the queued messages."""
+        if self._open and self._channel.queue_bytes:
+            self._flush()
+
+    def abort(self, reason: str = "aborted") -> None:
+        """Close immediately, dropping queued messages."""
+        self._end(reason)
+
+    async def close(self) -> None:
+        """Flush the queue and close the connection, waiting only briefly for a peer that does not read."""
+        until = self._clock.now() + _FLUSH_S
+        while self._open and self._clock.now() < until:
+            if not self._channel.queue_bytes and self._writing_since is None:
+                return self._end("closed", linger=True)
+            await asyncio.sleep(0.002)
+        return self._end("closed with unsent messages")
+
+    def start(self) -> None:
+        """Run the connection in a task. Nothing is received before the caller's next await."""
+        self._runner = self._loop.create_task(self.run())
+
+    async def run(self) -> None:
+        """Serve the connection until it closes. Call only once."""
+        if not self._open:  # Closed before its task started.
+            return
+        self._writer = self._loop.create_task(self._write())
+        self._reader = self._loop.create_task(self._read())
+        self._call_owner("on_open", self._handler.on_open, self)
+        try:
+            await self.closed.wait()
+        except asyncio.CancelledError:
+            self._end("stopped")
+            raise
+
+    # --- frame I/O ---
+
+    async def _read(self) -> None:
+        while self._open:
+            try:
+                frame = await self._wire.receive(self._frame_bytes_max)
+            except BadFrame:
+                reason = "a frame exceeds limits.frame_bytes_max"
+                logger.warning("closing the connection to %s: %s", self.peer, reason)
+                self._end(reason)
+                return
+            except OSError:
+                self._end("closed by the peer")
+                return
+            if self._quota is not None:
+                await self._quota.wait()
+            try:
+                self._on_frame(frame)
+            except Exception as error:
+                logger.exception("a frame from %s could not be processed", self.peer)
+                self._end(f"{type(error).__name__}: {error}")
+
+    def _on_frame(self, frame: bytes) -> None:
+        self.frames_received += 1
+        try:
+            for envelope in self._channel.receive(frame, now=self._clock.now()):
+                self._receive(envelope)
+        except BadFrame as error:
+            logger.warning("closing the connection to %s: %s", self.peer, error)
+            self._end(str(error))
+            return
+        if self._channel.queue_bytes:
+            self._flush()
+        self._arm_timer()
+
+    def _receive(self, envelope: Envelope) -> None:
+        if not self._open:
+            return
+        if isinstance(envelope, Reply):
+            self._resolve(envelope.id, self._decoded(envelope.body))
+        elif isinstance(envelope, Failure):
+            self._resolve(envelope.id, remote_error(envelope))
+        elif isinstance(envelope, Request):
+            try:
+                message = self._decoded(envelope.body)
+            except BadFrame as error:
+                if self.role != "client":
+                    raise
+                self._respond(envelope.id, envelope, Refused(f"{error}: is the client running another version?"))
+                return
+            if self._fast_path is not None and self._fast_path(
+                self, message, partial(self._respond, envelope.id, message)
+            ):
+                return
+            self._tasks[envelope.id] = self._loop.create_task(self._serve(envelope.id, message))
+        else:
+            assert isinstance(envelope, Push)
+            self._call_owner("on_push", self._receive_push, self._decoded(envelope.body))
+
+    def _receive_push(self, message: msgspec.Struct) -> None:
+        try:
+            self._handler.on_push(self, message)
+        except Refused as error:
+            raise BadFrame(str(error)) from None
+
+    def _decoded(self, body: msgspec.Raw) -> msgspec.Struct:
+        try:
+            return self._handler.decode(self.role, bytes(body))
+        except Exception as error:  # Any decoding failure is attributed to the peer.
+            raise BadFrame(f"cannot decode message: {type(error).__name__}: {error}") from None
+
+    async def _write(self) -> None:
+        try:
+            while True:
+                frame = self._channel.next_frame()
+                if frame is None:
+                    self._wake = self._loop.create_future()
+                    await self._wake
+                    continue
+                self._wire.send(frame)
+                self._writing_since = self._clock.now()
+                await self._wire.drain()
+                self._writing_since = None
+        except OSError as error:
+            self._write_failed(error)
+
+    def _write_failed(self, error: Exception) -> None:
+        # Let the reader run first: the peer's last responses may have arrived together with the disconnect.
+        self._loop.call_soon(self._end, f"{type(error).__name__}: {error}")
+
+    def _flush(self) -> None:
+        """Write the first frame of a loop iteration immediately, and coalesce later messages into one more frame.
+
+        A master sends log entries and responses just before it blocks on fsync, so they cannot wait for the writer.
+        """
+        if self._wake is None or self._wake.done():
+            return  # The writer is busy and will pick up the rest.
+        if self._wrote_this_turn or self._channel.queue_bytes > _AT_ONCE_BYTES or not self._is_idle():
+            self._wake.set_result(None)
+        elif frame := self._channel.next_frame():
+            self._wrote_this_turn = True
+            self._loop.call_soon(self._next_turn)
+            self._wire.send(frame)
+
+    def _is_idle(self) -> bool:
+        return not self._transport.is_closing() and self._transport.get_write_buffer_size() == 0
+
+    def _next_turn(self) -> None:
+        self._wrote_this_turn = False
+
+    # --- incoming requests ---
+
+    async def _serve(self, request: int, message: msgspec.Struct) -> None:
+        outcome: msgspec.Struct | JobrunnerError
+        try:
+            outcome = await self._handler.on_request(self, message)
+        except JobrunnerError as error:
+            outcome = error
+        except Exception:
+            logger.exception("%s from %s failed", type(message).__name__, self.peer)
+            outcome = Unavailable(f"{type(message).__name__} failed on the server; see its log")
+        finally:
+            self._tasks.pop(request, None)
+        self._respond(request, message, outcome)
+
+    def _respond(self, request: int, message: msgspec.Struct, outcome: msgspec.Struct | JobrunnerError) -> None:
+        """Queue a response. The outbox coalesces the responses of one loop iteration into one frame."""
+        if not self._open:
+            return
+        try:
+            if isinstance(outcome, JobrunnerError):
+                queued = self._channel.fail(request, outcome)
+            else:
+                queued = self._channel.reply_to(request, outcome)
+        except SpecError as error:
+            logger.warning("%s from %s: %s", type(message).__name__, self.peer, error)
+            queued = self._channel.fail(request, error)
+        if not queued:
+            self._end("the peer does not read its replies")
+        else:
+            self._outbox.add(self)
+
+    # --- outgoing calls ---
+
+    def _resolve(self, call: int, outcome: msgspec.Struct | JobrunnerError) -> None:
+        future = self._futures.pop(call, None)
+        if future is None or future.done():
+            return
+        if isinstance(outcome, JobrunnerError):
+            future.set_exception(outcome)
+        else:
+            future.set_result(outcome)
+
+    def _arm_timer(self) -> None:
+        """Schedule `_on_timer` for just after the earliest deadline."""
+        if self._channel.earliest >= self._timer_at:
+            return
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer_at = self._channel.earliest
+        # Event loops may fire a timer slightly early, which would force it to be rearmed.
+        self._timer = self._loop.call_later(max(self._timer_at - self._clock.now(), 0) + 0.002, self._on_timer)
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        self._timer_at = inf
+        expired = self._channel.expire(self._clock.now())
+        for call, sent in expired.calls.items():
+            why = "did not respond in time" if sent else "did not accept the call in time"
+            self._resolve(call, self._lost(sent, why))
+        for request in expired.requests:
+            if task := self._tasks.pop(request, None):
+                task.cancel()
+        self._arm_timer()
+
+    def _lost(self, sent: bool, what: str) -> Unavailable:
+        text = f"{self.peer} {what}"
+        if sent:
+            return Unknown(f"{text}; the request may or may not have been executed")
+        return Unavailable(text)
+
+    # --- shutdown ---
+
+    def _end(self, reason: str, *, linger: bool = False) -> None:
+        if not self._open:
+            return
+        self._open = False
+        self.closed.set()
+        logger.debug("connection to %s ended: %s", self.peer, reason)
+        sent = self._channel.close()
+        # A call that the channel no longer tracks had its response in a frame that will not be processed.
+        for call in list(self._futures):
+            self._resolve(call, self._lost(sent.get(call, True), f"is gone ({reason})"))
+        if self._timer is not None:
+            self._timer.cancel()
+        current = asyncio.current_task(self._loop)
+        for task in (*self._tasks.values(), self._reader, self._writer):
+            if task is not None and task is not current:
+                task.cancel()
+        self._tasks.clear()
+        self._wire.close(linger=linger)
+        if self._writer is not None:  # `run` was called, and so was `on_open`.
+            self._loop.call_soon(self._call_owner, "on_close", self._handler.on_close, self)
+
+    def _call_owner(self, name: str, callback: Callable[..., object], *arguments: object) -> None:
+        try:
+            callback(*arguments)
+        except BadFrame:
+            raise
+        except Exception:
+            logger.exception("%s of the connection to %s failed", name, self.peer)
+
+
+def _limit_unacknowledged(transport: asyncio.BaseTransport, timeout_ms: int) -> None:
+    """Make the kernel drop connections to unreachable hosts instead of retransmitting for 15 minutes."""
+    sock = transport.get_extra_info("socket")
+    if sock is not None and sock.family in (sockets.AF_INET, sockets.AF_INET6):
+        with contextlib.suppress(OSError):  # Already closed; the reader will detect that.
+            portability.limit_unacknowledged(sock, timeout_ms)

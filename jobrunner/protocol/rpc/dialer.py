@@ -1,0 +1,336 @@
+"""Outgoing connections: the client handshake, fetching values, and reconnection with backoff."""
+
+import asyncio
+import contextlib
+import logging
+import os
+import random
+import socket as sockets
+import ssl
+from collections.abc import Awaitable, Callable, Iterator
+from http import HTTPStatus
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from jobrunner.protocol.rpc.address import split_address
+from jobrunner.protocol.rpc.channel import (
+    OPENING_BYTES_MAX,
+    PROTOCOL,
+    Answer,
+    BadFrame,
+    Hello,
+    Opening,
+    Rejection,
+    Role,
+    Welcome,
+)
+from jobrunner.protocol.rpc.connection import Connection, Peer
+from jobrunner.protocol.rpc.hosts import open_stream
+from jobrunner.protocol.rpc.tls import Certificates, certificates_of, client_context
+from jobrunner.protocol.rpc.wire import Wire
+from jobrunner.support.errors import Denied, JobrunnerError, Refused, Unavailable
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.system.clock import Clock
+
+if TYPE_CHECKING:
+    import aiohttp
+
+logger = logging.getLogger(__name__)
+
+Decode = Callable[[bytes], msgspec.Struct]
+OnPush = Callable[[Connection, msgspec.Struct], None]
+OnRequest = Callable[[msgspec.Struct], Awaitable[msgspec.Struct]]
+OnConnection = Callable[[Connection], None]
+
+
+class Session:
+    """The credentials for a cluster's ports, and an HTTP client that uses them. Must be closed after use."""
+
+    def __init__(self, cluster_token: str, certificates: Certificates | None = None) -> None:
+        self.cluster_token = cluster_token
+        self.context: ssl.SSLContext | None = None
+        if certificates is not None:
+            self.context = client_context(certificates)
+        self._client: aiohttp.ClientSession | None = None
+
+    @property
+    def client(self) -> "aiohttp.ClientSession":
+        """The HTTP client, which is created on first use."""
+        if self._client is None:
+            import aiohttp
+
+            self._client = aiohttp.ClientSession(
+                headers={"Authorization": f"Bearer {self.cluster_token}"},
+                connector=aiohttp.TCPConnector(limit=0, ssl=self.context or True),
+                cookie_jar=aiohttp.DummyCookieJar(),
+                timeout=aiohttp.ClientTimeout(total=None),
+            )
+        return self._client
+
+    def url(self, address: str, path: str) -> str:
+        if self.context is None:
+            return f"http://{address}{path}"
+        return f"https://{address}{path}"
+
+    async def close(self) -> None:
+        if self._client is not None:
+            await self._client.close()
+
+
+class _Callbacks:
+    """Handler for an outgoing connection. It rejects incoming requests unless `on_request` is set."""
+
+    def __init__(
+        self, decode: Decode, on_push: OnPush | None, on_request: OnRequest | None, on_close: OnConnection | None
+    ) -> None:
+        self._decode = decode
+        self._on_push = on_push
+        self._on_request = on_request
+        self._on_close = on_close
+
+    def decode(self, role: str, body: bytes) -> msgspec.Struct:
+        return self._decode(body)
+
+    async def on_request(self, peer: Connection, message: msgspec.Struct) -> msgspec.Struct:
+        if self._on_request is None:
+            raise Refused(f"{type(message).__name__}: this peer does not accept requests")
+        return await self._on_request(message)
+
+    def on_push(self, peer: Connection, message: msgspec.Struct) -> None:
+        if self._on_push:
+            self._on_push(peer, message)
+
+    def on_open(self, peer: Connection) -> None:
+        pass
+
+    def on_close(self, peer: Connection) -> None:
+        if self._on_close:
+            self._on_close(peer)
+
+
+async def connect(
+    address: str,
+    *,
+    cluster_id: str,
+    cluster_token: str,
+    role: Role,
+    identity: str = "",
+    name: str = "",
+    expects: str = "",
+    reached_at: str = "",
+    decode: Decode,
+    on_push: OnPush | None = None,
+    on_request: OnRequest | None = None,
+    on_close: OnConnection | None = None,
+    settings: Settings,
+    timeout_s: float,
+    clock: Clock | None = None,
+) -> Connection:
+    """Connect to the server at `address`. A background task serves the connection until it closes.
+
+    `expects` is the required server identity, or "" for any. `reached_at` is this process's listen address.
+    Nothing is received before the caller's next await.
+
+    Raises Denied (wrong token, cluster, protocol or identity) or Unavailable (unreachable or timed out).
+    """
+    session = Session(cluster_token, certificates_of(settings.cluster))
+    consensus = settings.cluster.consensus, settings.cluster.commit_quorum
+    hello = Hello(
+        protocol=PROTOCOL,
+        cluster_id=cluster_id,
+        role=role,
+        identity=identity,
+        name=name,
+        expects=expects,
+        address=reached_at,
+        consensus=consensus,
+    )
+    try:
+        async with asyncio.timeout(timeout_s):
+            wire, _ = await open_wire(session, address)
+            with _closed_on_error(wire, address):
+                wire.send(msgspec.msgpack.encode(hello))
+                welcome = _checked_welcome(await wire.receive(settings.limits.frame_bytes_max), hello, address)
+    except TimeoutError:
+        raise Unavailable(f"{address} did not answer within {timeout_s:g} s", address=address) from None
+    peer = Peer(welcome.role, welcome.identity, welcome.name, address)
+    handler = _Callbacks(decode, on_push, on_request, on_close)
+    connection = Connection(wire, peer, handler=handler, settings=settings, clock=clock)
+    connection.start()
+    return connection
+
+
+async def open_wire(session: Session, address: str, path: str = "") -> tuple[Wire, Answer]:
+    """Open a connection and present the token. The caller must close it. Raises Denied or Unavailable."""
+    host, port = split_address(address)
+    try:
+        reader, writer = await open_stream(host, port, session.context)
+    except (OSError, ValueError, OverflowError) as error:  # The last two are for an impossible name or port.
+        text = f"{address} cannot be reached: {_reason(error)}"
+        raise Unavailable(text, address=address, is_unresolved=isinstance(error, sockets.gaierror)) from None
+    wire = Wire(reader, writer)
+    with _closed_on_error(wire, address):
+        wire.send(msgspec.msgpack.encode(Opening(session.cluster_token, address, path)))
+        answer = msgspec.msgpack.decode(await wire.receive(OPENING_BYTES_MAX), type=Answer)
+        if answer.status == HTTPStatus.UNAUTHORIZED:
+            raise Denied(f"{address}: wrong token", address=address)
+        if answer.status == HTTPStatus.FORBIDDEN:
+            raise Denied(f"{address}: the server rejects this host name", address=address)
+    return wire, answer
+
+
+@contextlib.contextmanager
+def _closed_on_error(wire: Wire, address: str) -> Iterator[None]:
+    """Close the connection if the body raises, and raise a failure of the connection as Unavailable."""
+    try:
+        yield
+    except BaseException as error:
+        wire.close()
+        if isinstance(error, BadFrame | msgspec.DecodeError):
+            raise Unavailable(f"{address} is neither a master nor a worker", address=address) from None
+        if isinstance(error, OSError):
+            raise Unavailable(f"{address} closed the connection", address=address) from None
+        raise
+
+
+def _checked_welcome(data: bytes, hello: Hello, address: str) -> Welcome:
+    try:
+        response: Welcome | Rejection = msgspec.msgpack.decode(data, type=Welcome | Rejection)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise Denied(f"{address} does not speak protocol {PROTOCOL}: {error}", address=address) from None
+    if isinstance(response, Rejection):
+        if response.for_now:
+            raise Unavailable(f"{address}: {response.reason}", address=address)
+        raise Denied(f"{address}: {response.reason}", address=address)
+    # A client configured with only addresses and a token has no cluster id. The accepted token is proof enough.
+    if response.protocol != hello.protocol or hello.cluster_id not in ("", response.cluster_id):
+        raise Denied(
+            f"{address} belongs to cluster {response.cluster_id}, protocol {response.protocol}", address=address
+        )
+    if hello.expects and response.identity != hello.expects:
+        raise Denied(f"{address} is {response.identity}, not {hello.expects}", address=address)
+    return response
+
+
+async def fetch(session: Session, address: str, path: str, *, bytes_max: int, timeout_s: float) -> bytes:
+    """Return the value at `path` (see `RpcServer.values`).
+
+    Raises Unavailable (unreachable, truncated or server error), Denied, or Refused (not found, with a `status` field,
+    or larger than `bytes_max`).
+    """
+    try:
+        async with asyncio.timeout(timeout_s):
+            wire, answer = await open_wire(session, address, path)
+            with _closed_on_error(wire, address):
+                if answer.status == HTTPStatus.NOT_FOUND:
+                    raise Refused(f"{address} has no {path}", address=address, status=answer.status)
+                if answer.status != HTTPStatus.OK:
+                    raise Unavailable(f"{address}: GET {path} returned status {answer.status}", address=address)
+                if answer.size > bytes_max:
+                    raise Refused(f"{address}: {path} is larger than {bytes_max} bytes", address=address)
+                value = await wire.read(answer.size)
+    except TimeoutError:
+        raise Unavailable(f"{address}: GET {path} took longer than {timeout_s:g} s", address=address) from None
+    wire.close()
+    return value
+
+
+def _reason(error: Exception) -> str:
+    """Describe a connection error."""
+    if isinstance(error, sockets.gaierror):
+        return f"cannot resolve its name: {error.strerror}"
+    if isinstance(error, OSError) and error.errno and not isinstance(error, ssl.SSLError):
+        return os.strerror(error.errno)
+    return str(error) or type(error).__name__
+
+
+class Backoff:
+    """Exponential backoff from `start_s` to `max_s`. Jitter shortens each delay by up to half."""
+
+    def __init__(self, start_s: float, max_s: float, rng: random.Random) -> None:
+        self._start_s = start_s
+        self._max_s = max_s
+        self._rng = rng
+        self._next_s = start_s
+
+    def pause_s(self) -> float:
+        pause = self._next_s * self._rng.uniform(0.5, 1.0)
+        self._next_s = min(self._next_s * 2, self._max_s)
+        return pause
+
+    def reset(self) -> None:
+        self._next_s = self._start_s
+
+
+class Dialer:
+    """A connection that reconnects indefinitely. While `connection` is None, `failure` holds the reason.
+
+    `on_up` is called before anything is received on a new connection. `on_down` is called once for every `on_up`.
+    """
+
+    def __init__(
+        self,
+        dial: Callable[[], Awaitable[Connection]],
+        *,
+        on_up: OnConnection,
+        on_down: OnConnection,
+        on_failure: Callable[[], object],
+        backoff: Backoff,
+        stable_s: float,
+    ) -> None:
+        self.connection: Connection | None = None
+        self.failure: JobrunnerError | None = None
+        self._dial = dial
+        self._on_up = on_up
+        self._on_down = on_down
+        self._on_failure = on_failure
+        self._backoff = backoff
+        self._stable_s = stable_s  # A connection that lasts this long resets the backoff.
+        self._loop = asyncio.get_running_loop()
+        self._task = self._loop.create_task(self._keep_connected())
+
+    async def stop(self) -> None:
+        """Close the connection and stop reconnecting. `on_down` is not called."""
+        self._task.cancel()
+        await asyncio.gather(self._task, return_exceptions=True)
+        if self.connection is not None:
+            self.connection.abort("stopped")
+            self.connection = None
+
+    async def _keep_connected(self) -> None:
+        while True:
+            try:
+                connection = await self._dial()
+            except JobrunnerError as error:
+                if self.failure is None or str(error) != str(self.failure):
+                    if isinstance(error, Denied):
+                        level = logging.WARNING
+                    elif error.fields.get("is_unresolved"):
+                        level = logging.INFO
+                    else:
+                        level = logging.DEBUG
+                    logger.log(level, "%s", error)
+                self.failure = error
+                self._call_owner(self._on_failure)
+            else:
+                await self._serve_until_lost(connection)
+            await asyncio.sleep(self._backoff.pause_s())
+
+    async def _serve_until_lost(self, connection: Connection) -> None:
+        since = self._loop.time()
+        self.connection = connection
+        self.failure = None
+        self._call_owner(self._on_up, connection)
+        await connection.closed.wait()
+        self.connection = None
+        self.failure = Unavailable(f"the connection to {connection.peer} was lost")
+        self._call_owner(self._on_down, connection)
+        if self._loop.time() - since >= self._stable_s:
+            self._backoff.reset()
+
+    def _call_owner(self, callback: Callable[..., object], *arguments: Connection) -> None:
+        try:
+            callback(*arguments)
+        except Exception:
+            logger.exception("a callback of a link failed")

@@ -1,0 +1,167 @@
+"""Links between masters: two outgoing connections per peer, for one-way messages.
+
+Latency-sensitive messages (votes, heartbeats, small appends) use the *control* connection; large ones use *bulk*. A
+message that cannot be queued immediately is dropped, and the sender is notified. Incoming messages arrive at this
+process's server, over connections that the peers opened.
+"""
+
+import asyncio
+import logging
+import random
+from collections.abc import Callable, Mapping
+
+import msgspec
+
+from jobrunner.protocol.rpc.channel import Role
+from jobrunner.protocol.rpc.connection import Connection
+from jobrunner.protocol.rpc.dialer import Backoff, Dialer, connect
+from jobrunner.support.ids import MemberId
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.system.clock import Clock
+
+logger = logging.getLogger(__name__)
+
+_REDIAL_START_S = 0.02
+_REDIAL_MAX_S = 0.5
+
+OnMember = Callable[[MemberId], None]
+
+
+def _refuse(body: bytes) -> msgspec.Struct:
+    raise msgspec.ValidationError("unexpected message on an outgoing peer link")
+
+
+class _Link:
+    """The two connections to one master."""
+
+    def __init__(self, address: str, control: Dialer, bulk: Dialer) -> None:
+        self.address = address
+        self.control = control
+        self.bulk = bulk
+
+    async def stop(self) -> None:
+        await asyncio.gather(self.control.stop(), self.bulk.stop())
+
+
+class PeerLinks:
+    """Connections to all other masters. Must be created inside a running event loop.
+
+    Callbacks run in a later loop iteration, never inside `send`. `on_up(member)`: the control connection opened.
+    `on_unreachable(member)`: messages were dropped; called once per iteration. `on_lost(member)`: the control
+    connection closed, so that master has probably died.
+    """
+
+    def __init__(
+        self,
+        *,
+        member: MemberId,
+        name: str,
+        address: str = "",
+        cluster_id: str,
+        cluster_token: str,
+        settings: Settings,
+        on_unreachable: OnMember,
+        on_lost: OnMember,
+        on_up: OnMember | None = None,
+        rng: random.Random | None = None,
+        clock: Clock | None = None,
+    ) -> None:
+        self._member = member
+        self._name = name
+        self._address = address  # This master's listen address.
+        self._cluster_id = cluster_id
+        self._settings = settings
+        self._on_unreachable = on_unreachable
+        self._on_lost = on_lost
+        self._on_up = on_up
+        self._rng = rng or random.Random()
+        self._clock = clock
+        self._loop = asyncio.get_running_loop()
+        self._cluster_token = cluster_token
+        self._links: dict[MemberId, _Link] = {}
+        self._stopping: set[asyncio.Task[None]] = set()
+        self._unreachable: set[MemberId] = set()  # Reported at the end of this loop iteration.
+
+    def set_members(self, members: Mapping[MemberId, str]) -> None:
+        """Connect to exactly these members, excluding this one. Reconnect if an address has changed."""
+        for member in list(self._links):
+            if members.get(member) != self._links[member].address:
+                task = self._loop.create_task(self._links.pop(member).stop())
+                self._stopping.add(task)
+                task.add_done_callback(self._stopping.discard)
+        for member, address in members.items():
+            if member != self._member and member not in self._links:
+                control = self._keep_connected(member, address, "master")
+                self._links[member] = _Link(address, control, self._keep_connected(member, address, "bulk"))
+
+    def send(self, to: MemberId, message: bytes, bulk: bool) -> None:
+        """Queue `message` (one msgpack value) for a member, or drop it and report the member as unreachable.
+
+        Raises SpecError if the message does not fit in a frame.
+        """
+        link = self._links.get(to)
+        if link is None:
+            dialer = None
+        elif bulk:
+            dialer = link.bulk
+        else:
+            dialer = link.control
+        connection = dialer.connection if dialer else None
+        if connection is None or not connection.push(message):
+            if not self._unreachable:
+                self._loop.call_soon(self._report_unreachable)
+            self._unreachable.add(to)
+
+    def connected(self, member: MemberId) -> bool:
+        """Return whether the control connection to `member` is open."""
+        link = self._links.get(member)
+        return link is not None and link.control.connection is not None
+
+    async def close(self) -> None:
+        """Close all connections. No callbacks run afterwards."""
+        links = list(self._links.values())
+        self._links.clear()
+        self._unreachable.clear()
+        await asyncio.gather(*(link.stop() for link in links), *self._stopping)
+
+    def _keep_connected(self, member: MemberId, address: str, role: Role) -> Dialer:
+        async def dial() -> Connection:
+            return await connect(
+                address,
+                cluster_id=self._cluster_id,
+                cluster_token=self._cluster_token,
+                role=role,
+                identity=self._member,
+                name=self._name,
+                expects=member,
+                reached_at=self._address,
+                decode=_refuse,
+                settings=self._settings,
+                timeout_s=self._settings.probe_timeout_s,  # The kernel accepts connections for a suspended process.
+                clock=self._clock,
+            )
+
+        def down(connection: Connection) -> None:
+            logger.debug("%s link to %s lost", role, connection.peer)
+            if role == "master" and member in self._links:
+                self._on_lost(member)
+
+        def up(connection: Connection) -> None:
+            logger.debug("%s link to %s open", role, connection.peer)
+            if role == "master" and self._on_up is not None:
+                self._on_up(member)
+
+        return Dialer(
+            dial,
+            on_up=up,
+            on_down=down,
+            on_failure=lambda: None,
+            backoff=Backoff(_REDIAL_START_S, _REDIAL_MAX_S, self._rng),
+            stable_s=_REDIAL_MAX_S,
+        )
+
+    def _report_unreachable(self) -> None:
+        members = self._unreachable
+        self._unreachable = set()
+        for member in sorted(members):
+            self._on_unreachable(member)

@@ -1,0 +1,386 @@
+"""The server for a process's single port: RPC, values that other processes fetch, streams, and HTTP.
+
+The first byte of a connection tells frames (`wire.py`) from HTTP (`http.py`). Frames require the cluster token, and a
+web page cannot send them. `listener.py` closes connections that do not authenticate in time.
+
+Unauthenticated requests are not logged, so a port scan cannot fill the disk.
+"""
+
+import asyncio
+import errno
+import hmac
+import logging
+import socket as sockets
+from collections.abc import Awaitable, Callable, Iterable
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
+
+import msgspec
+
+from jobrunner.protocol.rpc.address import canonical_host, join_address, split_address
+from jobrunner.protocol.rpc.channel import (
+    OPENING_BYTES_MAX,
+    PROTOCOL,
+    ROLES,
+    BadFrame,
+    Hello,
+    Opening,
+    Rejection,
+    Role,
+    Welcome,
+)
+from jobrunner.protocol.rpc.connection import Connection, FastPath, Handler, Outbox, Peer
+from jobrunner.protocol.rpc.listener import Arrival, Listener, clients_max
+from jobrunner.protocol.rpc.tls import certificates_of, server_context
+from jobrunner.protocol.rpc.transfer import send_value
+from jobrunner.protocol.rpc.turns import TurnQuota
+from jobrunner.protocol.rpc.wire import Wire
+from jobrunner.support.errors import JobrunnerError, SpecError
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.system.clock import Clock
+
+if TYPE_CHECKING:
+    from aiohttp import web
+
+    from jobrunner.protocol.rpc.http import HttpHandler
+
+logger = logging.getLogger(__name__)
+
+# Returns the value with a name, or None if there is none. Raises JobrunnerError if it cannot tell now.
+ReadValue = Callable[[str], Awaitable[bytes | None]]
+RouteLoader = Callable[[], Iterable["web.RouteDef"]]
+
+_WORKER_FRAMES_PER_TURN = 32  # Thousands of workers may send at once, and other masters must not wait for them.
+_LOOPBACK = frozenset(("localhost", "127.0.0.1", "::1"))
+_REFUSED_MAX = 100
+_HEX = frozenset("0123456789abcdef")
+
+
+class RpcServer:
+    """RPC server for one handler. `admit` returns a reason to reject a caller temporarily, or "" to accept it."""
+
+    def __init__(
+        self,
+        *,
+        cluster_id: str,
+        cluster_token: str,
+        settings: Settings,
+        handler: Handler,
+        role: Role = "master",
+        identity: str = "",
+        name: str = "",
+        host_names: Iterable[str] = (),
+        admit: Callable[[Hello], str] | None = None,
+        clock: Clock | None = None,
+        fast_path: FastPath | None = None,
+    ) -> None:
+        """Create a server. See Connection for `fast_path`."""
+        self.connections: set[Connection] = set()
+        self.outbox = Outbox()  # Batches the responses of one loop iteration.
+        self._worker_frames = TurnQuota(_WORKER_FRAMES_PER_TURN)
+        self._refused: set[tuple[str, str]] = set()  # (identity, reason) pairs, to log each rejection once.
+        self.address = ""
+        # The next four are to be filled before the first request.
+        self.values: dict[str, ReadValue] = {}  # By path, for `fetch` and HTTP. A name follows a path that ends in "/".
+        self.streams: dict[str, Callable[[Wire], Awaitable[None]]] = {}  # By path. Each takes over a connection.
+        self.load_routes: RouteLoader = list  # Called in a thread, so it may import slow modules.
+        self.frontend: HttpHandler | None = None  # The HTTP front end. Handles all unregistered paths.
+        self._welcome = Welcome(protocol=PROTOCOL, cluster_id=cluster_id, role=role, identity=identity, name=name)
+        self._cluster_token = cluster_token.encode()
+        self._settings = settings
+        self._handler = handler
+        self._host_names = {*_LOOPBACK, *map(canonical_host, (settings.cluster.host, *host_names))}
+        self._admit = admit
+        self._clock = clock
+        self._fast_path = fast_path
+        self._http: asyncio.Task[web.AppRunner] | None = None  # Started by the first HTTP request.
+        self._listener: Listener | None = None
+
+    async def start(self, sock: sockets.socket | None = None, host: str = "127.0.0.1", port: int = 0) -> str:
+        """Listen on a bound socket, or on (host, port). Port 0 lets the system choose. Return "host:port".
+
+        Raises SpecError if the address is in use or does not belong to this machine.
+        """
+        if sock is None:
+            sock = bind(host, port)
+        certificates = certificates_of(self._settings.cluster)
+        context = None
+        if certificates:
+            context = server_context(certificates)
+        self._listener = Listener(
+            sock, self._serve, authenticate_s=self._settings.limits.call_timeout_ms / 1000, context=context
+        )
+        self._listener.start()
+        bound, port = sock.getsockname()[:2]
+        self._host_names.add(bound)
+        self.address = join_address(bound, port)
+        return self.address
+
+    async def stop(self) -> None:
+        """Stop listening, briefly flush queued messages, and close all connections."""
+        if self._listener is None:
+            return
+        listener = self._listener
+        self._listener = None
+        listener.stop_accepting()
+        await asyncio.gather(*(connection.close() for connection in list(self.connections)))
+        await listener.stop()
+        if self._http is not None:
+            runner = await self._http
+            await runner.cleanup()
+
+    def is_token(self, token: str) -> bool:
+        """Return whether `token` is the cluster token."""
+        return hmac.compare_digest(token.encode(errors="surrogateescape"), self._cluster_token)
+
+    def is_own_address(self, address: str) -> bool:
+        """Return whether the host of `address` is one of this server's names."""
+        host, _ = split_address(address)
+        return host in self._host_names
+
+    def mark_authenticated(self, request: "web.Request") -> None:
+        """Mark the request's connection as authenticated so that the listener keeps it open."""
+        if self._listener is not None:
+            self._listener.authenticated(request.protocol)
+
+    async def read_value(self, path: str) -> tuple[HTTPStatus, bytes]:
+        """Return the status and the body of the response to a request for a value."""
+        name = ""
+        if path not in self.values:
+            directory, _, name = path.rpartition("/")
+            path = f"{directory}/"
+        if path not in self.values:
+            return HTTPStatus.NOT_FOUND, b""
+        try:
+            value = await self.values[path](name)
+        except JobrunnerError as error:
+            return HTTPStatus.SERVICE_UNAVAILABLE, f"{error}\n".encode()
+        if value is None:
+            return HTTPStatus.NOT_FOUND, b""
+        return HTTPStatus.OK, value
+
+    async def _serve(self, arrival: Arrival) -> None:
+        if arrival.data[0] == 0:
+            await self._serve_frames(arrival)
+            return
+        if self._http is None:
+            self._http = asyncio.create_task(self._start_http())
+        runner = await asyncio.shield(self._http)
+        assert runner.server is not None
+        arrival.hand_over(runner.server())
+
+    async def _start_http(self) -> "web.AppRunner":
+        def load() -> "web.AppRunner":
+            from jobrunner.protocol.rpc.http import make_runner
+
+            return make_runner(self, self.load_routes(), self.values)
+
+        try:
+            runner = await asyncio.to_thread(load)  # Blocking the loop for that long could trigger an election.
+        except Exception:  # Such as a lack of file descriptors. The next request tries again.
+            self._http = None
+            raise
+        await runner.setup()
+        return runner
+
+    # --- frames ---
+
+    async def _serve_frames(self, arrival: Arrival) -> None:
+        reader = asyncio.StreamReader()
+        protocol = asyncio.StreamReaderProtocol(reader)
+        arrival.hand_over(protocol)
+        wire = Wire(reader, asyncio.StreamWriter(arrival.transport, protocol, reader, asyncio.get_running_loop()))
+        address = _peer_address(arrival.transport)
+        peer = None
+        try:
+            opening = await self._authenticate(wire, protocol)
+            if opening is not None and opening.path:
+                await self._serve_path(wire, opening.path)
+            elif opening is not None:
+                wire.answer(HTTPStatus.OK)
+                async with asyncio.timeout(self._settings.limits.call_timeout_ms / 1000):
+                    peer = await self._handshake(wire, address)
+        except (BadFrame, OSError) as error:  # The caller disconnected or is too slow, which is harmless.
+            logger.debug("%s: %s", address, error)
+            wire.close()  # Lingering would wait for a caller that does not read.
+            return
+        if peer is None:
+            wire.close(linger=True)
+            return
+        quota = None
+        if peer.role == "worker":
+            quota = self._worker_frames
+        connection = Connection(
+            wire,
+            peer,
+            handler=self._handler,
+            settings=self._settings,
+            clock=self._clock,
+            fast_path=self._fast_path,
+            outbox=self.outbox,
+            quota=quota,
+        )
+        self.connections.add(connection)
+        try:
+            await connection.run()
+        finally:
+            self.connections.discard(connection)
+
+    async def _serve_path(self, wire: Wire, path: str) -> None:
+        if path in self.streams:
+            wire.answer(HTTPStatus.OK)
+            await self.streams[path](wire)
+        else:
+            status, value = await self.read_value(path)
+            await send_value(wire, status, value)
+
+    async def _authenticate(self, wire: Wire, protocol: asyncio.Protocol) -> Opening | None:
+        """Return the first frame, or None if the caller was refused."""
+        try:
+            opening = msgspec.msgpack.decode(await wire.receive(OPENING_BYTES_MAX), type=Opening)
+        except (BadFrame, msgspec.MsgspecError, ValueError, RecursionError):
+            return None
+        if not self.is_token(opening.cluster_token):
+            wire.answer(HTTPStatus.UNAUTHORIZED)
+            return None
+        if self._listener is None:  # The server is stopping.
+            return None
+        self._listener.authenticated(protocol)
+        if not self.is_own_address(opening.address):  # Otherwise only the caller's HTTP requests would fail, later.
+            wire.answer(HTTPStatus.FORBIDDEN)
+            return None
+        return opening
+
+    async def _handshake(self, wire: Wire, address: str) -> Peer | None:
+        try:
+            hello = msgspec.msgpack.decode(await wire.receive(self._settings.limits.frame_bytes_max), type=Hello)
+        except (BadFrame, msgspec.MsgspecError, ValueError, RecursionError) as error:
+            logger.warning("%s sent no handshake: %s", address, error)
+            return None
+        if reason := self._refusal_reason(hello):
+            if (hello.identity, reason) not in self._refused:  # The caller retries several times per second.
+                self._refused = {*list(self._refused)[:_REFUSED_MAX], (hello.identity, reason)}
+                text = "%s (%s) at %s was rejected: %s"
+                logger.warning(text, hello.name or hello.role, hello.identity, address, reason)
+            wire.send(msgspec.msgpack.encode(Rejection(reason)))
+            return None
+        reason = ""
+        if self._admit is not None:
+            reason = self._admit(hello)
+        if hello.role == "client" and self._is_full():
+            reason = "too many clients are connected"
+        if reason:
+            wire.send(msgspec.msgpack.encode(Rejection(reason, for_now=True)))
+            return None
+        wire.send(msgspec.msgpack.encode(self._welcome))
+        return Peer(
+            role=hello.role, identity=hello.identity, name=hello.name, address=address, reached_at=hello.address
+        )
+
+    def _is_full(self) -> bool:
+        """Return whether clients use half of the file descriptors. The rest are for masters, workers and files."""
+        limit = clients_max()
+        if len(self.connections) < limit or sum(each.role == "client" for each in self.connections) < limit:
+            return False
+        if self._listener is not None:
+            self._listener.warn(f"{limit} clients are connected, half of the file descriptors: rejecting new clients")
+        return True
+
+    def _refusal_reason(self, hello: Hello) -> str:
+        """Return the reason for rejecting this caller, or ""."""
+        own = self._welcome
+        if hello.protocol != own.protocol:
+            return f"the server uses protocol {own.protocol}, the caller uses {hello.protocol}"
+        # A client configured with only addresses and the token has no cluster id. The token is proof enough.
+        if hello.cluster_id != own.cluster_id and (hello.cluster_id or hello.role != "client"):
+            return f"this is cluster {own.cluster_id}, but the caller belongs to {hello.cluster_id or 'none'}"
+        if hello.role not in ROLES:
+            return f"no role {hello.role!r} (one of {', '.join(sorted(ROLES))})"
+        if hello.role != "client" and not (len(hello.identity) == 32 and _HEX.issuperset(hello.identity)):
+            return f"a {hello.role} needs its directory's uuid (32 hex digits), not {hello.identity!r}"
+        if hello.expects and hello.expects != own.identity:
+            return f"this is {own.identity or 'an anonymous server'}, but the caller expects {hello.expects}"
+        # The protocols share their replication messages, so a master would follow a leader elected under other rules.
+        consensus = self._settings.cluster.consensus, self._settings.cluster.commit_quorum
+        callers = hello.consensus
+        if hello.role in ("master", "bulk") and callers != consensus:
+            return f"cluster.consensus and cluster.commit_quorum are {consensus} here, but {callers} at the caller"
+        return ""
+
+
+def bind(host: str, port: int, *, shared: bool = False) -> sockets.socket:
+    """Return a TCP socket that is bound to (host, port) but not yet listening. Raises SpecError.
+
+    With `shared`, other processes of this user may bind the same port, and the kernel distributes the connections.
+    """
+    if ":" in host:
+        family = sockets.AF_INET6
+    else:
+        family = sockets.AF_INET
+    sock = None
+    try:
+        sock = sockets.socket(family, sockets.SOCK_STREAM)
+        if host == "::":  # Dual-stack, regardless of the system default.
+            sock.setsockopt(sockets.IPPROTO_IPV6, sockets.IPV6_V6ONLY, 0)
+        sock.setsockopt(sockets.SOL_SOCKET, sockets.SO_REUSEADDR, 1)
+        if shared:
+            sock.setsockopt(sockets.SOL_SOCKET, sockets.SO_REUSEPORT, 1)
+        sock.bind((host, port))
+    except (OSError, OverflowError) as error:
+        if sock is not None:
+            sock.close()
+        text = f"cannot listen on {join_address(host, port)}: {error}"
+        if isinstance(error, OSError) and error.errno == errno.EADDRNOTAVAIL:
+            text += "; it is not an address of this machine (a master or worker behind NAT needs --bind 0.0.0.0)"
+        raise SpecError(text, address=host, port=port) from None
+    return sock
+
+
+def _peer_address(transport: asyncio.Transport) -> str:
+    name = transport.get_extra_info("peername")
+    if not name:
+        return "?"
+    return join_address(name[0], name[1])
+
+
+# --- HTTP front end --------------------------------------------------------------------------------------------------
+
+
+class WebHandler(Protocol):
+    """Handler for HTTP requests from browsers and API clients."""
+
+    async def handle(self, request: "web.Request") -> "web.StreamResponse": ...
+    async def close(self) -> None: ...
+
+
+Host = TypeVar("Host")
+# Imports a web handler, and returns the function that builds it for its host process.
+WebLoader = Callable[[], Callable[[Host], WebHandler]]
+
+
+class LazyHandler(Generic[Host]):
+    """A WebHandler that is loaded on the first request."""
+
+    def __init__(self, load: WebLoader[Host], host: Host) -> None:
+        self._load = load
+        self._host = host
+        self._made: asyncio.Task[WebHandler] | None = None
+
+    def begin(self) -> "asyncio.Task[WebHandler]":
+        """Start loading the handler, unless that is already in progress."""
+        if self._made is None:
+            self._made = asyncio.create_task(self._make())
+        return self._made
+
+    async def __call__(self, request: "web.Request") -> "web.StreamResponse":
+        handler = await asyncio.shield(self.begin())  # One cancelled request must not cancel the shared load.
+        return await handler.handle(request)
+
+    async def _make(self) -> WebHandler:
+        # Import in a thread: blocking the loop for that long would trigger an election.
+        make_handler = await asyncio.to_thread(self._load)
+        return make_handler(self._host)
+
+    async def close(self) -> None:
+        if self._made is not None and self._made.done() and not self._made.exception():
+            await self._made.result().close()

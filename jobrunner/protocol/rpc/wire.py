@@ -1,0 +1,62 @@
+"""Frames on a TCP or TLS stream. Each is a 4-byte big-endian length, followed by that many bytes."""
+
+import asyncio
+
+import msgspec
+
+from jobrunner.protocol.rpc.channel import Answer, BadFrame
+
+LENGTH_BYTES = 4
+
+
+class Wire:
+    """A stream that carries frames."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.transport = writer.transport
+        self._reader = reader
+        self._writer = writer
+
+    async def receive(self, bytes_max: int) -> bytes:
+        """Return the next frame.
+
+        Raises OSError if the connection ends, and BadFrame for a length above `bytes_max`, before the rest is read.
+        """
+        size = int.from_bytes(await self.read(LENGTH_BYTES))
+        if size > bytes_max:
+            raise BadFrame(f"a frame of {size} bytes exceeds the limit of {bytes_max}")
+        return await self.read(size)
+
+    async def read(self, size: int) -> bytes:
+        """Return the next `size` bytes. Raises OSError if the connection ends."""
+        try:
+            return await self._reader.readexactly(size)
+        except asyncio.IncompleteReadError:
+            raise ConnectionResetError("closed by the peer") from None
+
+    def send(self, frame: bytes) -> None:
+        """Write a frame without blocking. The caller limits the buffer with `drain`. Raises OSError if closed."""
+        self.write(len(frame).to_bytes(LENGTH_BYTES) + frame)
+
+    def answer(self, status: int, body: bytes = b"") -> None:
+        """Write an Answer and its body. Raises OSError if the connection is closed."""
+        self.send(msgspec.msgpack.encode(Answer(status, len(body))))
+        if body:
+            self.write(body)
+
+    def write(self, data: bytes) -> None:
+        """Write bytes that the peer gets with `read`. Raises OSError if the connection is closed."""
+        if self.transport.is_closing():
+            raise ConnectionResetError("the connection is closed")
+        self.transport.write(data)
+
+    async def drain(self) -> None:
+        """Wait until the transport's buffer has room. Raises OSError if the connection ends."""
+        await self._writer.drain()
+
+    def close(self, *, linger: bool = False) -> None:
+        """Close immediately, or with `linger` once the transport's buffer has been written."""
+        if linger:
+            self.transport.close()
+        else:
+            self.transport.abort()

@@ -1,0 +1,75 @@
+"""Optional dependencies, and the error that says how to install a missing one.
+
+The name jobrunner on PyPI belongs to an unrelated project. Commands therefore name the libraries of an extra.
+"""
+
+import re
+import shlex
+import sys
+from importlib.util import find_spec
+from typing import NamedTuple
+
+from jobrunner.support.errors import SpecError
+
+NOT_ON_PYPI = "the name jobrunner on PyPI belongs to an unrelated project"
+
+_ARROW_27 = ("pyarrow>=27", "numpy>=2")
+# A test compares this table with pyproject.toml.
+REQUIREMENTS = {
+    "tls": ("cryptography>=42",),
+    "ray": ("ray>=2.61",),
+    "s3": ("s3fs>=2024.12",),
+    "gcs": ("gcsfs>=2024.12",),
+    "azure": ("adlfs>=2026.8",),
+    "hdfs": ("hdfs-native>=0.14.7", "requests>=2.31"),
+    "sftp": ("paramiko>=5.1",),
+    "avro": ("fastavro>=1.14",),
+    "orc": ("pyorc>=0.12", *_ARROW_27),
+    "warc": ("warcio>=1.8.2",),
+    "delta": ("deltalake>=1.7", *_ARROW_27),
+    "iceberg": ("pyiceberg[sql-sqlite]>=0.12,<0.13", *_ARROW_27),
+    "postgresql": ("psycopg[binary]>=3.3.11", *_ARROW_27),
+    "sqlite": _ARROW_27,
+    "zookeeper": ("kazoo>=2.11",),
+    "etcd": ("etcd3gw>=2.8",),
+    "consul": ("py-consul>=1.8",),
+    "mrjob": (
+        "mrjob==0.7.4",
+        'standard-distutils>=3.11.9; python_version >= "3.12"',
+        'standard-pipes>=3.13; python_version >= "3.13"',
+    ),
+}
+
+
+def install_command(extra: str) -> str:
+    """Return the shell command that installs the libraries of an extra."""
+    return shlex.join(["pip", "install", *REQUIREMENTS[extra]])
+
+
+def is_jobrunner(requirement: str) -> bool:
+    """Return whether pip would look for a requirement under the name jobrunner, rather than at a URL."""
+    return bool(re.fullmatch(r"\s*jobrunner(?![\w.-])[^@]*", requirement, re.IGNORECASE))
+
+
+class Extra(NamedTuple):
+    """An extra in pyproject.toml, and the modules that it installs."""
+
+    name: str
+    modules: tuple[str, ...]
+
+    def require(self, feature: str, *, where: str = "") -> None:
+        """Raise SpecError unless all modules are installed. They are not imported.
+
+        `feature` is the subject of the message. `where` names a host other than the user's, as in "on this worker".
+        """
+        if missing := [module for module in self.modules if not _is_installed(module)]:
+            verb = "is" if len(missing) == 1 else "are"
+            state = f"which {verb} not installed {where}".rstrip()
+            raise SpecError(f"{feature} needs {' and '.join(missing)}, {state}: {install_command(self.name)}")
+
+
+def _is_installed(module: str) -> bool:
+    try:
+        return sys.modules.get(module) is not None or find_spec(module) is not None
+    except ModuleNotFoundError:  # The parent package is missing.
+        return False

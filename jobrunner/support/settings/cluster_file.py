@@ -1,0 +1,67 @@
+"""`cluster.toml`, through which the resolved settings of a cluster reach its daemons and clients.
+
+Its first line has a checksum of the rest. If the checksum matches, nobody has edited the values since they were
+validated, so a reader needs no validator and starts faster.
+"""
+
+import json
+import tomllib
+import zlib
+
+import msgspec
+
+import jobrunner
+from jobrunner.support.settings.structs import DESCRIPTIONS, Settings
+
+_INTRO = "# Resolved settings of this cluster; its daemons read them at start."
+
+
+def dump_toml(settings: Settings) -> str:
+    """Format all values as TOML, so that a cluster keeps them when a new version changes the defaults.
+
+    The values must be valid, because readers of the unedited text trust them.
+    """
+    lines = [_INTRO]
+    for section, table in msgspec.to_builtins(settings).items():
+        if isinstance(getattr(settings, section), dict):  # Tables that the user has named.
+            for name, values in table.items():
+                lines += _table_lines(f"{section}.{name}", values)
+        else:
+            lines += _table_lines(section, table)
+    body = "\n".join(lines) + "\n"
+    return f"{_checksum_line(body)}\n{body}"
+
+
+def unedited_settings(text: str) -> Settings | None:
+    """Return the settings in `text` if this version's `dump_toml` wrote it. Any other text must be validated."""
+    first_line, _, body = text.partition("\n")
+    if first_line != _checksum_line(body):
+        return None
+    try:
+        return msgspec.convert(tomllib.loads(body), Settings)
+    except (tomllib.TOMLDecodeError, msgspec.ValidationError):
+        return None
+
+
+def toml_line(name: str, value: object) -> str:
+    # JSON's strings, numbers and lists are valid TOML, except that TOML requires DEL to be escaped.
+    text = json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
+    return f"{name} = {text}"
+
+
+def _table_lines(table: str, values: dict[str, object]) -> list[str]:
+    lines = ["", f"[{table}]"]
+    for name, value in values.items():
+        description = DESCRIPTIONS.get(f"{table}.{name}")
+        if description:
+            lines.append(f"# {description}")
+        lines.append(toml_line(name, value))
+    return lines
+
+
+def _checksum_line(body: str) -> str:
+    # Another version may allow other values.
+    checksum = zlib.crc32(f"{jobrunner.__version__}\n{body}".encode())
+    return (
+        f"# Checksum {checksum:08x}. You may edit the settings below; they are then validated whenever they are read."
+    )

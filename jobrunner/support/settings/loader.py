@@ -1,0 +1,134 @@
+"""Loading of settings from flags, the environment, a file and defaults, in that order of precedence.
+
+Importing the validator would slow down a tiny job and enlarge every daemon. So it runs only if a user has given or
+edited a setting, and for a daemon it runs in a child process.
+"""
+
+import os
+import pickle
+import sys
+from collections.abc import Mapping, Sequence
+from functools import lru_cache
+from pathlib import Path
+
+import msgspec
+
+from jobrunner.support.errors import SpecError, Unavailable
+from jobrunner.support.settings.cluster_file import unedited_settings
+from jobrunner.support.settings.sources import Source, from_environment, from_flags, from_toml, single_value
+from jobrunner.support.settings.structs import Settings
+
+_CHILD_TIMEOUT_S = 120.0
+
+# --- for commands and the Python API ---------------------------------------------------------------------------------
+
+
+def load_settings(
+    file: Path | None = None, sets: Sequence[str] = (), environ: Mapping[str, str] | None = None
+) -> Settings:
+    """Load settings from `sets` (each `section.key=value`), `environ` and the TOML `file`, in that precedence.
+
+    `environ` defaults to `os.environ`. Raises SpecError with the key, its source, its value and the allowed values.
+    """
+    if file is None:
+        return load_settings_text("", "", sets, environ)
+    return load_settings_text(_read_text(file), str(file), sets, environ)
+
+
+def load_settings_text(
+    text: str, source: str, sets: Sequence[str] = (), environ: Mapping[str, str] | None = None
+) -> Settings:
+    """Like `load_settings`, for the text of a file. `source` names the text in errors."""
+    if environ is None:
+        environ = os.environ
+    overrides = from_flags(sets) + from_environment(environ)
+    if not overrides:
+        settings = unedited_settings(text) if text else Settings()
+        if settings is not None:
+            return settings
+    from jobrunner.support.settings.validator import validate
+
+    return msgspec.convert(validate([*overrides, from_toml(text, source)]), Settings)
+
+
+def resolve_settings(settings: Settings | Mapping[str, object] | None, file: Path | None = None) -> Settings:
+    """Resolve `settings`. A dict {"section.key": value} overrides the environment and `file`. Raises SpecError."""
+    if isinstance(settings, Settings):
+        return settings
+    if settings is None:
+        return load_settings(file)
+    return load_settings(file, [f"{key}={value}" for key, value in settings.items()])
+
+
+def checked_settings(settings: Settings | Mapping[str, object] | None, file: Path | None = None) -> Settings:
+    """Like `resolve_settings`, but also validate a Settings object, because daemons will trust it."""
+    if not isinstance(settings, Settings):
+        return resolve_settings(settings, file)
+    from jobrunner.support.settings.validator import validate
+
+    return msgspec.convert(validate([Source("settings", msgspec.to_builtins(settings))]), Settings)
+
+
+# --- for daemons, which never import the validator -------------------------------------------------------------------
+
+
+def read_settings(path: Path) -> Settings:
+    """Read a cluster's settings, ignoring the environment. Missing keys have their defaults. Raises SpecError."""
+    return parse_settings(_read_text(path), str(path))
+
+
+@lru_cache(maxsize=8)  # Callers read the file again and again. The processes of an embedded cluster inherit the result.
+def parse_settings(text: str, source: str) -> Settings:
+    """Like `read_settings`, for the text of a file. `source` names the text in errors."""
+    settings = unedited_settings(text)
+    if settings is not None:
+        return settings
+    return _validate_in_child([from_toml(text, source)])
+
+
+def override_worker(settings: Settings, options: Mapping[str, int | None], environ: Mapping[str, str]) -> Settings:
+    """Override [worker] with the `options` of `jobrunner worker` that are not None, or else with `environ`.
+
+    Raises SpecError.
+    """
+    overrides = []
+    for name, value in options.items():
+        if value is not None:
+            overrides.append(single_value(f"--{name}", ["worker", name], value))
+    overrides += [source for source in from_environment(environ) if "worker" in source.tables]
+    if not overrides:
+        return settings
+    return _validate_in_child([*overrides, Source("the cluster's settings", msgspec.to_builtins(settings))])
+
+
+def _validate_in_child(sources: list[Source]) -> Settings:
+    import subprocess
+
+    search_path = os.pathsep.join(entry for entry in sys.path if entry)  # Ray adds its runtime environment to it.
+    try:
+        child = subprocess.run(
+            [sys.executable, "-P", "-m", "jobrunner.support.settings.validator"],
+            input=pickle.dumps(sources),
+            env={**os.environ, "PYTHONPATH": search_path},
+            capture_output=True,
+            timeout=_CHILD_TIMEOUT_S,
+            check=False,
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise Unavailable(f"cannot validate the settings: {error}") from error
+    if child.returncode:
+        last_line = child.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+        raise Unavailable(f"cannot validate the settings: exit status {child.returncode}: {last_line}")
+    result = pickle.loads(child.stdout)
+    if isinstance(result, str):
+        raise SpecError(result)
+    return msgspec.convert(result, Settings)
+
+
+def _read_text(file: Path) -> str:
+    try:
+        return file.read_text("utf-8")
+    except OSError as error:
+        raise SpecError(f"{file}: cannot be read: {error.strerror or error}") from error
+    except UnicodeDecodeError as error:
+        raise SpecError(f"{file}: not TOML: {error}") from error

@@ -1,0 +1,90 @@
+"""The sources of settings: flags, environment variables and files. Their values have not been validated yet.
+
+A list of sources is in order of precedence, so the first source that gives a key wins.
+"""
+
+import tomllib
+from collections.abc import Mapping, Sequence
+
+import msgspec
+
+from jobrunner.support.errors import SpecError
+
+_PREFIX = "JOBRUNNER_"
+
+
+class Source(msgspec.Struct, frozen=True):
+    """The settings of one flag, variable or file."""
+
+    name: str  # For error messages, such as "--set raft.election_ms".
+    tables: dict[str, object]  # Nested as in TOML: {"raft": {"election_ms": "300"}}.
+
+
+def single_value(name: str, path: Sequence[str], value: object) -> Source:
+    """Return a source that gives only the key at `path`, such as ["queues", "etl", "share"]."""
+    *sections, key = path
+    tables = {key: value}
+    for section in reversed(sections):
+        tables = {section: tables}
+    return Source(name, tables)
+
+
+def from_flags(sets: Sequence[str]) -> list[Source]:
+    """Parse each `section.key=value`. A later flag overrides an earlier one. Raises SpecError."""
+    sources = []
+    for text in reversed(sets):
+        key, equals, value = text.partition("=")
+        path = key.strip().split(".")
+        if not equals or len(path) < 2 or not all(path):
+            raise SpecError(f"--set: found {text!r}, allowed: section.key=value, e.g. input.split_bytes=1000000")
+        sources.append(single_value(f"--set {key.strip()}", path, value.strip()))
+    return sources
+
+
+def from_environment(environ: Mapping[str, str]) -> list[Source]:
+    """Return the variables named JOBRUNNER_SECTION__KEY. Others, such as JOBRUNNER_CLUSTER, are not settings."""
+    sources = []
+    for variable, value in environ.items():
+        if variable.startswith(_PREFIX) and "__" in variable:
+            path = variable.removeprefix(_PREFIX).lower().split("__")
+            sources.append(single_value(f"environment {variable}", path, value))
+    return sources
+
+
+def from_toml(text: str, name: str) -> Source:
+    """Parse the text of a settings file. Raises SpecError."""
+    try:
+        return Source(name, tomllib.loads(text))
+    except tomllib.TOMLDecodeError as error:
+        raise SpecError(f"{name}: not TOML: {error}") from error
+
+
+def merge(sources: Sequence[Source]) -> dict[str, object]:
+    """Return the tables of all sources together."""
+    merged: dict[str, object] = {}
+    for source in reversed(sources):
+        merged = _overridden(merged, source.tables)
+    return merged
+
+
+def _overridden(table: dict[str, object], changes: dict[str, object]) -> dict[str, object]:
+    result = dict(table)
+    for key, new in changes.items():
+        old = table.get(key)
+        if isinstance(old, dict) and isinstance(new, dict):
+            result[key] = _overridden(old, new)
+        else:
+            result[key] = new
+    return result
+
+
+def origin_of(path: Sequence[str], sources: Sequence[Source]) -> str:
+    """Return the name of the source that gives the key at `path`, or else the nearest table around it."""
+    return max(sources, key=lambda source: _depth_given(path, source.tables)).name
+
+
+def _depth_given(path: Sequence[str], table: object) -> int:
+    """Return how many of the leading parts of `path` exist in `table`."""
+    if not path or not isinstance(table, dict) or path[0] not in table:
+        return 0
+    return 1 + _depth_given(path[1:], table[path[0]])

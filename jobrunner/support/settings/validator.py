@@ -1,0 +1,120 @@
+"""The only validator of settings. It checks sources against `models`, and words pydantic's errors.
+
+As a program, it validates for a process that must not import pydantic. It then reads the pickled sources from standard
+input, and writes the pickled values or error message to standard output.
+"""
+
+import pickle
+import re
+import sys
+from collections.abc import Sequence
+from typing import Literal, get_args, get_origin
+
+from pydantic import ValidationError
+from pydantic.fields import FieldInfo
+from pydantic_core import ErrorDetails
+
+from jobrunner.support.error_text import nearest, shown_value
+from jobrunner.support.errors import SpecError
+from jobrunner.support.settings.models import Section, Settings
+from jobrunner.support.settings.sources import Source, merge, origin_of
+
+_UNITS = {  # By a pattern in the name of the setting.
+    r"(^|_)ms(_|$)": "ms",
+    r"_s$": "s",
+    r"(^|_)bytes(_|$)": "bytes",
+    r"_percent$": "%",
+    r"_milli_": "1/1000",
+}
+
+
+def validate(sources: Sequence[Source]) -> dict[str, object]:
+    """Return the values of all settings, with defaults for those that no source gives.
+
+    Raises SpecError with one line that lists each invalid key, its source, its value and the allowed values.
+    """
+    try:
+        return Settings.model_validate(merge(sources)).model_dump()
+    except ValidationError as error:
+        problems = dict.fromkeys(_describe(detail, sources) for detail in error.errors())
+        raise SpecError("; ".join(problems)) from None  # pydantic's error would show secrets in URLs.
+
+
+def allowed_values(name: str, field: FieldInfo) -> str:
+    """Describe the values of a setting, such as `an integer, at least 5 (ms)`."""
+    kind = field.annotation
+    if kind is str:
+        return "text"
+    if kind is bool:
+        return "true or false"
+    if get_origin(kind) is Literal:
+        return "one of " + ", ".join(get_args(kind))
+    if get_origin(kind) is tuple:
+        element, _ = get_args(kind)
+        return "a list of " + ", ".join(get_args(element))
+    if get_origin(kind) is dict:
+        return f"tables [{name}.NAME]"
+    if kind is int:
+        return f"an integer{_bounds(field)}{_unit(name)}"
+    if kind is float:
+        return f"a number{_bounds(field)}{_unit(name)}"
+    return f"a table [{name}]"
+
+
+def _bounds(field: FieldInfo) -> str:
+    bounds: dict[str, float] = {}
+    for constraint in field.metadata:
+        bounds |= {name: getattr(constraint, name) for name in ("gt", "ge", "le") if hasattr(constraint, name)}
+    if bounds.keys() == {"ge", "le"}:
+        return f" from {bounds['ge']} to {bounds['le']}"
+    phrases = {"gt": " above", "ge": ", at least", "le": ", at most"}
+    return "".join(f"{phrase} {bounds[name]}" for name, phrase in phrases.items() if name in bounds)
+
+
+def _unit(name: str) -> str:
+    for pattern, unit in _UNITS.items():
+        if re.search(pattern, name):
+            return f" ({unit})"
+    return ""
+
+
+def _describe(detail: ErrorDetails, sources: Sequence[Source]) -> str:
+    path = [part for part in detail["loc"] if isinstance(part, str)]  # Without the index of a list's element.
+    key = ".".join(path)
+    where = f"{key} ({origin_of(path, sources)})"
+    if detail["type"] == "value_error":  # From a model's own validator.
+        return f"{where}: {detail['ctx']['error']}"
+    *tables, name = path
+    fields = _fields_at(tables)
+    if detail["type"] == "extra_forbidden":
+        known = [".".join([*tables, field]) for field in fields]
+        return f"{where}: no such key{nearest(key, known)}"
+    allowed = allowed_values(name, fields[name]) if fields else "a table"
+    return f"{where}: found {shown_value(detail['input'])}, allowed: {allowed}"
+
+
+def _fields_at(tables: Sequence[str]) -> dict[str, FieldInfo]:
+    """Return the fields of a table such as [raft] or [queues.etl]. [queues] has none: users choose its keys."""
+    if not tables:
+        return Settings.model_fields
+    section, *names = tables
+    kind = Settings.model_fields[section].annotation
+    if get_origin(kind) is dict:
+        if not names:
+            return {}
+        _, kind = get_args(kind)
+    assert isinstance(kind, type) and issubclass(kind, Section)
+    return kind.model_fields
+
+
+def _main() -> None:
+    result: dict[str, object] | str
+    try:
+        result = validate(pickle.load(sys.stdin.buffer))
+    except SpecError as error:
+        result = str(error)
+    pickle.dump(result, sys.stdout.buffer)
+
+
+if __name__ == "__main__":
+    _main()

@@ -1,0 +1,38 @@
+"""The handling of an exception that a user's function raises for one record. See `runtime/record_errors.py`."""
+
+from typing import get_args
+
+import msgspec
+
+from jobrunner.support.errors import SpecError
+from jobrunner.support.spec.plan_values import BadRecordPolicy
+
+RETRIES_MAX = 100
+
+
+class ErrorPolicy(msgspec.Struct, frozen=True):
+    """The arguments `on_error` and `retries` of one function. The job counts its calls under `name`."""
+
+    on_error: BadRecordPolicy = "fail"
+    retries: int = 0
+    name: str = ""
+
+
+def error_policy(on_error: BadRecordPolicy, retries: int) -> ErrorPolicy | None:
+    """Return the policy for a user's arguments, or None for the defaults. Raises SpecError."""
+    if on_error not in get_args(BadRecordPolicy):
+        raise SpecError(f"on_error: found {on_error!r}, allowed: 'fail', 'skip' or 'keep'")
+    if isinstance(retries, bool) or not isinstance(retries, int) or not 0 <= retries <= RETRIES_MAX:
+        raise SpecError(f"retries: found {retries!r}, allowed: an integer from 0 to {RETRIES_MAX}")
+    if on_error == "fail" and not retries:
+        return None
+    return ErrorPolicy(on_error, retries)
+
+
+def refuse_policy(policy: ErrorPolicy | None, reason: str) -> None:
+    """Raise SpecError unless the arguments have their defaults."""
+    if policy is None:
+        return
+    if policy.on_error != "fail":
+        raise SpecError(f"on_error: found {policy.on_error!r}, allowed: 'fail' {reason}")
+    raise SpecError(f"retries: found {policy.retries}, allowed: 0 {reason}")

@@ -1,0 +1,96 @@
+"""Counts of bad input. A counter has the job's total, and the notes have the counts of the first few files."""
+
+from collections.abc import Iterator, Mapping
+
+from jobrunner.support.spec.notes import CallCounts
+
+TASK_FILES_MAX = 3
+JOB_FILES_MAX = 20
+_SHOWN = 3
+
+# Names of counters.
+UNDECODABLE = "input.undecodable_lines"
+BAD_RECORDS = "input.bad_records"
+UNREADABLE = "input.unreadable_records"  # The bad records that cannot be parsed, and so are not in "input.records".
+KEPT = "input.bad_records_kept"
+# Only a merge sets these, for the report.
+INSERTED = "output.inserted"
+UPDATED = "output.updated"
+DELETED = "output.deleted"
+MERGED = "output.merged"  # The keys of the new rows. It marks a merge even if the other three are 0, and so absent.
+
+
+def count_file(by_file: dict[str, int], file: str, count: int, *, files_max: int = TASK_FILES_MAX) -> None:
+    """Add to the count of a file, unless `files_max` other files have one."""
+    if file in by_file or len(by_file) < files_max:
+        by_file[file] = by_file.get(file, 0) + count
+
+
+def too_many_bad_records(counters: Mapping[str, int], by_file: Mapping[str, int], allowed: int) -> str:
+    """Return an error message if a job skipped more than `allowed` records, else "". 0 means no limit."""
+    count = counters.get(BAD_RECORDS, 0)
+    if not 0 < allowed < count:
+        return ""
+    text = f"{count} bad records"
+    if by_file:
+        text += f" ({_shown(by_file, count)})"
+    text += f", more than input.bad_records_max = {allowed}"
+    return f"{text}; see the attempts' logs for details, or allow a share with max_error_rate"
+
+
+def describe_calls(function: str, counts: CallCounts) -> str:
+    """Return a text such as `parse failed for 3 of 100 records (3%), as with ValueError: no date`."""
+    percent = 100 * counts.failed / max(1, counts.records)
+    text = f"{function} failed for {counts.failed} of {counts.records} records ({percent:.4g}%)"
+    if counts.reason:
+        return f"{text}, as with {counts.reason}"
+    return text
+
+
+def too_many_failures(function: str, counts: CallCounts, max_error_rate: float | None) -> str:
+    """Return an error message if these calls fail the job, else ""."""
+    if not counts.exceed(max_error_rate):
+        return ""
+    if counts.exceed(None):
+        return f"no call succeeded: {describe_calls(function, counts)}"
+    return f"more than max_error_rate = {max_error_rate:g}: {describe_calls(function, counts)}"
+
+
+def closing_lines(
+    counters: Mapping[str, int],
+    *,
+    bad_records: Mapping[str, int],
+    undecodable_lines: Mapping[str, int],
+    failed_calls: Mapping[str, CallCounts],
+    output_stays: bool = True,
+) -> Iterator[str]:
+    """Yield warnings about bad input for a successful job, given its counters and its counts by file.
+
+    `output_stays` is False if the output is about to be deleted.
+    """
+    if lines := counters.get(UNDECODABLE, 0):
+        found = f"{lines} line{'s' * (lines != 1)} of the input held undecodable bytes"
+        help = "set input.encoding to their encoding, or input.errors to choose how they are handled"
+        yield f"{found} ({_shown(undecodable_lines, lines)}): {help}"
+    if records := counters.get(BAD_RECORDS, 0):
+        found = f"{records} bad record{'s' * (records != 1)} skipped"
+        kept = counters.get(KEPT, 0)
+        where = "to keep them, set input.bad_records = keep and on_error='keep'"
+        if kept and not output_stays:
+            where = "they are kept only with an output (--output, or output= in Python)"
+        elif kept:
+            where = f"{'all' if kept == records else kept} kept: see open_output(url, name='bad_records')"
+        if bad_records:
+            found += f" ({_shown(bad_records, records)})"
+        yield f"{found}; {where}"
+    for function, counts in failed_calls.items():
+        yield describe_calls(function, counts)
+
+
+def _shown(by_file: Mapping[str, int], total: int) -> str:
+    """Format the largest counts: `7 in /in/b.txt, 2 in /in/a.txt`."""
+    first = sorted(by_file, key=lambda file: (-by_file[file], file))[:_SHOWN]
+    shown = [f"{by_file[file]} in {file}" for file in first]
+    if sum(by_file[file] for file in first) < total:
+        shown.append("the rest in other files")
+    return ", ".join(shown)

@@ -1,0 +1,204 @@
+"""Job parameters: conversion from strings, and detection of unused parameters.
+
+    param(name) ──► TaskParams ──► the attempt's notes ──► the job's notes ──► unread_warnings
+
+An unused parameter is only a warning, because a function may read it for some inputs only.
+"""
+
+import json
+import os
+import re
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from datetime import date, time
+from functools import cache
+from typing import Any
+
+from jobrunner.support.errors import SpecError
+
+MISSING: Any = object()
+
+# A parameter is text, except that a bool from Python stays one, because the text "False" is true.
+Params = dict[str, str | bool]
+
+_SET_MAX = 200  # Parameters reported per task. Its report must fit in one message.
+_UNSET_MAX = 20  # Unset names reported per task. They are used only for spelling suggestions.
+_NAME = re.compile(r"[\w-]{1,100}")  # Longer names are not reported.
+_LITERAL = re.compile(r"([\[{]|\w*\().*[\]})]", re.DOTALL)  # JSON, or the str() of a collection.
+_BOOLS = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "false", "no", "off"), False)
+
+# The parameters that tasks in this process have asked for, whether they were set or not. Finished work depends on all
+# of them, because a process that is reused can remember a value from an earlier task.
+asked: set[str] = set()
+ALL = "*"  # This entry of `asked` and the next two are not valid names.
+TASK_NUMBER = "#"
+TASK_COUNT = "##"
+_ASKED_MAX = 2_000
+
+# The parameters whose default this process has been given outside a task, each with the file and line of the call.
+read_outside: dict[str, str] = {}
+
+
+def refuse_read_outside(given: Iterable[str]) -> None:
+    """Raise SpecError if a run sets a parameter whose default the program may have kept."""
+    for name in given:
+        if name in read_outside:
+            raise SpecError(
+                f"param {name!r} is set, but {read_outside[name]} has already read its default outside a task; "
+                "call param() inside the map or reduce function, and call that function only through a run",
+                key=f"params.{name}",
+            )
+
+
+def _on_fork() -> None:
+    asked.add(ALL)  # The child's reads are invisible.
+
+
+@cache
+def _watch_forks() -> None:
+    os.register_at_fork(before=_on_fork)
+
+
+class TaskParams:
+    """One task's view of the parameters, which tracks reads."""
+
+    def __init__(self, given: Params) -> None:
+        _watch_forks()
+        self._given = given
+        self._read: set[str] = set()
+        self._unset: set[str] = set()
+        self._values: dict[str, tuple[Any, Any]] = {}  # Cache: name -> (collection default, parsed value).
+
+    def read(self, name: str, default: Any = MISSING) -> Any:
+        """Return a parameter, converted to the type of `default`. Raises SpecError."""
+        if name not in asked:
+            asked.add(name if isinstance(name, str) and len(asked) < _ASKED_MAX else ALL)
+        if name not in self._given:
+            if default is MISSING:
+                known = ", ".join(sorted(self._given)) or "none"
+                raise SpecError(f"param {name!r} is not set and has no default (set: {known})", key=f"params.{name}")
+            if self._given and len(self._unset) < _UNSET_MAX:
+                self._unset.add(name)
+            return default
+        self._read.add(name)
+        if default is MISSING or default is None or isinstance(default, str):
+            return self._given[name]
+        text = str(self._given[name])
+        kind = type(default)
+        if kind is int or kind is float or not _is_collection(default):
+            return _scalar(name, text, kind)
+        known_default, value = self._values.get(name, (None, None))  # Parsing once per record would be too slow.
+        if type(known_default) is not kind or not _has_same_types(known_default, default):
+            value = _collection(name, text, default)
+            self._values[name] = default, value
+        return value
+
+    def refuse_read_outside(self) -> None:
+        """Raise SpecError if this process has read the default of a parameter that is set."""
+        refuse_read_outside(self._given)
+
+    def read_all(self) -> Params:
+        """Return all parameters without conversion, and mark them as read."""
+        asked.add(ALL)
+        self._read.update(self._given)
+        return self._given
+
+    def reads(self) -> dict[str, bool]:
+        """Return whether each parameter was read."""
+        names = [name for name in self._given if _NAME.fullmatch(name)]
+        return {name: name in self._read for name in names[:_SET_MAX]}
+
+    def unset(self) -> tuple[str, ...]:
+        """Return the names that were requested but are not set."""
+        return tuple(sorted(name for name in self._unset if isinstance(name, str) and _NAME.fullmatch(name)))
+
+
+def unread_warnings(reads: Mapping[str, bool], unset: Collection[str]) -> Iterator[str]:
+    """Yield a warning for each parameter that no task of a successful job read."""
+    for name, is_read in reads.items():
+        if is_read:
+            continue
+        from difflib import get_close_matches
+
+        similar = get_close_matches(name, unset, n=1)
+        hint = ""
+        if similar:
+            hint = f"; did you mean {similar[0]!r}?"
+        yield f"param {name!r} had no effect, because no function of the job read it{hint}"
+
+
+def _is_collection(value: Any) -> bool:
+    return isinstance(value, Collection) and not isinstance(value, str | bytes | bytearray)
+
+
+def _has_same_types(one: Iterable[Any], other: Iterable[Any]) -> bool:
+    return one is other or list(map(type, one)) == list(map(type, other))
+
+
+def _invalid(name: str, text: str, expected: str) -> SpecError:
+    return SpecError(f"param {name!r} is {text!r:.200}, not {expected}", key=f"params.{name}")
+
+
+def _scalar(name: str, text: str, kind: Any) -> Any:
+    if kind.__name__ in ("bool", "bool_"):  # Python's and numpy's bool() treat any non-empty string as true.
+        if text.lower() not in _BOOLS:
+            raise _invalid(name, text, "true or false")
+        return _BOOLS[text.lower()]
+    try:
+        if issubclass(kind, (date, time)):
+            return kind.fromisoformat(text)
+        return kind(text)
+    except (TypeError, ValueError, ArithmeticError) as error:
+        raise _invalid(name, text, f"a {kind.__name__}") from error
+
+
+def _collection(name: str, text: str, default: Any) -> Any:
+    """Convert a string to a collection of the same type as `default`."""
+    kind: Any = type(default)
+    if isinstance(default, Mapping):
+        return _literal(name, text, (dict,), 'a dict in JSON, such as {"a": 1}')
+    if kind not in (list, tuple, set, frozenset):
+        raise _invalid(name, text, f"a {kind.__name__}: make the default a list, tuple, set or dict")
+    expected = 'a list in JSON, such as ["a", "b"]'
+    if _LITERAL.fullmatch(text.strip()):
+        items = _literal(name, text, (list, tuple, set), expected)
+    else:
+        if text.strip():
+            texts = [item.strip() for item in text.split(",")]
+        else:
+            texts = []
+        kinds = _item_kinds(default, len(texts))
+        if kinds is None:
+            raise _invalid(name, text, f"{expected}, which a default with nested or mixed items needs")
+        items = [_scalar(name, *item) for item in zip(texts, kinds, strict=True)]
+    try:
+        return kind(items)
+    except TypeError as error:  # A set cannot hold lists.
+        raise _invalid(name, text, f"a {kind.__name__}: {error}") from error
+
+
+def _item_kinds(default: Any, count: int) -> list[type] | None:
+    """Return the types of `count` items, or None if they cannot be inferred from the default."""
+    if count and any(map(_is_collection, default)):
+        return None
+    kinds = set(map(type, default)) or {str}
+    if len(kinds) == 1:
+        return list(kinds) * count
+    if kinds == {int, float}:
+        return [float] * count
+    if type(default) is tuple and len(default) == count:
+        return list(map(type, default))
+    return None
+
+
+def _literal(name: str, text: str, kinds: tuple[type, ...], expected: str) -> Any:
+    """Parse JSON, or a Python literal: `Job.run(params=...)` sends str() of each value."""
+    from ast import literal_eval
+
+    for parse in (json.loads, literal_eval):
+        try:
+            value = parse(text.strip())
+        except (ValueError, SyntaxError, TypeError):
+            continue
+        if isinstance(value, kinds):
+            return value
+    raise _invalid(name, text, expected)

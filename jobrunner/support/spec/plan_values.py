@@ -1,0 +1,201 @@
+"""The parts of a job plan that the storage, shuffle and commit packages read.
+
+`planner.plan.JobPlan` contains them. They are defined here so that those packages need not import the planner.
+"""
+
+import builtins
+from typing import Any, Literal
+
+import msgspec
+
+from jobrunner.support.ids import JobId
+from jobrunner.support.settings.structs import InputSection, OutputSection, ShuffleSection
+from jobrunner.support.spec.job_key import JobKey
+
+IfExists = Literal["error", "replace", "replace-all"]  # Only "replace-all" may drop partitions.
+BadRecordPolicy = Literal["fail", "skip", "keep"]
+OnChanged = Literal["fail", "skip"]  # For a file that has changed since an incremental source loaded it.
+# An input or output format (see `jobrunner.data.formats.registry`). A plan is encoded with each format's description,
+# {"type": name, **options}. A decoded plan holds that dict until the job's code is loaded.
+PlannedFormat = Any
+
+UNSIZED = -1  # `InputFile.bytes` if the size is unknown, as for files in /proc.
+
+
+class PlanValue(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Base class of plan structs."""
+
+
+class InputFile(PlanValue, frozen=True, omit_defaults=True, gc=False):
+    """An input file with its size and version. The job fails if they change while it runs."""
+
+    url: str
+    bytes: int
+    mtime_ns: int  # -1 if the store has none.
+    etag: str = ""
+    source: int = 0  # Index of the job input that the file belongs to, which determines format and map function.
+    link: str = ""  # The symlinked path under which the file was listed, if readers need it.
+    split: builtins.bytes | None = None  # If set, this is an opaque split rather than a file, and `url` is its name.
+    # A compressed file that several tasks read: their number, and the estimated size of the decompressed text. Each
+    # reads the part of the text that is proportional to its byte range, and the last one reads to the end.
+    ranges: int = 0
+    text_bytes: int = 0  # For an opaque split, this is its `InputSplit.size`.
+    is_stored: bool = False  # `split` only refers to the split's data. See `storage.blobs.read_stored`.
+    is_unpinned: bool = False  # `split` does not determine its records, so no later run may reuse its task.
+    by_records: bool = False  # A byte range of this small file stands for the same share of its records.
+    # For a part of a jobrunner output: the names of its partition columns, and of their Arrow types.
+    partition_types: tuple[tuple[str, str], ...] = ()
+    starts: tuple[int, ...] = ()  # Where its format has chosen to start each split. The file shares no task.
+    # If a dataset's filter rules out some row groups: the byte ranges [start, end) in which the others start, in order.
+    spans: tuple[tuple[int, int], ...] = ()
+
+    @property
+    def wanted_bytes(self) -> int:
+        """The size without the row groups that are skipped."""
+        if self.spans:
+            return sum(end - start for start, end in self.spans)
+        return self.bytes
+
+    @property
+    def is_external(self) -> bool:
+        """True for a file that workers need access to, unlike an opaque split or one that ships with the job."""
+        return self.split is None and not self.url.startswith("<")
+
+
+class FileRange(PlanValue, array_like=True, frozen=True):
+    """The byte range [start, start + length) of an input file. A record belongs to the range in which it starts."""
+
+    file: int  # Index into JobPlan.inputs, or into TaskSplit.files.
+    start: int
+    length: int
+
+
+class DataHost(PlanValue, array_like=True, frozen=True):
+    """A host that stores input on a local disk."""
+
+    name: str
+    address: str = ""  # Its IP address, if known.
+    is_private: bool = False  # Other hosts may be unable to read this input.
+
+
+class Extent(PlanValue, frozen=True):
+    """A byte range [start, end) of a file that is stored on the same hosts, such as an HDFS block."""
+
+    start: int
+    end: int
+    hosts: tuple[DataHost, ...]
+
+
+class InputPlan(InputSection, frozen=True):
+    """The job's `input` settings, and the options for reading the files of one input."""
+
+    format: PlannedFormat
+    on_error: BadRecordPolicy = "fail"  # This field and the next are the arguments of Job, for its map functions.
+    retries: int = 0
+    max_error_rate: float | None = None  # The option of the run.
+
+    @property
+    def count_max(self) -> int:
+        """The number of bad records above which the job fails, or 0 if a rate replaces that limit."""
+        if self.max_error_rate is None:
+            return self.bad_records_max
+        return 0
+
+
+class FormatEntry(msgspec.Struct, frozen=True, omit_defaults=True):
+    """An output's format, as the manifest records it."""
+
+    output: str
+    type: str
+    options: str = "{}"  # A JSON object, in a string because any `name` or `path` key in a manifest denotes a file.
+    schema: str = ""  # As in OutputPlan.
+    expects_pairs: bool = True  # If false, an output without records does not get the columns `key` and `value`.
+
+
+class EarlierCode(msgspec.Struct, frozen=True):
+    """Tasks of a stage, by number, that may keep output which the different code of an earlier job produced."""
+
+    stage: str
+    job: str
+    tasks: tuple[int, ...]
+
+
+class OutputTarget(PlanValue, frozen=True):
+    """An output that a committer has validated."""
+
+    url: str  # Canonical.
+    commit: str = "directory"  # The name of the committer (see commit/registry.py).
+    can_create: bool = True  # This field and the next two mirror `storage.capabilities.StoreCapabilities`.
+    can_swap: bool = True
+    can_withdraw: bool = True
+    not_promised: list[str] = []  # User-facing descriptions of the guarantees that the store lacks.
+    format: PlannedFormat = None  # If set, it replaces the job's output format, and knows what the committer found.
+    merge_files: bytes = b""  # For a merge, the encoded `TableFiles` of the table, even if that does not exist.
+
+
+class NewFiles(PlanValue, frozen=True):
+    """The files of a job's incremental sources, including those that no task reads. See `LoadedFiles`."""
+
+    blocks: tuple[bytes, ...]  # Compressed.
+    count: int
+    base: int | None  # The state of the table's record in which they were new.
+
+
+class OutputPlan(PlanValue, frozen=True):
+    """The output's location and format. Its parts are named `part-00000` + extension."""
+
+    url: str  # The canonical URL of a directory.
+    if_exists: IfExists
+    format: PlannedFormat
+    extension: str
+    commit: str = "directory"  # This field and the next four come from the OutputTarget.
+    can_create: bool = True
+    can_swap: bool = True
+    can_withdraw: bool = True
+    not_promised: list[str] = []
+    is_on_overlay: bool = False  # The submitter sees the output on an overlay file system (see storage/mounts.py).
+    formats: tuple[FormatEntry, ...] = ()  # Of all the job's outputs, for the manifest.
+    is_printed: bool = False  # Nobody reads the files, so rows are written as JSON lines if the format has no rows.
+    limit: int = 0  # The job is a trial, which reads only this many records of each input.
+    earlier_code: tuple[EarlierCode, ...] = ()  # For the manifest of a run with `ignore_code_changes`.
+    schema: str = ""  # The serialized Arrow schema of the rows, including partition columns, if the plan knows it.
+    key: JobKey | None = None  # Of the jobs with one key, at most one commits to this output.
+    new_files: NewFiles | None = None  # Set if the job has an incremental source.
+
+
+class ShufflePlan(ShuffleSection, frozen=True, kw_only=True):
+    """The job's `shuffle` settings, with buffers that fit an attempt's memory, and the partitioning of one step."""
+
+    reducers: int  # Number of partitions that maps write; 0 if maps write the job's output.
+    hash_version: int
+    compression: Literal["lz4", "zstd", "none"]  # The planner has resolved "auto".
+    sort_values: bool = False
+    cuts: list[bytes] | None = None  # Encoded first keys of reducers 1, 2 ... None: hash partitioning.
+
+    @property
+    def buffer_bytes(self) -> int:
+        """Size of the buffer, at most 1 GiB because a key column has 32-bit offsets."""
+        return min(self.buffer_bytes_max, 1 << 30)
+
+    @property
+    def batch_bytes(self) -> int:
+        """Approximate size of a batch, so that a merge of `merge_runs_max` runs fits into the buffer."""
+        return max(16_384, self.buffer_bytes // self.merge_runs_max)
+
+    @property
+    def merge_bytes(self) -> int:
+        """Limit on the total size of the batches that a merge holds, one per run.
+
+        It is twice the typical total, so that only large rows reach it, and below 2 GiB, so that the keys fit in one
+        column.
+        """
+        return min(2 * self.buffer_bytes, 3 << 29)
+
+
+class CommitPlan(PlanValue, frozen=True):
+    """The fields of a JobPlan that an output committer reads."""
+
+    job: JobId
+    output: OutputPlan
+    inputs: list[InputFile]
+    output_settings: OutputSection

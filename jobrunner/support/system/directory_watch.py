@@ -1,0 +1,40 @@
+"""Detection of a daemon's directory being deleted, moved or replaced while it is in use."""
+
+import os
+from collections.abc import Coroutine
+from pathlib import Path
+from typing import Any
+
+from jobrunner.support.errors import CorruptData
+
+_CHECK_S = 1.0
+
+
+def check_own_directory(file: str, uuid: str) -> None:
+    """Raise CorruptData if the identity file `file` is missing or does not contain `uuid`.
+
+    Otherwise the daemon would keep running where no command can find it, and its data would be lost. Other disk errors
+    are ignored here, because the next read or write will report them.
+    """
+    try:
+        with open(file, "rb") as stored:
+            if uuid.encode() in stored.read():
+                return
+    except (FileNotFoundError, NotADirectoryError):
+        pass
+    except OSError:
+        return
+    directory, name = os.path.split(file)
+    raise CorruptData(f"{directory} was deleted, moved or replaced while it was in use: its {name} is gone", path=file)
+
+
+async def run_in_own_directory(daemon: Coroutine[Any, Any, int], file: Path, uuid: str) -> int:
+    """Run a daemon to completion and return its result. Raises CorruptData soon after its directory disappears."""
+    import asyncio
+
+    running = asyncio.create_task(daemon)
+    while True:
+        done, _ = await asyncio.wait({running}, timeout=_CHECK_S)
+        if done:
+            return running.result()
+        await asyncio.to_thread(check_own_directory, str(file), uuid)  # In a thread, because the disk may be slow.

@@ -1,0 +1,560 @@
+"""Linux-specific operations, each with a portable fallback. No other module may use Linux-only interfaces.
+
+The fallback needs only POSIX and psutil. It is used on other systems, and on Linux with JOBRUNNER_PORTABLE=1.
+
+                                Linux               fallback
+    new Python process          fork                a fresh interpreter
+    exit on parent death        prctl               a watchdog process that reads a pipe from the parent
+    processes and their memory  /proc               psutil
+    container limits            cgroups             none
+
+Apple's system libraries can crash in a child that was forked after their first use. The fallback therefore forks only
+processes that `start_process` started and that have run no user code, like multiprocessing's "forkserver" method.
+"""
+
+import contextlib
+import errno
+import fcntl
+import io
+import math
+import os
+import signal
+import socket
+import stat
+import sys
+import time
+from collections.abc import Callable, Iterable
+from functools import cache, lru_cache, partial
+from itertools import takewhile
+from pathlib import Path
+from typing import Any
+
+from jobrunner.support.system.hash_seed import SEED_VARIABLE, environment_with_hash_seed
+
+LINUX = sys.platform == "linux" and os.environ.get("JOBRUNNER_PORTABLE", "") in ("", "0")
+if not LINUX:
+    try:
+        import psutil
+    except ImportError as error:
+        raise ImportError(
+            "on non-Linux systems or with JOBRUNNER_PORTABLE, jobrunner needs psutil: pip install psutil"
+        ) from error
+
+CAN_FORK_USER_CODE = LINUX
+CAN_WATCH_PIPE = LINUX  # True if a pipe's writer can detect that the reader has drained it.
+REMOTE_IO_ERROR = errno.EREMOTEIO if LINUX else errno.EREMOTE
+KERNEL_DIRECTORIES = ("/proc/", "/sys/") if LINUX else ()  # Their files describe processes and devices.
+MOUNTS = Path("/proc/self/mounts" if LINUX else os.devnull)  # The mount table, in fstab format. May be empty.
+
+_CGROUPS = Path("/sys/fs/cgroup")
+_OWN_CGROUPS = Path("/proc/self/cgroup")
+_CPUS = Path("/proc/cpuinfo" if LINUX else os.devnull)
+_PR_SET_PDEATHSIG = 1
+_PR_SET_CHILD_SUBREAPER = 36
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
+_HEAP_LARGEST_BYTES = 32 << 20  # The largest value that glibc allows.
+_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+_PIPE_BYTES = 1 << 20  # The most that Linux allows by default.
+_CHILD_POLL_S = 0.01
+
+_watchdogs: dict[int, int] = {}  # The watchdog pipe, by owning pid, since each fork needs its own.
+
+
+@cache
+def _libc() -> Any:
+    """Load libc. Call this before forking, since another thread may hold the loader's lock during the fork."""
+    import ctypes
+
+    return ctypes.CDLL(None, use_errno=True)
+
+
+# --- starting and terminating processes -------------------------------------------------------------------------------
+
+
+def start_process(main: Callable[[], None], *, close: Iterable[socket.socket] = (), may_fork: bool = True) -> int:
+    """Run `main` in a child and return its pid. `main` must not return, and must be picklable except for sockets.
+
+    The caller must close its copies of those sockets. The sockets in `close` are closed in the child. The child is a
+    fork if `may_fork` and `can_fork`, and otherwise a fresh interpreter. That has the hash seed of tasks, unless it
+    stands in for a fork of a process whose seed is known.
+    """
+    sys.stdout.flush()
+    sys.stderr.flush()
+    if not (may_fork and can_fork()):
+        inherits_seed = may_fork and os.environ.get(SEED_VARIABLE, "").isdecimal()
+        environment = os.environ if inherits_seed else environment_with_hash_seed()
+        # Ctrl-C would make a starting interpreter print a fatal error. `main` must unblock the signal.
+        return os.posix_spawn(sys.executable, _python_command(main), environment, setsigmask=[signal.SIGINT])
+    _libc()
+    pid = os.fork()
+    if pid == 0:
+        for sock in close:
+            sock.close()
+        main()
+    return pid
+
+
+def can_fork() -> bool:
+    """Return whether a fork of this process is safe. It would never get the locks that other threads hold.
+
+    The thread pools of NumPy and Arrow, and Arrow's allocator, reset themselves in a fork. The pools do not name their
+    threads. The runtimes of Rust libraries, gRPC and the AWS SDK do, and they do not survive a fork.
+    """
+    if not LINUX or len(sys._current_frames()) > 1:
+        return False
+    names = set()
+    for thread in os.listdir("/proc/self/task"):
+        with contextlib.suppress(OSError):  # The thread has just exited.
+            names.add(Path(f"/proc/self/task/{thread}/comm").read_bytes())
+    return len(names - {b"jemalloc_bg_thd\n"}) == 1
+
+
+def _python_command(main: Callable[[], None]) -> list[str]:
+    """Return the command that runs `main` in a fresh interpreter, and make the sockets in `main` inheritable."""
+    import pickle
+
+    def pass_socket(sock: socket.socket) -> tuple[Callable[[int], socket.socket], tuple[int]]:
+        sock.set_inheritable(True)
+        return _inherit_socket, (sock.fileno(),)
+
+    data = io.BytesIO()
+    pickler = pickle.Pickler(data)
+    pickler.dispatch_table = {socket.socket: pass_socket}
+    pickler.dump(main)
+    code = f"import sys; sys.path[:] = {list(map(str, sys.path))!a}; import pickle, {__name__}; "
+    return [sys.executable, "-P", "-c", f"{code}pickle.loads({data.getvalue()!r})()"]
+
+
+def _inherit_socket(fd: int) -> socket.socket:
+    os.set_inheritable(fd, False)
+    return socket.socket(fileno=fd)
+
+
+def parent_death_hook() -> Callable[[], None]:
+    """Return a hook that a child calls right after the fork, so that it is killed when this process dies.
+
+    The hook takes no locks and imports nothing, so it is safe as a subprocess's `preexec_fn`.
+    """
+    parent = os.getpid()
+    if LINUX:
+        arm = partial(_libc().prctl, _PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+    else:
+        arm = partial(_register, _watchdog())
+
+    def hook() -> None:
+        arm()
+        if os.getppid() != parent:  # The parent died before the call above.
+            os._exit(1)
+
+    return hook
+
+
+def _watchdog() -> int:
+    """Return the pipe to this process's watchdog, starting or restarting the watchdog if necessary.
+
+    The watchdog is a process, because a thread in the child would not survive exec or run while user code holds the
+    GIL.
+    """
+    import subprocess
+
+    if (pipe := _watchdogs.get(os.getpid())) is not None:
+        try:
+            os.write(pipe, b"\n")
+            return pipe
+        except BrokenPipeError:
+            os.close(_watchdogs.pop(os.getpid()))
+    reader, pipe = os.pipe()
+    detach = ["/bin/sh", "-c", 'exec 3<&0; "$@" <&3 &', "sh"]  # Detach it, because fork servers kill their children.
+    try:
+        null = subprocess.DEVNULL
+        subprocess.call([*detach, *_python_command(_watch)], stdin=reader, stdout=null, stderr=null, process_group=0)
+    except BaseException:
+        os.close(pipe)
+        raise
+    finally:
+        os.close(reader)
+    _watchdogs[os.getpid()] = pipe
+    return pipe
+
+
+def _register(pipe: int) -> None:
+    os.write(pipe, b"%d\n" % os.getpid())
+    os.close(pipe)
+
+
+def _watch() -> None:
+    """Read pids from stdin until EOF, which means that the parent died, then kill those processes."""
+    for number in (signal.SIGHUP, signal.SIGTERM):
+        signal.signal(number, signal.SIG_IGN)
+    watched: list[Any] = []
+    for line in filter(str.strip, sys.stdin):
+        watched = [process for process in watched if process.is_running()]
+        with contextlib.suppress(psutil.Error):
+            watched.append(psutil.Process(int(line)))
+    for process in watched:
+        if process.is_running():  # False if the pid was reused.
+            kill_group(process.pid)
+
+
+def kill_group(pid: int) -> None:
+    """Kill a child and its process group. The child must not have been reaped.
+
+    The fallback also kills descendants that left the group, because it cannot adopt them later.
+    """
+    others = []
+    if not LINUX:
+        others = descendants(pid)
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        os.killpg(pid, signal.SIGKILL)
+    for each in (pid, *others):  # The child may not have created its group yet.
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.kill(each, signal.SIGKILL)
+
+
+def adopt_orphans() -> None:
+    """Become the subreaper for orphaned descendants. A no-op in the fallback."""
+    if LINUX:
+        _libc().prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+
+
+def reap_child(pid: int = -1) -> tuple[int, int] | None:
+    """Reap the child `pid`, or any child, if it is dead, and kill the rest of its process group.
+
+    Return its pid and its exit status, which is negative for a signal. Raises ChildProcessError if there is no child.
+    """
+    status = None
+    if LINUX:  # Kill the group first: the pid cannot be reused until the child is reaped.
+        flags = os.WEXITED | os.WNOWAIT | os.WNOHANG
+        if pid == -1:
+            dead = os.waitid(os.P_ALL, 0, flags)
+        else:
+            dead = os.waitid(os.P_PID, pid, flags)
+        if dead is None:
+            return None
+        pid = dead.si_pid
+    else:
+        pid, status = os.waitpid(pid, os.WNOHANG)
+    if not pid:
+        return None
+    with contextlib.suppress(ProcessLookupError, PermissionError):  # macOS raises EPERM for a group of only zombies.
+        os.killpg(pid, signal.SIGKILL)
+    if status is None:
+        _, status = os.waitpid(pid, 0)
+    return pid, os.waitstatus_to_exitcode(status)
+
+
+def wait_for_child() -> None:
+    """Wait until a child may have exited, without reaping it."""
+    if not LINUX:
+        time.sleep(_CHILD_POLL_S)
+        return
+    with contextlib.suppress(ChildProcessError):
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOWAIT)
+
+
+def enlarge_pipe(fd: int) -> int:
+    """Raise a pipe's capacity if that is possible, and return the capacity that can be relied on."""
+    if LINUX:
+        with contextlib.suppress(OSError):  # The user's pipes have reached their memory limit.
+            return fcntl.fcntl(fd, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
+    return 1 << 12
+
+
+def open_pid(pid: int) -> int | None:
+    """Return a descriptor that becomes readable when `pid` exits, or None if that is unsupported."""
+    if LINUX and hasattr(os, "pidfd_open"):
+        with contextlib.suppress(OSError):
+            return os.pidfd_open(pid)
+    return None
+
+
+# --- inspecting processes ---------------------------------------------------------------------------------------------
+
+
+def _stat(pid: int | str) -> list[str]:
+    """Return the fields of /proc/PID/stat after the name. Raises OSError."""
+    return Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
+
+
+def process_alive(pid: int) -> bool:
+    """Return whether `pid` is running or stopped. A zombie, which is dead but not yet reaped, is not alive."""
+    if LINUX:
+        try:
+            return _stat(pid)[0] not in ("Z", "X")
+        except OSError as error:
+            if isinstance(error, FileNotFoundError) and os.path.exists("/proc/self/stat"):
+                return False
+    else:
+        with contextlib.suppress(psutil.Error):
+            return psutil.Process(pid).status() not in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD)
+    try:
+        os.kill(pid, 0)
+    except OSError as error:
+        return isinstance(error, PermissionError)
+    return True
+
+
+def process_started(pid: int) -> int:
+    """Return the start time of `pid` in system-specific units, or 0. With the pid, it identifies a process."""
+    if LINUX:
+        with contextlib.suppress(OSError, IndexError, ValueError):
+            return int(_stat(pid)[19])
+    else:
+        with contextlib.suppress(psutil.Error):
+            return int(psutil.Process(pid).create_time() * 1000)
+    return 0
+
+
+def children() -> list[int]:
+    """Return the pids of all unreaped children, including adopted ones, or an empty list if unavailable."""
+    if not LINUX:
+        return [child.pid for child in psutil.Process().children()]
+    try:
+        with open(f"/proc/self/task/{os.getpid()}/children", "rb", buffering=0) as file:
+            return [int(word) for word in file.read().split()]
+    except OSError:
+        return []
+
+
+def descendants(pid: int) -> list[int]:
+    """Return the pids of all descendants of a process. This scans the whole process table."""
+    table = _children_by_parent()
+    pids = list(table.pop(pid, ()))
+    for each in pids:
+        pids += table.pop(each, ())
+    return pids
+
+
+def group_alive(group: int) -> bool:
+    """Return whether a process group has a member that is not a zombie."""
+    try:
+        os.killpg(group, 0)
+    except ProcessLookupError:
+        return False
+    except PermissionError:  # macOS raises it for a group of only zombies.
+        pass
+    for pids in _children_by_parent().values():
+        for pid in pids:
+            with contextlib.suppress(OSError):
+                if os.getpgid(pid) == group and process_alive(pid):
+                    return True
+    return False
+
+
+def _children_by_parent() -> dict[int, list[int]]:
+    table: dict[int, list[int]] = {}
+    if LINUX:
+        for name in filter(str.isdigit, os.listdir("/proc")):
+            with contextlib.suppress(OSError):
+                parent = int(_stat(name)[1])
+                table.setdefault(parent, []).append(int(name))
+    else:
+        for pid in filter(None, psutil.pids()):  # On macOS, process 0 is its own parent.
+            with contextlib.suppress(psutil.Error):
+                table.setdefault(psutil.Process(pid).ppid(), []).append(pid)
+    return table
+
+
+@lru_cache(maxsize=1)
+def _children_by_parent_at(second: int) -> dict[int, list[int]]:
+    return _children_by_parent()
+
+
+def recent_children(pid: int) -> list[int]:
+    """Return the children of a process, cheaply enough for every tick. The fallback's result may be a second old."""
+    if not LINUX:
+        return _children_by_parent_at(int(time.monotonic())).get(pid, [])
+    pids: list[int] = []
+    with contextlib.suppress(OSError):
+        for thread in os.listdir(f"/proc/{pid}/task"):
+            with contextlib.suppress(OSError, ValueError):  # The thread has just exited.
+                with open(f"/proc/{pid}/task/{thread}/children", "rb") as file:
+                    pids += map(int, file.read().split())
+    return pids
+
+
+def thread_count() -> int:
+    """Count this process's threads, including native threads started by libraries."""
+    if LINUX:
+        return len(os.listdir("/proc/self/task"))
+    return int(psutil.Process().num_threads())
+
+
+def descriptor_end() -> int:
+    """Return a number above every open descriptor of this process."""
+    try:
+        return max(int(name) for name in os.listdir("/proc/self/fd" if LINUX else "/dev/fd")) + 1
+    except (OSError, ValueError):
+        return os.sysconf("SC_OPEN_MAX")
+
+
+def open_files() -> set[tuple[int, int]]:
+    """Return the descriptor and inode of each file, pipe and socket that this process has open."""
+    found = set()
+    for fd in range(3, descriptor_end()):
+        with contextlib.suppress(OSError):
+            status = os.fstat(fd)
+            if stat.S_IFMT(status.st_mode) in (stat.S_IFREG, stat.S_IFIFO, stat.S_IFSOCK):
+                found.add((fd, status.st_ino))
+    return found
+
+
+def initial_environment() -> dict[str, str]:
+    """Return the environment that this process was started with."""
+    if not LINUX:
+        return dict(psutil.Process().environ())
+    entries = os.fsdecode(Path("/proc/self/environ").read_bytes()).split("\0")
+    return {name: value for name, _, value in (entry.partition("=") for entry in entries if entry)}
+
+
+# --- memory -----------------------------------------------------------------------------------------------------------
+
+
+def private_bytes(pid: int) -> int:
+    """Return a process's resident memory excluding mapped files, or 0 if it has exited or the size is unknown.
+
+    The fallback includes mapped files, because macOS distinguishes them only for root.
+    """
+    if not LINUX:
+        with contextlib.suppress(psutil.Error):
+            return int(psutil.Process(pid).memory_info().rss)
+        return 0
+    try:
+        with open(f"/proc/{pid}/statm", "rb") as file:
+            _, resident, shared, *_ = file.read().split()
+    except (OSError, ValueError):
+        return 0
+    return max(0, int(resident) - int(shared)) * _PAGE_BYTES
+
+
+def keep_heap(free_bytes: int) -> None:
+    """Make glibc's malloc retain up to `free_bytes` of freed memory. Forked children inherit the setting."""
+    if LINUX and hasattr(_libc(), "mallopt"):
+        _libc().mallopt(_M_TRIM_THRESHOLD, free_bytes)
+        _libc().mallopt(_M_MMAP_THRESHOLD, _HEAP_LARGEST_BYTES)
+
+
+def trim_heap() -> None:
+    """Make glibc's malloc release freed memory to the operating system."""
+    if LINUX and hasattr(_libc(), "malloc_trim"):
+        _libc().malloc_trim(0)
+
+
+# --- the machine ------------------------------------------------------------------------------------------------------
+
+
+def pid_space() -> tuple[str, str]:
+    """Return the boot id and pid namespace, or empty strings. Processes that share both see each other's pids."""
+    if not LINUX:
+        return f"{socket.gethostname()}-{psutil.boot_time():.0f}", ""
+    try:
+        return Path("/proc/sys/kernel/random/boot_id").read_text().strip(), os.readlink("/proc/self/ns/pid")
+    except OSError:
+        return "", ""
+
+
+def cpu_count() -> int:
+    """Return the number of CPUs that this process may use: its affinity, or its cgroup's quota, rounded up."""
+    if not LINUX:
+        return os.cpu_count() or 1
+    counts = [len(os.sched_getaffinity(0))]
+    for group in _cgroups("cpu"):
+        for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
+            numbers = _limits(group, *names)
+            if len(numbers) == 2:
+                quota, period = numbers
+                counts.append(math.ceil(quota / period))
+    return min(counts)
+
+
+def is_zen_4() -> bool:
+    """Return whether the CPU is AMD's Zen 4, the only one of its family with AVX-512. False in the fallback."""
+    with contextlib.suppress(OSError), open(_CPUS, errors="replace") as file:
+        lines = takewhile(str.strip, file)  # The first CPU.
+        fields = {name.strip(): value.split() for name, _, value in (line.partition(":") for line in lines)}
+        is_family = (fields.get("vendor_id"), fields.get("cpu family")) == (["AuthenticAMD"], ["25"])
+        return is_family and "avx512f" in fields.get("flags", ())
+    return False
+
+
+def machine_bytes() -> int:
+    """Return the memory of the machine, or the limit of this process's cgroup if that is less."""
+    try:
+        if not LINUX:
+            return int(psutil.virtual_memory().total)
+        sizes = [os.sysconf("SC_PHYS_PAGES") * _PAGE_BYTES]
+    except (OSError, ValueError):
+        return 0
+    for group in _cgroups("memory"):
+        sizes += _limits(group, "memory.max") + _limits(group, "memory.limit_in_bytes")
+    return min(sizes)
+
+
+def _cgroups(controller: str) -> list[Path]:
+    """Return the directories of this process's cgroups (v1 and v2) and of their ancestors, whose limits apply too.
+
+    A container may see its own cgroup at the root, so some of the directories may not exist.
+    """
+    if not LINUX:
+        return []
+    groups = [_CGROUPS, _CGROUPS / controller]
+    with contextlib.suppress(OSError):
+        for line in _OWN_CGROUPS.read_text().splitlines():
+            _, controllers, path = line.split(":", 2)
+            if not controllers:  # Version 2 has a single hierarchy.
+                root = _CGROUPS
+            elif controller in controllers.split(","):
+                root = _CGROUPS / controller
+            else:
+                continue
+            own = Path(path.lstrip("/"))
+            groups += [root / one for one in (own, *own.parents)]
+    return list(dict.fromkeys(groups))
+
+
+def _limits(group: Path, *names: str) -> list[int]:
+    """Return the positive numbers in a cgroup's files. Without a limit, a file is missing or contains "max" or -1."""
+    try:
+        words = [word for name in names for word in (group / name).read_text().split()]
+    except OSError:
+        return []
+    return [int(word) for word in words if word.isdecimal() and int(word)]
+
+
+def uptime() -> float:
+    """Return seconds from a monotonic clock that includes time spent suspended.
+
+    On macOS, CLOCK_MONOTONIC does, but `time.monotonic` does not.
+    """
+    return time.clock_gettime(time.CLOCK_BOOTTIME if LINUX else time.CLOCK_MONOTONIC)
+
+
+# --- files and sockets ------------------------------------------------------------------------------------------------
+
+
+def sync_data(fd: int) -> None:
+    """Flush a file's data to disk."""
+    if LINUX:
+        os.fdatasync(fd)
+    elif hasattr(fcntl, "F_FULLFSYNC"):  # On macOS, fsync does not flush the drive's cache.
+        fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
+    else:
+        os.fsync(fd)
+
+
+def packet_socketpair(packet_bytes: int) -> tuple[socket.socket, socket.socket]:
+    """Return a socket pair that preserves message boundaries. In the fallback, readers never see EOF."""
+    if LINUX:
+        return socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    pair = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
+    for sock in pair:  # The buffer size limits the packet size, by default to 2 KiB on macOS.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * packet_bytes)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2 * packet_bytes)
+    return pair
+
+
+def limit_unacknowledged(sock: socket.socket, timeout_ms: int) -> None:
+    """Set the timeout for unacknowledged data on a TCP connection. A no-op in the fallback."""
+    if LINUX:
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, timeout_ms)

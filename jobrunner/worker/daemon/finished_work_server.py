@@ -1,0 +1,92 @@
+"""The HTTP handlers that serve a worker's finished work to `resume.stores.WorkerStore`.
+
+    GET /finished?directory=LINEAGE              the names in a lineage's directory, or of all lineages
+    GET /finished/LINEAGE?run=RUN&attempt=TOKEN  the record of one attempt; empty if there is none
+    GET /finished/LINEAGE/NAME[?start=0&length=N]
+    POST /finished/LINEAGE/delete
+
+The agent's server has already authenticated requests with the cluster token.
+"""
+
+import asyncio
+import os
+import re
+from collections.abc import Awaitable, Callable
+
+from aiohttp import web
+
+from jobrunner.engine.resume.records import JOURNAL, encode_records, find_task
+from jobrunner.engine.resume.retention import expire
+from jobrunner.engine.resume.stores import FILE, LINEAGE, ROUTE, DirectoryStore
+from jobrunner.support.settings.structs import ResumeSection
+
+_NUMBER = re.compile(r"[0-9]{1,18}")
+
+
+def finished_routes(root: str, limits: ResumeSection) -> list[web.RouteDef]:
+    """Return the routes for the store in the directory `root`."""
+    store = DirectoryStore(root)
+
+    def names(request: web.Request) -> web.StreamResponse:
+        if directory := request.query.get("directory"):
+            return web.json_response(store.names(_checked(directory, LINEAGE)))
+        expire(root, limits)
+        return web.json_response(store.names())
+
+    def record(request: web.Request) -> web.StreamResponse:
+        lineage = _lineage(request)
+        token = int(_checked(request.query.get("attempt"), _NUMBER))
+        for name in store.names(lineage):
+            is_of_run = name.startswith(f"{request.query.get('run')}.") and name.endswith(JOURNAL)
+            if is_of_run and (found := find_task(store.read(f"{lineage}/{name}"), token)):
+                return web.Response(body=encode_records(found))
+        return web.Response(body=b"")
+
+    def file(request: web.Request) -> web.StreamResponse:
+        name = f"{_lineage(request)}/{_checked(request.match_info['name'], FILE)}"
+        path = f"{root}/{name}"
+        if "length" in request.query:
+            start = int(_checked(request.query.get("start"), _NUMBER))
+            length = int(_checked(request.query["length"], _NUMBER))
+            return web.Response(body=store.read(name, start, min(length, os.path.getsize(path))))
+        os.stat(path)  # Raises the error here, where it becomes a status.
+        return web.FileResponse(path)
+
+    def delete(request: web.Request) -> web.StreamResponse:
+        store.delete(_lineage(request))
+        return web.Response()
+
+    return [
+        web.get(ROUTE, _in_thread(names)),
+        web.get(ROUTE + "/{lineage}", _in_thread(record)),
+        web.get(ROUTE + "/{lineage}/{name}", _in_thread(file)),
+        web.post(ROUTE + "/{lineage}/delete", _in_thread(delete)),
+    ]
+
+
+def _lineage(request: web.Request) -> str:
+    return _checked(request.match_info["lineage"], LINEAGE)
+
+
+def _checked(text: str | None, pattern: re.Pattern[str]) -> str:
+    if text is None or not pattern.fullmatch(text):
+        raise ValueError(text)
+    return text
+
+
+def _in_thread(
+    handle: Callable[[web.Request], web.StreamResponse],
+) -> Callable[[web.Request], Awaitable[web.StreamResponse]]:
+    """Run a handler in a thread, so that a slow disk does not delay heartbeats."""
+
+    async def respond(request: web.Request) -> web.StreamResponse:
+        try:
+            return await asyncio.to_thread(handle, request)
+        except ValueError:
+            return web.Response(status=400, text="invalid name or number\n")
+        except FileNotFoundError:
+            return web.Response(status=404)
+        except OSError as error:
+            return web.Response(status=500, text=f"{error.strerror}\n")
+
+    return respond

@@ -1,0 +1,155 @@
+"""Blocking calls into a background event loop: results, errors, interrupts and shutdown."""
+
+import asyncio
+import concurrent.futures
+import signal
+import threading
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from jobrunner.client.remote.cluster_connection import Calls, ClusterConnection
+from jobrunner.protocol.client import GetCluster
+from jobrunner.protocol.status import ClusterInfo
+from jobrunner.support.errors import Refused, Unavailable
+from jobrunner.support.settings.structs import LimitsSection
+from tests.support.fakes.cli import FakeMasters
+
+
+@pytest.fixture
+def remote() -> Iterator[ClusterConnection]:
+    async def connect() -> Calls:
+        raise Unavailable("there is no cluster here")
+
+    made = ClusterConnection(connect, LimitsSection())
+    yield made
+    made.close()
+
+
+def test_results_and_errors_return_to_calling_thread(remote: ClusterConnection) -> None:
+    """Threads that share a client must each get their own response."""
+    responses: list[int | str] = []
+
+    async def double(number: int) -> int:
+        await asyncio.sleep(0)
+        if number == 3:
+            raise Refused("three")
+        return 2 * number
+
+    def work(number: int) -> None:
+        for _ in range(50):
+            try:
+                responses.append(remote.run(double(number)))
+            except Refused as error:
+                responses.append(str(error))
+
+    threads = [threading.Thread(target=work, args=(number,)) for number in range(4)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(60)
+    assert sorted(responses, key=str) == sorted([0, 2, 4, "three"] * 50, key=str)
+
+
+def test_interrupt_cancels_pending_call(remote: ClusterConnection) -> None:
+    """Otherwise a lock requested before Ctrl-C could be granted and orphaned."""
+    cancelled = threading.Event()
+
+    async def wait_for_ever() -> None:
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
+        try:
+            await asyncio.Event().wait()
+        except asyncio.CancelledError:
+            cancelled.set()
+            raise
+
+    with pytest.raises(KeyboardInterrupt):
+        remote.run(wait_for_ever())
+    assert cancelled.wait(60)
+
+
+def test_interrupt_just_before_wait_is_not_lost(remote: ClusterConnection) -> None:
+    """Like a signal delivered to another thread, it does not wake the wait, so the call could hang forever."""
+
+    async def interrupt() -> None:
+        signal.pthread_kill(threading.get_ident(), signal.SIGINT)
+        await asyncio.Event().wait()
+
+    with pytest.raises(KeyboardInterrupt):
+        remote.run(interrupt())
+
+
+def test_interrupt_between_call_start_and_wait_cancels_call(
+    remote: ClusterConnection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise the masters would apply a request that has no caller."""
+    begun, cancelled = threading.Event(), threading.Event()
+
+    class Interrupted:
+        """A stand-in for the lock that is held while a call starts."""
+
+        def __enter__(self) -> None:
+            pass
+
+        def __exit__(self, *error: object) -> None:
+            assert begun.wait(60)
+            raise KeyboardInterrupt
+
+    async def wait_for_ever() -> None:
+        begun.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            cancelled.set()
+
+    with monkeypatch.context() as patched:
+        patched.setattr(remote, "_lock", Interrupted())
+        with pytest.raises(KeyboardInterrupt):
+            remote.run(wait_for_ever())
+    assert cancelled.wait(60)
+
+
+def test_waiting_for_unreachable_masters_logs_warning(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Otherwise `jobrunner jobs` would be silent for a minute when the cluster is down."""
+
+    class Slow(FakeMasters):
+        async def call(self, message: Any, *, deadline_s: float, timeout_s: float) -> Any:
+            while not caplog.messages:
+                await asyncio.sleep(0.001)
+            return await super().call(message, deadline_s=deadline_s, timeout_s=timeout_s)
+
+    async def connect() -> Calls:
+        return Slow()
+
+    monkeypatch.setattr("jobrunner.client.remote.cluster_connection._WARN_AFTER_S", 0.01)
+    remote = ClusterConnection(connect, LimitsSection())
+    remote.call(GetCluster(), ClusterInfo)
+    remote.close()
+    assert len(caplog.messages) == 1 and "60 s" in caplog.messages[0]
+
+
+def test_closing_client_aborts_pending_call(remote: ClusterConnection) -> None:
+    """Otherwise the calling thread, and with it the program, would hang forever."""
+    begun, ends = threading.Event(), list[str]()
+
+    async def wait_for_ever() -> None:
+        begun.set()
+        await asyncio.Event().wait()
+
+    def work() -> None:
+        try:
+            remote.run(wait_for_ever())
+        except concurrent.futures.CancelledError:
+            ends.append("cancelled")
+
+    thread = threading.Thread(target=work)
+    thread.start()
+    assert begun.wait(60)
+    remote.close()
+    thread.join(60)
+    assert ends == ["cancelled"]
+    with pytest.raises(Unavailable):
+        remote.run(wait_for_ever())

@@ -1,0 +1,74 @@
+"""What an incremental run refuses before it looks at a table, and how it compares files."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import jobrunner as jr
+from jobrunner.client.submission.incremental import with_new_files
+from jobrunner.client.submission.preparation import make_request
+from jobrunner.commit.lakehouse.loaded_files import FileVersion, LoadedFiles, encode_files, file_key
+from jobrunner.support.errors import SpecError
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.spec.plan_values import UNSIZED, InputFile
+
+APPEND = jr.Delta(mode="append")
+TWO_INPUTS = [jr.Input("a"), jr.Input("b", "csv")]
+
+
+@pytest.mark.parametrize(
+    ("of_job", "of_run", "message"),
+    [
+        ({"output_format": "parquet"}, {"input": "a"}, "an output that is not a table"),
+        ({"output_format": jr.Delta()}, {"input": "a"}, "the mode error, allowed: append"),
+        ({"output_format": jr.Delta(mode="overwrite_partitions")}, {"input": "a"}, "the mode overwrite_partitions"),
+        ({}, {"input": "a", "limit": 5}, "together with limit"),
+        ({}, {"input": "-"}, "found the pipe"),
+        ({}, {"items": [1]}, "found Items, allowed: a format of files"),
+        ({"input_format": "delta"}, {"input": "a"}, "found Delta, allowed: a format of files"),
+        ({"inputs": TWO_INPUTS}, {}, "several inputs of its own"),
+        ({}, {"input": "a", "incremental": False, "on_changed": "skip"}, "on_changed: given without incremental"),
+    ],
+)
+def test_run_is_refused(of_job: dict[str, Any], of_run: dict[str, Any], message: str, tmp_path: Path) -> None:
+    job = jr.Job(map=lambda row: [row], **{"output_format": APPEND, **of_job})
+    with pytest.raises(SpecError, match=message):
+        with_new_files(make_request(job, output=tmp_path, **{"incremental": True, **of_run}), Settings())
+
+
+@pytest.mark.parametrize(
+    "options", [{"incremental": "yes"}, {"on_changed": "skip"}, {"incremental": True, "on_changed": "reload"}]
+)
+def test_invalid_option_of_source_is_refused(options: dict[str, Any]) -> None:
+    with pytest.raises(SpecError, match=f"^{list(options)[-1]}: "):
+        jr.read_csv("a", **options)
+
+
+def test_given_input_keeps_options_of_source() -> None:
+    job = jr.read_text("a", incremental=True, on_changed="skip").to_job(APPEND)
+    (source,) = make_request(job, input="b", output="table").graph.sources
+    assert source.urls == ("b",) and source.incremental.on_changed == "skip"
+
+
+@pytest.mark.parametrize(
+    ("loaded", "now", "has_changed"),
+    [
+        ((1, 5, "a"), (1, 6, "a"), False),
+        ((1, 5, "a"), (1, 5, "b"), True),
+        ((1, 5, "a"), (2, 5, "a"), True),
+        ((1, 5, ""), (1, 4, ""), True),
+        ((1, 5, ""), (1, 6, "a"), True),
+        ((1, 5, ""), (UNSIZED, -1, ""), False),
+    ],
+)
+def test_etag_decides_before_time(loaded: tuple[int, int, str], now: tuple[int, int, str], has_changed: bool) -> None:
+    assert bool(FileVersion(*loaded).change_in(InputFile("url", *now))) == has_changed
+
+
+def test_record_has_no_secrets_and_tells_their_urls_apart() -> None:
+    urls = ["https://host/get?key=secret1", "https://host/get?key=secret2"]
+    new_files = encode_files([InputFile(url, 1, 1) for url in urls * 2], base=None)
+    (block,) = LoadedFiles(1, new_files.blocks)
+    assert list(block) == list(map(file_key, urls)) and new_files.count == 2
+    assert "secret" not in str(block)

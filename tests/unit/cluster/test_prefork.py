@@ -1,0 +1,86 @@
+"""Tests for the early start of a fork server, and for what a whole embedded run imports."""
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from jobrunner.cluster import prefork as module
+from jobrunner.cluster.prefork import head_start, take_fork_server
+from jobrunner.worker.process.forkserver import ForkServerHandle, start_fork_server
+
+JOB = """
+import gc
+from jobrunner import Job
+
+job = Job(map=lambda line: [(line, gc.isenabled())])
+"""
+
+
+@pytest.fixture
+def started(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """The pids of the fork servers that are started."""
+    pids = []
+
+    def start(*, one_job: bool, may_fork: bool) -> ForkServerHandle:
+        fork_server = start_fork_server(one_job=one_job)
+        pids.append(fork_server.pid)
+        return fork_server
+
+    monkeypatch.setattr(module, "start_fork_server", start)
+    return pids
+
+
+def is_gone(pid: int) -> bool:
+    try:
+        os.waitpid(pid, os.WNOHANG)
+    except ChildProcessError:
+        return True
+    return False
+
+
+def test_fork_server_that_no_run_takes_is_not_left_behind(started: list[int]) -> None:
+    with pytest.raises(KeyError), head_start(forks_tasks=False), head_start(forks_tasks=False):
+        raise KeyError
+    (pid,) = started
+    assert is_gone(pid)
+
+
+@pytest.mark.parametrize("forks_tasks", [False, True])
+def test_run_takes_only_a_fork_server_with_the_right_hash_seed(started: list[int], forks_tasks: bool) -> None:
+    with head_start(forks_tasks=False):
+        taken = take_fork_server(forks_tasks=forks_tasks)
+    assert taken.pid == started[-1] and not is_gone(taken.pid)
+    assert len(started) == 1 + forks_tasks and all(map(is_gone, started[:-1]))
+    taken.close()
+    assert os.waitpid(taken.pid, 0) == (taken.pid, 0)
+
+
+def test_interrupt_of_a_starting_fork_server_is_silent(capfd: pytest.CaptureFixture[str]) -> None:
+    """Ctrl-C reaches it until it has its own process group, which is while a dataset is planned."""
+    fork_server = start_fork_server(one_job=True)
+    status = Path(f"/proc/{fork_server.pid}/status")
+    with contextlib.suppress(OSError):  # Wait until Python would raise KeyboardInterrupt.
+        while not int(status.read_text().partition("SigCgt:")[2].split()[0], 16):
+            os.sched_yield()
+    os.kill(fork_server.pid, signal.SIGINT)
+    fork_server.close()
+    os.waitpid(fork_server.pid, 0)
+    assert capfd.readouterr().err == ""
+
+
+@pytest.mark.long
+def test_small_run_imports_no_aiohttp_and_its_tasks_collect_garbage(tmp_path: Path) -> None:
+    """The import would take a quarter of the run's time. Standard input is a large blob, which masters copy."""
+    (tmp_path / "job.py").write_text(JOB)
+    (tmp_path / "aiohttp.py").write_text(f"open({str(tmp_path / 'imported')!r}, 'w')")
+    path = os.pathsep.join([str(tmp_path), str(Path(module.__file__).parents[2])])
+    command = [sys.executable, "-m", "jobrunner", "run", "job.py", "-"]
+    environment = {**os.environ, "PYTHONPATH": path}
+    result = subprocess.run(command, input=b"a\n", cwd=tmp_path, env=environment, stdout=subprocess.PIPE, check=True)
+    assert result.stdout == b"a\ttrue\n"
+    assert not (tmp_path / "imported").exists()

@@ -1,0 +1,202 @@
+"""The columns and types of CSV input."""
+
+import gzip
+import io
+import zipfile
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pytest
+
+from jobrunner import Csv
+from jobrunner.data.formats.inputs import BadRecord, ReadContext, ignore_record
+from jobrunner.data.formats.registry import describe_format, load_format
+from jobrunner.data.formats.textual import csv_schema
+from jobrunner.data.storage.filesystem import stat_input
+from jobrunner.support.errors import BadInput, SpecError
+from tests.support.formats.format_io import read_file
+
+
+def write(path: Path, data: str | bytes) -> Path:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_bytes(data.encode() if isinstance(data, str) else data)
+    return path
+
+
+def zipped(**members: str) -> bytes:
+    data = io.BytesIO()
+    with zipfile.ZipFile(data, "w", zipfile.ZIP_DEFLATED) as archive:
+        for name, text in members.items():
+            archive.writestr(name, text)
+    return data.getvalue()
+
+
+def schema_of(format: Csv, *paths: Path) -> Any:
+    return format.table_schema([stat_input(str(path)) for path in paths], ReadContext())
+
+
+def both_ways(format: Csv, path: Path, **context: Any) -> list[dict[str, Any]]:
+    """Read a file as rows and as batches, with the format that a worker would get."""
+    format = load_format(describe_format(format))
+    rows = read_file(format, path, **context)
+    batches = read_file(format, path, batches=True, **context)
+    assert [row for batch in batches for row in batch.to_pylist()] == rows
+    return rows
+
+
+def typed(format: Csv, path: Path, **context: Any) -> list[dict[str, Any]]:
+    return both_ways(format.with_columns(schema_of(format, path)), path, **context)
+
+
+@pytest.fixture
+def small_sample(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(csv_schema, "SAMPLE_BYTES", 800)
+    monkeypatch.setattr(csv_schema, "SAMPLE_BLOCK_BYTES", 100)
+    monkeypatch.setattr("jobrunner.data.formats.textual.lines.HEAD_BYTES", 100)
+
+
+@pytest.mark.parametrize("escape", ["", "\\"])  # Python parses text with escapes, and Arrow the rest.
+def test_inferred_types_and_nulls(tmp_path: Path, escape: str) -> None:
+    text = 'n,x,ok,day,at,zip,s\n1,1,true,2026-01-02,2026-01-02T03:00:00Z,007,\\\\\n,"2.5",NA,,NA,NA,\n'
+    first, second = typed(Csv(null_values=["NA"], escape=escape), write(tmp_path / "a.csv", text))
+    assert list(first.values())[:6] == [1, 1.0, True, date(2026, 1, 2), datetime(2026, 1, 2, 3, tzinfo=UTC), "007"]
+    assert second == {"n": None, "x": 2.5, "ok": None, "day": None, "at": None, "zip": None, "s": ""}
+
+
+def test_text_without_inference(tmp_path: Path) -> None:
+    path = write(tmp_path / "a.csv", "a,b\n1,2\n,\n")
+    assert typed(Csv(infer_types=False, types={"b": "int8"}), path) == [{"a": "1", "b": 2}, {"a": "", "b": None}]
+    assert both_ways(Csv(), path) == [{"a": "1", "b": "2"}, {"a": "", "b": ""}]
+    assert both_ways(Csv(null_values=["", "2"]), path) == [{"a": "1", "b": None}, {"a": None, "b": None}]
+    with pytest.raises(SpecError, match="only for read_csv"):
+        read_file(Csv(infer_types=True), path)
+
+
+def test_any_type_can_be_declared(tmp_path: Path) -> None:
+    path = write(tmp_path / "day=2026-01-02" / "rate=0.1" / "a.csv", "price,id\n1.5,007\n")
+    format = Csv(types={"price": pa.decimal128(5, 2), "id": pa.int16(), "day": "date32", "rate": pa.decimal128(2, 1)})
+    assert schema_of(format, path) == pa.schema([("price", pa.decimal128(5, 2)), ("id", pa.int16())])
+    assert both_ways(format, path) == [
+        {"day": date(2026, 1, 2), "rate": Decimal("0.1"), "price": Decimal("1.50"), "id": 7}
+    ]
+    for wrong in ("number", int):
+        with pytest.raises(SpecError, match="of column 'a', allowed: a pyarrow type"):
+            Csv(types={"a": wrong})
+
+
+def test_files_are_united_by_name(tmp_path: Path) -> None:
+    texts = ["a,b\n1,1\n", "", "c,b\n", "c,a\nx,1.5\n"]
+    paths = [write(tmp_path / f"{number}.csv", text) for number, text in enumerate(texts)]
+    assert schema_of(Csv(), *paths) == pa.schema([("a", "float64"), ("b", "int64"), ("c", "string")])
+    assert schema_of(Csv(columns=["c", "b"]), *paths).names == ["c", "b"]
+    assert schema_of(Csv(), paths[1]) is None
+
+
+@pytest.mark.usefixtures("small_sample")
+def test_column_of_one_among_many_files_is_found_and_typed(tmp_path: Path) -> None:
+    paths = [write(tmp_path / f"{number}.csv", "a\n" + "1\n" * 20) for number in range(70)]
+    write(paths[1], "a,b\n1,2\n")
+    assert schema_of(Csv(), *paths) == pa.schema([("a", "int64"), ("b", "int64")])
+
+
+@pytest.mark.usefixtures("small_sample")
+def test_sample_includes_end_of_file_unless_rows_span_lines(tmp_path: Path) -> None:
+    path = write(tmp_path / "a.csv", "a,b\n" + "1,x\n" * 5_000 + "1.5,x\n")
+    assert schema_of(Csv(), path).field("a").type == pa.float64()
+    write(path, "a,b\n" + '1,"x\nx,x\nx,x"\n' * 5_000)
+    assert schema_of(Csv(), path).field("a").type == pa.int64()
+
+
+@pytest.mark.parametrize(
+    ("value", "advice"),
+    [("1.5", "types={'a': 'float64'}"), ("007", "types={'a': 'string'}"), ("NA", "null_values=['NA']")],
+)
+@pytest.mark.parametrize("context", [{}, {"batches": True, "split_bytes": 9}, {"skip_record": ignore_record}])
+def test_later_misfit_fails_with_place_and_fix(tmp_path: Path, value: str, advice: str, context: Any) -> None:
+    path = write(tmp_path / "a.csv", f"b,a\nx,1\n\nx,2\nx,3\nx,{value}\n")
+    with pytest.raises(BadInput) as caught:
+        read_file(Csv().with_columns(pa.schema([("a", "int64")])), path, **context)
+    assert not isinstance(caught.value, BadRecord)
+    assert f"{path}, line 6, column 'a': {value!r} does not fit int64" in str(caught.value)
+    assert advice in str(caught.value)
+
+
+def test_column_that_is_text_because_of_na_is_reported_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    path = write(tmp_path / "a.csv", "n,country\n1,NO\nNA,NA\n")
+    assert schema_of(Csv(null_values=["NA"]), path).field("n").type == pa.int64()
+    assert schema_of(Csv(types={"n": "string"}), path) == schema_of(Csv(), path) == schema_of(Csv(), path)
+    (message,) = caplog.messages
+    assert "columns text: n;" in message
+    assert "null_values=['NA']" in message
+    assert message.endswith("--format csv:null_values=NA")
+
+
+def test_only_scanned_columns_are_converted(tmp_path: Path) -> None:
+    path = write(tmp_path / "a.csv", "a,b\n1,x\n2,3\n")
+    format = Csv(types={"b": "int64"})
+    only_a = format.with_columns(pa.schema([("a", "int64"), ("absent", "int64")]))
+    assert both_ways(only_a, path) == [{"a": 1}, {"a": 2}]
+    assert both_ways(format.with_columns(pa.schema([])), path) == [{}, {}]
+    assert [row["a"] for row in both_ways(only_a, path, skip_record=ignore_record)] == [2]
+
+
+def test_columns_select_and_names_name(tmp_path: Path) -> None:
+    path = write(tmp_path / "shop=1" / "a.csv", "user,country,age\nann,no,5\n")
+    (row,) = both_ways(Csv(columns=["country", "user"]), path)
+    assert list(row.items()) == [("country", "no"), ("user", "ann")]
+    assert both_ways(Csv(columns=["shop"]), path) == [{"shop": "1"}]
+    assert both_ways(Csv(names=["u", "c", "a"], columns=["a"], header=True), path) == [{"a": "5"}]
+    for check in (schema_of, read_file):
+        with pytest.raises(SpecError, match=r"found columns 'u', allowed: .*names= gives names"):
+            check(Csv(columns=["u"]), path)
+        with pytest.raises(SpecError, match="for files without a header"):
+            check(Csv(names=["country", "user", "age"]), path)
+
+
+@pytest.mark.parametrize(
+    ("name", "data"),
+    [
+        ("a.tsv", b"a\tb\n1\tx,y\n"),
+        ("a.TSV.gz", gzip.compress(b"a\tb\n1\tx,y\n", mtime=0)),
+        ("a.csv", 'a,b\n1,"x,y"\n'.encode("utf-16")),
+        ("a.csv.zip", zipped(**{"d/": "", "d/a.csv": 'a,b\n1,"x,y"\n', "__MACOSX/d/._a.csv": "\0"})),
+    ],
+    ids=["tsv", "gzip", "utf-16", "zip"],
+)
+def test_tabs_and_compression(tmp_path: Path, name: str, data: bytes) -> None:
+    path = write(tmp_path / name, data)
+    assert typed(Csv(), path, split_bytes=4) == [{"a": 1, "b": "x,y"}]
+
+
+def test_delimiter_overrides_extension(tmp_path: Path) -> None:
+    assert both_ways(Csv(delimiter=","), write(tmp_path / "a.tsv", "a,b\n1,\t\n")) == [{"a": "1", "b": "\t"}]
+
+
+@pytest.mark.parametrize(
+    ("data", "why"),
+    [
+        (zipped(a="a\n", b="b\n"), "holds 2 files"),
+        (zipped(a="a\n")[:-5], "not a zip"),
+        (zipped(a="PAR1\x15"), "Parquet"),
+    ],
+    ids=["two", "truncated", "binary"],
+)
+def test_other_zip_archives_are_refused(tmp_path: Path, data: bytes, why: str) -> None:
+    with pytest.raises(SpecError, match=why):
+        schema_of(Csv(), write(tmp_path / "a.zip", data))
+
+
+def test_size_of_small_file_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    path = write(tmp_path / "a.csv.gz", gzip.compress(b"a,b\r" + b"1,\xe9\xe9\xe9\xe9\xe9\xe9\r" * 1_000))
+    files = [stat_input(str(path))]
+    format = Csv(encoding="latin-1")
+    schema = schema_of(format, path)
+    (batch,) = read_file(format.with_columns(schema), path, batches=True)
+    rows, size = format.table_size(files, schema, ReadContext())
+    assert len(batch) <= rows < 1_010
+    assert batch.nbytes <= size < 3 * batch.nbytes
+    monkeypatch.setattr("jobrunner.data.formats.textual.sizes.TEXT_BYTES_MAX", 1_000)
+    assert format.table_size(files, schema, ReadContext()) is None

@@ -1,0 +1,66 @@
+"""The bulk conversions of the record readers agree with conversions of one record at a time."""
+
+import io
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pytest
+
+from jobrunner import Csv, JsonLines, Text
+from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, ReadContext, dicts_of, open_range, read_whole
+from jobrunner.data.formats.textual.lines import LIST_BYTES
+from jobrunner.data.storage.filesystem import stat_input
+from jobrunner.support.encoding.arrow import NoPythonValue, python_values
+from jobrunner.support.errors import BadInput
+
+
+def read(path: Path, format: FileInputFormat, data: bytes) -> list[Any]:
+    path.write_bytes(data)
+    return list(read_whole(format, io.BytesIO(data), stat_input(str(path)), path.name))
+
+
+@pytest.mark.parametrize("names", [["a"], ["", "rows", "v0", "'}\n\0\\", "\udcff"], list(map(str, range(300)))])
+def test_any_column_names_become_keys(names: list[str]) -> None:
+    rows = [range(len(names)), range(1, len(names) + 1)]
+    assert dicts_of(names, list(zip(*rows, strict=True))) == [dict(zip(names, row, strict=True)) for row in rows]
+
+
+@pytest.mark.parametrize("bad", [b"{} {}\n", b'{"a":\n{}}\n{}{}\n', b'{"a":{}\n}\n{}{}\n', b'{"a":"}\n{"}{}\n'])
+def test_json_values_that_span_or_share_lines_are_rejected(tmp_path: Path, bad: bytes) -> None:
+    with pytest.raises(BadInput, match="the line at byte 4: "):
+        read(tmp_path / "in", JsonLines(), b"{}\r\n" + bad)
+
+
+def test_short_csv_row_is_not_completed_by_long_row(tmp_path: Path) -> None:
+    with pytest.raises(BadInput, match="the line at byte 4: 1 fields, expected 2"):
+        read(tmp_path / "in", Csv(), b"a,b\n1\n2,3,4\n")
+
+
+@pytest.mark.parametrize("format", [Text(), JsonLines(), Csv(names=("a", "b"))])
+def test_positions_are_exact_in_every_list(tmp_path: Path, format: FileInputFormat) -> None:
+    line = f"[0,{'1' * 990}]\n"
+    count = 3 * LIST_BYTES // len(line)
+    (tmp_path / "in").write_text(line * count)
+    file = stat_input(str(tmp_path / "in"))
+    reader = open_range(format, ByteRange(file, 0, file.bytes, ReadContext()))
+    lists = [[reader.position(number).offset for number in range(len(records))] for records in reader]
+    assert len(lists) > 1
+    assert [offset for offsets in lists for offset in offsets] == list(range(0, file.bytes, len(line)))
+
+
+@pytest.mark.parametrize("zone", [None, "UTC", "-03:30", "Europe/Berlin"])
+@pytest.mark.parametrize(("unit", "per_second"), [("s", 1), ("ms", 1_000), ("us", 1_000_000)])
+def test_timestamps_equal_those_of_pyarrow(unit: str, per_second: int, zone: str | None) -> None:
+    seconds = [0, -62_135_500_000, 253_402_200_000, 1_729_989_000, 1_729_992_600]  # The last two: 02:30 in Berlin.
+    column = pa.array([7, None, *(second * per_second - 1 for second in seconds)], pa.timestamp(unit, zone))
+    for some in (column, column[2:], column[1:2], pa.chunked_array([column[:3], column[3:]])):
+        assert repr(python_values(some)) == repr(some.to_pylist())
+
+
+def test_dates_outside_python_range_are_rejected() -> None:
+    column = pa.array([-719_162, None, 2_932_896], pa.date32())
+    assert python_values(column) == column.to_pylist()
+    for number, kind in [(-719_163, pa.date32()), (2_932_897, pa.date32()), (-(1 << 63), pa.timestamp("us"))]:
+        with pytest.raises(NoPythonValue):
+            python_values(pa.array([0, number], kind))

@@ -1,0 +1,41 @@
+"""Only environment variables that the program has set, and that a function reads by name, are shipped."""
+
+import os
+
+import pytest
+
+from jobrunner.engine.shipping.loading.process_settings import apply_settings, read_variables
+from jobrunner.support.system import portability
+
+NAME = "BY_GLOBAL"
+
+
+@pytest.fixture(autouse=True)
+def environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("TZ", raising=False)
+    for name in ("BY_KEY", "BY_GET", NAME, "PASSWORD"):
+        monkeypatch.setenv(name, "set")
+
+
+def test_only_names_in_lookups_are_shipped(caplog: pytest.LogCaptureFixture) -> None:
+    def read(row):
+        return os.environ["BY_KEY"], os.environ.get("BY_GET"), os.getenv(NAME), os.getenv("HOME"), row["PASSWORD"]
+
+    assert read_variables([read]) == {b"BY_GET": b"set", b"BY_GLOBAL": b"set", b"BY_KEY": b"set"}
+    assert not caplog.messages
+
+
+def test_computed_name_triggers_warning(caplog: pytest.LogCaptureFixture) -> None:
+    assert read_variables([lambda name: os.getenv(name)]) == {}  # noqa: PLW0108 - the lookup must be in this function
+    assert "not sent to workers" in caplog.text and "BY_GET" in caplog.text
+
+
+def test_nothing_is_shipped_if_the_initial_environment_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(portability, "initial_environment", dict)
+    assert read_variables([lambda: os.getenv("PASSWORD")]) == {}
+
+
+def test_missing_locale_triggers_warning(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setattr("jobrunner.engine.shipping.loading.importing.import_warnings", set())
+    apply_settings({"locale": {"LC_TIME": "xx_XX.UTF-8"}})
+    assert "locale xx_XX.UTF-8 is not installed" in capsys.readouterr().err

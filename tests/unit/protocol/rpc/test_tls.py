@@ -1,0 +1,99 @@
+"""Tests for mutual TLS with the cluster's own CA."""
+
+from pathlib import Path
+
+import msgspec
+import pytest
+from cryptography import x509
+
+from jobrunner.cluster.certificates import make_certificates
+from jobrunner.cluster.directory import create_cluster_dir
+from jobrunner.protocol.rpc.dialer import Session, fetch
+from jobrunner.protocol.rpc.tls import Certificates, certificates_of
+from jobrunner.support.errors import SpecError, Unavailable
+from jobrunner.support.settings.structs import ClusterSection, Settings
+from tests.support.fakes.rpc import SETTINGS, TOKEN, EchoRequest, EchoResponse, Recorder, dial, outcome, run, serving
+
+
+def settings_with(made: Certificates) -> Settings:
+    cluster = ClusterSection(tls_ca=made.ca, tls_cert=made.cert, tls_key=made.key)
+    return msgspec.structs.replace(SETTINGS, cluster=cluster)
+
+
+@pytest.mark.parametrize("loop", ["uvloop", "asyncio"])
+def test_cluster_processes_communicate_over_tls(tmp_path: Path, loop: str) -> None:
+    settings = settings_with(make_certificates(tmp_path))
+
+    async def main() -> None:
+        async with serving(Recorder(), settings=settings) as server:
+            link = await dial(server.address, settings=settings)
+            assert await link.call(EchoRequest("hello", b"x" * 50_000), timeout_s=60) == EchoResponse(
+                "HELLO", b"x" * 50_000
+            )
+            session = Session(TOKEN, certificates_of(settings.cluster))
+            assert (
+                type(await outcome(fetch(session, server.address, "/none", bytes_max=9, timeout_s=60)))
+                is not Unavailable
+            )
+            async with session.client.get(session.url(server.address, "/none")) as response:
+                assert response.status == 404
+            await session.close()
+            await link.close()
+            await (await dial(server.address.replace("127.0.0.1", "localhost"), settings=settings)).close()
+
+    run(main, loop=loop)
+
+
+def test_foreign_or_missing_certificate_is_rejected(tmp_path: Path) -> None:
+    """Neither a leaked token nor a hijacked address is enough to join the cluster."""
+    ours = settings_with(make_certificates(tmp_path / "ours"))
+    theirs = settings_with(make_certificates(tmp_path / "theirs"))
+
+    async def main() -> None:
+        async with serving(Recorder(), settings=ours) as server:
+            for settings in (theirs, SETTINGS):
+                assert isinstance(await outcome(dial(server.address, settings=settings, timeout_s=2)), Unavailable)
+        async with serving(Recorder()) as plain:
+            assert isinstance(await outcome(dial(plain.address, settings=ours, timeout_s=2)), Unavailable)
+
+    run(main)
+
+
+def test_error_names_invalid_tls_file(tmp_path: Path) -> None:
+    made = make_certificates(tmp_path)
+    with pytest.raises(SpecError, match="already"):
+        make_certificates(tmp_path)
+    with pytest.raises(SpecError, match="all three"):
+        certificates_of(ClusterSection(tls_ca=made.ca))
+    assert certificates_of(ClusterSection()) is None
+    for wrong, word in (
+        (Certificates("none.pem", made.cert, made.key), "none.pem"),
+        (Certificates(made.key, made.cert, made.key), "tls_ca"),
+        (Certificates(made.ca, made.cert, str(tmp_path / "ca.key")), "certificate and its key"),
+    ):
+        with pytest.raises(SpecError, match=word):
+            new_session_of(wrong)
+
+
+def new_session_of(certificates: Certificates) -> None:
+    from jobrunner.protocol.rpc.tls import client_context
+
+    client_context(certificates)
+
+
+def test_public_address_requires_tls(tmp_path: Path) -> None:
+    """Otherwise the token would cross the network in plain text."""
+    with pytest.raises(SpecError, match="certificates"):
+        create_cluster_dir(tmp_path / "c", Settings(), workers=0, slots=1, addresses=["far.example:7100"])
+    made = make_certificates(tmp_path / "tls")
+    found = create_cluster_dir(
+        tmp_path / "d", settings_with(made), workers=0, slots=1, addresses=["a.example:7100", "b.example:7100"]
+    )
+    assert [daemon.address for daemon in found.file.masters] == ["a.example:7100", "b.example:7100"]
+
+
+def test_certificate_has_name_for_host_name_verification(tmp_path: Path) -> None:
+    """Prometheus verifies the name when it scrapes metrics over TLS."""
+    certificate = x509.load_pem_x509_certificate(Path(make_certificates(tmp_path).cert).read_bytes())
+    names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    assert names.get_values_for_type(x509.DNSName) == ["jobrunner"]
