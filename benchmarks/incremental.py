@@ -23,7 +23,7 @@ from jobrunner.client.submission.incremental import with_new_files
 from jobrunner.client.submission.preparation import make_request
 from jobrunner.commit.lakehouse.loaded_files import LOADED, encode_files, tidy_record, write_segment
 from jobrunner.data.formats.lakehouse.formats import load_snapshot
-from jobrunner.data.formats.lakehouse.table import Change, Mark
+from jobrunner.data.formats.lakehouse.table import JobMark, TableChange
 from jobrunner.data.storage.listing import list_inputs
 from jobrunner.support.ids import job_id_from_number
 from jobrunner.support.settings.structs import Settings
@@ -54,7 +54,7 @@ def _record(table: str, loads: Sequence[Sequence[InputFile]]) -> None:
         before = _segment_sizes(table)
         versions = write_segment(table, snapshot, job, encode_files(files, base=None), replaces=False)
         written.append(sum(size for path, size in _segment_sizes(table).items() if path not in before))
-        snapshot.commit(Mark(job, "committed", uuid4()), Change("append", [], versions=versions))
+        snapshot.commit(JobMark(job, "committed", uuid4()), TableChange("append", [], versions=versions))
         tidy_record(address, job)
     sizes = _segment_sizes(table)
     print(f"record   {sum(sizes.values()):,} bytes in {len(sizes)} segments")

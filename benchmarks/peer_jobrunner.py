@@ -25,9 +25,9 @@ from jobrunner.protocol.locks import (
     AnyOperation,
     AnyOutcome,
     AwaitGrant,
-    ClientOpened,
-    Granted,
+    LockGrant,
     OpenClient,
+    OpenClientResponse,
     OperationRequest,
     OperationResponse,
     Put,
@@ -204,7 +204,7 @@ class _Session:
 
     async def open(self, name: str) -> None:
         opened = await self._masters.call(OpenClient(name, "benchmark", _TTL_MS))
-        assert isinstance(opened, ClientOpened)
+        assert isinstance(opened, OpenClientResponse)
         self._client = opened.client
 
     async def ask(self, operation: AnyOperation) -> AnyOutcome:
@@ -220,7 +220,7 @@ class _Session:
         """Wait until the lock is held and return the ticket."""
         outcome = await self.ask(Acquire(name, False, True, 1_000))
         ticket = self.sequence
-        while not isinstance(outcome, Granted):
+        while not isinstance(outcome, LockGrant):
             answer = await self._masters.call(AwaitGrant(self._client, name, ticket, 5_000))
             assert isinstance(answer, OperationResponse)
             outcome = answer.outcome

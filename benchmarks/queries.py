@@ -15,7 +15,7 @@ from typing import cast
 import msgspec
 
 from jobrunner.master.leader.controller import Controller, LeaderLimits
-from jobrunner.master.service.handlers import Master, Requests
+from jobrunner.master.service.handlers import Master, RequestDispatcher
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import SnapshotEncoder, decode_state
 from jobrunner.master.views import jobs
@@ -59,7 +59,7 @@ def questions(tasks: int) -> dict[str, msgspec.Struct]:
     }
 
 
-async def ask(requests: Requests, asked: dict[str, msgspec.Struct], rounds: int) -> None:
+async def ask(requests: RequestDispatcher, asked: dict[str, msgspec.Struct], rounds: int) -> None:
     for name, question in asked.items():
         times, size = [], 0
         for _ in range(rounds):
@@ -78,7 +78,7 @@ def main() -> None:
     options = parser.parse_args()
     state = large_state(options.tasks, options.workers, options.jobs)
     print(f"{resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024:.0f} MiB of memory at most")
-    requests = Requests(cast("Master", LeaderOfState(state)))
+    requests = RequestDispatcher(cast("Master", LeaderOfState(state)))
     print("| query | CPU time | size |\n|---|---|---|")
     asyncio.run(ask(requests, questions(options.tasks), options.rounds))
     for name, call in {

@@ -47,11 +47,11 @@ from jobrunner.master.views.jobs import job_status
 from jobrunner.protocol.client import StageSpec, SubmitJob
 from jobrunner.protocol.values import HostInfo, OutputFile, TaskKind
 from jobrunner.protocol.worker import (
-    CommitTaskDone,
+    CommitTaskResult,
     HeldAttempt,
     Instruct,
-    MapDone,
-    OutputDone,
+    MapResult,
+    OutputResult,
     Report,
     Start,
     WorkerHeartbeat,
@@ -203,15 +203,15 @@ class Cluster:
         return sum(job.stages[StageName("map")].done for job in self.state.jobs.values())
 
 
-def _end_of(start: Start, *, map_only: bool) -> "MapDone | OutputDone | CommitTaskDone":
+def _end_of(start: Start, *, map_only: bool) -> "MapResult | OutputResult | CommitTaskResult":
     counters = {"input.records": 1000, "input.bytes": 100_000}
     if start.kind is TaskKind.REDUCE or (start.kind is TaskKind.MAP and map_only):
         name = f"part-{start.attempt.partition:05}.txt"
         file = OutputFile("main", name, 1000, 100_000, f"crc32:{start.token:08x}")
-        return OutputDone(start.attempt, start.token, [file], 0, counters)
+        return OutputResult(start.attempt, start.token, [file], 0, counters)
     if start.kind is TaskKind.MAP:
-        return MapDone(start.attempt, start.token, 0, 0, 1000, counters)
-    return CommitTaskDone(start.attempt, start.token, "done")
+        return MapResult(start.attempt, start.token, 0, 0, 1000, counters)
+    return CommitTaskResult(start.attempt, start.token, "done")
 
 
 def resident_mib() -> float:

@@ -38,7 +38,7 @@ from jobrunner.support.errors import JobrunnerError
 from jobrunner.support.ids import job_id_from_number
 from jobrunner.support.settings.structs import Settings
 from jobrunner.worker.core import actions
-from jobrunner.worker.core.attempts import Attempts
+from jobrunner.worker.core.attempts import AttemptTable
 from jobrunner.worker.core.slots import PrefetchPolicy
 from jobrunner.worker.daemon import artifact_cache
 from jobrunner.worker.daemon.master_session import MasterSession
@@ -155,7 +155,7 @@ def digest_of(partition: int) -> int:
     return random.Random(partition).getrandbits(64)
 
 
-class ClockedAttempts(Attempts):
+class ClockedAttempts(AttemptTable):
     """The attempt core with a clock of its own, because one process cannot tick thousands of them."""
 
     @property
@@ -266,7 +266,7 @@ class SimulatedWorker:
 
     def perform(self, decided: Sequence[actions.Action]) -> None:
         for action in decided:
-            if isinstance(action, actions.Prepare):
+            if isinstance(action, actions.PrepareAttempt):
                 self._spawn(self._prepare(action.start))
             elif isinstance(action, actions.RunAttempt):
                 self._slots[action.slot] = self._spawn(self._attempt(action.start))
@@ -418,11 +418,13 @@ class Run:
             digest = digest_of(attempt.partition)
             size = OUTPUT_BYTES + digest % (OUTPUT_BYTES // 8)
             weights = self._weights[attempt.partition % len(self._weights)]
-            return worker.MapDone(attempt, start.token, digest, 300_000, size, COUNTERS, weights=weights, ran_ms=ran_ms)
+            return worker.MapResult(
+                attempt, start.token, digest, 300_000, size, COUNTERS, weights=weights, ran_ms=ran_ms
+            )
         if start.kind is TaskKind.REDUCE:
             file = OutputFile("main", f"part-{attempt.partition:05}.txt", 1, 1, "crc32:00000000")
-            return worker.OutputDone(attempt, start.token, [file], self._input_digest, COUNTERS, ran_ms=ran_ms)
-        return worker.CommitTaskDone(attempt, start.token, "done")
+            return worker.OutputResult(attempt, start.token, [file], self._input_digest, COUNTERS, ran_ms=ran_ms)
+        return worker.CommitTaskResult(attempt, start.token, "done")
 
     async def _read_masters(self) -> list[Reading]:
         lines = [await asyncio.to_thread(master.stdout.readline) for master in self._masters]
@@ -487,7 +489,7 @@ class Run:
             failures_max=4,
             submitted_ms=0,
             speculative_max=self.load.maps // 10,
-            keeps=client.Keeping.WORKERS,
+            keeps=client.WorkRetention.WORKERS,
         )
         await self._client.call(client.SubmitWithBlobs(job, {plan: b"plan"}))
 

@@ -54,7 +54,7 @@ JobArg = Annotated[
 class JobArguments(msgspec.Struct, frozen=True):
     """The arguments of `run` and `submit` that describe a job."""
 
-    target: str | Callable[[], Any]  # A front end gives a function that returns the `target.Target`.
+    target: str | Callable[[], Any]  # A front end gives a function that returns the `target.JobTarget`.
     options: dict[str, Any]  # The run options that were given, not yet validated.
     overrides: dict[str, Any]  # The fields of Job that were given.
 

@@ -22,14 +22,14 @@ DEFAULT_NAME = "job"
 _ALLOWED = "path/to/file.py, path/to/file.py:name or package.module:name"
 
 
-class Target(msgspec.Struct, frozen=True):
+class JobTarget(msgspec.Struct, frozen=True):
     """A job and its name."""
 
     job: Job
     name: str
 
 
-def load_target(text: str) -> Target:
+def load_target(text: str) -> JobTarget:
     """Return the Job named by `text`. This imports the user's code, with stdout redirected to stderr.
 
     Raises SpecError. If the user's code raised, the traceback is in the error's `traceback` field.
@@ -45,7 +45,7 @@ def load_target(text: str) -> Target:
         label = source.rpartition(".")[2]
     if name != DEFAULT_NAME:
         label = name
-    return Target(_find_job(module, name, source), label)
+    return JobTarget(_find_job(module, name, source), label)
 
 
 def _split(text: str) -> tuple[str, str]:

@@ -17,7 +17,15 @@ from jobrunner.engine.functions.reducers import BuiltinReducer, Count, Each, Fir
 from jobrunner.engine.functions.total_order import TotalOrder
 from jobrunner.engine.graph.builder import GraphBuilder, is_built_in_reducer, label_of
 from jobrunner.engine.graph.limits import check_call_limits, read_resource_request, read_retry_delay
-from jobrunner.engine.graph.stages import ROLES, FrontEnd, Incremental, JobGraph, Source, Stage, StageFunctions
+from jobrunner.engine.graph.stages import (
+    ROLES,
+    IncrementalOptions,
+    JobDefinition,
+    JobGraph,
+    Source,
+    Stage,
+    StageFunctions,
+)
 from jobrunner.engine.shuffle.kernels.words import WordCounter
 from jobrunner.protocol.run_options import RunOptions, Urls, takes_options
 from jobrunner.protocol.values import BAD_RECORDS_NAME, MAIN_OUTPUT, OUTPUT_NAME, OUTPUT_NAMES
@@ -149,7 +157,7 @@ def _calling_module() -> str:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Job(FrontEnd):
+class Job(JobDefinition):
     """A job definition: a map and a reduce function, or several steps. Constructing a Job does not start it.
 
         def words(line: str):
@@ -312,7 +320,7 @@ class Job(FrontEnd):
                 step = replace(first, map=one.map)  # Validates this function against the step's other ones.
             source = _source(one.urls, one.format, step.map)
             if one.incremental:
-                source = msgspec.structs.replace(source, incremental=Incremental(one.on_changed))
+                source = msgspec.structs.replace(source, incremental=IncrementalOptions(one.on_changed))
             sources.append(source)
         return tuple(sources)
 

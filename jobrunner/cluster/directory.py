@@ -21,7 +21,7 @@ from pathlib import Path
 
 import msgspec
 
-from jobrunner.consensus.core.interfaces import Rules
+from jobrunner.consensus.core.interfaces import GroupRules
 from jobrunner.consensus.core.messages import Member
 from jobrunner.consensus.core.quorums import Quorums, quorums_of
 from jobrunner.consensus.core.snapshot import Snapshot
@@ -126,8 +126,8 @@ class ClusterFile(msgspec.Struct, omit_defaults=True):
         )
 
     @property
-    def rules(self) -> Rules:
-        return Rules(self.consensus, self.commit_quorum)
+    def rules(self) -> GroupRules:
+        return GroupRules(self.consensus, self.commit_quorum)
 
     def quorums(self, masters: int) -> Quorums:
         """Return the quorums that this cluster has with so many voting masters."""

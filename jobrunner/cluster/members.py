@@ -36,7 +36,7 @@ from jobrunner.support.errors import SpecError, Unavailable
 Log = Callable[[str], None]
 
 
-class Group(msgspec.Struct, frozen=True):
+class MasterGroup(msgspec.Struct, frozen=True):
     """A connection to the group of masters."""
 
     masters: MasterClient
@@ -60,10 +60,10 @@ class Group(msgspec.Struct, frozen=True):
 
 
 @asynccontextmanager
-async def group_of(cluster: ClusterDir, timeout_s: float) -> AsyncIterator[Group]:
+async def group_of(cluster: ClusterDir, timeout_s: float) -> AsyncIterator[MasterGroup]:
     masters = masters_of(cluster)
     try:
-        yield Group(masters, timeout_s)
+        yield MasterGroup(masters, timeout_s)
     finally:
         await masters.close()
 
@@ -199,7 +199,7 @@ def wait_for_quorum(cluster: ClusterDir, *, timeout_s: float) -> None:
     asyncio.run(work())
 
 
-async def _join(cluster: ClusterDir, group: Group, daemon: Daemon, log: Log) -> None:
+async def _join(cluster: ClusterDir, group: MasterGroup, daemon: Daemon, log: Log) -> None:
     """Add a master as a learner, start its process if necessary, and promote it to voter."""
     await group.call(AddMaster(daemon.id, daemon.member, daemon.address))
     if not daemon.alive and not await group.is_reachable(daemon.member):
@@ -208,7 +208,7 @@ async def _join(cluster: ClusterDir, group: Group, daemon: Daemon, log: Log) -> 
     await _promote(cluster, group, daemon, log)
 
 
-async def _promote(cluster: ClusterDir, group: Group, daemon: Daemon, log: Log) -> None:
+async def _promote(cluster: ClusterDir, group: MasterGroup, daemon: Daemon, log: Log) -> None:
     """Wait for a learner to catch up, and promote it to voter."""
     log(f"master {daemon.id} (member {daemon.member}) is catching up")
     settings = cluster.settings()

@@ -19,12 +19,12 @@ from jobrunner.support.system.gc_pause import gc_paused
 from jobrunner.worker.process.forkserver import ForkServerHandle, start_fork_server
 
 
-class _Waiting(msgspec.Struct, frozen=True):
+class _PreforkedServer(msgspec.Struct, frozen=True):
     fork_server: ForkServerHandle
     forks_tasks: bool
 
 
-_waiting: ContextVar[_Waiting | None] = ContextVar("waiting_fork_server", default=None)
+_waiting: ContextVar[_PreforkedServer | None] = ContextVar("waiting_fork_server", default=None)
 
 
 @contextlib.contextmanager
@@ -32,7 +32,7 @@ def head_start(*, forks_tasks: bool) -> Iterator[None]:
     """Start the fork server for a run that is expected in the block. It is killed at the end if no run has taken it."""
     if _waiting.get() is None:
         with contextlib.suppress(SpecError):  # A run that needs a fork server raises this again.
-            _waiting.set(_Waiting(_start(forks_tasks), forks_tasks))
+            _waiting.set(_PreforkedServer(_start(forks_tasks), forks_tasks))
     try:
         yield
     finally:

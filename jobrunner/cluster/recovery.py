@@ -50,7 +50,7 @@ class SurvivingMaster(msgspec.Struct, frozen=True):
         return self.log.order
 
 
-class _Replayed:
+class _ReplayedState:
     """The state obtained by replaying one master's log."""
 
     def __init__(self) -> None:
@@ -170,8 +170,8 @@ class Recovery:
         cluster.write()
         cluster.settle()
 
-    def _replay(self) -> _Replayed:
-        replayed = _Replayed()
+    def _replay(self) -> _ReplayedState:
+        replayed = _ReplayedState()
         replay(str(self.best.path), consensus_settings(self.settings), restore=replayed.restore, apply=replayed.apply)
         return replayed
 
@@ -270,11 +270,11 @@ def _check_stopped(cluster: ClusterDir) -> None:
 def _check_unreachable(cluster: ClusterDir) -> None:
     """Raise SpecError if any master responds: two groups with the same state would run the same jobs."""
     from jobrunner.master.group.bootstrap import fetch_peer_statuses
-    from jobrunner.protocol.rpc.dialer import Session
+    from jobrunner.protocol.rpc.dialer import ClusterSession
     from jobrunner.protocol.rpc.tls import certificates_of
 
     async def check() -> list[MemberId]:
-        http = Session(cluster.token, certificates_of(cluster.settings().cluster))
+        http = ClusterSession(cluster.token, certificates_of(cluster.settings().cluster))
         try:
             masters = {MemberId(daemon.member): daemon.address for daemon in cluster.file.masters}
             timeout_s = cluster.settings().probe_timeout_s

@@ -370,13 +370,13 @@ def _decompressing(filesystem: "fsspec.AbstractFileSystem", name: str) -> "pa.fs
 
     from jobrunner.data.storage.compression import decompressed_blocks
 
-    class Decompressing(pyarrow.fs.FSSpecHandler):  # type: ignore[misc]
+    class DecompressingHandler(pyarrow.fs.FSSpecHandler):  # type: ignore[misc]
         def open_input_file(self, path: str) -> "pa.NativeFile":
             with filesystem.open(path, "rb") as file:
                 blocks = iter(lambda: file.read(_READ_BYTES), b"")
                 return pyarrow.BufferReader(b"".join(decompressed_blocks(blocks, name)))
 
-    return pyarrow.fs.PyFileSystem(Decompressing(filesystem))
+    return pyarrow.fs.PyFileSystem(DecompressingHandler(filesystem))
 
 
 def _arrow_schema(paths: list[str], options: dict[str, object], columns: dict[str, ColumnType]) -> "pa.Schema":
@@ -558,17 +558,17 @@ def part_problems(path: str, part: Part, *, counts_lines: bool) -> Iterator[str]
         yield f"{part.name} has {measured.lines} records, not {part.records}"
 
 
-class _Measure(msgspec.Struct, frozen=True):
+class _FileMeasurement(msgspec.Struct, frozen=True):
     bytes: int
     lines: int
     crc32: str
 
 
-def _measure(path: str) -> _Measure:
+def _measure(path: str) -> _FileMeasurement:
     size = lines = crc = 0
     with open_input(path) as file:
         while data := file.read(_READ_BYTES):
             size += len(data)
             lines += data.count(b"\n")
             crc = crc32(data, crc)
-    return _Measure(size, lines, f"{crc:08x}")
+    return _FileMeasurement(size, lines, f"{crc:08x}")

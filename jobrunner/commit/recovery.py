@@ -12,14 +12,20 @@ from typing import Protocol
 import msgspec
 
 from jobrunner.commit.directory.disk import Disk, PosixDisk, RetryPolicy, is_directory
-from jobrunner.commit.directory.paths import PLACEHOLDER, Instance, StagingPaths, parse_staging_path, staging_paths_at
+from jobrunner.commit.directory.paths import (
+    PLACEHOLDER,
+    InstanceDirectory,
+    StagingPaths,
+    parse_staging_path,
+    staging_paths_at,
+)
 from jobrunner.commit.directory.publish import Publisher, inspect_output, retract
 from jobrunner.commit.directory.staging import clean_up, delete_sentinel, find_instance, find_sentinel, move_to_trash
 from jobrunner.commit.manifest import CommitRecord, Manifest, decode_record
 from jobrunner.commit.object_store.paths import ROOT, StorePaths, job_of_staging_path
 from jobrunner.commit.object_store.publish import StorePublisher, clean_up_store, find_lock_holder, retract_store
 from jobrunner.commit.object_store.staging import inspect_store_output, read_marker, withdraw_all
-from jobrunner.data.storage.object_store import ManifestStore, ObjectStore, Staged
+from jobrunner.data.storage.object_store import ManifestStore, ObjectStore, StagedObject
 from jobrunner.data.storage.urls import local_path, shown_url
 from jobrunner.support.errors import CommitRefused, CorruptData
 from jobrunner.support.ids import JobId
@@ -36,7 +42,7 @@ class RecoveryOutcome(StrEnum):
     UNDECIDED = "undecided"  # No COMMIT.json, so nothing was ever visible. The staging files are kept.
 
 
-class Recovered(msgspec.Struct, frozen=True):
+class RecoveryResult(msgspec.Struct, frozen=True):
     job: JobId
     output: str
     outcome: RecoveryOutcome
@@ -52,7 +58,7 @@ class Leftover(msgspec.Struct, frozen=True):
 
     job: JobId
     files: int = 0
-    uploads: tuple[Staged, ...] = ()
+    uploads: tuple[StagedObject, ...] = ()
     is_decided: bool = False
     path: str = ""
 
@@ -71,7 +77,7 @@ class OutputLocation(Protocol):
         """Delete a job's leftovers and return True if they prove that the job has ended, on whichever cluster."""
         ...
 
-    def recover(self) -> list[Recovered]: ...
+    def recover(self) -> list[RecoveryResult]: ...
     def delete_lone_sentinel(self, job: JobId) -> None:
         """Delete a finished job's sentinel, unless the job has other files here."""
         ...
@@ -125,7 +131,7 @@ class DirectoryOutput(msgspec.Struct, frozen=True):
             self.discard(job)
         return was_cleaning_up or is_stale
 
-    def recover(self) -> list[Recovered]:
+    def recover(self) -> list[RecoveryResult]:
         return recover(self.path, disk=self.disk)
 
     def finish_key(self, key: str) -> None:
@@ -157,9 +163,9 @@ class DirectoryOutput(msgspec.Struct, frozen=True):
         # An interrupted retraction may have left the replaced output in the trash.
         return any(self._names_in(instance.old) not in ([], [PLACEHOLDER]) for instance in self._instances(paths))
 
-    def _instances(self, paths: StagingPaths) -> list[Instance]:
+    def _instances(self, paths: StagingPaths) -> list[InstanceDirectory]:
         commits = (paths.commit, paths.trashed(paths.commit))
-        return [Instance(f"{commit}/{name}") for commit in commits for name in self._names_in(commit)]
+        return [InstanceDirectory(f"{commit}/{name}") for commit in commits for name in self._names_in(commit)]
 
     def _names_in(self, directory: str) -> list[str]:
         try:
@@ -186,7 +192,7 @@ class DirectoryOutput(msgspec.Struct, frozen=True):
             return 0
 
 
-def recover(output_or_staging: str, *, disk: Disk | None = None, retry: RetryPolicy = _RETRY) -> list[Recovered]:
+def recover(output_or_staging: str, *, disk: Disk | None = None, retry: RetryPolicy = _RETRY) -> list[RecoveryResult]:
     """Publish every decided job at an output, or the job of one staging directory. Return the results by job id.
 
     Idempotent. Raises CorruptData if a COMMIT.json or a winner's file is corrupt, and StorageFailed or OSError on disk
@@ -209,10 +215,12 @@ def _staging_of(output: str, disk: Disk) -> dict[JobId, StagingPaths]:
     return {paths.job: paths for paths, _ in filter(None, parsed) if paths.output == output}
 
 
-def _recover_job(paths: StagingPaths, disk: Disk, retry: RetryPolicy) -> Recovered:
+def _recover_job(paths: StagingPaths, disk: Disk, retry: RetryPolicy) -> RecoveryResult:
     if disk.stat(paths.record) is None:
         if disk.stat(paths.staging) is not None:
-            return Recovered(paths.job, paths.output, RecoveryOutcome.UNDECIDED, f"{paths.staging} has no COMMIT.json")
+            return RecoveryResult(
+                paths.job, paths.output, RecoveryOutcome.UNDECIDED, f"{paths.staging} has no COMMIT.json"
+            )
         return _finish_trash(paths, disk)
     record = decode_record(disk.read(paths.record), where=paths.record)
     if record.job != paths.job:
@@ -222,37 +230,37 @@ def _recover_job(paths: StagingPaths, disk: Disk, retry: RetryPolicy) -> Recover
     current = inspect_output(paths.output, disk).job
     if was_published and current != paths.job:
         clean_up(paths, disk)
-        return Recovered(paths.job, paths.output, RecoveryOutcome.PUBLISHED, "and replaced or removed since")
+        return RecoveryResult(paths.job, paths.output, RecoveryOutcome.PUBLISHED, "and replaced or removed since")
     refused = _refuse_older(record, current, output=paths.output, staging=paths.staging)
     if refused is not None:
         return refused
     try:  # Publish next to the staging directory, not at the recorded path: mount points may differ between hosts.
         retry.run(Publisher(paths, record, disk).publish, what="publish", url=paths.output)
     except CommitRefused as error:
-        return Recovered(paths.job, paths.output, RecoveryOutcome.REFUSED, error.message)
+        return RecoveryResult(paths.job, paths.output, RecoveryOutcome.REFUSED, error.message)
     clean_up(paths, disk)
-    return Recovered(paths.job, paths.output, RecoveryOutcome.PUBLISHED)
+    return RecoveryResult(paths.job, paths.output, RecoveryOutcome.PUBLISHED)
 
 
-def _refuse_older(record: CommitRecord, current: JobId | None, *, output: str, staging: str) -> Recovered | None:
+def _refuse_older(record: CommitRecord, current: JobId | None, *, output: str, staging: str) -> RecoveryResult | None:
     """Refuse to replace the output of a more recently submitted job."""
     is_newer = current is not None and current > record.job  # Generated job ids sort by time.
     if record.if_exists == "error" or not is_newer:
         return None
     reason = f"{shown_url(output)} is the output of {current}, which is newer"
     detail = f"{reason}: delete {shown_url(staging)}, or move that output away to publish this one"
-    return Recovered(record.job, output, RecoveryOutcome.REFUSED, detail)
+    return RecoveryResult(record.job, output, RecoveryOutcome.REFUSED, detail)
 
 
-def _finish_trash(paths: StagingPaths, disk: Disk) -> Recovered:
+def _finish_trash(paths: StagingPaths, disk: Disk) -> RecoveryResult:
     """Finish an interrupted retraction or cleanup. Retracting a published job is a no-op that reports success."""
     if disk.stat(paths.trash) is None and inspect_output(paths.output, disk).job != paths.job:
-        return Recovered(paths.job, paths.output, RecoveryOutcome.UNDECIDED, f"there is no {paths.staging}")
+        return RecoveryResult(paths.job, paths.output, RecoveryOutcome.UNDECIDED, f"there is no {paths.staging}")
     published = retract(paths, disk)
     clean_up(paths, disk)
     if published:
-        return Recovered(paths.job, paths.output, RecoveryOutcome.PUBLISHED)
-    return Recovered(paths.job, paths.output, RecoveryOutcome.WITHDRAWN)
+        return RecoveryResult(paths.job, paths.output, RecoveryOutcome.PUBLISHED)
+    return RecoveryResult(paths.job, paths.output, RecoveryOutcome.WITHDRAWN)
 
 
 # --- object stores ----------------------------------------------------------------------------------------------------
@@ -317,7 +325,7 @@ class StoreOutput(msgspec.Struct, frozen=True):
     def _is_published(self, job: JobId) -> bool:
         return inspect_store_output(self._paths(job), self.store).job == job
 
-    def recover(self, retry: RetryPolicy = _RETRY) -> list[Recovered]:
+    def recover(self, retry: RetryPolicy = _RETRY) -> list[RecoveryResult]:
         """Publish every decided job and return the results by job id. Idempotent. Raises CorruptData or OSError."""
         return [self._recover_job(leftover, retry) for leftover in self.leftovers() if leftover.job]
 
@@ -346,12 +354,12 @@ class StoreOutput(msgspec.Struct, frozen=True):
         if self.store.list_files(paths.staging) == [paths.sentinel]:
             self.store.delete(paths.sentinel)
 
-    def _recover_job(self, leftover: Leftover, retry: RetryPolicy) -> Recovered:
+    def _recover_job(self, leftover: Leftover, retry: RetryPolicy) -> RecoveryResult:
         job = leftover.job
         paths = self._paths(job)
         if not leftover.is_decided:
             detail = f"{shown_url(paths.staging)} has no COMMIT.json"
-            return Recovered(job, self.url, RecoveryOutcome.UNDECIDED, detail)
+            return RecoveryResult(job, self.url, RecoveryOutcome.UNDECIDED, detail)
         record = decode_record(self.store.read(paths.record)[0], where=paths.record)
         current = inspect_store_output(paths, self.store).job
         refused = _refuse_older(record, current, output=self.url, staging=paths.staging)
@@ -364,9 +372,9 @@ class StoreOutput(msgspec.Struct, frozen=True):
         try:
             retry.run(StorePublisher(paths, record, store).publish, what="publish", url=self.url)
         except CommitRefused as error:
-            return Recovered(job, self.url, RecoveryOutcome.REFUSED, error.message)
+            return RecoveryResult(job, self.url, RecoveryOutcome.REFUSED, error.message)
         clean_up_store(paths, store)
-        return Recovered(job, self.url, RecoveryOutcome.PUBLISHED)
+        return RecoveryResult(job, self.url, RecoveryOutcome.PUBLISHED)
 
     def _paths(self, job: JobId) -> StorePaths:
         return StorePaths(self.url, self.path, job)

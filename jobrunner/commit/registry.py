@@ -28,9 +28,9 @@ def committer_named(name: str) -> type[OutputCommitter]:
     if name in BUILT_IN:
         return BUILT_IN[name]
     if name == TABLE:
-        from jobrunner.commit.lakehouse.committer import TableCommitter
+        from jobrunner.commit.lakehouse.committer import LakehouseCommitter
 
-        return TableCommitter
+        return LakehouseCommitter
     if name == DATABASE:
         from jobrunner.commit.database.committer import DatabaseCommitter
 

@@ -16,7 +16,7 @@ import msgspec
 from jobrunner.compat.java_classes import java_double
 from jobrunner.compat.lines import (
     INTERNAL_SEPARATOR,
-    Fields,
+    FieldSplit,
     block_of,
     joined,
     split_lines,
@@ -125,7 +125,7 @@ class _TextReader(BatchReader):
             else:
                 block = data
             if format.key_separator is not None:
-                keys, values = Fields(format.key_separator).split(split_lines(block))
+                keys, values = FieldSplit(format.key_separator).split(split_lines(block))
                 yield self._with_keys(keys, values)
             elif format.separator is None:
                 yield block

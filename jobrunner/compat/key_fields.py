@@ -89,7 +89,7 @@ def parse_key_parts(name: str, options: str) -> tuple[KeyPart, ...]:
 
 
 @stage_function("columns", "columns")  # As a partition function, it is called with whole columns of keys.
-class Shuffling(msgspec.Struct, frozen=True):
+class KeyPartitioner(msgspec.Struct, frozen=True):
     """The order of keys and their assignment to reducers. An instance is the partition function of its step.
 
     separator:    Separates the fields of a key.

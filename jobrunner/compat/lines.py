@@ -26,7 +26,7 @@ INTERNAL_SEPARATOR = b"\r"
 _RUN_LINES = 256  # `runs_of` cuts longer groups, so that a slow consumer can report progress in between.
 
 
-class Combined(bytes):
+class CombinedBlock(bytes):
     """A block of map output that has passed through the combiner already."""
 
 
@@ -162,7 +162,7 @@ def find_separator(
     return np.where(is_inside, found, ends), is_inside
 
 
-class Fields(msgspec.Struct, frozen=True):
+class FieldSplit(msgspec.Struct, frozen=True):
     """The rule that divides a line: its key is the first `count` fields, and its value is the rest.
 
     A line with no more fields than that has an empty value.
@@ -181,10 +181,12 @@ class Fields(msgspec.Struct, frozen=True):
         return spans(data, starts, cuts), spans(data, value_starts, ends)
 
 
-INTERNAL_FIELDS = Fields(INTERNAL_SEPARATOR)
+INTERNAL_FIELDS = FieldSplit(INTERNAL_SEPARATOR)
 
 
-def runs_of(blocks: Iterable[bytes], fields: Fields, *, values: bool = False) -> Iterator[tuple[bytes, list[bytes]]]:
+def runs_of(
+    blocks: Iterable[bytes], fields: FieldSplit, *, values: bool = False
+) -> Iterator[tuple[bytes, list[bytes]]]:
     """Yield runs of adjacent lines with equal keys, as the key and the unterminated lines, or only their `values`."""
     for block in resized(blocks, BLOCK_BYTES):
         lines = split_lines(block)

@@ -21,10 +21,10 @@ from mrjob.runner import MRJobRunner
 from jobrunner.client.job import Job
 from jobrunner.compat import steps
 from jobrunner.compat.input_formats import UnreadFiles
-from jobrunner.compat.mrjob_tasks import Function, Script
+from jobrunner.compat.mrjob_tasks import Script, StepFunction
 from jobrunner.compat.programs import Program
 from jobrunner.compat.properties import Properties, warn_ignored
-from jobrunner.compat.steps import HadoopStep, SideFiles, Stage, choose_class, class_name
+from jobrunner.compat.steps import HadoopStep, SideFiles, StepPhase, choose_class, class_name
 from jobrunner.compat.workspace import Filter
 from jobrunner.data.formats.inputs import FileInputFormat
 from jobrunner.engine.shipping.loading.fingerprint import nested_code
@@ -52,7 +52,7 @@ _KEY_PROPERTY = re.compile(r"^stream\.|comparator")  # These can redefine the ke
 _ALL_FIELDS = str(1 << 30)
 
 
-class _Runner(MRJobRunner):  # type: ignore[misc]
+class _OptionsRunner(MRJobRunner):  # type: ignore[misc]
     """A runner that only resolves the job's options."""
 
     OPT_NAMES = set(_RUNNER_OPTS)  # noqa: RUF012 - overrides mrjob's attribute
@@ -85,7 +85,7 @@ def mrjob_job(target: str, arguments: Sequence[str], files: SideFiles, *, output
         script.started(script.path, [*arguments]) as job,
     ):
         _check(job, output)
-        runner = _Runner(job)
+        runner = _OptionsRunner(job)
         translation = _Translation(script, job, runner, files)
         hadoop_steps = [translation.step(number) for number in range(runner._num_steps())]
         format = translation.input_format(hadoop_steps[0])
@@ -152,7 +152,7 @@ def _check(job: MRJob, output: str | None) -> None:
 class _Translation:
     """Converts the steps of a job to Hadoop steps, as mrjob's `hadoop` runner does."""
 
-    def __init__(self, script: Script, job: MRJob, runner: _Runner, files: SideFiles) -> None:
+    def __init__(self, script: Script, job: MRJob, runner: _OptionsRunner, files: SideFiles) -> None:
         self._script = script
         self._job = job
         self._runner = runner
@@ -217,13 +217,13 @@ class _Translation:
         combiner = self._filters(number, "combiner")
         has_plain_keys = has_reducer and not any(map(_KEY_PROPERTY.search, properties.values))
         combine_function = None
-        if len(combiner) == 1 and isinstance(combiner[0], Function):
+        if len(combiner) == 1 and isinstance(combiner[0], StepFunction):
             combine_function = combiner[0]
-        mapper = Stage(self._filters(number, "mapper", is_shuffled=has_plain_keys, combiner=combine_function))
+        mapper = StepPhase(self._filters(number, "mapper", is_shuffled=has_plain_keys, combiner=combine_function))
         reducer = None
         reducers = 0
         if has_reducer:
-            reducer = Stage(self._filters(number, "reducer"))
+            reducer = StepPhase(self._filters(number, "reducer"))
             reducers = properties.integer("mapreduce.job.reduces", 0)
         return HadoopStep(
             properties=properties,
@@ -239,14 +239,14 @@ class _Translation:
         )
 
     def _filters(
-        self, number: int, role: str, *, is_shuffled: bool = False, combiner: Function | None = None
+        self, number: int, role: str, *, is_shuffled: bool = False, combiner: StepFunction | None = None
     ) -> tuple[Filter, ...]:
         description = self._runner._get_step(number)
         if role not in description:
             return ()
         if command := description[role].get("command"):
             return (Program(f"{role}_cmd", tuple(shlex.split(command)), splits_at_cr=False),)
-        function = Function(
+        function = StepFunction(
             script=self._script,
             step=number,
             role=role,

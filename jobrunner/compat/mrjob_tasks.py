@@ -24,7 +24,7 @@ import msgspec
 from mrjob import protocol as protocols
 from mrjob.job import MRJob
 
-from jobrunner.compat.lines import BLOCK_BYTES, Combined, Fields, groups_of, resized, runs_of, whole_lines
+from jobrunner.compat.lines import BLOCK_BYTES, CombinedBlock, FieldSplit, groups_of, resized, runs_of, whole_lines
 from jobrunner.compat.workspace import Workspace
 from jobrunner.data.storage.filesystem import open_input
 from jobrunner.support.errors import Fatal, SpecError
@@ -43,7 +43,7 @@ _KEYED = (protocols._KeyCachingProtocol.read, protocols.TextProtocol.read, proto
 _DECOMPRESSORS: dict[str, Callable[[BinaryIO], io.BufferedIOBase]] = {".gz": gzip.open, ".bz2": bz2.open}
 
 
-class _Started(BaseException):
+class _ScriptExit(BaseException):
     """Carries the job out of a script that has called its `run()`."""
 
 
@@ -90,7 +90,7 @@ class Script(msgspec.Struct, frozen=True):
         name = os.path.basename(self.path)
 
         def execute(job: MRJob) -> NoReturn:
-            raise _Started(job)
+            raise _ScriptExit(job)
 
         def make_runner(job: MRJob) -> NoReturn:
             raise SpecError(f"SCRIPT: {name} calls make_runner() itself; name the job: {name}:{type(job).__name__}")
@@ -98,7 +98,7 @@ class Script(msgspec.Struct, frozen=True):
         try:
             with _replaced(MRJob, execute=execute, make_runner=make_runner):
                 exec(compile(self.source, self.path, "exec", dont_inherit=True), vars(module))
-        except _Started as started:
+        except _ScriptExit as started:
             if not self.job_class:
                 return started.args[0]
         classes = {key: one for key, one in vars(module).items() if isinstance(one, type) and issubclass(one, MRJob)}
@@ -112,7 +112,7 @@ class Script(msgspec.Struct, frozen=True):
         return classes[chosen]()
 
 
-class Function(msgspec.Struct, frozen=True):
+class StepFunction(msgspec.Struct, frozen=True):
     """A filter that runs the "mapper", "combiner" or "reducer" of a step, with its `_init` and `_final` methods.
 
     arguments:    The options that the job passes through to its tasks.
@@ -131,10 +131,10 @@ class Function(msgspec.Struct, frozen=True):
     is_raw: bool = False
     decompresses: bool = False
     is_shuffled: bool = False
-    combiner: "Function | None" = None
+    combiner: "StepFunction | None" = None
 
     def __call__(self, blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
-        run = _Run(self, workspace)
+        run = _FunctionRun(self, workspace)
         pairs = run.results(blocks)
         if self.is_shuffled and run.keeps_plain_pairs:
             pairs = yield from self._grouped(run, pairs, workspace)
@@ -143,7 +143,7 @@ class Function(msgspec.Struct, frozen=True):
             pass
 
     def _grouped(
-        self, run: "_Run", pairs: Iterator[Pair], workspace: Workspace
+        self, run: "_FunctionRun", pairs: Iterator[Pair], workspace: Workspace
     ) -> Generator[bytes, None, Iterator[Pair]]:
         """Yield the output for the leading pairs of a str and an int, as counting jobs emit, and return the rest."""
         from jobrunner.compat.mrjob_groups import Grouper  # Submitters do not import pyarrow.
@@ -157,10 +157,10 @@ class Function(msgspec.Struct, frozen=True):
                 continue
             combiner = None
             if self.combiner is not None:
-                combiner = _Run(self.combiner, workspace)
+                combiner = _FunctionRun(self.combiner, workspace)
             if combiner is not None and combiner.groups_by_first_field:
                 results = combiner.call(combiner.watch((key, iter(values)) for key, values in groups))
-                yield from map(Combined, combiner.encoded(results))
+                yield from map(CombinedBlock, combiner.encoded(results))
             else:
                 yield from run.encoded_groups(groups)
         return grouper.rest
@@ -205,21 +205,21 @@ class Function(msgspec.Struct, frozen=True):
         return path
 
 
-class _Run:
-    """One run of a Function, with its own instance of the job."""
+class _FunctionRun:
+    """One run of a StepFunction, with its own instance of the job."""
 
-    def __init__(self, function: Function, workspace: Workspace) -> None:
+    def __init__(self, function: StepFunction, workspace: Workspace) -> None:
         self._role = function.role
         self._step = function.step
         self._task = workspace.task
-        self._stdout = _Lines()
+        self._stdout = _CapturedStdout()
         self._stderr = workspace.reporter()
         self.printed = self._stdout.pieces
         self._text_stdout = _text_stream(self._stdout, "strict")
         self._text_stderr = _text_stream(self._stderr, "backslashreplace")
         with self.redirected():
             self._job = function.new_job(workspace)
-            self._job.sandbox(_NoInput(), self._stdout, self._stderr)
+            self._job.sandbox(_UnreadableStdin(), self._stdout, self._stderr)
             read, write = self._job.pick_protocols(self._step, self._role)
         self._read = _faster_read(read)
         self._write = _faster_write(write)
@@ -245,7 +245,7 @@ class _Run:
         """Return the lazy results of the job's functions."""
         blocks = map(_without_final_cr, blocks)
         if self.groups_by_first_field:  # mrjob would also merge adjacent keys that are equal, such as 1 and 1.0.
-            groups = groups_of(self.watch(runs_of(blocks, Fields())))
+            groups = groups_of(self.watch(runs_of(blocks, FieldSplit())))
             return self.call(self._decoded(groups))
         pairs = self.watch(chain.from_iterable(map(self._pairs_of, resized(blocks, _DECODED_BYTES))))
         if self._calls_mapper:
@@ -261,7 +261,7 @@ class _Run:
 
     def _decoded(self, groups: Iterable[tuple[bytes, Iterator[bytes]]]) -> Iterator[tuple[object, Iterator[object]]]:
         if self._is_read_pure:
-            decode = _Decoded(self._read).__getitem__
+            decode = _PairCache(self._read).__getitem__
         else:
             decode = self._read
         value_of = itemgetter(1)
@@ -332,7 +332,7 @@ def _without_final_cr(block: bytes) -> bytes:
     return re.sub(rb"\r+\n", b"\n", block)
 
 
-class _Lines(io.RawIOBase):
+class _CapturedStdout(io.RawIOBase):
     """The job's stdout. What it prints is part of its output, as under mrjob."""
 
     def __init__(self) -> None:
@@ -349,7 +349,7 @@ class _Lines(io.RawIOBase):
         return len(data)
 
 
-class _NoInput(io.RawIOBase):
+class _UnreadableStdin(io.RawIOBase):
     """The job's stdin, which must not seem to be empty."""
 
     def readinto(self, buffer: Any) -> NoReturn:
@@ -365,7 +365,7 @@ def _is_pure(method: object) -> bool:
     return type(getattr(method, "__self__", None)).__module__ == "mrjob.protocol"
 
 
-class _Decoded(dict[bytes, Pair]):
+class _PairCache(dict[bytes, Pair]):
     """The pair of each line. It keeps those that cannot be modified."""
 
     def __init__(self, read: Read) -> None:

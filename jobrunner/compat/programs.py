@@ -25,7 +25,7 @@ from jobrunner.support.errors import TaskError
 from jobrunner.support.system import portability
 
 _READ_BYTES = 1 << 20
-_BYTES_PER_S = 300e6  # A program that is slower than this cannot fill or empty a pipe while `_Run._pace` sleeps.
+_BYTES_PER_S = 300e6  # A program that is slower than this cannot fill or empty a pipe while `_ProgramRun._pace` sleeps.
 _POLL_S = 0.1
 _CHILDREN_S = 5.0  # How long children may outlive a program. A shell does not wait for `>(command)`.
 _DRAIN_ROUNDS = 4  # Enough to empty the pipes of a program that has exited.
@@ -56,7 +56,7 @@ class Program(msgspec.Struct, frozen=True):
 
     def __call__(self, blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
         """Yield the program's output. Raises ProgramFailed."""
-        run = _Run(self, workspace)
+        run = _ProgramRun(self, workspace)
         workspace.callback(run.stop)
         output = whole_lines(run.communicate(blocks), workspace.task.plan.input.line_bytes_max)
         if self.splits_at_cr:
@@ -64,7 +64,7 @@ class Program(msgspec.Struct, frozen=True):
         return output
 
 
-class _Run:
+class _ProgramRun:
     """One process of a Program."""
 
     def __init__(self, program: Program, workspace: Workspace) -> None:

@@ -12,10 +12,10 @@ import msgspec
 
 from jobrunner.client.job import Job
 from jobrunner.compat.input_formats import SequenceLines, TextLines
-from jobrunner.compat.key_fields import KeyPart, Shuffling, parse_key_parts
-from jobrunner.compat.lines import INTERNAL_FIELDS, Fields
+from jobrunner.compat.key_fields import KeyPart, KeyPartitioner, parse_key_parts
+from jobrunner.compat.lines import INTERNAL_FIELDS, FieldSplit
 from jobrunner.compat.properties import Properties
-from jobrunner.compat.tasks import Combiner, Output, Pipeline, Shuffle, next_step
+from jobrunner.compat.tasks import CombinerFilter, OutputSink, Pipeline, ShuffleSink, next_step
 from jobrunner.compat.workspace import Filter, TaskSetup
 from jobrunner.data.formats.binary.sequence import CODECS, SequenceFile
 from jobrunner.data.formats.inputs import FileInputFormat
@@ -85,7 +85,7 @@ class SequenceParts(SequenceFile, frozen=True):
     extension = ""
 
 
-class Stage(msgspec.Struct, frozen=True):
+class StepPhase(msgspec.Struct, frozen=True):
     """A mapper or reducer. `is_text` is false for a Java class, whose lines have INTERNAL_SEPARATOR."""
 
     filters: tuple[Filter, ...] = ()
@@ -102,9 +102,9 @@ class HadoopStep(msgspec.Struct, frozen=True, kw_only=True):
 
     properties: Properties
     variables: dict[str, str]
-    mapper: Stage
+    mapper: StepPhase
     combiner: tuple[Filter, ...] = ()
-    reducer: Stage | None = None
+    reducer: StepPhase | None = None
     reducers: int = 0
     partitioner: str = PARTITIONERS[0]
     output_format: str = OUTPUT_FORMATS[0]  # Of the last step.
@@ -125,49 +125,51 @@ class HadoopStep(msgspec.Struct, frozen=True, kw_only=True):
         if self.combiner or self.reducer:
             shuffling = self._shuffling()
         else:
-            shuffling = Shuffling()
+            shuffling = KeyPartitioner()
         if self.combiner:
-            filters += (Combiner(Shuffle(fields, self._reducer_separator(Stage()), shuffling), self.combiner),)
+            filters += (
+                CombinerFilter(ShuffleSink(fields, self._reducer_separator(StepPhase()), shuffling), self.combiner),
+            )
             fields = self._combined_fields(fields)
         if self.reducer is None:
             return Pipeline(setup, filters, self._sink(fields, is_last=is_last)), None
-        mapper = Pipeline(setup, filters, Shuffle(fields, self._reducer_separator(self.reducer), shuffling))
+        mapper = Pipeline(setup, filters, ShuffleSink(fields, self._reducer_separator(self.reducer), shuffling))
         sink = self._sink(self._fields("reduce", self.reducer), is_last=is_last)
         return mapper, Pipeline(setup, self.reducer.filters, sink, is_reduce=True)
 
-    def _fields(self, side: str, stage: Stage) -> Fields:
+    def _fields(self, side: str, stage: StepPhase) -> FieldSplit:
         """Return the rule that divides the lines that the mapper or the reducer prints."""
         if not stage.is_text:
             return INTERNAL_FIELDS
         count = self.properties.integer(f"stream.num.{side}.output.key.fields", 1)
-        return Fields(self.properties.separator(f"stream.{side}.output.field.separator"), count)
+        return FieldSplit(self.properties.separator(f"stream.{side}.output.field.separator"), count)
 
-    def _combined_fields(self, mapped: Fields) -> Fields:
+    def _combined_fields(self, mapped: FieldSplit) -> FieldSplit:
         """Return the rule for the combiner's lines. Hadoop uses the reducer's, which can cut off key fields."""
         if self.keeps_lines:
             return mapped
-        reduced = self._fields("reduce", Stage())
+        reduced = self._fields("reduce", StepPhase())
         if mapped.separator == reduced.separator and mapped.count > reduced.count:
             return mapped
         return reduced
 
-    def _reducer_separator(self, reducer: Stage) -> bytes | None:
+    def _reducer_separator(self, reducer: StepPhase) -> bytes | None:
         if not reducer.is_text:
             return INTERNAL_FIELDS.separator
         if self.keeps_lines:
             return None
         return self.properties.separator("stream.reduce.input.field.separator")
 
-    def _sink(self, fields: Fields, *, is_last: bool) -> Any:
+    def _sink(self, fields: FieldSplit, *, is_last: bool) -> Any:
         if not is_last:
             return next_step
         if self.output_format == "SequenceFileOutputFormat":
-            return Output(fields)
+            return OutputSink(fields)
         if self.keeps_lines:
-            return Output()
-        return Output(fields, self.properties.separator("mapreduce.output.textoutputformat.separator"))
+            return OutputSink()
+        return OutputSink(fields, self.properties.separator("mapreduce.output.textoutputformat.separator"))
 
-    def _shuffling(self) -> Shuffling:
+    def _shuffling(self) -> KeyPartitioner:
         properties = self.properties
 
         def parts(name: str) -> tuple[KeyPart, ...]:
@@ -188,8 +190,8 @@ class HadoopStep(msgspec.Struct, frozen=True, kw_only=True):
             else:
                 hashed = (KeyPart(last_field=count),)
         if not (compared or hashed):
-            return Shuffling(hashed=hashed)
-        return Shuffling(properties.separator("mapreduce.map.output.key.field.separator"), compared, hashed)
+            return KeyPartitioner(hashed=hashed)
+        return KeyPartitioner(properties.separator("mapreduce.map.output.key.field.separator"), compared, hashed)
 
 
 class SideFiles(contextlib.ExitStack):

@@ -13,7 +13,7 @@ from jobrunner.compat.java_classes import FieldSelection, aggregate
 from jobrunner.compat.lines import INTERNAL_SEPARATOR
 from jobrunner.compat.programs import Program, split_command
 from jobrunner.compat.properties import Properties, warn_ignored
-from jobrunner.compat.steps import HadoopStep, SideFiles, Stage, choose_class, class_name
+from jobrunner.compat.steps import HadoopStep, SideFiles, StepPhase, choose_class, class_name
 from jobrunner.data.formats.inputs import FileInputFormat
 from jobrunner.support.errors import SpecError
 
@@ -34,7 +34,7 @@ def streaming_job(line: CommandLine, files: SideFiles, *, runs_here: bool = Fals
     properties = _properties(line)
     properties.check_references()
     _add_files(line, files)
-    commands = _Commands(line, properties, files, runs_here=runs_here)
+    commands = _CommandParser(line, properties, files, runs_here=runs_here)
     ignored = [f"-{name}" for name in (*IGNORED, *IGNORED_FLAGS) if name in line.values]
 
     reducers = properties.integer("mapreduce.job.reduces", 1, least=0)
@@ -42,7 +42,7 @@ def streaming_job(line: CommandLine, files: SideFiles, *, runs_here: bool = Fals
     if reducers and line.one("reducer") != "NONE":
         reducer = commands.stage("reducer")
     mapper = commands.stage("mapper")
-    combiner = Stage()
+    combiner = StepPhase()
     if reducer is not None and aggregate not in reducer.filters:
         combiner = commands.stage("combiner")
     elif line.one("combiner"):
@@ -112,7 +112,7 @@ def _input_format(line: CommandLine, step: HadoopStep) -> FileInputFormat:
     return steps.input_format(kind, properties, separator=INTERNAL_SEPARATOR)
 
 
-class _Commands:
+class _CommandParser:
     """Converts the values of -mapper, -combiner and -reducer to filters."""
 
     def __init__(self, line: CommandLine, properties: Properties, files: SideFiles, *, runs_here: bool) -> None:
@@ -121,7 +121,7 @@ class _Commands:
         self._files = files
         self._runs_here = runs_here
 
-    def stage(self, role: str) -> Stage:
+    def stage(self, role: str) -> StepPhase:
         """Return the stage for "mapper", "combiner" or "reducer". Raises SpecError."""
         command = self._line.one(role)
         properties = self._properties
@@ -129,21 +129,21 @@ class _Commands:
         if role == "mapper":
             identity = "IdentityMapper"
         if command is None or class_name(command) == identity:
-            return Stage(is_text=False)
+            return StepPhase(is_text=False)
         if role == "reducer" and (command.lower() == "aggregate" or class_name(command) == "ValueAggregatorReducer"):
-            return Stage((aggregate,), is_text=False)
+            return StepPhase((aggregate,), is_text=False)
         if role != "combiner" and class_name(command) == "FieldSelectionMapReduce":
             phase = "map" if role == "mapper" else "reduce"
             name = f"mapreduce.fieldsel.{phase}.output.key.value.fields.spec"
             separator = properties.separator("mapreduce.fieldsel.data.field.separator")
             selection = FieldSelection.parse(name, properties.text(name, "0-:"), separator, is_mapper=role == "mapper")
-            return Stage((selection,), is_text=False)
+            return StepPhase((selection,), is_text=False)
         if _JAVA_CLASS.fullmatch(command):
             raise SpecError(f"-{role}: found the Java class {command}, allowed: a program; jobrunner runs no Java")
         statuses: tuple[int, ...] = (0,)
         if not properties.flag("stream.non.zero.exit.is.failure", True):
             statuses = tuple(range(256))
-        return Stage((Program(role, self._arguments(role, command), statuses),))
+        return StepPhase((Program(role, self._arguments(role, command), statuses),))
 
     def _arguments(self, role: str, command: str) -> tuple[str, ...]:
         words = split_command(command)

@@ -15,11 +15,11 @@ from typing import Any
 
 import msgspec
 
-from jobrunner.compat.key_fields import Shuffling
+from jobrunner.compat.key_fields import KeyPartitioner
 from jobrunner.compat.lines import (
     BLOCK_BYTES,
-    Combined,
-    Fields,
+    CombinedBlock,
+    FieldSplit,
     block_of,
     cells,
     column_of,
@@ -47,12 +47,12 @@ def _chunks(blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
     return resized(blocks, min(_CHUNK_BYTES, limits.buffer_bytes // 2, limits.record_bytes_max // 4))
 
 
-class Shuffle(msgspec.Struct, frozen=True):
+class ShuffleSink(msgspec.Struct, frozen=True):
     """A sink that groups lines by key. `separator` joins key and value for the reducer; None leaves lines unchanged."""
 
-    fields: Fields
+    fields: FieldSplit
     separator: bytes | None
-    shuffling: Shuffling
+    shuffling: KeyPartitioner
 
     def __call__(self, blocks: Iterator[bytes], workspace: Workspace) -> Iterator[pa.RecordBatch]:
         return (_pairs(*self.group(chunk)) for chunk in _chunks(blocks, workspace))
@@ -92,14 +92,14 @@ def _expanded(values: pa.Array) -> Iterator[bytes]:
         yield block_of(pc.binary_repeat(blocks[start:end], arrow.number_column(repeats[start:end])))
 
 
-class Combiner(msgspec.Struct, frozen=True):
+class CombinerFilter(msgspec.Struct, frozen=True):
     """A filter that sorts each chunk of map output as `shuffle` would, and runs `filters` on it."""
 
-    shuffle: Shuffle
+    shuffle: ShuffleSink
     filters: tuple[Filter, ...]
 
     def __call__(self, blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
-        for is_combined, some in groupby(blocks, lambda block: isinstance(block, Combined)):
+        for is_combined, some in groupby(blocks, lambda block: isinstance(block, CombinedBlock)):
             if is_combined:
                 yield from some
             else:
@@ -114,13 +114,13 @@ class Combiner(msgspec.Struct, frozen=True):
             yield from _filtered(_expanded(values), self.filters, workspace)
 
 
-class Output(msgspec.Struct, frozen=True):
+class OutputSink(msgspec.Struct, frozen=True):
     """A sink for the job's output, which joins each key and value with `separator`.
 
     Without `fields`, lines are written unchanged. Without `separator`, the output format receives both as strings.
     """
 
-    fields: Fields | None = None
+    fields: FieldSplit | None = None
     separator: bytes | None = None
 
     def __call__(self, blocks: Iterator[bytes], workspace: Workspace) -> Iterator[pa.RecordBatch]:

@@ -31,19 +31,19 @@ from jobrunner.consensus.core.interfaces import (
     ConsensusSettings,
     ConsensusStatus,
     ConsensusUsage,
-    Machine,
-    Members,
+    MemberList,
+    StateMachine,
     Transport,
 )
 from jobrunner.consensus.core.membership import AddLearner, Change, Membership, Promote, Remove
-from jobrunner.consensus.core.messages import AppendReply, EntryKind, Member, Message, encode_message
-from jobrunner.consensus.core.ready import ProposalId, Ready, Save, Send
-from jobrunner.consensus.core.roles import Leader, ReadReady
+from jobrunner.consensus.core.messages import AppendReply, ConsensusMessage, EntryKind, Member, encode_message
+from jobrunner.consensus.core.ready import OutgoingMessage, ProposalId, Ready, SaveRequest
+from jobrunner.consensus.core.roles import Leader, ReadState
 from jobrunner.consensus.core.snapshot import Snapshot
 from jobrunner.consensus.core.state import RandomSource
 from jobrunner.consensus.storage.log_writer import DurableSave, LogWriter
 from jobrunner.consensus.storage.snapshot_store import StoredSnapshot
-from jobrunner.consensus.storage.store import Store
+from jobrunner.consensus.storage.store import LogStore
 from jobrunner.support.errors import JobrunnerError, NotLeader, Unavailable, Unknown
 from jobrunner.support.ids import MemberId
 from jobrunner.support.system.clock import Clock, DurationCounts
@@ -128,7 +128,7 @@ class PendingReads:
         # By the engine's read number. All were requested as the leader of `_term`.
         self._by_number: dict[int, list[asyncio.Future[None]]] = {}
         self._term = 0
-        self._confirmed: list[ReadReady] = []  # Waiting for their index to be applied.
+        self._confirmed: list[ReadState] = []  # Waiting for their index to be applied.
 
     def add(self, future: "asyncio.Future[None]") -> None:
         self._queued.append(future)
@@ -146,7 +146,7 @@ class PendingReads:
             self._by_number[number] = queued
             self._term = self._engine.term
 
-    def confirm(self, reads: Iterable[ReadReady]) -> None:
+    def confirm(self, reads: Iterable[ReadState]) -> None:
         self._confirmed += reads
 
     def serve(self) -> None:
@@ -237,14 +237,14 @@ class Driver:
         self,
         *,
         protocol: type[Engine],
-        store: Store,
-        machine: Machine,
+        store: LogStore,
+        machine: StateMachine,
         transport: Transport,
         settings: ConsensusSettings,
         clock: Clock,
         rng: RandomSource,
         on_fatal: Callable[[BaseException], None],
-        on_members: Callable[[Members], None] | None = None,
+        on_members: Callable[[MemberList], None] | None = None,
         on_completed: Callable[[], None] | None = None,
     ) -> None:
         """Create an engine of `protocol`, and restore the machine from the latest snapshot.
@@ -362,25 +362,25 @@ class Driver:
         self._schedule()
         return await self._transfers.wait(target, timeout_s=3 * self._settings.election_ms / 1000)
 
-    async def add_learner(self, member: Member) -> Members:
+    async def add_learner(self, member: Member) -> MemberList:
         """Add a learner. See `change_members`.
 
         Its directory must have been created by `init_store`, without members and with a fresh UUID.
         """
         return await self.change_members(AddLearner(member))
 
-    async def promote(self, member: MemberId) -> Members:
+    async def promote(self, member: MemberId) -> MemberList:
         """Promote a learner to voter. Raises MemberBehind until it has caught up. See `change_members`."""
         return await self.change_members(Promote(member))
 
-    async def remove(self, member: MemberId) -> Members:
+    async def remove(self, member: MemberId) -> MemberList:
         """Remove a member permanently. A leader that removes itself transfers leadership. See `change_members`."""
         return await self.change_members(Remove(member))
 
-    async def change_members(self, change: Change, *, expected: int | None = None) -> Members:
+    async def change_members(self, change: Change, *, expected: int | None = None) -> MemberList:
         """Apply a single-member change and return the new membership once it is committed.
 
-        `expected` is the `Members.index` that the change is based on; the change is rejected if that is stale.
+        `expected` is the `MemberList.index` that the change is based on; the change is rejected if that is stale.
 
         ChangePending and Unavailable are retryable. NotLeader, MemberRefused, MemberBehind and QuorumAtRisk mean that
         nothing changed. After Unknown, check the next leader's `status().members` for the outcome. Without a quorum,
@@ -462,7 +462,7 @@ class Driver:
         except Exception as error:
             self._fatal(error)
 
-    def _is_due(self, sender: MemberId, message: Message, commit: int) -> bool:
+    def _is_due(self, sender: MemberId, message: ConsensusMessage, commit: int) -> bool:
         """Return whether a message may have created work for a cycle.
 
         The most frequent message does not: the last follower's acknowledgement of entries that are already committed.
@@ -527,8 +527,8 @@ class Driver:
         self._arm_timer()
         return completed
 
-    def _send(self, sends: tuple[Send, ...]) -> None:
-        message: Message | None = None
+    def _send(self, sends: tuple[OutgoingMessage, ...]) -> None:
+        message: ConsensusMessage | None = None
         data = b""
         for send in sends:
             if send.message != message:  # Up-to-date followers get the same message, so encode it once.
@@ -674,7 +674,7 @@ class Driver:
 
     # --- storage ---
 
-    def _save(self, save: Save, after: tuple[Send, ...], *, apply_follows: bool = False) -> None:
+    def _save(self, save: SaveRequest, after: tuple[OutgoingMessage, ...], *, apply_follows: bool = False) -> None:
         """Make `save` durable, then send `after`. Set `apply_follows` if the caller applies committed entries next."""
         engine = self._engine
         role = self._engine.role

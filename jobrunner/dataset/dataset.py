@@ -19,7 +19,7 @@ from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.dataset import results
 from jobrunner.dataset.expressions.tree import Column, Expression, col, is_method_of_expression, lit
-from jobrunner.dataset.incremental import Writing
+from jobrunner.dataset.incremental import WriteJob
 from jobrunner.dataset.keys import Key, parse_key
 from jobrunner.dataset.operators import Apply, BatchFormat, Filter, FlatMap, Map, MapBatches, Operator, Ungroup
 from jobrunner.dataset.plan import (
@@ -82,7 +82,7 @@ KeyOf = str | Expression | Sequence[str | Expression] | Callable[[U], Any]
 Url = str | PathLike[str]
 
 
-class JobArguments(TaskOptions, total=False):
+class JobKeywords(TaskOptions, total=False):
     """The arguments of `Job` that `Dataset.to_job` takes."""
 
     name: str
@@ -550,12 +550,12 @@ class Dataset(Generic[T]):
         """
         return self._runs.explain()
 
-    def to_job(self, output_format: OutputFormat | str = "text", **options: Unpack[JobArguments]) -> Job:
+    def to_job(self, output_format: OutputFormat | str = "text", **options: Unpack[JobKeywords]) -> Job:
         """Return the job that writes this dataset, for `jobrunner run`, `jobrunner submit` and `Client.submit`.
 
         `options` are arguments of `Job`, such as `name`, `files`, `requirements`, `memory` and `gpus`.
         """
-        return Writing(self._node, None, partial(results.writing_job, format=output_format, **options)).job
+        return WriteJob(self._node, None, partial(results.writing_job, format=output_format, **options)).job
 
     # --- running the job ---------------------------------------------------------------------------------------------
 

@@ -17,7 +17,7 @@ from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, InputForma
 from jobrunner.data.formats.registry import input_format, require_extras
 from jobrunner.data.formats.values.batches import batch_of_rows
 from jobrunner.data.formats.values.rows import column_of, decode_arrow_schema
-from jobrunner.data.formats.values.types import NoColumn
+from jobrunner.data.formats.values.types import ColumnTypeError
 from jobrunner.data.storage.filesystem import use_config_dir
 from jobrunner.data.storage.listing import list_first, list_sources, refuse_inputs
 from jobrunner.data.storage.urls import compression_of, is_local, local_path, shown_url
@@ -84,7 +84,7 @@ def _table_of_output(output: Output, count: int) -> pa.Table:
     """Use the types that the job's rows had, if they were known before it ran and the format has kept the values."""
     entry = output.manifest.format_of(output.name)
     if entry is not None and entry.schema:
-        with suppress(NoColumn):
+        with suppress(ColumnTypeError):
             batch = batch_of_rows(list(islice(output, count)), decode_arrow_schema(entry.schema))
             return pa.Table.from_batches([batch])
     return _table_of_records(output, count, is_pair=output.columns is None)
@@ -169,5 +169,5 @@ def _as_row(record: object, *, is_pair: bool) -> dict[object, object]:
 def _column(values: list[object]) -> pa.Array:
     try:
         return column_of(values)
-    except NoColumn:  # They have several types.
+    except ColumnTypeError:  # They have several types.
         return text_column([repr(value) for value in values])

@@ -18,11 +18,11 @@ from jobrunner.client.job import Job
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat
 from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.dataset.plan import Limit, Node, Read, Shuffle, topological
-from jobrunner.dataset.planning.compiler import Compiled
-from jobrunner.dataset.planning.schemas import Resolved, resolve
-from jobrunner.dataset.scans.interface import Unreadable
+from jobrunner.dataset.planning.compiler import CompiledJob
+from jobrunner.dataset.planning.schemas import ResolvedPlan, resolve
+from jobrunner.dataset.scans.interface import UnreadableSourceError
 from jobrunner.dataset.scans.lakehouse_types import with_table_types
-from jobrunner.engine.graph.stages import Incremental, JobGraph
+from jobrunner.engine.graph.stages import IncrementalOptions, JobGraph
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.structs import Settings
 
@@ -31,18 +31,22 @@ def is_incremental(root: Node) -> bool:
     return any(isinstance(node, Read) and node.source.incremental for node in topological(root))
 
 
-class Compile(Protocol):
-    def __call__(self, plan: Resolved, *, parts: int | None) -> Compiled: ...
+class CompileFunction(Protocol):
+    def __call__(self, plan: ResolvedPlan, *, parts: int | None) -> CompiledJob: ...
 
 
-class Writing:
+class WriteJob:
     """The job that writes a dataset. `compiled` is the result of the last compilation. Raises SpecError.
 
     Without `parts`, a run of the job can still ask for a number of them.
     """
 
     def __init__(
-        self, root: Node, settings: Settings | Mapping[str, object] | None, compile: Compile, parts: int | None = None
+        self,
+        root: Node,
+        settings: Settings | Mapping[str, object] | None,
+        compile: CompileFunction,
+        parts: int | None = None,
     ) -> None:
         self._root = root
         self._compile = compile
@@ -50,7 +54,7 @@ class Writing:
             self._plan = resolve(_with_reads(root, _without_files), settings, opens_sources=False)
         else:
             # The run may have other input, or need none because its job_id is committed.
-            self._plan = resolve(root, settings, tolerated=Unreadable)
+            self._plan = resolve(root, settings, tolerated=UnreadableSourceError)
         self._make_job(parts)
 
     def _make_job(self, parts: int | None) -> None:
@@ -120,10 +124,10 @@ def _refuse_limits(root: Node) -> None:
 def _without_files(node: Read) -> Read:
     if not node.source.incremental:
         return node
-    return replace(node, incremental=Incremental(node.source.on_changed))
+    return replace(node, incremental=IncrementalOptions(node.source.on_changed))
 
 
-def _without_bare_headers(node: Read, incremental: Incremental, settings: Settings) -> Incremental:
+def _without_bare_headers(node: Read, incremental: IncrementalOptions, settings: Settings) -> IncrementalOptions:
     """Read no CSV files if none has a row, since all their columns would be text."""
     format = node.source.format
     if type(format) is not Csv:

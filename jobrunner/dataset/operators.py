@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
 
 import msgspec
 
-from jobrunner.data.formats.inputs import NoRows, rows_of
+from jobrunner.data.formats.inputs import RowConversionError, rows_of
 from jobrunner.data.formats.lazy_imports import object_reuse, pa, value_batches
 from jobrunner.data.formats.textual.text import WHOLE_LINE
 from jobrunner.data.formats.values.fields import as_row
@@ -173,7 +173,7 @@ def dict_rows(batch: "pa.RecordBatch") -> list[dict[str, object]]:
     """Raises Fatal for a value that Python cannot hold."""
     try:
         return rows_of(batch)
-    except NoRows as error:
+    except RowConversionError as error:
         raise Fatal(f"{error}; drop() or cast() that column before a function receives the rows") from None
 
 
@@ -321,7 +321,7 @@ class Apply(Operator, frozen=True):
     def _apply_guarded(
         self, call: Callable[..., Any], items: Iterator[object], policy: ErrorPolicy, limits: CallLimits
     ) -> Iterator[object]:
-        from jobrunner.engine.runtime.record_errors import Guard  # Lazy: it imports pyarrow.
+        from jobrunner.engine.runtime.record_errors import ErrorGuard  # Lazy: it imports pyarrow.
 
         def results_of(record: object) -> Iterator[object]:
             results = self.apply(call, iter((record,)))
@@ -329,7 +329,7 @@ class Apply(Operator, frozen=True):
                 return map(object_reuse.own_copy, results)
             return results
 
-        return chain.from_iterable(Guard(policy, limits, dropped=self.dropped).each(results_of, items))
+        return chain.from_iterable(ErrorGuard(policy, limits, dropped=self.dropped).each(results_of, items))
 
     def _apply_async(self, function: UserFunction, items: Iterator[object]) -> Iterator[object]:
         from jobrunner.engine.runtime.async_calls import AsyncCalls  # Lazy: asyncio is slow to import.
@@ -463,7 +463,7 @@ class MapBatches(Apply, frozen=True):
         for rows in own_rows(records, self.batch_size):
             try:
                 batches = list(value_batches.batches_of(rows))
-            except value_batches.NoColumns as error:
+            except value_batches.BatchConversionError as error:
                 reason = error.message.partition(": read it with")[0]
                 raise Fatal(f"map_batches: {reason}; convert the records to rows with map() first") from error
             yield from batches

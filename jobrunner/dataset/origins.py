@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from jobrunner.data.formats.inputs import RecordReader
 from jobrunner.engine.functions.context import OutsideTask, SplitInfo, task
-from jobrunner.engine.runtime.user_code import Mark, RecordCursor
+from jobrunner.engine.runtime.user_code import CursorMark, RecordCursor
 from jobrunner.support.ids import RecordPosition
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from jobrunner.support.encoding.arrow import Integers
 
 
-class _Selection(RecordReader):
+class _SelectedPositions(RecordReader):
     """The positions of some rows of a `BatchPositions`, or of another selection."""
 
     def __init__(self, source: RecordReader, rows: Integers | range) -> None:
@@ -35,7 +35,7 @@ class _Selection(RecordReader):
         return self._source.position(int(self._rows[record]))
 
     def positions(self, count: int) -> RecordReader:
-        return _Selection(self._source.positions(count), self._rows)
+        return _SelectedPositions(self._source.positions(count), self._rows)
 
 
 class _WholeFile(RecordReader):
@@ -46,13 +46,13 @@ class _WholeFile(RecordReader):
         return RecordPosition(self._url, -1)
 
 
-def file_mark() -> Mark:
+def file_mark() -> CursorMark:
     """Return a mark that names only the file that the running task is reading, if any."""
     with suppress(OutsideTask):
         split = task().split
         if isinstance(split, SplitInfo) and split.length:
-            return Mark(_WholeFile(split.path))
-    return Mark()
+            return CursorMark(_WholeFile(split.path))
+    return CursorMark()
 
 
 def task_cursor() -> RecordCursor:
@@ -73,7 +73,7 @@ def derived(
         yield batch
         return
     if rows is not None:
-        origin = _Selection(origin, rows)
+        origin = _SelectedPositions(origin, rows)
     origins[id(batch)] = origin
     try:
         yield batch
@@ -91,4 +91,4 @@ def point_at(batch: pa.RecordBatch, row: int, record: object) -> None:
     """Make the failure report name the position of a row, whose values are `record`, if that is known."""
     cursor = task_cursor()
     if origin := cursor.origins.get(id(batch)):
-        cursor.pinned = Mark(origin, row, record)
+        cursor.pinned = CursorMark(origin, row, record)

@@ -15,7 +15,7 @@ from jobrunner.dataset.records.columns import Compute, Drop, Rename, Where
 from jobrunner.dataset.records.grouping import ByOrder, Keyed
 from jobrunner.dataset.records.joins import JoinSpec
 from jobrunner.engine.functions.reducers import Reducer
-from jobrunner.engine.graph.stages import Incremental
+from jobrunner.engine.graph.stages import IncrementalOptions
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -25,7 +25,7 @@ TOP_RECORDS_MAX = 10_000  # Up to this limit after sort(), each task keeps only 
 _NOT_USER_CODE = ("jobrunner.", "contextlib")  # Some of our functions are decorated with context managers.
 
 
-class Call(msgspec.Struct, frozen=True):
+class CallSite(msgspec.Struct, frozen=True):
     """The method call that created a node. It is only for display, and never ships with the job."""
 
     method: str
@@ -37,7 +37,7 @@ class Call(msgspec.Struct, frozen=True):
         return f"{self.method}({self.arguments}) at {self.place}"
 
 
-def called(method: str, arguments: str = "", function: str = "") -> Call:
+def called(method: str, arguments: str = "", function: str = "") -> CallSite:
     """Describe the call that the user's code is making now."""
     frame = sys._getframe(1)
     while frame.f_back is not None and str(frame.f_globals.get("__name__")).startswith(_NOT_USER_CODE):
@@ -45,7 +45,7 @@ def called(method: str, arguments: str = "", function: str = "") -> Call:
     place = f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
     if function == "lambda":
         function = ""
-    return Call(method=method, arguments=arguments, place=place, function=function)
+    return CallSite(method=method, arguments=arguments, place=place, function=function)
 
 
 class _Declared(msgspec.Struct, frozen=True, eq=False, kw_only=True):
@@ -53,7 +53,7 @@ class _Declared(msgspec.Struct, frozen=True, eq=False, kw_only=True):
 
 
 class Node(_Declared, frozen=True, eq=False):
-    call: Call
+    call: CallSite
     inputs: tuple["Node", ...]
 
     @property
@@ -69,7 +69,7 @@ class Node(_Declared, frozen=True, eq=False):
 class Read(Node, frozen=True, eq=False):
     source: Input
     # Set if the job writes a table, and reads only these new files. Other jobs read all files of an incremental source.
-    incremental: Incremental | None = None
+    incremental: IncrementalOptions | None = None
     hints: tuple[Expression, ...] = ()  # Conditions that later filters check, so rows that fail one need not be read.
 
 

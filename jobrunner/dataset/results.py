@@ -26,14 +26,14 @@ from jobrunner.data.formats.tabular.arrow_ipc import Arrow, ArrowStream
 from jobrunner.data.formats.textual.text import Lines, Text
 from jobrunner.data.formats.values.fields import as_row
 from jobrunner.data.storage.filesystem import storage_errors
-from jobrunner.dataset.incremental import Writing, is_incremental
+from jobrunner.dataset.incremental import WriteJob, is_incremental
 from jobrunner.dataset.operators import Fused, dict_rows
 from jobrunner.dataset.plan import Limit, Node, is_plain, topological
-from jobrunner.dataset.planning.compiler import Compiled, Compiler, Sink, compile_job
+from jobrunner.dataset.planning.compiler import CompiledJob, Compiler, Sink, compile_job
 from jobrunner.dataset.planning.estimates import local_files
-from jobrunner.dataset.planning.schemas import Resolved, resolve
+from jobrunner.dataset.planning.schemas import ResolvedPlan, resolve
 from jobrunner.dataset.scans.factory import read_head
-from jobrunner.dataset.scans.interface import Unreadable
+from jobrunner.dataset.scans.interface import UnreadableSourceError
 from jobrunner.dataset.scans.lakehouse_types import with_table_types
 from jobrunner.engine.runtime.user_code import describe_failure
 from jobrunner.protocol.client import NO_ACCESS_ERROR
@@ -69,7 +69,7 @@ class Explanation(str):
         return str(self)
 
 
-def writing_job(plan: Resolved, format: OutputFormat | str, **options: Any) -> Compiled:
+def writing_job(plan: ResolvedPlan, format: OutputFormat | str, **options: Any) -> CompiledJob:
     """Return the job that writes the records of a plan. `options` are those of `compile_job`."""
     resolved = output_format(format)
     sink: Sink = "rows"
@@ -78,7 +78,7 @@ def writing_job(plan: Resolved, format: OutputFormat | str, **options: Any) -> C
     return compile_job(plan, sink, resolved, **options)
 
 
-def _resolved(node: Node, options: WriteOptions, group: type) -> Resolved:
+def _resolved(node: Node, options: WriteOptions, group: type) -> ResolvedPlan:
     check_names(group, options)
     return resolve(node, options.get("settings"))
 
@@ -95,7 +95,7 @@ class Runs:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._last: tuple[Compiled, JobResult] | None = None
+        self._last: tuple[CompiledJob, JobResult] | None = None
 
     def write(self, url: str | os.PathLike[str], format: OutputFormat | str, options: WriteOptions) -> JobResult:
         with _expecting_run(options):
@@ -103,7 +103,7 @@ class Runs:
             of_job = select_options(TaskOptions, options)
             compile = partial(writing_job, format=format, **of_job)
             node = self._written_node(url, format)
-            writing = Writing(node, options.get("settings"), compile, parts=options.get("reducers"))
+            writing = WriteJob(node, options.get("settings"), compile, parts=options.get("reducers"))
             result = _run(writing.job, {**options, "output": url})
             self._remember(writing.compiled, result)
             return result
@@ -142,7 +142,7 @@ class Runs:
             return Runs(node)._records(plan, {**options, "inline": True, "slots": 1})
         return self._records(plan, options)
 
-    def _records(self, plan: Resolved, options: CollectOptions) -> list[Any]:
+    def _records(self, plan: ResolvedPlan, options: CollectOptions) -> list[Any]:
         if plan.root in plan.schemas:
             return [row for batch in self._table(plan, options).to_batches() for row in dict_rows(batch)]
         compiled = compile_job(plan, "pickles", "lines", is_collected=True, **select_options(TaskOptions, options))
@@ -152,7 +152,7 @@ class Runs:
             lambda result: _unpickle(compiled.job, result.report.committed_by, list(result.results())),
         )
 
-    def _table(self, plan: Resolved, options: CollectOptions) -> pa.Table:
+    def _table(self, plan: ResolvedPlan, options: CollectOptions) -> pa.Table:
         from jobrunner.commit.reader import open_output
 
         format = Arrow()
@@ -166,7 +166,7 @@ class Runs:
         compiled = compile_job(plan, "rows", format, is_collected=True, **select_options(TaskOptions, options))
         return self._read_back(compiled, options, read)
 
-    def _read_back(self, compiled: Compiled, options: CollectOptions, read: Callable[[JobResult], T]) -> T:
+    def _read_back(self, compiled: CompiledJob, options: CollectOptions, read: Callable[[JobResult], T]) -> T:
         """Run a job, and read its output before that is deleted."""
         from jobrunner.cluster.run_directory import temporary_output
 
@@ -186,13 +186,13 @@ class Runs:
             self._remember(compiled, result)
             return read(result)
 
-    def _remember(self, compiled: Compiled, result: JobResult) -> None:
+    def _remember(self, compiled: CompiledJob, result: JobResult) -> None:
         if result.status.stages:  # Otherwise there was nothing to run.
             self._last = compiled, result
 
     def explain(self) -> str:
         if self._last is None:
-            plan = resolve(self._node, tolerated=Unreadable)
+            plan = resolve(self._node, tolerated=UnreadableSourceError)
             return Explanation("\n".join(_stage_lines(writing_job(plan, "arrow"), None)))
         compiled, result = self._last
         advice = [f"advice: {one}" for one in result.status.advice]
@@ -212,11 +212,11 @@ def _is_scan(node: Limit) -> bool:
 
 
 @storage_errors("input")
-def _scan_here(plan: Resolved) -> pa.Table:
+def _scan_here(plan: ResolvedPlan) -> pa.Table:
     """Compute a limit of a plain scan in this process. It reads no further than it must."""
     limit = plan.root
     assert isinstance(limit, Limit)
-    compiler = Compiler(Resolved(limit.inputs[0], plan.schemas, plan.scans))
+    compiler = Compiler(ResolvedPlan(limit.inputs[0], plan.schemas, plan.scans))
     (branch,) = compiler.final_branches()
     (narrowed,) = compiler.inputs.values()
     operators = branch.head(limit.count).operators
@@ -249,7 +249,7 @@ def _unpickle(job: Job, writer: str | None, lines: list[str]) -> list[Any]:
 # --- descriptions ----------------------------------------------------------------------------------------------------
 
 
-def _stage_lines(compiled: Compiled, result: JobResult | None) -> Iterator[str]:
+def _stage_lines(compiled: CompiledJob, result: JobResult | None) -> Iterator[str]:
     statuses = {}
     if result:
         statuses = {str(stage.name): stage for stage in result.status.stages}
@@ -291,7 +291,7 @@ def _as_rows(records: Sequence[object]) -> tuple[list[object], list[Mapping[obje
 def as_text(first_rows: pa.Table | list[object]) -> str:
     """Return the result of `Runs.first_rows` as a table for a terminal."""
     from jobrunner.data.formats.values.rows import column_of
-    from jobrunner.data.formats.values.types import NoColumn
+    from jobrunner.data.formats.values.types import ColumnTypeError
     from jobrunner.dataset.display import format_table
 
     if isinstance(first_rows, pa.Table):
@@ -302,7 +302,7 @@ def as_text(first_rows: pa.Table | list[object]) -> str:
         values = [row.get(name) for row in rows]
         try:
             columns.append(column_of(values))
-        except NoColumn:
+        except ColumnTypeError:
             columns.append(column_of(list(map(repr, values))))
     return format_table(pa.Table.from_arrays(columns, names=list(map(str, names))))
 

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from jobrunner.consensus.core.interfaces import ConsensusSettings, Rules
+from jobrunner.consensus.core.interfaces import ConsensusSettings, GroupRules
 from jobrunner.consensus.core.quorums import majority, quorums_of
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import MemberId
@@ -95,7 +95,7 @@ def check_new_group(section: ClusterSection, masters: int) -> None:
         )
 
 
-def check_same_rules(section: ClusterSection, recorded: Rules, record: Path) -> None:
+def check_same_rules(section: ClusterSection, recorded: GroupRules, record: Path) -> None:
     """Raise SpecError if the settings contradict the rules in the file `record`, or are meaningless with them."""
     for key, found, fixed in (
         ("consensus", section.consensus, recorded.protocol),

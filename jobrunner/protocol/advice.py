@@ -23,7 +23,7 @@ _MANY_TASKS = 1_000
 _TINY_TASK_MS = 100
 
 
-class Run(msgspec.Struct, frozen=True, gc=False):
+class TimelineAttempt(msgspec.Struct, frozen=True, gc=False):
     """An attempt on the timeline. Times count from the job's submission, and a running attempt ends now."""
 
     stage: str
@@ -34,7 +34,7 @@ class Run(msgspec.Struct, frozen=True, gc=False):
     is_done: bool = False
 
 
-class Loss(msgspec.Struct, frozen=True):
+class TimelineLoss(msgspec.Struct, frozen=True):
     """The loss of a worker that had work of the job."""
 
     at_ms: int
@@ -45,10 +45,10 @@ class Loss(msgspec.Struct, frozen=True):
 class Timeline(msgspec.Struct, frozen=True, kw_only=True):
     """What the masters know about a job besides its status."""
 
-    runs: Sequence[Run] = ()
+    runs: Sequence[TimelineAttempt] = ()
     is_sample: bool = False  # Some attempts are not in `runs`.
     busy_ms: Mapping[str, int] = {}  # For each stage, the time of its finished and running attempts.
-    losses: Sequence[Loss] = ()
+    losses: Sequence[TimelineLoss] = ()
     slots: int = 0  # Of the cluster.
     is_split_by_size: bool = False  # `--mappers` would give the job more map tasks.
 
@@ -279,7 +279,7 @@ def _pause(status: JobStatus, timeline: Timeline) -> _Finding | None:
     return length_ms / busy_until_ms, advice
 
 
-def _lost(losses: Sequence[Loss]) -> str:
+def _lost(losses: Sequence[TimelineLoss]) -> str:
     if not losses:
         return ""
     if losses[0].cause:

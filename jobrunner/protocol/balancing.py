@@ -27,7 +27,7 @@ from operator import attrgetter
 import msgspec
 
 from jobrunner.protocol.client import Edge, EdgeKind, StageSpec
-from jobrunner.protocol.values import PARTITIONS_MAX, ROW_WORK, SHOWN_MAX, Balancing, Share, Value, Weights
+from jobrunner.protocol.values import PARTITIONS_MAX, ROW_WORK, SHOWN_MAX, BalancingRule, PartitionShare, Value, Weights
 from jobrunner.support.encoding.integers import divide_up
 from jobrunner.support.ids import StageName
 
@@ -149,7 +149,7 @@ class PartitionSizes(msgspec.Struct):
 
 
 def choose_slices(
-    rule: Balancing, partitions: int, sizes: Sequence[PartitionSizes], maps: Sequence[int]
+    rule: BalancingRule, partitions: int, sizes: Sequence[PartitionSizes], maps: Sequence[int]
 ) -> list[Slice]:
     """Return the slice of each task, in the order of the partitions, or none if task N is to read partition N.
 
@@ -206,7 +206,7 @@ def _estimates(sizes: Sequence[PartitionSizes], partitions: int) -> list[int]:
     return [size + rest for size in estimates]
 
 
-def _task_count(rule: Balancing, partitions: int, total_bytes: int) -> int:
+def _task_count(rule: BalancingRule, partitions: int, total_bytes: int) -> int:
     if not rule.coalesces:
         return partitions
     for_slots = divide_up(total_bytes, rule.task_bytes_min)
@@ -217,7 +217,7 @@ def _task_count(rule: Balancing, partitions: int, total_bytes: int) -> int:
 
 
 def _hot_partitions(
-    rule: Balancing, partitions: int, sizes: Sequence[PartitionSizes], maps: Sequence[int], *, mean_bytes: int
+    rule: BalancingRule, partitions: int, sizes: Sequence[PartitionSizes], maps: Sequence[int], *, mean_bytes: int
 ) -> list[Slice]:
     """Return the first piece of each partition in which one side has at least two tasks' worth of bytes, in order."""
     hot = dict[int, Slice]()
@@ -262,20 +262,20 @@ def tasks_reading(slices: Sequence[Slice], partition: int) -> range:
 
 def shares_of(
     stage: StageSpec, slices: Sequence[Slice], task: int, tasks_of: Callable[[StageName], int]
-) -> list[tuple[Edge, Share | None]]:
+) -> list[tuple[Edge, PartitionShare | None]]:
     """Return what a task reads, in order. None stands for its own partition of every output.
 
     `tasks_of` returns the number of tasks of a parent. There is one share for each edge. Before them, a piece of a
     stage with headers reads those of all maps of the divided edges, from the partition that follows the last.
     """
-    headers = list[tuple[Edge, Share | None]]()
-    shares = list[tuple[Edge, Share | None]]()
+    headers = list[tuple[Edge, PartitionShare | None]]()
+    shares = list[tuple[Edge, PartitionShare | None]]()
     for position, edge in enumerate(stage.edges):
         maps = tasks_of(edge.source)
         if edge.kind == EdgeKind.ONE_TO_ONE:
-            shares.append((edge, Share(0, task, task + 1)))
+            shares.append((edge, PartitionShare(0, task, task + 1)))
         elif edge.kind == EdgeKind.BROADCAST:
-            shares.append((edge, Share(0, 0, maps)))
+            shares.append((edge, PartitionShare(0, 0, maps)))
         elif not slices:
             shares.append((edge, None))
         elif position not in slices[task].edges:
@@ -284,15 +284,15 @@ def shares_of(
             counts = {other: tasks_of(stage.edges[other].source) for other in slices[task].edges}
             shares.append((edge, _piece(slices[task], position, counts)))
             if stage.balancing is not None and stage.balancing.has_headers:
-                headers.append((edge, Share(slices[-1].end, 0, maps)))
+                headers.append((edge, PartitionShare(slices[-1].end, 0, maps)))
     return headers + shares
 
 
-def _share(own: Slice, first: int, last: int) -> Share:
-    return Share(own.first, first, last, partitions=own.end - own.first)
+def _share(own: Slice, first: int, last: int) -> PartitionShare:
+    return PartitionShare(own.first, first, last, partitions=own.end - own.first)
 
 
-def _piece(own: Slice, position: int, maps: Mapping[int, int]) -> Share:
+def _piece(own: Slice, position: int, maps: Mapping[int, int]) -> PartitionShare:
     """Return a piece's share of one edge. `maps` has the number of maps of each divided edge, by position."""
     total = sum(maps.values())
     earlier = sum(count for other, count in maps.items() if other < position)

@@ -14,7 +14,7 @@ from jobrunner.protocol.values import (
     MAIN_OUTPUT,
     OUTPUT_NAME,
     OUTPUT_NAMES,
-    Balancing,
+    BalancingRule,
     InputPath,
     Message,
     Positive,
@@ -32,7 +32,7 @@ class HaveBlobs(Message, frozen=True):
     hashes: list[Hash]
 
 
-class BlobsHeld(Message, frozen=True):
+class MissingBlobs(Message, frozen=True):
     missing: list[Hash]
 
 
@@ -85,7 +85,7 @@ class StageSpec(Value, frozen=True, omit_defaults=True):
     first_split: Natural = 0  # Task N reads split `first_split + N` of the job, if the stage reads splits.
     output: str = MAIN_OUTPUT  # The output that a final stage writes.
     is_side: bool = False  # It runs no function, and writes the rows that its parent has stored for it.
-    balancing: Balancing | None = None  # None: task N of a reduce stage reads partition N.
+    balancing: BalancingRule | None = None  # None: task N of a reduce stage reads partition N.
 
     @property
     def reads_splits(self) -> bool:
@@ -93,7 +93,7 @@ class StageSpec(Value, frozen=True, omit_defaults=True):
         return all(edge.kind == EdgeKind.BROADCAST for edge in self.edges)
 
 
-class _Linked(Protocol):
+class _LinkedStage(Protocol):
     """A StageSpec, or the status of a stage."""
 
     @property
@@ -102,7 +102,7 @@ class _Linked(Protocol):
     def edges(self) -> tuple[Edge, ...]: ...
 
 
-def is_chain(stages: Sequence[_Linked]) -> bool:
+def is_chain(stages: Sequence[_LinkedStage]) -> bool:
     """Return whether each stage after the first reads only the one before it, and not by a broadcast."""
     for before, stage in pairwise(stages):
         if stage.edges not in ((Edge(before.name, EdgeKind.SHUFFLE),), (Edge(before.name, EdgeKind.ONE_TO_ONE),)):
@@ -168,7 +168,7 @@ def may_have_fewer_tasks(stages: Sequence[StageSpec], name: StageName) -> bool:
     return all(edge.source in names for edge in edges if edge.kind == EdgeKind.ONE_TO_ONE)
 
 
-def _check_balancing(stage: StageSpec, rule: Balancing, stages: Sequence[StageSpec]) -> None:
+def _check_balancing(stage: StageSpec, rule: BalancingRule, stages: Sequence[StageSpec]) -> None:
     shuffled = {position for position, edge in enumerate(stage.edges) if edge.kind == EdgeKind.SHUFFLE}
     positions = [position for side in rule.sides for position in side]
     are_sides_valid = all(rule.sides) and shuffled.issuperset(positions) and len(set(positions)) == len(positions)
@@ -213,7 +213,7 @@ class HostRules(Value, frozen=True):
     commit_timeout_ms: Natural = 3_600_000
 
 
-class Keeping(StrEnum):
+class WorkRetention(StrEnum):
     """Where a job keeps the output of finished tasks, so that another attempt can copy it."""
 
     WORKERS = "workers"
@@ -247,7 +247,7 @@ class SubmitJob(Message, frozen=True):
     lock_service: str = ""  # Lock service for the output's external lock. "": use the masters' setting.
     rules: HostRules = HostRules()
     large_blobs: tuple[LargeBlob, ...] = ()  # The blobs outside the replicated state. They may include the plan.
-    keeps: Keeping | None = None  # None: the job keeps no finished work.
+    keeps: WorkRetention | None = None  # None: the job keeps no finished work.
     # The user's functions in each stage, for display.
     labels: dict[StageName, str] = msgspec.field(default_factory=dict)
     key: JobKey | None = None
@@ -277,7 +277,7 @@ class SubmitWithBlobs(Message, frozen=True):
     blobs: dict[Hash, bytes]
 
 
-class Submitted(Message, frozen=True):
+class SubmitResponse(Message, frozen=True):
     job: JobId
     existing: bool
 
@@ -367,7 +367,7 @@ class FindJobs(Message, frozen=True):
     stale: bool = False
 
 
-class JobsFound(Message, frozen=True):
+class JobMatches(Message, frozen=True):
     jobs: list[JobId]  # Newest first, possibly truncated.
     count: int
 
@@ -436,7 +436,7 @@ class TransferLeadership(Message, frozen=True):
     master: int
 
 
-class Transferred(Message, frozen=True):
+class TransferResponse(Message, frozen=True):
     """The master id of the current leader."""
 
     leader: int
@@ -490,7 +490,7 @@ class GetClusterEvents(Message, frozen=True):
 
 
 ClientMessage = (
-    HaveBlobs | BlobsHeld | PutBlob | SubmitJob | SubmitWithBlobs | Submitted | KillJob | PrioritizeJob | GetJob
-    | WaitJob | ListJobs | FindJobs | JobsFound | GetAttempts | AttemptList | GetColumns | GetCluster | GetMember
-    | TransferLeadership | Transferred | GetHistory | GetClusterEvents
+    HaveBlobs | MissingBlobs | PutBlob | SubmitJob | SubmitWithBlobs | SubmitResponse | KillJob | PrioritizeJob | GetJob
+    | WaitJob | ListJobs | FindJobs | JobMatches | GetAttempts | AttemptList | GetColumns | GetCluster | GetMember
+    | TransferLeadership | TransferResponse | GetHistory | GetClusterEvents
 )  # fmt: skip

@@ -7,17 +7,17 @@ from jobrunner.protocol.values import Message, Value
 
 
 class GetSlots(Message, frozen=True):
-    """Request the number of attempts that can run concurrently. The response is Slots."""
+    """Request the number of attempts that can run concurrently. The response is SlotCount."""
 
 
-class Slots(Message, frozen=True):
+class SlotCount(Message, frozen=True):
     """Total slots of all live workers that are not draining."""
 
     count: int
 
 
 class DrainWorker(Message, frozen=True):
-    """Start (`on`) or stop draining a worker. The response is Draining.
+    """Start (`on`) or stop draining a worker. The response is DrainStatus.
 
     Raises Refused if no live worker has this id.
     """
@@ -27,7 +27,7 @@ class DrainWorker(Message, frozen=True):
     reason: str = ""
 
 
-class Draining(Message, frozen=True):
+class DrainStatus(Message, frozen=True):
     """The remaining work of a worker. It is safe to stop once `drained` is true.
 
     `needed` counts the map outputs that a task may still read.
@@ -45,7 +45,7 @@ class ForgetWorker(Message, frozen=True):
     worker: int
 
 
-WorkerMessage = GetSlots | Slots | DrainWorker | Draining | ForgetWorker
+WorkerMessage = GetSlots | SlotCount | DrainWorker | DrainStatus | ForgetWorker
 
 
 # --- master membership -----------------------------------------------------------------------------------------------

@@ -80,21 +80,21 @@ class OperationResult(Value, frozen=True, array_like=True, tag=True):
     """The result of an operation. Masters keep it until the client has acknowledged it."""
 
 
-class Granted(OperationResult, frozen=True):
+class LockGrant(OperationResult, frozen=True):
     token: Token
 
 
-class Queued(OperationResult, frozen=True):
+class QueuePosition(OperationResult, frozen=True):
     """The client is in the wait queue, behind `before` others."""
 
     before: int
 
 
-class Busy(OperationResult, frozen=True):
+class LockConflict(OperationResult, frozen=True):
     owner: str
 
 
-class Released(OperationResult, frozen=True):
+class ReleaseResult(OperationResult, frozen=True):
     """The result of Release. `held` is False if the ticket was neither holding nor waiting."""
 
     held: bool
@@ -110,7 +110,7 @@ class KeyValue(Value, frozen=True, gc=False):  # Cannot form cycles, so GC track
     client: ClientId = ClientId(0)
 
 
-class Transacted(OperationResult, frozen=True):
+class TransactionResult(OperationResult, frozen=True):
     """The result of Transact. `found[i]` is the key that step i read, wrote or deleted."""
 
     revision: int
@@ -118,13 +118,13 @@ class Transacted(OperationResult, frozen=True):
     found: list[KeyValue | None]
 
 
-class OperationRefused(OperationResult, frozen=True):
+class OperationRefusal(OperationResult, frozen=True):
     """The operation violates a limit or rule. A retry with a new sequence number may succeed."""
 
     reason: str
 
 
-AnyOutcome = Granted | Queued | Busy | Released | Transacted | OperationRefused
+AnyOutcome = LockGrant | QueuePosition | LockConflict | ReleaseResult | TransactionResult | OperationRefusal
 
 
 # --- client to master ------------------------------------------------------------------------------------------------
@@ -138,7 +138,7 @@ class OpenClient(Message, frozen=True):
     ttl_ms: int
 
 
-class ClientOpened(Message, frozen=True):
+class OpenClientResponse(Message, frozen=True):
     client: ClientId
 
 
@@ -152,7 +152,7 @@ class KeepAlive(Message, frozen=True):
     held: list[Token]
 
 
-class KeptAlive(Message, frozen=True):
+class KeepAliveResponse(Message, frozen=True):
     """The response to KeepAlive. `gone` lists the tokens in `held` that an operator has revoked."""
 
     gone: list[Token]
@@ -182,7 +182,7 @@ class OperationResponse(Message, frozen=True):
 
 
 class AwaitGrant(Message, frozen=True):
-    """Wait for a lock. The response is Granted, Queued on timeout, or Released(False) for an unknown ticket."""
+    """Wait for a lock. Returns LockGrant, QueuePosition on timeout, or ReleaseResult if the ticket is unknown."""
 
     client: ClientId
     name: str
@@ -217,7 +217,7 @@ class LockInfo(Value, frozen=True):
     delayed_by: list[LockOwner]
 
 
-class Forced(Value, frozen=True):
+class ForcedRelease(Value, frozen=True):
     """A lock that was force-released by an operator."""
 
     name: str
@@ -241,7 +241,7 @@ class LockList(Message, frozen=True):
     """
 
     locks: list[LockInfo]
-    forced: list[Forced]
+    forced: list[ForcedRelease]
     next: str | None = None
 
 
@@ -261,7 +261,7 @@ class ReadKeys(Message, frozen=True):
     after: str = ""
 
 
-class Keys(Message, frozen=True):
+class KeyPage(Message, frozen=True):
     """A page of sorted keys. If `more` is set, continue after the last one."""
 
     revision: int
@@ -299,6 +299,6 @@ class KeyChanges(Message, frozen=True):
 
 
 LockMessage = (
-    OpenClient | ClientOpened | KeepAlive | KeptAlive | CloseClient | OperationRequest | OperationResponse
-    | AwaitGrant | ListLocks | LockList | ForceRelease | ReadKeys | Keys | WatchKeys | KeyChanges
+    OpenClient | OpenClientResponse | KeepAlive | KeepAliveResponse | CloseClient | OperationRequest | OperationResponse
+    | AwaitGrant | ListLocks | LockList | ForceRelease | ReadKeys | KeyPage | WatchKeys | KeyChanges
 )  # fmt: skip

@@ -13,12 +13,12 @@ from collections.abc import Iterable
 
 import msgspec
 
-from jobrunner.protocol.worker import BlockOwner, GetMapOutputs, MapOutputs, MapOutputsPart, Place
+from jobrunner.protocol.worker import BlockOwner, GetMapOutputs, MapOutputs, MapOutputsPart, OutputPlace
 from jobrunner.support.encoding.integers import from_little_endian, little_endian
 from jobrunner.support.ids import JobId, SessionId, StageName
 
-MISSING = BlockOwner(SessionId(0), "", "", Place.MISSING)
-IN_CHECKPOINT = BlockOwner(SessionId(0), "", "", Place.CHECKPOINT)
+MISSING = BlockOwner(SessionId(0), "", "", OutputPlace.MISSING)
+IN_CHECKPOINT = BlockOwner(SessionId(0), "", "", OutputPlace.CHECKPOINT)
 _VALUE_BYTES = 8
 
 
@@ -29,7 +29,7 @@ class EncodedRows(msgspec.Struct, frozen=True, array_like=True):
     count: int
     partition: bytes | None  # None: the rows are the whole table.
     owners: list[tuple[SessionId, str, str]]  # The live sessions in `owner`, with their directories and addresses.
-    fallback: Place  # The place of an output whose owner is not in `owners`.
+    fallback: OutputPlace  # The place of an output whose owner is not in `owners`.
     is_done: bytes  # 0 if the task must run again. Its output is then missing, whoever its owner is.
     owner: bytes
     attempt: bytes
@@ -150,7 +150,7 @@ def _owner_column(rows: EncodedRows, owners: dict[BlockOwner, int]) -> list[int]
     for id, directory, address in rows.owners:
         number_of[id] = owners.setdefault(BlockOwner(id, directory, address), len(owners))
     fallback = MISSING
-    if rows.fallback is Place.CHECKPOINT:
+    if rows.fallback is OutputPlace.CHECKPOINT:
         fallback = IN_CHECKPOINT
     sessions = _unpack_column(rows.owner, rows.count)
     column = []
@@ -176,7 +176,7 @@ def _patched(column: list[int], partitions: Iterable[int], values: Iterable[int]
 
 def is_worth_fetching(outputs: MapOutputs, missing: Iterable[int]) -> bool:
     """Return whether any of the outputs that a reader lacks has a place."""
-    return any(outputs.owners[outputs.owner[number]].place is not Place.MISSING for number in missing)
+    return any(outputs.owners[outputs.owner[number]].place is not OutputPlace.MISSING for number in missing)
 
 
 class ExpectedOwners(msgspec.Struct, frozen=True):

@@ -33,7 +33,7 @@ _NAME_MAX = 200  # Maximum length of a user or queue name.
 _PARAMS_MAX = 1_000
 
 
-class Kind(msgspec.Struct, frozen=True):
+class OptionType(msgspec.Struct, frozen=True):
     """The values that an option accepts."""
 
     parse: Callable[[str, Any], Any]  # Takes the option's name and value. Returns it normalized, or raises SpecError.
@@ -44,7 +44,7 @@ class Kind(msgspec.Struct, frozen=True):
 class Option(msgspec.Struct, frozen=True):
     """The declaration of one option. `help` is shared by Python, the command line and REST."""
 
-    kind: Kind
+    kind: OptionType
     help: str
     default: Any = None
     shown_default: str = ""  # Describes a default that is not a plain value.
@@ -59,7 +59,7 @@ class Option(msgspec.Struct, frozen=True):
 # --- kinds of values --------------------------------------------------------------------------------------------------
 
 
-def typed(json_type: Any, allowed: str, metavar: str = "") -> Kind:
+def typed(json_type: Any, allowed: str, metavar: str = "") -> OptionType:
     """Return the value kind for a msgspec type. `allowed` describes them in error messages."""
 
     def parse(name: str, value: object) -> object:
@@ -69,10 +69,10 @@ def typed(json_type: Any, allowed: str, metavar: str = "") -> Kind:
         except msgspec.ValidationError:
             raise _invalid(name, value, allowed) from None
 
-    return Kind(parse, json_type, metavar)
+    return OptionType(parse, json_type, metavar)
 
 
-def integer(low: int, high: int | None = None) -> Kind:
+def integer(low: int, high: int | None = None) -> OptionType:
     if high is None:
         allowed = f"an integer, at least {low}"
     else:
@@ -80,7 +80,7 @@ def integer(low: int, high: int | None = None) -> Kind:
     return typed(Annotated[int, msgspec.Meta(ge=low, le=high)], allowed, "N")
 
 
-def choice(*names: str, metavar: str = "") -> Kind:
+def choice(*names: str, metavar: str = "") -> OptionType:
     separator = " or " if len(names) == 2 else ", "
     return typed(Literal[names], separator.join(names), metavar or "|".join(names))
 
@@ -174,12 +174,12 @@ def _invalid(name: str, value: object, allowed: str) -> SpecError:
     return SpecError(f"{name}: found {value!r}, allowed: {allowed}")
 
 
-_URL = Kind(_parse_url, Annotated[str, msgspec.Meta(min_length=1)], "URL")
-_URLS = Kind(parse_urls, tuple[str, ...], "URL")
-_PARAMS = Kind(_parse_params, dict[str, str], "K=V")
-_NAME = Kind(_parse_name, str, "NAME")
-_KEY = Kind(_parse_key, str, "KEY")
-_OF_JOB = Kind(lambda name, value: value)
+_URL = OptionType(_parse_url, Annotated[str, msgspec.Meta(min_length=1)], "URL")
+_URLS = OptionType(parse_urls, tuple[str, ...], "URL")
+_PARAMS = OptionType(_parse_params, dict[str, str], "K=V")
+_NAME = OptionType(_parse_name, str, "NAME")
+_KEY = OptionType(_parse_key, str, "KEY")
+_OF_JOB = OptionType(lambda name, value: value)
 
 
 # --- declarations -----------------------------------------------------------------------------------------------------
@@ -207,7 +207,9 @@ class DataOptions(TypedDict, total=False):
     ]
     items: Annotated[
         Iterable[Any] | None,
-        Option(Kind(_parse_items), "Picklable values for the map function, instead of `input`. Each is one record."),
+        Option(
+            OptionType(_parse_items), "Picklable values for the map function, instead of `input`. Each is one record."
+        ),
     ]
     output: Required[Annotated[str | PathLike[str], Option(_URL, "Output directory to create.")]]
 
@@ -299,12 +301,14 @@ class LaunchOptions(TypedDict, total=False):
 
     cluster: Annotated[
         str | PathLike[str] | None,
-        Option(Kind(_parse_path), "Directory of a running cluster.", shown_default="start a temporary local cluster"),
+        Option(
+            OptionType(_parse_path), "Directory of a running cluster.", shown_default="start a temporary local cluster"
+        ),
     ]
     ray: Annotated[
         bool | str,
         Option(
-            Kind(_parse_ray, bool),
+            OptionType(_parse_ray, bool),
             "Run on Ray: the program's, the local one, or else a new one. Workers fill its free CPUs by default. "
             'In Python, "head:6379" names another Ray.',
             False,
@@ -327,7 +331,7 @@ class LaunchOptions(TypedDict, total=False):
     ]
     settings: Annotated[
         Settings | Mapping[str, object] | None,
-        Option(Kind(_parse_settings), 'Settings as {"section.key": value}. conf/local.toml lists all keys.'),
+        Option(OptionType(_parse_settings), 'Settings as {"section.key": value}. conf/local.toml lists all keys.'),
     ]
 
 

@@ -19,7 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.protocol.values import TaskKind, Value
-from jobrunner.protocol.worker import BlockOffer, MapDone, OutputDone
+from jobrunner.protocol.worker import BlockOffer, MapResult, OutputResult
 from jobrunner.support.encoding import big_integers
 from jobrunner.support.ids import AttemptId
 from jobrunner.support.spec.file_counts import (
@@ -126,8 +126,8 @@ class Ledger(msgspec.Struct, array_like=True):
     entries: bytearray = bytearray()  # Encoded _TaskCounts.
     places: dict[str, bytearray] = {}  # By stage, a _PLACE for each partition.
 
-    def counts_of(self, report: MapDone | OutputDone | BlockOffer) -> _TaskCounts:
-        if isinstance(report, OutputDone):
+    def counts_of(self, report: MapResult | OutputResult | BlockOffer) -> _TaskCounts:
+        if isinstance(report, OutputResult):
             rows = sum(file.records for file in report.files)
             size = sum(file.bytes for file in report.files)
         else:
@@ -175,7 +175,7 @@ class JobTally(msgspec.Struct, array_like=True):
     failing: dict[str, dict[str, None]] = {}  # By stage, the functions that have failed there.
     ledger: Ledger = msgspec.field(default_factory=Ledger)
 
-    def add(self, report: MapDone | OutputDone | BlockOffer, *, is_rerun: bool = False) -> bool:
+    def add(self, report: MapResult | OutputResult | BlockOffer, *, is_rerun: bool = False) -> bool:
         """Add a finished task, or replace its counts if it was added before.
 
         Return whether the tally has new names, and so may have outgrown a limit.

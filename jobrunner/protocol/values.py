@@ -216,7 +216,7 @@ class Weights(Value, frozen=True):
     keys: tuple[KeyWeight, ...] = ()
 
 
-class Balancing(Value, frozen=True, omit_defaults=True):
+class BalancingRule(Value, frozen=True, omit_defaults=True):
     """How the partitions of a reduce stage may be distributed over its tasks. See `balancing.py`.
 
     With `task_bytes_min`, the stage gets one task for each `task_bytes_max` of input. To fill its `slots` it gets more,
@@ -235,7 +235,7 @@ class Balancing(Value, frozen=True, omit_defaults=True):
         return self.task_bytes_min > 0
 
 
-class Share(Value, frozen=True, omit_defaults=True):
+class PartitionShare(Value, frozen=True, omit_defaults=True):
     """The input of an attempt: so many `partitions` from number `reducer` on, of the tasks `first` to `last - 1`."""
 
     reducer: int

@@ -14,7 +14,7 @@ from jobrunner.protocol.values import (
     HostInfo,
     Message,
     OutputFile,
-    Share,
+    PartitionShare,
     TaskKind,
     Value,
     Weights,
@@ -39,7 +39,7 @@ class RegisterWorker(Message, frozen=True):
     capacity: Capacity = Capacity()
 
 
-class Registered(Message, frozen=True):
+class Registration(Message, frozen=True):
     session: SessionId
     epoch: Epoch
     ttl_ms: int
@@ -85,7 +85,7 @@ class LeaveCluster(Message, frozen=True):
     session: SessionId
 
 
-class MapDone(Value, tag=True, frozen=True):
+class MapResult(Value, tag=True, frozen=True):
     """An attempt of a non-final stage has finished, and its block file is on this worker's disk.
 
     The file is not synced, because it can be recomputed.
@@ -104,20 +104,20 @@ class MapDone(Value, tag=True, frozen=True):
     notes: AttemptNotes = msgspec.field(default_factory=AttemptNotes)
 
 
-class OutputDone(Value, tag=True, frozen=True):
+class OutputResult(Value, tag=True, frozen=True):
     """An attempt has written and synced its partition's final output, and requests to become the winner."""
 
     attempt: AttemptId
     token: Token
     files: list[OutputFile]
-    input_digest: Natural  # As in MapDone.
+    input_digest: Natural  # As in MapResult.
     counters: dict[str, int]
     ran_ms: Natural = 0
     read_bytes: Natural = 0
     notes: AttemptNotes = msgspec.field(default_factory=AttemptNotes)
 
 
-class CommitTaskDone(Value, tag=True, frozen=True):
+class CommitTaskResult(Value, tag=True, frozen=True):
     """A commit task is done.
 
     `outcome` is done or refused (setup, publish), withdrawn or published (retract), or done (cleanup).
@@ -139,7 +139,7 @@ class Denial(Value, frozen=True, array_like=True):
     reason: str
 
 
-class Failed(Value, tag=True, frozen=True, omit_defaults=True):
+class AttemptFailure(Value, tag=True, frozen=True, omit_defaults=True):
     """An attempt has ended without a result. With `denials`, the failure counts against the worker, not the task."""
 
     attempt: AttemptId
@@ -154,7 +154,7 @@ class Failed(Value, tag=True, frozen=True, omit_defaults=True):
     denials: tuple[Denial, ...] = ()
 
 
-Ended = MapDone | OutputDone | CommitTaskDone | Failed
+Ended = MapResult | OutputResult | CommitTaskResult | AttemptFailure
 
 
 class Report(Message, frozen=True):
@@ -173,7 +173,7 @@ class Verdict(StrEnum):
     REFUSED = "refused"  # This token already sealed different output, which is a bug. Change nothing.
 
 
-class Reported(Message, frozen=True):
+class ReportResponse(Message, frozen=True):
     verdicts: list[Verdict]
 
 
@@ -186,7 +186,7 @@ class BlockOffer(Value, frozen=True):
     rows: Natural
     bytes: Natural
     counters: dict[str, int] = msgspec.field(default_factory=dict)
-    input_digest: Natural = 0  # As in MapDone.
+    input_digest: Natural = 0  # As in MapResult.
     weights: Weights | None = None  # Without keys, because block files do not contain them.
     notes: AttemptNotes = msgspec.field(default_factory=AttemptNotes)  # Without timings.
 
@@ -196,7 +196,7 @@ class OfferBlocks(Message, frozen=True):
     blocks: list[BlockOffer]
 
 
-class Offered(Message, frozen=True):
+class OfferResponse(Message, frozen=True):
     """The response to OfferBlocks. The worker deletes block file i unless `keep[i]` is true."""
 
     keep: list[bool]
@@ -238,7 +238,7 @@ class MapOutputsPart(Message, frozen=True):
     is_newest: bool  # No changes follow these locations.
 
 
-class Place(StrEnum):
+class OutputPlace(StrEnum):
     """Where a map output can be read."""
 
     WORKER = "worker"
@@ -252,7 +252,7 @@ class BlockOwner(Value, frozen=True):
     session: SessionId
     directory: str
     address: str
-    place: Place = Place.WORKER
+    place: OutputPlace = OutputPlace.WORKER
 
 
 class MapOutputs(Value, frozen=True):
@@ -336,7 +336,7 @@ class EdgeInput(Value, frozen=True, array_like=True):
 
     stage: StageName
     version: int = 0  # The minimum version of that stage's outputs.
-    share: Share | None = None  # The part of the outputs to read. None: its own partition of every output.
+    share: PartitionShare | None = None  # The part of the outputs to read. None: its own partition of every output.
     is_broadcast: bool = False
 
 
@@ -417,7 +417,8 @@ class Instruct(Message, frozen=True):
 
 
 AgentMessage = (
-    RegisterWorker | Registered | WorkerHeartbeat | WorkerHeartbeatAck | Report | Reported | OfferBlocks | Offered
+    RegisterWorker | Registration | WorkerHeartbeat | WorkerHeartbeatAck | Report | ReportResponse | OfferBlocks |
+    OfferResponse
     | ReportLostOutput | GetMapOutputs | MapOutputsPart | GetWinners | Winners | Instruct | LeaveCluster
     | ReserveCalls | CallsReserved | DrainSession
     | GetBlobRecord | BlobRecord

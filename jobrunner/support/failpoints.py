@@ -75,15 +75,15 @@ NAMES: dict[str, str] = {
 }
 
 
-class _Armed(msgspec.Struct):
+class _Failpoint(msgspec.Struct):
     action: str
     nth: int
     passed: int = 0
 
 
-def parse(text: str) -> dict[str, _Armed]:
+def parse(text: str) -> dict[str, _Failpoint]:
     """Parse `name=action[:n],...`. Raises SpecError naming the invalid part."""
-    armed: dict[str, _Armed] = {}
+    armed: dict[str, _Failpoint] = {}
     for part in filter(None, (item.strip() for item in text.split(","))):
         name, _, rest = part.partition("=")
         action, colon, count = rest.partition(":")
@@ -94,11 +94,11 @@ def parse(text: str) -> dict[str, _Armed]:
             nth = int(count) if count.isascii() and count.isdigit() else 0
         if action not in ("kill", "pause", "error") or nth < 1:
             raise SpecError(f"JOBRUNNER_FAILPOINTS: {part!r} is not name=kill|pause|error[:n], n from 1")
-        armed[name] = _Armed(action, nth)
+        armed[name] = _Failpoint(action, nth)
     return armed
 
 
-_armed: dict[str, _Armed] | None = None
+_armed: dict[str, _Failpoint] | None = None
 _directory = ""
 
 

@@ -24,7 +24,7 @@ from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, InputForma
 from jobrunner.data.formats.outputs import OutputFormat, PartWriter, StoredPart, writing, writing_rows
 from jobrunner.data.formats.registry import input_format, is_built_in, output_format
 from jobrunner.data.formats.textual.lines import LineFormat
-from jobrunner.data.formats.values.batches import NoColumns
+from jobrunner.data.formats.values.batches import BatchConversionError
 from jobrunner.data.formats.values.row_buffer import RowBuffer
 from jobrunner.data.formats.values.rows import capture_rows, field_names
 from jobrunner.data.storage.filesystem import stat_input
@@ -66,7 +66,7 @@ def check_input_format(
     try:
         rows = sum(map(len, _read(format, url, batches=True)))
         _require(rows == len(records), f"a @batch function receives {rows} rows for {len(records)} records")
-    except NoColumns:  # Such a job is rejected with a clear message.
+    except BatchConversionError:  # Such a job is rejected with a clear message.
         pass
     if not isinstance(format, FileInputFormat):
         return
@@ -124,7 +124,7 @@ def check_output_format(
     if expected is not None:
         records = list(expected)
     with tempfile.TemporaryDirectory(prefix="jobrunner-contract-") as directory:
-        part = _Part(format, reader, Path(directory, f"part-00000{format.extension}"))
+        part = _TrialPart(format, reader, Path(directory, f"part-00000{format.extension}"))
         _require_same(part.round_trip(0, lambda writer: None), [], "a part without pairs has records")
         reused = part.round_trip(len(pairs), lambda writer: writer.write_pairs(_reusing(pairs)))
         columns = part.round_trip(len(pairs), lambda writer: _write_columns(writer, pairs))
@@ -166,7 +166,7 @@ def check_row_format(
     buffer.add_all(rows)
     (batch,) = (batch for _, batches in buffer.parts() for batch in batches)
     with tempfile.TemporaryDirectory(prefix="jobrunner-contract-") as directory:
-        part = _Part(format, reader, Path(directory, f"part-00000{format.extension}"))
+        part = _TrialPart(format, reader, Path(directory, f"part-00000{format.extension}"))
         _require_same(part.round_trip_rows(buffer, []), [], "a part without rows has records")
         single = part.round_trip_rows(buffer, [batch.slice(number, 1) for number in range(len(batch))])
         _require_same(part.round_trip_rows(buffer, [batch]), records, "the part does not have the expected records")
@@ -174,7 +174,7 @@ def check_row_format(
         part.check_as_input(detects_truncation=detects_truncation)
 
 
-class _Part:
+class _TrialPart:
     """A part file that is written and read repeatedly."""
 
     def __init__(self, format: OutputFormat, reader: FileInputFormat | None, path: Path) -> None:

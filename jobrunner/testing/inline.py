@@ -27,16 +27,16 @@ from jobrunner.data.formats.values.batches import batches_of
 from jobrunner.data.formats.values.object_reuse import copy_if_mutable
 from jobrunner.data.formats.values.row_buffer import RowBuffer
 from jobrunner.data.formats.values.rows import field_names
-from jobrunner.data.formats.values.spool import Workspace
-from jobrunner.data.storage.blobs import Spools
+from jobrunner.data.formats.values.spool import WriterContext
+from jobrunner.data.storage.blobs import BlobSpools
 from jobrunner.engine.functions.context import SplitInfo, Task, is_built_in
 from jobrunner.engine.functions.decorators import takes_of
 from jobrunner.engine.functions.keys import UnsupportedKey, encode_key
 from jobrunner.engine.functions.random_numbers import advance_generators, draw_seeds
 from jobrunner.engine.graph.stages import JobGraph
-from jobrunner.engine.planner.build import Code, Shuffling, build_plan, input_plans
+from jobrunner.engine.planner.build import ShippedCode, ShuffleParameters, build_plan, input_plans
 from jobrunner.engine.planner.plan import JobPlan
-from jobrunner.engine.planner.splits import Division, Split
+from jobrunner.engine.planner.splits import InputDivision, Split
 from jobrunner.engine.runtime.inputs import MapInput, TaskStorage
 from jobrunner.engine.shipping.packing.pickling import pack_snapshot, snapshot_of
 from jobrunner.protocol.values import MAIN_OUTPUT, OutputFile
@@ -92,9 +92,9 @@ def run_inline(
     graph = job.graph
     splits = _cut_splits(graph, records, max(1, mappers))
     snapshot = snapshot_of(graph)
-    spools = Spools(_SETTINGS.limits.job_data_bytes_max)
+    spools = BlobSpools(_SETTINGS.limits.job_data_bytes_max)
     packed = pack_snapshot(graph, snapshot, spools, bytes_max=_SETTINGS.limits.job_bytes_max)
-    lists = _Lists([split for _, split in splits], graph)
+    lists = _ListStorage([split for _, split in splits], graph)
     local = LocalJob(graph, snapshot, packed)
     with local.entered():
         with local.isolated():
@@ -133,7 +133,9 @@ def _cut_splits(job: JobGraph, records: Iterable[Any], mappers: int) -> list[tup
     return splits
 
 
-def _plan(job: Job, sources: list[int], lists: "_Lists", params: Mapping[str, object] | None, reducers: int) -> JobPlan:
+def _plan(
+    job: Job, sources: list[int], lists: "_ListStorage", params: Mapping[str, object] | None, reducers: int
+) -> JobPlan:
     """Plan the job as a client does, with one file for each split. Raises SpecError."""
     graph = job.graph
     request = make_request(
@@ -153,12 +155,12 @@ def _plan(job: Job, sources: list[int], lists: "_Lists", params: Mapping[str, ob
     splits = [list[Split]() for _ in request.input]
     for number, source in enumerate(sources):
         splits[source].append([FileRange(number, 0, 1)])
-    division = Division(files=files, splits=splits, section=_SETTINGS.input)
-    code = Code(bundle=b"", seeds=draw_seeds())
-    return build_plan(request, _SETTINGS, OutputTarget(_URL), division, code, Shuffling(reducers, cuts))
+    division = InputDivision(files=files, splits=splits, section=_SETTINGS.input)
+    code = ShippedCode(bundle=b"", seeds=draw_seeds())
+    return build_plan(request, _SETTINGS, OutputTarget(_URL), division, code, ShuffleParameters(reducers, cuts))
 
 
-class _Lists(TaskStorage):
+class _ListStorage(TaskStorage):
     """In-memory task storage that reads splits from lists, collects output pairs in `parts` and discards the bytes."""
 
     def __init__(self, splits: list[list[Any]], job: JobGraph) -> None:
@@ -180,7 +182,7 @@ class _Lists(TaskStorage):
         return _DroppedFiles()
 
     @contextmanager
-    def write_part(self, plan: JobPlan, start: Start, file: OutputWriter, workspace: Workspace) -> Iterator[Any]:
+    def write_part(self, plan: JobPlan, start: Start, file: OutputWriter, workspace: WriterContext) -> Iterator[Any]:
         with super().write_part(plan, start, file, workspace) as writer:
             keeping = _KeepingWriter(writer)
             yield keeping
@@ -269,7 +271,7 @@ class _DroppedFiles:
         self._writers: list[tuple[str, OutputWriter]] = []
 
     def create(self, file_name: str, output: str = "main") -> OutputWriter:
-        writer = OutputWriter(_NoSink(), file_name)
+        writer = OutputWriter(_NullSink(), file_name)
         self._writers.append((output, writer))
         return writer
 
@@ -286,7 +288,7 @@ class _DroppedFiles:
         self.discard()
 
 
-class _NoSink:
+class _NullSink:
     def write(self, data: memoryview) -> None: ...
     def sync(self) -> None: ...
     def close(self) -> None: ...

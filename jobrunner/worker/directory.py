@@ -30,7 +30,7 @@ from jobrunner.commit.registry import committer_named
 from jobrunner.engine.planner.plan import JobPlan, blob_hash
 from jobrunner.engine.resume.retention import is_disk_short, prune
 from jobrunner.engine.resume.stores import DirectoryStore
-from jobrunner.engine.runtime.ipc import OUTPUTS_BYTES_MAX, Outputs
+from jobrunner.engine.runtime.ipc import OUTPUTS_BYTES_MAX, EncodedOutputs
 from jobrunner.engine.shuffle.files.blocks import block_path
 from jobrunner.protocol.values import Capacity, TaskKind
 from jobrunner.protocol.worker import Start
@@ -167,16 +167,16 @@ def keep_blob(directory: Directory, blob: Hash, data: bytes) -> str:
     return path
 
 
-def keep_outputs(directory: Directory, job: JobId, name: str, outputs: msgspec.Struct) -> Outputs:
+def keep_outputs(directory: Directory, job: JobId, name: str, outputs: msgspec.Struct) -> EncodedOutputs:
     """Encode MapOutputs or Winners for slots to read. Raises OSError."""
     data = big_integers.encode(outputs)
     if len(data) <= OUTPUTS_BYTES_MAX:
-        return Outputs(data=data)
+        return EncodedOutputs(data=data)
     folder = directory.below("responses", job)
     make_directories(folder, levels=1)
     path = os.path.join(folder, name)
     write_atomically(path, data, sync_file=False, sync_name=False)
-    return Outputs(path)
+    return EncodedOutputs(path)
 
 
 def split_file(directory: Directory, attempt: AttemptId) -> str:

@@ -22,7 +22,7 @@ from typing import BinaryIO, NamedTuple
 
 from jobrunner.data.storage.filesystem import open_filesystem, use_config_dir
 from jobrunner.data.storage.urls import is_local, local_path, refuse_password, scheme_of, shown_url
-from jobrunner.protocol.worker import CommitTaskDone, Ended, Failed
+from jobrunner.protocol.worker import AttemptFailure, CommitTaskResult, Ended
 from jobrunner.support.ids import AttemptId, JobId
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.files import make_directories, start_of, write_atomically
@@ -258,7 +258,7 @@ _TRIES_MAX = 3
 _WITH_DIRECTORIES = ("hdfs", "webhdfs", "sftp")  # Other stores create parent directories implicitly or have none.
 
 
-class LogStore:
+class LogArchive:
     """The logs under `worker.logs_url`. All methods are no-ops if that is unset. Only `keep` is non-blocking."""
 
     def __init__(self, settings: Settings, cluster_dir: str) -> None:
@@ -278,7 +278,7 @@ class LogStore:
 
     def keep(self, ended: Ended) -> None:
         """Upload the logs of a finished attempt in the background."""
-        is_wanted = isinstance(ended, Failed) or (self._keeps_all and not isinstance(ended, CommitTaskDone))
+        is_wanted = isinstance(ended, AttemptFailure) or (self._keeps_all and not isinstance(ended, CommitTaskResult))
         if not self._url or not is_wanted:
             return
         with self._lock:

@@ -68,7 +68,7 @@ GRACE_S = 1.0  # Delay between the warning and the kill, so that the slot can re
 _SHARE = 0.75  # Fraction of the machine's memory for attempts. Masters, agents and the page cache need the rest.
 
 
-class Watched(msgspec.Struct, frozen=True):
+class WatchedAttempt(msgspec.Struct, frozen=True):
     """A running attempt. `limit` is in bytes, or 0 for none. `pid` is None until it is known."""
 
     slot: int
@@ -83,7 +83,7 @@ class MemoryWatch:
     def __init__(self) -> None:
         self._warned: dict[Token, float] = {}  # Time of the first warning, in monotonic seconds.
 
-    def check(self, running: Iterable[Watched], now: float) -> Iterator[tuple[Watched, int | None]]:
+    def check(self, running: Iterable[WatchedAttempt], now: float) -> Iterator[tuple[WatchedAttempt, int | None]]:
         """Yield the attempts that are over their limit. Call this on each tick.
 
         Each is paired with None if it must be warned (possibly again), or with its size in bytes if it must be killed.

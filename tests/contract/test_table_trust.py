@@ -14,7 +14,7 @@ from jobrunner.client.submission.leftovers import clean_up_leftovers
 from jobrunner.commit.lakehouse.maintenance import TableLocation
 from jobrunner.commit.lakehouse.protocol import COMMITS, STAGING
 from jobrunner.data.formats.lakehouse.formats import ADDRESS_FILE, trusted_address
-from jobrunner.data.formats.lakehouse.table import Address
+from jobrunner.data.formats.lakehouse.table import TableAddress
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import job_id_from_number
 from jobrunner.support.settings.structs import Settings
@@ -73,7 +73,7 @@ def test_recorded_file_that_is_no_catalog_is_left_alone(lake: Lake, tmp_path: Pa
 def test_recorded_server_must_be_configured_unless_the_record_is_private(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    address = Address("iceberg", "shop.sales", {"name": "prod", "uri": "http://catalog.invalid"})
+    address = TableAddress("iceberg", "shop.sales", {"name": "prod", "uri": "http://catalog.invalid"})
     record = tmp_path / "address.json"
     record.touch(0o644)
     assert trusted_address(address, str(record)) == address

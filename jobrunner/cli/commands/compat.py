@@ -16,7 +16,7 @@ from jobrunner.support.errors import SpecError
 from jobrunner.support.extras import Extra
 
 if TYPE_CHECKING:
-    from jobrunner.cli.target import Target
+    from jobrunner.cli.target import JobTarget
     from jobrunner.client.job import Job
     from jobrunner.compat.steps import SideFiles
 
@@ -119,11 +119,11 @@ def _output_dirs(arguments: list[str]) -> list[str]:
 def _run(build: "Callable[[SideFiles], Job]", name: str, options: dict[str, Any]) -> None:
     with ExitStack() as stack:
 
-        def load() -> "Target":
-            from jobrunner.cli.target import Target
+        def load() -> "JobTarget":
+            from jobrunner.cli.target import JobTarget
             from jobrunner.compat.steps import SideFiles
 
-            return Target(build(stack.enter_context(SideFiles())), name)
+            return JobTarget(build(stack.enter_context(SideFiles())), name)
 
         defaults = {one.name: one.default for one in inspect.signature(run).parameters.values()}
         run(**defaults | options | {"target": load})

@@ -53,7 +53,7 @@ def logs(
       jobrunner logs j-06f0/map/17 --follow
     """
     located = locate(where)
-    printer = Printer()
+    printer = LogPrinter()
     with open_client(where) as client:
         wanted = find_path(client, what)
         located = located.with_settings(client.settings)
@@ -74,7 +74,7 @@ def logs(
         print("there is no such attempt", file=sys.stderr)
 
 
-class Printer(msgspec.Struct):
+class LogPrinter(msgspec.Struct):
     """A printer of new log data that adds a heading whenever the stream changes."""
 
     has_attempts: bool = False
@@ -119,7 +119,7 @@ def _print_all(
     client: "Client",
     located: ClusterAddress,
     wanted: AttemptId | TaskId | str,
-    printer: Printer,
+    printer: LogPrinter,
     *,
     failed: bool,
     others: Sequence[str] = (),

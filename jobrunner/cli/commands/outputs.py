@@ -140,14 +140,14 @@ def _gc_finished_work(where: ClusterOptions, output: str | None, checkpoint: str
     from jobrunner.data.storage.urls import canonical_url
     from jobrunner.engine.resume.matching import History
     from jobrunner.engine.resume.retention import cache_store, stores_in_cluster_directory
-    from jobrunner.engine.resume.stores import Store, checkpoint_store, scope_of
+    from jobrunner.engine.resume.stores import WorkStore, checkpoint_store, scope_of
 
     user = this_user()
     running = set[str]()
     shared = None
     if checkpoint:
         shared = checkpoint_store(canonical_url(checkpoint))
-    stores: list[Store] = [cache_store()]
+    stores: list[WorkStore] = [cache_store()]
     if _has_cluster(where):
         located = locate(where)
         settings = settings_of(ClusterOptions(), config=located.settings_file, sets=())

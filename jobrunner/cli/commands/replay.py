@@ -26,12 +26,12 @@ from jobrunner.support.errors import JobrunnerError, SpecError
 from jobrunner.support.ids import AttemptId, JobId, TaskId, is_job_prefix, parse_path
 
 if TYPE_CHECKING:
-    from jobrunner.engine.resume.stores import Store
+    from jobrunner.engine.resume.stores import WorkStore
     from jobrunner.engine.runtime.replay import Replay
-    from jobrunner.protocol.worker import MapDone, OutputDone
+    from jobrunner.protocol.worker import MapResult, OutputResult
 
 
-class FailedAgain(JobrunnerError):
+class ReplayError(JobrunnerError):
     """The replayed attempt also failed."""
 
 
@@ -140,7 +140,7 @@ def _prepare(where: ClusterOptions, attempt: AttemptId, target: str | None, home
 
 def _find_plan_and_code(
     where: ClusterOptions, attempt: AttemptId, scratch: Path
-) -> "tuple[str, str, ClusterAddress, Sequence[Store]]":
+) -> "tuple[str, str, ClusterAddress, Sequence[WorkStore]]":
     """Return paths to the job's plan and code, from the cluster directory or a worker where the job failed.
 
     Also return the cluster, and the stores that may have the job's finished work.
@@ -180,7 +180,7 @@ def _find_plan_and_code(
     )
 
 
-def _run(attempt: AttemptId, prepared: "Replay", *, final: bool, debug: bool) -> "MapDone | OutputDone":
+def _run(attempt: AttemptId, prepared: "Replay", *, final: bool, debug: bool) -> "MapResult | OutputResult":
     from jobrunner.cli.output.formatting import position_note
     from jobrunner.data.formats.inputs import InputChanged
     from jobrunner.engine.runtime.replay import plan_of
@@ -205,7 +205,7 @@ def _run(attempt: AttemptId, prepared: "Replay", *, final: bool, debug: bool) ->
             print(trace, file=sys.stderr)
             _debug(original)
             trace = ""
-        failed = FailedAgain(f"{attempt} also failed locally: {failure.message}", traceback=trace)
+        failed = ReplayError(f"{attempt} also failed locally: {failure.message}", traceback=trace)
         if failure.position is not None:
             failed.add_note(position_note(failure.position))
         raise failed from None
@@ -220,15 +220,15 @@ def _debug(error: BaseException) -> None:
         pdb.post_mortem(first_foreign(error) or error.__traceback__)
 
 
-def _summary(done: "MapDone | OutputDone") -> str:
+def _summary(done: "MapResult | OutputResult") -> str:
     return ", ".join(f"{name} {count}" for name, count in sorted(done.counters.items())) or "no records"
 
 
-def _keep_output(done: "MapDone | OutputDone", home: Path, output: Path) -> None:
+def _keep_output(done: "MapResult | OutputResult", home: Path, output: Path) -> None:
     from jobrunner.commit.directory.paths import hidden_name
-    from jobrunner.protocol.worker import OutputDone
+    from jobrunner.protocol.worker import OutputResult
 
-    assert isinstance(done, OutputDone), done
+    assert isinstance(done, OutputResult), done
     output.mkdir(parents=True)
     for file in done.files:
         written = next(home.rglob(hidden_name(file.file)))

@@ -25,7 +25,7 @@ from jobrunner.cli.options import (
     takes_job,
 )
 from jobrunner.cli.output.stdio import users_own_output
-from jobrunner.client.launch.progress import OnStatus, Outcome, Progress, Started
+from jobrunner.client.launch.progress import OnStatus, Outcome, Progress, RunStart
 from jobrunner.client.launch.run import Launch, follow_on_cluster, run_job
 from jobrunner.data.formats.registry import is_database, is_table
 from jobrunner.protocol.run_options import LaunchOptions, RunOptions, SubmitOptions, select_options
@@ -219,7 +219,7 @@ def _with_overrides(job: "Job", overrides: dict[str, Any]) -> "Job":
 
 
 @contextmanager
-def _shown_progress(started: Started) -> Iterator[OnStatus]:
+def _shown_progress(started: RunStart) -> Iterator[OnStatus]:
     """Show the job's progress. If it has its own cluster, also show a link to it and what the functions print."""
     from jobrunner.cli.output.display import UserOutput, make_display
 
@@ -257,7 +257,7 @@ def _show_link(cluster: "JobCluster", write: Callable[[str], None]) -> None:
 
 
 @contextmanager
-def _inline_output(started: Started, *, is_piped: bool) -> Iterator[None]:
+def _inline_output(started: RunStart, *, is_piped: bool) -> Iterator[None]:
     """Leave the terminal to the job's functions and a debugger. What they print stays out of a result that is piped."""
     stdout = sys.stderr if is_piped else sys.stdout
     with redirect_stdout(stdout), users_own_output():

@@ -145,9 +145,9 @@ async def _serve(
 ) -> None:
     """Serve the web UI locally until cancelled."""
     from jobrunner.cluster.web.access.authorization import Caller
-    from jobrunner.cluster.web.servers.local_server import ClientSource, serve_ui
+    from jobrunner.cluster.web.servers.local_server import ClientBackend, serve_ui
 
-    source = ClientSource(located.addresses, located.token, located.cluster_id, settings)
+    source = ClientBackend(located.addresses, located.token, located.cluster_id, settings)
     try:
         caller = Caller(WebRole[wanted.role.upper()], wanted.user)
         server, address, ticket = await serve_ui(source, caller, port=port, ticket_s=wanted.seconds)

@@ -11,7 +11,7 @@ from jobrunner.support.errors import SpecError, Unavailable
 
 if TYPE_CHECKING:
     from jobrunner.client.remote.client import Client
-    from jobrunner.protocol.cluster import Draining
+    from jobrunner.protocol.cluster import DrainStatus
 
 workers = typer.Typer(
     help="List, drain, resume and forget workers.\n\n\b\nExample:\n  jobrunner workers list",
@@ -117,7 +117,7 @@ def forget(where: ClusterOptions, worker: WorkerArg) -> None:
     print(f"worker {worker} is no longer listed as lost")
 
 
-def _remaining_work(left: "Draining") -> str:
+def _remaining_work(left: "DrainStatus") -> str:
     return f"{left.running} attempts running, {left.needed} of its map outputs are needed"
 
 

@@ -134,14 +134,14 @@ class LiveDisplay:
         from rich.file_proxy import FileProxy
         from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
-        class AboveBars(FileProxy):
+        class ConsoleProxy(FileProxy):
             def write(self, text: str) -> int:
                 return super().write(escape_controls(text))
 
         # Rich draws with control characters, so it bypasses the escaping of sys.stderr.
         raw = io.BufferedWriter(io.FileIO(sys.stderr.fileno(), "w", closefd=False))
         console = Console(file=io.TextIOWrapper(raw, sys.stderr.encoding, errors="backslashreplace"))
-        self._redirected = contextlib.redirect_stderr(AboveBars(console, sys.stderr))
+        self._redirected = contextlib.redirect_stderr(ConsoleProxy(console, sys.stderr))
         self._progress = Progress(
             TextColumn("{task.description:<10}", markup=False),
             BarColumn(bar_width=30),

@@ -33,7 +33,7 @@ from jobrunner.support.spec.file_counts import describe_calls
 from jobrunner.support.system.clock import parse_rfc3339
 
 if TYPE_CHECKING:
-    from jobrunner.cluster.ray.launch import Actor, RayStatus
+    from jobrunner.cluster.ray.launch import ActorInfo, RayStatus
 
 ONE_NODE = "the loss of one node may stop the cluster until it is back: masters share nodes"
 
@@ -56,7 +56,7 @@ def _seconds(left_s: float) -> float | None:
     return round(left_s, 1)
 
 
-def _actor_object(actor: "Actor") -> dict[str, object]:
+def _actor_object(actor: "ActorInfo") -> dict[str, object]:
     status = actor.status
     if status is None:
         return {"name": actor.name, "placed": False}

@@ -46,7 +46,7 @@ from jobrunner.protocol.client import JobError, JobState, OutputTotals
 from jobrunner.protocol.run_report import RunOutcome, RunReport
 from jobrunner.protocol.status import JobStatus, base_job_status, base_stage_status
 from jobrunner.protocol.tally import JobTally
-from jobrunner.protocol.worker import MapDone, OutputDone, Winner, Winners
+from jobrunner.protocol.worker import MapResult, OutputResult, Winner, Winners
 from jobrunner.support.errors import CommitRefused, Fatal, SpecError, StorageFailed
 from jobrunner.support.ids import AttemptId, StageName
 from jobrunner.support.settings.structs import Settings
@@ -69,7 +69,7 @@ class LocalJob:
         self._code = code
         self._isolation = Isolation(snapshot)
         self.tally = JobTally()
-        self.sealed: dict[AttemptId, OutputDone] = {}
+        self.sealed: dict[AttemptId, OutputResult] = {}
         self.done: Counter[str] = Counter()  # Finished tasks, by stage.
         self.tasks: dict[str, int] = {}  # The number of tasks of each stage that has begun.
         self.attempt: AttemptId | None = None  # The latest to start.
@@ -104,7 +104,7 @@ class LocalJob:
                     self._run_stages(attempts.run, attempts.tasks_of, plan)
                 return
 
-            def run_isolated(attempt: AttemptId, *, schemas: dict[str, str]) -> MapDone | OutputDone:
+            def run_isolated(attempt: AttemptId, *, schemas: dict[str, str]) -> MapResult | OutputResult:
                 with self._isolation.task():
                     return attempts.run(attempt, schemas=schemas)
 
@@ -114,15 +114,15 @@ class LocalJob:
             self._isolation.check_large_objects()
 
     def _run_stages(
-        self, run: Callable[..., MapDone | OutputDone], tasks_of: Callable[[StageName], int], plan: JobPlan
+        self, run: Callable[..., MapResult | OutputResult], tasks_of: Callable[[StageName], int], plan: JobPlan
     ) -> None:
         """As on a cluster, a table is rewritten if a later task widens the schema (see master/apply/transitions.py)."""
         schemas = dict[str, str]()
 
-        def run_and_seal(attempt: AttemptId) -> MapDone | OutputDone:
+        def run_and_seal(attempt: AttemptId) -> MapResult | OutputResult:
             self.attempt = attempt
             done = run(attempt, schemas=schemas)
-            if isinstance(done, OutputDone):  # A writer either widens the given schema or raises.
+            if isinstance(done, OutputResult):  # A writer either widens the given schema or raises.
                 self.sealed[msgspec.structs.replace(attempt, attempt=0)] = done
                 schemas.update({file.output: file.schema for file in done.files if file.schema})
             return done
@@ -163,7 +163,7 @@ def _parents(plan: JobPlan) -> dict[str, list[StageName]]:
 def run_in_process(request: JobRequest, settings: Settings, *, slots: int) -> JobStatus:
     """Run a job to completion for the option `inline`, and return its final status.
 
-    `slots` is the slot count to plan for. Raises SpecError, NothingToRun, and the errors of a commit.
+    `slots` is the slot count to plan for. Raises SpecError, IdleRun, and the errors of a commit.
     """
     for name in _NEEDS_CLUSTER:
         if request.options.get(name):

@@ -21,7 +21,7 @@ from jobrunner.client.remote.upload import send
 from jobrunner.client.submission.preparation import prepare
 from jobrunner.client.submission.repeats import unless_repeated
 from jobrunner.engine.planner.request import JobRequest
-from jobrunner.protocol.client import JobState, Keeping
+from jobrunner.protocol.client import JobState, WorkRetention
 from jobrunner.protocol.run_options import LaunchOptions
 from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import ResourceRequest
@@ -45,7 +45,7 @@ _TOO_LATE = "too late"
 def prepare_embedded(
     cluster: "EmbeddedCluster", request: JobRequest, settings: Settings, *, workers: int, slots: int
 ) -> "BuiltJob":
-    """Delete the leftovers of killed runs, and plan a job for an embedded cluster. Raises SpecError or NothingToRun."""
+    """Delete the leftovers of killed runs, and plan a job for an embedded cluster. Raises SpecError or IdleRun."""
     kept = partial(_cached_work, settings)
     with unless_repeated(request, settings):
         built = prepare(request, settings, slots=lambda: slots * workers, one_host=True, kept=kept)
@@ -178,7 +178,7 @@ def _outcome(cluster: "JobCluster", built: "BuiltJob", status: JobStatus) -> Out
 
 def _is_resumable(cluster: "JobCluster", built: "BuiltJob") -> bool:
     keeps = built.submit.keeps
-    return keeps is Keeping.CHECKPOINT or (keeps is Keeping.WORKERS and cluster.keeps_finished_work)
+    return keeps is WorkRetention.CHECKPOINT or (keeps is WorkRetention.WORKERS and cluster.keeps_finished_work)
 
 
 def follow_to_clean_up(handle: JobHandle, on_status: OnStatus | None, has_workers: Callable[[], bool]) -> JobStatus:

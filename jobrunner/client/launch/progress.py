@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from jobrunner.protocol.status import JobStatus
 
 
-class Started(msgspec.Struct, frozen=True):
+class RunStart(msgspec.Struct, frozen=True):
     """A job whose tasks are about to run."""
 
     request: "JobRequest"
@@ -34,7 +34,7 @@ class Outcome(msgspec.Struct, frozen=True):
 
 OnStatus = Callable[["JobStatus"], None]
 # The tasks run inside the context. Its value receives each new status, or is None to spare the masters the polling.
-Progress = Callable[[Started], AbstractContextManager[OnStatus | None]]
+Progress = Callable[[RunStart], AbstractContextManager[OnStatus | None]]
 
 
 def wait_for_end(handle: "JobHandle", on_status: OnStatus | None, timeout_s: float | None = None) -> "JobStatus":

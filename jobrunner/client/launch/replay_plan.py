@@ -9,7 +9,7 @@ from jobrunner.data.formats.registry import describe_format
 from jobrunner.engine.graph.stages import JobGraph, Source
 from jobrunner.engine.planner.plan import JobPlan
 from jobrunner.engine.resume.matching import History
-from jobrunner.engine.resume.stores import Store, checkpoint_store, new_id
+from jobrunner.engine.resume.stores import WorkStore, checkpoint_store, new_id
 from jobrunner.engine.resume.submitter.resumption import JobCodeFingerprints, with_reusable
 from jobrunner.engine.shipping.bundle import open_code, pack_code
 from jobrunner.engine.shipping.packing.pickling import pack_job, snapshot_of
@@ -19,7 +19,7 @@ from jobrunner.support.spec.plan_values import InputPlan
 
 
 def plan_replay(
-    plan: JobPlan, code: bytes, attempt: AttemptId, stores: Iterable[Store], job: JobGraph | None
+    plan: JobPlan, code: bytes, attempt: AttemptId, stores: Iterable[WorkStore], job: JobGraph | None
 ) -> tuple[JobPlan, bytes]:
     """Return the plan and the code bundle for a replay, which keeps no work itself.
 
@@ -39,7 +39,7 @@ def plan_replay(
     return replace(plan, resume=replace(plan.resume, bytes_max=0, checkpoint="", reusable=upstream)), code
 
 
-def _history(plan: JobPlan, stores: Iterable[Store]) -> History | None:
+def _history(plan: JobPlan, stores: Iterable[WorkStore]) -> History | None:
     if plan.resume is None:
         return None
     history = History(plan.resume.lineage)

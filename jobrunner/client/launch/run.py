@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from jobrunner.client.launch.progress import OnStatus, Outcome, Progress, Started, wait_for_end
-from jobrunner.client.submission.idle_runs import NothingToRun
+from jobrunner.client.launch.progress import OnStatus, Outcome, Progress, RunStart, wait_for_end
+from jobrunner.client.submission.idle_runs import IdleRun
 from jobrunner.client.submission.planning_lock import exclusive
 from jobrunner.protocol.run_options import (
     LaunchOptions,
@@ -37,7 +37,7 @@ from jobrunner.support.system.hash_seed import has_hash_seed
 if TYPE_CHECKING:
     from jobrunner.client.remote.client import Client
     from jobrunner.client.remote.handle import JobHandle, JobResult
-    from jobrunner.engine.graph.stages import FrontEnd, JobGraph
+    from jobrunner.engine.graph.stages import JobDefinition, JobGraph
     from jobrunner.engine.planner.request import JobRequest
 
 # The options that cannot be given together with the first one.
@@ -78,11 +78,11 @@ def run_job(launch: Launch, progress: Progress) -> Outcome:
         if options["ray"]:
             return _run_on_ray(launch, progress)
         return _run_embedded(launch, options, progress)
-    except NothingToRun as idle:
+    except IdleRun as idle:
         return Outcome(idle.status(), output_format=idle.request.graph.output_format)
 
 
-def run_from_python(job: "FrontEnd", given: RunOptions) -> "JobResult":
+def run_from_python(job: "JobDefinition", given: RunOptions) -> "JobResult":
     """Implement `Job.run`."""
     with expecting_run(given):
         return _run_from_python(job, given)
@@ -100,7 +100,7 @@ def expecting_run(given: Mapping[str, object]) -> Iterator[None]:
         yield
 
 
-def _run_from_python(job: "FrontEnd", given: RunOptions) -> "JobResult":
+def _run_from_python(job: "JobDefinition", given: RunOptions) -> "JobResult":
     from jobrunner.client.remote.client import Client
     from jobrunner.client.remote.handle import result_for_python
     from jobrunner.client.remote.notebook import notebook_progress
@@ -157,7 +157,7 @@ def _run_on_cluster(client: "Client", launch: Launch, progress: Progress) -> Out
 
     request = launch.load_job()
     handle = submit(client, request)
-    with progress(Started(request)) as on_status:
+    with progress(RunStart(request)) as on_status:
         if is_temporary_output(request.output):  # The caller deletes it next, so no task of the job may be left.
             follow_to_clean_up(handle, on_status, has_workers=lambda: True)
         outcome = follow_on_cluster(handle, on_status, cluster_options=client.connection.options)
@@ -171,7 +171,7 @@ def _run_inline(launch: Launch, progress: Progress) -> Outcome:
     settings = launch.load_settings()
     request = launch.load_job()
     slots = default_slots(settings, slots=launch.options.get("slots"))
-    with _signals_as_interrupts(launch), progress(Started(request)):
+    with _signals_as_interrupts(launch), progress(RunStart(request)):
         status = run_in_process(request, settings, slots=slots)
     return Outcome(status, output_format=request.graph.output_format)
 
@@ -183,7 +183,7 @@ def _run_on_ray(launch: Launch, progress: Progress) -> Outcome:
     request = launch.load_job()
     with _signals_as_interrupts(launch), ExitStack() as stack:
         cluster, built = prepare_on_ray(stack, request, settings, launch.options)
-        with progress(Started(request, cluster)) as on_status:
+        with progress(RunStart(request, cluster)) as on_status:
             return run_built(cluster, built, on_status)
 
 
@@ -209,7 +209,7 @@ def _run_embedded(launch: Launch, options: LaunchOptions, progress: Progress) ->
         from jobrunner.client.launch.job_cluster import prepare_embedded, run_built
 
         built = prepare_embedded(cluster, request, settings, workers=workers, slots=slots)
-        with progress(Started(request, cluster)) as on_status:
+        with progress(RunStart(request, cluster)) as on_status:
             return run_built(cluster, built, on_status)
 
 

@@ -11,25 +11,25 @@ from typing import TYPE_CHECKING, Self, Unpack
 
 import msgspec
 
-from jobrunner.client.remote.cluster_connection import Calls, ClusterConnection, default_token
+from jobrunner.client.remote.cluster_connection import ClusterConnection, MasterCalls, default_token
 from jobrunner.client.remote.handle import JobHandle
 from jobrunner.client.remote.kv import Kv
 from jobrunner.client.remote.locks import Lock, OnDoubt, make_lock_handle
 from jobrunner.client.remote.sessions import Sessions
 from jobrunner.client.remote.upload import submit
 from jobrunner.client.submission.preparation import make_request
-from jobrunner.engine.graph.stages import FrontEnd
+from jobrunner.engine.graph.stages import JobDefinition
 from jobrunner.protocol.client import (
     FindJobs,
     GetClusterEvents,
-    JobsFound,
+    JobMatches,
     JobState,
     ListJobs,
     TransferLeadership,
-    Transferred,
+    TransferResponse,
 )
 from jobrunner.protocol.cluster import (
-    Draining,
+    DrainStatus,
     DrainWorker,
     ForgetWorker,
     GetMasters,
@@ -37,7 +37,7 @@ from jobrunner.protocol.cluster import (
     MasterList,
     MasterMember,
     RemoveMaster,
-    Slots,
+    SlotCount,
 )
 from jobrunner.protocol.locks import ForceRelease, ListLocks, LockList, LockOwner
 from jobrunner.protocol.messages import Ack
@@ -123,10 +123,10 @@ class Client:
         return client
 
     @classmethod
-    def over(cls, calls: Calls, *, settings: Settings | None = None) -> "Client":
+    def over(cls, calls: MasterCalls, *, settings: Settings | None = None) -> "Client":
         """Return a client that sends its requests to `calls`, for tests with a fake cluster."""
 
-        async def connect() -> Calls:
+        async def connect() -> MasterCalls:
             return calls
 
         client = cls("fake:1", token="", settings=settings or Settings(), _is_validated=True)
@@ -149,7 +149,7 @@ class Client:
         self.connection.close()
 
     @takes_options(SubmitOptions)
-    def submit(self, job: FrontEnd, **options: Unpack[SubmitOptions]) -> JobHandle:
+    def submit(self, job: JobDefinition, **options: Unpack[SubmitOptions]) -> JobHandle:
         """Validate, plan and submit a job, and return its handle. Once this returns, the job survives master crashes.
 
         Raises SpecError before anything is sent if the job is invalid, and OutputBusy if another job is writing the
@@ -177,7 +177,7 @@ class Client:
         """
         if not is_job_prefix(text):
             return self.job(text).id
-        found = self.connection.call(FindJobs(text.lower(), stale), JobsFound)
+        found = self.connection.call(FindJobs(text.lower(), stale), JobMatches)
         return only_job(text, found.jobs, found.count)
 
     def jobs(
@@ -238,13 +238,13 @@ class Client:
             events += found.events
         return ClusterHistory(events, found.dropped)
 
-    def drain_worker(self, number: int, *, on: bool = True, reason: str = "") -> Draining:
+    def drain_worker(self, number: int, *, on: bool = True, reason: str = "") -> DrainStatus:
         """Stop scheduling new attempts on a worker, or resume with `on=False`.
 
         Returns the work remaining on the worker. Repeat the call until the worker is drained; it can then be stopped
         without any task being rerun. Raises Refused if no live worker has this number.
         """
-        return self.connection.call(DrainWorker(number, on, reason), Draining)
+        return self.connection.call(DrainWorker(number, on, reason), DrainStatus)
 
     def forget_worker(self, number: int) -> None:
         """Remove a permanently lost worker from the worker list. Raises Refused if the worker is live."""
@@ -284,7 +284,7 @@ class Client:
             if not others:
                 raise Refused("no other master is running")
             master = max(others, key=lambda one: (one.commit_index, -one.id)).id
-        return self.connection.call(TransferLeadership(master), Transferred).leader
+        return self.connection.call(TransferLeadership(master), TransferResponse).leader
 
     # --- master membership -------------------------------------------------------------------------------------------
 
@@ -317,7 +317,7 @@ class Client:
 
     def slots(self) -> int:
         """Return the total number of slots on workers that accept new attempts."""
-        return self.connection.call(GetSlots(), Slots).count
+        return self.connection.call(GetSlots(), SlotCount).count
 
     # --- locks and the key-value store -------------------------------------------------------------------------------
 
@@ -386,7 +386,7 @@ class Client:
         """The cluster's key-value store: `client.kv.put("config/rate", "5")`."""
         return Kv(self.lock_sessions, self.settings.locks.ttl_ms)
 
-    async def _connect(self) -> Calls:
+    async def _connect(self) -> MasterCalls:
         from jobrunner.protocol.discovery import connect_masters  # Imports aiohttp, which is slow.
 
         return connect_masters(

@@ -32,7 +32,7 @@ _WARN_AFTER_S = 5.0  # Log a warning if no master has responded after this long.
 _SIGNAL_S = 0.2  # Polling interval, since a signal delivered just before a wait does not interrupt it.
 
 
-class Calls(Protocol):
+class MasterCalls(Protocol):
     """The methods of rpc.client.MasterClient that a ClusterConnection uses."""
 
     async def call(self, message: msgspec.Struct, *, deadline_s: float, timeout_s: float) -> object: ...
@@ -44,7 +44,7 @@ class Calls(Protocol):
 class ClusterConnection:
     """A thread-safe, blocking connection to the masters."""
 
-    def __init__(self, connect: Callable[[], Awaitable[Calls]], limits: LimitsSection, options: str = "") -> None:
+    def __init__(self, connect: Callable[[], Awaitable[MasterCalls]], limits: LimitsSection, options: str = "") -> None:
         """Create a connection. `options` holds the equivalent CLI options for hints, such as "--dir .jobrunner"."""
         self.options = options
         self._connect = connect
@@ -52,7 +52,7 @@ class ClusterConnection:
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
-        self._calls: asyncio.Task[Calls] | None = None
+        self._calls: asyncio.Task[MasterCalls] | None = None
         self._has_responded = False
         self._closed = False
 
@@ -177,7 +177,7 @@ class ClusterConnection:
         calls = await self._connected()
         return await calls.fetch(path, bytes_max=bytes_max, timeout_s=timeout_s)
 
-    async def _connected(self) -> Calls:
+    async def _connected(self) -> MasterCalls:
         if self._calls is None:
             self._calls = asyncio.ensure_future(self._open())
         if self._calls.done():
@@ -185,7 +185,7 @@ class ClusterConnection:
         # Shielded, so that a cancelled caller does not abort the connection attempt that others share.
         return await asyncio.shield(self._calls)
 
-    async def _open(self) -> Calls:
+    async def _open(self) -> MasterCalls:
         return await self._connect()
 
     async def _end(self) -> None:

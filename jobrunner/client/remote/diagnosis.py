@@ -22,7 +22,7 @@ CheckName = Literal["masters", "workers", "network", "storage", "versions", "clo
 Key = TypeVar("Key", bound=Hashable)
 
 
-class Node(msgspec.Struct, frozen=True, order=True):
+class CheckedHost(msgspec.Struct, frozen=True, order=True):
     """A master, a worker, or the machine on which the command runs."""
 
     role: Literal["client", "master", "worker"]
@@ -31,7 +31,7 @@ class Node(msgspec.Struct, frozen=True, order=True):
     address: str = ""
 
 
-CLIENT = Node("client")
+CLIENT = CheckedHost("client")
 
 
 class Problem(Value, frozen=True):
@@ -44,14 +44,14 @@ class Problem(Value, frozen=True):
     masters: list[int]
 
 
-def problem(check: CheckName, nodes: Iterable[Node], message: str, fix: str) -> Problem:
+def problem(check: CheckName, nodes: Iterable[CheckedHost], message: str, fix: str) -> Problem:
     ordered = sorted(nodes)
     workers = [node.id for node in ordered if node.role == "worker"]
     masters = [node.id for node in ordered if node.role == "master"]
     return Problem(check=check, message=" ".join(message.split()), fix=fix, workers=workers, masters=masters)
 
 
-def names(nodes: Iterable[Node]) -> str:
+def names(nodes: Iterable[CheckedHost]) -> str:
     """Format nodes as a string such as "worker 1 on b and worker 2 on c"."""
     texts = [_name(node) for node in sorted(nodes)]
     if len(texts) > _NAMES_MAX:
@@ -62,13 +62,13 @@ def names(nodes: Iterable[Node]) -> str:
     return f"{', '.join(others)} and {last}"
 
 
-def _name(node: Node) -> str:
+def _name(node: CheckedHost) -> str:
     if node == CLIENT:
         return "this machine"
     return f"{node.role} {node.id} on {node.host}"
 
 
-def _group(keys: Mapping[Node, Key]) -> dict[Key, list[Node]]:
+def _group(keys: Mapping[CheckedHost, Key]) -> dict[Key, list[CheckedHost]]:
     groups = defaultdict(list)
     for node in sorted(keys):
         groups[keys[node]].append(node)
@@ -80,7 +80,7 @@ def daemon_problems(cluster: ClusterInfo) -> Iterator[Problem]:
         if master.role == "down":
             yield problem(
                 "masters",
-                [Node("master", master.id)],
+                [CheckedHost("master", master.id)],
                 f"master {master.id} at {master.address} is down, or the leader cannot reach it",
                 f"start it and open its port; if its disk is lost, run `jobrunner masters add --replace {master.id}`",
             )
@@ -89,7 +89,7 @@ def daemon_problems(cluster: ClusterInfo) -> Iterator[Problem]:
     replaced = {(worker.id, worker.host) for worker in present}
     lost = {(one.id, one.host): one for one in cluster.workers if (one.id, one.host) not in replaced}
     for worker in lost.values():
-        node = Node("worker", worker.id, worker.host)
+        node = CheckedHost("worker", worker.id, worker.host)
         message = f"{_name(node)} is lost"
         if worker.reason:
             message += f" ({worker.reason})"
@@ -102,17 +102,19 @@ def daemon_problems(cluster: ClusterInfo) -> Iterator[Problem]:
     if not present:
         yield problem("workers", [], "no worker is live", "start one with `jobrunner worker` or `jobrunner cluster up`")
     elif all(worker.state == "draining" for worker in present):
-        nodes = [Node("worker", worker.id) for worker in present]
+        nodes = [CheckedHost("worker", worker.id) for worker in present]
         yield problem("workers", nodes, "all workers are draining", "run `jobrunner workers resume N`, or add a worker")
 
 
-def unresponsive_problems(reasons: Mapping[Node, str]) -> Iterator[Problem]:
+def unresponsive_problems(reasons: Mapping[CheckedHost, str]) -> Iterator[Problem]:
     for reason, nodes in _group(reasons).items():
         fix = "check the worker's log, and restart it if it hangs; on a busy machine, raise --timeout"
         yield problem("workers", nodes, f"{names(nodes)} did not respond ({reason})", fix)
 
 
-def link_problems(workers: Sequence[Node], errors: Mapping[tuple[Node, Node], str]) -> Iterator[Problem]:
+def link_problems(
+    workers: Sequence[CheckedHost], errors: Mapping[tuple[CheckedHost, CheckedHost], str]
+) -> Iterator[Problem]:
     """Summarize link errors, keyed by (source, target), in as few problems as possible.
 
     Repeatedly blame the source or target with the most remaining errors (greedy set cover).
@@ -125,11 +127,11 @@ def link_problems(workers: Sequence[Node], errors: Mapping[tuple[Node, Node], st
         yield problem("network", workers, message, _target_fix(workers))
         left = {(source, target): error for (source, target), error in left.items() if target.role != "worker"}
     # Maps (is_source, node) to the peers of its failed links.
-    ends: dict[tuple[bool, Node], set[Node]] = defaultdict(set)
+    ends: dict[tuple[bool, CheckedHost], set[CheckedHost]] = defaultdict(set)
     for source, target in sorted(left):
         ends[False, target].add(source)
         ends[True, source].add(target)
-    blamed: dict[tuple[bool, frozenset[Node]], list[Node]] = defaultdict(list)
+    blamed: dict[tuple[bool, frozenset[CheckedHost]], list[CheckedHost]] = defaultdict(list)
     while ends:
         # A tie goes to the target, because a closed port is the more common cause.
         is_source, node = max(ends, key=lambda key: (len(ends[key]), not key[0]))
@@ -152,7 +154,7 @@ def link_problems(workers: Sequence[Node], errors: Mapping[tuple[Node, Node], st
         yield problem("network", nodes, f"{names(sources)} cannot reach {names(targets)} ({detail})", fix)
 
 
-def _target_fix(targets: Sequence[Node]) -> str:
+def _target_fix(targets: Sequence[CheckedHost]) -> str:
     ports = sorted({target.address.rpartition(":")[2] for target in targets})
     if len(ports) <= 2:
         opened = f"open TCP port {' and '.join(ports)}"
@@ -163,7 +165,7 @@ def _target_fix(targets: Sequence[Node]) -> str:
     return f"{opened} to all workers (`jobrunner worker --port` sets it), or advertise a reachable address with --host"
 
 
-def version_problems(versions: Mapping[Node, Mapping[str, str]], optional: Set[str]) -> Iterator[Problem]:
+def version_problems(versions: Mapping[CheckedHost, Mapping[str, str]], optional: Set[str]) -> Iterator[Problem]:
     """Compare each version with the most common one, breaking ties in favor of the client's.
 
     Missing `optional` packages are ignored here and reported for the URL that needs them.
@@ -192,7 +194,7 @@ def version_problems(versions: Mapping[Node, Mapping[str, str]], optional: Set[s
             yield problem("versions", nodes, f"{names(nodes)}: {found}, but {usual} on {names(groups[usual])}", fix)
 
 
-def clock_problems(offsets: Mapping[Node, tuple[int, int]]) -> Iterator[Problem]:
+def clock_problems(offsets: Mapping[CheckedHost, tuple[int, int]]) -> Iterator[Problem]:
     """Compare each clock with the median. `offsets` bounds each node's offset from a common clock, in ms.
 
     A slow response only widens the bounds, so it cannot cause a false positive.
@@ -211,7 +213,7 @@ def clock_problems(offsets: Mapping[Node, tuple[int, int]]) -> Iterator[Problem]
         yield problem("clock", [node], message, "synchronize it with NTP: `timedatectl set-ntp true`")
 
 
-def disk_problems(facts: Mapping[Node, HostFacts]) -> Iterator[Problem]:
+def disk_problems(facts: Mapping[CheckedHost, HostFacts]) -> Iterator[Problem]:
     """Report workers with less than 10% free disk space, with the threshold clamped to between 1 and 10 GiB."""
     for node, found in sorted(facts.items()):
         wanted = min(max(found.disk_total_bytes // 10, _GIB), 10 * _GIB)
@@ -221,13 +223,13 @@ def disk_problems(facts: Mapping[Node, HostFacts]) -> Iterator[Problem]:
             yield problem("disk", [node], f"{names([node])}: only {free} is free in {found.directory}", fix)
 
 
-def host_failure_problems(failures: Mapping[Node, CheckFailed]) -> Iterator[Problem]:
+def host_failure_problems(failures: Mapping[CheckedHost, CheckFailed]) -> Iterator[Problem]:
     for failure, nodes in _group(failures).items():
         message = f"{names(nodes)} cannot read the package versions and the free disk space ({failure.reason})"
         yield problem("disk", nodes, message, "check the disks of the installation and of the worker's directory")
 
 
-def access_problem(nodes: Sequence[Node], url: str, failure: CheckFailed, verb: str = "read") -> Problem:
+def access_problem(nodes: Sequence[CheckedHost], url: str, failure: CheckFailed, verb: str = "read") -> Problem:
     if failure.cause == "timeout":
         fix = "repair the mount or the connection to the store; if it is only slow, raise --timeout"
     elif failure.cause == "invalid":
@@ -244,7 +246,11 @@ def access_problem(nodes: Sequence[Node], url: str, failure: CheckFailed, verb: 
 
 
 def storage_problems(
-    sample: UrlSample, later: UrlSample, outcomes: Mapping[Node, UrlComparison | CheckFailed], *, has_marker: bool
+    sample: UrlSample,
+    later: UrlSample,
+    outcomes: Mapping[CheckedHost, UrlComparison | CheckFailed],
+    *,
+    has_marker: bool,
 ) -> Iterator[Problem]:
     """Compare the workers' views of a URL with the client's, ignoring files that differ in its `later` sample."""
     url = sample.url
@@ -253,7 +259,7 @@ def storage_problems(
         yield access_problem(nodes, url, failure)
     compared = {node: one for node, one in outcomes.items() if isinstance(one, UrlComparison)}
     stable = {file.url for file in set(sample.files) & set(later.files)}
-    evidence: dict[Node, str] = {}
+    evidence: dict[CheckedHost, str] = {}
     for node, one in compared.items():
         differing = [f"{shown_url(file)} {how}" for file, how in one.differences.items() if file in stable]
         if not one.sees_marker:

@@ -12,7 +12,7 @@ import msgspec
 
 from jobrunner.client.remote import diagnosis
 from jobrunner.client.remote.cluster_connection import ClusterConnection
-from jobrunner.client.remote.diagnosis import CLIENT, Node, Problem
+from jobrunner.client.remote.diagnosis import CLIENT, CheckedHost, Problem
 from jobrunner.data.storage.urls import is_text, plain_url, refuse_password, scheme_of, shown_url
 from jobrunner.protocol.doctor import (
     DIALS_MAX,
@@ -91,18 +91,22 @@ class Doctor:
         self._settings = settings
         self._timeout_ms = round(timeout_s * 1000)
         self._in_flight = asyncio.Semaphore(_CHECKS_MAX)
-        self._identities: dict[Node, str] = {}  # Workers that have responded.
-        self._unresponsive: dict[Node, str] = {}  # Unresponsive workers and why. They are excluded from later checks.
+        self._identities: dict[CheckedHost, str] = {}  # Workers that have responded.
+        self._unresponsive: dict[
+            CheckedHost, str
+        ] = {}  # Unresponsive workers and why. They are excluded from later checks.
 
     async def run(self, urls: Sequence[str]) -> DoctorReport:
         """Run all checks. Raises SpecError if a URL is invalid here, and Unavailable if there is no leader."""
         cluster = await whole_cluster(lambda request: self._connection.request(request, ClusterInfo))
         masters = {
-            Node("master", one.id, split_address(one.address)[0], one.address): one.member
+            CheckedHost("master", one.id, split_address(one.address)[0], one.address): one.member
             for one in cluster.masters
             if one.role != "down"
         }
-        workers = [Node("worker", one.id, one.host, one.address) for one in cluster.workers if one.state != "lost"]
+        workers = [
+            CheckedHost("worker", one.id, one.host, one.address) for one in cluster.workers if one.state != "lost"
+        ]
         leader = next((node for node in masters if node.id == cluster.leader), None)
         problems = await self._check_clocks(workers, leader)
         checked = []
@@ -125,7 +129,9 @@ class Doctor:
         """Return whether most sampled worker hosts see the same storage at `url` as this machine."""
         cluster = await whole_cluster(lambda request: self._connection.request(request, ClusterInfo))
         hosts = {
-            one.host: Node("worker", one.id, one.host, one.address) for one in cluster.workers if one.state != "lost"
+            one.host: CheckedHost("worker", one.id, one.host, one.address)
+            for one in cluster.workers
+            if one.state != "lost"
         }
         if len(hosts) < 2:
             return True
@@ -135,10 +141,10 @@ class Doctor:
         return 2 * len(affected) < max(1, len(self._workers))
 
     @property
-    def _workers(self) -> list[Node]:
+    def _workers(self) -> list[CheckedHost]:
         return sorted(self._identities.keys() - self._unresponsive.keys())
 
-    async def _relay(self, worker: Node, check: Check, extra_ms: int = 0) -> RelayedCheck:
+    async def _relay(self, worker: CheckedHost, check: Check, extra_ms: int = 0) -> RelayedCheck:
         """Run a check on a worker. The caller holds `_in_flight`."""
         request = RelayCheck(worker.id, worker.address, check, self._timeout_ms + extra_ms)
         relayed = await self._connection.request(request, RelayedCheck, long_poll_ms=request.timeout_ms)
@@ -147,11 +153,11 @@ class Doctor:
         return relayed
 
     async def _inspect_workers(
-        self, check: Callable[[Node], Check], kind: type[_Outcome]
-    ) -> dict[Node, _Outcome | CheckFailed]:
+        self, check: Callable[[CheckedHost], Check], kind: type[_Outcome]
+    ) -> dict[CheckedHost, _Outcome | CheckFailed]:
         """Run a check on all workers and return the outcomes of those that respond."""
 
-        async def inspect(worker: Node) -> object:
+        async def inspect(worker: CheckedHost) -> object:
             async with self._in_flight:
                 relayed = await self._relay(worker, check(worker), extra_ms=round(START_S * 1000) + _GRACE_MS)
             return relayed.outcome
@@ -164,16 +170,16 @@ class Doctor:
             if node not in self._unresponsive and isinstance(one, kind | CheckFailed)
         }
 
-    async def _check_clocks(self, workers: Sequence[Node], leader: Node | None) -> list[Problem]:
+    async def _check_clocks(self, workers: Sequence[CheckedHost], leader: CheckedHost | None) -> list[Problem]:
         """Measure offsets from the leader's clock, bracketing each reading between two readings of another clock.
 
         Source: Cristian, Probabilistic clock synchronization, Distributed Computing 3, 1989.
         """
-        offsets: dict[Node, tuple[int, int]] = {}
+        offsets: dict[CheckedHost, tuple[int, int]] = {}
         if leader is not None:
             offsets[leader] = (0, 0)
 
-        async def read(worker: Node) -> None:
+        async def read(worker: CheckedHost) -> None:
             async with self._in_flight:
                 before_ms = time.time_ns() // 1_000_000
                 relayed = await self._relay(worker, ReadClock())
@@ -203,12 +209,12 @@ class Doctor:
             *diagnosis.host_failure_problems(failures),
         ]
 
-    async def _check_links(self, masters: Mapping[Node, str]) -> list[Problem]:
+    async def _check_links(self, masters: Mapping[CheckedHost, str]) -> list[Problem]:
         workers = self._workers
         identities = {**masters, **self._identities}
-        errors: dict[tuple[Node, Node], str] = {}
+        errors: dict[tuple[CheckedHost, CheckedHost], str] = {}
 
-        async def dial_from(position: int, source: Node) -> None:
+        async def dial_from(position: int, source: CheckedHost) -> None:
             # Each worker starts with its successor, so that they do not all dial the same peer at once.
             targets = [*workers[position + 1 :], *workers[:position], *masters]
             async with self._in_flight:
@@ -247,11 +253,11 @@ class Doctor:
             created = await inspector.call(CreateMarker(marker, self._timeout_ms))
         has_marker = created is not None and not isinstance(created, CheckFailed)
         writes = has_marker and sample.kind != "files"
-        files: dict[Node, str] = {}  # The file that each worker tries to write.
+        files: dict[CheckedHost, str] = {}  # The file that each worker tries to write.
         if writes:
             files = {worker: f"{marker}-{self._identities[worker]}" for worker in self._workers}
         access: Access | None = None
-        outcomes: dict[Node, UrlComparison | CheckFailed] = {}
+        outcomes: dict[CheckedHost, UrlComparison | CheckFailed] = {}
         if isinstance(created, CheckFailed) and (not sample.files or created.cause == "timeout"):
             problems = [diagnosis.access_problem([CLIENT], sample.url, created, "write to")]
         else:

@@ -12,13 +12,13 @@ from jobrunner.protocol.locks import (
     Get,
     KeyChange,
     KeyChanges,
-    Keys,
+    KeyPage,
     KeyStep,
     KeyValue,
     Put,
     ReadKeys,
     Transact,
-    Transacted,
+    TransactionResult,
     WatchKeys,
 )
 
@@ -42,17 +42,17 @@ class _KvRequests:
         self._ttl_ms = ttl_ms
 
     async def get(self, key: str) -> KeyValue | None:
-        found = await self.connection.request(ReadKeys(key, exact=True), Keys)
+        found = await self.connection.request(ReadKeys(key, exact=True), KeyPage)
         if not found.items:
             return None
         return found.items[0]
 
     async def list(self, prefix: str) -> "list[KeyValue]":
         items: list[KeyValue] = []
-        page = await self.connection.request(ReadKeys(prefix), Keys)
+        page = await self.connection.request(ReadKeys(prefix), KeyPage)
         items += page.items
         while page.more:
-            page = await self.connection.request(ReadKeys(prefix, after=items[-1].key), Keys)
+            page = await self.connection.request(ReadKeys(prefix, after=items[-1].key), KeyPage)
             items += page.items
         return items
 
@@ -70,14 +70,14 @@ class _KvRequests:
 
     async def transact(
         self, compares: Sequence[Compare], then: Sequence[KeyStep], otherwise: Sequence[KeyStep]
-    ) -> Transacted:
+    ) -> TransactionResult:
         session = await self._sessions.get(self._ttl_ms)
         outcome = await session.execute(Transact([*compares], [*then], [*otherwise]))
-        assert isinstance(outcome, Transacted)
+        assert isinstance(outcome, TransactionResult)
         return outcome
 
     async def next_revision(self, prefix: str) -> int:
-        found = await self.connection.request(ReadKeys(prefix, exact=True), Keys)
+        found = await self.connection.request(ReadKeys(prefix, exact=True), KeyPage)
         return found.revision + 1
 
     async def changes(self, prefix: str, revision: int) -> KeyChanges:
@@ -123,7 +123,7 @@ class Kv:
 
     def transact(
         self, compares: Sequence[Compare], then: Sequence[KeyStep], otherwise: Sequence[KeyStep] = ()
-    ) -> Transacted:
+    ) -> TransactionResult:
         """Atomically apply `then` if all `compares` hold, and `otherwise` if not. Each step is a Get, Put or Delete.
 
         The result's `succeeded` field is True if the comparisons held. Raises Refused if the masters reject the
@@ -170,7 +170,7 @@ class AsyncKv:
 
     async def transact(
         self, compares: Sequence[Compare], then: Sequence[KeyStep], otherwise: Sequence[KeyStep] = ()
-    ) -> Transacted:
+    ) -> TransactionResult:
         return await self._awaited(self._requests.transact(compares, then, otherwise))
 
     async def watch(self, prefix: str = "", *, revision: int | None = None) -> AsyncIterator[KeyChange]:

@@ -1,7 +1,7 @@
 """Lock and AsyncLock: named locks with fencing tokens, for `with` and `async with`.
 
-    acquire ──Granted──► held under a session's lease ──release──► released
-       └─Queued─► in the wait queue until granted, timed out or cancelled
+    acquire ──granted──► held under a session's lease ──release──► released
+       └─queued─► in the wait queue until granted, timed out or cancelled
 
 A lock provides mutual exclusion only while its holder's lease is valid: nothing stops a paused process from writing
 after it resumes. Call `lock.check()` before each critical step, and pass `lock.token` to the storage system so that it
@@ -25,12 +25,12 @@ from jobrunner.protocol.locks import (
     Acquire,
     AnyOutcome,
     AwaitGrant,
-    Busy,
-    Granted,
+    LockConflict,
+    LockGrant,
     OperationResponse,
-    Queued,
+    QueuePosition,
     Release,
-    Released,
+    ReleaseResult,
 )
 from jobrunner.support.errors import LockBusy, LockInDoubt, LockLost, Refused, SessionEnded, SpecError, Unavailable
 from jobrunner.support.ids import Token
@@ -109,12 +109,12 @@ class LockHandle:
         try:
             request = Acquire(self.name, self.shared, self._wait_s != 0, self._delay_ms)
             outcome = await session.execute(request, sequence=ticket)
-            while isinstance(outcome, Queued) and (deadline is None or lease_now() < deadline):
+            while isinstance(outcome, QueuePosition) and (deadline is None or lease_now() < deadline):
                 outcome = await self._await_grant(session, ticket, deadline)
-            if not isinstance(outcome, Granted):
+            if not isinstance(outcome, LockGrant):
                 raise self._not_granted(outcome)
         except BaseException:
-            if not isinstance(outcome, Busy):  # A Busy request was never queued.
+            if not isinstance(outcome, LockConflict):  # A LockConflict request was never queued.
                 await self._withdraw(session, ticket)
             raise
         self._session = session
@@ -136,9 +136,9 @@ class LockHandle:
             raise LockLost(f"{error}: no longer waiting for lock {self.name}", name=self.name) from error
 
     def _not_granted(self, outcome: AnyOutcome) -> Refused:
-        if isinstance(outcome, Released):
+        if isinstance(outcome, ReleaseResult):
             return LockLost(f"lock {self.name}: the request is no longer in the wait queue", name=self.name)
-        if isinstance(outcome, Busy) and outcome.owner:
+        if isinstance(outcome, LockConflict) and outcome.owner:
             return LockBusy(f"lock {self.name} is not free: {outcome.owner}", name=self.name, owner=outcome.owner)
         return LockBusy(f"lock {self.name} is not free after {self._wait_s:g} s", name=self.name, owner="")
 
@@ -189,7 +189,7 @@ class LockHandle:
         while session.state is not LeaseState.LOST:
             try:
                 outcome = await session.execute(release, deadline_s=2 * session.ttl_s)
-                return isinstance(outcome, Released) and outcome.held
+                return isinstance(outcome, ReleaseResult) and outcome.held
             except LockLost:
                 break
             except Unavailable:
@@ -229,7 +229,7 @@ def make_lock_handle(
     return LockHandle(sessions, name, ttl_ms=ttl_ms, shared=shared, wait_s=wait, delay_ms=delay_ms)
 
 
-class _NamedLock:
+class _LockBase:
     """Common base class of Lock and AsyncLock."""
 
     def __init__(self, connection: ClusterConnection, handle: LockHandle) -> None:
@@ -253,7 +253,7 @@ class _NamedLock:
         self._handle.check()
 
 
-class Lock(_NamedLock):
+class Lock(_LockBase):
     """A named lock, created by `Client.lock`. Use it as a context manager.
 
         with client.lock("warehouse/orders", ttl=10, wait=60) as lock:
@@ -364,7 +364,7 @@ class _Interrupter:
         signal.signal(self._SIGNAL, self._handler_before)
 
 
-class AsyncLock(_NamedLock):
+class AsyncLock(_LockBase):
     """A named lock for asyncio, created by `AsyncClient.lock`. Use it as an async context manager.
 
         async with client.lock("warehouse/orders", ttl=10) as lock:

@@ -20,11 +20,11 @@ from jobrunner.client.remote.lease import Lease, LeaseState
 from jobrunner.protocol.locks import (
     AnyOperation,
     AnyOutcome,
-    ClientOpened,
     CloseClient,
     KeepAlive,
-    KeptAlive,
+    KeepAliveResponse,
     OpenClient,
+    OpenClientResponse,
     OperationRequest,
     OperationResponse,
     Transact,
@@ -78,7 +78,7 @@ class LockSession:
     async def open(cls, connection: ClusterConnection, *, ttl_ms: int, owner: str) -> "LockSession":
         """Open a session. Raises Refused or Unavailable."""
         sent_at = lease_now()
-        opened = await connection.request(OpenClient(uuid.uuid4().hex, owner, ttl_ms), ClientOpened)
+        opened = await connection.request(OpenClient(uuid.uuid4().hex, owner, ttl_ms), OpenClientResponse)
         return cls(connection, opened.client, ttl_ms=ttl_ms, sent_at=sent_at)
 
     # --- locks -------------------------------------------------------------------------------------------------------
@@ -204,7 +204,7 @@ class LockSession:
             sent_at = lease_now()
             try:
                 message = KeepAlive(self.client, list(self._locks))
-                response = await self._connection.request(message, KeptAlive, deadline_s=self._lease.ttl_s / 2)
+                response = await self._connection.request(message, KeepAliveResponse, deadline_s=self._lease.ttl_s / 2)
             except SessionEnded:
                 self._lease.ended()
             except JobrunnerError:

@@ -14,20 +14,20 @@ import msgspec
 
 from jobrunner.client.remote.cluster_connection import ClusterConnection
 from jobrunner.client.remote.handle import CLEAN_UP_S, ENDED, JobHandle
-from jobrunner.client.submission.idle_runs import NothingToRun
+from jobrunner.client.submission.idle_runs import IdleRun
 from jobrunner.client.submission.preparation import prepare
 from jobrunner.client.submission.repeats import locate_output, unless_repeated
 from jobrunner.data.storage.blobs import open_blob
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.protocol.client import (
-    BlobsHeld,
     GetJob,
     HaveBlobs,
     JobState,
     ListJobs,
+    MissingBlobs,
     PutBlob,
-    Submitted,
+    SubmitResponse,
     SubmitWithBlobs,
 )
 from jobrunner.protocol.host import is_loopback
@@ -76,8 +76,8 @@ def submit(cluster: Destination, request: JobRequest) -> JobHandle:
     try:
         with unless_repeated(request, cluster.settings, is_active):
             built = prepare(request, cluster.settings, slots=cluster.slots, one_host=one_host, kept=cluster.kept_work)
-    except NothingToRun as idle:
-        cluster.connection.call(idle.submission(), Submitted)
+    except IdleRun as idle:
+        cluster.connection.call(idle.submission(), SubmitResponse)
         return JobHandle(cluster.connection, request.job)
     try:
         return send(cluster, built)
@@ -153,7 +153,7 @@ def _upload_missing(cluster: Destination, built: "BuiltJob", message: SubmitWith
     others = [name for name in dict.fromkeys(built.submit.blobs) if name not in message.blobs]
     if not others:
         return False
-    missing = cluster.connection.call(HaveBlobs(others), BlobsHeld).missing
+    missing = cluster.connection.call(HaveBlobs(others), MissingBlobs).missing
     for name in missing:
         data = built.blobs[name]
         for offset in range(0, len(data), chunk_bytes):
@@ -187,17 +187,17 @@ def sentinel(plan: "CommitPlan") -> Iterator[None]:
         raise
 
 
-def _submit_uploaded(cluster: Destination, built: "BuiltJob", message: SubmitWithBlobs) -> Submitted:
+def _submit_uploaded(cluster: Destination, built: "BuiltJob", message: SubmitWithBlobs) -> SubmitResponse:
     """Submit the job, retrying a limited number of times after transient refusals."""
     for _ in range(_SUBMIT_TRIES - 1):
         try:
-            return cluster.connection.call(message, Submitted)
+            return cluster.connection.call(message, SubmitResponse)
         except Refused as refusal:
             # Order matters: cleaning up a finished job also deletes its code, which this job may share.
             output_is_free = _wait_for_clean_up(cluster, refusal)
             if not (_upload_missing(cluster, built, message) or output_is_free):
                 raise
-    return cluster.connection.call(message, Submitted)
+    return cluster.connection.call(message, SubmitResponse)
 
 
 def _wait_for_clean_up(cluster: Destination, refusal: Refused) -> bool:

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from jobrunner.protocol.status import JobStatus
 
 
-class NothingToRun(Exception):
+class IdleRun(Exception):
     """The run has succeeded without a job. Any step of a submission may raise this, and every launcher handles it."""
 
     def __init__(self, request: "JobRequest", report: "RunReport") -> None:
@@ -58,7 +58,7 @@ class NothingToRun(Exception):
         return msgspec.structs.replace(status, finished_at=status.submitted_at, cleaned_up=True, report=self.report)
 
 
-def nothing_new(request: "JobRequest", output: str, table_version: int | None = None) -> NothingToRun:
+def nothing_new(request: "JobRequest", output: str, table_version: int | None = None) -> IdleRun:
     """Return the exception for a run whose incremental input has no new files. `output` is canonical."""
     from jobrunner.protocol.run_report import RunOutcome, RunReport
 
@@ -69,4 +69,4 @@ def nothing_new(request: "JobRequest", output: str, table_version: int | None = 
         output=output,
         table_version=table_version,
     )
-    return NothingToRun(request, report)
+    return IdleRun(request, report)

@@ -14,14 +14,14 @@ from itertools import combinations
 import msgspec
 from msgspec.structs import replace
 
-from jobrunner.client.submission.idle_runs import NothingToRun, nothing_new
+from jobrunner.client.submission.idle_runs import IdleRun, nothing_new
 from jobrunner.client.submission.input_check import check_directories
 from jobrunner.client.submission.pipes import pipe_name
 from jobrunner.commit.lakehouse.loaded_files import LoadedFiles, encode_files, file_key, read_loaded_files
 from jobrunner.commit.lakehouse.maintenance import location_of
 from jobrunner.data.formats.inputs import FileInputFormat
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, open_table
-from jobrunner.data.formats.lakehouse.table import Address, Snapshot, table_errors
+from jobrunner.data.formats.lakehouse.table import TableAddress, TableSnapshot, table_errors
 from jobrunner.data.storage.listing import Listing, list_inputs, refuse_inputs
 from jobrunner.data.storage.urls import canonical_url, shown_url
 from jobrunner.engine.graph.stages import Source
@@ -38,14 +38,14 @@ _NAMED_MAX = 4
 _WILDCARD = re.compile(r"[*?\[]")
 
 
-class _Selection(msgspec.Struct, frozen=True):
+class _ListingArguments(msgspec.Struct, frozen=True):
     """The arguments of a listing, which sources with the same ones share."""
 
     urls: tuple[str, ...]
     as_records: bool
 
     @classmethod
-    def of(cls, source: Source) -> "_Selection":
+    def of(cls, source: Source) -> "_ListingArguments":
         return cls(parse_urls("input", source.urls), source.format.shows_file_names)
 
     def list_files(self, settings: Settings, *, warns: bool = True) -> Listing:
@@ -53,7 +53,7 @@ class _Selection(msgspec.Struct, frozen=True):
         checked = check_directories(listing, refuses=settings.input.directory_checks == "fail", warns=warns)
         return Listing(checked.files, missing=listing.missing)
 
-    def may_overlap(self, other: "_Selection") -> bool:
+    def may_overlap(self, other: "_ListingArguments") -> bool:
         return any(a.startswith(b) or b.startswith(a) for a in self._prefixes() for b in other._prefixes())
 
     def _prefixes(self) -> list[str]:
@@ -93,14 +93,16 @@ def _check_request(request: JobRequest) -> None:
 def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
     """Return the request with the files of its incremental sources.
 
-    Raises NothingToRun if there are none, and SpecError if a loaded file has changed or the record is damaged.
+    Raises IdleRun if there are none, and SpecError if a loaded file has changed or the record is damaged.
     """
     _check_request(request)
     graph = request.graph
     format = graph.output_format
     assert isinstance(format, LakehouseFormat)
     address = format.address(request.output)
-    listings = _list_together([_Selection.of(source) for source in graph.sources if source.incremental], settings)
+    listings = _list_together(
+        [_ListingArguments.of(source) for source in graph.sources if source.incremental], settings
+    )
     with table_errors("write to", address):
         snapshot = open_table(address).load()
     loaded = LoadedFiles()
@@ -115,7 +117,9 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
     def with_files(source: Source) -> Source:
         if source.incremental is None:
             return source
-        return replace(source, incremental=replace(source.incremental, files=differences[_Selection.of(source)].new))
+        return replace(
+            source, incremental=replace(source.incremental, files=differences[_ListingArguments.of(source)].new)
+        )
 
     graph = graph.with_sources(with_files)
     if graph.replan is not None:
@@ -126,7 +130,7 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
     return replace(request, graph=graph, input=urls, new_files=encode_files(new, base=loaded.segment))
 
 
-def _nothing_new(request: JobRequest, snapshot: Snapshot | None) -> NothingToRun:
+def _nothing_new(request: JobRequest, snapshot: TableSnapshot | None) -> IdleRun:
     if snapshot is None:
         return nothing_new(request, location_of(request.output, request.graph.output_format))
     if snapshot.version < 0:
@@ -140,7 +144,7 @@ def _has_data(source: Source) -> bool:
     return source.format.one_record_per_file or any(file.bytes for file in source.incremental.files)
 
 
-def _list_together(selections: Iterable[_Selection], settings: Settings) -> dict[_Selection, Listing]:
+def _list_together(selections: Iterable[_ListingArguments], settings: Settings) -> dict[_ListingArguments, Listing]:
     """List the sources so that a file which arrives meanwhile is in the listings of all that select it, or in none.
 
     Otherwise one source would record the file, and another would never read it.
@@ -182,13 +186,15 @@ def _with_parents(urls: Iterable[str]) -> set[str]:
     return found
 
 
-def _check_changes(sources: Sequence[Source], differences: dict[_Selection, _Difference], address: Address) -> None:
+def _check_changes(
+    sources: Sequence[Source], differences: dict[_ListingArguments, _Difference], address: TableAddress
+) -> None:
     """Raise SpecError if a loaded file has changed, or warn if all sources with such files skip them."""
     skipped = dict[str, str]()
     for source in sources:
         if source.incremental is None:
             continue
-        changed = differences[_Selection.of(source)].changed
+        changed = differences[_ListingArguments.of(source)].changed
         if changed and source.incremental.on_changed == "fail":
             raise SpecError(
                 f"input: {_describe(changed, address)}; deliver corrections under a new name, or ignore changes with "
@@ -199,7 +205,7 @@ def _check_changes(sources: Sequence[Source], differences: dict[_Selection, _Dif
         logger.warning("input: %s; changed files are skipped", _describe(skipped, address))
 
 
-def _describe(changed: dict[str, str], address: Address) -> str:
+def _describe(changed: dict[str, str], address: TableAddress) -> str:
     first, *others = sorted(changed)
     text = f"{shown_url(first)} has changed since it was loaded into {address} ({changed[first]})"
     if not others:

@@ -24,7 +24,7 @@ from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.data.formats.detection import HEAD_BYTES, detect_compression, estimate_text_bytes
 from jobrunner.data.formats.inputs import FileInputFormat, InputFormat, InputSplit, ReadContext
 from jobrunner.data.formats.registry import is_built_in
-from jobrunner.data.storage.blobs import Spools
+from jobrunner.data.storage.blobs import BlobSpools
 from jobrunner.data.storage.filesystem import (
     ABSENT,
     has_ranges,
@@ -81,7 +81,7 @@ class StoredFiles:
 
 
 def list_splits(
-    format: InputFormat, urls: Sequence[str], source: int, context: ReadContext, spools: Spools, *, bytes_max: int
+    format: InputFormat, urls: Sequence[str], source: int, context: ReadContext, spools: BlobSpools, *, bytes_max: int
 ) -> list[InputFile]:
     """Return the splits of an input that does not consist of files, as the plan stores them. Raises SpecError.
 

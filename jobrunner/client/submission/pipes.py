@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext
 from typing import BinaryIO
 
-from jobrunner.data.storage.blobs import CHUNK_BYTES, Spools
+from jobrunner.data.storage.blobs import CHUNK_BYTES, BlobSpools
 from jobrunner.data.storage.urls import is_local, local_path
 from jobrunner.support.errors import SpecError
 
@@ -20,7 +20,7 @@ logger = logging.getLogger(__name__)
 
 _STDIN = "<stdin>"
 
-_read_ahead: dict[str, Spools] = {}  # By the name of the pipe.
+_read_ahead: dict[str, BlobSpools] = {}  # By the name of the pipe.
 
 
 def pipe_name(url: str) -> str:
@@ -43,13 +43,13 @@ def read_pipe_ahead(url: str, *, bytes_max: int) -> str:
     """Store a pipe before its job is submitted, unless it is stored already, and return its name. Raises SpecError."""
     name = pipe_name(url)
     if name not in _read_ahead:
-        spools = Spools(bytes_max)
+        spools = BlobSpools(bytes_max)
         store_pipe(url, spools)
         _read_ahead[name] = spools
     return name
 
 
-def store_pipe(url: str, spools: Spools) -> str:
+def store_pipe(url: str, spools: BlobSpools) -> str:
     """Read a pipe to its end, unless another input has done so, and return its name. Raises SpecError."""
     name = pipe_name(url)
     if name not in spools.by_name:
@@ -66,7 +66,7 @@ def store_pipe(url: str, spools: Spools) -> str:
     return name
 
 
-def _stored_chunks(spools: Spools, name: str) -> Iterator[bytes]:
+def _stored_chunks(spools: BlobSpools, name: str) -> Iterator[bytes]:
     spool = spools.by_name[name]
     for offset in range(0, spool.size, CHUNK_BYTES):
         yield spool.read_at(offset, CHUNK_BYTES)

@@ -1,7 +1,7 @@
 """The steps from a job and its options to a plan that the masters accept. Each builds one value from the previous ones.
 
     make_request   job, options ─► JobRequest
-    prepare        JobRequest ─► OutputTarget ─► Division ─► Code ─► Shuffling ─► JobPlan ─► BuiltJob
+    prepare        JobRequest ─► OutputTarget ─► InputDivision ─► ShippedCode ─► JobPlan ─► BuiltJob
 
 Neither needs a running cluster, so both run while an embedded cluster starts. `client/remote/upload.py` then sends the
 result.
@@ -30,14 +30,14 @@ from jobrunner.client.submission.trial import check_trial_output, trial_division
 from jobrunner.data.formats.inputs import FileInputFormat, InputFormat
 from jobrunner.data.formats.registry import is_database, is_table, require_extras
 from jobrunner.data.formats.values.items import ITEMS_URL, Items
-from jobrunner.data.storage.blobs import Spools
+from jobrunner.data.storage.blobs import BlobSpools
 from jobrunner.data.storage.filesystem import ABSENT, open_input, storage_errors, use_config_dir
 from jobrunner.data.storage.urls import canonical_url, refuse_ray_working_directory, shown_url
 from jobrunner.engine.functions.random_numbers import draw_seeds
 from jobrunner.engine.functions.total_order import cut_points
-from jobrunner.engine.graph.stages import FrontEnd, Incremental, JobGraph, Source
+from jobrunner.engine.graph.stages import IncrementalOptions, JobDefinition, JobGraph, Source
 from jobrunner.engine.planner.request import JobRequest, job_settings
-from jobrunner.engine.planner.splits import Division, SplitRequest, plan_splits, read_context
+from jobrunner.engine.planner.splits import InputDivision, SplitRequest, plan_splits, read_context
 from jobrunner.engine.planner.workloads import workloads_of
 from jobrunner.engine.shipping.loading.importing import refuse_during_import
 from jobrunner.engine.shipping.packing.pickling import pack_job, snapshot_of
@@ -66,13 +66,13 @@ _NAME = re.compile(r"[^\x00-\x1f\x7f]{1,200}")
 _machine_bytes = cache(machine_bytes)  # Reading the cgroup limits would be a tenth of a small submission.
 
 
-def make_request(job: FrontEnd, *, command: str | None = None, **given: Unpack[SubmitOptions]) -> JobRequest:
+def make_request(job: JobDefinition, *, command: str | None = None, **given: Unpack[SubmitOptions]) -> JobRequest:
     """Validate the options of a run against the job, and give the run its id. Raises SpecError.
 
     `command` is the submitting command that `status` displays. It defaults to this program, without its arguments.
     """
     refuse_during_import()
-    if not isinstance(job, FrontEnd):
+    if not isinstance(job, JobDefinition):
         raise SpecError(f"job: found {job!r}, allowed: a Job, as Job(map=...)")
     options = resolve_options(SubmitOptions, given)
     refuse_read_outside(options["params"] or ())
@@ -125,7 +125,7 @@ def prepare(
 
     Raises SpecError, for example for missing inputs (reported together), an existing output or an unpicklable function.
     """
-    from jobrunner.engine.planner.build import Code, Shuffling, build_job, build_plan
+    from jobrunner.engine.planner.build import ShippedCode, ShuffleParameters, build_job, build_plan
 
     settings = job_settings(request.graph, settings)
     use_config_dir(settings.storage.config_dir)
@@ -139,7 +139,7 @@ def prepare(
     if request.limit:
         check_trial_output(request, target)
 
-    spools = Spools(settings.limits.job_data_bytes_max)
+    spools = BlobSpools(settings.limits.job_data_bytes_max)
     division = _divide_input(request, settings, planned_slots, spools)
 
     snapshot = snapshot_of(graph)
@@ -153,11 +153,11 @@ def prepare(
             input_bytes = division.data_bytes
         reducers = resumption.planned_reducers(input_bytes, slots=planned_slots(), tasks_max=settings.limits.tasks_max)
     cuts = resumption.earlier_cuts(graph, reducers) or _sample_cuts(request, division, bundle, reducers)
-    shuffling = Shuffling(reducers=reducers, cuts=cuts, host_bytes=_machine_bytes() if one_host else 0)
+    shuffling = ShuffleParameters(reducers=reducers, cuts=cuts, host_bytes=_machine_bytes() if one_host else 0)
     if graph.has_reduce and not request.options["reducers"]:
         shuffling = msgspec.structs.replace(shuffling, slots=planned_slots())
 
-    code = Code(bundle=bundle, spools=spools, seeds=draw_seeds())
+    code = ShippedCode(bundle=bundle, spools=spools, seeds=draw_seeds())
     plan = resumption.complete(build_plan(request, settings, target, division, code, shuffling))
     if len(plan.inputs) + len(plan.splits) > settings.limits.plan_entries_max:
         from jobrunner.client.submission.stored_listing import with_stored_listing
@@ -213,7 +213,9 @@ def _with_incremental(graph: JobGraph, options: SubmitOptions) -> JobGraph:
             allowed = "incremental=True on those that it applies to"
             raise SpecError(f"incremental: given for a job with several inputs of its own, allowed: {allowed}")
         (source,) = graph.sources
-        graph = graph.with_source(msgspec.structs.replace(source, incremental=source.incremental or Incremental()))
+        graph = graph.with_source(
+            msgspec.structs.replace(source, incremental=source.incremental or IncrementalOptions())
+        )
     on_changed = options["on_changed"]
     if on_changed is None:
         return graph
@@ -223,7 +225,7 @@ def _with_incremental(graph: JobGraph, options: SubmitOptions) -> JobGraph:
     def change(source: Source) -> Source:
         if source.incremental is None:
             return source
-        return msgspec.structs.replace(source, incremental=Incremental(on_changed))
+        return msgspec.structs.replace(source, incremental=IncrementalOptions(on_changed))
 
     return graph.with_sources(change)
 
@@ -398,7 +400,9 @@ def _with_final_stages(request: JobRequest, settings: Settings) -> JobRequest:
     return msgspec.structs.replace(request, graph=graph, input=tuple(map(_urls_of, graph.sources)))
 
 
-def _divide_input(request: JobRequest, settings: Settings, slots: Callable[[], int], spools: Spools) -> Division:
+def _divide_input(
+    request: JobRequest, settings: Settings, slots: Callable[[], int], spools: BlobSpools
+) -> InputDivision:
     """List the input, check that its files match their formats, and divide it into splits."""
     from jobrunner.client.submission.input_check import StoredFiles
 
@@ -417,7 +421,9 @@ def _divide_input(request: JobRequest, settings: Settings, slots: Callable[[], i
     return division
 
 
-def _list_input(request: JobRequest, settings: Settings, splitting: SplitRequest, spools: Spools) -> "list[InputFile]":
+def _list_input(
+    request: JobRequest, settings: Settings, splitting: SplitRequest, spools: BlobSpools
+) -> "list[InputFile]":
     """Return the files of all sources, sorted by source. For a source without files, each split counts as one."""
     from jobrunner.client.submission.input_check import check_directories, list_splits
     from jobrunner.data.storage.listing import list_sources
@@ -455,7 +461,7 @@ def _file_urls(request: JobRequest) -> list[tuple[str, ...]]:
     return [urls if isinstance(format, FileInputFormat) else () for urls, format in request.sources()]
 
 
-def _sample_cuts(request: JobRequest, division: Division, bundle: bytes, reducers: int) -> list[bytes] | None:
+def _sample_cuts(request: JobRequest, division: InputDivision, bundle: bytes, reducers: int) -> list[bytes] | None:
     """Return the encoded partition boundaries, or None unless the submitter samples the input for TotalOrder()."""
     graph = request.graph
     if not graph.samples_input:

@@ -1,7 +1,7 @@
 """The check for an earlier run of a job with a `job_id`, which comes before any other.
 
     finish a decided commit with the key ─► clean up leftovers ─► is the key committed? ─► no: plan the job
-                                                                                        └► yes: NothingToRun
+                                                                                        └► yes: IdleRun
 
 This only saves work. Safety comes from the committers, which refuse to publish a key a second time.
 """
@@ -10,7 +10,7 @@ import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from jobrunner.client.submission.idle_runs import NothingToRun
+from jobrunner.client.submission.idle_runs import IdleRun
 from jobrunner.client.submission.planning_lock import exclusive
 from jobrunner.client.submission.preparation import choose_output
 from jobrunner.data.storage.urls import shown_url
@@ -29,7 +29,7 @@ def unless_repeated(
 ) -> Iterator[None]:
     """Settle what earlier runs have left at the output, and enter the block that plans the job.
 
-    Raises NothingToRun if the job's key is committed, and SpecError if that was another job. `is_active` tells which
+    Raises IdleRun if the job's key is committed, and SpecError if that was another job. `is_active` tells which
     jobs clean up after themselves.
     """
     from jobrunner.client.submission.leftovers import clean_up_leftovers
@@ -39,7 +39,7 @@ def unless_repeated(
     _end_if_committed(request, commit)
     try:
         yield
-    except (SpecError, NothingToRun):  # Another run may have committed meanwhile, and so created the output.
+    except (SpecError, IdleRun):  # Another run may have committed meanwhile, and so created the output.
         _end_if_committed(request, _find_commit(request, settings))
         raise
 
@@ -78,4 +78,4 @@ def _end_if_committed(request: JobRequest, commit: Commit | None) -> None:
         )
     if key.code != earlier.code:
         logger.warning("job_id %r was committed with other code; the current code has not run", key.text)
-    raise NothingToRun(request, report.repeated())
+    raise IdleRun(request, report.repeated())

@@ -4,14 +4,14 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from jobrunner.data.storage.blobs import Spools
+from jobrunner.data.storage.blobs import BlobSpools
 from jobrunner.data.storage.record_files import pack_records
 from jobrunner.engine.planner.plan import JobPlan, StoredListing, encode_listing, encode_split
 from jobrunner.engine.resume.records import encode_records, run_of
 from jobrunner.support.ids import Hash
 
 
-def with_stored_listing(plan: JobPlan, spools: Spools) -> JobPlan:
+def with_stored_listing(plan: JobPlan, spools: BlobSpools) -> JobPlan:
     """Store the plan's files and splits in `spools`, and return a plan that refers to them. Raises SpecError."""
 
     def store(name: str, chunks: Iterable[bytes]) -> Hash:

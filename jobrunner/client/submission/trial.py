@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.engine.functions.decorators import takes_of
 from jobrunner.engine.planner.request import JobRequest
-from jobrunner.engine.planner.splits import Division
+from jobrunner.engine.planner.splits import InputDivision
 from jobrunner.support.errors import JobrunnerError, SpecError
 from jobrunner.support.spec.plan_values import FileRange, InputFile, InputPlan, OutputTarget
 
@@ -33,7 +33,7 @@ def check_trial_output(request: JobRequest, target: OutputTarget) -> None:
         )
 
 
-def trial_division(request: JobRequest, division: Division) -> Division:
+def trial_division(request: JobRequest, division: InputDivision) -> InputDivision:
     """Return the first splits of each source, which hold the records that a trial reads. Raises SpecError."""
     from jobrunner.engine.planner.build import input_plans
 

@@ -23,8 +23,15 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.cluster.directory import ClusterDir
-from jobrunner.cluster.members import Group, group_of
-from jobrunner.cluster.ray.autoscaling_policy import Limits, Plan, Worker, better_leader, plan_moves, plan_workers
+from jobrunner.cluster.members import MasterGroup, group_of
+from jobrunner.cluster.ray.autoscaling_policy import (
+    ScaledWorker,
+    ScalingLimits,
+    ScalingPlan,
+    better_leader,
+    plan_moves,
+    plan_workers,
+)
 from jobrunner.cluster.ray.daemon import (
     DaemonSpec,
     DaemonStatus,
@@ -113,7 +120,7 @@ class Autoscaler:
                     await self._reconcile(cluster, group, leaving)
                 await asyncio.to_thread(self._stopping.wait, section.scale_ms / 1000)
 
-    async def _reconcile(self, cluster: ClusterDir, group: Group, leaving: dict[str, float]) -> None:
+    async def _reconcile(self, cluster: ClusterDir, group: MasterGroup, leaving: dict[str, float]) -> None:
         """Reconcile the existing workers with the desired ones.
 
         `leaving` maps draining nodes to the seconds until Ray removes them.
@@ -135,7 +142,7 @@ class Autoscaler:
         queued = 0
         if active:
             queued = sum(map(open_tasks, await _jobs(group)))
-        limits = Limits(
+        limits = ScalingLimits(
             least=section.workers_min,
             most=section.workers_max,
             slots=cluster.file.slots,
@@ -152,11 +159,11 @@ class Autoscaler:
 
     def _workers(
         self, actors: dict[int, Any], infos: list[WorkerInfo], node_deadlines: dict[int, float], now: float
-    ) -> list[Worker]:
+    ) -> list[ScaledWorker]:
         known = {info.id: info for info in infos if info.state != "lost"}
         workers = []
         for number in actors:
-            worker = Worker(
+            worker = ScaledWorker(
                 number=number, node_draining=number in node_deadlines, left_s=node_deadlines.get(number, math.inf)
             )
             info = known.get(number)
@@ -172,7 +179,9 @@ class Autoscaler:
         self._idle_since = {number: since for number, since in self._idle_since.items() if number in actors}
         return workers
 
-    async def _apply_plan(self, cluster: ClusterDir, group: Group, plan: Plan, actors: dict[int, Any]) -> None:
+    async def _apply_plan(
+        self, cluster: ClusterDir, group: MasterGroup, plan: ScalingPlan, actors: dict[int, Any]
+    ) -> None:
         for number in plan.start:
             actors[number] = await asyncio.to_thread(daemon_actor, cluster, "worker", number)
             logger.info("added worker %d", number)
@@ -219,7 +228,7 @@ def open_tasks(job: JobStatus) -> int:
     return waiting * slots_per_task
 
 
-async def _jobs(group: Group) -> list[JobStatus]:
+async def _jobs(group: MasterGroup) -> list[JobStatus]:
     jobs: list[JobStatus] = []
     last: JobId | None = None
     while True:
@@ -251,7 +260,7 @@ def _on_draining_nodes(actors: dict[str, Any], leaving: dict[str, float]) -> dic
     return seconds
 
 
-async def _transfer_leadership(group: Group, info: ClusterInfo, draining: Collection[int]) -> None:
+async def _transfer_leadership(group: MasterGroup, info: ClusterInfo, draining: Collection[int]) -> None:
     """Transfer leadership to another node if the leader's node is draining."""
     followers = [master.id for master in info.masters if master.role == "follower"]
     better = better_leader(info.leader, followers, draining)

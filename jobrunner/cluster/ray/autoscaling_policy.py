@@ -11,7 +11,7 @@ from collections.abc import Collection
 import msgspec
 
 
-class Limits(msgspec.Struct, frozen=True):
+class ScalingLimits(msgspec.Struct, frozen=True):
     least: int
     most: int
     slots: int  # Per worker.
@@ -19,7 +19,7 @@ class Limits(msgspec.Struct, frozen=True):
     leave_s: float = 0.0  # Stop a worker this long before its node is removed, even if attempts are running.
 
 
-class Worker(msgspec.Struct, frozen=True):
+class ScaledWorker(msgspec.Struct, frozen=True):
     """A worker that has an actor."""
 
     number: int
@@ -38,7 +38,7 @@ class Worker(msgspec.Struct, frozen=True):
         return self.live and (is_drained or is_out_of_time)
 
 
-class Plan(msgspec.Struct, frozen=True):
+class ScalingPlan(msgspec.Struct, frozen=True):
     """The desired number of workers, and which ones to start, resume, drain, stop and move."""
 
     wanted: int
@@ -49,12 +49,12 @@ class Plan(msgspec.Struct, frozen=True):
     move: list[int] = msgspec.field(default_factory=list)  # Stopped, then restarted by Ray on other nodes.
 
 
-def plan_workers(workers: Collection[Worker], queued: int, limits: Limits) -> Plan:
+def plan_workers(workers: Collection[ScaledWorker], queued: int, limits: ScalingLimits) -> ScalingPlan:
     """Plan for an autoscaled cluster. `queued` is the number of tasks waiting only for slots."""
     running = sum(worker.running for worker in workers)
     needed = math.ceil((running + queued) / limits.slots)
     wanted = min(limits.most, max(limits.least, needed))
-    plan = Plan(wanted, drain=_to_drain(workers))
+    plan = ScalingPlan(wanted, drain=_to_drain(workers))
     remaining = [worker for worker in workers if not worker.node_draining and not worker.draining]
     missing = wanted - len(remaining)
     if missing > 0:
@@ -79,13 +79,13 @@ def plan_workers(workers: Collection[Worker], queued: int, limits: Limits) -> Pl
     return plan
 
 
-def plan_moves(workers: Collection[Worker], leave_s: float) -> Plan:
+def plan_moves(workers: Collection[ScaledWorker], leave_s: float) -> ScalingPlan:
     """Plan for a fixed-size cluster, whose workers only move off draining nodes."""
     movable = [worker.number for worker in workers if worker.node_draining and worker.may_stop(leave_s)]
-    return Plan(len(workers), drain=_to_drain(workers), move=movable)
+    return ScalingPlan(len(workers), drain=_to_drain(workers), move=movable)
 
 
-def _to_drain(workers: Collection[Worker]) -> list[int]:
+def _to_drain(workers: Collection[ScaledWorker]) -> list[int]:
     """Return the workers that still accept tasks although their nodes are draining."""
     return [worker.number for worker in workers if worker.node_draining and worker.live and not worker.draining]
 

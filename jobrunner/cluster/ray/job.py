@@ -121,7 +121,7 @@ def _stop(directory: Path, dismiss_janitor: Callable[[], None]) -> None:
 # --- a child process as the driver -----------------------------------------------------------------------------------
 
 
-class _Started(msgspec.Struct, frozen=True):
+class _StartResult(msgspec.Struct, frozen=True):
     directory: str = ""
     error: str = ""
     is_invalid: bool = False
@@ -143,7 +143,7 @@ def _start_in_child(request: RayRequest, resources: contextlib.ExitStack) -> Clu
     line = child.stdout.readline()
     if not line:
         raise Unavailable("the driver for Ray has exited")
-    started = msgspec.json.decode(line, type=_Started)
+    started = msgspec.json.decode(line, type=_StartResult)
     if started.is_invalid:
         raise SpecError(started.error)
     if started.error:
@@ -163,10 +163,10 @@ def _serve_as_driver() -> None:
     try:
         cluster = start_job_cluster(request)
     except JobrunnerError as error:
-        failure = _Started(error=str(error), is_invalid=isinstance(error, SpecError))
+        failure = _StartResult(error=str(error), is_invalid=isinstance(error, SpecError))
         os.write(response, msgspec.json.encode(failure) + b"\n")
         return
-    os.write(response, msgspec.json.encode(_Started(str(cluster.directory))) + b"\n")
+    os.write(response, msgspec.json.encode(_StartResult(str(cluster.directory))) + b"\n")
     if not sys.stdin.buffer.readline():
         os._exit(1)  # The parent was killed, so the janitor must clean up after its job.
     cluster.stop()

@@ -52,7 +52,7 @@ from jobrunner.cluster.ray.placement import (
     release_actors,
     results_of,
 )
-from jobrunner.cluster.ray.sizing import Size, fit_workers
+from jobrunner.cluster.ray.sizing import WorkerSizing, fit_workers
 from jobrunner.master.config import check_new_group
 from jobrunner.protocol.host import is_loopback
 from jobrunner.protocol.rpc.tls import certificates_of
@@ -68,7 +68,7 @@ _STOP_S = 20.0
 TLS_DIRECTORY = "tls"
 
 
-class Actor(msgspec.Struct, frozen=True):
+class ActorInfo(msgspec.Struct, frozen=True):
     """One of the cluster's actors. `status` is None while it is not placed on a node."""
 
     name: str
@@ -82,7 +82,7 @@ class RayStatus(msgspec.Struct, frozen=True):
     namespace: str
     reachable: bool
     quorum_survives_node_loss: bool | None = None  # Any single node. None if some masters are not placed.
-    actors: list[Actor] = []
+    actors: list[ActorInfo] = []
     draining: dict[str, float] = {}  # Seconds until each draining node is removed, or inf.
 
 
@@ -134,7 +134,7 @@ def start_daemons(cluster: ClusterDir, workers: int, *, is_own_ray: bool, needs_
     return warnings
 
 
-def size_for(settings: Settings, *, workers: int | None, slots: int | None) -> Size:
+def size_for(settings: Settings, *, workers: int | None, slots: int | None) -> WorkerSizing:
     """Return the size of a new cluster. Values that are None are chosen to fit the free CPUs."""
     section = settings.ray
     if section.worker_labels or section.worker_resources or section.worker_memory_bytes:  # Not every node qualifies.
@@ -186,7 +186,7 @@ def ray_status(cluster: ClusterDir) -> RayStatus:
             namespace=ref.namespace,
             reachable=True,
             quorum_survives_node_loss=survives,
-            actors=[Actor(name, status) for name, status in statuses.items()],
+            actors=[ActorInfo(name, status) for name, status in statuses.items()],
             draining=draining_nodes(),
         )
 

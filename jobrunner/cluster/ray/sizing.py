@@ -13,7 +13,7 @@ SLOTS_MAX = 1024
 _SHARED_MILLI_CPUS_MAX = 500  # If the masters are configured to reserve more than this, they keep the rest.
 
 
-class Size(msgspec.Struct, frozen=True):
+class WorkerSizing(msgspec.Struct, frozen=True):
     """`milli_cpus` is what each worker reserves in Ray."""
 
     workers: int
@@ -21,7 +21,9 @@ class Size(msgspec.Struct, frozen=True):
     milli_cpus: int
 
 
-def fit_workers(free: Sequence[float], masters_milli_cpus: int, *, workers: int | None, slots: int | None) -> Size:
+def fit_workers(
+    free: Sequence[float], masters_milli_cpus: int, *, workers: int | None, slots: int | None
+) -> WorkerSizing:
     """Choose the sizes that are None so that the workers use the free CPUs of the nodes, with at least one slot.
 
     `masters_milli_cpus` is the total for all masters, any of which may be placed on any node.
@@ -50,4 +52,4 @@ def fit_workers(free: Sequence[float], masters_milli_cpus: int, *, workers: int 
     milli_cpus = slots * 1000
     if sum(count(slots, masters_milli_cpus)) < workers <= capacity:  # They fit only if they share with the masters.
         milli_cpus -= shared
-    return Size(workers, slots, milli_cpus)
+    return WorkerSizing(workers, slots, milli_cpus)

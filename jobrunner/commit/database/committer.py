@@ -11,11 +11,11 @@ from jobrunner.commit.committer import OutputCommitter, OutputRequest
 from jobrunner.commit.database.protocol import DatabaseJob, commit_of_key, is_created, opened, resolve_table
 from jobrunner.commit.database.session import OWN_PREFIX
 from jobrunner.commit.directory.attempt import AttemptWriters, OutputWriter
-from jobrunner.commit.directory.disk import FileSink, SinkLike
+from jobrunner.commit.directory.disk import FileSink, WritableFile
 from jobrunner.commit.manifest import record_of, report_of
 from jobrunner.data.formats.database.address import DatabaseError, database_errors
 from jobrunner.data.formats.database.format import Database
-from jobrunner.data.formats.database.writing.parts import Target
+from jobrunner.data.formats.database.writing.parts import DatabaseTarget
 from jobrunner.data.formats.registry import load_format
 from jobrunner.protocol.run_report import Commit, RunReport
 from jobrunner.protocol.values import MAIN_OUTPUT, OutputFile
@@ -38,7 +38,7 @@ class DatabaseCommitter(OutputCommitter):
 
     def __init__(self, plan: CommitPlan) -> None:
         self._plan = plan
-        self._target: Target = load_format(plan.output.format).target
+        self._target: DatabaseTarget = load_format(plan.output.format).target
         self._job = DatabaseJob(self._target.address, self._target.table, plan.job, plan.output_settings)
 
     @classmethod
@@ -71,7 +71,7 @@ class DatabaseCommitter(OutputCommitter):
             raise SpecError(f"limit: {table} exists in {address}, and a trial must not change it; choose another table")
         if columns is not None and mode == "error":
             raise SpecError(f"output: {table} exists in {address}; set mode to append or overwrite")
-        target = Target(address=address, table=table, mode=mode, columns=columns)
+        target = DatabaseTarget(address=address, table=table, mode=mode, columns=columns)
         return OutputTarget(cls.locate(request), "database", format=format.bound_to(target))
 
     @classmethod
@@ -178,7 +178,7 @@ class DatabaseCommitter(OutputCommitter):
 class DatabaseAttempt(AttemptWriters):
     """The one part of an attempt."""
 
-    def __init__(self, job: DatabaseJob, token: int, sink: SinkLike) -> None:
+    def __init__(self, job: DatabaseJob, token: int, sink: WritableFile) -> None:
         super().__init__()
         self._job = job
         self._token = token

@@ -2,7 +2,7 @@
 
 from jobrunner.commit.database.protocol import DatabaseJob, State, is_created, opened, resolve_table
 from jobrunner.commit.database.session import JOBS
-from jobrunner.commit.recovery import Leftover, Recovered, RecoveryOutcome
+from jobrunner.commit.recovery import Leftover, RecoveryOutcome, RecoveryResult
 from jobrunner.data.formats.database.address import TableName, database_errors
 from jobrunner.data.formats.database.format import parse_output_url
 from jobrunner.support.ids import JobId
@@ -67,15 +67,15 @@ class DatabaseLocation:
             left.clean_up()
         return state != "running"
 
-    def recover(self) -> list[Recovered]:
+    def recover(self) -> list[RecoveryResult]:
         recovered = []
         for id, (job, state) in self._jobs().items():
             if state == "running":
                 detail = f"it has not committed to {job.table}; `jobrunner gc` deletes {job.staging().place}"
-                recovered.append(Recovered(id, self._url, RecoveryOutcome.UNDECIDED, detail))
+                recovered.append(RecoveryResult(id, self._url, RecoveryOutcome.UNDECIDED, detail))
             else:
                 job.clean_up()
-                recovered.append(Recovered(id, self._url, _OUTCOMES[state]))
+                recovered.append(RecoveryResult(id, self._url, _OUTCOMES[state]))
         return recovered
 
     def delete_lone_sentinel(self, job: JobId) -> None:

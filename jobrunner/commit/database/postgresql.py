@@ -14,11 +14,11 @@ from typing import Any
 
 import psycopg
 
-from jobrunner.commit.database.session import CREATE_JOBS, JOBS, OWN_PREFIX, Send, Session, definition, names
-from jobrunner.commit.directory.disk import SinkLike
+from jobrunner.commit.database.session import CREATE_JOBS, JOBS, OWN_PREFIX, DatabaseSession, Send, definition, names
+from jobrunner.commit.directory.disk import WritableFile
 from jobrunner.data.formats.database import postgresql
-from jobrunner.data.formats.database.address import Address, DatabaseError, TableName
-from jobrunner.data.formats.database.writing.parts import Block, Column, read_blocks
+from jobrunner.data.formats.database.address import DatabaseAddress, DatabaseError, TableName
+from jobrunner.data.formats.database.writing.parts import RowBlock, TargetColumn, read_blocks
 from jobrunner.support.errors import SpecError
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId
@@ -85,8 +85,8 @@ WHERE datname = current_database() AND usename = session_user AND application_na
     AND xact_start < clock_timestamp() - make_interval(secs => $2)"""
 
 
-class PostgresSession(Session):
-    def __init__(self, address: Address, table: TableName, *, wait_s: float) -> None:
+class PostgresSession(DatabaseSession):
+    def __init__(self, address: DatabaseAddress, table: TableName, *, wait_s: float) -> None:
         super().__init__(table)
         self._wait_s = wait_s
         self._name = f"jobrunner {hashlib.sha256(table.sql.encode()).hexdigest()[:16]}"
@@ -148,10 +148,10 @@ class PostgresSession(Session):
     def exists(self, table: TableName) -> bool:
         return self.execute("SELECT to_regclass($1) IS NOT NULL", table.sql) == [(True,)]
 
-    def columns(self) -> tuple[Column, ...] | None:
+    def columns(self) -> tuple[TargetColumn, ...] | None:
         if not self.exists(self.table):
             return None
-        return tuple(Column(*row) for row in self.execute(_COLUMNS, self.table.sql))
+        return tuple(TargetColumn(*row) for row in self.execute(_COLUMNS, self.table.sql))
 
     def check_writable(self, *, deletes: bool) -> None:
         [(is_table, has_policies, may_insert, may_delete)] = self.execute(_ABILITIES, self.table.sql)
@@ -198,7 +198,7 @@ class PostgresSession(Session):
             mode = "SHARE ROW EXCLUSIVE" if excludes_writers else "ROW EXCLUSIVE"
             self.run(f"LOCK TABLE {self.table.sql} IN {mode} MODE")
 
-    def create(self, columns: Sequence[Column]) -> None:
+    def create(self, columns: Sequence[TargetColumn]) -> None:
         self.check_replication()
         try:
             self.run(f"CREATE TABLE {self.table.sql} ({definition(columns)})")
@@ -211,10 +211,10 @@ class PostgresSession(Session):
         [(may_select,)] = self.execute("SELECT has_any_column_privilege($1, 'SELECT')", self.table.sql)
         return bool(may_select) and super().has_rows()
 
-    def insert(self, columns: Sequence[Column], blocks: Iterable[Block]) -> None:
+    def insert(self, columns: Sequence[TargetColumn], blocks: Iterable[RowBlock]) -> None:
         # One statement, because foreign keys and triggers act at the end of each.
         statement = f"COPY {self.table.sql} ({names(columns)}) FROM STDIN (FORMAT csv)"
-        with contextlib.closing(_Spool()) as spool:
+        with contextlib.closing(_ByteSpool()) as spool:
             for block in blocks:
                 block.write_to(spool.write)
             with self.connection.cursor().copy(statement.encode()) as copy:
@@ -253,7 +253,7 @@ class TableStaging:
         with self._session() as session:
             return session.exists(self._name)
 
-    def open_new(self, token: int, send: Send) -> SinkLike:
+    def open_new(self, token: int, send: Send) -> WritableFile:
         if not send(lambda: self.put(token, 0, b"")):
             raise FileExistsError(errno.EEXIST, "the part exists", self.place)
         return _ChunkSink(lambda position, data: send(lambda: self.put(token, position, data)))
@@ -292,7 +292,7 @@ class TableStaging:
             session.run(f"DROP TABLE IF EXISTS {self._sql}")
 
 
-class _Spool:
+class _ByteSpool:
     """Bytes that wait for a connection, in a temporary file unless they are few."""
 
     def __init__(self) -> None:
@@ -316,7 +316,7 @@ class _Spool:
         self._file.close()
 
 
-class _ChunkSink(_Spool):
+class _ChunkSink(_ByteSpool):
     """A part that is sent at the end of its task, which until then may be reading through the same pool."""
 
     def __init__(self, put: Callable[[int, bytes], object]) -> None:

@@ -21,9 +21,9 @@ from typing import Literal, TypeVar
 
 import msgspec
 
-from jobrunner.commit.database.session import Session, Staging
-from jobrunner.data.formats.database.address import EXTRAS, Address, DatabaseError, TableName, database_errors
-from jobrunner.data.formats.database.writing.parts import Block, Column, Target, read_blocks
+from jobrunner.commit.database.session import DatabaseSession, StagingArea
+from jobrunner.data.formats.database.address import EXTRAS, DatabaseAddress, DatabaseError, TableName, database_errors
+from jobrunner.data.formats.database.writing.parts import DatabaseTarget, RowBlock, TargetColumn, read_blocks
 from jobrunner.data.storage.filesystem import exists
 from jobrunner.protocol.run_report import Commit
 from jobrunner.protocol.worker import Winner
@@ -43,7 +43,9 @@ _COPIED_COLUMN = re.compile(r'COPY .*, line \d+, column (.+?): "')
 _LEAVE_RUNNING = "UPDATE {jobs} SET state = $2 WHERE job = $1 AND state = 'running'"
 
 
-def open_session(address: Address, table: TableName, *, wait_s: float, may_create: bool = False) -> Session:
+def open_session(
+    address: DatabaseAddress, table: TableName, *, wait_s: float, may_create: bool = False
+) -> DatabaseSession:
     """Connect. `wait_s` limits the wait for each lock. With `may_create`, a missing SQLite file is created."""
     EXTRAS[address.kind].require("the format Database")
     if address.kind == "sqlite":
@@ -55,7 +57,7 @@ def open_session(address: Address, table: TableName, *, wait_s: float, may_creat
     return PostgresSession(address, table, wait_s=wait_s)
 
 
-def open_staging(address: Address, table: TableName, job: JobId, *, wait_s: float) -> Staging:
+def open_staging(address: DatabaseAddress, table: TableName, job: JobId, *, wait_s: float) -> StagingArea:
     """Return a job's staging, without any I/O."""
     EXTRAS[address.kind].require("the format Database")
     if address.kind == "sqlite":
@@ -68,18 +70,18 @@ def open_staging(address: Address, table: TableName, job: JobId, *, wait_s: floa
 
 
 @contextlib.contextmanager
-def opened(address: Address, table: TableName, action: str) -> Iterator[Session]:
+def opened(address: DatabaseAddress, table: TableName, action: str) -> Iterator[DatabaseSession]:
     """Connect for one try of an action. Raises SpecError."""
     with database_errors(address, action), contextlib.closing(open_session(address, table, wait_s=WAIT_S)) as session:
         yield session
 
 
-def is_created(address: Address) -> bool:
+def is_created(address: DatabaseAddress) -> bool:
     """Return False for a SQLite file that does not exist yet."""
     return address.kind != "sqlite" or exists(address.path)
 
 
-def resolve_table(address: Address, table: TableName) -> TableName:
+def resolve_table(address: DatabaseAddress, table: TableName) -> TableName:
     """Return the table with the schema in which it is, or would be created. Raises SpecError."""
     if address.kind == "postgresql":
         with opened(address, table, f"find {table}") as session:
@@ -92,11 +94,11 @@ def resolve_table(address: Address, table: TableName) -> TableName:
     return TableName("", table.name)
 
 
-def has_jobs(session: Session) -> bool:
+def has_jobs(session: DatabaseSession) -> bool:
     return session.table.schema in session.schemas_with_jobs()
 
 
-def commit_of_key(session: Session, key: str) -> Commit | None:
+def commit_of_key(session: DatabaseSession, key: str) -> Commit | None:
     """Return the job that has committed a key to the table. Keys do not count while the table is missing."""
     if not has_jobs(session) or session.columns() is None:
         return None
@@ -109,7 +111,7 @@ def commit_of_key(session: Session, key: str) -> Commit | None:
 class DatabaseJob:
     """One job's row and staging. Any process may repeat any method at any time. Methods raise SpecError and OSError."""
 
-    def __init__(self, address: Address, table: TableName, job: JobId, settings: OutputSection) -> None:
+    def __init__(self, address: DatabaseAddress, table: TableName, job: JobId, settings: OutputSection) -> None:
         self.address = address
         self.table = table
         self.job = job
@@ -118,10 +120,10 @@ class DatabaseJob:
     def __str__(self) -> str:
         return f"{self.table} in {self.address}"
 
-    def staging(self, wait_s: float = WAIT_S) -> Staging:
+    def staging(self, wait_s: float = WAIT_S) -> StagingArea:
         return open_staging(self.address, self.table, self.job, wait_s=wait_s)
 
-    def _session(self, wait_s: float, *, may_create: bool = False) -> contextlib.closing[Session]:
+    def _session(self, wait_s: float, *, may_create: bool = False) -> contextlib.closing[DatabaseSession]:
         return contextlib.closing(open_session(self.address, self.table, wait_s=wait_s, may_create=may_create))
 
     def retrying(self, action: str, run: Callable[[float], T]) -> T:
@@ -162,7 +164,7 @@ class DatabaseJob:
 
         self.retrying("start a job for", run)
 
-    def _state(self, session: Session) -> State | None:
+    def _state(self, session: DatabaseSession) -> State | None:
         if has_jobs(session):
             for row in session.execute("SELECT state FROM {jobs} WHERE job = $1", self.job):
                 state: State = row[0]
@@ -182,7 +184,7 @@ class DatabaseJob:
                 return None
             return commit_of_key(session, key)
 
-    def _own_commit(self, session: Session) -> Commit:
+    def _own_commit(self, session: DatabaseSession) -> Commit:
         [(record,)] = session.execute("SELECT record FROM {jobs} WHERE job = $1", self.job)
         return msgspec.json.decode(record, type=Commit)
 
@@ -196,7 +198,7 @@ class DatabaseJob:
 
     # --- publishing ---
 
-    def publish(self, target: Target, winners: Sequence[Winner], commit: Commit) -> Commit:
+    def publish(self, target: DatabaseTarget, winners: Sequence[Winner], commit: Commit) -> Commit:
         """Add the winners' rows once, and return the stored commit. Raises only CommitRefused and StageGone."""
 
         def run(wait_s: float) -> Commit:
@@ -224,7 +226,9 @@ class DatabaseJob:
                 raise CommitRefused(error.message + _failing_column(error), url=self.address.url) from error
             raise self._refusal(str(error)) from error
 
-    def _write(self, session: Session, target: Target, winners: Sequence[Winner], commit: Commit) -> None:
+    def _write(
+        self, session: DatabaseSession, target: DatabaseTarget, winners: Sequence[Winner], commit: Commit
+    ) -> None:
         parts = [winner for winner in winners if winner.files]
         staging = session.staging(self.job)
         sizes = staging.sizes()
@@ -248,7 +252,7 @@ class DatabaseJob:
         if with_rows:
             session.insert(columns, (block for winner in with_rows for block in self._blocks(staging, winner, columns)))
 
-    def _record(self, session: Session, commit: Commit, *, is_new_table: bool) -> None:
+    def _record(self, session: DatabaseSession, commit: Commit, *, is_new_table: bool) -> None:
         """Store the commit in the job's row. The unique index excludes a concurrent job with the same key."""
         if is_new_table:  # The rows of earlier jobs were dropped with the table.
             session.execute("UPDATE {jobs} SET job_key = NULL WHERE table_name = $1 AND job_key <> ''", self.table.name)
@@ -260,7 +264,7 @@ class DatabaseJob:
         record = msgspec.json.encode(commit).decode()
         session.execute("UPDATE {jobs} SET job_key = $2, record = $3 WHERE job = $1", self.job, key, record)
 
-    def _create(self, session: Session, target: Target, columns: Sequence[Column]) -> None:
+    def _create(self, session: DatabaseSession, target: DatabaseTarget, columns: Sequence[TargetColumn]) -> None:
         if target.columns is not None:
             raise self._refusal("the table was dropped while the job ran")
         if not columns:
@@ -268,7 +272,9 @@ class DatabaseJob:
             raise self._refusal(f"the job has no rows, so the columns of the new table are unknown; {fix}")
         session.create(columns)
 
-    def _check_table(self, target: Target, written: Sequence[Column], found: Sequence[Column]) -> None:
+    def _check_table(
+        self, target: DatabaseTarget, written: Sequence[TargetColumn], found: Sequence[TargetColumn]
+    ) -> None:
         """Values are exact only for the types for which the tasks have converted them."""
         if target.mode == "error":
             raise self._refusal("the table exists, because it was created while the job ran, and the mode is error")
@@ -277,14 +283,16 @@ class DatabaseJob:
             if types.get(column.name) != column.type:
                 raise self._refusal(f"the column {column.name!r} changed while the job ran; run the job again")
 
-    def _columns_of(self, staging: Staging, parts: Sequence[Winner]) -> tuple[Column, ...]:
+    def _columns_of(self, staging: StagingArea, parts: Sequence[Winner]) -> tuple[TargetColumn, ...]:
         """Return the columns of the widest part. The masters have made those with rows agree."""
         if not parts:
             return ()
         widest = max(parts, key=lambda winner: len(winner.files[0].schema))
         return next(self._blocks(staging, widest, None)).columns
 
-    def _blocks(self, staging: Staging, winner: Winner, columns: tuple[Column, ...] | None) -> Iterator[Block]:
+    def _blocks(
+        self, staging: StagingArea, winner: Winner, columns: tuple[TargetColumn, ...] | None
+    ) -> Iterator[RowBlock]:
         """Yield the blocks of a part, and then check their rows and checksum against the attempt's report."""
         [file] = winner.files
         checksum = 0

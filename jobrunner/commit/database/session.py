@@ -5,9 +5,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
-from jobrunner.commit.directory.disk import SinkLike
+from jobrunner.commit.directory.disk import WritableFile
 from jobrunner.data.formats.database.address import TableName, quoted
-from jobrunner.data.formats.database.writing.parts import Block, Column
+from jobrunner.data.formats.database.writing.parts import RowBlock, TargetColumn
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import JobId
 
@@ -28,14 +28,14 @@ CREATE TABLE IF NOT EXISTS {jobs} (
 )"""
 
 
-class Staging(Protocol):
+class StagingArea(Protocol):
     """The parts of one job, by the token of their attempt. After `drop`, methods raise FileNotFoundError."""
 
     place: str  # For messages.
 
     def create(self) -> None: ...
     def exists(self) -> bool: ...
-    def open_new(self, token: int, send: Send) -> SinkLike:
+    def open_new(self, token: int, send: Send) -> WritableFile:
         """Start a part. Raises FileExistsError if the token has one."""
         ...
 
@@ -52,7 +52,7 @@ class Staging(Protocol):
         ...
 
 
-class Session(ABC):
+class DatabaseSession(ABC):
     """A connection for the work on one table. It waits for a lock for a limited time."""
 
     def __init__(self, table: TableName) -> None:
@@ -81,7 +81,7 @@ class Session(ABC):
         """Return the ids of the jobs that have staging for any table of the schema."""
 
     @abstractmethod
-    def staging(self, job: JobId) -> Staging:
+    def staging(self, job: JobId) -> StagingArea:
         """Return a job's staging on this connection. A pool may have no second one until this one is free."""
 
     @abstractmethod
@@ -93,7 +93,7 @@ class Session(ABC):
         """Create the bookkeeping table, unless it exists."""
 
     @abstractmethod
-    def columns(self) -> tuple[Column, ...] | None:
+    def columns(self) -> tuple[TargetColumn, ...] | None:
         """Return the table's columns, or None if it does not exist."""
 
     @abstractmethod
@@ -109,10 +109,10 @@ class Session(ABC):
         """Keep the definition of the table, if it exists, until the transaction ends. Readers are not excluded."""
 
     @abstractmethod
-    def create(self, columns: Sequence[Column]) -> None: ...
+    def create(self, columns: Sequence[TargetColumn]) -> None: ...
 
     @abstractmethod
-    def insert(self, columns: Sequence[Column], blocks: Iterable[Block]) -> None: ...
+    def insert(self, columns: Sequence[TargetColumn], blocks: Iterable[RowBlock]) -> None: ...
 
     @abstractmethod
     def end_stalled(self) -> None:
@@ -127,9 +127,9 @@ class Session(ABC):
         return SpecError(f"{self.table} cannot be overwritten, because {reason}; append, or change its ON DELETE")
 
 
-def definition(columns: Sequence[Column]) -> str:
+def definition(columns: Sequence[TargetColumn]) -> str:
     return ", ".join(f"{quoted(column.name)} {column.type}" for column in columns)
 
 
-def names(columns: Sequence[Column]) -> str:
+def names(columns: Sequence[TargetColumn]) -> str:
     return ", ".join(quoted(column.name) for column in columns)

@@ -9,11 +9,11 @@ from typing import Any, cast
 
 import msgspec
 
-from jobrunner.commit.database.session import CREATE_JOBS, JOBS, Send, Session, definition, names
-from jobrunner.commit.directory.disk import PosixDisk, SinkLike
+from jobrunner.commit.database.session import CREATE_JOBS, JOBS, DatabaseSession, Send, definition, names
+from jobrunner.commit.directory.disk import PosixDisk, WritableFile
 from jobrunner.data.formats.database import sqlite
-from jobrunner.data.formats.database.address import Address, TableName
-from jobrunner.data.formats.database.writing.parts import Block, Column
+from jobrunner.data.formats.database.address import DatabaseAddress, TableName
+from jobrunner.data.formats.database.writing.parts import RowBlock, TargetColumn
 from jobrunner.data.storage.filesystem import is_directory
 from jobrunner.support.errors import SpecError
 from jobrunner.support.failpoints import failpoint
@@ -28,8 +28,8 @@ WHERE other.type = 'table' AND key."table" = $1 COLLATE NOCASE AND other.name <>
     AND key.on_delete NOT IN ('NO ACTION', 'RESTRICT')"""
 
 
-class SqliteSession(Session):
-    def __init__(self, address: Address, table: TableName, *, wait_s: float, may_create: bool) -> None:
+class SqliteSession(DatabaseSession):
+    def __init__(self, address: DatabaseAddress, table: TableName, *, wait_s: float, may_create: bool) -> None:
         super().__init__(table)
         self._address = address
         self._connection = sqlite.connect(address, mode="rwc" if may_create else "rw")
@@ -65,11 +65,13 @@ class SqliteSession(Session):
     def create_jobs(self) -> None:
         self.execute(CREATE_JOBS.replace("table_name text", "table_name text COLLATE NOCASE"))  # As for its tables.
 
-    def columns(self) -> tuple[Column, ...] | None:
+    def columns(self) -> tuple[TargetColumn, ...] | None:
         query = 'SELECT name, type, hidden, "notnull" AND dflt_value IS NULL AND NOT pk FROM pragma_table_xinfo($1)'
         columns = []
         for name, type, hidden, needs_value in self.execute(query, self.table.name):
-            columns.append(Column(name, type, is_generated=bool(hidden), is_required=bool(needs_value and not hidden)))
+            columns.append(
+                TargetColumn(name, type, is_generated=bool(hidden), is_required=bool(needs_value and not hidden))
+            )
         return tuple(columns) or None
 
     def check_writable(self, *, deletes: bool) -> None:
@@ -84,10 +86,10 @@ class SqliteSession(Session):
     def lock(self, *, excludes_writers: bool) -> None:
         pass
 
-    def create(self, columns: Sequence[Column]) -> None:
+    def create(self, columns: Sequence[TargetColumn]) -> None:
         self._connection.execute(f"CREATE TABLE {self.table.sql} ({definition(columns)})")
 
-    def insert(self, columns: Sequence[Column], blocks: Iterable[Block]) -> None:
+    def insert(self, columns: Sequence[TargetColumn], blocks: Iterable[RowBlock]) -> None:
         statement = f"INSERT INTO {self.table.sql} ({names(columns)}) VALUES ({', '.join('?' * len(columns))})"
         for block in blocks:
             self._connection.executemany(statement, zip(*msgspec.msgpack.decode(block.data), strict=True))
@@ -100,7 +102,7 @@ class SqliteSession(Session):
 class DirectoryStaging:
     """A directory next to the database, with a file for each part."""
 
-    def __init__(self, address: Address, job: JobId) -> None:
+    def __init__(self, address: DatabaseAddress, job: JobId) -> None:
         self.place = address.path + _INFIX + job
 
     def create(self) -> None:
@@ -110,8 +112,8 @@ class DirectoryStaging:
     def exists(self) -> bool:
         return is_directory(self.place)
 
-    def open_new(self, token: int, send: Send) -> SinkLike:
-        return cast(SinkLike, send(lambda: PosixDisk().open_new(f"{self.place}/{token}")))
+    def open_new(self, token: int, send: Send) -> WritableFile:
+        return cast(WritableFile, send(lambda: PosixDisk().open_new(f"{self.place}/{token}")))
 
     def size(self, token: int) -> int:
         return os.path.getsize(f"{self.place}/{token}")

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Self
 
-from jobrunner.commit.directory.disk import Disk, FileSink, SinkLike
+from jobrunner.commit.directory.disk import Disk, FileSink, WritableFile
 from jobrunner.commit.directory.paths import StagingPaths, hidden_name, is_part_name
 from jobrunner.commit.directory.staging import staging_gone
 from jobrunner.commit.listing import LISTING, summarize
@@ -31,7 +31,7 @@ class OutputWriter:
     It can be passed to libraries as a binary stream with `write`, `flush`, `tell` and `close`.
     """
 
-    def __init__(self, sink: SinkLike, name: str, path: str = "") -> None:
+    def __init__(self, sink: WritableFile, name: str, path: str = "") -> None:
         self.name = name
         self.path = path  # Where the file is, if it is local.
         self.on_write: Callable[[memoryview], None] | None = None  # Receives all bytes that reach the file.

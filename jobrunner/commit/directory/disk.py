@@ -33,7 +33,7 @@ AHEAD_BYTES = 1 << 25  # Start a background sync after this many bytes.
 _ROUNDS_MAX = 1000  # Retry limit for deleting a tree that other processes are modifying.
 
 
-class SinkLike(Protocol):
+class WritableFile(Protocol):
     """A file open for writing."""
 
     def write(self, data: memoryview) -> None: ...
@@ -44,7 +44,7 @@ class SinkLike(Protocol):
     def close(self) -> None: ...
 
 
-def fill(sink: SinkLike, data: bytes) -> None:
+def fill(sink: WritableFile, data: bytes) -> None:
     """Write `data`, then sync and close the file. The file is closed even if OSError is raised."""
     try:
         sink.write(memoryview(data))
@@ -122,7 +122,7 @@ class Disk(Protocol):
         """Create a file and sync its content, but not its directory entry."""
         ...
 
-    def open_new(self, path: str) -> SinkLike:
+    def open_new(self, path: str) -> WritableFile:
         """Create a file for writing."""
         ...
 
@@ -170,7 +170,7 @@ class PosixDisk:
     def write_new(self, path: str, data: bytes) -> None:
         fill(self.open_new(path), data)
 
-    def open_new(self, path: str) -> SinkLike:
+    def open_new(self, path: str) -> WritableFile:
         return FileSink(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666), path)
 
     def read(self, path: str) -> bytes:

@@ -19,8 +19,8 @@ import posixpath
 import stat
 import uuid
 
-from jobrunner.commit.directory.disk import SinkLike, fill
-from jobrunner.data.storage.hdfs import FileStatus, RenameResult, Tree, rename_and_check
+from jobrunner.commit.directory.disk import WritableFile, fill
+from jobrunner.data.storage.hdfs import FileStatus, FileTree, RenameResult, rename_and_check
 from jobrunner.data.storage.object_store import to_os_error
 from jobrunner.support.errors import CommitRefused
 
@@ -29,11 +29,11 @@ _MODES = {True: stat.S_IFDIR | 0o755, False: stat.S_IFREG | 0o644}
 
 
 class RenameDisk:
-    """A Disk backed by a Tree."""
+    """A Disk backed by a FileTree."""
 
     must_verify = True
 
-    def __init__(self, tree: Tree, *, refuses: bool) -> None:
+    def __init__(self, tree: FileTree, *, refuses: bool) -> None:
         self._tree = tree
         self._refuses = refuses
 
@@ -88,7 +88,7 @@ class RenameDisk:
     def write_new(self, path: str, data: bytes) -> None:
         fill(self.open_new(path), data)
 
-    def open_new(self, path: str) -> SinkLike:
+    def open_new(self, path: str) -> WritableFile:
         self._need_parent(path)
         return TreeSink(self._tree, path)
 
@@ -132,7 +132,7 @@ class RenameDisk:
         self._tree.delete_empty(target)
 
 
-def rename_over_empty(tree: Tree, source: str, target: str) -> RenameResult:
+def rename_over_empty(tree: FileTree, source: str, target: str) -> RenameResult:
     """Rename a path. As on POSIX, a directory replaces an empty one."""
     result = rename_and_check(tree, source, target)
     if result is not RenameResult.OCCUPIED:
@@ -149,7 +149,7 @@ def rename_over_empty(tree: Tree, source: str, target: str) -> RenameResult:
 class TreeSink:
     """A file open for writing. `sync` closes it, because only a closed file is complete."""
 
-    def __init__(self, tree: Tree, path: str) -> None:
+    def __init__(self, tree: FileTree, path: str) -> None:
         self._path = path
         self._file = tree.write(path)
 

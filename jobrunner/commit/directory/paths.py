@@ -42,7 +42,7 @@ NAME_BYTES_MAX = 255  # For one path component, on all common file systems.
 _STAGING_NAME = re.compile(rf"\.(?P<name>.+)\.jr-(?P<job>{JOB_ID_PATTERN})(?:(?P<trash>-trash)|-check)?", re.DOTALL)
 
 
-class Instance(msgspec.Struct, frozen=True):
+class InstanceDirectory(msgspec.Struct, frozen=True):
     """The `commit/<instance>/` directory. It is created atomically by one rename and never recreated."""
 
     path: str

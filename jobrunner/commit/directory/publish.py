@@ -33,7 +33,14 @@ import msgspec
 
 from jobrunner.commit.concurrency import map_concurrently
 from jobrunner.commit.directory.disk import Disk, is_directory, rename_unless_occupied
-from jobrunner.commit.directory.paths import PLACEHOLDER, SUCCESS, Instance, StagingPaths, directories_of, hidden_name
+from jobrunner.commit.directory.paths import (
+    PLACEHOLDER,
+    SUCCESS,
+    InstanceDirectory,
+    StagingPaths,
+    directories_of,
+    hidden_name,
+)
 from jobrunner.commit.directory.staging import (
     find_instance,
     hide_replaced_output,
@@ -198,7 +205,7 @@ class Publisher:
         if self._record.if_exists == "error":
             raise CommitRefused(f"{output} exists (the output of {current.job})", url=output)
 
-    def _read_listings(self, instance: Instance) -> None:
+    def _read_listings(self, instance: InstanceDirectory) -> None:
         try:
             self._record = with_all_files(self._record, lambda winner: read_listing(self._paths, self._disk, winner))
         except FileNotFoundError as error:
@@ -214,7 +221,7 @@ class Publisher:
         self._disk.sync_directory(self._paths.staging)
         failpoint("commit.record.after")
 
-    def _fill_final(self, instance: Instance) -> None:
+    def _fill_final(self, instance: InstanceDirectory) -> None:
         """Durably move the winners' files and _SUCCESS into final/.
 
         Globs match a file as soon as it is moved, so all slow or fallible work happens before the first move.
@@ -234,7 +241,7 @@ class Publisher:
         map_concurrently(self._disk.sync_directory, [*directories, instance.final])
         failpoint("commit.success.after")
 
-    def _move_file(self, source: str, winner: Winner, file: OutputFile, instance: Instance) -> None:
+    def _move_file(self, source: str, winner: Winner, file: OutputFile, instance: InstanceDirectory) -> None:
         """Move a winner's file into final/, unless another process has."""
         target = os.path.join(instance.final, file.file)
         try:
@@ -245,7 +252,7 @@ class Publisher:
                 raise
         failpoint("commit.move.one")
 
-    def _directories(self, instance: Instance) -> list[str]:
+    def _directories(self, instance: InstanceDirectory) -> list[str]:
         """Return the subdirectories of final/, parents first. Each of several outputs has one, even if it is empty."""
         names = directories_of(file.file for winner in self._record.winners for file in winner.files)
         if len(self._record.formats) > 1:
@@ -257,7 +264,7 @@ class Publisher:
         if self._disk.stat(path) is None:
             rename_unless_occupied(self._disk, self._make_temporary(), path)
 
-    def _find_file(self, winner: Winner, file: OutputFile, instance: Instance) -> str:
+    def _find_file(self, winner: Winner, file: OutputFile, instance: InstanceDirectory) -> str:
         """Locate a winner's file in its attempt directory or in final/, and check its size."""
         directory = self._paths.attempt(partition=winner.partition, attempt=winner.attempt, token=winner.token)
         source = os.path.join(directory, hidden_name(file.file))
@@ -275,7 +282,7 @@ class Publisher:
         what = f"{file.file}, written and synced by attempt {_describe(winner)}, is neither in {directory} nor moved"
         raise CorruptData(what, url=source)
 
-    def _move_old_output(self, current: OutputState, instance: Instance) -> bool:
+    def _move_old_output(self, current: OutputState, instance: InstanceDirectory) -> bool:
         """Move any previous job output to old/output, or occupy that path with a placeholder. Return False to retry."""
         if current.job is not None:
             if not rename_unless_occupied(self._disk, self._paths.output, instance.old):

@@ -17,7 +17,7 @@ from jobrunner.commit.directory.paths import (
     HIDDEN_SUFFIX,
     PLACEHOLDER,
     SUCCESS,
-    Instance,
+    InstanceDirectory,
     StagingPaths,
     hidden_name,
 )
@@ -89,7 +89,7 @@ def staging_gone(paths: StagingPaths, disk: Disk) -> StageGone:
     return StageGone(text, url=paths.output)
 
 
-def find_instance(paths: StagingPaths, disk: Disk) -> Instance | None:
+def find_instance(paths: StagingPaths, disk: Disk) -> InstanceDirectory | None:
     """Return the current instance, or None if the staging directory is gone."""
     try:
         names = disk.list(paths.commit)
@@ -101,7 +101,7 @@ def find_instance(paths: StagingPaths, disk: Disk) -> Instance | None:
         return None
     path = os.path.join(paths.commit, names[0])
     if is_directory(disk.stat(path)):
-        return Instance(path)
+        return InstanceDirectory(path)
     return None
 
 
@@ -136,7 +136,7 @@ def restore_old_output(paths: StagingPaths, disk: Disk) -> bool:
         return False
     is_unpublished = False
     for name in disk.list(commit):
-        instance = Instance(os.path.join(commit, name))
+        instance = InstanceDirectory(os.path.join(commit, name))
         entries = disk.list(instance.path)
         if "final" not in entries or "old" not in entries:
             continue
@@ -173,7 +173,7 @@ def hide_withdrawn_output(paths: StagingPaths, disk: Disk) -> None:
     commit = paths.trashed(paths.commit)
     with contextlib.suppress(OSError):
         for name in disk.list(commit):
-            _hide_files(Instance(os.path.join(commit, name)).final, disk)
+            _hide_files(InstanceDirectory(os.path.join(commit, name)).final, disk)
 
 
 def _hide_files(directory: str, disk: Disk) -> None:
@@ -235,7 +235,7 @@ def _make_instance(paths: StagingPaths, disk: Disk) -> None:
     """Create `commit/<instance>/` with final/ and old/ in one rename. Only the first setup succeeds."""
     drawn = uuid.uuid4().hex
     top = os.path.join(paths.temporary, drawn)
-    instance = Instance(os.path.join(top, drawn))
+    instance = InstanceDirectory(os.path.join(top, drawn))
     for path in (top, instance.path, instance.final, os.path.dirname(instance.old)):
         disk.mkdir(path)
     disk.sync_directory(instance.path)

@@ -20,7 +20,7 @@ from jobrunner.commit.manifest import record_of, report_of
 from jobrunner.commit.nesting import refuse_nested
 from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, open_table, require_library
-from jobrunner.data.formats.lakehouse.table import OVERWRITING, Address, Target, table_errors
+from jobrunner.data.formats.lakehouse.table import OVERWRITING, LakehouseTarget, TableAddress, table_errors
 from jobrunner.data.formats.lazy_imports import row_values
 from jobrunner.data.formats.registry import load_format
 from jobrunner.data.storage.filesystem import exists
@@ -38,12 +38,12 @@ if TYPE_CHECKING:
     from jobrunner.commit.recovery import OutputLocation
 
 
-class TableCommitter(OutputCommitter):
+class LakehouseCommitter(OutputCommitter):
     """A committer that adds the winners' files to a table in one transaction. The output format selects it."""
 
     def __init__(self, plan: CommitPlan) -> None:
         self._plan = plan
-        self._target: Target = load_format(plan.output.format).target
+        self._target: LakehouseTarget = load_format(plan.output.format).target
         self._directory = open_directory(plan.output.url)
         self._job = TableJob(self._directory, self._target.address, plan.job, plan.output_settings)
 
@@ -81,7 +81,7 @@ class TableCommitter(OutputCommitter):
         read_version = None
         if snapshot and overwrites_input:
             read_version = snapshot.version
-        target = Target(
+        target = LakehouseTarget(
             address=address,
             mode=mode,
             partition=format.partition_fields(),
@@ -188,7 +188,7 @@ class TableCommitter(OutputCommitter):
         except SpecError as error:
             raise CommitRefused(error.message, url=self._directory.url) from error
 
-    def open_attempt(self, partition: int, attempt: int, token: int) -> "TableAttempt":
+    def open_attempt(self, partition: int, attempt: int, token: int) -> "LakehouseAttempt":
         job = self._job
         job.check_gate()
         claim = f"{job.staging}/attempts/{token}"
@@ -200,7 +200,7 @@ class TableCommitter(OutputCommitter):
             self._directory.delete(claim)
             self._directory.prune(job.staging)
             raise
-        return TableAttempt(job, token)
+        return LakehouseAttempt(job, token)
 
     def discard_attempt(self, partition: int, attempt: int, token: int) -> None:
         for path in self._job.written_files():
@@ -263,7 +263,7 @@ class TableCommitter(OutputCommitter):
             raise StorageFailed(shown_url(str(error)), url=self._directory.url) from error
 
 
-class TableAttempt(AttemptWriters):
+class LakehouseAttempt(AttemptWriters):
     """The files of one attempt, at their final paths."""
 
     def __init__(self, job: TableJob, token: int) -> None:
@@ -311,7 +311,7 @@ def _input_locations(request: OutputRequest) -> Iterator[str]:
                 yield snapshot.location
 
 
-def _check_location(address: Address, location: str, request: OutputRequest, *, is_new: bool) -> None:
+def _check_location(address: TableAddress, location: str, request: OutputRequest, *, is_new: bool) -> None:
     """Check that files can be written there, and that a new Delta table does not adopt a directory with other files."""
     names = []  # Of the entries that a new table would adopt.
     if is_local(location):

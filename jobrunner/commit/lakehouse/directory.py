@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator
 from typing import Protocol, TypeVar
 
-from jobrunner.commit.directory.disk import PosixDisk, SinkLike
+from jobrunner.commit.directory.disk import PosixDisk, WritableFile
 from jobrunner.data.storage.capabilities import open_store
 from jobrunner.data.storage.filesystem import raise_unless_absent
 from jobrunner.data.storage.object_store import ManifestStore, create_or_read
@@ -31,7 +31,7 @@ class TableDirectory(Protocol):
         """Create a file. Return False if it exists."""
         ...
 
-    def open_new(self, path: str) -> SinkLike: ...
+    def open_new(self, path: str) -> WritableFile: ...
     def sync_names(self, paths: Iterable[str]) -> None:
         """Make the directory entries of files from `open_new` durable."""
         ...
@@ -88,7 +88,7 @@ class _LocalDirectory:
             return False
         return True
 
-    def open_new(self, path: str) -> SinkLike:
+    def open_new(self, path: str) -> WritableFile:
         return self._create(path, self._disk.open_new)
 
     def _create(self, path: str, create: Callable[[str], T]) -> T:
@@ -175,7 +175,7 @@ class _StoreDirectory:
         data = os.urandom(16).hex().encode()
         return create_or_read(self._store, f"{self._root}/{path}", data)[0] == data
 
-    def open_new(self, path: str) -> SinkLike:
+    def open_new(self, path: str) -> WritableFile:
         return ManifestStore(self._store).stage(f"{self._root}/{path}", f"{self._root}/{path}", {})
 
     def sync_names(self, paths: Iterable[str]) -> None:

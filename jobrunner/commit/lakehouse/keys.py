@@ -6,7 +6,7 @@ nor forget it. The number is the end of the job's id, which leads to the manifes
 
 import hashlib
 
-from jobrunner.data.formats.lakehouse.table import Address, Snapshot
+from jobrunner.data.formats.lakehouse.table import TableAddress, TableSnapshot
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import JobId, job_number
 from jobrunner.support.spec.job_key import JobKey
@@ -30,7 +30,7 @@ def key_versions(job: JobId, key: JobKey | None) -> dict[str, int]:
     return {key_name(key.text): key_number(job)}
 
 
-def check_key(key: JobKey | None, snapshot: Snapshot | None, address: Address) -> None:
+def check_key(key: JobKey | None, snapshot: TableSnapshot | None, address: TableAddress) -> None:
     """Raise SpecError if the key is committed in this version, which has no mark of the caller's job."""
     if key is not None and snapshot is not None and snapshot.version_of(key_name(key.text)) is not None:
         raise SpecError(f"another job has committed the job_id {key.text!r} to {address}")

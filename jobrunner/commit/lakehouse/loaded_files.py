@@ -26,7 +26,7 @@ import msgspec
 from jobrunner.commit.lakehouse.directory import open_directory
 from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.data.formats.lakehouse.formats import open_table
-from jobrunner.data.formats.lakehouse.table import Address, Snapshot, Target, table_errors
+from jobrunner.data.formats.lakehouse.table import LakehouseTarget, TableAddress, TableSnapshot, table_errors
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import JobId
@@ -64,7 +64,7 @@ class FileVersion(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return ""
 
 
-class _Link(msgspec.Struct, frozen=True):
+class _SegmentLink(msgspec.Struct, frozen=True):
     number: int
     files: int
 
@@ -73,10 +73,10 @@ class _Segment(msgspec.Struct, frozen=True):
     number: int
     files: int
     blocks: list[bytes]  # Each is a compressed dict of versions by `file_key`.
-    older: list[_Link]  # All other segments of the record, from the oldest.
+    older: list[_SegmentLink]  # All other segments of the record, from the oldest.
 
 
-class _Unreadable(Exception):
+class _DamagedRecordError(Exception):
     """A part of the record is missing or damaged, or a later commit has replaced it."""
 
 
@@ -119,30 +119,30 @@ class LoadedFiles(msgspec.Struct, frozen=True):
         return _decode_blocks(self.blocks)
 
 
-def read_loaded_files(address: Address, snapshot: Snapshot | None) -> LoadedFiles:
+def read_loaded_files(address: TableAddress, snapshot: TableSnapshot | None) -> LoadedFiles:
     """Return the record in this version of a table, or in a later one. Raises SpecError unless it is complete."""
     with table_errors("read the record of loaded files of", address):
         for _ in range(_READS_MAX):
             if snapshot is None:
                 return LoadedFiles()
-            record = _Record(snapshot)
+            record = _RecordFiles(snapshot)
             try:
                 return record.read()
-            except _Unreadable as error:
+            except _DamagedRecordError as error:
                 snapshot = open_table(address).load()
                 if snapshot is not None and snapshot.version_of(_SEGMENT) == record.segment:
                     raise _damaged(address, error) from None
     raise SpecError(f"{address}: other jobs keep replacing its record of loaded files: run the job again")
 
 
-def _damaged(address: Address, error: _Unreadable) -> SpecError:
+def _damaged(address: TableAddress, error: _DamagedRecordError) -> SpecError:
     return SpecError(
         f"{address} has lost its record of loaded files, so new files cannot be told from old ones: {error}; "
         'restore it, or load all files again with mode="overwrite"'
     )
 
 
-def check_not_loaded(target: Target, new_files: NewFiles | None, snapshot: Snapshot | None) -> None:
+def check_not_loaded(target: LakehouseTarget, new_files: NewFiles | None, snapshot: TableSnapshot | None) -> None:
     """Raise SpecError if another job has loaded one of the files since this job was planned."""
     if new_files is None or snapshot is None or target.mode == "overwrite":
         return
@@ -159,7 +159,7 @@ def check_not_loaded(target: Target, new_files: NewFiles | None, snapshot: Snaps
 
 
 def write_segment(
-    location: str, snapshot: Snapshot | None, job: JobId, new_files: NewFiles, *, replaces: bool
+    location: str, snapshot: TableSnapshot | None, job: JobId, new_files: NewFiles, *, replaces: bool
 ) -> dict[str, int]:
     """Store the record with the new files, or with only those if it `replaces` the old one.
 
@@ -168,10 +168,10 @@ def write_segment(
     """
     record_id = _record_id_of(job)
     generation = 1
-    older = list[_Link]()
+    older = list[_SegmentLink]()
     blocks = list(new_files.blocks)
     files = new_files.count
-    record = snapshot and _Record(snapshot)
+    record = snapshot and _RecordFiles(snapshot)
     if record and record.id is not None and record.segment is not None:
         record_id = record.id
         generation += _generation_of(record.segment)
@@ -187,13 +187,13 @@ def write_segment(
     return {_RECORD: record_id, _SEGMENT: number}
 
 
-def tidy_record(address: Address, job: JobId) -> None:
+def tidy_record(address: TableAddress, job: JobId) -> None:
     """Delete unused segments after a job has ended. An error only leaves them to the next job."""
     try:
         with table_errors("tidy the record of loaded files of", address):
             snapshot = open_table(address).load()
             if snapshot is not None and snapshot.outcome(job):
-                _Record(snapshot).tidy(job)
+                _RecordFiles(snapshot).tidy(job)
     except SpecError as error:
         logger.warning("%s", error.message)
 
@@ -207,10 +207,10 @@ def _generation_of(segment: int) -> int:
     return segment >> _RANDOM_BITS
 
 
-class _Record:
-    """The files of the record that one version of a table names. The methods raise _Unreadable and OSError."""
+class _RecordFiles:
+    """The files of the record that one version of a table names. The methods raise _DamagedRecordError and OSError."""
 
-    def __init__(self, snapshot: Snapshot) -> None:
+    def __init__(self, snapshot: TableSnapshot) -> None:
         self.id = snapshot.version_of(_RECORD)
         self.segment = snapshot.version_of(_SEGMENT)
         self._directory = open_directory(snapshot.location)
@@ -220,34 +220,34 @@ class _Record:
     def read(self) -> LoadedFiles:
         if self.segment is None:
             if self.id is not None or self._directory.exists(self._witness):
-                raise _Unreadable(f"its metadata no longer has jobrunner.{_SEGMENT}")
+                raise _DamagedRecordError(f"its metadata no longer has jobrunner.{_SEGMENT}")
             return LoadedFiles()
         newest = self.read_segment(self.segment)
         segments = [*(self.read_segment(link.number) for link in newest.older), newest]
         return LoadedFiles(self.segment, [block for segment in segments for block in segment.blocks])
 
-    def links(self) -> list[_Link]:
+    def links(self) -> list[_SegmentLink]:
         """Return all segments, from the oldest."""
         if self.segment is None:
             return []
         newest = self.read_segment(self.segment)
-        return [*newest.older, _Link(number=newest.number, files=newest.files)]
+        return [*newest.older, _SegmentLink(number=newest.number, files=newest.files)]
 
     def read_segment(self, number: int) -> _Segment:
         if self.id is None:
-            raise _Unreadable(f"its metadata no longer has jobrunner.{_RECORD}")
+            raise _DamagedRecordError(f"its metadata no longer has jobrunner.{_RECORD}")
         path = f"{LOADED}/{self.id}/{number}"
         shown = f"{shown_url(self._directory.url)}/{path}"
         try:
             stored = self._directory.read(path)
         except FileNotFoundError:
-            raise _Unreadable(f"{shown} is missing") from None
+            raise _DamagedRecordError(f"{shown} is missing") from None
         data = stored[_DIGEST_BYTES:]
         if hashlib.sha256(data).digest() != stored[:_DIGEST_BYTES]:
-            raise _Unreadable(f"{shown} is damaged")
+            raise _DamagedRecordError(f"{shown} is damaged")
         segment = msgspec.msgpack.decode(data, type=_Segment)
         if segment.number != number:
-            raise _Unreadable(f"{shown} is a copy of another file")
+            raise _DamagedRecordError(f"{shown} is a copy of another file")
         return segment
 
     def tidy(self, job: JobId) -> None:
@@ -263,7 +263,7 @@ class _Record:
             self._directory.put(self._witness, b"This table has a record of loaded files.\n")
         try:
             used = {link.number for link in self.links()}
-        except _Unreadable:  # A later job has tidied it, or the next one refuses it.
+        except _DamagedRecordError:  # A later job has tidied it, or the next one refuses it.
             return
         for name in self._directory.names(f"{LOADED}/{self.id}"):
             if name.isdecimal() and int(name) not in used and _generation_of(int(name)) <= _generation_of(self.segment):

@@ -24,7 +24,7 @@ from jobrunner.commit.lakehouse.protocol import (
 )
 from jobrunner.commit.manifest import Manifest, Part, commit_of
 from jobrunner.commit.reader import Output, VerifyReport, part_problems
-from jobrunner.commit.recovery import Leftover, Recovered, RecoveryOutcome
+from jobrunner.commit.recovery import Leftover, RecoveryOutcome, RecoveryResult
 from jobrunner.data.formats.inputs import rows_of
 from jobrunner.data.formats.lakehouse.formats import (
     Iceberg,
@@ -35,7 +35,7 @@ from jobrunner.data.formats.lakehouse.formats import (
     stored_address,
     trusted_address,
 )
-from jobrunner.data.formats.lakehouse.table import OVERWRITING, Address, table_errors
+from jobrunner.data.formats.lakehouse.table import OVERWRITING, TableAddress, table_errors
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.registry import input_format
 from jobrunner.data.storage.filesystem import exists, is_directory, stat_input
@@ -49,14 +49,14 @@ from jobrunner.support.spec.job_key import text_of
 if TYPE_CHECKING:
     import pyarrow.dataset as ds
 
-    from jobrunner.data.formats.lakehouse.scan import Scan
+    from jobrunner.data.formats.lakehouse.scan import SnapshotScan
 
 _JOB_ID = re.compile(JOB_ID_PATTERN)
 _NO_JOB = Manifest(job=JobId(""), parts=[], counters={}, inputs=[], commit="table")
 _LAST_JOB_DIRECTORY = re.compile(r"/(j-\w{26})/(?!.*/j-\w{26}/)")
 
 
-def find_table(url: str) -> Address | None:
+def find_table(url: str) -> TableAddress | None:
     """Return the table in a directory, or the one with this identifier in the default catalog. Raises OSError."""
     if is_identifier(url) and not exists(url):
         with contextlib.suppress(SpecError):
@@ -68,7 +68,7 @@ def find_table(url: str) -> Address | None:
         return None
     url = canonical_url(url)
     if is_directory(f"{url}/_delta_log"):
-        return Address("delta", url)
+        return TableAddress("delta", url)
     if not is_directory(f"{url}/{STAGING.rpartition('/')[0]}"):
         return None
     directory = open_directory(url)
@@ -77,11 +77,11 @@ def find_table(url: str) -> Address | None:
     found = stored_address(url) or next(filter(None, submitted), None)
     if found is not None and found.kind == "iceberg":
         return found
-    return Address("delta", url)
+    return TableAddress("delta", url)
 
 
-def _submitted_address(directory: TableDirectory, sentinel: str) -> Address | None:
-    address = read_json(directory, sentinel, Address)
+def _submitted_address(directory: TableDirectory, sentinel: str) -> TableAddress | None:
+    address = read_json(directory, sentinel, TableAddress)
     if address is None:
         return None
     return trusted_address(address, f"{directory.url}/{sentinel}")
@@ -152,10 +152,10 @@ class TableLocation:
         if self._directory.files(f"{STAGING}/{job}") and not self._job(job).written_files():
             self.discard(job)
 
-    def recover(self) -> list[Recovered]:
+    def recover(self) -> list[RecoveryResult]:
         return [self._recover(self._job(leftover.job)) for leftover in self.leftovers()]
 
-    def finish_key(self, address: Address, key: str) -> None:
+    def finish_key(self, address: TableAddress, key: str) -> None:
         """Finish the decided commits of jobs with this key, unless the table no longer accepts them."""
         for name in sorted(filter(_JOB_ID.fullmatch, self._directory.names(STAGING))):
             job = TableJob(self._directory, address, JobId(name), OutputSection())
@@ -166,7 +166,7 @@ class TableLocation:
                 if stored and text_of(stored.record.key) == key and self._directory.exists(job.gate):
                     self._recover(job)
 
-    def find_commit(self, address: Address, key: str) -> Commit | None:
+    def find_commit(self, address: TableAddress, key: str) -> Commit | None:
         """Return the job that has committed a key to the table. Raises SpecError, StorageFailed or OSError."""
         with table_errors("read", address):
             snapshot = open_table(address).load()
@@ -191,13 +191,13 @@ class TableLocation:
             return commit_of(stored.manifest, self._directory.url, version)
         return Commit(None, _lost_report(self._directory.url, key))
 
-    def _recover(self, job: TableJob) -> Recovered:
+    def _recover(self, job: TableJob) -> RecoveryResult:
         url = self._directory.url
         stored = job.record()
         if not self._directory.exists(job.manifest_path):
             if stored is None:
                 detail = f"{shown_url(url)}/{job.staging} has no COMMIT.json"
-                return Recovered(job.job, url, RecoveryOutcome.UNDECIDED, detail)
+                return RecoveryResult(job.job, url, RecoveryOutcome.UNDECIDED, detail)
             if self._directory.exists(job.gate):
                 job.prove_access()
                 try:
@@ -205,17 +205,17 @@ class TableLocation:
                         raise CommitRefused(obstacle, url=url)
                     job.publish(stored.target, stored.record)
                 except CommitRefused as error:
-                    return Recovered(job.job, url, RecoveryOutcome.REFUSED, error.message)
+                    return RecoveryResult(job.job, url, RecoveryOutcome.REFUSED, error.message)
         job.clean_up()
         if self._directory.exists(job.manifest_path):
-            return Recovered(job.job, url, RecoveryOutcome.PUBLISHED)
-        return Recovered(job.job, url, RecoveryOutcome.WITHDRAWN)
+            return RecoveryResult(job.job, url, RecoveryOutcome.PUBLISHED)
+        return RecoveryResult(job.job, url, RecoveryOutcome.WITHDRAWN)
 
     def _job(self, job: JobId) -> TableJob:
         url = self._directory.url
         address = _submitted_address(self._directory, f"{STAGING}/{job}/SUBMITTED") or find_table(url)
         if address is None or address.kind == "delta":  # The table may be mounted at another path here.
-            address = Address("delta", url)
+            address = TableAddress("delta", url)
         return TableJob(self._directory, address, job, OutputSection())
 
 
@@ -260,7 +260,7 @@ def _obstacle(job: TableJob, stored: TableRecord | None) -> str:
 class TableOutput(Output, frozen=True, kw_only=True):
     """The rows of a table's snapshot, whichever jobs wrote them. `manifest` is that of the last job, if any."""
 
-    scan: "Scan"
+    scan: "SnapshotScan"
 
     @property
     def columns(self) -> list[str] | None:
@@ -314,13 +314,13 @@ def open_kept_records(url: str, given: object = None) -> KeptRecords | None:
     return kept_records(directory.url, [one.manifest for one in in_order] or [_NO_JOB])
 
 
-def _address_of(url: str, format: LakehouseFormat | None) -> Address | None:
+def _address_of(url: str, format: LakehouseFormat | None) -> TableAddress | None:
     if format:
         return format.address(url)
     return find_table(url)
 
 
-def _manifests(directory: TableDirectory, scan: "Scan") -> list[Manifest]:
+def _manifests(directory: TableDirectory, scan: "SnapshotScan") -> list[Manifest]:
     """Return the manifests of the jobs that have files in a snapshot, in the order of their commits."""
     matches = (_LAST_JOB_DIRECTORY.search(file.url) for file in scan.files)
     jobs = {match[1] for match in matches if match}

@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.data.formats.lakehouse.formats import load_snapshot
-from jobrunner.data.formats.lakehouse.table import Footprint, MergeRule, Snapshot, Target, table_errors
+from jobrunner.data.formats.lakehouse.table import Footprint, LakehouseTarget, MergeRule, TableSnapshot, table_errors
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import CorruptData, SpecError
@@ -24,7 +24,9 @@ if TYPE_CHECKING:
 _Rows = tuple[bytes, tuple[str, ...]]  # With a file's URL, this determines its live rows.
 
 
-def plan_merge(target: Target, rule: MergeRule, snapshot: Snapshot | None) -> tuple[Target, bytes]:
+def plan_merge(
+    target: LakehouseTarget, rule: MergeRule, snapshot: TableSnapshot | None
+) -> tuple[LakehouseTarget, bytes]:
     """Return the target of a merge, and its encoded `TableFiles`. Raises SpecError, and the library's errors."""
     from jobrunner.data.formats.lakehouse.merging import NO_FILES, table_files
 
@@ -38,14 +40,14 @@ def plan_merge(target: Target, rule: MergeRule, snapshot: Snapshot | None) -> tu
     return replace(target, merge=rule, merged_version=snapshot.version), msgspec.msgpack.encode(files)
 
 
-def _check_declared(target: Target, rule: MergeRule) -> None:
+def _check_declared(target: LakehouseTarget, rule: MergeRule) -> None:
     rows = target.rows
     for option, name in rule.compared_columns():
         if rows is not None and name not in rows.names:
             raise SpecError(f"{option}: found {name!r}, allowed: a column of the schema: {', '.join(rows.names)}")
 
 
-def _check_columns(target: Target, rule: MergeRule, schema: pa.Schema) -> None:
+def _check_columns(target: LakehouseTarget, rule: MergeRule, schema: pa.Schema) -> None:
     for option, name in rule.compared_columns():
         if name in schema.names:
             if schema.field(name).type.num_fields:
@@ -76,7 +78,7 @@ def united_footprint(files: Iterable[bytes]) -> Footprint:
     return Footprint(keys, replaced, kept)
 
 
-def check_merge(target: Target, footprint: Footprint, snapshot: Snapshot) -> None:
+def check_merge(target: LakehouseTarget, footprint: Footprint, snapshot: TableSnapshot) -> None:
     """Raise SpecError if another writer may have changed the result of a merge since its submission."""
     if target.merge is None or footprint.keys is None or snapshot.version == target.merged_version:
         return
@@ -99,7 +101,7 @@ def check_merge(target: Target, footprint: Footprint, snapshot: Snapshot) -> Non
             )
 
 
-def _rows_at_submission(target: Target) -> dict[str, _Rows]:
+def _rows_at_submission(target: LakehouseTarget) -> dict[str, _Rows]:
     if target.merged_version is None or target.merged_version < 0:
         return {}
     scan = load_snapshot(target.address, target.merged_version).scan()

@@ -49,15 +49,15 @@ from jobrunner.commit.manifest import (
 from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.data.formats.lakehouse.formats import ADDRESS_FILE, open_table
 from jobrunner.data.formats.lakehouse.table import (
-    Address,
-    Change,
     DataFile,
     Footprint,
-    Layout,
-    Mark,
+    JobMark,
+    LakehouseTarget,
     Outcome,
-    Snapshot,
-    Target,
+    TableAddress,
+    TableChange,
+    TableLayout,
+    TableSnapshot,
     TransactionState,
     describe_error,
     table_errors,
@@ -87,9 +87,9 @@ _STATE_FILE = re.compile(r"/(?P<transaction>[0-9a-f-]{36})\.(?P<state>open|rejec
 class TableRecord(msgspec.Struct, frozen=True):
     """COMMIT.json: everything that is needed to publish a job without its masters."""
 
-    target: Target
+    target: LakehouseTarget
     record: CommitRecord
-    layout: Layout  # Of the job's files.
+    layout: TableLayout  # Of the job's files.
     version: int | None  # The table's version when the publication started.
     footprint: Footprint = Footprint()
 
@@ -124,7 +124,7 @@ def read_json(directory: TableDirectory, path: str, kind: type[T]) -> T | None:
 class TableJob:
     """One job's files at a table. Any process may repeat any method at any time."""
 
-    def __init__(self, directory: TableDirectory, address: Address, job: JobId, settings: OutputSection) -> None:
+    def __init__(self, directory: TableDirectory, address: TableAddress, job: JobId, settings: OutputSection) -> None:
         self.directory = directory
         self.address = address
         self.job = job
@@ -201,7 +201,7 @@ class TableJob:
 
     # --- publishing ---
 
-    def publish(self, target: Target, record: CommitRecord) -> None:
+    def publish(self, target: LakehouseTarget, record: CommitRecord) -> None:
         """Commit the winners' files unless that has happened. Raises CommitRefused, CorruptData, StorageFailed."""
         if self.directory.exists(self.manifest_path):
             return
@@ -217,7 +217,7 @@ class TableJob:
         read_footprint = cache(lambda: self._footprint(record))
         new_version = None
 
-        def commit(snapshot: Snapshot | None, mark: Mark) -> None:
+        def commit(snapshot: TableSnapshot | None, mark: JobMark) -> None:
             nonlocal new_version
             failpoint("table.publish.loaded")
             self._refuse_if_aborted()
@@ -230,7 +230,7 @@ class TableJob:
                 table_record = TableRecord(target, record, layout, _version_of(snapshot), footprint)
                 self.directory.put(self.record_path, msgspec.json.encode(table_record))
             versions = {**key_versions(self.job, record.key), **self._write_loaded_files(target, record, snapshot)}
-            change = Change(target.mode, files, footprint.replaced, new_layout=new_layout, versions=versions)
+            change = TableChange(target.mode, files, footprint.replaced, new_layout=new_layout, versions=versions)
             failpoint("table.publish.recorded")
             with self._open_transaction(mark.transaction):
                 self._refuse_if_aborted()
@@ -247,7 +247,9 @@ class TableJob:
             tidy_record(self.address, self.job)
         self._write_manifest(manifest, new_version)
 
-    def _write_loaded_files(self, target: Target, record: CommitRecord, snapshot: Snapshot | None) -> dict[str, int]:
+    def _write_loaded_files(
+        self, target: LakehouseTarget, record: CommitRecord, snapshot: TableSnapshot | None
+    ) -> dict[str, int]:
         """Return the versions that add the job's incremental input to the table's record of loaded files."""
         if record.new_files is None:
             return {}
@@ -315,7 +317,9 @@ class TableJob:
         except SpecError as error:
             raise StorageFailed(error.message, url=self.directory.url) from error
 
-    def _inspect(self, target: Target, record: CommitRecord, manifest: Manifest) -> tuple[Layout, list[DataFile]]:
+    def _inspect(
+        self, target: LakehouseTarget, record: CommitRecord, manifest: Manifest
+    ) -> tuple[TableLayout, list[DataFile]]:
         """Read the footers of the winners' files, and check them against the manifest and the layout."""
         from jobrunner.data.formats.lakehouse.writer import inspect_file, written_layout
 
@@ -347,7 +351,7 @@ class TableJob:
         with self._thread_pool() as pool:
             return united_footprint(pool.map(read, sizes))
 
-    def _transact(self, commit: Callable[[Snapshot | None, Mark], None], outcome: Outcome) -> Outcome:
+    def _transact(self, commit: Callable[[TableSnapshot | None, JobMark], None], outcome: Outcome) -> Outcome:
         """Call `commit` on the latest version until the table has a mark of the job, and return that mark."""
         failures = conflicts = 0
         error: Exception | None = None
@@ -369,7 +373,7 @@ class TableJob:
                     conflicts += 1
                 tried = version
                 transactions.append(uuid.uuid4())
-                commit(snapshot, Mark(self.job, outcome, transactions[-1]))
+                commit(snapshot, JobMark(self.job, outcome, transactions[-1]))
                 return outcome
             except StorageFailed:
                 raise
@@ -413,7 +417,7 @@ class TableJob:
                 return "committed"
             return "aborted"
 
-        def fence(snapshot: Snapshot | None, mark: Mark) -> None:
+        def fence(snapshot: TableSnapshot | None, mark: JobMark) -> None:
             self.prove_access()
             found_id = snapshot.table_id if snapshot else ""
             if stored.layout.table_id not in ("", found_id):  # Under another name, the table may have the job's files.
@@ -426,9 +430,9 @@ class TableJob:
             table = open_table(self.address)
             try:
                 if snapshot is None:  # Only the table's existence stops a publisher that creates it.
-                    table.create(mark, stored.layout, self.directory.url, Change("append", []))
+                    table.create(mark, stored.layout, self.directory.url, TableChange("append", []))
                 else:
-                    snapshot.commit(mark, Change("append", []))
+                    snapshot.commit(mark, TableChange("append", []))
             except Exception as error:
                 if table.state_after(error) == "rejected":  # Retries would only delay the job's failure.
                     raise SpecError(f"{self.address}: {describe_error(error)}") from error
@@ -531,13 +535,13 @@ class TableJob:
         return ThreadPoolExecutor(1 if is_local(self.directory.url) else REQUESTS_MAX)
 
 
-def _version_of(snapshot: Snapshot | None) -> int | None:
+def _version_of(snapshot: TableSnapshot | None) -> int | None:
     if snapshot is None:
         return None
     return snapshot.version
 
 
-def check_creatable(address: Address, layout: Layout) -> None:
+def check_creatable(address: TableAddress, layout: TableLayout) -> None:
     """Raise SpecError if the library rejects the layout of a new table. At the commit, that would block the abort."""
     if not layout.table_id:
         with table_errors("create", address):
@@ -545,9 +549,14 @@ def check_creatable(address: Address, layout: Layout) -> None:
 
 
 def check_table(
-    target: Target, written: Layout, snapshot: Snapshot | None, location: str, job: JobId, footprint: Footprint
-) -> Layout | None:
-    """Raise SpecError unless the job's files still belong in this version of the table. Return `Change.new_layout`."""
+    target: LakehouseTarget,
+    written: TableLayout,
+    snapshot: TableSnapshot | None,
+    location: str,
+    job: JobId,
+    footprint: Footprint,
+) -> TableLayout | None:
+    """Raise SpecError unless the job's files still belong in this version of the table. Return its new layout."""
     from jobrunner.data.formats.lakehouse.evolution import next_layout
 
     address = target.address

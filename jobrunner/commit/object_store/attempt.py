@@ -17,7 +17,7 @@ from jobrunner.commit.directory.attempt import AttemptWriters, OutputWriter
 from jobrunner.commit.directory.paths import hidden_name, is_inside, is_part_name
 from jobrunner.commit.listing import LISTING, summarize
 from jobrunner.commit.object_store.paths import StorePaths
-from jobrunner.data.storage.object_store import ObjectStore, Sink, Staged
+from jobrunner.data.storage.object_store import ObjectSink, ObjectStore, StagedObject
 from jobrunner.data.storage.urls import scheme_of, shown_url
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import Winner
@@ -29,8 +29,8 @@ JOB = "jr-job"
 TOKEN = "jr-token"
 
 _encode = msgspec.json.Encoder(order="deterministic").encode
-_staged = msgspec.json.Decoder(Staged)
-_sealed = msgspec.json.Decoder(dict[str, Staged])
+_staged = msgspec.json.Decoder(StagedObject)
+_sealed = msgspec.json.Decoder(dict[str, StagedObject])
 
 
 class StoreAttempt(AttemptWriters):
@@ -41,7 +41,7 @@ class StoreAttempt(AttemptWriters):
         self._paths = paths
         self._store = store
         self._identity = {"partition": partition, "attempt": attempt, "token": token}
-        self._sinks: dict[str, Sink] = {}
+        self._sinks: dict[str, ObjectSink] = {}
 
     def create(self, file_name: str, output: str = "main") -> OutputWriter:
         """Create a file in the named output."""
@@ -97,7 +97,7 @@ def discard_attempt(paths: StorePaths, store: ObjectStore, *, partition: int, at
         store.delete(path)
 
 
-def is_own(paths: StorePaths, store: ObjectStore, staged: Staged) -> bool:
+def is_own(paths: StorePaths, store: ObjectStore, staged: StagedObject) -> bool:
     """Return whether a handle that was read from the store, which others may write to, stays inside the output."""
     is_upload = staged.source != staged.target and (store.kind == "multipart" or scheme_of(paths.url) == "s3")
     if is_upload:
@@ -129,7 +129,7 @@ def read_store_listing(paths: StorePaths, store: ObjectStore, winner: Winner) ->
 
 def read_sealed(
     paths: StorePaths, store: ObjectStore, *, partition: int, attempt: int, token: int
-) -> dict[str, Staged]:
+) -> dict[str, StagedObject]:
     """Return an attempt's staged files by name. Raises FileNotFoundError if it is unsealed or was cleaned up."""
     path = paths.sealed(partition=partition, attempt=attempt, token=token)
     sealed = _sealed.decode(store.read(path)[0])

@@ -25,7 +25,7 @@ from jobrunner.commit.object_store.publish import describe_lock_holder, find_loc
 from jobrunner.commit.object_store.staging import inspect_store_output
 from jobrunner.data.storage.capabilities import StoreCapabilities, open_store, probe
 from jobrunner.data.storage.filesystem import is_file_server
-from jobrunner.data.storage.hdfs import RenameResult, Tree, open_tree, probe_renames
+from jobrunner.data.storage.hdfs import FileTree, RenameResult, open_tree, probe_renames
 from jobrunner.data.storage.object_store import ObjectStore
 from jobrunner.data.storage.urls import canonical_url, is_local, shown_url
 from jobrunner.support.errors import SpecError
@@ -116,7 +116,7 @@ def _checking(url: str, inputs: Iterable[str]) -> Iterator[str]:
         raise SpecError(f"output: cannot write to {shown_url(output)}: {reason}") from error
 
 
-def _try_renames(tree: Tree, path: str) -> RenameResult:
+def _try_renames(tree: FileTree, path: str) -> RenameResult:
     """Probe rename semantics in the output's nearest existing ancestor."""
     above = posixpath.dirname(path)
     while (entry := tree.info(above)) is None and above != "/":
@@ -126,7 +126,7 @@ def _try_renames(tree: Tree, path: str) -> RenameResult:
     return probe_renames(tree, above.rstrip("/"))
 
 
-def _check_tree(tree: Tree, path: str, shown: str, if_exists: IfExists, *, refuses: bool) -> None:
+def _check_tree(tree: FileTree, path: str, shown: str, if_exists: IfExists, *, refuses: bool) -> None:
     staging_paths_at(path, _NO_JOB)
     if if_exists != "error" and not refuses:
         raise SpecError(

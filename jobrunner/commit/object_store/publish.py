@@ -48,7 +48,7 @@ from jobrunner.commit.object_store.staging import (
     read_reservation,
     withdraw_all,
 )
-from jobrunner.data.storage.object_store import UNKNOWN_REQUEST, Head, ObjectStore, Staged, create_or_read
+from jobrunner.data.storage.object_store import UNKNOWN_REQUEST, ObjectStatus, ObjectStore, StagedObject, create_or_read
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import Winner
@@ -72,7 +72,7 @@ from jobrunner.support.ids import JobId
 _ROUNDS_MAX = 20
 
 
-class _Lock(NamedTuple):
+class _OutputLock(NamedTuple):
     holder: JobId
     version: str
 
@@ -117,12 +117,12 @@ def describe_lock_holder(paths: StorePaths, holder: JobId) -> str:
     return f"{holder} is publishing there; if its cluster is lost, `jobrunner recover {url}` finishes it"
 
 
-def _read_lock(paths: StorePaths, store: ObjectStore) -> _Lock | None:
+def _read_lock(paths: StorePaths, store: ObjectStore) -> _OutputLock | None:
     try:
         data, version = store.read(paths.lock)
     except FileNotFoundError:
         return None
-    return _Lock(_job_in(data), version)
+    return _OutputLock(_job_in(data), version)
 
 
 def _job_in(data: bytes) -> JobId:
@@ -138,7 +138,7 @@ def _is_void(paths: StorePaths, store: ObjectStore) -> bool:
         return False
     # The job is published, so its parts are released. Withdrawing the reservation fences its other publishers.
     if reserved:
-        store.withdraw(Staged(paths.success, reserved))
+        store.withdraw(StagedObject(paths.success, reserved))
     return True
 
 
@@ -273,7 +273,7 @@ class StorePublisher:
 
     # The three ways to write _SUCCESS; see the module docstring.
 
-    def _stage_success(self, reserved: str) -> Staged | None:
+    def _stage_success(self, reserved: str) -> StagedObject | None:
         """Write the manifest to the reserved upload or object. Return None if there is no reservation."""
         try:
             if not reserved:
@@ -282,7 +282,7 @@ class StorePublisher:
         except FileNotFoundError:
             return None
 
-    def _write_success(self, staged: Staged | None, current: StoreOutputState) -> bool:
+    def _write_success(self, staged: StagedObject | None, current: StoreOutputState) -> bool:
         """Write _SUCCESS. Return False if another process interfered."""
         failpoint("commit.publish.before")
         if self._is_manifest and current.job is not None:
@@ -294,7 +294,7 @@ class StorePublisher:
         failpoint("commit.publish.after")
         return is_written and self._is_published()
 
-    def _release_success(self, staged: Staged) -> bool:
+    def _release_success(self, staged: StagedObject) -> bool:
         try:
             return self._store.release(staged, if_absent=True)
         except FileNotFoundError:
@@ -309,9 +309,9 @@ class StorePublisher:
     # Winners' files.
 
     def _release_winners(self) -> None:
-        files: list[tuple[Winner, OutputFile, Staged | None]] = []
+        files: list[tuple[Winner, OutputFile, StagedObject | None]] = []
 
-        def release(entry: tuple[Winner, OutputFile, Staged | None]) -> None:
+        def release(entry: tuple[Winner, OutputFile, StagedObject | None]) -> None:
             self._release_file(*entry)
             failpoint("commit.move.one")
 
@@ -330,7 +330,7 @@ class StorePublisher:
         map_concurrently(release_first, self._record.winners, serial_max=0)
         map_concurrently(release, files, serial_max=0)
 
-    def _release_file(self, winner: Winner, file: OutputFile, staged: Staged | None) -> None:
+    def _release_file(self, winner: Winner, file: OutputFile, staged: StagedObject | None) -> None:
         target = self._paths.part(file.file)
         if self._is_manifest:
             path = kept_path(self._record.job, winner, file.file)
@@ -349,7 +349,7 @@ class StorePublisher:
             message = f"{target} of attempt {winner.attempt} of partition {winner.partition}"
             raise CorruptData(f"{message} has {head.bytes} bytes, not {file.bytes}", url=target)
 
-    def _release_to(self, target: str, winner: Winner, staged: Staged | None) -> Head | None:
+    def _release_to(self, target: str, winner: Winner, staged: StagedObject | None) -> ObjectStatus | None:
         """Release a file, unless another process has. Return the file at `target`, or None if it is lost."""
         try:
             if staged is not None:
@@ -361,12 +361,12 @@ class StorePublisher:
             return None
         return head
 
-    def _is_ours(self, head: Head | None, winner: Winner) -> bool:
+    def _is_ours(self, head: ObjectStatus | None, winner: Winner) -> bool:
         if head is None:
             return False
         return (head.metadata.get(JOB), head.metadata.get(TOKEN)) == (self._paths.job, str(winner.token))
 
-    def _refuse_foreign(self, head: Head | None, target: str) -> None:
+    def _refuse_foreign(self, head: ObjectStatus | None, target: str) -> None:
         """Refuse to overwrite an existing file, unless it belongs to a job output that may be replaced."""
         if head is None or (head.metadata.get(JOB) and self._record.if_exists != "error"):
             return
@@ -488,5 +488,5 @@ def _read_replaced_manifest(paths: StorePaths, store: ObjectStore) -> bytes | No
     return data
 
 
-def _is_there(head: Head | None, part: Part, job: JobId) -> bool:
+def _is_there(head: ObjectStatus | None, part: Part, job: JobId) -> bool:
     return head is not None and head.bytes == part.bytes and head.metadata.get(JOB, job) == job

@@ -15,7 +15,7 @@ from jobrunner.commit.directory.publish import OutputState
 from jobrunner.commit.manifest import Part, decode_manifest
 from jobrunner.commit.object_store.attempt import JOB, is_own, withdraw_begun
 from jobrunner.commit.object_store.paths import StorePaths
-from jobrunner.data.storage.object_store import ObjectStore, Staged
+from jobrunner.data.storage.object_store import ObjectStore, StagedObject
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import CommitRefused, CorruptData
 from jobrunner.support.failpoints import failpoint
@@ -56,7 +56,7 @@ def set_up_store(
         # A repeated request fails its own condition, so only the content shows that a concurrent setup won the race.
         has_lost = not store.create(paths.marker, data) and read_reservation(paths, store) != reserved
         if has_lost and reserved:
-            store.withdraw(Staged(paths.success, reserved))
+            store.withdraw(StagedObject(paths.success, reserved))
     if needs_create:
         probe = f"{paths.staging}/probe-{uuid.uuid4().hex}"
         store.create(probe, b"first")
@@ -83,7 +83,7 @@ def read_reservation(paths: StorePaths, store: ObjectStore) -> str | None:
     if marker is None:
         return None
     reserved = marker.reserved
-    if reserved and not is_own(paths, store, Staged(paths.success, reserved)):
+    if reserved and not is_own(paths, store, StagedObject(paths.success, reserved)):
         raise CorruptData(f"{paths.marker} names a file outside the output", url=paths.marker)
     return reserved
 
@@ -120,7 +120,7 @@ def withdraw_all(paths: StorePaths, store: ObjectStore) -> None:
     """
     reserved = read_reservation(paths, store)
     if reserved:
-        store.withdraw(Staged(paths.success, reserved))
+        store.withdraw(StagedObject(paths.success, reserved))
     if store.kind != "manifest":
         withdraw_begun(paths, store, store.list_files(paths.attempts))
 

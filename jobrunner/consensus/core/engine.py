@@ -26,18 +26,18 @@ from typing import ClassVar
 import msgspec
 
 from jobrunner.consensus.core import follower, leader
-from jobrunner.consensus.core.interfaces import ConsensusStatus, FollowerStatus, Members, RoleName
+from jobrunner.consensus.core.interfaces import ConsensusStatus, FollowerStatus, MemberList, RoleName
 from jobrunner.consensus.core.membership import Change
 from jobrunner.consensus.core.messages import (
     Append,
     AppendReply,
+    ConsensusMessage,
     Entry,
     EntryKind,
     FollowerMessage,
     Heartbeat,
     HeartbeatReply,
     LeaderMessage,
-    Message,
     ReplicationMessage,
     Resignation,
     SnapshotChunk,
@@ -45,7 +45,7 @@ from jobrunner.consensus.core.messages import (
     TimeoutNow,
     decode_message,
 )
-from jobrunner.consensus.core.ready import HardState, ProposalId, Ready, Save, Send
+from jobrunner.consensus.core.ready import HardState, OutgoingMessage, ProposalId, Ready, SaveRequest
 from jobrunner.consensus.core.roles import Follower, Leader
 from jobrunner.consensus.core.snapshot import SnapshotReader
 from jobrunner.consensus.core.state import MemberState
@@ -61,7 +61,7 @@ class Engine(MemberState, ABC):
 
     # --- elections, which a protocol implements ---
 
-    decoder: "ClassVar[msgspec.msgpack.Decoder[Message]]"  # For `ReplicationMessage` and the protocol's own messages.
+    decoder: "ClassVar[msgspec.msgpack.Decoder[ConsensusMessage]]"  # Includes the protocol's own messages.
 
     @abstractmethod
     def campaign(self) -> None:
@@ -88,7 +88,7 @@ class Engine(MemberState, ABC):
         """Handle a durable save, which `installed` a snapshot or not, on a member that is not the leader."""
 
     @abstractmethod
-    def on_election_message(self, sender: MemberId, message: Message) -> None:
+    def on_election_message(self, sender: MemberId, message: ConsensusMessage) -> None:
         """Process one of the protocol's own messages, whatever its term and sender."""
 
     # --- time ---
@@ -233,11 +233,11 @@ class Engine(MemberState, ABC):
     # --- messages ---
 
     @classmethod
-    def decode(cls, data: bytes) -> Message:
+    def decode(cls, data: bytes) -> ConsensusMessage:
         """Decode a message. Raises Refused if it is malformed or belongs to another protocol."""
         return decode_message(cls.decoder, data)
 
-    def step(self, sender: MemberId, message: Message) -> None:
+    def step(self, sender: MemberId, message: ConsensusMessage) -> None:
         """Process a message. Raises CorruptData if it proves that a log is corrupt."""
         if sender == self.member:
             return
@@ -267,7 +267,7 @@ class Engine(MemberState, ABC):
             case Resignation():
                 self.on_peer_gone(sender)
 
-    def _is_outsider(self, sender: MemberId, message: Message) -> bool:
+    def _is_outsider(self, sender: MemberId, message: ConsensusMessage) -> bool:
         """Return whether to ignore a non-member. A leader is never ignored: the term proves its leadership."""
         is_leaving = isinstance(self.role, Leader) and sender in self.role.progress
         return not (is_leaving or isinstance(message, LeaderMessage))
@@ -286,7 +286,7 @@ class Engine(MemberState, ABC):
             case SnapshotReply():
                 leader.on_snapshot_reply(self, role, sender, message)
 
-    def _reply_to_stale(self, sender: MemberId, message: Message) -> None:
+    def _reply_to_stale(self, sender: MemberId, message: ConsensusMessage) -> None:
         """Reply to a message from an older term, so that a stale leader learns of the current term."""
         if isinstance(message, Append | Heartbeat | SnapshotChunk):
             self.send_after_save(sender, HeartbeatReply(self.term))
@@ -296,7 +296,7 @@ class Engine(MemberState, ABC):
     def ready(self) -> Ready:
         """Return the pending output. Each item is returned only once."""
         role = self.role
-        after: tuple[Send, ...] = ()
+        after: tuple[OutgoingMessage, ...] = ()
         if isinstance(role, Leader):
             leader.begin_reads(self, role)
             leader.send_all(self, role)
@@ -314,17 +314,17 @@ class Engine(MemberState, ABC):
         self.reads_ready.clear()
         return Ready(now, save, after, reads)
 
-    def _next_save(self) -> Save | None:
+    def _next_save(self) -> SaveRequest | None:
         """Return the next save, or None if one is in flight or nothing has changed."""
         if self.saving is not None:
             return None
         if self.received_snapshot is not None:
-            self.saving = Save(
+            self.saving = SaveRequest(
                 HardState(self.term, self.vote, self.received_snapshot.index), (), self.received_snapshot
             )
         elif self.log.has_unsaved or (self.term, self.vote) != (self.durable.term, self.durable.vote):
             state = HardState(self.term, self.vote, self.commit_index)
-            self.saving = Save(state, self.log.take_unsaved())
+            self.saving = SaveRequest(state, self.log.take_unsaved())
         self.saving_since_ms = self.now_ms
         return self.saving
 
@@ -385,11 +385,11 @@ class Engine(MemberState, ABC):
 # --- status ----------------------------------------------------------------------------------------------------------
 
 
-def members_of(engine: Engine) -> Members:
+def members_of(engine: Engine) -> MemberList:
     membership = engine.membership
     role = engine.role
     leaving = role.leaving.items() if isinstance(role, Leader) else ()
-    return Members(
+    return MemberList(
         index=membership.index,
         committed=membership.index <= engine.commit_index,
         voters=tuple(membership.voters.values()),

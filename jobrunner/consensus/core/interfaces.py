@@ -10,7 +10,7 @@ from jobrunner.support.ids import Epoch, MemberId
 from jobrunner.support.system.clock import DurationCounts
 
 
-class Machine(Protocol):
+class StateMachine(Protocol):
     """The replicated state machine. An exception returned by `apply` goes to the proposer; a raised one is fatal."""
 
     def apply(self, index: int, epoch: int, data: bytes) -> object:
@@ -53,7 +53,7 @@ class RoleName(StrEnum):
     LEARNER = "learner"  # Receives the log but does not vote. Also a removed or not yet added member.
 
 
-class Members(msgspec.Struct, frozen=True):
+class MemberList(msgspec.Struct, frozen=True):
     """The membership according to the local log.
 
     A configuration takes effect as soon as it is in the log, but may be rolled back until it is `committed`. `leaving`
@@ -93,7 +93,7 @@ class ConsensusStatus(msgspec.Struct, frozen=True):
     commit_index: int
     applied_index: int
     last_index: int
-    members: Members
+    members: MemberList
     followers: tuple[FollowerStatus, ...] = ()  # Empty except on the leader.
     behind: int = 0  # Entries known to be committed but not yet applied locally.
     disk_hangs: bool = False  # A write has been in flight for longer than `sync_hang_ms`.
@@ -107,14 +107,14 @@ class ConsensusUsage(msgspec.Struct, frozen=True):
     sync_times: DurationCounts
 
 
-class Rules(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class GroupRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The choices that all members of a group must share for its whole life. The host interprets `protocol`."""
 
     protocol: str = "raft"
     commit_quorum: int = 0  # As in ConsensusSettings.
 
 
-DEFAULT_RULES = Rules()
+DEFAULT_RULES = GroupRules()
 
 
 class ConsensusSettings(msgspec.Struct, frozen=True):

@@ -24,8 +24,8 @@ from jobrunner.consensus.core.messages import (
 )
 from jobrunner.consensus.core.progress import Progress, ProgressState
 from jobrunner.consensus.core.quorums import quorum_index, voters_needed_for_change
-from jobrunner.consensus.core.ready import Send
-from jobrunner.consensus.core.roles import Leader, Leaving, Transfer
+from jobrunner.consensus.core.ready import OutgoingMessage
+from jobrunner.consensus.core.roles import Leader, LeadershipTransfer, LeavingMember
 from jobrunner.consensus.core.snapshot import read_chunk
 from jobrunner.consensus.core.state import MemberState
 from jobrunner.support.errors import ChangePending, CorruptData, MemberBehind, QuorumAtRisk, Refused, Unavailable
@@ -129,7 +129,7 @@ def begin_transfer(me: MemberState, role: Leader, target: MemberId | None) -> Me
         known = role.progress[target]
         if me.now_ms >= role.quorum_due_ms and not _is_responsive(me, known):
             raise refusal(f"master {me.voters[target].master_id} does not respond, so it cannot become the leader")
-        role.transfer = Transfer(target, me.now_ms + me.settings.election_ms)
+        role.transfer = LeadershipTransfer(target, me.now_ms + me.settings.election_ms)
     return target
 
 
@@ -175,7 +175,7 @@ def change_members(me: MemberState, role: Leader, change: Change, expected: int 
     me.log.append(entry)
     for gone in before.members.keys() - me.members.keys():
         if gone in role.progress:
-            role.leaving[gone] = Leaving(before.members[gone], entry.index)
+            role.leaving[gone] = LeavingMember(before.members[gone], entry.index)
     track_all_members(me, role)
     return entry
 
@@ -327,7 +327,7 @@ def _send_chunk(me: MemberState, member: MemberId, progress: Progress) -> None:
     chunk = read_chunk(
         progress.snapshot, term=me.term, offset=progress.offset, bytes_max=me.settings.snapshot_chunk_bytes
     )
-    me.send_now.append(Send(member, chunk, bulk=True))
+    me.send_now.append(OutgoingMessage(member, chunk, bulk=True))
     progress.paused = True
 
 
@@ -350,7 +350,7 @@ def _append_to(me: MemberState, member: MemberId, progress: Progress, *, first: 
     prev_term = me.log.term_at(prev)
     assert prev_term is not None, (prev, me.log.first_index)
     me.send_now.append(
-        Send(
+        OutgoingMessage(
             member,
             Append(term=me.term, prev_index=prev, prev_term=prev_term, commit=me.commit_index, entries=tuple(entries)),
             bulk,

@@ -63,7 +63,7 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
         return voters + "".join(f" +{member.id}" for member in self.learners)
 
 
-class Message(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class ConsensusMessage(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """A message between members. Each subclass has its own tag, which no other protocol uses."""
 
     term: Count
@@ -74,7 +74,7 @@ class Message(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
         return None
 
 
-class Append(Message, frozen=True, tag=5):
+class Append(ConsensusMessage, frozen=True, tag=5):
     """Entries that follow (prev_index, prev_term) in the leader's log. An empty append only checks log matching."""
 
     prev_index: Count
@@ -91,7 +91,7 @@ class Append(Message, frozen=True, tag=5):
         return f"Append term={self.term} prev={self.prev_term}/{self.prev_index} commit={self.commit} [{entries}]"
 
 
-class AppendReply(Message, frozen=True, tag=6):
+class AppendReply(ConsensusMessage, frozen=True, tag=6):
     """The follower's response to Append.
 
     If accepted, the logs match up to `index` and the follower's copy is durable. If rejected, `index` is the
@@ -109,7 +109,7 @@ class AppendReply(Message, frozen=True, tag=6):
         return f"AppendReply term={self.term} match={self.index}"
 
 
-class Heartbeat(Message, frozen=True, tag=7):
+class Heartbeat(ConsensusMessage, frozen=True, tag=7):
     """A heartbeat from the leader.
 
     `commit` never exceeds what the follower has acknowledged, because its later entries may conflict. `round` numbers
@@ -123,7 +123,7 @@ class Heartbeat(Message, frozen=True, tag=7):
         return f"Heartbeat term={self.term} commit={self.commit}" + (f" round={self.round}" if self.round else "")
 
 
-class HeartbeatReply(Message, frozen=True, tag=8):
+class HeartbeatReply(ConsensusMessage, frozen=True, tag=8):
     """The response to a heartbeat, or to any message from a stale leader, which the higher term makes step down."""
 
     round: Count = 0
@@ -132,14 +132,14 @@ class HeartbeatReply(Message, frozen=True, tag=8):
         return f"HeartbeatReply term={self.term}" + (f" round={self.round}" if self.round else "")
 
 
-class TimeoutNow(Message, frozen=True, tag=9):
+class TimeoutNow(ConsensusMessage, frozen=True, tag=9):
     """A leadership transfer: the receiver is up to date and must start an election immediately."""
 
     def __str__(self) -> str:
         return f"TimeoutNow term={self.term}"
 
 
-class SnapshotChunk(Message, frozen=True, tag=10):
+class SnapshotChunk(ConsensusMessage, frozen=True, tag=10):
     """A chunk of the leader's snapshot, for a follower whose next entry has been compacted."""
 
     index: Count
@@ -154,14 +154,14 @@ class SnapshotChunk(Message, frozen=True, tag=10):
         return f"SnapshotChunk term={self.term} {self.snapshot_term}/{self.index} {self.offset}-{end} of {self.size}"
 
 
-class Resignation(Message, frozen=True, tag=12):
+class Resignation(ConsensusMessage, frozen=True, tag=12):
     """An announcement that the leader of this term has stepped down, so an election may start immediately."""
 
     def __str__(self) -> str:
         return f"Resignation term={self.term}"
 
 
-class SnapshotReply(Message, frozen=True, tag=11):
+class SnapshotReply(ConsensusMessage, frozen=True, tag=11):
     """A request for the snapshot bytes from `offset` on. An AppendReply acknowledges the complete, durable snapshot."""
 
     index: Count
@@ -179,11 +179,11 @@ _encoder = msgspec.msgpack.Encoder()
 _configuration_decoder = msgspec.msgpack.Decoder(Configuration)
 
 
-def encode_message(message: Message) -> bytes:
+def encode_message(message: ConsensusMessage) -> bytes:
     return _encoder.encode(message)
 
 
-def decode_message(decoder: "msgspec.msgpack.Decoder[Message]", data: bytes) -> Message:
+def decode_message(decoder: "msgspec.msgpack.Decoder[ConsensusMessage]", data: bytes) -> ConsensusMessage:
     """Decode a message with a protocol's `decoder`. Raises Refused if it is malformed or violates the protocol."""
     try:
         message = decoder.decode(data)

@@ -2,8 +2,8 @@
 
 import msgspec
 
-from jobrunner.consensus.core.messages import Entry, Message
-from jobrunner.consensus.core.roles import ReadReady
+from jobrunner.consensus.core.messages import ConsensusMessage, Entry
+from jobrunner.consensus.core.roles import ReadState
 from jobrunner.consensus.core.snapshot import Snapshot
 from jobrunner.support.ids import MemberId
 
@@ -15,9 +15,9 @@ class ProposalId(msgspec.Struct, frozen=True):
     index: int
 
 
-class Send(msgspec.Struct, frozen=True):
+class OutgoingMessage(msgspec.Struct, frozen=True):
     to: MemberId
-    message: Message
+    message: ConsensusMessage
     bulk: bool = False
 
 
@@ -29,7 +29,7 @@ class HardState(msgspec.Struct, frozen=True):
     commit: int  # Not needed for safety, but speeds up restarts.
 
 
-class Save(msgspec.Struct, frozen=True):
+class SaveRequest(msgspec.Struct, frozen=True):
     """An atomically written record. `entries` replace all stored entries from their first index on."""
 
     state: HardState
@@ -38,7 +38,7 @@ class Save(msgspec.Struct, frozen=True):
 
 
 class Ready(msgspec.Struct, frozen=True):
-    send_now: tuple[Send, ...] = ()
-    save: Save | None = None
-    after_persist: tuple[Send, ...] = ()
-    reads: tuple[ReadReady, ...] = ()
+    send_now: tuple[OutgoingMessage, ...] = ()
+    save: SaveRequest | None = None
+    after_persist: tuple[OutgoingMessage, ...] = ()
+    reads: tuple[ReadState, ...] = ()

@@ -23,7 +23,7 @@ from jobrunner.support.ids import MemberId
 # Source: thesis, 6.4.
 
 
-class ReadReady(msgspec.Struct, frozen=True):
+class ReadState(msgspec.Struct, frozen=True):
     """A confirmed read. It may be served when everything up to `index` is applied."""
 
     number: int
@@ -50,12 +50,12 @@ class ReadIndexQueue(msgspec.Struct):
         self._waiting = []
         return True
 
-    def confirmed(self, round: int) -> list[ReadReady]:
+    def confirmed(self, round: int) -> list[ReadState]:
         """Return the reads confirmed now that a quorum has acknowledged heartbeat `round` or later."""
-        done: list[ReadReady] = []
+        done: list[ReadState] = []
         while self._in_flight and self._in_flight[0][0] <= round:
             _, index, numbers = self._in_flight.popleft()
-            done += [ReadReady(number, index) for number in numbers]
+            done += [ReadState(number, index) for number in numbers]
         return done
 
 
@@ -73,7 +73,7 @@ class Contender(msgspec.Struct):
     deadline_ms: int
 
 
-class Transfer(msgspec.Struct):
+class LeadershipTransfer(msgspec.Struct):
     """A leadership transfer. The leader rejects proposals until it completes or times out."""
 
     target: MemberId
@@ -81,7 +81,7 @@ class Transfer(msgspec.Struct):
     sent: bool = False
 
 
-class Leaving(msgspec.Struct):
+class LeavingMember(msgspec.Struct):
     """A member removed by the entry at `index`. The leader keeps replicating to it so that it learns of this."""
 
     member: Member
@@ -94,10 +94,10 @@ class Leader(msgspec.Struct):
     heartbeat_due_ms: int
     quorum_due_ms: int  # Quorum checks apply from this time on.
     progress: dict[MemberId, Progress]  # All peers, including those that are leaving.
-    leaving: dict[MemberId, Leaving] = msgspec.field(default_factory=dict)
+    leaving: dict[MemberId, LeavingMember] = msgspec.field(default_factory=dict)
     uncommitted: deque[tuple[int, int]] = msgspec.field(default_factory=deque)  # (index, size) of each proposal.
     uncommitted_bytes: int = 0
-    transfer: Transfer | None = None
+    transfer: LeadershipTransfer | None = None
     reads: ReadIndexQueue = msgspec.field(default_factory=ReadIndexQueue)
 
 

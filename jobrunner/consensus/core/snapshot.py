@@ -26,7 +26,7 @@ _CRC = struct.Struct("<I")
 _encoder = msgspec.msgpack.Encoder()
 
 
-class _Meta(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class _SnapshotMetadata(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     index: int
     term: int
     voters: tuple[Member, ...]
@@ -34,7 +34,7 @@ class _Meta(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
     config_index: int = 0
 
 
-_decoder = msgspec.msgpack.Decoder(_Meta)
+_decoder = msgspec.msgpack.Decoder(_SnapshotMetadata)
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +62,7 @@ def encode_head(snapshot: Snapshot) -> bytes:
     group = snapshot.membership
     configuration = group.configuration
     meta = _encoder.encode(
-        _Meta(
+        _SnapshotMetadata(
             index=snapshot.index,
             term=snapshot.term,
             voters=configuration.voters,

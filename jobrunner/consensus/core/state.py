@@ -9,10 +9,10 @@ from typing import Protocol
 from jobrunner.consensus.core.interfaces import ConsensusSettings
 from jobrunner.consensus.core.log import Log
 from jobrunner.consensus.core.membership import Membership
-from jobrunner.consensus.core.messages import Member, Message
+from jobrunner.consensus.core.messages import ConsensusMessage, Member
 from jobrunner.consensus.core.quorums import Quorums, quorums_during_change, quorums_of
-from jobrunner.consensus.core.ready import HardState, Save, Send
-from jobrunner.consensus.core.roles import Follower, Leader, ReadReady, Role
+from jobrunner.consensus.core.ready import HardState, OutgoingMessage, SaveRequest
+from jobrunner.consensus.core.roles import Follower, Leader, ReadState, Role
 from jobrunner.consensus.core.snapshot import IncomingSnapshot, Snapshot, SnapshotReader
 from jobrunner.support.errors import NotLeader
 from jobrunner.support.ids import MemberId
@@ -59,13 +59,13 @@ class MemberState:
         self.applied_index = snapshot.index if snapshot is not None else 0
         self.now_ms = 0  # Engine time, which excludes process pauses.
         self.durable = state
-        self.saving: Save | None = None
+        self.saving: SaveRequest | None = None
         self.saving_since_ms = 0
-        self.send_now: list[Send] = []
-        self.after_persist: list[Send] = []
+        self.send_now: list[OutgoingMessage] = []
+        self.after_persist: list[OutgoingMessage] = []
         self.incoming: IncomingSnapshot | None = None
         self.received_snapshot: Snapshot | None = None  # Complete, and waiting to be saved or being saved.
-        self.reads_ready: list[ReadReady] = []
+        self.reads_ready: list[ReadState] = []
         self.reads_requested = 0
         self.elections = 0  # Elections started by this process.
         self._acknowledged: dict[MemberId, tuple[int, int]] = {}  # From earlier terms as leader. See `acknowledged_by`.
@@ -150,13 +150,13 @@ class MemberState:
             return self.term, min(role.progress[member].match, self.commit_index)
         return self._acknowledged.get(member, (0, 0))
 
-    def send(self, to: MemberId, message: Message) -> None:
+    def send(self, to: MemberId, message: ConsensusMessage) -> None:
         """Queue a message to be sent immediately."""
-        self.send_now.append(Send(to, message))
+        self.send_now.append(OutgoingMessage(to, message))
 
-    def send_after_save(self, to: MemberId, message: Message) -> None:
+    def send_after_save(self, to: MemberId, message: ConsensusMessage) -> None:
         """Queue a message to be sent once the current state is durable."""
-        self.after_persist.append(Send(to, message))
+        self.after_persist.append(OutgoingMessage(to, message))
 
     @property
     def installing(self) -> bool:

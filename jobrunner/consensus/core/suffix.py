@@ -16,7 +16,7 @@ from jobrunner.consensus.core.snapshot import read_chunk
 from jobrunner.consensus.core.state import MemberState
 
 
-class Position(NamedTuple):
+class CopyPosition(NamedTuple):
     """Where a copy continues: after an entry, and after `offset` bytes of the snapshot at `snapshot_index`."""
 
     after_index: int
@@ -25,18 +25,18 @@ class Position(NamedTuple):
     offset: int = 0
 
 
-def end_position(me: MemberState) -> Position:
+def end_position(me: MemberState) -> CopyPosition:
     """Return the position at the end of the local log."""
     return _position_after(me, me.log.last_index, me.log.last_term)
 
 
-def _position_after(me: MemberState, index: int, term: int) -> Position:
+def _position_after(me: MemberState, index: int, term: int) -> CopyPosition:
     if me.incoming is None:
-        return Position(index, term)
-    return Position(index, term, me.incoming.index, len(me.incoming.data))
+        return CopyPosition(index, term)
+    return CopyPosition(index, term, me.incoming.index, len(me.incoming.data))
 
 
-def read_piece(me: MemberState, position: Position) -> Append | SnapshotChunk:
+def read_piece(me: MemberState, position: CopyPosition) -> Append | SnapshotChunk:
     """Return the next piece for a requester at `position`, which must be behind the local log."""
     log = me.log
     index, _ = log.conflict_hint(position.after_index, position.after_term)
@@ -67,7 +67,7 @@ def replaces_entries(me: MemberState, piece: Append | SnapshotChunk) -> bool:
     )
 
 
-def add_piece(me: MemberState, piece: Append | SnapshotChunk) -> Position | None:
+def add_piece(me: MemberState, piece: Append | SnapshotChunk) -> CopyPosition | None:
     """Add a piece from a donor whose log is ahead of the local one, and return the position to request next.
 
     Return None if the piece was stale, or if it completed a snapshot, which must be installed first.

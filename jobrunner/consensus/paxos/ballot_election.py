@@ -20,7 +20,7 @@ from jobrunner.consensus.core.messages import Member, TimeoutNow
 from jobrunner.consensus.core.roles import Follower, Leader
 from jobrunner.consensus.paxos import prepare
 from jobrunner.consensus.paxos.messages import BallotReply, BallotRequest
-from jobrunner.consensus.paxos.state import Electing, PaxosState, Preparing
+from jobrunner.consensus.paxos.state import Elector, PaxosState, Proposer
 from jobrunner.support.ids import MemberId
 
 BALLOTS_PER_ROUND = MEMBERS_MAX + 1  # One for each rank, so that simultaneous candidates do not split the promises.
@@ -35,11 +35,11 @@ def start(me: PaxosState) -> None:
         me.role = Follower(me.now_ms + me.settings.heartbeat_ms)
         return
     me.replies.clear()
-    me.role = Electing(me.now_ms, lost_leader=me.leader)
+    me.role = Elector(me.now_ms, lost_leader=me.leader)
     send_heartbeats(me, me.role)
 
 
-def send_heartbeats(me: PaxosState, role: Electing) -> None:
+def send_heartbeats(me: PaxosState, role: Elector) -> None:
     role.deadline_ms = me.now_ms + me.settings.heartbeat_ms
     since_ms = me.now_ms - min(EXPIRY_HEARTBEATS * me.settings.heartbeat_ms, me.settings.election_ms)
     me.replies = {member: heard for member, heard in me.replies.items() if heard[0] > since_ms}
@@ -59,8 +59,8 @@ def on_request(me: PaxosState, sender: MemberId) -> None:
     if not me.can_join_election:  # A reply would count toward the quorum of a handover.
         return
     role = me.role
-    available = isinstance(role, Follower | Electing) and not me.has_live_leader()
-    connected = isinstance(role, Preparing) or (isinstance(role, Electing) and role.connected_ms is not None)
+    available = isinstance(role, Follower | Elector) and not me.has_live_leader()
+    connected = isinstance(role, Proposer) or (isinstance(role, Elector) and role.connected_ms is not None)
     voters = tuple(me.voters.values())
     reply = BallotReply(
         term=me.term,
@@ -84,7 +84,7 @@ def on_request(me: PaxosState, sender: MemberId) -> None:
 
 
 def on_reply(me: PaxosState, sender: MemberId, reply: BallotReply) -> None:
-    if isinstance(me.role, Electing):
+    if isinstance(me.role, Elector):
         me.replies[sender] = (me.now_ms, reply)
         _check_leader(me, me.role)
     elif _is_taking_over(me):
@@ -92,7 +92,7 @@ def on_reply(me: PaxosState, sender: MemberId, reply: BallotReply) -> None:
         _check_handover(me)
 
 
-def _check_leader(me: PaxosState, role: Electing) -> None:
+def _check_leader(me: PaxosState, role: Elector) -> None:
     """Start a prepare phase if this member is quorum-connected and no better member is about to."""
     ranked, quorum = _latest_voters(me)
     available = [member for member, (_, reply) in me.replies.items() if reply.available]

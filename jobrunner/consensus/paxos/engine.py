@@ -3,19 +3,19 @@
 import msgspec
 
 from jobrunner.consensus.core.engine import Engine
-from jobrunner.consensus.core.messages import Message, ReplicationMessage
+from jobrunner.consensus.core.messages import ConsensusMessage, ReplicationMessage
 from jobrunner.consensus.core.roles import Follower, Leader
 from jobrunner.consensus.paxos import ballot_election, prepare
 from jobrunner.consensus.paxos.messages import (
     BallotReply,
     BallotRequest,
     ElectionMessage,
-    Fetch,
     Prepare,
     Promise,
     Suffix,
+    SuffixRequest,
 )
-from jobrunner.consensus.paxos.state import Electing, PaxosState, Preparing, Promised
+from jobrunner.consensus.paxos.state import Acceptor, Elector, PaxosState, Proposer
 from jobrunner.support.ids import MemberId
 
 
@@ -37,9 +37,9 @@ class PaxosEngine(PaxosState, Engine):
 
     def on_deadline(self) -> None:
         match self.role:
-            case Electing() as role:
+            case Elector() as role:
                 ballot_election.send_heartbeats(self, role)
-            case Preparing() as role:
+            case Proposer() as role:
                 prepare.retry(self, role)
             case _:
                 ballot_election.start(self)
@@ -47,30 +47,30 @@ class PaxosEngine(PaxosState, Engine):
     def on_peer_gone(self, member: MemberId) -> None:
         self.replies.pop(member, None)
         match self.role:
-            case Preparing() as role:
+            case Proposer() as role:
                 prepare.on_acceptor_gone(self, role, member)
             case Follower(leader=leader) if leader == member:
                 ballot_election.start(self)
-            case Promised() if self.vote == member:
+            case Acceptor() if self.vote == member:
                 ballot_election.start(self)
 
     def on_peer_connected(self, member: MemberId) -> None:
         match self.role:
-            case Electing():
+            case Elector():
                 ballot_election.request_ballot(self, member)
-            case Preparing() if member in self.voters:
+            case Proposer() if member in self.voters:
                 prepare.request_promise(self, member)
 
     def on_handover(self) -> None:
         ballot_election.start_handover(self)
 
     def on_saved(self, *, installed: bool) -> None:
-        if isinstance(self.role, Preparing):
+        if isinstance(self.role, Proposer):
             if installed:
                 self.role.donor = None  # Fetch the entries after the snapshot now.
             prepare.advance(self, self.role)
 
-    def on_election_message(self, sender: MemberId, message: Message) -> None:
+    def on_election_message(self, sender: MemberId, message: ConsensusMessage) -> None:
         role = self.role
         match message:
             case BallotRequest() | Prepare() if self._is_removed(sender) and message.end <= self.log_end:
@@ -81,11 +81,11 @@ class PaxosEngine(PaxosState, Engine):
                 ballot_election.on_reply(self, sender, message)
             case Prepare():
                 prepare.on_prepare(self, sender, message)
-            case Fetch():
+            case SuffixRequest():
                 prepare.on_fetch(self, sender, message)
-            case Promise() if isinstance(role, Preparing) and message.term == self.term:
+            case Promise() if isinstance(role, Proposer) and message.term == self.term:
                 prepare.on_promise(self, role, sender, message)
-            case Suffix() if isinstance(role, Preparing) and message.term == self.term:
+            case Suffix() if isinstance(role, Proposer) and message.term == self.term:
                 prepare.on_suffix(self, role, sender, message)
 
     def _is_removed(self, member: MemberId) -> bool:

@@ -1,9 +1,9 @@
 """The messages of ballot leader election and of the prepare phase. `term` is the sender's promised ballot."""
 
-from jobrunner.consensus.core.messages import Append, Count, Member, Message, SnapshotChunk
+from jobrunner.consensus.core.messages import Append, ConsensusMessage, Count, Member, SnapshotChunk
 
 
-class Report(Message, frozen=True):
+class LogReport(ConsensusMessage, frozen=True):
     """A message that states where the sender's log ends. `last_term` is its accepted round."""
 
     last_index: Count
@@ -18,11 +18,11 @@ class Report(Message, frozen=True):
         return f"{type(self).__name__} ballot={self.term} last={self.last_term}/{self.last_index}"
 
 
-class BallotRequest(Report, frozen=True, tag=21):
+class BallotRequest(LogReport, frozen=True, tag=21):
     """The heartbeat of a member that is looking for a leader. It does not change anyone's ballot."""
 
 
-class BallotReply(Report, frozen=True, tag=22):
+class BallotReply(LogReport, frozen=True, tag=22):
     """The response to a BallotRequest. It proves that the link works both ways, and that the sender can promise."""
 
     available: bool  # The sender neither has a leader nor expects one.
@@ -37,21 +37,21 @@ class BallotReply(Report, frozen=True, tag=22):
             state = "available"
         else:
             state = "busy"
-        return f"{Report.__str__(self)} {state}"
+        return f"{LogReport.__str__(self)} {state}"
 
 
-class Prepare(Report, frozen=True, tag=23):
+class Prepare(LogReport, frozen=True, tag=23):
     """A request to reject all ballots below `term`."""
 
 
-class Promise(Report, frozen=True, tag=24):
+class Promise(LogReport, frozen=True, tag=24):
     """A durable promise. The sender's log cannot change until it hears of a leader or a higher ballot."""
 
     decided: Count
 
 
-class Fetch(Message, frozen=True, tag=25):
-    """A request for the next piece of a promised log. The fields after `term` are a `suffix.Position`."""
+class SuffixRequest(ConsensusMessage, frozen=True, tag=25):
+    """A request for the next piece of a promised log. The fields after `term` are a `suffix.CopyPosition`."""
 
     after_index: Count
     after_term: Count
@@ -62,8 +62,8 @@ class Fetch(Message, frozen=True, tag=25):
         return f"Fetch ballot={self.term} after={self.after_term}/{self.after_index}"
 
 
-class Suffix(Message, frozen=True, tag=26):
-    """The response to Fetch."""
+class Suffix(ConsensusMessage, frozen=True, tag=26):
+    """The response to SuffixRequest."""
 
     piece: Append | SnapshotChunk
 
@@ -75,4 +75,4 @@ class Suffix(Message, frozen=True, tag=26):
         return f"Suffix {self.piece}"
 
 
-ElectionMessage = BallotRequest | BallotReply | Prepare | Promise | Fetch | Suffix
+ElectionMessage = BallotRequest | BallotReply | Prepare | Promise | SuffixRequest | Suffix

@@ -3,7 +3,7 @@
     candidate                             acceptor
     Prepare(ballot)          ──────────►  promises any higher ballot, whatever the candidate's log holds
                              ◄──────────  Promise(end of its log), once that is durable
-    Fetch(position)          ──────────►  only the acceptor with the most up-to-date log, if that is ahead
+    SuffixRequest(position)  ──────────►  only the acceptor with the most up-to-date log, if that is ahead
                              ◄──────────  Suffix(entries, or a snapshot chunk)
 
 The candidate leads once its log is at least as up to date as the promised logs of an election quorum.
@@ -24,10 +24,10 @@ Safety. Suppose that a commit quorum accepts entry e in ballot T, and that the l
 
 from jobrunner.consensus.core import leader, suffix
 from jobrunner.consensus.core.messages import HeartbeatReply, Resignation
-from jobrunner.consensus.core.ready import Send
+from jobrunner.consensus.core.ready import OutgoingMessage
 from jobrunner.consensus.core.roles import Follower
-from jobrunner.consensus.paxos.messages import Fetch, Prepare, Promise, Suffix
-from jobrunner.consensus.paxos.state import PaxosState, Preparing, Promised
+from jobrunner.consensus.paxos.messages import Prepare, Promise, Suffix, SuffixRequest
+from jobrunner.consensus.paxos.state import Acceptor, PaxosState, Proposer
 from jobrunner.support.ids import MemberId
 
 REFETCH_HEARTBEATS = 4  # A piece can be large, so its request is repeated less often than a Prepare.
@@ -48,7 +48,7 @@ def on_prepare(me: PaxosState, sender: MemberId, message: Prepare) -> None:
     if me.vote is None:  # A reply from another acceptor may have announced the ballot first.
         me.vote = sender
     if _has_promised(me, sender):
-        me.role = Promised(me.election_deadline())
+        me.role = Acceptor(me.election_deadline())
         me.send_after_save(sender, Promise(me.term, me.log.last_index, me.log.last_term, me.commit_index))
 
 
@@ -57,13 +57,13 @@ def _has_promised(me: PaxosState, candidate: MemberId) -> bool:
     return me.vote == candidate and me.leader is None and me.log.last_term < me.term
 
 
-def on_fetch(me: PaxosState, sender: MemberId, message: Fetch) -> None:
+def on_fetch(me: PaxosState, sender: MemberId, message: SuffixRequest) -> None:
     if message.term != me.term or not _has_promised(me, sender) or me.installing:
         return
-    me.role = Promised(me.election_deadline())
-    position = suffix.Position(message.after_index, message.after_term, message.snapshot_index, message.offset)
+    me.role = Acceptor(me.election_deadline())
+    position = suffix.CopyPosition(message.after_index, message.after_term, message.snapshot_index, message.offset)
     if (position.after_term, position.after_index) < me.log_end:
-        me.send_now.append(Send(sender, Suffix(me.term, suffix.read_piece(me, position)), bulk=True))
+        me.send_now.append(OutgoingMessage(sender, Suffix(me.term, suffix.read_piece(me, position)), bulk=True))
 
 
 # --- the candidate ---
@@ -74,11 +74,11 @@ def start(me: PaxosState, ballot: int, recipients: tuple[MemberId, ...]) -> None
     me.enter_term(ballot)
     me.vote = me.member
     me.elections += 1
-    me.role = Preparing(me.now_ms, recipients, progress_ms=me.now_ms)
+    me.role = Proposer(me.now_ms, recipients, progress_ms=me.now_ms)
     retry(me, me.role)
 
 
-def retry(me: PaxosState, role: Preparing) -> None:
+def retry(me: PaxosState, role: Proposer) -> None:
     """Repeat the requests, or give up after an election timeout without progress.
 
     Members that have promised are asked again, so that they do not elect someone else during a long adoption.
@@ -102,21 +102,21 @@ def request_promise(me: PaxosState, member: MemberId) -> None:
         me.send_after_save(member, Prepare(me.term, me.log.last_index, me.log.last_term))
 
 
-def give_up(me: PaxosState, role: Preparing) -> None:
+def give_up(me: PaxosState, role: Proposer) -> None:
     """Release the acceptors, so that the next election need not wait for their timeouts."""
     for member in role.promises:
         me.send(member, Resignation(me.term))
     me.role = Follower(me.now_ms + me.settings.heartbeat_ms)
 
 
-def on_promise(me: PaxosState, role: Preparing, sender: MemberId, promise: Promise) -> None:
+def on_promise(me: PaxosState, role: Proposer, sender: MemberId, promise: Promise) -> None:
     if sender not in role.promises:
         role.promises[sender] = promise
         role.progress_ms = me.now_ms
         advance(me, role)
 
 
-def on_suffix(me: PaxosState, role: Preparing, sender: MemberId, message: Suffix) -> None:
+def on_suffix(me: PaxosState, role: Proposer, sender: MemberId, message: Suffix) -> None:
     if sender != role.donor or me.installing or role.promises[sender].end <= me.log_end:
         return
     position = suffix.add_piece(me, message.piece)
@@ -127,7 +127,7 @@ def on_suffix(me: PaxosState, role: Preparing, sender: MemberId, message: Suffix
     advance(me, role)
 
 
-def on_acceptor_gone(me: PaxosState, role: Preparing, member: MemberId) -> None:
+def on_acceptor_gone(me: PaxosState, role: Proposer, member: MemberId) -> None:
     """Stop waiting for the log of a member that has disconnected. It can promise again if it returns."""
     if member in role.promises and role.promises[member].end > me.log_end:
         del role.promises[member]
@@ -135,7 +135,7 @@ def on_acceptor_gone(me: PaxosState, role: Preparing, member: MemberId) -> None:
         advance(me, role)
 
 
-def advance(me: PaxosState, role: Preparing) -> None:
+def advance(me: PaxosState, role: Proposer) -> None:
     """Lead if an election quorum allows it, or else fetch the most up-to-date promised log."""
     if me.installing:
         return
@@ -156,7 +156,7 @@ def advance(me: PaxosState, role: Preparing) -> None:
         give_up(me, role)
 
 
-def has_quorum(me: PaxosState, role: Preparing) -> bool:
+def has_quorum(me: PaxosState, role: Proposer) -> bool:
     """Return whether an election quorum has promised logs that the local log covers."""
     if me.member not in me.voters or not me.has_durable_own_vote:
         return False
@@ -164,7 +164,7 @@ def has_quorum(me: PaxosState, role: Preparing) -> bool:
     return 1 + covered >= me.quorums.election
 
 
-def _fetch(me: PaxosState, role: Preparing, donor: MemberId, position: suffix.Position) -> None:
+def _fetch(me: PaxosState, role: Proposer, donor: MemberId, position: suffix.CopyPosition) -> None:
     role.donor = donor
     role.fetched_ms = me.now_ms
-    me.send(donor, Fetch(me.term, *position))
+    me.send(donor, SuffixRequest(me.term, *position))

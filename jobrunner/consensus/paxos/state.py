@@ -10,14 +10,14 @@ from jobrunner.consensus.paxos.messages import BallotReply, Promise
 from jobrunner.support.ids import MemberId
 
 
-class Electing(Contender):
+class Elector(Contender):
     """A member without a leader. It sends a round of heartbeats at each deadline."""
 
     lost_leader: MemberId | None = None
     connected_ms: int | None = None  # Since when it has been quorum-connected.
 
 
-class Preparing(Contender):
+class Proposer(Contender):
     """A member that collects promises for its own ballot. It repeats its requests at each deadline."""
 
     recipients: tuple[MemberId, ...]  # Members to ask besides the voters of its log.
@@ -27,7 +27,7 @@ class Preparing(Contender):
     fetched_ms: int = 0  # Time of the last request to the donor.
 
 
-class Promised(Contender):
+class Acceptor(Contender):
     """A member that waits for the owner of its promised ballot to start leading."""
 
 

@@ -48,7 +48,7 @@ def next_request(me: RaftState) -> PreVoteRequest:
 
 def reject_with_missing_data(me: RaftState, request: PreVoteRequest) -> PreVoteReply:
     """Reject the pre-vote of a lagging member, attaching the data after the last entry that both logs may share."""
-    position = suffix.Position(request.last_index, request.last_term, request.snapshot_index, request.offset)
+    position = suffix.CopyPosition(request.last_index, request.last_term, request.snapshot_index, request.offset)
     return PreVoteReply(
         term=request.term,
         granted=False,

@@ -19,7 +19,7 @@ from enum import StrEnum
 from jobrunner.consensus.core import leader
 from jobrunner.consensus.core.messages import Append, SnapshotChunk
 from jobrunner.consensus.core.quorums import majority
-from jobrunner.consensus.core.ready import Send
+from jobrunner.consensus.core.ready import OutgoingMessage
 from jobrunner.consensus.core.roles import Follower, Leader
 from jobrunner.consensus.raft import catch_up
 from jobrunner.consensus.raft.messages import ElectionMessage, PreVoteReply, PreVoteRequest, VoteReply, VoteRequest
@@ -146,7 +146,7 @@ def on_pre_vote_request(me: RaftState, sender: MemberId, message: PreVoteRequest
     if granted:
         me.send(sender, PreVoteReply(message.term, True))
     else:
-        me.send_now.append(Send(sender, catch_up.reject_with_missing_data(me, message), bulk=True))
+        me.send_now.append(OutgoingMessage(sender, catch_up.reject_with_missing_data(me, message), bulk=True))
     if me.now_ms < me.quick_election_until_ms:
         if granted:  # Two simultaneous candidates would split the vote.
             role.deadline_ms = max(role.deadline_ms, me.election_deadline())

@@ -3,7 +3,7 @@
 import msgspec
 
 from jobrunner.consensus.core.engine import Engine
-from jobrunner.consensus.core.messages import Message, ReplicationMessage
+from jobrunner.consensus.core.messages import ConsensusMessage, ReplicationMessage
 from jobrunner.consensus.core.roles import Leader
 from jobrunner.consensus.raft import catch_up, elections
 from jobrunner.consensus.raft.messages import ElectionMessage, PreVoteReply, PreVoteRequest, VoteReply, VoteRequest
@@ -43,7 +43,7 @@ class RaftEngine(RaftState, Engine):
         elif not installed and isinstance(role, Candidate):
             elections.count_own_vote(self, role)
 
-    def on_election_message(self, sender: MemberId, message: Message) -> None:
+    def on_election_message(self, sender: MemberId, message: ConsensusMessage) -> None:
         assert isinstance(message, ElectionMessage), message
         if elections.is_outsider(self, sender, message):
             return

@@ -1,9 +1,9 @@
 """The messages of Raft's elections. In a pre-vote, `term` refers to the next term without starting it."""
 
-from jobrunner.consensus.core.messages import Append, Count, Message, SnapshotChunk
+from jobrunner.consensus.core.messages import Append, ConsensusMessage, Count, SnapshotChunk
 
 
-class PreVoteRequest(Message, frozen=True, tag=1):
+class PreVoteRequest(ConsensusMessage, frozen=True, tag=1):
     """A query whether the receiver would vote for the sender in `term`. It changes neither term nor vote.
 
     If the receiver's log is ahead, the reply carries the data after the sender's last entry. The sender already has
@@ -19,7 +19,7 @@ class PreVoteRequest(Message, frozen=True, tag=1):
         return f"PreVoteRequest term={self.term} last={self.last_term}/{self.last_index}"
 
 
-class PreVoteReply(Message, frozen=True, tag=2):
+class PreVoteReply(ConsensusMessage, frozen=True, tag=2):
     """The response to a pre-vote. `term` is the requested term if granted, and otherwise the voter's own term.
 
     If the requester's log is behind, `term` is also the requested term, `missing` carries the data that it lacks, and
@@ -44,7 +44,7 @@ class PreVoteReply(Message, frozen=True, tag=2):
         return f"PreVoteReply term={self.term} {'granted' if self.granted else 'refused'}{missing}"
 
 
-class VoteRequest(Message, frozen=True, tag=3):
+class VoteRequest(ConsensusMessage, frozen=True, tag=3):
     """A request for a vote. `transfer` marks an election requested by the leader, which bypasses leader stickiness."""
 
     last_index: Count
@@ -56,7 +56,7 @@ class VoteRequest(Message, frozen=True, tag=3):
         return f"VoteRequest term={self.term} last={self.last_term}/{self.last_index}{shown}"
 
 
-class VoteReply(Message, frozen=True, tag=4):
+class VoteReply(ConsensusMessage, frozen=True, tag=4):
     term: Count
     granted: bool
 

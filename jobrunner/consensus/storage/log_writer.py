@@ -19,9 +19,9 @@ from functools import partial
 
 import msgspec
 
-from jobrunner.consensus.core.ready import Save, Send
+from jobrunner.consensus.core.ready import OutgoingMessage, SaveRequest
 from jobrunner.consensus.storage.snapshot_store import StoredSnapshot
-from jobrunner.consensus.storage.store import Store
+from jobrunner.consensus.storage.store import LogStore
 from jobrunner.support.system.clock import Clock, DurationCounts
 
 SLOW_SECONDS = 0.004
@@ -32,8 +32,8 @@ LOOP_BYTES_MAX = 262_144
 class DurableSave(msgspec.Struct, frozen=True):
     """A durable save, the messages that were waiting for it, and the snapshot that it installed, if any."""
 
-    save: Save
-    after: tuple[Send, ...]
+    save: SaveRequest
+    after: tuple[OutgoingMessage, ...]
     stored: StoredSnapshot | None = None
 
 
@@ -46,7 +46,7 @@ class LogWriter:
 
     def __init__(
         self,
-        store: Store,
+        store: LogStore,
         clock: Clock,
         *,
         on_saved: Callable[[DurableSave], None],
@@ -62,11 +62,13 @@ class LogWriter:
         self._next_thread_saves = 1
         self._queued = 0  # Unfinished work in the thread. The loop must not write until it is 0.
         self._loop = asyncio.get_running_loop()
-        self._work: queue.SimpleQueue[tuple[Save, tuple[Send, ...]] | int | None] = queue.SimpleQueue()
+        self._work: queue.SimpleQueue[tuple[SaveRequest, tuple[OutgoingMessage, ...]] | int | None] = (
+            queue.SimpleQueue()
+        )
         self._thread = threading.Thread(target=self._write_and_sync, name="log-writer", daemon=True)
         self._thread.start()
 
-    def save(self, save: Save, after: tuple[Send, ...]) -> DurableSave | None:
+    def save(self, save: SaveRequest, after: tuple[OutgoingMessage, ...]) -> DurableSave | None:
         """Make `save` durable. Return None if it was queued, in which case `on_saved` follows. Raises StorageFailed."""
         if self._needs_thread(save):
             self._queued += 1
@@ -90,7 +92,7 @@ class LogWriter:
         await asyncio.to_thread(self._thread.join, timeout_s)
         return not self._thread.is_alive()
 
-    def _needs_thread(self, save: Save) -> bool:
+    def _needs_thread(self, save: SaveRequest) -> bool:
         if self._queued or self.writing_snapshot or save.snapshot is not None:
             return True
         if self._thread_saves_left:
@@ -108,7 +110,7 @@ class LogWriter:
                 return
             self._call(partial(self._finished, done))
 
-    def _do(self, item: tuple[Save, tuple[Send, ...]] | int) -> DurableSave | None:
+    def _do(self, item: tuple[SaveRequest, tuple[OutgoingMessage, ...]] | int) -> DurableSave | None:
         if isinstance(item, int):
             self._store.drop_prefix(item)
             return None
@@ -118,7 +120,7 @@ class LogWriter:
         self._write(save)
         return DurableSave(save, after)
 
-    def _write(self, save: Save) -> float:
+    def _write(self, save: SaveRequest) -> float:
         """Write and sync `save`, and return the duration in seconds. Never called concurrently."""
         begun = self._clock.now()
         self._store.write(save)

@@ -29,10 +29,10 @@ from contextlib import suppress
 import msgspec
 
 from jobrunner.consensus.core.messages import Entry
-from jobrunner.consensus.core.ready import HardState, Save
+from jobrunner.consensus.core.ready import HardState, SaveRequest
 from jobrunner.support.errors import CorruptData, LogTooNew
 from jobrunner.support.ids import MemberId
-from jobrunner.support.system.files import File
+from jobrunner.support.system.files import FileHandle
 
 VERSION = 1
 RECORD = 1  # The payload kind that this version writes.
@@ -46,7 +46,7 @@ HEADER_BYTES = _HEADER.size + _CRC.size
 FRAME_BYTES = _FRAME.size + _CRC.size
 
 
-class _Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class _LogRecord(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     term: int
     vote: MemberId | None
     commit: int
@@ -54,7 +54,7 @@ class _Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
 
 
 _encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(_Record)
+_decoder = msgspec.msgpack.Decoder(_LogRecord)
 
 
 class SegmentHeader(msgspec.Struct, frozen=True):
@@ -64,11 +64,11 @@ class SegmentHeader(msgspec.Struct, frozen=True):
     crc: int  # CRC of the header. It seeds every frame's `head`.
 
 
-class Frame(msgspec.Struct, frozen=True):
+class LogFrame(msgspec.Struct, frozen=True):
     offset: int
     length: int  # Length of the whole frame.
     check: int
-    save: Save
+    save: SaveRequest
 
 
 def encode_header(member: MemberId, *, first_index: int, seed: int) -> tuple[bytes, SegmentHeader]:
@@ -95,16 +95,16 @@ def decode_header(data: bytes, path: str) -> SegmentHeader:
     return SegmentHeader(MemberId(name.rstrip(b"\0").decode("ascii")), first_index, seed, crc)
 
 
-def encode_frame(save: Save, header: SegmentHeader, seed: int) -> tuple[bytes, int]:
+def encode_frame(save: SaveRequest, header: SegmentHeader, seed: int) -> tuple[bytes, int]:
     """Return the encoded frame and its `check`, which seeds the next frame."""
     state = save.state
-    payload = bytes((RECORD,)) + _encoder.encode(_Record(state.term, state.vote, state.commit, save.entries))
+    payload = bytes((RECORD,)) + _encoder.encode(_LogRecord(state.term, state.vote, state.commit, save.entries))
     check = zlib.crc32(payload, seed)
     head = _FRAME.pack(_FRAME_MAGIC, len(payload), seed, check)
     return b"".join((head, _CRC.pack(zlib.crc32(head, header.crc)), payload)), check
 
 
-def decode_payload(payload: bytes, path: str, offset: int) -> Save:
+def decode_payload(payload: bytes, path: str, offset: int) -> SaveRequest:
     """Decode the record of a valid frame. Raises LogTooNew if a newer release wrote it."""
     if payload[:1] != bytes((RECORD,)):
         raise LogTooNew(f"{path}: record of unknown kind {payload[:1].hex()} at offset {offset}", path=path)
@@ -112,10 +112,10 @@ def decode_payload(payload: bytes, path: str, offset: int) -> Save:
         record = _decoder.decode(payload[1:])
     except msgspec.MsgspecError as error:
         raise LogTooNew(f"{path}: record at offset {offset} has a newer format ({error})", path=path) from None
-    return Save(HardState(record.term, record.vote, record.commit), record.entries)
+    return SaveRequest(HardState(record.term, record.vote, record.commit), record.entries)
 
 
-def read_frames(data: bytes, header: SegmentHeader, *, path: str, is_last: bool) -> Iterator[Frame]:
+def read_frames(data: bytes, header: SegmentHeader, *, path: str, is_last: bool) -> Iterator[LogFrame]:
     """Yield the frames of a segment in order. In the last segment, stop at a torn frame.
 
     Raises CorruptData, with the file and offset, on any corruption.
@@ -134,7 +134,7 @@ def read_frames(data: bytes, header: SegmentHeader, *, path: str, is_last: bool)
         if its_seed != seed:
             raise CorruptData(f"{path}: records are missing before offset {offset}", path=path, offset=offset)
         payload = data[offset + FRAME_BYTES : offset + length]
-        yield Frame(offset, length, check, decode_payload(payload, path, offset))
+        yield LogFrame(offset, length, check, decode_payload(payload, path, offset))
         offset = offset + length
         seed = check
 
@@ -202,7 +202,7 @@ PREALLOCATED_BYTES = 65_536  # Zeros appended when a frame exceeds the prealloca
 class OpenSegment(msgspec.Struct):
     number: int
     path: str
-    file: File
+    file: FileHandle
     header: SegmentHeader
     size: int
     last_index: int = 0  # The highest entry in this segment that no later frame has replaced.

@@ -14,7 +14,7 @@ import os
 from jobrunner.consensus.core.membership import Membership
 from jobrunner.consensus.core.snapshot import Snapshot, decode_snapshot, encode_head
 from jobrunner.support.errors import CorruptData
-from jobrunner.support.system.files import File, Files, write_atomically
+from jobrunner.support.system.files import FileHandle, FileSystem, write_atomically
 
 logger = logging.getLogger(__name__)
 
@@ -27,7 +27,7 @@ class StoredSnapshot:
     """A durable snapshot. Its file stays open, so a transfer can finish even after a newer snapshot replaces it."""
 
     def __init__(
-        self, index: int, term: int, membership: Membership, file: File, data: bytes | bytearray | None = None
+        self, index: int, term: int, membership: Membership, file: FileHandle, data: bytes | bytearray | None = None
     ) -> None:
         """Wrap an open snapshot file. `data` caches the state machine's bytes until the first call to `data()`."""
         self.index = index
@@ -53,7 +53,7 @@ class StoredSnapshot:
             self._file.close()
 
 
-def write_snapshot(files: Files, directory: str, snapshot: Snapshot) -> StoredSnapshot:
+def write_snapshot(files: FileSystem, directory: str, snapshot: Snapshot) -> StoredSnapshot:
     """Make `snapshot` durable, then remove older ones."""
     path = _path(directory, snapshot.index)
     write_atomically(path, encode_head(snapshot), snapshot.data, files=files)
@@ -64,7 +64,7 @@ def write_snapshot(files: Files, directory: str, snapshot: Snapshot) -> StoredSn
     return StoredSnapshot(snapshot.index, snapshot.term, snapshot.membership, files.open(path))
 
 
-def newest_snapshot(files: Files, directory: str) -> StoredSnapshot | None:
+def newest_snapshot(files: FileSystem, directory: str) -> StoredSnapshot | None:
     """Sync and return the latest intact snapshot, or None if there are no snapshots.
 
     Raises LogTooNew, or CorruptData if all snapshots are corrupt.
@@ -92,7 +92,7 @@ def newest_snapshot(files: Files, directory: str) -> StoredSnapshot | None:
     return None
 
 
-def list_snapshots(files: Files, directory: str) -> list[int]:
+def list_snapshots(files: FileSystem, directory: str) -> list[int]:
     """Return the indexes of all snapshots in ascending order."""
     names = [name.removesuffix(SUFFIX) for name in files.list(directory) if name.endswith(SUFFIX)]
     return sorted(int(name) for name in names if name.isdigit())

@@ -38,17 +38,17 @@ from threading import Lock
 
 import msgspec
 
-from jobrunner.consensus.core.interfaces import DEFAULT_RULES, ConsensusSettings, Rules
+from jobrunner.consensus.core.interfaces import DEFAULT_RULES, ConsensusSettings, GroupRules
 from jobrunner.consensus.core.log import Log
 from jobrunner.consensus.core.messages import Configuration, Entry, EntryKind, Member, first_entry
-from jobrunner.consensus.core.ready import HardState, Save
+from jobrunner.consensus.core.ready import HardState, SaveRequest
 from jobrunner.consensus.core.snapshot import Snapshot
 from jobrunner.consensus.core.state import quorums_in
 from jobrunner.consensus.storage.segment import (
     FRAME_BYTES,
     HEADER_BYTES,
-    Frame,
     FrameIndex,
+    LogFrame,
     OpenSegment,
     SegmentHeader,
     check_frame,
@@ -62,7 +62,7 @@ from jobrunner.consensus.storage.segment import (
 from jobrunner.consensus.storage.snapshot_store import StoredSnapshot, newest_snapshot, write_snapshot
 from jobrunner.support.errors import CorruptData, SpecError, StorageFailed
 from jobrunner.support.ids import MemberId
-from jobrunner.support.system.files import TEMPORARY, File, Files, RealFiles, write_atomically
+from jobrunner.support.system.files import TEMPORARY, FileHandle, FileSystem, RealFileSystem, write_atomically
 
 logger = logging.getLogger(__name__)
 
@@ -78,7 +78,7 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     cluster_id: str
     member: MemberId
     master_id: int
-    rules: Rules = DEFAULT_RULES
+    rules: GroupRules = DEFAULT_RULES
 
 
 def init_store(
@@ -89,8 +89,8 @@ def init_store(
     master_id: int,
     members: tuple[Member, ...],
     snapshot: Snapshot | None = None,
-    rules: Rules = DEFAULT_RULES,
-    files: Files | None = None,
+    rules: GroupRules = DEFAULT_RULES,
+    files: FileSystem | None = None,
 ) -> None:
     """Durably initialize `directory` for a new member.
 
@@ -100,7 +100,7 @@ def init_store(
 
     Raises SpecError if the directory is already initialized. Safe to retry after a crash.
     """
-    files = files or RealFiles()
+    files = files or RealFileSystem()
     assert not members or any(one.id == member and one.master_id == master_id for one in members), (
         member,
         master_id,
@@ -123,19 +123,19 @@ def init_store(
             files.sync_dir(os.path.dirname(os.path.abspath(directory)))
 
 
-def _first_save(members: tuple[Member, ...], snapshot: Snapshot | None) -> tuple[Save, int]:
+def _first_save(members: tuple[Member, ...], snapshot: Snapshot | None) -> tuple[SaveRequest, int]:
     """Return the initial record of a directory, and the `first_index` of its first segment."""
     if snapshot is not None:
         assert snapshot.membership.configuration == Configuration(members), (snapshot, members)
-        return Save(HardState(snapshot.term, None, snapshot.index), ()), snapshot.index + 1
+        return SaveRequest(HardState(snapshot.term, None, snapshot.index), ()), snapshot.index + 1
     if members:
-        return Save(HardState(1, None, 1), (first_entry(members),)), 1
-    return Save(HardState(0, None, 0), ()), 1
+        return SaveRequest(HardState(1, None, 1), (first_entry(members),)), 1
+    return SaveRequest(HardState(0, None, 0), ()), 1
 
 
-def read_identity(directory: str, files: Files | None = None) -> Identity:
+def read_identity(directory: str, files: FileSystem | None = None) -> Identity:
     """Return the identity of the member in `directory`. Raises CorruptData if there is none."""
-    files = files or RealFiles()
+    files = files or RealFileSystem()
     path = os.path.join(directory, MEMBER_FILE)
     try:
         with closing(files.open(path)) as file:
@@ -151,11 +151,11 @@ def read_identity(directory: str, files: Files | None = None) -> Identity:
         raise StorageFailed(f"{path}: {error}", path=path) from error
 
 
-class Store:
+class LogStore:
     """An open data directory. `write` and `sync` must not run concurrently. `read` is thread-safe."""
 
     def __init__(
-        self, directory: str, identity: Identity, settings: ConsensusSettings, files: Files, lock: File
+        self, directory: str, identity: Identity, settings: ConsensusSettings, files: FileSystem, lock: FileHandle
     ) -> None:
         self.directory = directory
         self.identity = identity
@@ -175,13 +175,13 @@ class Store:
         self._guard = WriteGuard(directory)
 
     @classmethod
-    def open(cls, directory: str, settings: ConsensusSettings, files: Files | None = None) -> "Store":
+    def open(cls, directory: str, settings: ConsensusSettings, files: FileSystem | None = None) -> "LogStore":
         """Read and verify the whole log, truncate a torn frame, and sync everything.
 
         Raises SpecError if another process uses the directory, CorruptData if anything is missing or corrupt,
         LogTooNew, or StorageFailed.
         """
-        files = files or RealFiles()
+        files = files or RealFileSystem()
         identity = read_identity(directory, files)
         with storage_errors(directory):
             lock = _lock(files, directory)
@@ -193,7 +193,7 @@ class Store:
                 raise
             return store
 
-    def write(self, save: Save) -> None:
+    def write(self, save: SaveRequest) -> None:
         """Append `save` as one frame, durable after `sync`. Once this raises StorageFailed, so do all later calls."""
         with self._guard:
             if self._segments[-1].size >= self._settings.segment_bytes_max:
@@ -252,7 +252,7 @@ class Store:
         with storage_errors(self.directory), self._snapshots_lock:
             return write_snapshot(self._files, self.directory, snapshot)
 
-    def install(self, save: Save) -> StoredSnapshot:
+    def install(self, save: SaveRequest) -> StoredSnapshot:
         """Durably install a received snapshot and start a new log after it."""
         snapshot = save.snapshot
         assert snapshot is not None
@@ -407,7 +407,7 @@ class Store:
         self._seed = header.seed
         self._next_index = header.first_index
 
-    def _check_record(self, frame: Frame, log: Log, path: str) -> None:
+    def _check_record(self, frame: LogFrame, log: Log, path: str) -> None:
         """Raise CorruptData if a record is inconsistent with the preceding ones."""
         state = frame.save.state
         before = self.state
@@ -436,7 +436,7 @@ class Store:
         number = self._segments[-1].number + 1
         path = _segment_path(self.directory, number)
         head, header = encode_header(self.identity.member, first_index=self._next_index, seed=self._seed)
-        state = Save(self.state, ())
+        state = SaveRequest(self.state, ())
         frame, check = encode_frame(state, header, self._seed)
         write_atomically(path, head + frame, files=self._files)
         segment = OpenSegment(number=number, path=path, file=self._files.open(path), header=header, size=HEADER_BYTES)
@@ -444,7 +444,7 @@ class Store:
             self._segments.append(segment)
         self._record_frame(segment, state, offset=HEADER_BYTES, length=len(frame), check=check)
 
-    def _record_frame(self, segment: OpenSegment, save: Save, *, offset: int, length: int, check: int) -> None:
+    def _record_frame(self, segment: OpenSegment, save: SaveRequest, *, offset: int, length: int, check: int) -> None:
         """Index a frame's entries, superseding any that they replace."""
         self.state = save.state
         self._seed = check
@@ -461,7 +461,7 @@ class Store:
             self._next_index = save.entries[-1].index + 1
             segment.last_index = self._next_index - 1
 
-    def _read_frame(self, segment: OpenSegment, offset: int, length: int) -> Save:
+    def _read_frame(self, segment: OpenSegment, offset: int, length: int) -> SaveRequest:
         with storage_errors(segment.path):
             data = segment.file.read(offset, length)
         if check_frame(data, 0, segment.header) != length:
@@ -473,7 +473,7 @@ def _segment_path(directory: str, number: int) -> str:
     return os.path.join(directory, f"{number:08d}{SUFFIX}")
 
 
-def _lock(files: Files, directory: str) -> File:
+def _lock(files: FileSystem, directory: str) -> FileHandle:
     try:
         return files.lock(os.path.join(directory, LOCK_FILE))
     except BlockingIOError:
@@ -547,18 +547,18 @@ class LogSummary(msgspec.Struct, frozen=True):
 
 
 def inspect_log(directory: str, settings: ConsensusSettings, on_proposal: Callable[[bytes], object]) -> LogSummary:
-    """Verify the log and pass each proposal after the snapshot to `on_proposal`. Raises like `Store.open`."""
-    with closing(Store.open(directory, settings)) as store:
+    """Verify the log and pass each proposal after the snapshot to `on_proposal`. Raises like `LogStore.open`."""
+    with closing(LogStore.open(directory, settings)) as store:
         _each_proposal(store, on_proposal)
         return _summarize(store)
 
 
 def is_unused(directory: str, settings: ConsensusSettings) -> bool:
-    """Return whether a founding member's directory has never voted or accepted an entry. Raises like `Store.open`."""
+    """Return whether a founding member's directory has never voted or stored an entry. Raises like `LogStore.open`."""
     logs = list(Path(directory).glob("*.log"))
     if len(logs) != 1 or logs[0].stat().st_size > _NEW_LOG_BYTES_MAX:
         return False  # No need to read a large log.
-    with closing(Store.open(directory, settings)) as store:
+    with closing(LogStore.open(directory, settings)) as store:
         summary = _summarize(store)
         return bool(summary.voters) and not summary.took_part
 
@@ -566,15 +566,15 @@ def is_unused(directory: str, settings: ConsensusSettings) -> bool:
 def replay(
     directory: str, settings: ConsensusSettings, *, restore: Callable[[bytes], None], apply: Callable[[bytes], object]
 ) -> LogSummary:
-    """Pass the latest snapshot to `restore`, then each later proposal to `apply`. Raises like `Store.open`."""
-    with closing(Store.open(directory, settings)) as store:
+    """Pass the latest snapshot to `restore`, then each later proposal to `apply`. Raises like `LogStore.open`."""
+    with closing(LogStore.open(directory, settings)) as store:
         if store.snapshot is not None:
             restore(store.snapshot.data())
         _each_proposal(store, apply)
         return _summarize(store)
 
 
-def _each_proposal(store: Store, take: Callable[[bytes], object]) -> None:
+def _each_proposal(store: LogStore, take: Callable[[bytes], object]) -> None:
     index = 0
     if store.snapshot is not None:
         index = store.snapshot.index
@@ -585,7 +585,7 @@ def _each_proposal(store: Store, take: Callable[[bytes], object]) -> None:
             index = entry.index
 
 
-def _summarize(store: Store) -> LogSummary:
+def _summarize(store: LogStore) -> LogSummary:
     log = store.log
     state = store.state
     voters = frozenset(log.memberships.current.voters)

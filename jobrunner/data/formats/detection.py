@@ -65,7 +65,7 @@ _WARC = re.compile(rb"WARC/[01]\.[0-9]+\r?\n")
 _NUL_HEADED = ((b"ORC", "an ORC file", 'input_format = "orc" reads it'), (b"%PDF-", "a PDF", _WHOLE))
 
 
-class Content(msgspec.Struct, frozen=True):
+class DetectedContent(msgspec.Struct, frozen=True):
     compression: str = ""  # "" if the file is not compressed.
     mark: int = 0  # Length of the byte order mark in bytes.
     encoding: str = ""  # From the byte order mark or the user's setting; "" means UTF-8.
@@ -77,19 +77,19 @@ class Content(msgspec.Struct, frozen=True):
         return bool(self.compression) or not is_splittable(self.encoding or "utf-8")
 
 
-_PLAIN = Content()
+_PLAIN = DetectedContent()
 
 
-def recognise(head: bytes, url: str, *, encoding: str = "") -> Content:
+def recognise(head: bytes, url: str, *, encoding: str = "") -> DetectedContent:
     """Detect a file's format from its first HEAD_BYTES. `encoding` is the user's setting, or ""."""
     if is_zip(url):
-        return Content("zip")
+        return DetectedContent("zip")
     is_plain_text = _TEXT.fullmatch(head) and not head.startswith((b"BZh", b"WARC"))
     if is_plain_text and not encoding and not compression_of(url):
         return _PLAIN
     codec = detect_compression(head, url)
     if codec:
-        return Content(codec)
+        return DetectedContent(codec)
     return recognise_text(head, encoding=encoding)
 
 
@@ -98,25 +98,29 @@ def is_zip(url: str) -> bool:
     return url.lower().endswith(".zip")
 
 
-def recognise_text(head: bytes, *, encoding: str = "") -> Content:
+def recognise_text(head: bytes, *, encoding: str = "") -> DetectedContent:
     """Detect the format of uncompressed data. A byte order mark overrides `encoding`."""
     for magic, what, help in _FOREIGN:
         if head.startswith(magic):
-            return Content(foreign=f"{what}: {help}")
+            return DetectedContent(foreign=f"{what}: {help}")
     if head[257:262] == b"ustar":
-        return Content(foreign=f"a tar archive: {UNPACK}")
+        return DetectedContent(foreign=f"a tar archive: {UNPACK}")
     for mark, name in _MARKS:
         if head.startswith(mark):
-            return Content(mark=len(mark), encoding=name)
+            return DetectedContent(mark=len(mark), encoding=name)
     if not encoding and _WARC.match(head):
-        return Content(foreign='a WARC file: input_format = "warc" reads it, or input.encoding = utf-8 its lines')
+        return DetectedContent(
+            foreign='a WARC file: input_format = "warc" reads it, or input.encoding = utf-8 its lines'
+        )
     if not encoding and b"\x00" in head:
         for magic, what, help in _NUL_HEADED:
             if head.startswith(magic):
-                return Content(foreign=f"{what}: {help}")
+                return DetectedContent(foreign=f"{what}: {help}")
         if name := _guess_utf16(head):
-            return Content(foreign=f"{name.upper()} without a byte order mark: input.encoding = {name} reads it")
-    return Content(encoding=encoding)
+            return DetectedContent(
+                foreign=f"{name.upper()} without a byte order mark: input.encoding = {name} reads it"
+            )
+    return DetectedContent(encoding=encoding)
 
 
 def detect_compression(head: bytes, url: str) -> str:
@@ -290,18 +294,18 @@ def open_text(file: BinaryIO, url: str, *, encoding: str = "", ahead_bytes: int 
     return _text_file(file, head, content, whole=False)
 
 
-def _text_file(file: BinaryIO, head: bytes, content: Content, *, whole: bool) -> TextFile:
+def _text_file(file: BinaryIO, head: bytes, content: DetectedContent, *, whole: bool) -> TextFile:
     ahead = head[content.mark :]
     encoding = "utf-8"
     if content.encoding:
         encoding = codecs.lookup(content.encoding).name.replace("utf-8-sig", "utf-8")
     if encoding == "utf-8" or is_splittable(encoding):
         return TextFile(file=file, ahead=ahead, encoding=encoding, first=content.mark, whole=whole)
-    recoded = cast(BinaryIO, _Recoded(ahead, file, encoding))
+    recoded = cast(BinaryIO, _TranscodingStream(ahead, file, encoding))
     return TextFile(recoded, first=content.mark, whole=True, recoded=True)
 
 
-class _Recoded:
+class _TranscodingStream:
     """A stream that transcodes `ahead`, then `file`, to UTF-8. Undecodable bytes become lone surrogates."""
 
     def __init__(self, ahead: bytes, file: BinaryIO, encoding: str) -> None:

@@ -606,7 +606,7 @@ def path_value(file: InputFile, name: str, kind: pa.DataType) -> pa.Array:
     text = file_columns(file)[name]
     try:
         return value_texts.parse_texts(arrow.text_column([text]), kind)
-    except value_texts.Misfit as error:
+    except value_texts.TextParseError as error:
         why = f"column {name} in its path: {text!r} is not a valid {kind}"
         raise BadInput(f"{file.url}: {why}", url=file.url, offset=0) from error
 
@@ -803,23 +803,23 @@ def _field_size(field: object) -> int:
     return getattr(field, "nbytes", 16)
 
 
-class NoRows(TaskError):
+class RowConversionError(TaskError):
     """A record batch that cannot be converted to dicts. The field `is_duplicate` is true if column names repeat."""
 
 
 def rows_of(batch: pa.RecordBatch) -> list[dict[str, Any]]:
-    """Convert a record batch to dicts without loss. Raises NoRows."""
+    """Convert a record batch to dicts without loss. Raises RowConversionError."""
     if not batch.num_columns:
         return [{} for _ in range(len(batch))]
     if repeated := repeated_name(list(batch.schema)):
-        raise NoRows(f"has two columns named {repeated}, and a row can hold only one", is_duplicate=True)
+        raise RowConversionError(f"has two columns named {repeated}, and a row can hold only one", is_duplicate=True)
     names = batch.schema.names
     columns = []
     for name, column in zip(names, batch.columns, strict=True):
         try:
             columns.append(arrow.python_values(column))
         except arrow.NoPythonValue as error:
-            raise NoRows(f"column {name}: {error}", is_duplicate=False) from error
+            raise RowConversionError(f"column {name}: {error}", is_duplicate=False) from error
     return dicts_of(names, columns)
 
 

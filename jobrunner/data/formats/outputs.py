@@ -20,7 +20,7 @@ import msgspec
 
 from jobrunner.data.formats.inputs import FileInputFormat, read_whole, rows_of
 from jobrunner.data.formats.lazy_imports import compression, object_reuse, pa
-from jobrunner.data.formats.values.spool import Workspace
+from jobrunner.data.formats.values.spool import WriterContext
 from jobrunner.data.storage.partition_columns import check_partition_names
 from jobrunner.data.storage.urls import compression_of, shown_url
 from jobrunner.support.error_text import DURATION_FIX
@@ -117,7 +117,7 @@ class RowTexts(Protocol):
         ...
 
     def encode_batch(self, batch: pa.RecordBatch, omitted: Sequence[str]) -> dict[str, pa.Array]:
-        """Like `encode`, for the rows of a non-empty record batch. Raises NoRows."""
+        """Like `encode`, for the rows of a non-empty record batch. Raises RowConversionError."""
         ...
 
     def declare(self, schema: pa.Schema) -> None:
@@ -397,7 +397,7 @@ class PartWriter:
 
 
 def writing(
-    plan: OutputPlan, file: BinaryIO, schema: str = "", workspace: Workspace | None = None
+    plan: OutputPlan, file: BinaryIO, schema: str = "", workspace: WriterContext | None = None
 ) -> AbstractContextManager[PartWriter]:
     """Open a writer of pairs on `file`, compressing if the plan calls for it. The caller closes `file` afterwards.
 
@@ -413,16 +413,16 @@ def writing_rows(plan: OutputPlan, file: BinaryIO, schema: pa.Schema) -> Abstrac
 
 @contextmanager
 def _writing(
-    plan: OutputPlan, file: BinaryIO, method: str, kind: type, schema: str | pa.Schema, workspace: Workspace | None
+    plan: OutputPlan, file: BinaryIO, method: str, kind: type, schema: str | pa.Schema, workspace: WriterContext | None
 ) -> Iterator[PartWriter]:
     name = type(plan.format).__name__
     codec = compression_of(plan.extension.removeprefix(plan.format.extension))
     compressor = None
     if codec:
         compressor = compression.CompressingWriter(file, codec)
-    sink = _Sink(cast(BinaryIO, compressor or file))
+    sink = _GuardedSink(cast(BinaryIO, compressor or file))
     try:
-        writer, stream = _open_writer(plan.format, method, kind, _Stream(sink, workspace), schema)
+        writer, stream = _open_writer(plan.format, method, kind, _WriterStream(sink, workspace), schema)
         yield writer
         writer.close()
     except Exception:
@@ -444,8 +444,8 @@ def _writing(
 
 
 def _open_writer(
-    format: OutputFormat, opener: str, kind: type, stream: _Stream, schema: str | pa.Schema
-) -> tuple[PartWriter, weakref.ref[_Stream]]:
+    format: OutputFormat, opener: str, kind: type, stream: _WriterStream, schema: str | pa.Schema
+) -> tuple[PartWriter, weakref.ref[_WriterStream]]:
     writer = getattr(format, opener)(stream, schema)
     if not isinstance(writer, kind):
         found = f"{type(format).__name__}.{opener}() returned {writer!r:.100}"
@@ -460,7 +460,7 @@ def _open_writer(
     return PartWriter(writer), weakref.ref(stream)
 
 
-def _flush_wrappers(stream: weakref.ref[_Stream]) -> None:
+def _flush_wrappers(stream: weakref.ref[_WriterStream]) -> None:
     """Flush any wrapper that a released writer left open. Most have done so in their finalizers."""
     if stream() is not None:
         gc.collect()
@@ -472,7 +472,7 @@ def _flush_wrappers(stream: weakref.ref[_Stream]) -> None:
                     wrapper.flush()
 
 
-class _Sink:
+class _GuardedSink:
     """The destination of a stream. It records the first error, in case the writer ignores it."""
 
     def __init__(self, file: BinaryIO) -> None:
@@ -497,10 +497,10 @@ class _Sink:
         return view.nbytes
 
 
-class _Stream(io.BufferedIOBase):
+class _WriterStream(io.BufferedIOBase):
     """The stream that a writer receives. Closing it has no effect, because the committer closes the file."""
 
-    def __init__(self, sink: _Sink, workspace: Workspace | None) -> None:
+    def __init__(self, sink: _GuardedSink, workspace: WriterContext | None) -> None:
         self._sink = sink
         self.workspace = workspace  # For built-in writers.
 
@@ -517,7 +517,7 @@ class _Stream(io.BufferedIOBase):
         pass
 
 
-class Described(Protocol):
+class DescribedFile(Protocol):
     """A file that carries metadata about its content, such as `commit.directory.attempt.OutputWriter`."""
 
     records: int
@@ -525,7 +525,7 @@ class Described(Protocol):
     schema: str
 
 
-def describe(file: Described, writer: PartWriter) -> None:
+def describe(file: DescribedFile, writer: PartWriter) -> None:
     """Copy the record count, types and schema from a closed writer to its file."""
     file.records = writer.records
     file.types = writer.stats.types

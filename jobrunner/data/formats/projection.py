@@ -18,16 +18,16 @@ from jobrunner.data.formats.inputs import (
     FileInputFormat,
     InputFormat,
     InputSplit,
-    NoRows,
     ReadContext,
     RecordReader,
+    RowConversionError,
     ScanWork,
     open_range,
     open_split,
     path_value,
     rows_of,
 )
-from jobrunner.data.formats.tabular.widening import Misfit, conform_batch
+from jobrunner.data.formats.tabular.widening import ConversionError, conform_batch
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import BadInput
@@ -118,7 +118,7 @@ class _ConformingReader(RecordReader):
             for self._first in range(0, len(batch), _LIST_ROWS):
                 try:
                     yield rows_of(batch.slice(self._first, _LIST_ROWS))
-                except NoRows as error:
+                except RowConversionError as error:
                     raise self._bad(f"{error}; leave it out with drop(), or cast it") from error
 
     def batches(self) -> Iterator[pa.RecordBatch]:
@@ -127,7 +127,7 @@ class _ConformingReader(RecordReader):
                 self._constants[name] = path_value(self._file, name, self._schema.field(name).type)[0]
             try:
                 conformed = conform_batch(batch, self._schema, self._constants)
-            except Misfit as error:
+            except ConversionError as error:
                 raise self._bad(str(error)) from error
             yield conformed
 

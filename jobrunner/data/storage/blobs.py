@@ -23,7 +23,7 @@ CHUNK_BYTES = 1 << 20
 
 _hashes: dict[str, Hash] = {}  # By name.
 _paths: dict[Hash, str] = {}  # In a task.
-_spools: "weakref.WeakSet[Spool]" = weakref.WeakSet()  # In the submitter.
+_spools: "weakref.WeakSet[BlobSpool]" = weakref.WeakSet()  # In the submitter.
 
 
 def is_blob_name(url: str) -> bool:
@@ -73,16 +73,16 @@ def read_stored(reference: bytes) -> Iterator[bytes]:
             yield chunk
 
 
-class Spools:
+class BlobSpools:
     """The large blobs of one submission, which exist as long as this object. `bytes_max` limits their total size."""
 
     def __init__(self, bytes_max: int) -> None:
-        self.by_name: dict[str, Spool] = {}
+        self.by_name: dict[str, BlobSpool] = {}
         self._bytes_max = bytes_max
 
-    def create(self, name: str) -> "Spool":
+    def create(self, name: str) -> "BlobSpool":
         """Return an empty blob. Its `name` is in angle brackets, and appears in messages."""
-        self.by_name[name] = Spool(name, self)
+        self.by_name[name] = BlobSpool(name, self)
         return self.by_name[name]
 
     def check_room(self, what: str, more_bytes: int) -> None:
@@ -95,10 +95,10 @@ class Spools:
             )
 
 
-class Spool:
+class BlobSpool:
     """A blob in a temporary file without a name, which even a killed submitter does not leave behind."""
 
-    def __init__(self, name: str, spools: Spools) -> None:
+    def __init__(self, name: str, spools: BlobSpools) -> None:
         self.name = name
         self.size = 0
         self.hash = Hash("")
@@ -149,7 +149,7 @@ class Spool:
 class _SpoolReader(io.RawIOBase):
     """A reader with its own position in a spool."""
 
-    def __init__(self, spool: Spool) -> None:
+    def __init__(self, spool: BlobSpool) -> None:
         self._spool = spool
         self._position = 0
 

@@ -10,7 +10,14 @@ from concurrent.futures import ThreadPoolExecutor
 import msgspec
 
 from jobrunner.data.storage.filesystem import open_filesystem
-from jobrunner.data.storage.object_store import UNKNOWN_REQUEST, GenericStore, Kind, ObjectStore, Staged, create_or_read
+from jobrunner.data.storage.object_store import (
+    UNKNOWN_REQUEST,
+    GenericStore,
+    Kind,
+    ObjectStore,
+    StagedObject,
+    create_or_read,
+)
 from jobrunner.data.storage.urls import scheme_of
 from jobrunner.support.errors import CommitRefused
 
@@ -140,7 +147,7 @@ def _race_publishers(store: ObjectStore, path: str, *, can_withdraw: bool) -> bo
     lock = f"{path}.lock" if can_withdraw else path
     contents = (b"first", b"second")
 
-    def stage(content: bytes) -> Staged:
+    def stage(content: bytes) -> StagedObject:
         reserved = store.reserve(path, f"{path}.{content.decode()}", {})
         return store.fill(path, reserved, content)
 
@@ -153,7 +160,7 @@ def _race_publishers(store: ObjectStore, path: str, *, can_withdraw: bool) -> bo
                 store.release(staged[content], if_absent=True)
         return True
 
-    staged: dict[bytes, Staged] = {}
+    staged: dict[bytes, StagedObject] = {}
     with ThreadPoolExecutor(len(contents)) as pool:
         try:
             if can_withdraw:

@@ -88,9 +88,9 @@ class DecompressedFile:
 
 
 def _open_zip(file: BinaryIO) -> object:
-    from jobrunner.data.storage.zip_files import OnlyMember  # Few jobs need zipfile.
+    from jobrunner.data.storage.zip_files import ZipMemberReader  # Few jobs need zipfile.
 
-    return OnlyMember(file)
+    return ZipMemberReader(file)
 
 
 def gzip_decompressor() -> Any:

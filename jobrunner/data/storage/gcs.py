@@ -14,7 +14,15 @@ import uuid
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
-from jobrunner.data.storage.object_store import FsspecSink, GenericStore, Head, Kind, Sink, Staged, to_os_error
+from jobrunner.data.storage.object_store import (
+    FsspecSink,
+    GenericStore,
+    Kind,
+    ObjectSink,
+    ObjectStatus,
+    StagedObject,
+    to_os_error,
+)
 
 if TYPE_CHECKING:
     from gcsfs import GCSFileSystem
@@ -47,13 +55,13 @@ class GcsStore(GenericStore):
                 raise OSError(errno.EINVAL, str(error), path) from error
             raise to_os_error(error, path) from error
 
-    def head(self, path: str) -> Head | None:
+    def head(self, path: str) -> ObjectStatus | None:
         bucket, key, _ = self.filesystem.split_path(path)
         try:
             info = self.call("GET", "b/{}/o/{}", bucket, key, path=path, json_out=True)
         except FileNotFoundError:
             return None
-        return Head(int(info["size"]), str(info["generation"]), info.get("metadata") or {})
+        return ObjectStatus(int(info["size"]), str(info["generation"]), info.get("metadata") or {})
 
     def put(self, path: str, data: bytes) -> None:
         self._upload(path, data)
@@ -88,19 +96,19 @@ class GcsStore(GenericStore):
         self.create(source, b"")
         return source
 
-    def fill(self, target: str, reserved: str, data: bytes) -> Staged:
+    def fill(self, target: str, reserved: str, data: bytes) -> StagedObject:
         content, version = self.read(reserved)
         if content == data or self.replace(reserved, data, version):
-            return Staged(target, reserved)
+            return StagedObject(target, reserved)
         content, _ = self.read(reserved)  # A concurrent or repeated request may have written the same data.
         if content != data:
             raise FileNotFoundError(errno.ENOENT, "withdrawn", reserved)
-        return Staged(target, reserved)
+        return StagedObject(target, reserved)
 
-    def stage(self, target: str, source: str, metadata: dict[str, str]) -> Sink:
-        return FsspecSink(self.filesystem, Staged(target, source), {"metadata": metadata})
+    def stage(self, target: str, source: str, metadata: dict[str, str]) -> ObjectSink:
+        return FsspecSink(self.filesystem, StagedObject(target, source), {"metadata": metadata})
 
-    def release(self, staged: Staged, *, if_absent: bool = False) -> bool:
+    def release(self, staged: StagedObject, *, if_absent: bool = False) -> bool:
         bucket, key, _ = self.filesystem.split_path(staged.source)
         _, target, _ = self.filesystem.split_path(staged.target)
         condition = {"ifGenerationMatch": "0"} if if_absent else {}

@@ -45,7 +45,7 @@ class RenameResult(Enum):
     NOTHING = "nothing has changed"
 
 
-class Tree(Protocol):
+class FileTree(Protocol):
     """A file system with absolute paths. All methods raise OSError."""
 
     def info(self, path: str) -> FileStatus | None: ...
@@ -159,7 +159,7 @@ class FsspecTree:
             raise to_os_error(error, path) from error
 
 
-def open_tree(url: str) -> tuple[Tree, str]:
+def open_tree(url: str) -> tuple[FileTree, str]:
     """Return the tree for a URL and the path in it. The scheme must be in RENAME_SCHEMES. Raises SpecError, OSError."""
     try:
         filesystem, path = open_filesystem(url)
@@ -168,7 +168,7 @@ def open_tree(url: str) -> tuple[Tree, str]:
     return FsspecTree(filesystem, scheme_of(url)), path.rstrip("/")
 
 
-def rename_and_check(tree: Tree, source: str, target: str) -> RenameResult:
+def rename_and_check(tree: FileTree, source: str, target: str) -> RenameResult:
     """Rename a path and return the effect. Re-raises the server's error if nothing changed, to allow a retry.
 
     A directory must not be empty, because its contents identify it. If the source ended up inside a directory at the
@@ -197,7 +197,7 @@ def rename_and_check(tree: Tree, source: str, target: str) -> RenameResult:
     return RenameResult.NOTHING
 
 
-def _check_target(tree: Tree, source: str, target: str, inside: list[str]) -> RenameResult:
+def _check_target(tree: FileTree, source: str, target: str, inside: list[str]) -> RenameResult:
     """Return the effect of a rename whose source no longer exists. `inside` lists the source's entries."""
     entry = tree.info(target)
     if entry is None:
@@ -215,7 +215,7 @@ def _check_target(tree: Tree, source: str, target: str, inside: list[str]) -> Re
     return RenameResult.GONE
 
 
-def _holds(tree: Tree, directory: str, names: list[str]) -> bool:
+def _holds(tree: FileTree, directory: str, names: list[str]) -> bool:
     entry = tree.info(directory)
     if entry is None or entry.is_directory != bool(names):
         return False
@@ -225,7 +225,7 @@ def _holds(tree: Tree, directory: str, names: list[str]) -> bool:
         return False
 
 
-def probe_renames(tree: Tree, directory: str) -> RenameResult:
+def probe_renames(tree: FileTree, directory: str) -> RenameResult:
     """Return the effect of renaming onto a non-empty directory, tested inside the existing `directory`.
 
     Only OCCUPIED and INSIDE are safe for publishing. Raises OSError if `directory` is not writable.

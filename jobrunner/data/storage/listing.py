@@ -82,7 +82,7 @@ class Listing(msgspec.Struct, frozen=True):
     missing: Mapping[str, str] = {}  # With `may_be_empty`: the canonical URLs that do not exist, each with its problem.
 
 
-class _Notes(msgspec.Struct):
+class _ListingNotes(msgspec.Struct):
     """Listing results other than files."""
 
     problems: list[str] = []
@@ -133,7 +133,7 @@ def list_inputs(
     has the blob names of inputs that ship with the job. With `may_be_empty`, an input without files is valid, and
     the caller must judge those that do not exist.
     """
-    notes = _Notes(as_records=as_records, may_be_empty=may_be_empty)
+    notes = _ListingNotes(as_records=as_records, may_be_empty=may_be_empty)
     files: list[InputFile] = []
     remotes = [text for text in inputs if not is_local(text)]
     with ThreadPoolExecutor(min(_REQUESTS_MAX, len(remotes) or 1)) as pool:
@@ -196,7 +196,7 @@ def _distinct(files: Iterable[InputFile]) -> tuple[InputFile, ...]:
 
 def list_first(text: str, count: int) -> tuple[list[InputFile], list[str]]:
     """Return up to `count` files of an input, and any problems. Having only hidden files is not a problem here."""
-    notes = _Notes()
+    notes = _ListingNotes()
     if is_local(text):
         files = list(islice(_local(text, notes), count))
     else:
@@ -218,7 +218,7 @@ def is_hidden(name: str) -> bool:
     return name.startswith(("_", ".")) and (name[0] == "." or "=" not in name)
 
 
-def _local(text: str, notes: _Notes) -> Iterator[InputFile]:
+def _local(text: str, notes: _ListingNotes) -> Iterator[InputFile]:
     path = local_path(text)
     if not path:
         notes.problems.append("'' is not a valid path")
@@ -288,7 +288,7 @@ def _wanted(match: str, pattern: str) -> bool:
     return all(part in spelt or part.startswith(dots) for part in hidden)
 
 
-def _named(path: str, notes: _Notes) -> Iterator[InputFile]:
+def _named(path: str, notes: _ListingNotes) -> Iterator[InputFile]:
     """Yield an explicitly named file, or all files below a directory."""
     real = _real_path(path)
     problems = notes.problems
@@ -314,7 +314,7 @@ def _named(path: str, notes: _Notes) -> Iterator[InputFile]:
         yield from _file(real, link, status, notes)
 
 
-def _refuse_hidden(names: Sequence[str], text: str, notes: _Notes) -> None:
+def _refuse_hidden(names: Sequence[str], text: str, notes: _ListingNotes) -> None:
     """Report a directory that contains only hidden files, which would otherwise silently produce empty output.
 
     A directory with a manifest is allowed: it is the empty output of another job.
@@ -324,7 +324,7 @@ def _refuse_hidden(names: Sequence[str], text: str, notes: _Notes) -> None:
         notes.note_empty(f"{text}: {_ALL_HIDDEN} (such as {min(names)}), {hint}")
 
 
-def _file(real: str, link: str, status: os.stat_result, notes: _Notes) -> Iterator[InputFile]:
+def _file(real: str, link: str, status: os.stat_result, notes: _ListingNotes) -> Iterator[InputFile]:
     """Yield the file at `real`, reached through `link`, or report why it is unreadable."""
     problems = notes.problems
     if link == real or (not notes.as_records and path_columns(link).items() <= path_columns(real).items()):
@@ -348,7 +348,7 @@ def _has_bytes(path: str) -> bool:
         return bool(file.read(1))
 
 
-def _below(directory: str, link: str, above: set[tuple[int, int]], notes: _Notes) -> Iterator[InputFile]:
+def _below(directory: str, link: str, above: set[tuple[int, int]], notes: _ListingNotes) -> Iterator[InputFile]:
     """Yield the files below a directory reached through `link`, sorted by path.
 
     `above` identifies its ancestors, to detect symlink cycles.
@@ -389,11 +389,11 @@ def _path_order(entry: os.DirEntry[str]) -> str:
 
 def _remote(
     text: str, enough: int = sys.maxsize, *, as_records: bool = False, may_be_empty: bool = False
-) -> tuple[list[InputFile], _Notes]:
+) -> tuple[list[InputFile], _ListingNotes]:
     """Return the files of a remote input, sorted by path, and the listing notes. For `enough`, see `_list_below`."""
     url = canonical_url(text)
     shown = shown_url(text)
-    notes = _Notes(may_be_empty=may_be_empty)
+    notes = _ListingNotes(may_be_empty=may_be_empty)
 
     def url_of(path: str) -> str:
         if scheme_of(url) in _ON_SERVERS:
@@ -421,13 +421,13 @@ def _remote(
             names = [name.rpartition("/")[2] for root in roots for name in find_files(filesystem, root)]
             _refuse_hidden(names, shown, notes)
     except SpecError as error:
-        return [], _Notes([error.message.removeprefix("input: ")])
+        return [], _ListingNotes([error.message.removeprefix("input: ")])
     except FileNotFoundError:
         if not (may_be_empty and _is_in_bucket(url)):
             notes.note_missing(url, f"{shown}: No such file or directory")
         return [], notes
     except Exception as error:  # Each library has its own exception types, which all mean that it cannot be read.
-        return [], _Notes([shown_url(f"{shown}: {type(error).__name__}: {error}")])
+        return [], _ListingNotes([shown_url(f"{shown}: {type(error).__name__}: {error}")])
     notes.directories += (InputDirectory(url_of(path), names, "*") for path, names in directories.items())
     if as_records:
         files = {name: info for name, info in files.items() if not _is_folder_marker(info)}

@@ -77,7 +77,7 @@ class NativeHdfs(BaseFileSystem):
         except RuntimeError as error:
             raise ValueError(f"{error}: name the NameNode, as in hdfs://host:8020/, or set HADOOP_CONF_DIR") from error
         _clients.append(self.client)
-        self.client: Any = _PatientClient(self.client, server)
+        self.client: Any = _RetryingClient(self.client, server)
 
     @classmethod
     def _strip_protocol(cls, path: str) -> str:
@@ -124,7 +124,7 @@ def _with_mtime(info: dict[str, Any]) -> dict[str, Any]:
     return info | {"modificationTime": info["modification_time"]}  # The name in WebHDFS.
 
 
-class _PatientClient:
+class _RetryingClient:
     """A proxy for the library's client, whose methods take a path first.
 
     A request whose response was lost is repeated. That is safe, because commits verify the effect of every rename.

@@ -1,6 +1,6 @@
 """The object store interface for publishing outputs, and a generic implementation for any fsspec filesystem.
 
-    store.stage(target, source) ──► write ──► Staged ──► release(staged): visible at its path    (or withdraw)
+    store.stage(target, source) ──► write ──► StagedObject ──► release(staged): visible at its path    (or withdraw)
 
 `kind` determines how files are staged. A release is safe to repeat at any time, because the first one consumes the
 source:
@@ -38,7 +38,7 @@ _ROUNDS_MAX = 20
 UNKNOWN_REQUEST = frozenset({errno.ENOSYS, errno.EINVAL, errno.EOPNOTSUPP})
 
 
-class Head(msgspec.Struct, frozen=True):
+class ObjectStatus(msgspec.Struct, frozen=True):
     """The status of an object. `metadata` is what was passed to `stage`, or {} if the store does not keep it."""
 
     bytes: int
@@ -46,7 +46,7 @@ class Head(msgspec.Struct, frozen=True):
     metadata: dict[str, str]
 
 
-class Staged(msgspec.Struct, frozen=True):
+class StagedObject(msgspec.Struct, frozen=True):
     """A handle to a complete, durable file that has not been released yet. Any process can use it to release."""
 
     target: str  # The final path.
@@ -67,11 +67,11 @@ def create_or_read(store: ObjectStore, path: str, data: bytes) -> tuple[bytes, s
     raise OSError(errno.EAGAIN, "the file keeps changing", path)
 
 
-class Sink(Protocol):
+class ObjectSink(Protocol):
     """A staged file that is open for writing."""
 
     @property
-    def staged(self) -> Staged: ...
+    def staged(self) -> StagedObject: ...
     def write(self, data: memoryview) -> None: ...
     def sync(self) -> None:
         """Make the whole file durable. No writes are allowed afterward."""
@@ -99,7 +99,7 @@ class ObjectStore(Protocol):
         """Return the content and version. Raises FileNotFoundError."""
         ...
 
-    def head(self, path: str) -> Head | None: ...
+    def head(self, path: str) -> ObjectStatus | None: ...
     def put(self, path: str, data: bytes) -> None: ...
     def create(self, path: str, data: bytes) -> bool:
         """Create a file. Return False if it exists, possibly because the library retried; see `create_or_read`."""
@@ -122,23 +122,23 @@ class ObjectStore(Protocol):
         """Reserve a small file that will be released at most once. Pass the result to `fill`."""
         ...
 
-    def fill(self, target: str, reserved: str, data: bytes) -> Staged:
+    def fill(self, target: str, reserved: str, data: bytes) -> StagedObject:
         """Write the content of a reserved file. Idempotent. Raises FileNotFoundError if it was withdrawn."""
         ...
 
-    def uploads(self, prefix: str) -> list[Staged]:
+    def uploads(self, prefix: str) -> list[StagedObject]:
         """Return all incomplete uploads below a directory, or [] if the store has no multipart uploads."""
         ...
 
-    def stage(self, target: str, source: str, metadata: dict[str, str]) -> Sink: ...
-    def release(self, staged: Staged, *, if_absent: bool = False) -> bool:
+    def stage(self, target: str, source: str, metadata: dict[str, str]) -> ObjectSink: ...
+    def release(self, staged: StagedObject, *, if_absent: bool = False) -> bool:
         """Make a file visible at its final path. Return False if `if_absent` is set and the path is taken.
 
         Raises FileNotFoundError if the source was already consumed or withdrawn.
         """
         ...
 
-    def withdraw(self, staged: Staged) -> None:
+    def withdraw(self, staged: StagedObject) -> None:
         """Prevent any later release. Does nothing if the file was already released or withdrawn."""
         ...
 
@@ -184,7 +184,9 @@ def find_files(filesystem: AbstractFileSystem, path: str) -> list[str]:
 class FsspecSink:
     """A sink that writes through fsspec. The file appears at `staged.source` when it is closed."""
 
-    def __init__(self, filesystem: AbstractFileSystem, staged: Staged, options: dict[str, Any] | None = None) -> None:
+    def __init__(
+        self, filesystem: AbstractFileSystem, staged: StagedObject, options: dict[str, Any] | None = None
+    ) -> None:
         self.staged = staged
         self._filesystem = filesystem
         self._options = options or {}
@@ -246,7 +248,7 @@ class GenericStore:
         except Exception as error:
             raise to_os_error(error, path) from error
 
-    def head(self, path: str) -> Head | None:
+    def head(self, path: str) -> ObjectStatus | None:
         try:
             self.filesystem.invalidate_cache()
             info = self.filesystem.info(path)
@@ -257,7 +259,7 @@ class GenericStore:
         if info.get("type") == "directory":
             return None
         version = info.get("generation") or info.get("etag") or info.get("ETag") or ""
-        return Head(int(info.get("size") or 0), str(version), dict(info.get("metadata") or {}))
+        return ObjectStatus(int(info.get("size") or 0), str(version), dict(info.get("metadata") or {}))
 
     def put(self, path: str, data: bytes) -> None:
         try:
@@ -303,22 +305,22 @@ class GenericStore:
     def reserve(self, target: str, source: str, metadata: dict[str, str]) -> str:
         return source
 
-    def fill(self, target: str, reserved: str, data: bytes) -> Staged:
+    def fill(self, target: str, reserved: str, data: bytes) -> StagedObject:
         """Write nothing: without reservations, the publisher calls `create` instead."""
-        return Staged(target, reserved)
+        return StagedObject(target, reserved)
 
-    def uploads(self, prefix: str) -> list[Staged]:
+    def uploads(self, prefix: str) -> list[StagedObject]:
         return []
 
-    def stage(self, target: str, source: str, metadata: dict[str, str]) -> Sink:
-        return FsspecSink(self.filesystem, Staged(target, source))
+    def stage(self, target: str, source: str, metadata: dict[str, str]) -> ObjectSink:
+        return FsspecSink(self.filesystem, StagedObject(target, source))
 
-    def release(self, staged: Staged, *, if_absent: bool = False) -> bool:
+    def release(self, staged: StagedObject, *, if_absent: bool = False) -> bool:
         if self.head(staged.source) is None:
             raise FileNotFoundError(errno.ENOENT, "no such object", staged.source)
         return True
 
-    def withdraw(self, staged: Staged) -> None:
+    def withdraw(self, staged: StagedObject) -> None:
         self.delete(staged.source)
 
 
@@ -349,17 +351,17 @@ class ManifestStore:
     def honours_create(self) -> bool:
         return self._store.honours_create
 
-    def stage(self, target: str, source: str, metadata: dict[str, str]) -> Sink:
-        return _ManifestSink(self._store, Staged(source, source), self._store.stage(source, source, metadata))
+    def stage(self, target: str, source: str, metadata: dict[str, str]) -> ObjectSink:
+        return _ManifestSink(self._store, StagedObject(source, source), self._store.stage(source, source, metadata))
 
-    def release(self, staged: Staged, *, if_absent: bool = False) -> bool:
+    def release(self, staged: StagedObject, *, if_absent: bool = False) -> bool:
         if staged.target != staged.source:
             return self._store.release(staged, if_absent=if_absent)
         if self.head(staged.source) is None:
             raise FileNotFoundError(errno.ENOENT, "no such object", staged.source)
         return True
 
-    def withdraw(self, staged: Staged) -> None:
+    def withdraw(self, staged: StagedObject) -> None:
         if staged.target == staged.source:
             self.delete(staged.source)
         else:
@@ -369,7 +371,7 @@ class ManifestStore:
 class _ManifestSink:
     """A sink that releases its file as soon as it is synced."""
 
-    def __init__(self, store: ObjectStore, staged: Staged, sink: Sink) -> None:
+    def __init__(self, store: ObjectStore, staged: StagedObject, sink: ObjectSink) -> None:
         self.staged = staged
         self._store = store
         self._sink = sink

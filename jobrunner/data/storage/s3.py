@@ -16,7 +16,14 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any, cast
 
-from jobrunner.data.storage.object_store import UNKNOWN_REQUEST, Head, Kind, Sink, Staged, to_os_error
+from jobrunner.data.storage.object_store import (
+    UNKNOWN_REQUEST,
+    Kind,
+    ObjectSink,
+    ObjectStatus,
+    StagedObject,
+    to_os_error,
+)
 from jobrunner.support.system.portability import REMOTE_IO_ERROR
 
 if TYPE_CHECKING:
@@ -73,12 +80,12 @@ class S3Store:
         except Exception as error:
             raise to_os_error(error, path) from error
 
-    def head(self, path: str) -> Head | None:
+    def head(self, path: str) -> ObjectStatus | None:
         try:
             response = self.call("head_object", path)
         except FileNotFoundError:
             return None
-        return Head(response["ContentLength"], response["ETag"], response.get("Metadata") or {})
+        return ObjectStatus(response["ContentLength"], response["ETag"], response.get("Metadata") or {})
 
     def put(self, path: str, data: bytes) -> None:
         self.call("put_object", path, Body=data)
@@ -116,14 +123,14 @@ class S3Store:
     def reserve(self, target: str, source: str, metadata: dict[str, str]) -> str:
         return cast(str, self.call("create_multipart_upload", target, Metadata=metadata)["UploadId"])
 
-    def fill(self, target: str, reserved: str, data: bytes) -> Staged:
+    def fill(self, target: str, reserved: str, data: bytes) -> StagedObject:
         part = self.call("upload_part", target, UploadId=reserved, PartNumber=1, Body=data)
-        return Staged(target, reserved, [part["ETag"]])
+        return StagedObject(target, reserved, [part["ETag"]])
 
-    def stage(self, target: str, source: str, metadata: dict[str, str]) -> Sink:
+    def stage(self, target: str, source: str, metadata: dict[str, str]) -> ObjectSink:
         return Upload(self, target, self.reserve(target, source, metadata))
 
-    def release(self, staged: Staged, *, if_absent: bool = False) -> bool:
+    def release(self, staged: StagedObject, *, if_absent: bool = False) -> bool:
         parts = [{"PartNumber": number, "ETag": etag} for number, etag in enumerate(staged.pieces, 1)]
 
         def complete(**condition: str) -> bool:
@@ -138,15 +145,15 @@ class S3Store:
             return self._if_absent(staged.target, lambda: complete(IfNoneMatch="*"), complete)
         return complete()
 
-    def withdraw(self, staged: Staged) -> None:
+    def withdraw(self, staged: StagedObject) -> None:
         try:
             self.call("abort_multipart_upload", staged.target, UploadId=staged.source)
         except FileNotFoundError:
             pass
 
-    def uploads(self, prefix: str) -> list[Staged]:
+    def uploads(self, prefix: str) -> list[StagedObject]:
         bucket, key, _ = self._filesystem.split_path(prefix)
-        uploads: list[Staged] = []
+        uploads: list[StagedObject] = []
         more: dict[str, str] = {}
         while True:
             call = self._request("list_multipart_uploads", Bucket=bucket, Prefix=f"{key}/", **more)
@@ -154,7 +161,7 @@ class S3Store:
                 page = asyncio.run_coroutine_threadsafe(call, self._filesystem.loop).result()
             except Exception as error:
                 raise to_os_error(error, prefix) from error
-            uploads += [Staged(f"{bucket}/{one['Key']}", one["UploadId"]) for one in page.get("Uploads") or ()]
+            uploads += [StagedObject(f"{bucket}/{one['Key']}", one["UploadId"]) for one in page.get("Uploads") or ()]
             if not page.get("IsTruncated"):  # Filtering protects unrelated uploads if the server ignores the prefix.
                 return [upload for upload in uploads if upload.target.startswith(f"{bucket}/{key}/")]
             # SeaweedFS omits NextKeyMarker.
@@ -202,8 +209,8 @@ class Upload:
         self._count = 0
 
     @property
-    def staged(self) -> Staged:
-        return Staged(self._target, self._upload, self._etags)
+    def staged(self) -> StagedObject:
+        return StagedObject(self._target, self._upload, self._etags)
 
     def write(self, data: memoryview) -> None:
         self._data += data

@@ -6,12 +6,12 @@ from typing import BinaryIO, cast
 from jobrunner.data.storage.filesystem import read_exactly
 
 
-class OnlyMember:
+class ZipMemberReader:
     """A reader of the only file in a seekable archive. Raises ValueError, EOFError and zlib.error."""
 
     def __init__(self, file: BinaryIO) -> None:
         try:
-            archive = zipfile.ZipFile(cast(BinaryIO, _FullReads(file)))
+            archive = zipfile.ZipFile(cast(BinaryIO, _FullReadFile(file)))
             members = [member for member in archive.infolist() if not _is_incidental(member)]
             if len(members) != 1:
                 raise ValueError(f"it holds {len(members)} files instead of one")
@@ -26,7 +26,7 @@ class OnlyMember:
             raise ValueError(str(error)) from error
 
 
-class _FullReads:
+class _FullReadFile:
     """A file without the short reads of a remote one, which zipfile would take for its end."""
 
     def __init__(self, file: BinaryIO) -> None:

@@ -29,9 +29,9 @@ from jobrunner.dataset.expressions.exact_numbers import (
     FLOAT_INTEGER_MAX,
     FLOAT_SCALE_MAX,
     WORD_DIGITS,
-    Computed,
-    Exact,
+    DeferredArray,
     Operand,
+    ScaledIntegers,
     aligned,
     as_array,
     decimal_words,
@@ -84,13 +84,13 @@ def calculate(symbol: str, left: Operand, right: Operand) -> Operand:
     return _calculate_times(symbol, left, right)
 
 
-def _typed(numbers: Exact, families: set[Family]) -> Computed:
+def _typed(numbers: ScaledIntegers, families: set[Family]) -> DeferredArray:
     if Family.DECIMAL in families:
         return fitted(numbers, pa.decimal128(DIGITS_MAX, min(numbers.scale, DIGITS_MAX)))
     return fitted(numbers, pa.int64())
 
 
-def _valid_in_both(left: Exact, right: Exact) -> Mask | None:
+def _valid_in_both(left: ScaledIntegers, right: ScaledIntegers) -> Mask | None:
     return both_valid(left.valid, right.valid, max(len(left), len(right)))
 
 
@@ -103,24 +103,24 @@ def _divisors(divisors: Numbers, valid: Mask | None) -> Numbers:
     return np.where(is_zero, 1, divisors)
 
 
-def _calculate_exactly(symbol: str, left: Exact, right: Exact) -> Exact:
+def _calculate_exactly(symbol: str, left: ScaledIntegers, right: ScaledIntegers) -> ScaledIntegers:
     valid = _valid_in_both(left, right)
     if symbol == "*":
         bound = left.bound * right.bound
-        return Exact(left.units_up_to(bound) * right.units, left.scale + right.scale, bound, valid)
+        return ScaledIntegers(left.units_up_to(bound) * right.units, left.scale + right.scale, bound, valid)
     left, right = aligned(left, right)
     if symbol == "//":
-        return Exact(left.units // _divisors(right.units, valid), 0, left.bound, valid)
+        return ScaledIntegers(left.units // _divisors(right.units, valid), 0, left.bound, valid)
     if symbol == "%":
         return measured(left.units % _divisors(right.units, valid), left.scale, valid)
     bound = left.bound + right.bound
-    return Exact(_OPERATORS[symbol](left.units_up_to(bound), right.units), left.scale, bound, valid)
+    return ScaledIntegers(_OPERATORS[symbol](left.units_up_to(bound), right.units), left.scale, bound, valid)
 
 
 def _wide_bound(operand: Operand) -> int | None:
     """Return a bound on the units of a decimal128 array, if they need more than 64 bits."""
     kind = operand.type
-    if isinstance(operand, Computed) or not pa.types.is_decimal128(kind):
+    if isinstance(operand, DeferredArray) or not pa.types.is_decimal128(kind):
         return None
     if kind.precision <= WORD_DIGITS or kind.scale < 0:
         return None
@@ -155,7 +155,7 @@ def _decimal_type(bound: int, scale: int) -> pa.DataType:
     return pa.decimal128(digits, scale)
 
 
-def _quotient(left: Exact, right: Exact) -> pa.Array:
+def _quotient(left: ScaledIntegers, right: ScaledIntegers) -> pa.Array:
     """Return the floats that are nearest to the exact quotients."""
     valid = _valid_in_both(left, right)
     left, right = aligned(left, right)
@@ -200,13 +200,13 @@ def decimal_power(base: Operand, exponent: int) -> Operand:
     return _typed(_exact_power(bases, exponents, bases.scale * exponent), {Family.DECIMAL})
 
 
-def _exact_power(bases: Exact, exponents: Exact, scale: int) -> Exact:
+def _exact_power(bases: ScaledIntegers, exponents: ScaledIntegers, scale: int) -> ScaledIntegers:
     valid = _valid_in_both(bases, exponents)
     fail_where(exponents.units < 0, valid, "an integer has no negative power; write the exponent as a float")
     small = np.where(exponents.units > _EXPONENT_MAX, _EXPONENT_MAX + exponents.units % 2, exponents.units)
     small = np.maximum(small, 0).astype(np.int64)
     bound = max(bases.bound, 1) ** int(small.max(initial=1))
-    return Exact(bases.units_up_to(bound) ** small, scale, bound, valid)
+    return ScaledIntegers(bases.units_up_to(bound) ** small, scale, bound, valid)
 
 
 def _concatenate(left: pa.Array, right: pa.Array) -> pa.Array:
@@ -250,7 +250,7 @@ def _calculate_times(symbol: str, left: Operand, right: Operand) -> Operand:
     raise Mismatch("arithmetic needs numbers, dates, timestamps or durations")
 
 
-def _shift(symbol: str, moments: Operand, durations: Operand, unit: str) -> Computed:
+def _shift(symbol: str, moments: Operand, durations: Operand, unit: str) -> DeferredArray:
     ticks = _calculate_exactly(symbol, ticks_of(moments, unit), ticks_of(durations, unit))
     if family(moments.type) is not Family.DATE:
         return fitted(ticks, pa.timestamp(unit, moments.type.tz))
@@ -258,7 +258,7 @@ def _shift(symbol: str, moments: Operand, durations: Operand, unit: str) -> Comp
     return fitted(ticks.divided(DAY_NS // tick_ns(pa.duration(unit)), reason), pa.date32())
 
 
-def _scale_duration(symbol: str, ticks: Exact, factors: Exact) -> Exact:
+def _scale_duration(symbol: str, ticks: ScaledIntegers, factors: ScaledIntegers) -> ScaledIntegers:
     """Multiply or divide, and round to a tick as `timedelta` does."""
     if symbol == "//":
         return _calculate_exactly("//", ticks, factors)
@@ -293,7 +293,7 @@ def _change_sign(operand: Operand, change: Callable[[Numbers], Numbers]) -> Oper
     if found not in EXACT and found is not Family.DURATION:
         raise Mismatch("the operand must be a number or a duration; to negate a condition write ~")
     numbers = exact_of(operand)
-    changed = Exact(change(numbers.units), numbers.scale, numbers.bound, numbers.valid)
+    changed = ScaledIntegers(change(numbers.units), numbers.scale, numbers.bound, numbers.valid)
     if found is Family.DURATION:
         return fitted(changed, operand.type)
     return _typed(changed, {found})
@@ -321,7 +321,7 @@ def _halves_to_even(dividends: Numbers, divisors: Numbers | int) -> Numbers:
     return rounded
 
 
-def _round_exactly(numbers: Exact, places: int) -> Exact:
+def _round_exactly(numbers: ScaledIntegers, places: int) -> ScaledIntegers:
     if places >= numbers.scale:
         return numbers
     divisor = 10 ** (numbers.scale - places)

@@ -13,7 +13,7 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.data.formats.values.types import NoColumn
+from jobrunner.data.formats.values.types import ColumnTypeError
 from jobrunner.dataset.expressions.errors import Mismatch, NoResult
 from jobrunner.support.encoding.arrow import (
     NoPythonValue,
@@ -27,7 +27,7 @@ from jobrunner.support.encoding.arrow import (
 Mask = npt.NDArray[np.bool_]
 Numbers = npt.NDArray[Any]
 
-_CONVERSION_ERRORS = (pa.ArrowInvalid, pa.ArrowNotImplementedError, NoColumn, NoPythonValue)
+_CONVERSION_ERRORS = (pa.ArrowInvalid, pa.ArrowNotImplementedError, ColumnTypeError, NoPythonValue)
 
 
 class Family(Enum):

@@ -15,7 +15,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from jobrunner.data.formats.values.rows import arrow_type, conform, row_type, widened
-from jobrunner.data.formats.values.types import NoColumn
+from jobrunner.data.formats.values.types import ColumnTypeError
 from jobrunner.dataset.expressions.arguments import DIGITS_MAX
 from jobrunner.dataset.expressions.arrays import (
     EXACT,
@@ -38,7 +38,7 @@ from jobrunner.dataset.expressions.errors import Mismatch, NoResult
 from jobrunner.dataset.expressions.exact_numbers import (
     FLOAT_SCALE_MAX,
     WORD_DIGITS,
-    Exact,
+    ScaledIntegers,
     as_array,
     exact_of,
     fitted,
@@ -116,7 +116,7 @@ def _to_floats(array: pa.Array, kind: pa.DataType) -> pa.Array:
     return array_of(narrow, kind, valid)
 
 
-def _from_floats(array: pa.Array, scale: int) -> Exact:
+def _from_floats(array: pa.Array, scale: int) -> ScaledIntegers:
     """Convert whole floats to their own value, and others to the decimal that they spell."""
     floats, valid = floats_of(array)
     if valid is not None:
@@ -190,7 +190,7 @@ def _from_text(texts: pa.Array, kind: pa.DataType) -> pa.Array:
     return converted
 
 
-def _parse_numbers(texts: pa.Array, scale: int) -> Exact:
+def _parse_numbers(texts: pa.Array, scale: int) -> ScaledIntegers:
     """Arrow parses only the plainest numbers, because it also accepts hexadecimal and misses some overflows."""
     if scale == 0 and all_match(texts, rf"-?\d{{1,{WORD_DIGITS}}}"):
         return exact_of(texts.cast(pa.int64()))
@@ -264,7 +264,7 @@ def unify(branches: Sequence[pa.Array]) -> pa.DataType:
     try:
         if families <= _NESTED:
             return arrow_type(reduce(widened, map(row_type, kinds)))
-    except NoColumn:
+    except ColumnTypeError:
         pass
     raise Mismatch("the values must be of one kind; change the constant, or cast() a column")
 

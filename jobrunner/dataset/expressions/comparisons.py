@@ -188,7 +188,7 @@ def _with_floats(symbol: str, exact: pa.Array, floats: pa.Array) -> pa.Array:
 # --- is_in -----------------------------------------------------------------------------------------------------------
 
 
-class Members(msgspec.Struct, frozen=True, eq=False):
+class ValueSet(msgspec.Struct, frozen=True, eq=False):
     """Those constants of `is_in` that a value of one type can equal, in that type."""
 
     values: pa.Array
@@ -206,13 +206,13 @@ class Members(msgspec.Struct, frozen=True, eq=False):
         return found
 
 
-def members_of(constants: Sequence[object], kind: pa.DataType) -> Members:
+def members_of(constants: Sequence[object], kind: pa.DataType) -> ValueSet:
     """Prepare `is_in` for a column of a plain type. Raises Mismatch."""
     present = [value for value in constants if value is not None]
     has_null = len(present) < len(constants)
     wanted = family(kind)
     if wanted is Family.NULL:
-        return Members(pa.nulls(0), has_null)
+        return ValueSet(pa.nulls(0), has_null)
     _check_comparable({wanted})
     examples = {(type(value), getattr(value, "tzinfo", None) is None): value for value in present}
     for example in examples.values():
@@ -221,18 +221,18 @@ def members_of(constants: Sequence[object], kind: pa.DataType) -> Members:
         except Mismatch as error:
             raise Mismatch(f"the list has {shown_value(example)}: {error}") from None
     if wanted not in _COUNTED and wanted is not Family.FLOAT:
-        return Members(column_of(present).cast(kind), has_null)
+        return ValueSet(column_of(present).cast(kind), has_null)
     numbers = [_constant_number(meaning_beside(value, [kind])) for value in present]
     if wanted is Family.FLOAT:
         floats = [float(number) for number in numbers if float(number) == number]  # Without NaN.
         if 0.0 in floats:
             floats.append(-0.0)  # Arrow compares the bits.
-        return Members(array_of(np.array(floats, np.float64), kind), has_null)
+        return ValueSet(array_of(np.array(floats, np.float64), kind), has_null)
     unit = _unit(kind)
     least, greatest = unit_range(kind)
     units = [number / unit for number in numbers if isinstance(number, Fraction)]
     whole = [int(count) for count in units if count.denominator == 1 and least <= count <= greatest]
-    return Members(array_of_units(np.array(whole, object), kind), has_null)
+    return ValueSet(array_of_units(np.array(whole, object), kind), has_null)
 
 
 def _constant_number(value: object) -> Fraction | float:

@@ -9,7 +9,7 @@ import numpy as np
 import pyarrow as pa
 
 from jobrunner.data.formats.values.rows import column_of
-from jobrunner.data.formats.values.types import NoColumn
+from jobrunner.data.formats.values.types import ColumnTypeError
 from jobrunner.dataset.expressions.arguments import DIGITS_MAX
 from jobrunner.dataset.expressions.arrays import Family, family
 from jobrunner.dataset.expressions.errors import Mismatch
@@ -56,7 +56,7 @@ def constant_array(value: object) -> pa.Array:
         return array_of_units(np.array([value // _MICROSECOND]), pa.duration("us"))
     try:
         return column_of([value])
-    except NoColumn as error:
+    except ColumnTypeError as error:
         raise Mismatch(f"the constant {value!r:.200} has no column type: {error}") from None
 
 

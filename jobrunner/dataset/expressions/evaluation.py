@@ -20,8 +20,8 @@ from jobrunner.dataset.expressions.calls import call_for_rows
 from jobrunner.dataset.expressions.casts import to_float64
 from jobrunner.dataset.expressions.constants import constant_array, meaning_beside
 from jobrunner.dataset.expressions.errors import ExpressionError, Mismatch, NoResult, RowError
-from jobrunner.dataset.expressions.exact_numbers import Computed, Operand, as_array
-from jobrunner.dataset.expressions.tree import ARITHMETIC, COMPARISONS, Apply, Call, Column, Expression, Literal
+from jobrunner.dataset.expressions.exact_numbers import DeferredArray, Operand, as_array
+from jobrunner.dataset.expressions.tree import ARITHMETIC, COMPARISONS, Call, Column, Expression, FunctionCall, Literal
 from jobrunner.engine.functions.context import OutsideTask, refute, suspect
 from jobrunner.engine.functions.user_function import UserFunction, prepare_callable
 from jobrunner.support.encoding.arrow import NoPythonValue, number_column, python_values
@@ -91,20 +91,22 @@ def result_type(expression: Expression, schema: pa.Schema) -> pa.DataType:
     return result.type
 
 
-class _Rows:
+class _RowSelection:
     """The rows that reach an expression: a whole batch, or those at `positions` in a `parent`."""
 
-    def __init__(self, batch: pa.RecordBatch, parent: "_Rows | None" = None, positions: Numbers | None = None) -> None:
+    def __init__(
+        self, batch: pa.RecordBatch, parent: "_RowSelection | None" = None, positions: Numbers | None = None
+    ) -> None:
         self.batch = batch
         self.length = len(batch if positions is None else positions)
         self.results: dict[int, Operand] = {}  # Of the nodes that are needed again, by their number.
         self._parent = parent
         self._positions = positions
 
-    def subset(self, positions: Numbers) -> "_Rows":
+    def subset(self, positions: Numbers) -> "_RowSelection":
         if len(positions) == self.length:
             return self
-        return _Rows(self.batch, self, positions)
+        return _RowSelection(self.batch, self, positions)
 
     def known(self, number: int) -> Operand | None:
         """Return a node's values if they have been computed for these rows, or for more."""
@@ -134,7 +136,7 @@ class Evaluator:
         self._signatures: dict[object, int] = {}
         self._uses: Counter[int] = Counter()
         self._constants: dict[str, pa.Array] = {}
-        self._members: dict[tuple[int, pa.DataType], comparisons.Members] = {}
+        self._members: dict[tuple[int, pa.DataType], comparisons.ValueSet] = {}
         self._functions: dict[int, UserFunction] = {}
         self._uses.update([self._number(expression) for expression in self._expressions])
 
@@ -150,7 +152,7 @@ class Evaluator:
             signature = ("lit", repr(node.value))
         else:
             signature = str(node)
-        if isinstance(node, Apply):  # Two calls of a function may have different results.
+        if isinstance(node, FunctionCall):  # Two calls of a function may have different results.
             signature = id(node)
         if signature not in self._signatures:
             self._signatures[signature] = len(self._signatures)
@@ -164,7 +166,7 @@ class Evaluator:
         Raises ExpressionError, or RowError for the first row that fails. If a user's function has raised, that
         exception is the `__cause__`, and the row is the first for which that function has raised.
         """
-        rows = _Rows(batch)
+        rows = _RowSelection(batch)
         try:
             return self._evaluate_all(rows)
         except RowError as error:
@@ -177,10 +179,10 @@ class Evaluator:
                 first = error
         raise first
 
-    def _evaluate_all(self, rows: _Rows) -> list[pa.Array]:
+    def _evaluate_all(self, rows: _RowSelection) -> list[pa.Array]:
         return [repeated(as_array(self._values(expression, rows)), rows.length) for expression in self._expressions]
 
-    def _values(self, node: Expression, rows: _Rows) -> Operand:
+    def _values(self, node: Expression, rows: _RowSelection) -> Operand:
         if isinstance(node, Literal):
             return self._constant(node.value, rows)
         number = self._numbers[id(node)]
@@ -195,11 +197,11 @@ class Evaluator:
                 values = self._choose(node, rows)
             else:
                 values = self._call(node, self._operands(node, rows), rows)
-        if self._uses[number] > 1 or isinstance(node, Apply):
+        if self._uses[number] > 1 or isinstance(node, FunctionCall):
             rows.results[number] = values
         return values
 
-    def _constant(self, value: object, rows: _Rows) -> pa.Array:
+    def _constant(self, value: object, rows: _RowSelection) -> pa.Array:
         key = repr(value)
         if key not in self._constants:
             try:
@@ -208,11 +210,11 @@ class Evaluator:
                 raise ExpressionError(str(error)) from None
         return self._constants[key].slice(0, min(1, rows.length))
 
-    def _operands(self, call: Call, rows: _Rows) -> list[Operand]:
+    def _operands(self, call: Call, rows: _RowSelection) -> list[Operand]:
         operands = [self._values(operand, rows) for operand in call.operands]
-        if isinstance(call, Apply):
+        if isinstance(call, FunctionCall):
             return operands
-        operands = [operand if isinstance(operand, Computed) else plain(operand) for operand in operands]
+        operands = [operand if isinstance(operand, DeferredArray) else plain(operand) for operand in operands]
         if len(operands) == 2:
             for position, node in enumerate(call.operands):
                 if isinstance(node, Literal) and isinstance(node.value, float):
@@ -220,7 +222,7 @@ class Evaluator:
                     operands[position] = self._constant(value, rows)
         return operands
 
-    def _call(self, call: Call, operands: list[Operand], rows: _Rows) -> Operand:
+    def _call(self, call: Call, operands: list[Operand], rows: _RowSelection) -> Operand:
         try:
             if call.name == "**" and family(operands[0].type) is Family.DECIMAL:
                 exponent = call.operands[1]
@@ -229,7 +231,7 @@ class Evaluator:
             if call.name in _ON_NUMBERS:
                 return _ON_NUMBERS[call.name](*operands, **call.options)
             arrays = list(map(as_array, operands))
-            if isinstance(call, Apply):
+            if isinstance(call, FunctionCall):
                 return self._apply(call, arrays, rows)
             if call.name == "is_in":
                 return self._is_in(call, arrays[0])
@@ -241,7 +243,7 @@ class Evaluator:
         except NoResult as failure:
             raise _row_error(call, operands, rows, failure) from failure.__cause__
 
-    def _apply(self, call: Apply, arrays: list[pa.Array], rows: _Rows) -> pa.Array:
+    def _apply(self, call: FunctionCall, arrays: list[pa.Array], rows: _RowSelection) -> pa.Array:
         if not rows.length:
             return pa.nulls(0, call.options["type"])
         if id(call) not in self._functions:
@@ -256,7 +258,7 @@ class Evaluator:
 
     # --- when, coalesce and fill_null --------------------------------------------------------------------------------
 
-    def _choose(self, call: Call, rows: _Rows) -> pa.Array:
+    def _choose(self, call: Call, rows: _RowSelection) -> pa.Array:
         """Compute each branch for its own rows only, and merge the results."""
         if call.name == "when":
             branches = self._branches_of_when(call, rows)
@@ -284,7 +286,7 @@ class Evaluator:
             parts.append(part)
         return pa.concat_arrays(parts).take(number_column(sources))
 
-    def _branches_of_when(self, call: Call, rows: _Rows) -> list["_Branch"]:
+    def _branches_of_when(self, call: Call, rows: _RowSelection) -> list["_Branch"]:
         branches = []
         remaining = np.arange(rows.length)
         for condition, value in zip(call.operands[::2], call.operands[1::2], strict=False):
@@ -302,7 +304,7 @@ class Evaluator:
         branches.append((otherwise, remaining, as_array(self._values(otherwise, rows.subset(remaining)))))
         return branches
 
-    def _branches_of_coalesce(self, call: Call, rows: _Rows) -> list["_Branch"]:
+    def _branches_of_coalesce(self, call: Call, rows: _RowSelection) -> list["_Branch"]:
         branches = []
         remaining = np.arange(rows.length)
         for value in call.operands[:-1]:
@@ -322,7 +324,7 @@ class Evaluator:
         branches.append((last, remaining, as_array(self._values(last, rows.subset(remaining)))))
         return branches
 
-    def _adapt_constants(self, branches: list["_Branch"], rows: _Rows) -> list[pa.Array]:
+    def _adapt_constants(self, branches: list["_Branch"], rows: _RowSelection) -> list[pa.Array]:
         """Return the values of the branches, with each number in the type that it has beside the others."""
         neighbours = [
             plain(array.slice(0, 0)).type
@@ -406,7 +408,7 @@ def _type_error(call: Call, operands: Sequence[Operand], fix: Mismatch) -> Expre
     return ExpressionError(f"{call}: found {' and '.join(kinds):.300}: {fix}")
 
 
-def _row_error(call: Call, operands: Sequence[Operand], rows: _Rows, failure: NoResult) -> RowError:
+def _row_error(call: Call, operands: Sequence[Operand], rows: _RowSelection, failure: NoResult) -> RowError:
     shown = [_shown_cell(as_array(operand), failure.row) for operand in operands]
     subject = str(call)
     if shown:

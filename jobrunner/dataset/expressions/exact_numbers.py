@@ -31,7 +31,7 @@ _WORD_BITS = 64
 _WORD_MASK = 2**64 - 1
 
 
-class Exact(msgspec.Struct, frozen=True, eq=False):
+class ScaledIntegers(msgspec.Struct, frozen=True, eq=False):
     """The numbers `units / 10**scale`. No unit exceeds `bound` in magnitude, not even under a null.
 
     `units` has the dtype int64 or object, and is object if `bound` exceeds INT64_MAX.
@@ -51,14 +51,14 @@ class Exact(msgspec.Struct, frozen=True, eq=False):
             return self.units.astype(object, copy=False)
         return self.units
 
-    def times(self, factor: int) -> "Exact":
+    def times(self, factor: int) -> "ScaledIntegers":
         """Multiply the units by a positive number."""
         if factor == 1:
             return self
         bound = max(self.bound, 1) * factor
-        return Exact(self.units_up_to(bound) * factor, self.scale, bound, self.valid)
+        return ScaledIntegers(self.units_up_to(bound) * factor, self.scale, bound, self.valid)
 
-    def divided(self, divisor: int, reason: str) -> "Exact":
+    def divided(self, divisor: int, reason: str) -> "ScaledIntegers":
         """Divide the units by a positive number. Raises NoResult if there is a remainder."""
         if divisor == 1:
             return self
@@ -66,7 +66,7 @@ class Exact(msgspec.Struct, frozen=True, eq=False):
         fail_where(units % divisor != 0, self.valid, reason)
         return measured(units // divisor, self.scale, self.valid)
 
-    def at_scale(self, scale: int) -> "Exact":
+    def at_scale(self, scale: int) -> "ScaledIntegers":
         """Return the same numbers with another scale. Raises NoResult if digits would be lost."""
         if scale >= self.scale:
             scaled = self.times(10 ** (scale - self.scale))
@@ -76,32 +76,32 @@ class Exact(msgspec.Struct, frozen=True, eq=False):
         return msgspec.structs.replace(scaled, scale=scale)
 
 
-class Computed(msgspec.Struct, frozen=True, eq=False):
+class DeferredArray(msgspec.Struct, frozen=True, eq=False):
     """Numbers that fit `type`, and that become an Arrow array only if the next operation needs one."""
 
-    numbers: Exact
+    numbers: ScaledIntegers
     type: pa.DataType
 
     def __len__(self) -> int:
         return len(self.numbers)
 
 
-Operand: TypeAlias = pa.Array | Computed
+Operand: TypeAlias = pa.Array | DeferredArray
 
 
-def measured(units: Numbers, scale: int, valid: Mask | None) -> Exact:
+def measured(units: Numbers, scale: int, valid: Mask | None) -> ScaledIntegers:
     """Return integers of any dtype with their least bound, and with zeros under the nulls."""
     if valid is not None:
         units = np.where(valid, units, units.dtype.type(0))
     bound = max(int(units.max(initial=0)), -int(units.min(initial=0)))
     if bound > INT64_MAX:
-        return Exact(units.astype(object, copy=False), scale, bound, valid)
-    return Exact(units.astype(np.int64, copy=False), scale, bound, valid)
+        return ScaledIntegers(units.astype(object, copy=False), scale, bound, valid)
+    return ScaledIntegers(units.astype(np.int64, copy=False), scale, bound, valid)
 
 
-def exact_of(operand: Operand) -> Exact:
+def exact_of(operand: Operand) -> ScaledIntegers:
     """Convert booleans, integers, decimals or the ticks of a temporal type. The scale is never negative."""
-    if isinstance(operand, Computed):
+    if isinstance(operand, DeferredArray):
         return operand.numbers
     kind = operand.type
     valid = validity(operand)
@@ -158,7 +158,7 @@ def unit_range(kind: pa.DataType) -> tuple[int, int]:
     return -half, half - 1
 
 
-def fitted(numbers: Exact, kind: pa.DataType) -> Computed:
+def fitted(numbers: ScaledIntegers, kind: pa.DataType) -> DeferredArray:
     """Give numbers an integer, decimal or temporal type. Raises NoResult if one does not fit exactly."""
     numbers = numbers.at_scale(scale_of(kind))
     least, greatest = unit_range(kind)
@@ -170,11 +170,11 @@ def fitted(numbers: Exact, kind: pa.DataType) -> Computed:
         if kind == pa.int64():
             reason += "; cast() an operand to a decimal or a float"
         fail_where((units < least) | (units > greatest), numbers.valid, reason)
-    return Computed(numbers, kind)
+    return DeferredArray(numbers, kind)
 
 
 def as_array(operand: Operand) -> pa.Array:
-    if not isinstance(operand, Computed):
+    if not isinstance(operand, DeferredArray):
         return operand
     return array_of_units(operand.numbers.units, operand.type, operand.numbers.valid)
 
@@ -194,12 +194,12 @@ def array_of_units(units: Numbers, kind: pa.DataType, valid: Mask | None = None)
     return array_of(words, kind, valid)
 
 
-def aligned(left: Exact, right: Exact) -> tuple[Exact, Exact]:
+def aligned(left: ScaledIntegers, right: ScaledIntegers) -> tuple[ScaledIntegers, ScaledIntegers]:
     scale = max(left.scale, right.scale)
     return left.at_scale(scale), right.at_scale(scale)
 
 
-def nearest_floats(numbers: Exact) -> Numbers:
+def nearest_floats(numbers: ScaledIntegers) -> Numbers:
     """Return the float64 that is nearest to each number."""
     if numbers.scale == 0:
         return numbers.units.astype(np.float64)
@@ -212,7 +212,7 @@ def nearest_floats(numbers: Exact) -> Numbers:
 
 def floats_of(operand: Operand) -> tuple[Numbers, Mask | None]:
     """Return plain numbers of any type as float64, and which of them are not null."""
-    if not isinstance(operand, Computed) and family(operand.type) is Family.FLOAT:
+    if not isinstance(operand, DeferredArray) and family(operand.type) is Family.FLOAT:
         return stored(operand, np.float64), validity(operand)
     numbers = exact_of(operand)
     return nearest_floats(numbers), numbers.valid

@@ -14,7 +14,7 @@ import pyarrow as pa
 
 from jobrunner.dataset.expressions.arrays import Mask, Numbers, map_distinct, stored, validity
 from jobrunner.dataset.expressions.errors import Mismatch
-from jobrunner.dataset.expressions.exact_numbers import Exact, as_array, exact_of, fitted, measured
+from jobrunner.dataset.expressions.exact_numbers import ScaledIntegers, as_array, exact_of, fitted, measured
 from jobrunner.dataset.expressions.text import all_match, as_text
 from jobrunner.dataset.expressions.times import DAY_NS, SECOND_NS, days_of_months, in_ticks, tick_ns
 from jobrunner.dataset.expressions.zones import DAY_S, only_offsets, zone_named
@@ -73,7 +73,7 @@ def parse_timestamps(texts: pa.Array, kind: pa.TimestampType, format: str | None
     return as_array(fitted(in_ticks(ticks, source_ns=source_ns, target_ns=tick_ns(kind)), kind))
 
 
-def _parse(texts: pa.Array, format: str | None, *, allows_offsets: bool) -> tuple[Exact, int, Mask]:
+def _parse(texts: pa.Array, format: str | None, *, allows_offsets: bool) -> tuple[ScaledIntegers, int, Mask]:
     """Return ticks since 1970, the nanoseconds in a tick, and the rows that have a local time rather than UTC."""
     valid = validity(texts)
     present = np.ones(len(texts), np.bool_)

@@ -8,7 +8,7 @@ import pyarrow as pa
 
 from jobrunner.dataset.expressions.arrays import MOMENTS, Family, Numbers, array_of, family
 from jobrunner.dataset.expressions.errors import Mismatch
-from jobrunner.dataset.expressions.exact_numbers import Exact, Operand, as_array, exact_of, fitted, measured
+from jobrunner.dataset.expressions.exact_numbers import Operand, ScaledIntegers, as_array, exact_of, fitted, measured
 from jobrunner.dataset.expressions.zones import DAY_S, first_offsets, utc_offsets, zone_named
 
 SECOND_NS = 10**9
@@ -38,7 +38,7 @@ def common_unit(*kinds: pa.DataType) -> str:
     return "us"
 
 
-def in_ticks(ticks: Exact, *, source_ns: int, target_ns: int) -> Exact:
+def in_ticks(ticks: ScaledIntegers, *, source_ns: int, target_ns: int) -> ScaledIntegers:
     """Convert between two lengths of a tick. Raises NoResult if digits would be lost."""
     if source_ns >= target_ns:
         return ticks.times(source_ns // target_ns)
@@ -46,7 +46,7 @@ def in_ticks(ticks: Exact, *, source_ns: int, target_ns: int) -> Exact:
     return ticks.divided(target_ns // source_ns, reason)
 
 
-def ticks_of(operand: Operand, unit: str) -> Exact:
+def ticks_of(operand: Operand, unit: str) -> ScaledIntegers:
     """Convert a temporal operand to a unit that is at least as fine as its own."""
     return exact_of(operand).times(tick_ns(operand.type) // _UNIT_NS[unit])
 
@@ -61,17 +61,17 @@ def _moments(array: pa.Array) -> pa.Array:
     return array
 
 
-def _shifted(ticks: Exact, seconds: Numbers, kind: pa.DataType) -> Exact:
+def _shifted(ticks: ScaledIntegers, seconds: Numbers, kind: pa.DataType) -> ScaledIntegers:
     per_second = SECOND_NS // tick_ns(kind)
     bound = ticks.bound + DAY_S * per_second
-    return Exact(ticks.units_up_to(bound) + seconds * per_second, 0, bound, ticks.valid)
+    return ScaledIntegers(ticks.units_up_to(bound) + seconds * per_second, 0, bound, ticks.valid)
 
 
-def _seconds(ticks: Exact, kind: pa.DataType) -> Numbers:
+def _seconds(ticks: ScaledIntegers, kind: pa.DataType) -> Numbers:
     return ticks.units // (SECOND_NS // tick_ns(kind))
 
 
-def _local_ticks(array: pa.Array) -> Exact:
+def _local_ticks(array: pa.Array) -> ScaledIntegers:
     ticks = exact_of(array)
     if family(array.type) is not Family.INSTANT or array.type.tz == "UTC":
         return ticks
@@ -79,7 +79,7 @@ def _local_ticks(array: pa.Array) -> Exact:
     return _shifted(ticks, offsets, array.type)
 
 
-def _days(ticks: Exact, kind: pa.DataType) -> Numbers:
+def _days(ticks: ScaledIntegers, kind: pa.DataType) -> Numbers:
     if pa.types.is_date32(kind):
         return ticks.units
     days: Numbers = ticks.units // (DAY_NS // tick_ns(kind))
@@ -170,12 +170,12 @@ def truncate(array: pa.Array, *, every: str) -> pa.Array:
     return as_array(fitted(starts, kind))
 
 
-def _month_starts(ticks: Exact, kind: pa.DataType, months: int) -> Exact:
+def _month_starts(ticks: ScaledIntegers, kind: pa.DataType, months: int) -> ScaledIntegers:
     days = _by_day(_days(ticks, kind), lambda days: days_of_months(months_of_days(days) // months * months))
     return measured(days, 0, ticks.valid).times(DAY_NS // tick_ns(kind))
 
 
-def _period_starts(ticks: Exact, kind: pa.DataType, count: int, unit: str) -> Exact:
+def _period_starts(ticks: ScaledIntegers, kind: pa.DataType, count: int, unit: str) -> ScaledIntegers:
     period_ns = count * _PERIOD_NS[unit]
     if tick_ns(kind) % period_ns == 0:
         return ticks
@@ -187,4 +187,4 @@ def _period_starts(ticks: Exact, kind: pa.DataType, count: int, unit: str) -> Ex
         origin = _FIRST_MONDAY_NS // tick_ns(kind)
     bound = ticks.bound + period + origin
     units = ticks.units_up_to(bound)
-    return Exact((units - origin) // period * period + origin, 0, bound, ticks.valid)
+    return ScaledIntegers((units - origin) // period * period + origin, 0, bound, ticks.valid)

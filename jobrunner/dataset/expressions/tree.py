@@ -71,7 +71,7 @@ class Expression(msgspec.Struct, frozen=True, eq=False):
     @property
     def functions(self) -> tuple[object, ...]:
         """The user's functions that the expression calls."""
-        return tuple(node.function for node in walk(self) if isinstance(node, Apply))
+        return tuple(node.function for node in walk(self) if isinstance(node, FunctionCall))
 
     @property
     def can_fail(self) -> bool:
@@ -114,7 +114,7 @@ class Expression(msgspec.Struct, frozen=True, eq=False):
         above, below = _BOUNDS[closed]
         lower = _compared(above, self, _column_or_value(lower_bound))
         upper = _compared(below, self, _column_or_value(upper_bound))
-        return Between("&", (lower, upper), {"closed": closed})
+        return RangeCheck("&", (lower, upper), {"closed": closed})
 
     def cast(self, type: pa.DataType | builtins.str) -> Expression:
         """Convert to a pyarrow type or its alias, such as "int32". A value that would lose digits fails the job."""
@@ -310,7 +310,7 @@ class Call(Expression, frozen=True, eq=False):
         return f"{_shown_receiver(first)}.{self.name}({', '.join(arguments)})"
 
 
-class Between(Call, frozen=True, eq=False):
+class RangeCheck(Call, frozen=True, eq=False):
     """The `&` of two comparisons, which only prints differently."""
 
     def __str__(self) -> str:
@@ -322,19 +322,19 @@ class Between(Call, frozen=True, eq=False):
         return f"{_shown_receiver(value)}.is_between({', '.join(arguments)})"
 
 
-class Cases(Call, frozen=True, eq=False):
+class CaseExpression(Call, frozen=True, eq=False):
     """The result of `then`: an expression that takes more cases.
 
     Its operands are conditions and values in turn, and then the value of `otherwise`, if any.
     """
 
-    def when(self, *predicates: Expression | str) -> When:
+    def when(self, *predicates: Expression | str) -> WhenClause:
         """Add a case for the rows that no earlier case has taken."""
-        return When((*self._open_cases("when"), _all_of(predicates)))
+        return WhenClause((*self._open_cases("when"), _all_of(predicates)))
 
     def otherwise(self, statement: object) -> Expression:
         """Give the value for all remaining rows. A string is a column name, so write `lit("a")` for text."""
-        return Cases("when", (*self._open_cases("otherwise"), _column_or_value(statement)))
+        return CaseExpression("when", (*self._open_cases("otherwise"), _column_or_value(statement)))
 
     def _open_cases(self, method: str) -> tuple[Expression, ...]:
         if len(self.operands) % 2:
@@ -347,7 +347,7 @@ class Cases(Call, frozen=True, eq=False):
         return ".".join(f"{method}({argument})" for method, argument in zip(methods, arguments, strict=False))
 
 
-class Apply(Call, frozen=True, eq=False):
+class FunctionCall(Call, frozen=True, eq=False):
     """The call "apply" of a user's function. The option "type" is the type of its results."""
 
     function: object = None
@@ -357,14 +357,14 @@ class Apply(Call, frozen=True, eq=False):
         return f"apply({', '.join(arguments)})"
 
 
-class When(msgspec.Struct, frozen=True, eq=False):
+class WhenClause(msgspec.Struct, frozen=True, eq=False):
     """A condition that waits for its value."""
 
     operands: tuple[Expression, ...]
 
-    def then(self, statement: object) -> Cases:
+    def then(self, statement: object) -> CaseExpression:
         """Give the value for the rows where the condition is true. A string is a column name; `lit("a")` is text."""
-        return Cases("when", (*self.operands, _column_or_value(statement)))
+        return CaseExpression("when", (*self.operands, _column_or_value(statement)))
 
     def __repr__(self) -> str:
         return f"when({self.operands[-1]}) without .then()"
@@ -537,13 +537,13 @@ def coalesce(*expressions: object) -> Expression:
     return Call("coalesce", tuple(map(_column_or_value, expressions)))
 
 
-def when(*predicates: Expression | str) -> When:
+def when(*predicates: Expression | str) -> WhenClause:
     """Start `when(a).then(b).when(c).then(d).otherwise(e)`. Several predicates must all be true.
 
     Each row gets the value of the first true condition, or else of `otherwise`, or else None. Only that value is
     computed for the row, so a condition protects it from an overflow or a division by zero.
     """
-    return When((_all_of(predicates),))
+    return WhenClause((_all_of(predicates),))
 
 
 def apply(fn: Callable[..., object], *columns: Expression | str, type: pa.DataType | str | None = None) -> Expression:
@@ -564,7 +564,7 @@ def apply(fn: Callable[..., object], *columns: Expression | str, type: pa.DataTy
     if type is None:
         raise ExpressionError(f'apply: name the type of the results of {short_name(fn)}, as in type="string"')
     note_variables(fn)
-    return Apply("apply", tuple(map(_column_or_value, columns)), {"type": parse_type("apply", type)}, fn)
+    return FunctionCall("apply", tuple(map(_column_or_value, columns)), {"type": parse_type("apply", type)}, fn)
 
 
 def _value(operand: object) -> Expression:

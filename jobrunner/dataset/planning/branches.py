@@ -15,10 +15,10 @@ from jobrunner.client.job import Input
 from jobrunner.data.formats.registry import input_format
 from jobrunner.data.formats.values.items import Items
 from jobrunner.dataset.operators import Apply, ByPosition, Fused, Head, Load, Operator, Store, Ungroup
-from jobrunner.dataset.plan import Call, Read
+from jobrunner.dataset.plan import CallSite, Read
 from jobrunner.dataset.records.grouping import Project
 from jobrunner.dataset.records.joins import BroadcastJoin, Filtered, Join
-from jobrunner.dataset.scans.factory import Narrowed
+from jobrunner.dataset.scans.factory import PrunedSource
 from jobrunner.engine.functions.decorators import Takes
 from jobrunner.engine.functions.total_order import TotalOrder
 from jobrunner.engine.graph.builder import GraphBuilder
@@ -28,7 +28,7 @@ _BRANCHES_MAX = (EDGES_MAX - 1) // 2  # Of one input of a stage, which may have 
 _NAME_CHARS_MAX = 22  # The stages that the graph adds have longer names.
 
 
-class Shuffling(msgspec.Struct, frozen=True, kw_only=True):
+class ShuffleOptions(msgspec.Struct, frozen=True, kw_only=True):
     """The options of the shuffle that feeds a reduce stage. See `GraphBuilder.reduce`."""
 
     is_sorted: bool = False
@@ -46,15 +46,15 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
 
     source: Input | None = None
     read: Read | None = None  # The node of `source`.
-    scan: Callable[[Sequence[str]], Narrowed] | None = None  # Of a source with a schema: its rows with other columns.
+    scan: Callable[[Sequence[str]], PrunedSource] | None = None  # Reads other columns of a source with a schema.
     parents: tuple[str, ...] = ()
-    shuffle: Shuffling | None = None
+    shuffle: ShuffleOptions | None = None
     operators: tuple[Operator, ...] = ()
-    calls: tuple[Call, ...] = ()
+    calls: tuple[CallSite, ...] = ()
     broadcasts: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()  # Lines for `explain`.
 
-    def then(self, operator: Operator, call: Call | None = None) -> "Branch":
+    def then(self, operator: Operator, call: CallSite | None = None) -> "Branch":
         """Return the branch with one more operator."""
         earlier = self.operators
         if operator.takes == "records":
@@ -65,7 +65,7 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
             earlier = tuple(map(_with_copied_rows, earlier))
         return replace(self, operators=(*earlier, operator)).named(call)
 
-    def named(self, call: Call | None) -> "Branch":
+    def named(self, call: CallSite | None) -> "Branch":
         """Return the branch with one more call in its label."""
         if call is None or call in self.calls[-1:]:
             return self
@@ -82,7 +82,7 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
             return replace(self, operators=(*operators[:at], Filtered(filters)))
         return self
 
-    def head(self, count: int, call: Call | None = None) -> "Branch":
+    def head(self, count: int, call: CallSite | None = None) -> "Branch":
         """Return the branch with only the first records of each task."""
         if not self.gives_batches:
             return self.then(Head(count), call)
@@ -170,7 +170,7 @@ class Stages:
             label=label,
         )
 
-    def close_all(self, branches: Sequence[Branch], last: Operator, call: Call | None = None) -> tuple[str, ...]:
+    def close_all(self, branches: Sequence[Branch], last: Operator, call: CallSite | None = None) -> tuple[str, ...]:
         """End each branch with the operator `last`."""
         ended = [branch.then(last.for_branch(position), call) for position, branch in enumerate(branches)]
         return tuple(map(self.close, ended))
@@ -209,14 +209,14 @@ class Stages:
             branches = [self.gather(branches[at : at + step]) for at in range(0, len(branches), step)]
         return branches
 
-    def gather(self, branches: Sequence[Branch], *, tasks: int = 0, call: Call | None = None) -> Branch:
+    def gather(self, branches: Sequence[Branch], *, tasks: int = 0, call: CallSite | None = None) -> Branch:
         """Return one branch with the records of all, in order. Unless it has one task, it has one for each reducer."""
         if not all(branch.gives_batches for branch in branches):
             if tasks == 1:
                 parents = self.close_all(branches, Store(), call)
             else:
                 parents = self.close_all(branches, ByPosition(), call)
-            return Branch(parents=parents, shuffle=Shuffling(is_sorted=not tasks, tasks=tasks)).then(Ungroup())
+            return Branch(parents=parents, shuffle=ShuffleOptions(is_sorted=not tasks, tasks=tasks)).then(Ungroup())
         from jobrunner.dataset.tables.exchange import EvenRanges, LoadBatches, StoreBatches
 
         if tasks == 1:
@@ -224,10 +224,13 @@ class Stages:
         else:
             numbered = self.numbered(branches, lambda _, edges, position: EvenRanges(edges, position), call)
             parents = tuple(map(self.close, numbered))
-        return Branch(parents=parents, shuffle=Shuffling(tasks=tasks, keeps_order=True)).then(LoadBatches())
+        return Branch(parents=parents, shuffle=ShuffleOptions(tasks=tasks, keeps_order=True)).then(LoadBatches())
 
     def numbered(
-        self, branches: Sequence[Branch], make: Callable[[Branch, tuple[int, ...], int], Operator], call: Call | None
+        self,
+        branches: Sequence[Branch],
+        make: Callable[[Branch, tuple[int, ...], int], Operator],
+        call: CallSite | None,
     ) -> list[Branch]:
         """Continue each branch with a `RowNumbers` operator. `make` receives the branch, its edges and its position."""
         from jobrunner.dataset.tables.exchange import CountRecords, CountRows
@@ -260,7 +263,7 @@ def _input_kind(branch: Branch) -> Takes:
     return takes
 
 
-def _stage_name(number: int, calls: Sequence[Call]) -> str:
+def _stage_name(number: int, calls: Sequence[CallSite]) -> str:
     """Return a name such as "2-parse-is_paid". If not everything fits, the user's own functions are preferred."""
     everything = [call.function or call.method for call in calls] or ["copy"]
     functions = [call.function for call in calls if call.function] or everything

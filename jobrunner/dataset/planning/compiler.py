@@ -18,33 +18,33 @@ from jobrunner.dataset.plan import Joined, Limit, Node, Read, Sampled, Shuffle, 
 from jobrunner.dataset.planning.branches import Branch, Stages
 from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.planning.on_records import Branches, RecordPlanner
-from jobrunner.dataset.planning.schemas import Resolved
-from jobrunner.dataset.scans.factory import Narrowed
+from jobrunner.dataset.planning.schemas import ResolvedPlan
+from jobrunner.dataset.scans.factory import PrunedSource
 from jobrunner.engine.shipping.loop_variables import check_loop_variables
 
 if TYPE_CHECKING:
-    from jobrunner.dataset.planning.on_tables import Table, TablePlanner
+    from jobrunner.dataset.planning.on_tables import TablePlanner, TypedBranches
 
 Sink = Literal["rows", "lines", "count", "pickles"]  # What the output receives.
 
 _SHOWN_COLUMNS = 40
 
 
-class Compiled(msgspec.Struct, frozen=True):
+class CompiledJob(msgspec.Struct, frozen=True):
     job: Job
     notes: Mapping[str, Sequence[str]]  # For each stage, the lines that `explain` adds.
 
 
 @storage_errors("input")
 def compile_job(
-    plan: Resolved,
+    plan: ResolvedPlan,
     sink: Sink,
     format: OutputFormat | str,
     *,
     is_collected: bool = False,
     parts: int | None = None,
     **options: Any,
-) -> Compiled:
+) -> CompiledJob:
     """Return the job that writes the records of a plan. Raises SpecError.
 
     With `is_collected`, they fit in the submitter's memory, and their order must not depend on the number of reducers.
@@ -70,10 +70,10 @@ def compile_job(
     graph = msgspec.structs.replace(stages.builder.build(), recipe=summary(plan.root), merge_rule=rule)
     job = Job.from_graph(graph, **options)
     check_loop_variables(job.graph.user_functions())
-    return Compiled(job, stages.notes)
+    return CompiledJob(job, stages.notes)
 
 
-def _in_parts(compiler: Compiler, plan: Resolved, parts: int | None, *, is_collected: bool) -> Branches:
+def _in_parts(compiler: Compiler, plan: ResolvedPlan, parts: int | None, *, is_collected: bool) -> Branches:
     """Return the final branches, whose tasks each write one part of the output."""
     is_small = parts is None and compiler.root in plan.schemas and compiler.estimates.is_small(compiler.root)
     branches = compiler.final_branches(in_one_task=is_collected or is_small or parts == 1)
@@ -113,7 +113,7 @@ def _sees_order(node: Node, *, is_ordered: bool) -> list[bool]:
 class Compiler:
     """Turns the nodes of one plan into branches, and adds each branch that it closes to `stages`."""
 
-    def __init__(self, plan: Resolved, *, needs_result: bool = True, is_ordered: bool = False) -> None:
+    def __init__(self, plan: ResolvedPlan, *, needs_result: bool = True, is_ordered: bool = False) -> None:
         self._needs_result = needs_result
         self._needed: Mapping[Node, Sequence[str]] = {}
         if plan.schemas:
@@ -124,7 +124,7 @@ class Compiler:
         self.root = plan.root
         self._plan = plan
         self._nodes = topological(plan.root)
-        self.inputs: dict[Node, Narrowed] = {}  # Of the sources with a schema.
+        self.inputs: dict[Node, PrunedSource] = {}  # Of the sources with a schema.
         for node in self._nodes:
             if isinstance(node, Read) and node in plan.scans:
                 self.inputs[node] = plan.scans[node].narrow(self._needed[node], node.hints)
@@ -133,7 +133,7 @@ class Compiler:
         self._records = RecordPlanner(self.stages, self.estimates)
         self._table_planner: TablePlanner | None = None
         self._ordered = self._ordered_nodes(is_ordered=is_ordered)
-        self._tables: dict[Node, Table] = {}  # The results of the nodes with a schema.
+        self._tables: dict[Node, TypedBranches] = {}  # The results of the nodes with a schema.
         self._branches: dict[Node, Branches] = {}  # Those of the others.
 
     def _ordered_nodes(self, *, is_ordered: bool) -> set[Node]:
@@ -200,7 +200,7 @@ class Compiler:
             assert isinstance(result, Sequence)
             self._branches[node] = result
 
-    def _input_tables(self, node: Node) -> dict[int, Table]:
+    def _input_tables(self, node: Node) -> dict[int, TypedBranches]:
         """Return the inputs that are tables, by position. An order that a shuffle would destroy anyway is dropped."""
         tables = {}
         seen = _sees_order(node, is_ordered=True)
@@ -222,7 +222,7 @@ class Compiler:
         self._tables[node] = self._on_tables.scanned(node, branch)
 
 
-def _scan_notes(node: Read, narrowed: Narrowed, columns: Sequence[str], *, all_columns: int) -> tuple[str, ...]:
+def _scan_notes(node: Read, narrowed: PrunedSource, columns: Sequence[str], *, all_columns: int) -> tuple[str, ...]:
     names = list(columns[:_SHOWN_COLUMNS])
     if len(columns) > _SHOWN_COLUMNS:
         names.append("...")

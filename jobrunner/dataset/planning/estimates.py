@@ -24,12 +24,12 @@ from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.urls import compression_of, is_local
 from jobrunner.dataset.expressions.tree import Column
 from jobrunner.dataset.plan import Aggregated, Concat, Joined, Limit, Narrow, Node, Read, Sampled, Shuffle, topological
-from jobrunner.dataset.planning.schemas import Resolved
+from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.records.columns import Compute, Drop, Explode, Rename
 from jobrunner.dataset.records.grouping import ByOrder, ByValue
 from jobrunner.dataset.records.joins import JoinSpec
-from jobrunner.dataset.scans.factory import Narrowed
-from jobrunner.engine.graph.stages import Incremental, Source
+from jobrunner.dataset.scans.factory import PrunedSource
+from jobrunner.engine.graph.stages import IncrementalOptions, Source
 from jobrunner.engine.shipping.loading.importing import is_importing
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.spec.plan_values import InputFile
@@ -50,7 +50,7 @@ _HEAD_BYTES = 1 << 16
 Fields = tuple[object, ...]
 
 
-class Size(NamedTuple):
+class SizeEstimate(NamedTuple):
     rows: int
     bytes: int  # Of the columns that the plan needs.
 
@@ -58,11 +58,13 @@ class Size(NamedTuple):
 class Estimates:
     """The estimates for one plan. `needed` has the columns of each node with a schema, and `inputs` each scan."""
 
-    def __init__(self, plan: Resolved, needed: Mapping[Node, Sequence[str]], inputs: Mapping[Node, Narrowed]) -> None:
+    def __init__(
+        self, plan: ResolvedPlan, needed: Mapping[Node, Sequence[str]], inputs: Mapping[Node, PrunedSource]
+    ) -> None:
         self._plan = plan
         self._needed = needed
         self._inputs = inputs
-        self._sizes: dict[Node, Size | None] = {}
+        self._sizes: dict[Node, SizeEstimate | None] = {}
 
     def is_small(self, node: Node) -> bool:
         """Return whether the batches of a node are known to fit in the memory of every task."""
@@ -90,20 +92,20 @@ class Estimates:
             fields[node] = tuple(dict.fromkeys(names))
         return fields[root] or None
 
-    def _size(self, root: Node) -> Size | None:
+    def _size(self, root: Node) -> SizeEstimate | None:
         for node in topological(root):
             if node not in self._sizes:
                 self._sizes[node] = self._measure(node)
         return self._sizes[root]
 
-    def _measure(self, node: Node) -> Size | None:
+    def _measure(self, node: Node) -> SizeEstimate | None:
         if node not in self._plan.schemas:
             return None
         if node in self._inputs:
             narrowed = self._inputs[node]
             if narrowed.rows is None or narrowed.bytes is None:
                 return None
-            return Size(narrowed.rows, narrowed.bytes)
+            return SizeEstimate(narrowed.rows, narrowed.bytes)
         inputs = [self._sizes[source] for source in node.inputs]
         known = [size for size in inputs if size is not None]
         size = None
@@ -113,7 +115,7 @@ class Estimates:
         schema = self._plan.schemas[node]
         widths = [_fixed_width(schema.field(name).type) for name in self._needed[node]]
         if rows is not None and None not in widths:
-            return Size(rows, rows * sum(filter(None, widths)))
+            return SizeEstimate(rows, rows * sum(filter(None, widths)))
         if node.functions and isinstance(node, Narrow | Aggregated) and not _is_selection(node):
             return None  # A function's values may be of any size.
         return size
@@ -125,7 +127,7 @@ def _fixed_width(kind: pa.DataType) -> int | None:
     return None
 
 
-def _rows_max(node: Node, size: Size | None) -> int | None:
+def _rows_max(node: Node, size: SizeEstimate | None) -> int | None:
     if size is not None:
         return size.rows
     if isinstance(node, Limit):
@@ -135,23 +137,23 @@ def _rows_max(node: Node, size: Size | None) -> int | None:
     return None
 
 
-def _derived_size(node: Node, inputs: Sequence[Size]) -> Size | None:
+def _derived_size(node: Node, inputs: Sequence[SizeEstimate]) -> SizeEstimate | None:
     rows, size = inputs[0]
     match node:
         case Limit(count=count) if count < rows:
-            return Size(count, size * count // rows)
+            return SizeEstimate(count, size * count // rows)
         case Concat():
-            return Size(sum(one.rows for one in inputs), sum(one.bytes for one in inputs))
+            return SizeEstimate(sum(one.rows for one in inputs), sum(one.bytes for one in inputs))
         case Joined(spec=JoinSpec(filters=False)):
             right = inputs[1]
-            return Size((rows + 1) * (right.rows + 1), size * (right.rows + 1) + right.bytes * (rows + 1))
+            return SizeEstimate((rows + 1) * (right.rows + 1), size * (right.rows + 1) + right.bytes * (rows + 1))
         case Aggregated(is_total=True):
-            return Size(1, size * len(node.reducers) + _COMPUTED_BYTES * len(node.reducers))
+            return SizeEstimate(1, size * len(node.reducers) + _COMPUTED_BYTES * len(node.reducers))
         case Aggregated():
-            return Size(rows, size + rows * _COMPUTED_BYTES * len(node.reducers))
+            return SizeEstimate(rows, size + rows * _COMPUTED_BYTES * len(node.reducers))
         case Narrow(operator=Compute() | Drop() | Rename()):
             computed = [expression for expression in node.expressions if not isinstance(expression, Column)]
-            return Size(rows, size + rows * _COMPUTED_BYTES * len(computed))
+            return SizeEstimate(rows, size + rows * _COMPUTED_BYTES * len(computed))
     if isinstance(node, Joined) or _is_selection(node):
         return inputs[0]
     return None
@@ -169,7 +171,7 @@ def _is_selection(node: Node) -> bool:
 # --- without a schema ------------------------------------------------------------------------------------------------
 
 
-def local_files(source: Input | Source, incremental: Incremental | None) -> Sequence[InputFile]:
+def local_files(source: Input | Source, incremental: IncrementalOptions | None) -> Sequence[InputFile]:
     """List the files of a source. Return none unless all are local, or while a worker imports the job's file."""
     from jobrunner.data.storage.listing import list_inputs
 

@@ -5,8 +5,8 @@ from collections.abc import Sequence
 import pyarrow as pa
 
 from jobrunner.data.formats.lakehouse.table import MergeRule
-from jobrunner.dataset.plan import Call, called
-from jobrunner.dataset.planning.branches import Branch, Shuffling, Stages
+from jobrunner.dataset.plan import CallSite, called
+from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
 from jobrunner.dataset.tables.columns import is_condition
 from jobrunner.dataset.tables.keys import is_comparable
 from jobrunner.dataset.tables.merging import ByMergeKey, Decide, NewBatches, NewRecords, Rewrite, Search
@@ -29,11 +29,13 @@ def merged(stages: Stages, branches: Sequence[Branch], rule: MergeRule) -> Branc
 
 
 def _reducing(parents: tuple[str, ...]) -> Branch:
-    return Branch(parents=parents, shuffle=Shuffling(may_coalesce=False))  # The number of a task selects its files.
+    return Branch(
+        parents=parents, shuffle=ShuffleOptions(may_coalesce=False)
+    )  # The number of a task selects its files.
 
 
-def _step(call: Call, step: str) -> Call:
-    return Call(method=f"{call.method}-{step}", arguments=call.arguments, place=call.place)
+def _step(call: CallSite, step: str) -> CallSite:
+    return CallSite(method=f"{call.method}-{step}", arguments=call.arguments, place=call.place)
 
 
 def stored_columns(schema: pa.Schema, rule: MergeRule) -> pa.Schema:

@@ -13,7 +13,7 @@ from msgspec.structs import asdict, replace
 from jobrunner.dataset.keys import Key
 from jobrunner.dataset.operators import Apply, Filter, Head, Operator, Ungroup
 from jobrunner.dataset.plan import Aggregated, Concat, Joined, Limit, Narrow, Node, Sampled, Shuffle
-from jobrunner.dataset.planning.branches import Branch, Shuffling, Stages
+from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
 from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.records.columns import Compute, Drop, Explode, Rename, Where
 from jobrunner.dataset.records.grouping import ByOrder
@@ -91,10 +91,10 @@ class RecordPlanner:
             before = replace(before, breaks_ties=True)
         parents = self._stages.close_all(self._stages.few(branches), before, node.call)
         if isinstance(node, Aggregated) and node.is_total:
-            shuffle = Shuffling(tasks=1, combine=node.combine)
+            shuffle = ShuffleOptions(tasks=1, combine=node.combine)
         else:
             is_sorted = node.is_sorted or is_ordered
-            shuffle = Shuffling(is_sorted=is_sorted, combine=node.combine, sort_values=node.sort_values)
+            shuffle = ShuffleOptions(is_sorted=is_sorted, combine=node.combine, sort_values=node.sort_values)
         return Branch(parents=parents, shuffle=shuffle).then(node.after, node.call)
 
     def limit(self, node: Limit, branches: Branches) -> Branch:
@@ -102,7 +102,9 @@ class RecordPlanner:
         if node.before is None:
             return first_records(stages, branches, node)
         parents = stages.close_all(stages.few(branches), self._numbered(node.before), node.call)
-        return Branch(parents=parents, shuffle=Shuffling(tasks=1)).then(Ungroup()).then(Head(node.count), node.call)
+        return (
+            Branch(parents=parents, shuffle=ShuffleOptions(tasks=1)).then(Ungroup()).then(Head(node.count), node.call)
+        )
 
     def sample(self, node: Sampled, branches: Branches) -> Branches:
         from jobrunner.dataset.tables.exchange import SampleRecords, SampleRows
@@ -132,10 +134,10 @@ class RecordPlanner:
         lefts = stages.close_all(stages.few(left), left_side, node.call)
         rights = stages.close_all(stages.few(right), right_side, node.call)
         if is_ordered:  # The pieces of a partition would each have several keys, and so be out of order.
-            shuffle = Shuffling(is_sorted=True)
+            shuffle = ShuffleOptions(is_sorted=True)
         else:
             edges = range(len(rights) + len(lefts))
-            shuffle = Shuffling(sides=spec.divisible(left=edges[len(rights) :], right=edges[: len(rights)]))
+            shuffle = ShuffleOptions(sides=spec.divisible(left=edges[len(rights) :], right=edges[: len(rights)]))
         return [Branch(parents=(*rights, *lefts), shuffle=shuffle).then(Join(spec), node.call)]
 
     def _side(self, branches: Branches, fields: tuple[object, ...] | None) -> Branches:

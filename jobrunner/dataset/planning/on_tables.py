@@ -1,8 +1,8 @@
 """The stages of operations on rows with a schema.
 
-Sorting is postponed. A `Table` has the columns by which its rows are to be ordered, and only an operation that can
-observe the order, such as a user's function or the output, has them sorted. So a filter after a sort runs before it,
-a `limit` after it is a top-N, and a sort of an aggregate is the only one: the aggregate's keys just break its ties.
+Sorting is postponed. A `TypedBranches` has the columns by which its rows are to be ordered, and only an operation that
+can observe the order, such as a user's function or the output, has them sorted. So a filter after a sort runs before
+it, a `limit` after it is a top-N, and a sort of an aggregate is the only one: the aggregate's keys just break its ties.
 """
 
 from collections.abc import Mapping, Sequence
@@ -20,7 +20,7 @@ from jobrunner.dataset.plan import (
     HIDDEN,
     TOP_RECORDS_MAX,
     Aggregated,
-    Call,
+    CallSite,
     Concat,
     Joined,
     Limit,
@@ -29,14 +29,14 @@ from jobrunner.dataset.plan import (
     Sampled,
     Shuffle,
 )
-from jobrunner.dataset.planning.branches import Branch, Shuffling, Stages
+from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
 from jobrunner.dataset.planning.estimates import HELD_BYTES_MAX, Estimates
 from jobrunner.dataset.planning.on_records import RecordPlanner, first_records
-from jobrunner.dataset.planning.schemas import Resolved
+from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.planning.type_rules import expression_of, key_types, right_names, type_of
 from jobrunner.dataset.records.columns import Compute, Drop, Explode, Rename, Where
 from jobrunner.dataset.records.grouping import ByKey, ByKeyThenOrder, ByOrder, ByValue, MapGroups
-from jobrunner.dataset.tables.aggregation import FoldRows, Grouping, MergeGroups, Result, reducing
+from jobrunner.dataset.tables.aggregation import FoldRows, GroupingSpec, MergeGroups, ResultColumn, reducing
 from jobrunner.dataset.tables.columns import (
     ConformBatches,
     EncodeKey,
@@ -48,30 +48,30 @@ from jobrunner.dataset.tables.columns import (
     outputs_of,
 )
 from jobrunner.dataset.tables.exchange import AddPositions, ByHash, LoadBatches, StoreBatches
-from jobrunner.dataset.tables.joins import BroadcastJoin, Matching, ShuffleJoin
+from jobrunner.dataset.tables.joins import BroadcastHashJoin, HashJoin, ShuffleJoin
 from jobrunner.dataset.tables.keys import SortKey, is_comparable
 from jobrunner.dataset.tables.sorting import ByRange, RowGroups, SampleKeys, Sort, ThinSample, TopRows
 
 Types = dict[str, pa.DataType]
 
 
-class Table(msgspec.Struct, frozen=True, eq=False):
+class TypedBranches(msgspec.Struct, frozen=True, eq=False):
     """Branches that give batches with the columns `types`. Its rows are theirs, after a stable sort by `order`."""
 
     branches: Sequence[Branch]
     types: Types
     order: tuple[SortKey, ...] = ()
-    order_call: Call | None = None  # The call that has defined the order.
+    order_call: CallSite | None = None  # The call that has defined the order.
 
     @property
     def schema(self) -> pa.Schema:
         return pa.schema(self.types)
 
-    def then(self, operator: Operator, call: Call | None = None, *, types: Types | None = None) -> "Table":
+    def then(self, operator: Operator, call: CallSite | None = None, *, types: Types | None = None) -> "TypedBranches":
         branches = [branch.then(operator, call) for branch in self.branches]
         return replace(self, branches=branches, types=self.types if types is None else types)
 
-    def ordered_by(self, keys: Sequence[SortKey], call: Call) -> "Table":
+    def ordered_by(self, keys: Sequence[SortKey], call: CallSite) -> "TypedBranches":
         return replace(self, order=(*keys, *self.order), order_call=call)
 
 
@@ -92,7 +92,7 @@ class TablePlanner:
 
     def __init__(
         self,
-        plan: Resolved,
+        plan: ResolvedPlan,
         needed: Mapping[Node, Sequence[str]],
         *,
         stages: Stages,
@@ -122,7 +122,9 @@ class TablePlanner:
                 return isinstance(node.operator, Compute | Drop | Rename | Where | Explode | Filter)
         return True
 
-    def compile(self, node: Node, inputs: Sequence[Table], *, is_ordered: bool) -> Table | Sequence[Branch]:
+    def compile(
+        self, node: Node, inputs: Sequence[TypedBranches], *, is_ordered: bool
+    ) -> TypedBranches | Sequence[Branch]:
         """With `is_ordered`, a later operation can observe the order of the result."""
         table = inputs[0]
         if isinstance(node, Joined):
@@ -148,17 +150,17 @@ class TablePlanner:
         table = self.in_order(table)
         return replace(table, branches=self._records.sample(node, table.branches))
 
-    def scanned(self, node: Node, branch: Branch) -> Table:
+    def scanned(self, node: Node, branch: Branch) -> TypedBranches:
         schema = self._plan.schemas[node]
-        return Table([branch], {name: schema.field(name).type for name in self._needed[node]})
+        return TypedBranches([branch], {name: schema.field(name).type for name in self._needed[node]})
 
-    def finished(self, node: Node, result: Table | Sequence[Branch]) -> Table:
+    def finished(self, node: Node, result: TypedBranches | Sequence[Branch]) -> TypedBranches:
         """Return the needed columns of a node with a schema, whichever kind of operators has computed it."""
-        if not isinstance(result, Table):
+        if not isinstance(result, TypedBranches):
             result = self._converted(node, result)
         return self._keep(result, self._needed[node])
 
-    def _converted(self, node: Node, branches: Sequence[Branch]) -> Table:
+    def _converted(self, node: Node, branches: Sequence[Branch]) -> TypedBranches:
         schema = self._plan.schemas[node]
         converted = []
         for branch in branches:
@@ -166,7 +168,7 @@ class TablePlanner:
                 converted.append(branch.then(ConformBatches(schema, node.call.method)))
             else:
                 converted.append(branch.then(ToBatches(schema, node.call.method)))
-        return Table(converted, types_of(schema))
+        return TypedBranches(converted, types_of(schema))
 
     # --- columns -----------------------------------------------------------------------------------------------------
 
@@ -184,7 +186,9 @@ class TablePlanner:
         outputs[name] = expression
         return name
 
-    def _project(self, table: Table, outputs: Mapping[str, Expression], call: Call | None = None) -> Table:
+    def _project(
+        self, table: TypedBranches, outputs: Mapping[str, Expression], call: CallSite | None = None
+    ) -> TypedBranches:
         """Return a table with these columns, and those that its order needs."""
         outputs = dict(outputs)
         order = tuple(replace(key, name=self._name_in(outputs, Column(key.name))) for key in table.order)
@@ -196,15 +200,15 @@ class TablePlanner:
         types = {name: type_of(output, schema) for name, output in outputs.items()}
         return table.then(ProjectColumns(Compute(tuple(outputs.items()), keeps_others=False)), types=types)
 
-    def _keep(self, table: Table, names: Sequence[str]) -> Table:
+    def _keep(self, table: TypedBranches, names: Sequence[str]) -> TypedBranches:
         return self._project(table, _copies(names))
 
-    def _widened(self, table: Table, types: Types, call: Call) -> Table:
+    def _widened(self, table: TypedBranches, types: Types, call: CallSite) -> TypedBranches:
         if list(types.items()) == list(table.types.items()):
             return table
         return table.then(Widen(pa.schema(types), call.method), types=types)
 
-    def _narrow(self, node: Narrow, table: Table) -> Table:
+    def _narrow(self, node: Narrow, table: TypedBranches) -> TypedBranches:
         needed = self._needed[node]
         match node.operator:
             case Compute() | Drop() | Rename() as projection:
@@ -220,22 +224,22 @@ class TablePlanner:
         assert isinstance(node.operator, Filter), node
         return replace(table, branches=self._records.narrow(node, table.branches))
 
-    def _concat(self, node: Concat, inputs: Sequence[Table]) -> Table:
+    def _concat(self, node: Concat, inputs: Sequence[TypedBranches]) -> TypedBranches:
         schema = self._plan.schemas[node]
         types = {name: schema.field(name).type for name in self._needed[node]}
         widened = [self._widened(self.in_order(table), types, node.call) for table in inputs]
-        return Table([branch for table in widened for branch in table.branches], types)
+        return TypedBranches([branch for table in widened for branch in table.branches], types)
 
     # --- order -------------------------------------------------------------------------------------------------------
 
-    def unordered(self, table: Table) -> Table:
+    def unordered(self, table: TypedBranches) -> TypedBranches:
         """Return a table for an operation that does not depend on the order of the rows."""
         return self._without_hidden(replace(table, order=(), order_call=None))
 
-    def _without_hidden(self, table: Table) -> Table:
+    def _without_hidden(self, table: TypedBranches) -> TypedBranches:
         return self._keep(table, [name for name in table.types if not name.startswith(HIDDEN)])
 
-    def in_order(self, table: Table, *, in_one_task: bool = False) -> Table:
+    def in_order(self, table: TypedBranches, *, in_one_task: bool = False) -> TypedBranches:
         """Return a table whose branches give the rows in order. `in_one_task` saves three stages, for few rows."""
         if not table.order:
             return table
@@ -245,9 +249,11 @@ class TablePlanner:
                 branch = self._stages.gather(self._stages.few(table.branches), tasks=1)
             else:
                 branch = self._by_range(table, table.order, table.order_call, breaks_ties=True)
-        return self.unordered(Table([branch.then(Sort(table.order), table.order_call)], table.types))
+        return self.unordered(TypedBranches([branch.then(Sort(table.order), table.order_call)], table.types))
 
-    def _by_range(self, table: Table, keys: tuple[SortKey, ...], call: Call | None, *, breaks_ties: bool) -> Branch:
+    def _by_range(
+        self, table: TypedBranches, keys: tuple[SortKey, ...], call: CallSite | None, *, breaks_ties: bool
+    ) -> Branch:
         """Return a branch whose tasks are in the order of the keys. With `breaks_ties`, several may share a key."""
         stages = self._stages
         branches = []
@@ -260,20 +266,20 @@ class TablePlanner:
             sampled.append(key_scan or branch)
         samples = stages.close_all(sampled, SampleKeys(keys), _as_step(call, "sample"))
         if self._estimates.has_large_input():
-            gathered = Branch(parents=samples, shuffle=Shuffling(tasks=1, keeps_order=True))
+            gathered = Branch(parents=samples, shuffle=ShuffleOptions(tasks=1, keeps_order=True))
             samples = (stages.close(gathered.then(ThinSample(keys), _as_step(call, "cuts"))),)
         parents = []
         for position, branch in enumerate(branches):
             receiving, edges = stages.with_broadcasts(branch, samples)
             by_range = ByRange(keys, edges, breaks_ties=breaks_ties, branch=position)
             parents.append(stages.close(receiving.then(by_range, _as_step(call, "ranges"))))
-        shuffle = Shuffling(keeps_order=True, input_bytes=_known_bytes(table))
+        shuffle = ShuffleOptions(keeps_order=True, input_bytes=_known_bytes(table))
         return Branch(parents=tuple(parents), shuffle=shuffle).then(LoadBatches())
 
-    def _by_hash(self, table: Table, keys: Sequence[str], call: Call) -> tuple[str, ...]:
+    def _by_hash(self, table: TypedBranches, keys: Sequence[str], call: CallSite) -> tuple[str, ...]:
         return self._stages.close_all(self._stages.few(table.branches), ByHash(tuple(keys)), call)
 
-    def _with_positions(self, table: Table) -> Table:
+    def _with_positions(self, table: TypedBranches) -> TypedBranches:
         """Return a table whose order survives a shuffle by other columns, since no two rows tie."""
         name = self._hidden()
         few = self._stages.few(table.branches)
@@ -282,17 +288,19 @@ class TablePlanner:
             table, branches=branches, types=table.types | {name: pa.int64()}, order=(*table.order, SortKey(name))
         )
 
-    def _with_keys(self, table: Table, key: Key) -> tuple[Table, list[str]]:
+    def _with_keys(self, table: TypedBranches, key: Key) -> tuple[TypedBranches, list[str]]:
         """Return a table that has a column for each field of a key, and the names of those columns."""
         outputs = _copies(list(table.types))
         names = [self._name_in(outputs, expression) for expression in _key_expressions(key)]
         return self._project(table, outputs), names
 
-    def _with_encoded(self, table: Table, key: Key, descending: bool | None = None) -> tuple[Table, str]:
+    def _with_encoded(
+        self, table: TypedBranches, key: Key, descending: bool | None = None
+    ) -> tuple[TypedBranches, str]:
         name = self._hidden()
         return table.then(EncodeKey(name, key, descending), types=table.types | {name: pa.binary()}), name
 
-    def _sort(self, by: ByOrder, table: Table, call: Call) -> Table:
+    def _sort(self, by: ByOrder, table: TypedBranches, call: CallSite) -> TypedBranches:
         if by.key.function is not None:
             table, name = self._with_encoded(table, by.key, by.descending is True)
             return table.ordered_by([SortKey(name)], call)
@@ -303,7 +311,7 @@ class TablePlanner:
         keys = [SortKey(name, descending, nulls_last=True) for name, descending in zip(names, directions, strict=True)]
         return table.ordered_by(keys, call)
 
-    def _limit(self, node: Limit, table: Table) -> Table:
+    def _limit(self, node: Limit, table: TypedBranches) -> TypedBranches:
         if isinstance(node.before, ByOrder):
             table = self._keep(self._sort(node.before, table, node.call), self._needed[node])
         if not table.order or node.count > TOP_RECORDS_MAX:
@@ -313,21 +321,21 @@ class TablePlanner:
         candidates = table.then(top, node.call).branches
         if len(candidates) > 1 or not candidates[0].has_one_task:
             candidates = [self._stages.gather(self._stages.few(candidates), tasks=1).then(top, node.call)]
-        return self.unordered(Table(candidates, table.types))
+        return self.unordered(TypedBranches(candidates, table.types))
 
     # --- groups ------------------------------------------------------------------------------------------------------
 
-    def _grouped(self, table: Table, merging: MergeGroups, call: Call, types: Types) -> Table:
+    def _grouped(self, table: TypedBranches, merging: MergeGroups, call: CallSite, types: Types) -> TypedBranches:
         keys = merging.grouping.keys
         folded = table.then(FoldRows(merging.grouping), call)
         if keys:
-            branch = Branch(parents=self._by_hash(folded, keys, call), shuffle=Shuffling())
+            branch = Branch(parents=self._by_hash(folded, keys, call), shuffle=ShuffleOptions())
         else:
             parents = self._stages.close_all(self._stages.few(folded.branches), StoreBatches())
-            branch = Branch(parents=parents, shuffle=Shuffling(tasks=1))
-        return Table([branch.then(merging, call)], types)
+            branch = Branch(parents=parents, shuffle=ShuffleOptions(tasks=1))
+        return TypedBranches([branch.then(merging, call)], types)
 
-    def _results(self, node: Aggregated, *, inputs: dict[str, Expression]) -> list[Result | None]:
+    def _results(self, node: Aggregated, *, inputs: dict[str, Expression]) -> list[ResultColumn | None]:
         """Return how to compute each reducer, and add the columns that they read to `inputs`."""
         results = []
         for name, reducer in node.reducers.items():
@@ -339,19 +347,19 @@ class TablePlanner:
             results.append(reducing(reducer, source=source, source_type=source_type, result=field))
         return results
 
-    def _aggregate(self, node: Aggregated, table: Table, *, is_ordered: bool) -> Table:
+    def _aggregate(self, node: Aggregated, table: TypedBranches, *, is_ordered: bool) -> TypedBranches:
         schema = self._plan.schemas[node]
         keys = node.key.names
         inputs = dict(zip(keys, _key_expressions(node.key), strict=True))
         results = list(filter(None, self._results(node, inputs=inputs)))
         states = {state.name: state for result in results for state in result.states}
-        merging = MergeGroups(Grouping(keys, tuple(states.values())), tuple(results))
+        merging = MergeGroups(GroupingSpec(keys, tuple(states.values())), tuple(results))
         grouped = self._grouped(self._project(self.in_order(table), inputs), merging, node.call, types_of(schema))
         if is_ordered:
             return grouped.ordered_by(list(map(SortKey, keys)), node.call)
         return grouped
 
-    def _distinct(self, node: Shuffle, key: Key, table: Table, *, is_ordered: bool) -> Table:
+    def _distinct(self, node: Shuffle, key: Key, table: TypedBranches, *, is_ordered: bool) -> TypedBranches:
         table = self.in_order(table)
         if key.function is not None:
             table, name = self._with_encoded(table, key)
@@ -364,13 +372,13 @@ class TablePlanner:
             if not is_comparable(table.types[name]):
                 table, names[position] = self._with_encoded(table, Key(key.method, (name,)))
         table = self._keep(table, list(dict.fromkeys([*self._needed[node], *names])))
-        distinct = self._grouped(table, MergeGroups(Grouping(tuple(names))), node.call, table.types)
+        distinct = self._grouped(table, MergeGroups(GroupingSpec(tuple(names))), node.call, table.types)
         if is_ordered:
             return distinct.ordered_by(list(map(SortKey, names)), node.call)
         return distinct
 
     def _map_groups(
-        self, node: Shuffle, before: ByKey | ByKeyThenOrder, after: MapGroups, table: Table, *, is_ordered: bool
+        self, node: Shuffle, before: ByKey | ByKeyThenOrder, after: MapGroups, table: TypedBranches, *, is_ordered: bool
     ) -> Sequence[Branch]:
         columns = tuple(table.types)
         if isinstance(before, ByKeyThenOrder):
@@ -380,13 +388,15 @@ class TablePlanner:
         if is_ordered:
             branch = self._by_range(table, keys, node.call, breaks_ties=False)
         else:
-            branch = Branch(parents=self._by_hash(table, names, node.call), shuffle=Shuffling()).then(LoadBatches())
+            branch = Branch(parents=self._by_hash(table, names, node.call), shuffle=ShuffleOptions()).then(
+                LoadBatches()
+            )
         groups = branch.then(Sort((*keys, *table.order))).then(RowGroups(tuple(names), before.key.is_tuple, columns))
         return [groups.then(replace(after, is_sorted=False), node.call)]
 
     # --- joins -------------------------------------------------------------------------------------------------------
 
-    def _join(self, node: Joined, left: Table, right: Table, *, is_ordered: bool) -> Table:
+    def _join(self, node: Joined, left: TypedBranches, right: TypedBranches, *, is_ordered: bool) -> TypedBranches:
         spec = node.spec
         schemas = [self._plan.schemas[source] for source in node.inputs]
         common_types = key_types(spec, *schemas)
@@ -414,7 +424,12 @@ class TablePlanner:
         return self._project(joined, outputs)
 
     def _side(
-        self, node: Joined, table: Table, outputs: dict[str, Expression], key: Key, common_types: Sequence[pa.DataType]
+        self,
+        node: Joined,
+        table: TypedBranches,
+        outputs: dict[str, Expression],
+        key: Key,
+        common_types: Sequence[pa.DataType],
     ) -> "_Side":
         """Return one side of a join, with the names that its columns have in the result."""
         columns = list(outputs)
@@ -443,45 +458,45 @@ class TablePlanner:
             return 0
         return None
 
-    def _broadcast_join(self, node: Joined, *, streamed: "_Side", held: "_Side") -> Table:
+    def _broadcast_join(self, node: Joined, *, streamed: "_Side", held: "_Side") -> TypedBranches:
         stages = self._stages
         rows = held.table
         if rows.order and not node.spec.filters:  # The matches of a row are in the order of the broadcast side.
             gathered = stages.gather(stages.few(rows.branches), tasks=1)
-            rows = Table([gathered.then(Sort(rows.order), rows.order_call)], rows.types)
+            rows = TypedBranches([gathered.then(Sort(rows.order), rows.order_call)], rows.types)
         sources = [stages.stored(branch).parents[0] for branch in stages.few(rows.branches)]
         left_types = streamed.types([key.name for key in streamed.table.order])
         right_types = held.types()
-        matching = Matching(node.spec.how, streamed.keys, held.keys, pa.schema(left_types), pa.schema(right_types))
+        matching = HashJoin(node.spec.how, streamed.keys, held.keys, pa.schema(left_types), pa.schema(right_types))
         bytes_max = None
         if not node.broadcast:
             bytes_max = HELD_BYTES_MAX
         branches = []
         for branch in streamed.table.branches:
             receiving, edges = stages.with_broadcasts(branch, sources)
-            branches.append(receiving.then(BroadcastJoin(matching, edges, bytes_max), node.call))
+            branches.append(receiving.then(BroadcastHashJoin(matching, edges, bytes_max), node.call))
         return replace(streamed.table, branches=branches, types=left_types | right_types)
 
-    def _shuffle_join(self, node: Joined, left: "_Side", right: "_Side", *, is_ordered: bool) -> Table:
+    def _shuffle_join(self, node: Joined, left: "_Side", right: "_Side", *, is_ordered: bool) -> TypedBranches:
         how = node.spec.how
         left = self._shuffled_side(left, is_ordered=is_ordered, keeps_unmatched=how in ("left", "outer", "anti"))
         right = self._shuffled_side(
             right, is_ordered=is_ordered and not node.spec.filters, keeps_unmatched=how == "outer"
         )
         if node.spec.filters:  # One right row is enough for each key, so none is hot.
-            right = replace(right, table=right.table.then(FoldRows(Grouping(right.keys))))
+            right = replace(right, table=right.table.then(FoldRows(GroupingSpec(right.keys))))
         left_extras = [key.name for key in left.table.order]
         if is_ordered or how == "outer":
             left_extras += left.keys
         left_types = left.types(left_extras)
         right_types = right.types([key.name for key in right.table.order])
-        matching = Matching(how, left.keys, right.keys, pa.schema(left_types), pa.schema(right_types))
+        matching = HashJoin(how, left.keys, right.keys, pa.schema(left_types), pa.schema(right_types))
         lefts = self._by_hash(left.table, left.keys, node.call)
         rights = self._by_hash(right.table, right.keys, node.call)
         edges = range(len(lefts) + len(rights))
         sides = node.spec.divisible(left=edges[: len(lefts)], right=edges[len(lefts) :])
-        branch = Branch(parents=(*lefts, *rights), shuffle=Shuffling(sides=sides))
-        joined = Table([branch.then(ShuffleJoin(matching, len(lefts)), node.call)], left_types | right_types)
+        branch = Branch(parents=(*lefts, *rights), shuffle=ShuffleOptions(sides=sides))
+        joined = TypedBranches([branch.then(ShuffleJoin(matching, len(lefts)), node.call)], left_types | right_types)
         if not is_ordered:
             return joined
         outputs = _copies(list(joined.types))
@@ -507,7 +522,7 @@ class TablePlanner:
 class _Side(msgspec.Struct, frozen=True, eq=False):
     """An input of a join. `columns` are those that the result needs."""
 
-    table: Table
+    table: TypedBranches
     keys: tuple[str, ...]
     columns: tuple[str, ...]
 
@@ -551,7 +566,7 @@ def _rescanned(branch: Branch, names: Sequence[str]) -> Branch | None:
     return replace(branch, source=narrowed.input, operators=tuple(operators), notes=(f"columns: {', '.join(columns)}",))
 
 
-def _known_bytes(table: Table) -> int:
+def _known_bytes(table: TypedBranches) -> int:
     """Return the size of a table that has all rows of its sources, and otherwise 0: filters may leave very few."""
     total = 0
     for branch in table.branches:
@@ -568,7 +583,7 @@ def _are_present(names: Sequence[str]) -> Expression:
     return condition
 
 
-def _as_step(call: Call | None, step: str) -> Call | None:
+def _as_step(call: CallSite | None, step: str) -> CallSite | None:
     """Return a call under which a stage that only prepares for it gets a name of its own."""
     if call is None:
         return None

@@ -17,7 +17,7 @@ from jobrunner.dataset.expressions.tree import Column, Expression, conjuncts, di
 from jobrunner.dataset.keys import Key
 from jobrunner.dataset.plan import (
     Aggregated,
-    Call,
+    CallSite,
     Concat,
     Joined,
     Limit,
@@ -29,7 +29,7 @@ from jobrunner.dataset.plan import (
     is_plain,
     topological,
 )
-from jobrunner.dataset.planning.schemas import Resolved
+from jobrunner.dataset.planning.schemas import ResolvedPlan
 from jobrunner.dataset.planning.type_rules import expression_of, key_types, right_names
 from jobrunner.dataset.records.columns import Compute, Drop, Explode, Rename, Where
 from jobrunner.dataset.records.grouping import ByOrder, ByValue
@@ -41,16 +41,16 @@ Sources = Mapping[str, str]  # For the columns of a node that are copies, the co
 
 class _Condition(msgspec.Struct, frozen=True, eq=False):
     expression: Expression
-    call: Call
+    call: CallSite
     is_hint: bool = False  # A later filter checks it.
 
 
-def optimized(plan: Resolved) -> Resolved:
+def optimized(plan: ResolvedPlan) -> ResolvedPlan:
     """Return a plan with the same result. Its sources have their `hints`."""
     return _with_filters_moved(_with_scans_repeated(plan))
 
 
-def _copied(plan: Resolved, node: Node, **changes: object) -> Node:
+def _copied(plan: ResolvedPlan, node: Node, **changes: object) -> Node:
     """Return a changed node with the same schema, and add it to what the plan knows."""
     copy = replace(node, **changes)
     if node in plan.schemas:
@@ -60,7 +60,7 @@ def _copied(plan: Resolved, node: Node, **changes: object) -> Node:
     return copy
 
 
-def _with_scans_repeated(plan: Resolved) -> Resolved:
+def _with_scans_repeated(plan: ResolvedPlan) -> ResolvedPlan:
     """Give each consumer of columnar files its own scan, with its own columns and filters, instead of a stored copy."""
     nodes = topological(plan.root)
     if sum(len(node.inputs) for node in nodes) < len(nodes):  # No node has several consumers.
@@ -81,10 +81,10 @@ def _with_scans_repeated(plan: Resolved) -> Resolved:
             else:
                 inputs.append(copies[source])
         copies[node] = _copied(plan, node, inputs=tuple(inputs))
-    return Resolved(copies.get(plan.root, plan.root), plan.schemas, plan.scans)
+    return ResolvedPlan(copies.get(plan.root, plan.root), plan.schemas, plan.scans)
 
 
-def _copied_chain(plan: Resolved, last: Node) -> Node:
+def _copied_chain(plan: ResolvedPlan, last: Node) -> Node:
     inputs: tuple[Node, ...] = ()
     for node in topological(last):
         inputs = (_copied(plan, node, inputs=inputs),)
@@ -94,7 +94,7 @@ def _copied_chain(plan: Resolved, last: Node) -> Node:
 # --- filters ---------------------------------------------------------------------------------------------------------
 
 
-def _with_filters_moved(plan: Resolved) -> Resolved:
+def _with_filters_moved(plan: ResolvedPlan) -> ResolvedPlan:
     nodes = topological(plan.root)
     uses = Counter(source for node in nodes for source in node.inputs)
     arriving: dict[Node, list[_Condition]] = defaultdict(list)  # The conditions on the result of each node.
@@ -120,10 +120,10 @@ def _with_filters_moved(plan: Resolved) -> Resolved:
         else:
             result = _copied(plan, node, inputs=inputs)
         rewritten[node] = _filtered(plan, result, staying[node])
-    return Resolved(rewritten[plan.root], plan.schemas, plan.scans)
+    return ResolvedPlan(rewritten[plan.root], plan.schemas, plan.scans)
 
 
-def _filtered(plan: Resolved, node: Node, conditions: Iterable[_Condition]) -> Node:
+def _filtered(plan: ResolvedPlan, node: Node, conditions: Iterable[_Condition]) -> Node:
     """Return a node followed by one filter for each call that the conditions come from."""
     by_call: dict[int, list[_Condition]] = defaultdict(list)
     for condition in conditions:
@@ -143,14 +143,14 @@ def _all_of(expressions: Iterable[Expression]) -> Expression:
     return result
 
 
-def _movable_condition(plan: Resolved, node: Node) -> Expression | None:
+def _movable_condition(plan: ResolvedPlan, node: Node) -> Expression | None:
     if node in plan.schemas and isinstance(node, Narrow) and isinstance(node.operator, Where) and not node.functions:
         return node.operator.condition
     return None
 
 
 def _pass_on(
-    plan: Resolved, node: Node, conditions: list[_Condition]
+    plan: ResolvedPlan, node: Node, conditions: list[_Condition]
 ) -> tuple[list[_Condition], list[list[_Condition]]]:
     """Return the conditions that stay after a node, and those that move to each of its inputs."""
     own_condition = _movable_condition(plan, node)
@@ -175,7 +175,7 @@ def _pass_on(
 
 
 def _pass_filter(
-    call: Call, own: Expression, later: list[_Condition]
+    call: CallSite, own: Expression, later: list[_Condition]
 ) -> tuple[list[_Condition], list[list[_Condition]]]:
     parts = [_Condition(part, call) for part in conjuncts(own)]
     fallible = [part for part in parts if part.expression.can_fail]
@@ -221,7 +221,7 @@ def _implied(condition: _Condition, sources: Sources) -> list[_Condition]:
     return [_renamed(condition, reduce(operator.or_, alternatives), sources)]
 
 
-def _sources(plan: Resolved, node: Node) -> tuple[list[Sources], list[Sources]]:
+def _sources(plan: ResolvedPlan, node: Node) -> tuple[list[Sources], list[Sources]]:
     """Return, for each input, the columns on which filtering it is the same as filtering the node's result.
 
     Also return those on which it is merely harmless, provided that the result is filtered too.
@@ -248,7 +248,7 @@ def _sources(plan: Resolved, node: Node) -> tuple[list[Sources], list[Sources]]:
     return [exact], [exact]
 
 
-def _join_sources(plan: Resolved, node: Joined) -> tuple[list[Sources], list[Sources]]:
+def _join_sources(plan: ResolvedPlan, node: Joined) -> tuple[list[Sources], list[Sources]]:
     spec = node.spec
     left, right = (plan.schemas[source] for source in node.inputs)
     if spec.how == "outer":
@@ -268,7 +268,7 @@ def _join_sources(plan: Resolved, node: Joined) -> tuple[list[Sources], list[Sou
 # --- columns ---------------------------------------------------------------------------------------------------------
 
 
-def needed_columns(plan: Resolved, *, needs_result: bool) -> dict[Node, list[str]]:
+def needed_columns(plan: ResolvedPlan, *, needs_result: bool) -> dict[Node, list[str]]:
     """Return the columns that each node with a schema must give, in order. A count needs none of the result."""
     wanted: dict[Node, set[str]] = defaultdict(set)
     if needs_result and plan.root in plan.schemas:
@@ -288,7 +288,7 @@ def needed_columns(plan: Resolved, *, needs_result: bool) -> dict[Node, list[str
     return needed
 
 
-def _columns_read(plan: Resolved, node: Node, needed: list[str]) -> list[Iterable[str]] | None:
+def _columns_read(plan: ResolvedPlan, node: Node, needed: list[str]) -> list[Iterable[str]] | None:
     """Return the columns that a node reads of each input to give those that are `needed`, or None for whole rows."""
     schemas = [plan.schemas[source] for source in node.inputs]
     match node:

@@ -10,7 +10,7 @@ import msgspec
 from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.dataset.plan import HIDDEN, Node, Read, topological
 from jobrunner.dataset.scans.factory import Scan, open_scan
-from jobrunner.dataset.scans.interface import NoData, Unreadable
+from jobrunner.dataset.scans.interface import EmptySourceError, UnreadableSourceError
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.structs import Settings
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
 
-class Resolved(msgspec.Struct, frozen=True):
+class ResolvedPlan(msgspec.Struct, frozen=True):
     """A plan with what is known about its nodes."""
 
     root: Node
@@ -39,13 +39,14 @@ def resolve(
     settings: Settings | Mapping[str, object] | None = None,
     *,
     opens_sources: bool = True,
-    tolerated: type[Unreadable] | tuple[()] = NoData,
-) -> Resolved:
+    tolerated: type[UnreadableSourceError] | tuple[()] = EmptySourceError,
+) -> ResolvedPlan:
     """Read the schemas of the sources and derive the others. Raises SpecError for a wrong name or type.
 
-    A source that cannot be read raises Unreadable. If that error is `tolerated`, the source has no schema instead.
+    A source that cannot be read raises UnreadableSourceError. If that error is `tolerated`, the source has no schema
+    instead.
     """
-    plan = Resolved(root, schemas={}, scans={})
+    plan = ResolvedPlan(root, schemas={}, scans={})
     for node in topological(root):
         schema = None
         if isinstance(node, Read) and opens_sources:

@@ -12,7 +12,7 @@ from jobrunner.data.formats.values.object_reuse import item_bytes, own_copy
 from jobrunner.dataset.fields import blame
 from jobrunner.dataset.origins import task_cursor
 from jobrunner.engine.functions.context import task
-from jobrunner.engine.runtime.user_code import Mark, RecordCursor
+from jobrunner.engine.runtime.user_code import CursorMark, RecordCursor
 
 _Item = TypeVar("_Item")
 _Error = TypeVar("_Error", bound=BaseException)
@@ -26,7 +26,7 @@ _SAMPLED_ROWS = 8
 class Chunk:
     """Copies of one or more consecutive records of one file, which share no mutable value with the originals."""
 
-    def __init__(self, records: list[Any], marks: list[Mark], cursor: RecordCursor) -> None:
+    def __init__(self, records: list[Any], marks: list[CursorMark], cursor: RecordCursor) -> None:
         self.records = records
         self._marks = marks
         self._cursor = cursor

@@ -19,7 +19,7 @@ import msgspec
 import pyarrow as pa
 
 from jobrunner.data.formats.values.rows import capture_rows, column_of, struct_of
-from jobrunner.data.formats.values.types import NoColumn
+from jobrunner.data.formats.values.types import ColumnTypeError
 from jobrunner.dataset.expressions.errors import ExpressionError, RowError
 from jobrunner.dataset.expressions.evaluation import Evaluator
 from jobrunner.dataset.expressions.tree import Call, Column, Expression
@@ -89,11 +89,11 @@ class RowEvaluator:
                 results[position] = fields[expression.name]
             else:
                 results[position] = [None] * len(rows)
-        columns: dict[str, _Values] = {}
+        columns: dict[str, _FieldValues] = {}
         for names, positions, evaluator in self._evaluators:
             for name in names:
                 if name not in columns:
-                    columns[name] = _Values(self._method, name, fields[name], chunk)
+                    columns[name] = _FieldValues(self._method, name, fields[name], chunk)
             for indexes in _alike([columns[name] for name in names], len(rows)):
                 arrays = {name: columns[name].to_arrow(indexes) for name in names}
                 batch = pa.RecordBatch.from_struct_array(struct_of(arrays, len(indexes)))
@@ -124,7 +124,7 @@ def _scatter(values: list[object], indexes: Sequence[int], *, into: list[object]
         into[index] = value
 
 
-class _Values:
+class _FieldValues:
     """A field of some rows, as built-in values. Values have the same Arrow type if they have equal `forms`."""
 
     def __init__(self, method: str, name: str, values: list[object], chunk: Chunk) -> None:
@@ -153,7 +153,7 @@ class _Values:
         values = list(map(self._values.__getitem__, indexes))
         try:
             return column_of(values, self._type_at(indexes[0]), self._name)
-        except NoColumn as error:
+        except ColumnTypeError as error:
             if len(indexes) > 1:  # Find the row.
                 for index in indexes:
                     self._converted([index])
@@ -165,7 +165,7 @@ class _Values:
             return value
         try:
             (row,) = capture_rows([{self._name: value}])
-        except NoColumn as error:
+        except ColumnTypeError as error:
             raise self._refuse(index, error) from None
         plain = row[self._name]
         if getattr(plain, "ndim", None) == 0:  # A number of numpy.
@@ -175,15 +175,15 @@ class _Values:
     def _type_at(self, index: int) -> pa.DataType:
         try:
             return _arrow_type(self._values[index], self._name)
-        except NoColumn as error:
+        except ColumnTypeError as error:
             raise self._refuse(index, error) from None
 
-    def _refuse(self, index: int, error: NoColumn) -> Fatal:
+    def _refuse(self, index: int, error: ColumnTypeError) -> Fatal:
         message = f"{self._method}: {error}; an expression needs values that Arrow can hold, so use map() or filter(fn)"
         return self._chunk.blame(Fatal(message), index)
 
 
-def _alike(columns: Sequence[_Values], count: int) -> list[Sequence[int]]:
+def _alike(columns: Sequence[_FieldValues], count: int) -> list[Sequence[int]]:
     """Divide the indexes of rows into lists, in each of which every column has one type."""
     mixed = [column.forms for column in columns if column.forms.count(column.forms[0]) < count]
     if not mixed:
@@ -218,7 +218,7 @@ def _classes_tell_types(values: Sequence[Any]) -> bool:
 
 
 def _arrow_type(value: Any, name: str) -> pa.DataType:
-    """Return the Arrow type of one built-in value of the field `name`. Raises NoColumn."""
+    """Return the Arrow type of one built-in value of the field `name`. Raises ColumnTypeError."""
     kind = type(value)
     if kind in _ARROW_TYPES:
         return _ARROW_TYPES[kind]
@@ -264,7 +264,9 @@ def _decimal_type(value: Decimal, name: str) -> pa.DataType:
         return pa.decimal128(_DECIMAL_DIGITS, scale)
     if digits <= _WIDE_DECIMAL_DIGITS:
         return pa.decimal256(_WIDE_DECIMAL_DIGITS, scale)
-    raise NoColumn(f"field {name!r}: {value!r:.200} is not a finite number of at most {_WIDE_DECIMAL_DIGITS} digits")
+    raise ColumnTypeError(
+        f"field {name!r}: {value!r:.200} is not a finite number of at most {_WIDE_DECIMAL_DIGITS} digits"
+    )
 
 
 def _name_of_zone(zone: object) -> str | None:
@@ -281,5 +283,5 @@ def _timestamp_type(value: datetime) -> pa.DataType:
     if offset == "+0000":
         return pa.timestamp("us", "UTC")
     if len(offset) > len("+0000"):
-        raise NoColumn(f"the offset of {value!r} is not a whole number of minutes")
+        raise ColumnTypeError(f"the offset of {value!r} is not a whole number of minutes")
     return pa.timestamp("us", f"{offset[:3]}:{offset[3:]}")

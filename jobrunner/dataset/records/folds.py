@@ -47,13 +47,13 @@ _SIGN = 1 << 63
 def fold_of(reducer: Reducer) -> BuiltinReducer:
     """Return the fold for a reducer. It names no field, so it holds none of the user's functions."""
     if isinstance(reducer, Collect):
-        return _Collected()
+        return _CollectFold()
     if isinstance(reducer, Distinct):
         return _DistinctSet()
     if isinstance(reducer, Mean):
         return _FloatMean()
     if isinstance(reducer, Quantile):
-        return _Quantile(float(reducer.q))
+        return _QuantileFold(float(reducer.q))
     if isinstance(reducer, TopK):
         return _ByInstant(TopK(reducer.count))
     if isinstance(reducer, Min | Max):
@@ -67,12 +67,12 @@ def empty_result(fold: BuiltinReducer) -> object:
         fold = fold.choice
     if isinstance(fold, Count | _DistinctSet):
         return 0
-    if isinstance(fold, TopK | _Collected):
+    if isinstance(fold, TopK | _CollectFold):
         return []
     return None
 
 
-class _Collected(BuiltinReducer, frozen=True):
+class _CollectFold(BuiltinReducer, frozen=True):
     def gather(self, values: list[object]) -> list[object]:
         return list(values)
 
@@ -111,7 +111,7 @@ class _ByInstant(BuiltinReducer, frozen=True):
 # --- Quantile --------------------------------------------------------------------------------------------------------
 
 
-class _Quantile(BuiltinReducer, frozen=True):
+class _QuantileFold(BuiltinReducer, frozen=True):
     """A partial result has the float64 values that are not NaN, as bytes."""
 
     q: float

@@ -192,7 +192,7 @@ def aggregating(key: Key, reducers: Mapping[str, Reducer]) -> tuple["Project", "
         shown_field = ""
         if field is not None:
             shown_field = repr(field)
-        result = _Result(
+        result = _AggregateField(
             name=name,
             kind=type(reducer).__name__,
             field=shown_field,
@@ -278,7 +278,7 @@ class Partials(list[tuple[object, ...]]):
     """The partial results of a group, one for each reducer. Each is in a tuple, which is empty without values."""
 
 
-class _Result(msgspec.Struct, frozen=True):
+class _AggregateField(msgspec.Struct, frozen=True):
     """One reducer of an aggregation. `kind` and `field` are for messages, and `field` is empty for whole records."""
 
     name: str
@@ -303,7 +303,7 @@ class _Result(msgspec.Struct, frozen=True):
 class Aggregation(msgspec.Struct, frozen=True):
     """The reducers of one `aggregate` call, which also serve as its combine function."""
 
-    results: tuple[_Result, ...]
+    results: tuple[_AggregateField, ...]
     has_tuples: bool  # Each value of `Project` has several inputs.
 
     __jobrunner_functions__ = ()

@@ -469,7 +469,7 @@ class Join(Operator, frozen=True):
             yield from self._filter(items)
             return
         merger = _Merger(self.spec, left, right, dropped)
-        matches = _Spool()
+        matches = _RecordSpool()
         for key, values in items:
             if key is LastKey.LAST:
                 yield from _unmatched(merger, values)
@@ -486,7 +486,7 @@ class Join(Operator, frozen=True):
                 elif is_matched == keeps_matched:
                     yield record
 
-    def _join_group(self, merger: _Merger, values: Iterable[object], matches: "_Spool") -> Iterator[object]:
+    def _join_group(self, merger: _Merger, values: Iterable[object], matches: "_RecordSpool") -> Iterator[object]:
         held = matches.held
         has_left = False
         for record in values:
@@ -513,7 +513,7 @@ def _unmatched(merger: _Merger, records: Iterable[object]) -> Iterator[object]:
             yield merger.only_left(record)
 
 
-class _Spool:
+class _RecordSpool:
     """A list that can be iterated repeatedly. Its start is `held`, and the rest is in a temporary file."""
 
     def __init__(self) -> None:

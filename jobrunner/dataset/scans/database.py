@@ -12,12 +12,12 @@ import pyarrow as pa
 from jobrunner.client.job import Input
 from jobrunner.data.formats.database.format import Database
 from jobrunner.data.formats.database.reading import open_source, plan_splits
-from jobrunner.data.formats.database.source import ALWAYS, Column, Source, schema_of
+from jobrunner.data.formats.database.source import ALWAYS, DatabaseSource, SourceColumn, schema_of
 from jobrunner.data.formats.inputs import InputSplit, ReadContext, open_split
 from jobrunner.data.formats.projection import NarrowedSplits
 from jobrunner.data.formats.registry import require_extras
 from jobrunner.dataset.expressions import tree
-from jobrunner.dataset.scans.interface import Narrowed, Scan, Unreadable
+from jobrunner.dataset.scans.interface import PrunedSource, Scan, UnreadableSourceError
 from jobrunner.support.errors import SpecError
 
 _SYMBOLS = {"==": "=", "!=": "<>", "<": "<", "<=": "<=", ">": ">", ">=": ">="}
@@ -28,32 +28,36 @@ _COMPARISONS_MAX = 100  # SQLite limits the depth of an expression.
 
 
 def open_database(urls: Sequence[str], format: Database) -> Scan:
-    """Raises Unreadable."""
+    """Raises UnreadableSourceError."""
     try:
         require_extras([format])
         with open_source(format.address, format.relations(urls)[0]) as source:
             columns = source.columns(format.columns)
     except SpecError as error:
-        raise Unreadable(error.message) from error
+        raise UnreadableSourceError(error.message) from error
     return _DatabaseScan(urls, format, columns)
 
 
 class _DatabaseScan(Scan):
-    def __init__(self, urls: Sequence[str], format: Database, columns: Sequence[Column]) -> None:
+    def __init__(self, urls: Sequence[str], format: Database, columns: Sequence[SourceColumn]) -> None:
         self.schema = schema_of(columns)
         self._urls = tuple(urls)
         self._format = format
         self._columns = {column.name: column for column in columns}
 
-    def narrow(self, columns: Sequence[str], filters: Sequence[tree.Expression]) -> Narrowed:
+    def narrow(self, columns: Sequence[str], filters: Sequence[tree.Expression]) -> PrunedSource:
         """A second scan may see other rows, so it is never cheap to repeat."""
         wanted = [self._columns[name] for name in columns]
         choose = partial(self._splits, wanted, filters)
         format = NarrowedSplits(self._format, bytes(schema_of(wanted).serialize()), choose)
-        return Narrowed(Input(self._urls, format), read=partial(self._read, format), measure=lambda: None)
+        return PrunedSource(Input(self._urls, format), read=partial(self._read, format), measure=lambda: None)
 
     def _splits(
-        self, columns: Sequence[Column], filters: Sequence[tree.Expression], urls: Sequence[str], context: ReadContext
+        self,
+        columns: Sequence[SourceColumn],
+        filters: Sequence[tree.Expression],
+        urls: Sequence[str],
+        context: ReadContext,
     ) -> list[InputSplit]:
         relations = self._format.relations(urls)
         tasks = -(-context.tasks // len(relations))
@@ -77,7 +81,7 @@ class _DatabaseScan(Scan):
 class _Translator:
     """Translates filters to SQL. None stands for a condition that keeps every row."""
 
-    def __init__(self, source: Source, columns: Mapping[str, Column]) -> None:
+    def __init__(self, source: DatabaseSource, columns: Mapping[str, SourceColumn]) -> None:
         self._source = source
         self._columns = columns
         self._comparisons_left = _COMPARISONS_MAX

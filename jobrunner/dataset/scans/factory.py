@@ -1,6 +1,6 @@
 """The sources of a dataset whose columns are known, and how little of them a job must read.
 
-    open_scan(source) ──► Scan ──narrow(columns, filters)──► Narrowed ──► .input for a stage, or read_head() here
+    open_scan(source) ──► Scan ──narrow(columns, filters)──► PrunedSource ──► .input for a stage, or read_head() here
 
 A job may be submitted long after it was compiled, or for other input. So the submission lists the files or loads the
 table as for any job, and shows the result to the scan. If nothing has changed, the scan's footers and statistics serve
@@ -17,8 +17,8 @@ from jobrunner.data.formats.database.format import Database
 from jobrunner.data.formats.inputs import FileInputFormat, InputFormat, ReadContext
 from jobrunner.data.formats.registry import input_format, is_table
 from jobrunner.data.formats.textual.jsonl import JsonLines
-from jobrunner.dataset.scans.interface import Narrowed, Scan
-from jobrunner.engine.graph.stages import Incremental
+from jobrunner.dataset.scans.interface import PrunedSource, Scan
+from jobrunner.engine.graph.stages import IncrementalOptions
 from jobrunner.engine.shipping.loading.importing import is_importing
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.settings.loader import resolve_settings
@@ -28,16 +28,16 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
 
-__all__ = ["Narrowed", "Scan", "open_scan", "read_head"]
+__all__ = ["PrunedSource", "Scan", "open_scan", "read_head"]
 
 
 def open_scan(
-    source: Input, settings: Settings | Mapping[str, object] | None, *, incremental: Incremental | None = None
+    source: Input, settings: Settings | Mapping[str, object] | None, *, incremental: IncrementalOptions | None = None
 ) -> Scan | None:
     """Return the scan of a source, or None if its format has no known columns. `settings` is the run option.
 
-    With `incremental`, only its files are opened. Raises Unreadable, and SpecError if the files of the source disagree
-    about the type of a column.
+    With `incremental`, only its files are opened. Raises UnreadableSourceError, and SpecError if the files of the
+    source disagree about the type of a column.
     """
     if is_importing():  # A worker takes the job's stages from the submitter.
         return None
@@ -79,7 +79,7 @@ def _may_know_columns(format: InputFormat) -> bool:
     return not is_inherited  # A user's subclass may read other records than its base.
 
 
-def read_head(narrowed: Narrowed) -> Iterator[pa.RecordBatch]:
+def read_head(narrowed: PrunedSource) -> Iterator[pa.RecordBatch]:
     """Yield the batches of an input in this process, in order, and read no further than the caller does.
 
     Raises what a task would, such as BadInput or OSError.

@@ -31,10 +31,10 @@ from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset.expressions.tree import Expression
 from jobrunner.dataset.scans.interface import (
     CONSTANT_BYTES,
-    Narrowed,
-    NoData,
+    EmptySourceError,
+    PrunedSource,
     Scan,
-    Unreadable,
+    UnreadableSourceError,
     local_context,
     refuse_other_columns,
 )
@@ -48,7 +48,7 @@ _FOOTERS_MAX = 256  # Their row groups are judged together.
 
 
 def open_files(urls: Sequence[str], format: FileInputFormat, settings: Settings) -> Scan | None:
-    """Raises Unreadable, and SpecError for conflicting types."""
+    """Raises UnreadableSourceError, and SpecError for conflicting types."""
     section = settings.input
     bytes_max = settings.limits.job_data_bytes_max
     pipes = {url: read_pipe_ahead(url, bytes_max=bytes_max) for url in urls if pipe_name(url)}
@@ -57,7 +57,7 @@ def open_files(urls: Sequence[str], format: FileInputFormat, settings: Settings)
         listing = list_sources([urls], stored=pipes)
         listing = check_directories(listing, refuses=section.directory_checks == "fail", warns=False)
     except SpecError as error:
-        raise Unreadable(error.message) from error
+        raise UnreadableSourceError(error.message) from error
     context = local_context(section)
     if not listing.files and (declared := _declared_schema(urls)) is not None:
         return _FileScan(urls, format, (), context, declared)
@@ -113,15 +113,15 @@ def _open_listed(
             return _ParquetScan(urls, format, files, context)
         stored = format.table_schema(files, context)
     except (BadInput, BadCompression) as error:
-        raise Unreadable(f"input: {error.message}") from error
+        raise UnreadableSourceError(f"input: {error.message}") from error
     except OSError as error:
-        raise Unreadable(shown_url(f"input: {error}")) from error
+        raise UnreadableSourceError(shown_url(f"input: {error}")) from error
     if stored is None:
         return None
     return _FileScan(urls, format, files, context, stored)
 
 
-class _Chosen(msgspec.Struct, frozen=True):
+class _SelectedFile(msgspec.Struct, frozen=True):
     """A file that must be read."""
 
     file: InputFile
@@ -142,7 +142,7 @@ class _FileScan(Scan):
         context: ReadContext,
         stored: pa.Schema,
     ) -> None:
-        """`stored` has the columns in the files. Raises Unreadable."""
+        """`stored` has the columns in the files. Raises UnreadableSourceError."""
         self._urls = urls
         self._format = format
         self._listed = list(files)
@@ -150,7 +150,7 @@ class _FileScan(Scan):
         self._context = context
         self._stored = plain_schema(stored)
         if not self._files and not self._stored.names:
-            raise NoData(f"input: {shown_url(urls[0])} has no data")
+            raise EmptySourceError(f"input: {shown_url(urls[0])} has no data")
         names = dict.fromkeys(name for file in self._files for name in format.partition_columns(file))
         own = set(self._stored.names)
         self._partitions = {name: self._partition_values(name) for name in names if name not in own}
@@ -160,7 +160,7 @@ class _FileScan(Scan):
         if isinstance(format, ColumnFormat | Csv):
             selected = format.columns or ()
         if missing := [name for name in selected if name not in fields]:
-            raise Unreadable(f"input: no file of {shown_url(urls[0])} has the column {', '.join(missing)}")
+            raise UnreadableSourceError(f"input: no file of {shown_url(urls[0])} has the column {', '.join(missing)}")
         self.schema = pa.schema({name: fields[name] for name in selected or fields})
 
     def _partition_values(self, name: str) -> pa.Array:
@@ -179,11 +179,13 @@ class _FileScan(Scan):
             kind = value_texts.infer_type(texts)
         try:
             return value_texts.parse_texts(texts, kind)
-        except value_texts.Misfit as error:
+        except value_texts.TextParseError as error:
             url = shown_url(self._files[error.row].url)
-            raise Unreadable(f"input: {url}: column {name} in its path: {error.text!r} is not a valid {kind}") from None
+            raise UnreadableSourceError(
+                f"input: {url}: column {name} in its path: {error.text!r} is not a valid {kind}"
+            ) from None
 
-    def narrow(self, columns: Sequence[str], filters: Sequence[Expression]) -> Narrowed:
+    def narrow(self, columns: Sequence[str], filters: Sequence[Expression]) -> PrunedSource:
         schema = pa.schema(map(self.schema.field, columns))
         stored = pa.schema([field for field in schema if field.name not in self._partitions])
         chosen = self._choose(filters)
@@ -191,7 +193,7 @@ class _FileScan(Scan):
         assert isinstance(reading, FileInputFormat)
         choose = partial(self._choose_again, filters, chosen)
         format = NarrowedFiles(reading, bytes(schema.serialize()), choose, self._work(chosen, columns))
-        return Narrowed(
+        return PrunedSource(
             Input(tuple(self._urls), format),
             read=partial(self._read, format, chosen),
             measure=partial(self._measure, chosen, schema),
@@ -201,9 +203,9 @@ class _FileScan(Scan):
             is_cheap_to_repeat=isinstance(self._format, ColumnFormat) and not isinstance(self._format, Avro),
         )
 
-    def _choose(self, filters: Sequence[Expression]) -> list[_Chosen]:
+    def _choose(self, filters: Sequence[Expression]) -> list[_SelectedFile]:
         is_kept = may_match(filters, self.schema, self._file_ranges, blocks=len(self._files))
-        return list(map(_Chosen, compress(self._files, is_kept)))
+        return list(map(_SelectedFile, compress(self._files, is_kept)))
 
     def _file_ranges(self, name: str, kind: pa.DataType) -> list[ValueRange]:
         if name not in self._partitions or not has_bounds(kind):
@@ -211,7 +213,11 @@ class _FileScan(Scan):
         return list(map(constant_range, bounds_of(self._partitions[name].cast(kind))))
 
     def _choose_again(
-        self, filters: Sequence[Expression], chosen: list[_Chosen], files: Sequence[InputFile], context: ReadContext
+        self,
+        filters: Sequence[Expression],
+        chosen: list[_SelectedFile],
+        files: Sequence[InputFile],
+        context: ReadContext,
     ) -> Sequence[InputFile]:
         """Return the files to read, given those that a submission has listed. Raises SpecError."""
         listed = [replace(file, source=0) for file in files]
@@ -225,14 +231,14 @@ class _FileScan(Scan):
             chosen = scan._choose(filters)
         return [replace(one.planned, source=files[0].source) for one in chosen]
 
-    def _read(self, format: NarrowedFiles, chosen: Sequence[_Chosen]) -> Iterator[pa.RecordBatch]:
+    def _read(self, format: NarrowedFiles, chosen: Sequence[_SelectedFile]) -> Iterator[pa.RecordBatch]:
         for one in chosen:
             yield from open_range(format, ByteRange(one.planned, 0, abs(one.file.bytes), self._context)).batches()
 
-    def _work(self, chosen: Sequence[_Chosen], columns: Sequence[str]) -> ScanWork | None:
+    def _work(self, chosen: Sequence[_SelectedFile], columns: Sequence[str]) -> ScanWork | None:
         return None
 
-    def _measure(self, chosen: Sequence[_Chosen], schema: pa.Schema) -> TableSize | None:
+    def _measure(self, chosen: Sequence[_SelectedFile], schema: pa.Schema) -> TableSize | None:
         files = [one.file for one in chosen]
         stored = pa.schema([field for field in schema if field.name not in self._partitions])
         try:
@@ -246,7 +252,7 @@ class _FileScan(Scan):
             row_bytes += CONSTANT_BYTES + max((len(file_columns(file).get(name) or "") for file in files), default=0)
         return TableSize(rows=size.rows, bytes=size.bytes + size.rows * row_bytes)
 
-    def _stored_size(self, chosen: Sequence[_Chosen], stored: pa.Schema) -> TableSize | None:
+    def _stored_size(self, chosen: Sequence[_SelectedFile], stored: pa.Schema) -> TableSize | None:
         return self._format.table_size([one.file for one in chosen], stored, self._context)
 
 
@@ -272,11 +278,11 @@ class _ParquetScan(_FileScan):
             return UNKNOWN
         return constant_range(None)
 
-    def _choose(self, filters: Sequence[Expression]) -> list[_Chosen]:
+    def _choose(self, filters: Sequence[Expression]) -> list[_SelectedFile]:
         files = [one.file for one in super()._choose(filters)]
         names = {name for condition in filters for name in condition.columns}
         if names <= self._partitions.keys():
-            return [_Chosen(file, range(self._footers.groups[file])) for file in files]
+            return [_SelectedFile(file, range(self._footers.groups[file])) for file in files]
         known = {name: self._file_ranges(name, value_type(self.schema.field(name).type)) for name in names}
         chosen = []
         for start in range(0, len(files), _FOOTERS_MAX):
@@ -285,7 +291,7 @@ class _ParquetScan(_FileScan):
 
     def _choose_groups(
         self, files: Sequence[InputFile], filters: Sequence[Expression], known: dict[str, list[ValueRange]]
-    ) -> list[_Chosen]:
+    ) -> list[_SelectedFile]:
         """`known` has the ranges of whole files, for the columns that they do not store."""
         footers = list(self._footers.of(files))
 
@@ -305,18 +311,18 @@ class _ParquetScan(_FileScan):
             count = len(footer.groups)
             groups = list(compress(range(count), list(islice(is_kept, count))))
             if len(groups) == count:
-                chosen.append(_Chosen(file, groups))
+                chosen.append(_SelectedFile(file, groups))
             elif groups:
-                chosen.append(_Chosen(file, groups, footer.spans(groups)))
+                chosen.append(_SelectedFile(file, groups, footer.spans(groups)))
         return chosen
 
-    def _work(self, chosen: Sequence[_Chosen], columns: Sequence[str]) -> ScanWork | None:
+    def _work(self, chosen: Sequence[_SelectedFile], columns: Sequence[str]) -> ScanWork | None:
         if not chosen:
             return None
         (footer,) = self._footers.of([chosen[0].file])
         return ScanWork(share=footer.stored_share(columns), groups=sum(len(one.groups) for one in chosen))
 
-    def _stored_size(self, chosen: Sequence[_Chosen], stored: pa.Schema) -> TableSize:
+    def _stored_size(self, chosen: Sequence[_SelectedFile], stored: pa.Schema) -> TableSize:
         rows = 0
         size = 0
         for one, footer in zip(chosen, self._footers.of([one.file for one in chosen]), strict=True):

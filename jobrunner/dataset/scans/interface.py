@@ -19,15 +19,15 @@ if TYPE_CHECKING:
 CONSTANT_BYTES = 32  # The size in memory that is assumed for a value that its file does not store.
 
 
-class Unreadable(SpecError):
+class UnreadableSourceError(SpecError):
     """The columns of a source cannot be read. Without them its values have other types, so no job may run."""
 
 
-class NoData(Unreadable):
+class EmptySourceError(UnreadableSourceError):
     """A source has no columns because it has no rows. A job may run."""
 
 
-class Narrowed:
+class PrunedSource:
     """Some columns of a source, without some of the rows that its filters reject.
 
     input:              Gives batches with exactly these columns.
@@ -81,7 +81,7 @@ class Scan:
 
     schema: pa.Schema
 
-    def narrow(self, columns: Sequence[str], filters: Sequence[Expression]) -> Narrowed:
+    def narrow(self, columns: Sequence[str], filters: Sequence[Expression]) -> PrunedSource:
         """Return the input with these columns, in this order. It may lack rows for which some filter is not true."""
         raise NotImplementedError
 

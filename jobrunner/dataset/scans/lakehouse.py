@@ -20,7 +20,7 @@ from jobrunner.data.formats.inputs import (
 from jobrunner.data.formats.lakehouse import scan as snapshots
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, load_snapshot
 from jobrunner.data.formats.lakehouse.scan import ScanFile
-from jobrunner.data.formats.lakehouse.table import Address, Snapshot, table_errors
+from jobrunner.data.formats.lakehouse.table import TableAddress, TableSnapshot, table_errors
 from jobrunner.data.formats.projection import NarrowedSplits
 from jobrunner.data.formats.tabular.parquet_footers import Footer
 from jobrunner.data.formats.tabular.value_ranges import UNKNOWN, ValueRange
@@ -28,9 +28,9 @@ from jobrunner.data.formats.tabular.widening import united_schema
 from jobrunner.dataset.expressions.tree import Expression
 from jobrunner.dataset.scans.interface import (
     CONSTANT_BYTES,
-    Narrowed,
+    PrunedSource,
     Scan,
-    Unreadable,
+    UnreadableSourceError,
     local_context,
     refuse_other_columns,
 )
@@ -43,24 +43,24 @@ _FOOTERS_MAX = 256  # The footers of the largest files are read to skip row grou
 
 
 def open_tables(urls: Sequence[str], format: InputFormat, section: InputSection) -> Scan:
-    """Raises Unreadable, and SpecError for conflicting types."""
+    """Raises UnreadableSourceError, and SpecError for conflicting types."""
     assert isinstance(format, LakehouseFormat)
     try:
-        tables = [_Table(address, _load(address, format), format) for address in format.input_addresses(urls)]
+        tables = [_TableVersion(address, _load(address, format), format) for address in format.input_addresses(urls)]
     except SpecError as error:
-        raise Unreadable(error.message) from error
-    return _TableScan(urls, format, local_context(section), tables)
+        raise UnreadableSourceError(error.message) from error
+    return _LakehouseScan(urls, format, local_context(section), tables)
 
 
-def _load(address: Address, format: LakehouseFormat) -> Snapshot:
+def _load(address: TableAddress, format: LakehouseFormat) -> TableSnapshot:
     with table_errors("read", address):
         return load_snapshot(address, format.pinned)
 
 
-class _Table:
+class _TableVersion:
     """One version of a table. Raises SpecError."""
 
-    def __init__(self, address: Address, snapshot: Snapshot, format: LakehouseFormat) -> None:
+    def __init__(self, address: TableAddress, snapshot: TableSnapshot, format: LakehouseFormat) -> None:
         self.address = address
         self.snapshot = snapshot
         with table_errors("read", address):
@@ -169,9 +169,9 @@ def _read_footer(file: InputFile) -> Footer | None:
         return None
 
 
-class _TableScan(Scan):
+class _LakehouseScan(Scan):
     def __init__(
-        self, urls: Sequence[str], format: LakehouseFormat, context: ReadContext, tables: Sequence[_Table]
+        self, urls: Sequence[str], format: LakehouseFormat, context: ReadContext, tables: Sequence[_TableVersion]
     ) -> None:
         self.schema = _united(tables)
         self._urls = tuple(urls)
@@ -179,13 +179,13 @@ class _TableScan(Scan):
         self._context = context
         self._tables = tables
 
-    def narrow(self, columns: Sequence[str], filters: Sequence[Expression]) -> Narrowed:
+    def narrow(self, columns: Sequence[str], filters: Sequence[Expression]) -> PrunedSource:
         schema = pa.schema(map(self.schema.field, columns))
         chosen = {table: table.choose(filters, self.schema) for table in self._tables}
         choose = partial(self._choose_again, columns, filters, chosen)
         format = NarrowedSplits(self._format, bytes(schema.serialize()), choose)
         files = sum(map(len, chosen.values()))
-        return Narrowed(
+        return PrunedSource(
             Input(self._urls, format),
             read=partial(self._read, format, columns, chosen),
             measure=partial(_measure, columns, chosen),
@@ -199,7 +199,7 @@ class _TableScan(Scan):
         self,
         columns: Sequence[str],
         filters: Sequence[Expression],
-        chosen: dict[_Table, list[ScanFile]],
+        chosen: dict[_TableVersion, list[ScanFile]],
         urls: Sequence[str],
         context: ReadContext,
     ) -> Iterator[InputSplit]:
@@ -210,7 +210,7 @@ class _TableScan(Scan):
             known = [
                 table for table in chosen if table.address == address and table.snapshot.identity == snapshot.identity
             ]
-            tables += known or [_Table(address, snapshot, self._format)]
+            tables += known or [_TableVersion(address, snapshot, self._format)]
         refuse_other_columns(_united(tables), self.schema)
         for table in tables:
             files = chosen.get(table)
@@ -219,18 +219,20 @@ class _TableScan(Scan):
             yield from _splits(table, files, columns, replace(context, tasks=-(-context.tasks // len(tables))))
 
     def _read(
-        self, format: NarrowedSplits, columns: Sequence[str], chosen: dict[_Table, list[ScanFile]]
+        self, format: NarrowedSplits, columns: Sequence[str], chosen: dict[_TableVersion, list[ScanFile]]
     ) -> Iterator[pa.RecordBatch]:
         for table, files in chosen.items():
             for split in _splits(table, files, columns, self._context):
                 yield from open_split(format, split, self._context).batches()
 
 
-def _united(tables: Sequence[_Table]) -> pa.Schema:
+def _united(tables: Sequence[_TableVersion]) -> pa.Schema:
     return united_schema((table.address.name, table.schema) for table in tables)
 
 
-def _splits(table: _Table, files: list[ScanFile], columns: Sequence[str], context: ReadContext) -> Iterator[InputSplit]:
+def _splits(
+    table: _TableVersion, files: list[ScanFile], columns: Sequence[str], context: ReadContext
+) -> Iterator[InputSplit]:
     fields = [field for field in table.scan.stored_schema if field.name in columns]
     scan = snapshots.make_scan(fields, files)
     name = f"version {table.snapshot.version}"
@@ -240,7 +242,7 @@ def _splits(table: _Table, files: list[ScanFile], columns: Sequence[str], contex
     return snapshots.plan_splits(scan, name, context, tasks, cuts_groups=False)
 
 
-def _measure(columns: Sequence[str], chosen: dict[_Table, list[ScanFile]]) -> TableSize | None:
+def _measure(columns: Sequence[str], chosen: dict[_TableVersion, list[ScanFile]]) -> TableSize | None:
     rows = 0
     size = 0
     for table, files in chosen.items():

@@ -34,7 +34,7 @@ def value_type(kind: pa.DataType) -> pa.DataType:
 
 def may_match(filters: Sequence[Expression], schema: pa.Schema, ranges_of: RangesOf, *, blocks: int) -> list[bool]:
     """Return False for each block that certainly has no row for which all filters are true."""
-    judge = _Judge(schema, ranges_of, blocks)
+    judge = _RangeEvaluator(schema, ranges_of, blocks)
     is_possible = np.ones(blocks, bool)
     for condition in filters:
         if is_possible.any():
@@ -74,7 +74,7 @@ class _Bounds:
             self.is_constant &= ~self.may_have_values
 
 
-class _Judge:
+class _RangeEvaluator:
     def __init__(self, schema: pa.Schema, ranges_of: RangesOf, blocks: int) -> None:
         self._schema = schema
         self._ranges_of = ranges_of

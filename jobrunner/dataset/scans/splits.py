@@ -12,7 +12,7 @@ from jobrunner.data.formats.projection import NarrowedSplits
 from jobrunner.data.formats.tabular.widening import plain_schema
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset.expressions.tree import Expression
-from jobrunner.dataset.scans.interface import Narrowed, Scan, Unreadable, local_context
+from jobrunner.dataset.scans.interface import PrunedSource, Scan, UnreadableSourceError, local_context
 from jobrunner.support.errors import BadInput
 from jobrunner.support.settings.structs import InputSection
 
@@ -20,12 +20,12 @@ _HEAD_SPLIT_BYTES = 1 << 20  # A split that is read in this process is first cop
 
 
 def open_splits(urls: Sequence[str], format: InputFormat, section: InputSection) -> Scan | None:
-    """Raises Unreadable, and SpecError for conflicting types."""
+    """Raises UnreadableSourceError, and SpecError for conflicting types."""
     context = local_context(section)
     try:
         schema = format.table_schema((), context)
     except (BadInput, OSError) as error:
-        raise Unreadable(shown_url(f"input: {error}")) from error
+        raise UnreadableSourceError(shown_url(f"input: {error}")) from error
     if schema is None:
         return None
     return _SplitScan(urls, format, context, schema)
@@ -38,11 +38,11 @@ class _SplitScan(Scan):
         self._format = format
         self._context = context
 
-    def narrow(self, columns: Sequence[str], filters: Sequence[Expression]) -> Narrowed:
+    def narrow(self, columns: Sequence[str], filters: Sequence[Expression]) -> PrunedSource:
         schema = pa.schema(map(self.schema.field, columns))
         reading = self._format.with_columns(schema)
         format = NarrowedSplits(reading, bytes(schema.serialize()), reading.splits)
-        return Narrowed(
+        return PrunedSource(
             Input(self._urls, format),
             read=partial(self._read, format),
             measure=partial(self._format.table_size, (), schema, self._context),

@@ -25,7 +25,7 @@ from jobrunner.dataset.plan import HIDDEN
 from jobrunner.dataset.tables import folding
 from jobrunner.dataset.tables.batches import (
     Columns,
-    Spilled,
+    SpilledBatches,
     batch_of,
     chunks,
     columns_of,
@@ -54,7 +54,7 @@ Floats = npt.NDArray[np.float64]
 _GROUP_BYTES = 32  # What folding needs for each row, besides the row itself.
 
 
-class State(msgspec.Struct, frozen=True):
+class StateColumn(msgspec.Struct, frozen=True):
     """A column of partial results. `source` is the column that it reduces, or None to count rows."""
 
     fold: Fold
@@ -98,52 +98,54 @@ class State(msgspec.Struct, frozen=True):
         return folding.total(states, groups, self.type)
 
 
-class Result(msgspec.Struct, frozen=True):
+class ResultColumn(msgspec.Struct, frozen=True):
     """A column of the result. It is the state `state`, divided by the state `count` if there is one."""
 
     name: str
     type: pa.DataType
-    state: State
-    count: State | None = None
+    state: StateColumn
+    count: StateColumn | None = None
     shown: str = ""  # The reducer as the user wrote it.
 
     @property
-    def states(self) -> tuple[State, ...]:
+    def states(self) -> tuple[StateColumn, ...]:
         if self.count is None:
             return (self.state,)
         return self.state, self.count
 
 
-def reducing(reducer: Reducer, *, source: str | None, source_type: pa.DataType, result: pa.Field) -> Result | None:
+def reducing(
+    reducer: Reducer, *, source: str | None, source_type: pa.DataType, result: pa.Field
+) -> ResultColumn | None:
     """Return how to compute a reducer of the column `source`, or None if only the operators on Python values can."""
-    count = State("count", source, pa.int64())
+    count = StateColumn("count", source, pa.int64())
     if isinstance(reducer, Count):
-        return Result(result.name, result.type, count)
+        return ResultColumn(result.name, result.type, count)
     if source is None:
         return None
     if isinstance(reducer, Sum | Mean):
         total_type = folding.sum_type(source_type)
         if total_type is None or (isinstance(reducer, Mean) and pa.types.is_duration(result.type)):
             return None
-        total = State("sum", source, total_type)
+        total = StateColumn("sum", source, total_type)
         if isinstance(reducer, Mean):
-            return Result(result.name, result.type, total, count)
-        return Result(result.name, result.type, total, shown=str(reducer))
+            return ResultColumn(result.name, result.type, total, count)
+        return ResultColumn(result.name, result.type, total, shown=str(reducer))
     if isinstance(reducer, Quantile):
-        return Result(result.name, result.type, State("quantile", source, result.type, float(reducer.q)))
+        return ResultColumn(result.name, result.type, StateColumn("quantile", source, result.type, float(reducer.q)))
     folds: dict[type, Fold] = {First: "first", Collect: "list"}
     if is_comparable(source_type):
         folds |= {Min: "min", Max: "max", Distinct: "distinct"}
     if type(reducer) not in folds:
         return None
-    return Result(result.name, result.type, State(folds[type(reducer)], source, result.type))
+    return ResultColumn(result.name, result.type, StateColumn(folds[type(reducer)], source, result.type))
 
 
-class Grouping(msgspec.Struct, frozen=True):
+class GroupingSpec(msgspec.Struct, frozen=True):
     """How to fold rows with equal `keys`. A column that is not one of the `states` keeps the value of the first row."""
 
     keys: tuple[str, ...]
-    states: tuple[State, ...] = ()
+    states: tuple[StateColumn, ...] = ()
 
     def start(self, rows: pa.RecordBatch) -> pa.RecordBatch:
         if not self.states:
@@ -160,12 +162,12 @@ class Grouping(msgspec.Struct, frozen=True):
         others = [name for name in partials.schema.names if name not in states]
         return with_columns(take(selected(partials, others), groups.first_rows), states)
 
-    def value_states(self) -> list[State]:
+    def value_states(self) -> list[StateColumn]:
         return [state for state in self.states if state.fold in ("distinct", "quantile")]
 
-    def of_values(self, state: State) -> "Grouping":
+    def of_values(self, state: StateColumn) -> "GroupingSpec":
         """Return the grouping that removes the duplicates among the values of a distinct count."""
-        return Grouping((*self.keys, state.values_name))
+        return GroupingSpec((*self.keys, state.values_name))
 
 
 def _as_floats(numbers: pa.Array) -> pa.Array:
@@ -180,10 +182,10 @@ def _as_floats(numbers: pa.Array) -> pa.Array:
 # --- the map side ----------------------------------------------------------------------------------------------------
 
 
-class _Combiner:
+class _PartialsBuffer:
     """A buffer of partial results, which are folded again whenever it is full."""
 
-    def __init__(self, grouping: Grouping, *, bytes_max: int) -> None:
+    def __init__(self, grouping: GroupingSpec, *, bytes_max: int) -> None:
         self._grouping = grouping
         self._bytes_max = bytes_max
         self._held: list[pa.RecordBatch] = []
@@ -219,14 +221,14 @@ class _Combiner:
 class FoldRows(OnBatches, frozen=True):
     """Partial results, and the values of the reducers that need them all."""
 
-    grouping: Grouping
+    grouping: GroupingSpec
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         value_states = self.grouping.value_states()
         bytes_max = task().buffer_bytes // (2 + len(value_states))
-        combiner = _Combiner(self.grouping, bytes_max=bytes_max)
+        combiner = _PartialsBuffer(self.grouping, bytes_max=bytes_max)
         value_combiners = {
-            state.name: _Combiner(self.grouping.of_values(state), bytes_max=bytes_max)
+            state.name: _PartialsBuffer(self.grouping.of_values(state), bytes_max=bytes_max)
             for state in value_states
             if state.fold == "distinct"
         }
@@ -241,7 +243,7 @@ class FoldRows(OnBatches, frozen=True):
         for one in (combiner, *value_combiners.values()):
             yield from one.drain()
 
-    def _values(self, rows: pa.RecordBatch, state: State) -> pa.RecordBatch:
+    def _values(self, rows: pa.RecordBatch, state: StateColumn) -> pa.RecordBatch:
         """Return the keys and the values that count for a distinct count or a quantile."""
         column = rows.column(state.source)
         if state.fold == "quantile":
@@ -268,7 +270,7 @@ def _are_numbers(floats: pa.Array) -> npt.NDArray[np.bool_]:
 
 
 def _merged(
-    partials: Iterable[pa.RecordBatch], grouping: Grouping, size: int, level: int = 0
+    partials: Iterable[pa.RecordBatch], grouping: GroupingSpec, size: int, level: int = 0
 ) -> Iterator[pa.RecordBatch]:
     """Fold about `size` bytes of partial results, and yield each group once."""
     bytes_max = task().buffer_bytes // 2
@@ -285,8 +287,8 @@ def _merged(
 class MergeGroups(Operator, frozen=True):
     """One row for each group, with its keys and `results`. Without keys there is exactly one row."""
 
-    grouping: Grouping
-    results: tuple[Result, ...] = ()
+    grouping: GroupingSpec
+    results: tuple[ResultColumn, ...] = ()
 
     takes = "stored"
     gives = "batches"
@@ -306,7 +308,7 @@ class MergeGroups(Operator, frozen=True):
         if is_empty and not self.grouping.keys and self.results:
             yield self._finished(self._with_other_states(batch_of({}, 1), {}))
 
-    def _from_values(self, stored: Edges, state: State) -> Iterator[pa.RecordBatch]:
+    def _from_values(self, stored: Edges, state: StateColumn) -> Iterator[pa.RecordBatch]:
         """Yield partial results in which only `state` is not null."""
         keys = self.grouping.keys
         values = (batch for batch in stored if state.values_name in batch.schema.names)
@@ -340,7 +342,7 @@ class MergeGroups(Operator, frozen=True):
         return batch_of(columns, len(groups))
 
 
-def _result_column(result: Result, groups: pa.RecordBatch) -> pa.Array:
+def _result_column(result: ResultColumn, groups: pa.RecordBatch) -> pa.Array:
     """Raises SumOverflow."""
     states = groups.column(result.state.name)
     if result.count is not None:
@@ -360,7 +362,7 @@ def _result_column(result: Result, groups: pa.RecordBatch) -> pa.Array:
 
 
 def _quantiles(
-    values: Iterable[pa.RecordBatch], keys: Sequence[str], state: State
+    values: Iterable[pa.RecordBatch], keys: Sequence[str], state: StateColumn
 ) -> Iterator[tuple[pa.RecordBatch, Floats]]:
     """Yield the keys of groups, with their quantiles."""
     in_order = sorted_batches(values, [SortKey(name) for name in (*keys, state.values_name)])
@@ -386,11 +388,11 @@ def _quantiles(
 class _LongGroup:
     """The sorted values of a group that may continue in the next batch. They are spilled if it does."""
 
-    def __init__(self, start: pa.RecordBatch, keys: Sequence[str], state: State) -> None:
+    def __init__(self, start: pa.RecordBatch, keys: Sequence[str], state: StateColumn) -> None:
         self._start = start
         self._keys = keys
         self._state = state
-        self._rest = Spilled(open_spool())
+        self._rest = SpilledBatches(open_spool())
         self._rows = len(start)
 
     def add(self, batch: pa.RecordBatch) -> None:

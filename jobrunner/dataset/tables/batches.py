@@ -8,7 +8,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from jobrunner.data.formats.values.rows import conform, without_dictionaries
-from jobrunner.data.formats.values.spool import Spool, Workspace
+from jobrunner.data.formats.values.spool import TableSpool, WriterContext
 from jobrunner.dataset.origins import derived
 from jobrunner.engine.functions.context import task
 from jobrunner.support.encoding.arrow import Integers, number_column, numbers_of
@@ -206,16 +206,16 @@ def _limited(batches: Iterable[pa.RecordBatch], bytes_max: int) -> Iterator[tupl
 # --- spilling --------------------------------------------------------------------------------------------------------
 
 
-def open_spool() -> Spool:
+def open_spool() -> TableSpool:
     """Return a temporary file of the running task. It is not compressed, since most spills stay in the page cache."""
     current = task()
-    return Spool(Workspace(lambda: current.scratch_directory, current.progress), compression=None)
+    return TableSpool(WriterContext(lambda: current.scratch_directory, current.progress), compression=None)
 
 
-class Spilled:
+class SpilledBatches:
     """A sequence of batches in a spool, which can be read repeatedly. Several sequences may share one spool."""
 
-    def __init__(self, spool: Spool, batches: Iterable[pa.RecordBatch] = ()) -> None:
+    def __init__(self, spool: TableSpool, batches: Iterable[pa.RecordBatch] = ()) -> None:
         self.rows = 0
         self.bytes = 0
         self._spool = spool

@@ -13,10 +13,10 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.data.formats.tabular.widening import Misfit, conform_batch
+from jobrunner.data.formats.tabular.widening import ConversionError, conform_batch
 from jobrunner.data.formats.values.batches import batch_of_rows
 from jobrunner.data.formats.values.rows import conform
-from jobrunner.data.formats.values.types import NoColumn
+from jobrunner.data.formats.values.types import ColumnTypeError
 from jobrunner.dataset.expressions.errors import ExpressionError, RowError
 from jobrunner.dataset.expressions.evaluation import Evaluator
 from jobrunner.dataset.expressions.tree import Column, Expression
@@ -127,7 +127,7 @@ class ProjectColumns(OnBatches, frozen=True):
             computed = [(name, one) for name, one in self.projection.columns if not isinstance(one, Column)]
         evaluator = Evaluator([expression for _, expression in computed])
         calls_functions = bool(self.functions)
-        growing = _Growing()
+        growing = _GrowingSlices()
         if calls_functions:
             items = growing.slices(items)
         for batch in _completed(items, self.projection.reads, self.method):
@@ -161,7 +161,7 @@ class RowsWhere(OnBatches, frozen=True):
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         evaluator = Evaluator([self.condition])
         if self.functions:
-            items = _Growing().slices(items)
+            items = _GrowingSlices().slices(items)
         for batch in _completed(items, self.condition.columns, self.method):
             (results,) = _evaluated(evaluator, batch)
             if results.null_count == len(results):
@@ -223,7 +223,7 @@ class Widen(OnBatches, frozen=True):
         for batch in items:
             try:
                 yield from derived(conform_batch(batch, self.schema), batch)
-            except Misfit as error:
+            except ConversionError as error:
                 raise Fatal(f"{self.method}: {error}; cast() both sides to one type") from None
 
 
@@ -237,7 +237,7 @@ def _with_results(
     waiting: deque[pa.RecordBatch] = deque()
 
     def noted() -> Iterator[pa.RecordBatch]:
-        for batch in _Growing().slices(batches):
+        for batch in _GrowingSlices().slices(batches):
             waiting.append(batch)
             yield batch
 
@@ -251,7 +251,7 @@ def _with_results(
         yield batch, own_results
 
 
-class _Growing:
+class _GrowingSlices:
     """Slices of growing size, so that a `limit` wastes few calls of a function, and large results fit in memory."""
 
     def __init__(self) -> None:
@@ -373,7 +373,7 @@ class ToBatches(Operator, frozen=True):
         for rows in own_rows(items):
             try:
                 yield batch_of_rows(rows, self.schema)
-            except NoColumn as error:
+            except ColumnTypeError as error:
                 raise blame(Fatal(f"{self.method}: {error}"), rows[error.row]) from None
 
 
@@ -388,6 +388,6 @@ class ConformBatches(OnBatches, frozen=True):
         for batch in filter(len, items):
             try:
                 rows = conform(batch.to_struct_array(), row_type)
-            except NoColumn as error:
+            except ColumnTypeError as error:
                 raise Fatal(f"{self.method}: {error}") from None
             yield pa.RecordBatch.from_struct_array(rows)

@@ -10,7 +10,7 @@ from jobrunner.dataset.operators import OnBatches, Operator
 from jobrunner.dataset.origins import sliced
 from jobrunner.dataset.tables.batches import (
     Mask,
-    Spilled,
+    SpilledBatches,
     batch_of,
     chunks,
     open_spool,
@@ -108,10 +108,12 @@ def bucket_count(size: int, bytes_max: int) -> int:
     return min(_BUCKETS_MAX, 2 * size // bytes_max + 1)
 
 
-def spill_buckets(batches: Iterable[pa.RecordBatch], keys: Sequence[str], *, buckets: int, level: int) -> list[Spilled]:
+def spill_buckets(
+    batches: Iterable[pa.RecordBatch], keys: Sequence[str], *, buckets: int, level: int
+) -> list[SpilledBatches]:
     """Divide rows by a hash of their keys, which is independent of the shuffle's and of other levels' hashes."""
     spool = open_spool()
-    spilled = [Spilled(spool) for _ in range(buckets)]
+    spilled = [SpilledBatches(spool) for _ in range(buckets)]
     for chunk, _ in chunks(batches, task().buffer_bytes // 4):
         for number, part in _divided_by_hash(chunk, keys, partitions=buckets, seed=level + 1):
             spilled[number].append(part)

@@ -10,7 +10,7 @@ import pyarrow as pa
 from jobrunner.data.formats.tabular.widening import conform_batch, plain_schema
 from jobrunner.data.formats.values.data_frames import table_of_frame
 from jobrunner.data.formats.values.rows import column_of
-from jobrunner.data.formats.values.types import NoColumn
+from jobrunner.data.formats.values.types import ColumnTypeError
 from jobrunner.dataset.tables.batches import batch_of, columns_of
 from jobrunner.support.encoding.arrow import NoPythonValue, python_values
 from jobrunner.support.errors import Fatal
@@ -81,7 +81,7 @@ def batches_in(result: object, schema: pa.Schema | None) -> Iterator[pa.RecordBa
     types = {field.name: field.type for field in schema or ()}
     try:
         batches = _as_batches(result, types)
-    except (NoColumn, pa.ArrowException) as error:
+    except (ColumnTypeError, pa.ArrowException) as error:
         raise Fatal(f"map_batches: the function returned a {type(result).__name__} that is no table: {error}") from None
     for batch in batches:
         names = batch.schema.names

@@ -1,7 +1,7 @@
 """Hash joins of record batches. The right side is indexed, and the left side streams past it.
 
     shuffle     right ─► ByHash ─┐                            broadcast   right ─► StoreBatches ─┐ (to every task)
-                left ──► ByHash ─┴─► shuffle ─► ShuffleJoin               left ─────────────► BroadcastJoin
+                left ──► ByHash ─┴─► shuffle ─► ShuffleJoin               left ─────────────► BroadcastHashJoin
 
 If the right side of a shuffle join exceeds the task's buffer, both sides are divided into buckets on disk. A bucket
 that is still too large has a hot key. Its right rows are indexed in chunks, and its left rows are read once for each.
@@ -47,7 +47,7 @@ from jobrunner.support.encoding.arrow import Bytes, Integers, number_column, num
 _MISSING = -1
 
 
-class Matching(msgspec.Struct, frozen=True):
+class HashJoin(msgspec.Struct, frozen=True):
     """A join of sides whose keys have the same types. The result has the columns of `left` and then of `right`.
 
     In an outer join, the left keys are among those columns. A right row without a match has its own key there.
@@ -139,10 +139,10 @@ class _KeyIndex:
         return numbers
 
 
-class _Table:
+class _HashTable:
     """Right rows in memory. The rows with key number N are `rows[starts[N]:][:counts[N]]`."""
 
-    def __init__(self, matching: Matching, right: pa.RecordBatch) -> None:
+    def __init__(self, matching: HashJoin, right: pa.RecordBatch) -> None:
         self._matching = matching
         self._index = _KeyIndex(right, matching.right_keys)
         self._keys = [right.column(name) for name in matching.right_keys]
@@ -239,20 +239,20 @@ class _Table:
 
 
 def _joined(
-    matching: Matching, left: Iterable[pa.RecordBatch], right: pa.RecordBatch | None
+    matching: HashJoin, left: Iterable[pa.RecordBatch], right: pa.RecordBatch | None
 ) -> Iterator[pa.RecordBatch]:
     """Join with all right rows, of which there may be none."""
     if right is None:
         for batch in left:
             yield from _left_only(matching, batch, np.zeros(len(batch), np.bool_))
         return
-    table = _Table(matching, right)
+    table = _HashTable(matching, right)
     for batch in table.probes(left):
         yield from table.join(batch)
     yield from table.unmatched_right()
 
 
-def _left_only(matching: Matching, left: pa.RecordBatch, is_matched: Mask) -> Iterator[pa.RecordBatch]:
+def _left_only(matching: HashJoin, left: pa.RecordBatch, is_matched: Mask) -> Iterator[pa.RecordBatch]:
     """Yield the results that are not made of a left and a right row."""
     left = selected(left, matching.left.names)
     if matching.how == "semi":
@@ -262,11 +262,11 @@ def _left_only(matching: Matching, left: pa.RecordBatch, is_matched: Mask) -> It
         yield with_columns(unmatched, nulls_of(matching.right, len(unmatched)))
 
 
-def _joined_in_chunks(matching: Matching, left: StoredBatches, right: StoredBatches) -> Iterator[pa.RecordBatch]:
+def _joined_in_chunks(matching: HashJoin, left: StoredBatches, right: StoredBatches) -> Iterator[pa.RecordBatch]:
     """Join with right rows that do not fit in memory. It takes one bit for each left row."""
     matched_bits: dict[int, Bytes] = {}  # By left batch.
     for chunk, _ in chunks(right, task().buffer_bytes // 2):
-        table = _Table(matching, chunk)
+        table = _HashTable(matching, chunk)
         for position, batch in enumerate(left):
             numbers = table.find(batch)
             bits = np.packbits(numbers != _MISSING)
@@ -288,7 +288,7 @@ def _whole(batches: Iterable[pa.RecordBatch]) -> pa.RecordBatch | None:
     return concatenated(held)
 
 
-def _joined_in_passes(matching: Matching, left: pa.RecordBatch, right: StoredBatches) -> Iterator[pa.RecordBatch]:
+def _joined_in_passes(matching: HashJoin, left: pa.RecordBatch, right: StoredBatches) -> Iterator[pa.RecordBatch]:
     """Join in the order of the left rows, and hold only the right rows that match them. Not for an outer join."""
     index = _KeyIndex(left, matching.left_keys)
     matches = (where(batch, index.find(batch, matching.right_keys) != _MISSING) for batch in right)
@@ -306,13 +306,13 @@ def _joined_in_passes(matching: Matching, left: pa.RecordBatch, right: StoredBat
             yield from _joined(matching, [left], chunk)
 
 
-class BroadcastJoin(OnBatches, frozen=True):
+class BroadcastHashJoin(OnBatches, frozen=True):
     """A join with rows that every task receives. `edges` are the broadcast edges that carry them.
 
     They are held in memory unless they exceed `bytes_max`.
     """
 
-    matching: Matching
+    matching: HashJoin
     edges: tuple[int, ...]
     bytes_max: int | None
 
@@ -328,7 +328,7 @@ class BroadcastJoin(OnBatches, frozen=True):
 class ShuffleJoin(Operator, frozen=True):
     """A join of one partition of each side. The first `left_edges` of the stage's edges carry the left side."""
 
-    matching: Matching
+    matching: HashJoin
     left_edges: int
 
     takes = "stored"

@@ -30,19 +30,19 @@ from jobrunner.data.formats.lakehouse.merging import (
     ordered_bytes,
     united,
 )
-from jobrunner.data.formats.lakehouse.scan import Scan, read_scan, without_rows
+from jobrunner.data.formats.lakehouse.scan import SnapshotScan, read_scan, without_rows
 from jobrunner.data.formats.lakehouse.table import Footprint, Interval, KeyRanges, MergeRule
 from jobrunner.data.formats.registry import load_format
 from jobrunner.data.formats.tabular.value_ranges import bounds_of
 from jobrunner.data.formats.values import rows as row_values
 from jobrunner.data.formats.values.known_columns import KnownColumns
-from jobrunner.data.formats.values.types import NoColumn
+from jobrunner.data.formats.values.types import ColumnTypeError
 from jobrunner.dataset.fields import FieldReader, blame
 from jobrunner.dataset.operators import Operator, own_rows
 from jobrunner.dataset.plan import HIDDEN
 from jobrunner.dataset.tables.batches import (
     Mask,
-    Spilled,
+    SpilledBatches,
     batch_of,
     columns_of,
     concatenated,
@@ -54,7 +54,7 @@ from jobrunner.dataset.tables.batches import (
 )
 from jobrunner.dataset.tables.columns import is_condition, shown_row
 from jobrunner.dataset.tables.exchange import ByHash, Edges, Part, Partitioner, divided
-from jobrunner.dataset.tables.joins import Matching, ShuffleJoin
+from jobrunner.dataset.tables.joins import HashJoin, ShuffleJoin
 from jobrunner.dataset.tables.keys import Codes, SortKey, comparable, group_starts, is_comparable, sort_order
 from jobrunner.dataset.tables.sorting import sorted_batches
 from jobrunner.engine.functions.context import StoredBatches, task
@@ -92,7 +92,7 @@ def _table_files() -> TableFiles:
 def _fitting() -> Iterator[None]:
     try:
         yield
-    except NoColumn as error:
+    except ColumnTypeError as error:
         raise Fatal(f"merge: {error}") from None
 
 
@@ -320,10 +320,10 @@ class Search(Operator, frozen=True):
                 yield with_columns(rows, places)
 
 
-def _read_file(scan: Scan, number: int) -> Iterator[tuple[int, pa.RecordBatch]]:
+def _read_file(scan: SnapshotScan, number: int) -> Iterator[tuple[int, pa.RecordBatch]]:
     """Yield the live rows of one file, each batch with the number of those before it."""
     first_row = 0
-    for batch in read_scan(Scan(scan.encoded_schema, [scan.files[number]])):
+    for batch in read_scan(SnapshotScan(scan.encoded_schema, [scan.files[number]])):
         task().progress()
         yield first_row, batch
         first_row += len(batch)
@@ -363,8 +363,8 @@ class Decide(Operator, frozen=True):
         if not old.rows:
             return iter(())
         on = self.rule.on
-        keys = Spilled(open_spool(), (selected(batch, on) for batch in _having(_DELETES, new)))
-        matching = Matching("semi", on, on, left=next(iter(old)).schema, right=pa.schema([]))
+        keys = SpilledBatches(open_spool(), (selected(batch, on) for batch in _having(_DELETES, new)))
+        matching = HashJoin("semi", on, on, left=next(iter(old)).schema, right=pa.schema([]))
         return ShuffleJoin(matching, left_edges=1).run(iter([old, keys]))
 
 
@@ -382,7 +382,7 @@ def _common_type(new: Iterable[pa.RecordBatch]) -> pa.StructType | None:
     return pa.struct([*row_values.arrow_type(types), (_FILE, pa.int64()), (_ROW, pa.int64())])
 
 
-class _Groups:
+class _SortedGroups:
     """The groups of equal values in some columns of consecutive sorted batches."""
 
     def __init__(self, names: Sequence[str]) -> None:
@@ -414,9 +414,9 @@ class _Contest:
     """Decides on batches that are sorted by key, by descending sequence, and with new rows before old ones."""
 
     def __init__(self, rule: MergeRule) -> None:
-        self._ties = _Ties(rule)
-        self._keys = _Groups(rule.on)
-        self._updated_keys = _Groups(rule.on)
+        self._ties = _TieCheck(rule)
+        self._keys = _SortedGroups(rule.on)
+        self._updated_keys = _SortedGroups(rule.on)
         self._new_wins = _Spread()
         self._is_stored = _Spread()
 
@@ -442,13 +442,13 @@ class _Contest:
         return winners, with_columns(places, {_ROW: number_column(rows)})
 
 
-class _Ties:
+class _TieCheck:
     """Fails the job unless the best new row of each key is unique. Without a sequence, all rows of a key tie."""
 
     def __init__(self, rule: MergeRule) -> None:
         self._rule = rule
-        self._keys = _Groups(rule.on)
-        self._ranks = _Groups([*rule.on, _SEQUENCE])
+        self._keys = _SortedGroups(rule.on)
+        self._ranks = _SortedGroups([*rule.on, _SEQUENCE])
         self._is_best = _Spread()
         self._last_row: list[pa.RecordBatch] = []
 

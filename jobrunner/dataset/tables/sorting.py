@@ -25,7 +25,7 @@ import pyarrow.compute as pc
 
 from jobrunner.dataset.operators import Group, OnBatches, Operator, Steps, dict_rows, small_batches
 from jobrunner.dataset.tables.batches import (
-    Spilled,
+    SpilledBatches,
     chunks,
     columns_of,
     concatenated,
@@ -69,19 +69,19 @@ def sorted_batches(batches: Iterable[pa.RecordBatch], keys: Sequence[SortKey]) -
         if is_last:
             runs.append(take_in_pieces(chunk, order, piece_bytes()))
         else:
-            runs.append(Spilled(spool, take_in_pieces(chunk, order, run_piece_bytes)))
+            runs.append(SpilledBatches(spool, take_in_pieces(chunk, order, run_piece_bytes)))
         del chunk, order  # Otherwise they stay in memory while the next chunk is read.
     while len(runs) > _MERGED_RUNS_MAX:
         spool = open_spool()
         longer_runs: list[Iterable[pa.RecordBatch]] = []
         for start in range(0, len(runs), _MERGED_RUNS_MAX):
             merged = _merged(runs[start : start + _MERGED_RUNS_MAX], keys)
-            longer_runs.append(Spilled(spool, (piece for piece, _ in chunks(merged, run_piece_bytes))))
+            longer_runs.append(SpilledBatches(spool, (piece for piece, _ in chunks(merged, run_piece_bytes))))
         runs = longer_runs
     yield from _merged(runs, keys)
 
 
-class _Cursor:
+class _BatchCursor:
     """The next rows of a sorted run."""
 
     def __init__(self, run: Iterable[pa.RecordBatch], *, bytes_min: int) -> None:
@@ -116,7 +116,7 @@ def _merged(runs: Sequence[Iterable[pa.RecordBatch]], keys: Sequence[SortKey]) -
         for run in runs:
             yield from run
         return
-    cursors = [_Cursor(run, bytes_min=piece_bytes(per_buffer=4 * len(runs))) for run in runs]
+    cursors = [_BatchCursor(run, bytes_min=piece_bytes(per_buffer=4 * len(runs))) for run in runs]
     while True:
         for cursor in cursors:
             cursor.fill()

@@ -12,7 +12,7 @@ are therefore entered in the memo beforehand, by the prelude. Every process of a
 same order, which also identifies those that cannot be imported by name, such as a class defined inside a function.
 
 Most values are flat: small containers, dataclasses or named tuples whose items are immutable. A shallow snapshot then
-captures the value (see `Layout`), and snapshots are pickled together like immutable values.
+captures the value (see `ObjectLayout`), and snapshots are pickled together like immutable values.
 
 A memo also records whether two equal strings are one object. If tasks share a process with the user's caches, that
 depends on the earlier tasks, and a rerun would get another digest. Such jobs pickle immutable objects *by value*, which
@@ -91,7 +91,7 @@ def order_classes(order: Sequence[int], memo_size: int) -> None:
 
 def _registered_class(index: int) -> type:
     if index < 0:
-        return type("RemovedClass", (_Removed,), {})
+        return type("RemovedClass", (_RemovedClass,), {})
     return _registered[index]
 
 
@@ -100,7 +100,7 @@ def class_order() -> tuple[Sequence[int], int]:
     return _order
 
 
-class _Removed:
+class _RemovedClass:
     def __new__(cls, *arguments: object) -> NoReturn:
         raise BadValue("reused map output has an instance of a class that was changed or removed; run without --resume")
 
@@ -111,12 +111,12 @@ def _shared_object(index: int) -> object:
 
 @cache
 def _memo_objects() -> list[object]:
-    """Return the common objects, then two entries for each class: itself, and its `Layout.restore` or a placeholder."""
+    """Return the common objects, then two entries for each class: itself, and its `restore` or a placeholder."""
     objects: list[object] = list(_COMMON)
     for kind, layout in _record_layouts().items():
         objects.append(kind)
         if layout is None:
-            objects.append(partial(_Removed))
+            objects.append(partial(_RemovedClass))
         else:
             objects.append(layout.restore)
     return objects
@@ -143,7 +143,7 @@ def _prelude() -> bytes:
     return b"".join([*opcodes, pickle.POP])
 
 
-class Layout(NamedTuple):
+class ObjectLayout(NamedTuple):
     """How to copy a value of one type without copying its items.
 
     `snapshot` returns a list, dict or tuple of the items. If a value has any other state, the snapshot holds the value
@@ -154,18 +154,18 @@ class Layout(NamedTuple):
     restore: Callable[[Any], Any] | None = None
 
 
-NO_LAYOUT = Layout(lambda value: (value,))
+NO_LAYOUT = ObjectLayout(lambda value: (value,))
 
 
 @cache
-def layouts() -> dict[type, Layout]:
+def layouts() -> dict[type, ObjectLayout]:
     """Return the layouts of the built-in containers, and of the job's dataclasses and named tuples."""
-    known: dict[type, Layout] = {
-        tuple: Layout(tuple),
-        list: Layout(list.copy),
-        dict: Layout(dict.copy),
-        set: Layout(tuple, set),
-        frozenset: Layout(tuple, frozenset),
+    known: dict[type, ObjectLayout] = {
+        tuple: ObjectLayout(tuple),
+        list: ObjectLayout(list.copy),
+        dict: ObjectLayout(dict.copy),
+        set: ObjectLayout(tuple, set),
+        frozenset: ObjectLayout(tuple, frozenset),
     }
     for kind, layout in _record_layouts().items():
         if layout is not None and _has_default_pickling(kind):
@@ -174,15 +174,15 @@ def layouts() -> dict[type, Layout]:
 
 
 @cache
-def _record_layouts() -> dict[type, Layout | None]:
+def _record_layouts() -> dict[type, ObjectLayout | None]:
     _, memo_size = _order
     own = _shared[len(_COMMON) :]
     return {kind: _record_layout(kind) for kind in own[:memo_size]}
 
 
-def _record_layout(kind: Any) -> Layout | None:
+def _record_layout(kind: Any) -> ObjectLayout | None:
     if issubclass(kind, tuple) and hasattr(kind, "_fields") and not kind.__dictoffset__:
-        return Layout(tuple, partial(tuple.__new__, kind))
+        return ObjectLayout(tuple, partial(tuple.__new__, kind))
     if not hasattr(kind, "__dataclass_fields__") or kind.__new__ is not object.__new__:
         return None
     names = [field.name for field in dataclasses.fields(kind)]
@@ -195,9 +195,9 @@ def _record_layout(kind: Any) -> Layout | None:
     if len(names) < 2:  # For one name, attrgetter does not return a tuple.
         return None
     if has_dict and not slots:
-        return Layout(_dict_reader(names), _compile_restore(kind, names))
+        return ObjectLayout(_dict_reader(names), _compile_restore(kind, names))
     if not has_dict and slots == set(names):
-        return Layout(_slots_reader(names), _compile_restore(kind, names))
+        return ObjectLayout(_slots_reader(names), _compile_restore(kind, names))
     return None
 
 
@@ -311,7 +311,7 @@ class RowPickler:
         except _UNPICKLABLE:
             written.clear()
             pickler.memo = self._memo
-            pickler.dump(_Nested(value))
+            pickler.dump(_NestedPickle(value))
         if len(written) == 1:
             return written.pop()[:-1]
         return self._take_written()[:-1]
@@ -424,7 +424,7 @@ class _TreePickler(pickle.Pickler):
             raise ValueError("a mutable object is shared")
 
 
-class _Nested:
+class _NestedPickle:
     """A pickle inside a row, for a value that needs the latest protocol, a memo, or a class that is not in it."""
 
     def __init__(self, value: object) -> None:

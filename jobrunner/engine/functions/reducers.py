@@ -48,7 +48,7 @@ class BadValue(TaskError):
     """A value that cannot be pickled, or that a reducer rejects (fields: `reducer`, and `key` as a repr)."""
 
 
-class Computed(Protocol):
+class FieldExpression(Protocol):
     """An expression, whose class is in a higher layer."""
 
     @property
@@ -118,7 +118,7 @@ class FieldReducer(BuiltinReducer, frozen=True, repr_omit_defaults=True):
     All but First then skip None, as SQL does.
     """
 
-    field: str | Computed | None = None
+    field: str | FieldExpression | None = None
 
     def __post_init__(self) -> None:
         _check_field(self)
@@ -484,7 +484,7 @@ class TopK(BuiltinReducer, frozen=True, repr_omit_defaults=True):
     """
 
     count: int
-    field: str | Computed | None = None
+    field: str | FieldExpression | None = None
 
     def __post_init__(self) -> None:
         if type(self.count) is not int or self.count < 1:
@@ -521,7 +521,7 @@ class Collect(msgspec.Struct, frozen=True, repr_omit_defaults=True):
     In a dataset, it can collect a `field`, which is a name or an expression. It keeps None.
     """
 
-    field: str | Computed | None = None
+    field: str | FieldExpression | None = None
 
     def __post_init__(self) -> None:
         _check_field(self)
@@ -538,7 +538,7 @@ class Quantile(msgspec.Struct, frozen=True):
     other values. With the field None, the records themselves are the values. Memory is bounded even for a huge group.
     """
 
-    field: str | Computed | None
+    field: str | FieldExpression | None
     q: float
 
     def __post_init__(self) -> None:

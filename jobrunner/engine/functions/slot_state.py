@@ -95,7 +95,7 @@ async def _cancel(find_tasks: "Callable[[], Collection[asyncio.Task[Any]]]") -> 
         await asyncio.wait(tasks, timeout=_CANCEL_S)
 
 
-class SlotState:
+class JobSlotState:
     """The state of one job in this process. Without `reserve`, a rate limit applies to this process alone."""
 
     def __init__(self, job: str, reserve: Reserve | None) -> None:
@@ -174,16 +174,16 @@ class SlotState:
             self._loop.close()
 
 
-_state: SlotState | None = None
+_state: JobSlotState | None = None
 _reserve: Reserve | None = None
 
 
-def slot_state() -> SlotState:
+def slot_state() -> JobSlotState:
     """Return the state of the current task's job. Raises OutsideTask."""
     global _state
     if _state is None or _state.job != task().job:
         _discard()
-        _state = SlotState(task().job, _reserve)
+        _state = JobSlotState(task().job, _reserve)
     return _state
 
 

@@ -38,7 +38,7 @@ def task_keys(*, tasks: int, reducers: int, stage_keys: int, usual_keys: int) ->
     return max(for_stage, for_reducers, _TASK_KEYS_MIN)
 
 
-class EvenRows:
+class StrideSampler:
     """Chooses every `stride`-th row of a stream of unknown length: `wanted` to twice as many, unless there are fewer.
 
     Each `task_number` starts at another row. Otherwise tasks with sorted rows would all sample the same few quantiles.

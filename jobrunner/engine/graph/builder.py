@@ -26,7 +26,7 @@ from jobrunner.engine.functions.decorators import gives_of, takes_of
 from jobrunner.engine.functions.reducers import BuiltinReducer, Distinct
 from jobrunner.engine.functions.total_order import TotalOrder
 from jobrunner.engine.functions.user_function import combiner_of, forward, function_name
-from jobrunner.engine.graph.stages import Incremental, JobGraph, Source, Stage, StageFunctions
+from jobrunner.engine.graph.stages import IncrementalOptions, JobGraph, Source, Stage, StageFunctions
 from jobrunner.protocol.values import MAIN_OUTPUT
 from jobrunner.support.errors import SpecError
 
@@ -74,7 +74,7 @@ class GraphBuilder:
         map: Callable[..., Any],
         *,
         format: InputFormat | str = "text",
-        incremental: Incremental | None = None,
+        incremental: IncrementalOptions | None = None,
         origin: object = None,
         broadcasts: Sequence[str] = (),
         label: str = "",
@@ -246,10 +246,10 @@ def _feed(stages: _Stages, parent: str, reduce: Stage, *, is_shared: bool) -> st
     if stages[parent].is_reduce and reduce.is_sorted and not combines and not is_shared:
         return parent  # The stages that `_add_sampling` inserts do the partitioning.
     if stages[parent].is_reduce or is_shared:
-        from jobrunner.engine.shuffle.repartition import ForwardRows  # Lazy: most jobs copy nothing.
+        from jobrunner.engine.shuffle.repartition import RowForwarder  # Lazy: most jobs copy nothing.
 
         # A combiner needs pairs. Without one, the rows need not be decoded.
-        parent = _add_copy(stages, parent, forward if combines else ForwardRows())
+        parent = _add_copy(stages, parent, forward if combines else RowForwarder())
     mapping = stages[parent]
     functions = replace(mapping.functions, reduce=shuffle.reduce, combine=shuffle.combine, partition=shuffle.partition)
     stages[parent] = replace(mapping, functions=functions, sort_values=reduce.sort_values)
@@ -276,7 +276,7 @@ def _with_sampling(stages: Iterable[Stage]) -> tuple[Stage, ...]:
 
 def _add_sampling(stages: list[Stage], reduce: Stage) -> None:
     """Append the stages that partition the input of `reduce` by range, then `reduce`. See shuffle/repartition.py."""
-    from jobrunner.engine.shuffle.repartition import ForwardRows, SampleKeys, merge_samples
+    from jobrunner.engine.shuffle.repartition import KeySampler, RowForwarder, merge_samples
 
     reducer = reduce.functions.reduce
     prefix = reduce.name[:_SAMPLED_CHARS_MAX]
@@ -287,7 +287,7 @@ def _add_sampling(stages: list[Stage], reduce: Stage) -> None:
     ranges = tuple(f"{prefix}.ranges{suffix}" for suffix in suffixes)
     cuts = f"{prefix}.cuts"
 
-    sampling = StageFunctions(SampleKeys(is_composite=isinstance(reducer, Distinct)), reduce=merge_samples)
+    sampling = StageFunctions(KeySampler(is_composite=isinstance(reducer, Distinct)), reduce=merge_samples)
     for parent, name in zip(reduce.parents, samples, strict=True):
         stages.append(Stage(name, sampling, parents=(parent,), label="a sample of the keys"))
     merging = StageFunctions(reduce=merge_samples)
@@ -297,7 +297,7 @@ def _add_sampling(stages: list[Stage], reduce: Stage) -> None:
     combine = None
     if isinstance(reduce.functions.combine, BuiltinReducer):
         combine = reduce.functions.combine
-    partitioning = StageFunctions(ForwardRows(by_range=True), reduce=reducer, combine=combine)
+    partitioning = StageFunctions(RowForwarder(by_range=True), reduce=reducer, combine=combine)
     for parent, name in zip(reduce.parents, ranges, strict=True):
         stage = Stage(
             name,

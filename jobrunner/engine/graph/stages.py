@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 ROLES = ("map", "reduce", "combine", "partition")
 
 
-class Incremental(msgspec.Struct, frozen=True):
+class IncrementalOptions(msgspec.Struct, frozen=True):
     """The options of a source that reads only the files which its table has not loaded."""
 
     on_changed: OnChanged = "fail"
@@ -47,7 +47,7 @@ class Source(msgspec.Struct, frozen=True):
     format: InputFormat
     map: Callable[..., Any]
     format_name: str = ""  # Set if the format was given by name. Each such source has its own format object.
-    incremental: Incremental | None = None
+    incremental: IncrementalOptions | None = None
     origin: object = None  # Identifies the source to `JobGraph.replan`.
 
     def __post_init__(self) -> None:
@@ -261,7 +261,7 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
         return replace(self, stages=(replace(first, sources=(source,)), *others))
 
 
-class FrontEnd:
+class JobDefinition:
     """The base of `Job`, by which lower layers recognize a job without importing that class."""
 
     __slots__ = ()

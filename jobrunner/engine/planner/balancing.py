@@ -9,7 +9,7 @@ from jobrunner.engine.graph.builder import is_built_in_reducer
 from jobrunner.engine.graph.stages import JobGraph, Stage
 from jobrunner.engine.planner.plan import StagePlan
 from jobrunner.protocol.client import EDGES_MAX, may_have_fewer_tasks, with_followers
-from jobrunner.protocol.values import Balancing
+from jobrunner.protocol.values import BalancingRule
 from jobrunner.support.settings.structs import ShuffleSection
 
 _EXPANSION = 8  # Rows may take this many times more memory than in a block file, and a coalesced task should not spill.
@@ -23,7 +23,7 @@ def with_balancing(
     balanced = []
     for plan in plans:
         stage = stages.get(plan.name)
-        rule = Balancing()
+        rule = BalancingRule()
         if stage is not None and plan.tasks > 1:
             if may_coalesce and stage.may_coalesce and section.coalesce_bytes:
                 rule = _coalescing(plan, plans, stages, bytes_min=section.coalesce_bytes, slots=slots)
@@ -36,14 +36,14 @@ def with_balancing(
 
 def _coalescing(
     plan: StagePlan, plans: Sequence[StagePlan], stages: Mapping[str, Stage], *, bytes_min: int, slots: int
-) -> Balancing:
+) -> BalancingRule:
     if not may_have_fewer_tasks(plans, plan.name):
-        return Balancing()
+        return BalancingRule()
     bytes_max = max(bytes_min, plan.shuffle.buffer_bytes_max // _EXPANSION)
     if not any(_calls_user(stages[name]) for name in with_followers(plans, plan.name)):
-        return Balancing(task_bytes_min=bytes_min, task_bytes_max=bytes_max, slots=slots)
+        return BalancingRule(task_bytes_min=bytes_min, task_bytes_max=bytes_max, slots=slots)
     # The size of the input says nothing about the time that a user's function needs for it.
-    return Balancing(task_bytes_min=1, task_bytes_max=bytes_max, slots=slots)
+    return BalancingRule(task_bytes_min=1, task_bytes_max=bytes_max, slots=slots)
 
 
 def _calls_user(stage: Stage) -> bool:
@@ -52,7 +52,7 @@ def _calls_user(stage: Stage) -> bool:
     return bool(user_functions(stage.function))
 
 
-def _with_sides(rule: Balancing, stage: Stage, *, edges: int) -> Balancing:
+def _with_sides(rule: BalancingRule, stage: Stage, *, edges: int) -> BalancingRule:
     if not (stage.sides and takes_headers(stage.function)):
         return replace(rule, sides=stage.sides)
     # The headers of each divided edge are one more input of an attempt.

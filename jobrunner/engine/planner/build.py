@@ -1,6 +1,6 @@
 """Construction of a run's JobPlan, and of the SubmitJob that refers to it, including the locations of the splits.
 
-JobRequest, Division, Shuffling, Code ─► build_plan ─► JobPlan ─► build_job ─► BuiltJob
+JobRequest, InputDivision, ShuffleParameters, ShippedCode ─► build_plan ─► JobPlan ─► build_job ─► BuiltJob
 """
 
 from bisect import bisect_right
@@ -21,9 +21,18 @@ from jobrunner.engine.planner.balancing import with_balancing
 from jobrunner.engine.planner.counts import STAGE_TASKS
 from jobrunner.engine.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan, blob_hash, encode_plan, group_inputs
 from jobrunner.engine.planner.request import JobRequest
-from jobrunner.engine.planner.splits import Division, Split
+from jobrunner.engine.planner.splits import InputDivision, Split
 from jobrunner.engine.planner.workloads import workloads_of
-from jobrunner.protocol.client import Edge, EdgeKind, HostRules, Keeping, LargeBlob, StageSpec, SubmitJob, check_graph
+from jobrunner.protocol.client import (
+    Edge,
+    EdgeKind,
+    HostRules,
+    LargeBlob,
+    StageSpec,
+    SubmitJob,
+    WorkRetention,
+    check_graph,
+)
 from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.secret_masking import mask_params
 from jobrunner.protocol.status import limit_note
@@ -45,7 +54,7 @@ from jobrunner.support.spec.plan_values import (
 )
 
 if TYPE_CHECKING:
-    from jobrunner.data.storage.blobs import Spools
+    from jobrunner.data.storage.blobs import BlobSpools
 
 HASH_VERSION = 1  # Duplicates shuffle.partition to avoid importing numpy. A test keeps the two in sync.
 _IN_MEMORY_FACTOR = 4  # With this much memory per input byte, map output stays in the page cache.
@@ -61,15 +70,15 @@ _COMPRESSED = {"none": "", "gzip": ".gz", "zstd": ".zst", "bz2": ".bz2", "deflat
 _HADOOP_CODECS = ("bz2", "deflate", "snappy")
 
 
-class Code(msgspec.Struct, frozen=True):
+class ShippedCode(msgspec.Struct, frozen=True):
     """Everything that ships with a run, besides its plan."""
 
     bundle: bytes  # Compressed.
-    spools: "Spools | None" = None  # The large blobs: side files, items and the content of pipes.
+    spools: "BlobSpools | None" = None  # The large blobs: side files, items and the content of pipes.
     seeds: tuple[int, ...] = ()  # For the global random number generators.
 
 
-class Shuffling(msgspec.Struct, frozen=True):
+class ShuffleParameters(msgspec.Struct, frozen=True):
     """The properties of a run's shuffles that depend on its cluster and its input."""
 
     reducers: int  # Of each reduce stage that has no number of its own.
@@ -88,14 +97,19 @@ class BuiltJob(msgspec.Struct, frozen=True):
     blobs: dict[Hash, bytes]
     submit: SubmitJob
     graph: JobGraph  # That of the request, unless a dataset was compiled again for its new files.
-    spools: "Spools | None" = None
+    spools: "BlobSpools | None" = None
 
 
 # --- the plan, for workers -------------------------------------------------------------------------------------------
 
 
 def build_plan(
-    request: JobRequest, settings: Settings, target: OutputTarget, division: Division, code: Code, shuffling: Shuffling
+    request: JobRequest,
+    settings: Settings,
+    target: OutputTarget,
+    division: InputDivision,
+    code: ShippedCode,
+    shuffling: ShuffleParameters,
 ) -> JobPlan:
     """Build the plan with all limits resolved. Raise SpecError if a stage would have too many tasks."""
     graph = request.graph
@@ -174,7 +188,7 @@ def input_plans(graph: JobGraph, section: InputSection) -> list[InputPlan]:
     return [replace(first, format=source.format) for source in graph.sources]
 
 
-def _stage_splits(graph: JobGraph, division: Division) -> tuple[Splits, dict[str, int], dict[int, int]]:
+def _stage_splits(graph: JobGraph, division: InputDivision) -> tuple[Splits, dict[str, int], dict[int, int]]:
     """Return the job's splits, how many of them each stage with sources reads, and the record limits of splits."""
     splits = list[Split]()
     counts = dict[str, int]()
@@ -193,7 +207,7 @@ def _stage_splits(graph: JobGraph, division: Division) -> tuple[Splits, dict[str
     return Splits.pack(splits), counts, limits
 
 
-def _check_task_counts(maps: int, division: Division, reducers: int, tasks_max: int) -> None:
+def _check_task_counts(maps: int, division: InputDivision, reducers: int, tasks_max: int) -> None:
     """Raise SpecError if a number of tasks exceeds the limit, and name the option or setting that caused it."""
     if maps > tasks_max and division.wanted_tasks > tasks_max:
         raise SpecError(f"mappers: found {maps} map tasks, allowed: at most {tasks_max} (limits.tasks_max)")
@@ -481,7 +495,7 @@ def build_job(
     request: JobRequest,
     settings: Settings,
     plan: JobPlan,
-    code: Code,
+    code: ShippedCode,
     *,
     shown_sources: tuple[str, ...],
     submitted_ms: int,
@@ -534,11 +548,11 @@ def build_job(
     )
 
 
-def _keeps(plan: JobPlan) -> Keeping | None:
+def _keeps(plan: JobPlan) -> WorkRetention | None:
     if plan.resume is not None and plan.resume.checkpoint:
-        return Keeping.CHECKPOINT
+        return WorkRetention.CHECKPOINT
     if plan.resume is not None and plan.resume.bytes_max:
-        return Keeping.WORKERS
+        return WorkRetention.WORKERS
     return None
 
 
@@ -567,7 +581,7 @@ def logged_bytes_max(limits: LimitsSection) -> int:
     return limits.job_bytes_max // _LOGGED_SHARE
 
 
-def _large_blobs(plan: bytes, code: bytes, spools: "Spools | None", limits: LimitsSection) -> tuple[LargeBlob, ...]:
+def _large_blobs(plan: bytes, code: bytes, spools: "BlobSpools | None", limits: LimitsSection) -> tuple[LargeBlob, ...]:
     """Return the blobs that bypass the log. Raise SpecError if the job is too large."""
     if len(code) > limits.job_bytes_max:
         raise SpecError(

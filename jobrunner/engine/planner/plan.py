@@ -142,7 +142,7 @@ class StoredListing(PlanValue, frozen=True):
     path_files: tuple[InputFile, ...]
 
 
-class _Listing(PlanValue, frozen=True):
+class _ListingBlob(PlanValue, frozen=True):
     inputs: list[InputFile]
     splits: Splits
     new_files: NewFiles | None
@@ -364,7 +364,7 @@ _encoder = msgspec.msgpack.Encoder(order="deterministic")
 def encode_plan(plan: JobPlan) -> bytes:
     """Encode and compress a plan. Raise SpecError if workers would reject its size."""
     if plan.listing is not None:
-        plan = _with_lists(plan, _Listing(inputs=[], splits=Splits.pack([]), new_files=None))
+        plan = _with_lists(plan, _ListingBlob(inputs=[], splits=Splits.pack([]), new_files=None))
     encoded = _encoder.encode(plan.with_formats(lambda _, format: describe_format(format)))
     if len(encoded) >= _PLAN_BYTES_MAX:
         found = f"a plan of {len(encoded) >> 20} MiB with {len(plan.inputs)} files"
@@ -388,16 +388,16 @@ def with_own_split(plan: JobPlan, encoded: bytes) -> JobPlan:
 
 def encode_listing(plan: JobPlan) -> bytes:
     """Encode the fields that `encode_plan` omits from a plan with a stored listing."""
-    listing = _Listing(inputs=plan.inputs, splits=plan.splits, new_files=plan.output.new_files)
+    listing = _ListingBlob(inputs=plan.inputs, splits=plan.splits, new_files=plan.output.new_files)
     return zlib.compress(_encoder.encode(listing), 1)
 
 
 def with_whole_listing(plan: JobPlan, encoded: bytes) -> JobPlan:
     """Return a worker's plan with a result of `encode_listing`. Raises as `decode_plan` does."""
-    return _with_lists(plan, msgspec.msgpack.decode(_inflate(encoded, bytes_max=sys.maxsize), type=_Listing))
+    return _with_lists(plan, msgspec.msgpack.decode(_inflate(encoded, bytes_max=sys.maxsize), type=_ListingBlob))
 
 
-def _with_lists(plan: JobPlan, listing: _Listing) -> JobPlan:
+def _with_lists(plan: JobPlan, listing: _ListingBlob) -> JobPlan:
     output = msgspec.structs.replace(plan.output, new_files=listing.new_files)
     return msgspec.structs.replace(plan, inputs=listing.inputs, splits=listing.splits, output=output)
 

@@ -116,7 +116,7 @@ class SplitRequest(msgspec.Struct, frozen=True, kw_only=True):
         return max(1, min(slots, self.slots_max or slots))
 
 
-class Division(msgspec.Struct, frozen=True, kw_only=True):
+class InputDivision(msgspec.Struct, frozen=True, kw_only=True):
     """A job's input, divided into splits."""
 
     files: Sequence[InputFile]  # The listing, with a note on each file that is not simply cut by bytes.
@@ -150,7 +150,7 @@ class FileProbe(Protocol):
         """Return the file's codec and the estimated size of its text, if it has one of `codecs` and can be cut."""
 
 
-def plan_splits(listed: Sequence[InputFile], request: SplitRequest, probe: FileProbe) -> Division:
+def plan_splits(listed: Sequence[InputFile], request: SplitRequest, probe: FileProbe) -> InputDivision:
     """Divide the `listed` files, which are sorted by input. Raises SpecError if a file does not match its format."""
     section = _effective_section(listed, request)
     by_source = [list[InputFile]() for _ in request.workloads]
@@ -172,7 +172,7 @@ def plan_splits(listed: Sequence[InputFile], request: SplitRequest, probe: FileP
         splits.append([[_in_file(piece, numbered[piece.file]) for piece in split] for split in own_splits])
         files += marked
         has_whole_files |= bool(whole)
-    return Division(
+    return InputDivision(
         files=files, splits=splits, section=section, wanted_tasks=sum(task_counts), has_whole_files=has_whole_files
     )
 

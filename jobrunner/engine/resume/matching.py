@@ -32,15 +32,15 @@ from jobrunner.engine.resume.records import (
     TASK_COUNT,
     Environment,
     FinishedTask,
-    Run,
+    RunRecord,
     decode_record,
     digest,
     journal_lines,
 )
-from jobrunner.engine.resume.stores import WORKER, Store
+from jobrunner.engine.resume.stores import WORKER, WorkStore
 from jobrunner.protocol.client import EdgeKind
 from jobrunner.protocol.values import OutputFile, TaskKind
-from jobrunner.protocol.worker import OutputDone
+from jobrunner.protocol.worker import OutputResult
 from jobrunner.support.spec.file_counts import KEPT
 from jobrunner.support.spec.plan_values import UNSIZED, FileRange, InputFile
 
@@ -66,16 +66,16 @@ class History(msgspec.Struct):
     """The content of one lineage over all stores. A later entry of `tasks` is preferred."""
 
     lineage: str
-    runs: dict[str, Run] = {}
+    runs: dict[str, RunRecord] = {}
     environments: dict[str, dict[str, str]] = {}
     tasks: list[KeptTask] = []
     damaged: int = 0  # Unreadable lines.
 
     @property
-    def latest(self) -> Run:
+    def latest(self) -> RunRecord:
         return self.runs[max(self.runs)]
 
-    def add(self, store: Store) -> None:
+    def add(self, store: WorkStore) -> None:
         """Read the lineage's journals in a store. Raises OSError."""
         store.check_origin(self.lineage)
         names = set(store.names(self.lineage))
@@ -90,7 +90,7 @@ class History(msgspec.Struct):
         """Add the records of a journal. `names` are the files that the store has in this lineage."""
         for offset, line in journal_lines(content):
             match record := decode_record(line):
-                case Run():
+                case RunRecord():
                     self.runs[record.run] = record
                 case Environment():
                     self.environments[record.id] = record.values
@@ -107,7 +107,7 @@ class History(msgspec.Struct):
                 case None:
                     self.damaged += 1
 
-    def known_tasks(self) -> Iterator[tuple[Run, KeptTask]]:
+    def known_tasks(self) -> Iterator[tuple[RunRecord, KeptTask]]:
         """Yield the tasks whose run and environment are known, each with its run."""
         for task in self.tasks:
             if task.record.run in self.runs and task.record.environment in self.environments:
@@ -117,25 +117,25 @@ class History(msgspec.Struct):
 # --- keys ------------------------------------------------------------------------------------------------------------
 
 
-def _split_of(run: Run, stage: StagePlan, partition: int) -> list[FileRange]:
+def _split_of(run: RunRecord, stage: StagePlan, partition: int) -> list[FileRange]:
     """Return the byte ranges that a task reads. There are none if it reads other stages."""
     if not stage.reads_splits:
         return []
     return run.splits[stage.first_split + partition]
 
 
-def _tasks_of(run: Run, name: str) -> int:
+def _tasks_of(run: RunRecord, name: str) -> int:
     return next(stage.tasks for stage in run.stages if stage.name == name)
 
 
-def _source_of(run: Run, stage: StagePlan, partition: int) -> int | None:
+def _source_of(run: RunRecord, stage: StagePlan, partition: int) -> int | None:
     ranges = _split_of(run, stage, partition)
     if not ranges:
         return None
     return run.inputs[ranges[0].file].source
 
 
-def _fingerprints(run: Run) -> Callable[[str, int | None], Fingerprint | None]:
+def _fingerprints(run: RunRecord) -> Callable[[str, int | None], Fingerprint | None]:
     """Return a lookup by stage and input. A task without a file has the stage's first fingerprint."""
     by_source: dict[tuple[str, int | None], Fingerprint] = {(one.stage, one.source): one for one in run.fingerprints}
     by_source |= {(one.stage, None): one for one in reversed(run.fingerprints)}
@@ -157,7 +157,7 @@ def _code(fingerprint: Fingerprint, *, ignores_code: bool) -> object:
     return fingerprint.parts
 
 
-def task_keys(run: Run, *, ignores_code: bool = False) -> dict[str, list[str]]:
+def task_keys(run: RunRecord, *, ignores_code: bool = False) -> dict[str, list[str]]:
     """Return the key of each task, by stage."""
     find = _fingerprints(run)
     keys: dict[str, list[str]] = {}
@@ -206,7 +206,7 @@ class StageMatch(msgspec.Struct):
 
 
 class _Matcher:
-    def __init__(self, run: Run, history: History, *, ignores_code: bool) -> None:
+    def __init__(self, run: RunRecord, history: History, *, ignores_code: bool) -> None:
         self._run = run
         self._history = history
         self._ignores_code = ignores_code
@@ -382,12 +382,12 @@ class _Matcher:
                     result.reasons["their column types may come from a task that changed"] += 1
 
 
-def _changed_values(run: Run, earlier: Run) -> set[str]:
-    """Return the keys of `Run.values` that differ between two runs."""
+def _changed_values(run: RunRecord, earlier: RunRecord) -> set[str]:
+    """Return the keys of `RunRecord.values` that differ between two runs."""
     return {name for name in {*run.values, *earlier.values} if run.values.get(name) != earlier.values.get(name)}
 
 
-def _mixed_stages(run: Run) -> set[str]:
+def _mixed_stages(run: RunRecord) -> set[str]:
     """Return the stages of a run that read output of earlier code, directly or not."""
     kept = {one.stage for one in run.earlier_code}
     mixed: set[str] = set()
@@ -398,7 +398,7 @@ def _mixed_stages(run: Run) -> set[str]:
 
 
 def _files(task: KeptTask) -> list[OutputFile]:
-    if not isinstance(task.record.report, OutputDone):
+    if not isinstance(task.record.report, OutputResult):
         return []
     return task.record.report.files
 
@@ -416,7 +416,7 @@ def _changed(names: Iterable[str]) -> str:
     return f"{', '.join(names[:_NAMED_MAX])}{more} changed"
 
 
-def match(run: Run, history: History, *, ignores_code: bool) -> dict[str, StageMatch]:
+def match(run: RunRecord, history: History, *, ignores_code: bool) -> dict[str, StageMatch]:
     """Return what each stage of `run` may reuse."""
     matcher = _Matcher(run, history, ignores_code=ignores_code)
     matches: dict[str, StageMatch] = {stage.name: matcher.match(stage) for stage in run.stages}
@@ -439,7 +439,7 @@ def _identity(file: InputFile) -> InputFile:
 
 
 def keep_splits(
-    run: Run, history: History, *, ignores_code: bool
+    run: RunRecord, history: History, *, ignores_code: bool
 ) -> tuple[dict[int, InputFile], dict[str, list[list[FileRange]]]]:
     """Return the splits of each stage that reads any, including those of finished tasks whose files are unchanged.
 
@@ -494,7 +494,7 @@ def _overlapping(whole: FileRange, taken: dict[int, list[FileRange]]) -> list[Fi
 
 
 def _fill(
-    run: Run, stage: StagePlan, kept: list[list[FileRange]], taken: dict[int, list[FileRange]]
+    run: RunRecord, stage: StagePlan, kept: list[list[FileRange]], taken: dict[int, list[FileRange]]
 ) -> list[list[FileRange]]:
     """Return `kept` and the rest of the stage's own splits, in input order."""
     own = [_split_of(run, stage, partition) for partition in range(stage.tasks)]

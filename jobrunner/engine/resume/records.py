@@ -11,7 +11,7 @@ import msgspec
 
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.engine.planner.plan import Fingerprint, JobPlan, Splits, StagePlan
-from jobrunner.protocol.worker import MapDone, OutputDone
+from jobrunner.protocol.worker import MapResult, OutputResult
 from jobrunner.support.encoding.checksum import crc32
 from jobrunner.support.spec.plan_values import EarlierCode, InputFile
 
@@ -25,11 +25,11 @@ POSITION = "the task's number"
 TASK_COUNT = "the number of tasks"
 
 
-class Record(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True, omit_defaults=True):
+class JournalRecord(msgspec.Struct, frozen=True, tag=True, forbid_unknown_fields=True, omit_defaults=True):
     """Base class of journal lines."""
 
 
-class Run(Record, frozen=True):
+class RunRecord(JournalRecord, frozen=True):
     """The parts of a run's plan that determine the output of its tasks."""
 
     run: str
@@ -49,24 +49,26 @@ class Run(Record, frozen=True):
     max_error_rate: float | None = None
 
 
-class Environment(Record, frozen=True):
+class Environment(JournalRecord, frozen=True):
     """The Python version, hash seed, installed packages and hashed environment variables with which tasks ran."""
 
     id: str
     values: dict[str, str]
 
 
-class FinishedTask(Record, frozen=True):
+class FinishedTask(JournalRecord, frozen=True):
     """An attempt's result. It is written after the files that it names, whose sizes and checksums are in `report`."""
 
     run: str
     environment: str
-    report: MapDone | OutputDone  # It lists every file, even if the masters received summaries.
+    report: MapResult | OutputResult  # It lists every file, even if the masters received summaries.
     block: str = ""  # The name of its block file, unless it wrote none.
     block_bytes: int = 0  # The size of that file. In `report`, it may be that of a copy.
     parts: tuple[str, ...] = ()  # The names of its output files, in the order of the report.
     input: str = ""  # A hash of the ordered digests of the map output that it read.
-    reads: tuple[str, ...] = ()  # The keys of `Run.values` that it depends on, and possibly POSITION and TASK_COUNT.
+    reads: tuple[
+        str, ...
+    ] = ()  # The keys of `RunRecord.values` that it depends on, and possibly POSITION and TASK_COUNT.
     schemas: dict[str, str] = {}  # The schemas that it was given, by output.
     opened: tuple[tuple[str, str], ...] = ()  # The path and version of each file that its functions have opened.
     doubt: str = ""  # Why `opened` is not known, in which case no other run may reuse it.
@@ -80,7 +82,7 @@ class FinishedTask(Record, frozen=True):
 
 
 _encode = msgspec.json.Encoder().encode
-_decode = msgspec.json.Decoder(Run | Environment | FinishedTask).decode
+_decode = msgspec.json.Decoder(RunRecord | Environment | FinishedTask).decode
 _encode_sorted = msgspec.msgpack.Encoder(order="deterministic").encode
 
 
@@ -90,11 +92,11 @@ def digest(*values: object) -> str:
 
 
 def parameter(name: str) -> str:
-    """Return a parameter's key in `Run.values`."""
+    """Return a parameter's key in `RunRecord.values`."""
     return f"parameter {name!r}"
 
 
-def run_of(plan: JobPlan) -> Run:
+def run_of(plan: JobPlan) -> RunRecord:
     """Return the record of a plan that keeps finished work."""
     resume = plan.resume
     assert resume is not None
@@ -104,7 +106,7 @@ def run_of(plan: JobPlan) -> Run:
         [(source.bad_records, source.on_error, source.retries) for source in plan.sources]
     )
     values |= zip(SEEDS, map(str, plan.seeds), strict=False)
-    return Run(
+    return RunRecord(
         run=resume.run,
         job=plan.job,
         output=shown_url(plan.output.url),
@@ -132,18 +134,18 @@ def _without_secrets(file: InputFile) -> InputFile:
     return msgspec.structs.replace(file, url=f"{shown}#{digest(file.url)}")
 
 
-def encode_records(*records: Record) -> bytes:
+def encode_records(*records: JournalRecord) -> bytes:
     """Return journal lines. Each starts with a line break, which terminates a torn predecessor."""
     return b"".join([b"\n%08x %b" % (crc32(data), data) for data in map(_encode, records)])
 
 
-def decode_record(line: bytes) -> Run | Environment | FinishedTask | None:
+def decode_record(line: bytes) -> RunRecord | Environment | FinishedTask | None:
     """Return the record of one line, or None if it is damaged or from an incompatible version."""
     data = line[9:]
     if line[:9] != b"%08x " % crc32(data):
         return None
     try:
-        record: Run | Environment | FinishedTask = _decode(data)
+        record: RunRecord | Environment | FinishedTask = _decode(data)
     except msgspec.MsgspecError:
         return None
     return record

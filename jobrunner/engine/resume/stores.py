@@ -23,7 +23,7 @@ from jobrunner.data.storage.urls import is_local, local_path, scheme_of, shown_u
 from jobrunner.engine.resume.records import JOURNAL, FinishedTask, digest, find_task
 from jobrunner.protocol.rpc.tls import Certificates, client_context
 from jobrunner.support.errors import CorruptData
-from jobrunner.support.system.files import TEMPORARY, RealFiles, name_in_errors, remove_tree
+from jobrunner.support.system.files import TEMPORARY, RealFileSystem, name_in_errors, remove_tree
 from jobrunner.support.system.ownership import other_writers
 
 ROUTE = "/finished"  # Where a worker serves its store.
@@ -68,7 +68,7 @@ def user_of(lineage: str) -> str:
     return lineage[:8]
 
 
-class Store:
+class WorkStore:
     """Base class of stores. `url` is accepted by `open_store`."""
 
     url: str
@@ -127,7 +127,7 @@ class Store:
         return [name for name in self.lineages(lineage.partition(".")[0]) if name <= lineage]
 
 
-class DirectoryStore(Store):
+class DirectoryStore(WorkStore):
     """A store on a local or mounted file system."""
 
     def __init__(self, path: str) -> None:
@@ -159,7 +159,7 @@ class DirectoryStore(Store):
             except BaseException:
                 remove_tree(path + TEMPORARY)
                 raise
-            RealFiles(waits=False).sync_dir(os.path.dirname(path))
+            RealFileSystem(waits=False).sync_dir(os.path.dirname(path))
 
     def create(self, lineage: str) -> None:
         os.makedirs(os.path.join(self.url, lineage), exist_ok=True)
@@ -192,7 +192,7 @@ def file_chunks(path: str, start: int = 0, length: int | None = None) -> Iterato
             yield file.read(length)
 
 
-class RemoteStore(Store):
+class RemoteStore(WorkStore):
     """A store on any fsspec file system. Its methods also raise SpecError if no library supports the URL."""
 
     def __init__(self, url: str) -> None:
@@ -250,7 +250,7 @@ class RemoteStore(Store):
         return max(times, default=-1) // 1_000_000
 
 
-class WorkerStore(Store):
+class WorkerStore(WorkStore):
     """The store of a worker, which `worker/daemon/http_server.py` serves. Only its own attempts write to it."""
 
     def __init__(self, address: str, token: str, certificates: Certificates | None) -> None:
@@ -303,14 +303,14 @@ class WorkerStore(Store):
             connection.close()
 
 
-class SignedStore(Store):
+class SignedStore(WorkStore):
     """A checkpoint whose files are signed page by page, so that a byte range can be verified (see signing.py).
 
     A signature covers the file's name and the page's number and content. Only the last page is shorter than
     _PAGE_BYTES, and may be empty, so a truncated file is detected too.
     """
 
-    def __init__(self, store: Store, key: str) -> None:
+    def __init__(self, store: WorkStore, key: str) -> None:
         self.url = store.url
         self._store = store
         self._key = bytes.fromhex(key)
@@ -385,7 +385,7 @@ def _pages(chunks: Iterable[bytes], size: int) -> Iterator[bytes]:
     yield rest
 
 
-def open_store(url: str, token: str = "", certificates: Certificates | None = None, *, key: str = "") -> Store:
+def open_store(url: str, token: str = "", certificates: Certificates | None = None, *, key: str = "") -> WorkStore:
     """Return the store with this `url`, without any I/O.
 
     The cluster's token and certificates are for workers, and `key` is for a checkpoint.
@@ -398,6 +398,6 @@ def open_store(url: str, token: str = "", certificates: Certificates | None = No
     return store
 
 
-def checkpoint_store(checkpoint: str, key: str = "") -> Store:
+def checkpoint_store(checkpoint: str, key: str = "") -> WorkStore:
     """Return the store under the canonical URL of a checkpoint. Listing and deleting need no key."""
     return open_store(f"{checkpoint}/{_CHECKPOINT_ROOT}", key=key)

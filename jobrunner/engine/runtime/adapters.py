@@ -22,7 +22,7 @@ from jobrunner.engine.functions.decorators import Takes
 from jobrunner.engine.functions.timing import as_input
 from jobrunner.engine.functions.user_function import TimedCalls, UserFunction, items_of
 from jobrunner.engine.runtime.inputs import MapInput, StepOutput
-from jobrunner.engine.runtime.record_errors import Guard, guard_for
+from jobrunner.engine.runtime.record_errors import ErrorGuard, guard_for
 from jobrunner.engine.runtime.user_code import BatchPositions, ProgressMeter, RecordCursor, next_step
 from jobrunner.engine.shuffle.kernels.groups import read_once
 from jobrunner.engine.shuffle.timing import phased
@@ -133,7 +133,7 @@ def _parts(function: UserFunction, reader: InputReader, policy: ErrorPolicy | No
         call = TimedCalls(function.call, function.label, gives_many=function.gives != "tables").call
         yield from (function.items(call(batch)) for batch in reader.read(function.takes))
     elif policy is not None:
-        yield from _each_guarded(function, reader, Guard(policy, function.limits))
+        yield from _each_guarded(function, reader, ErrorGuard(policy, function.limits))
     else:
         yield from _each_record(function, reader)
     reader.leave()
@@ -156,7 +156,7 @@ def _each_record(function: UserFunction, reader: InputReader) -> _Parts:
                 yield pairs
 
 
-def _each_guarded(function: UserFunction, reader: InputReader, guard: Guard) -> _Parts:
+def _each_guarded(function: UserFunction, reader: InputReader, guard: ErrorGuard) -> _Parts:
     def pairs_of(call: Callable[[object], object], record: object) -> Iterable[Any]:
         return map(copy_pair_if_mutable, function.items(call(record)))
 

@@ -28,8 +28,8 @@ from jobrunner.engine.functions.rate_limit import RateLimiter
 from jobrunner.engine.functions.slot_state import slot_state
 from jobrunner.engine.functions.timing import FunctionTimer
 from jobrunner.engine.functions.user_function import UserFunction
-from jobrunner.engine.runtime.record_errors import Guard
-from jobrunner.engine.runtime.user_code import Mark, RecordCursor, blame_record
+from jobrunner.engine.runtime.record_errors import ErrorGuard
+from jobrunner.engine.runtime.user_code import CursorMark, RecordCursor, blame_record
 
 CONCURRENCY = 16  # The default number of calls in flight.
 WINDOW_FACTOR = 16  # A slow call stalls the others only after this multiple of the concurrency has been started.
@@ -38,10 +38,10 @@ ITEMS_MAX = 256  # An async generator is paused while this many of its items are
 Item = TypeVar("Item")
 
 
-class _Call(msgspec.Struct, eq=False):
+class _PendingCall(msgspec.Struct, eq=False):
     record: object  # The argument, or the copy of it that a guard needs.
     split: SplitInfo | SharedSplit | None
-    mark: Mark | None  # The input record from which the argument comes.
+    mark: CursorMark | None  # The input record from which the argument comes.
     items: deque[Any] = msgspec.field(default_factory=deque)
     named_rows: deque[tuple[str, Any]] = msgspec.field(default_factory=deque)
     error: BaseException | None = None
@@ -66,7 +66,7 @@ class AsyncCalls:
         returned: Callable[[Any], Iterable[Any]],
         yielded: Callable[[Any], Iterable[Any]],
         batches: bool = False,
-        guard: Guard | None = None,
+        guard: ErrorGuard | None = None,
         blames: bool = False,
     ) -> None:
         self._function = function.call
@@ -92,12 +92,12 @@ class AsyncCalls:
             self._window_max = self._concurrency * WINDOW_FACTOR
             self._items_max = ITEMS_MAX
         self._changed = threading.Event()  # A call has finished, or has produced items.
-        self._unstarted: deque[tuple[_Call, object]] = deque()  # Calls on their way to the loop, with arguments.
+        self._unstarted: deque[tuple[_PendingCall, object]] = deque()  # Calls on their way to the loop, with arguments.
         # Owned by the task's thread.
-        self._window: deque[_Call] = deque()
+        self._window: deque[_PendingCall] = deque()
         self._started = 0
         # Owned by the event loop.
-        self._running: dict[_Call, asyncio.Task[None]] = {}  # In the order of the input.
+        self._running: dict[_PendingCall, asyncio.Task[None]] = {}  # In the order of the input.
         self._finished = 0
         self._is_stopped = False  # No further call may start.
         self._turn = asyncio.Lock()  # Calls take their permits in order.
@@ -131,14 +131,14 @@ class AsyncCalls:
         in_flight = self._started - self._finished
         return in_flight < self._concurrency and len(self._window) < self._window_max and not self._is_stopped
 
-    def _is_ready(self, call: _Call) -> bool:
+    def _is_ready(self, call: _PendingCall) -> bool:
         return call.is_done or (bool(call.items) and self._guard is None)
 
     def _start_next(self, unread: Iterator[object]) -> bool:
         """Start a call for the next argument. Return False if there is none."""
         for argument in unread:
             mark = None if self._reads_input else self._cursor.mark()
-            call = _Call(argument, self._task.split, mark)
+            call = _PendingCall(argument, self._task.split, mark)
             if self._guard is not None:
                 call.record = self._guard.original(argument)
             self._window.append(call)
@@ -149,7 +149,7 @@ class AsyncCalls:
             return True
         return False
 
-    def _consume(self, call: _Call) -> Iterator[Iterable[Any]]:
+    def _consume(self, call: _PendingCall) -> Iterator[Iterable[Any]]:
         is_done = call.is_done  # Read before the items, so that none can follow.
         items = _take_all(call.items)
         error = None
@@ -172,7 +172,7 @@ class AsyncCalls:
             self._cursor.pinned = pinned_before
         self._task.progress()
 
-    def _settle(self, call: _Call, items: list[Any], error: BaseException | None) -> Iterable[Any]:
+    def _settle(self, call: _PendingCall, items: list[Any], error: BaseException | None) -> Iterable[Any]:
         if error is not None and self._blames:
             blame_record(error, call.record)
         if self._guard is not None:
@@ -194,7 +194,7 @@ class AsyncCalls:
         self._is_stopped = True
         return list(self._running.values())
 
-    async def _call(self, call: _Call, argument: object) -> None:
+    async def _call(self, call: _PendingCall, argument: object) -> None:
         context = AsyncCall(call.split, call.named_rows)
         if not self._reads_input:
             current_call.set(context)
@@ -212,7 +212,7 @@ class AsyncCalls:
         call.is_done = True
         self._notify()
 
-    async def _try(self, call: _Call, argument: object) -> None:
+    async def _try(self, call: _PendingCall, argument: object) -> None:
         if self._limiter is not None:
             await self._take_permit(self._limiter)
         if self._is_blocking:
@@ -221,7 +221,7 @@ class AsyncCalls:
             await self._call_in_loop(call, argument)
         self._task.progress()
 
-    async def _call_in_loop(self, call: _Call, argument: object) -> None:
+    async def _call_in_loop(self, call: _PendingCall, argument: object) -> None:
         result = self._function(argument)
         if inspect.isasyncgen(result):
             async with aclosing(result):
@@ -239,7 +239,7 @@ class AsyncCalls:
                 await in_thread
             raise
 
-    async def _try_repeatedly(self, call: _Call, argument: object, guard: Guard) -> None:
+    async def _try_repeatedly(self, call: _PendingCall, argument: object, guard: ErrorGuard) -> None:
         for tries in count(1):
             try:
                 await self._try(call, argument)
@@ -257,7 +257,7 @@ class AsyncCalls:
         if not self._changed.is_set():
             self._changed.set()
 
-    async def _add(self, call: _Call, item: object) -> None:
+    async def _add(self, call: _PendingCall, item: object) -> None:
         call.items.extend(self._yielded(item))
         self._task.progress()
         if self._guard is not None:
@@ -268,7 +268,7 @@ class AsyncCalls:
                 call.consumed = asyncio.get_running_loop().create_future()
                 await call.consumed
 
-    def _cancel_after(self, failed: _Call) -> None:
+    def _cancel_after(self, failed: _PendingCall) -> None:
         """Stop the calls after a failed one. Earlier ones continue, so that a retry reports the same record."""
         if self._skips or self._is_stopped:
             return
@@ -306,6 +306,6 @@ def _take_all(shared: deque[Item]) -> list[Item]:
     return [shared.popleft() for _ in range(len(shared))]
 
 
-def _resume(call: _Call) -> None:
+def _resume(call: _PendingCall) -> None:
     if call.consumed is not None and not call.consumed.done():
         call.consumed.set_result(None)

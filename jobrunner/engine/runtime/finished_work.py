@@ -31,14 +31,14 @@ from jobrunner.engine.functions.random_numbers import drawn_generators
 from jobrunner.engine.planner.plan import JobPlan
 from jobrunner.engine.resume import records, retention
 from jobrunner.engine.resume.records import Environment, FinishedTask, digest, encode_records
-from jobrunner.engine.resume.stores import WORKER, Store, checkpoint_store, file_chunks, open_store
+from jobrunner.engine.resume.stores import WORKER, WorkStore, checkpoint_store, file_chunks, open_store
 from jobrunner.engine.resume.task import opened_files
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.inputs import TaskStorage
 from jobrunner.engine.shuffle.files.blocks import adopt_block, block_file
 from jobrunner.engine.shuffle.reduce_side.fetch import LostOutput
 from jobrunner.protocol.values import OutputFile
-from jobrunner.protocol.worker import EarlierAttempt, LossKind, MapDone, MapOutputs, OutputDone, Start
+from jobrunner.protocol.worker import EarlierAttempt, LossKind, MapOutputs, MapResult, OutputResult, Start
 from jobrunner.support.errors import CorruptData, StorageFailed
 from jobrunner.support.settings.structs import ResumeSection
 from jobrunner.support.spec import params
@@ -46,7 +46,7 @@ from jobrunner.support.spec.column_types import is_row_schema, merge_schemas
 from jobrunner.support.spec.notes import TEXT_CHARS_MAX
 from jobrunner.support.system.files import make_directories, open_named, remove_tree
 
-Done = MapDone | OutputDone
+Done = MapResult | OutputResult
 
 _VARIABLE = "environment variable "
 _HASH_SEED = "the hash seed (PYTHONHASHSEED)"
@@ -56,7 +56,7 @@ _DISTRIBUTION = re.compile(r"(.+?)-(.+)\.(?:dist|egg)-info")
 _PART_NUMBER = re.compile(r"part-\d+(?=[^/]*$)")
 
 
-class _NotReusable(Exception):
+class _ReuseError(Exception):
     """A record cannot be used. The message completes "the task runs because"."""
 
 
@@ -69,7 +69,7 @@ def run_or_reuse(
     the checkpoint is inaccessible. Errors of the local store are ignored.
     """
     assert plan.resume is not None
-    attempt = _Attempt(run, plan, progress)
+    attempt = _RecordedAttempt(run, plan, progress)
     order_classes(plan.resume.class_order, plan.resume.memo_classes)
     try:
         return attempt.finish(compute)
@@ -91,7 +91,7 @@ def _free_disk(root: str, error: BaseException) -> None:
                 retention.prune(root, ResumeSection(bytes_max=1))
 
 
-class _Attempt(TaskStorage):
+class _RecordedAttempt(TaskStorage):
     """One attempt. As its storage, it notes where the attempt's output files are."""
 
     def __init__(self, run: ipc.ExecuteAttempt, plan: JobPlan, progress: Callable[[], None]) -> None:
@@ -103,12 +103,12 @@ class _Attempt(TaskStorage):
         self._resume = resume
         self._progress = progress
         self._local = run.finished if resume.bytes_max else ()
-        self._checkpoint: Store | None = None
+        self._checkpoint: WorkStore | None = None
         if resume.checkpoint:
             self._checkpoint = checkpoint_store(resume.checkpoint, resume.checkpoint_key)
         self._environment = environment_of(resume.variables)
         self._writers: list[tuple[str, OutputWriter]] = []  # Of its output files, each with the name of its output.
-        self._files: dict[str, str | _Copy] = {}  # The local path or the copy of each output file, by name.
+        self._files: dict[str, str | _LocalCopy] = {}  # The local path or the copy of each output file, by name.
         stage = plan.stage(run.start.attempt.stage)
         self._side_partitions = stage.side_partitions
         self._schemas = dict(run.start.schemas)
@@ -124,7 +124,7 @@ class _Attempt(TaskStorage):
             try:
                 store, record = self._earlier_run(*location)
                 done = self._copy(store, record)
-            except _NotReusable as reason:
+            except _ReuseError as reason:
                 rerun_reason = str(reason)[:TEXT_CHARS_MAX]
             else:
                 self._keep(replace(record, report=done), store)
@@ -153,12 +153,12 @@ class _Attempt(TaskStorage):
 
     def close(self) -> None:
         for copy in self._files.values():
-            if isinstance(copy, _Copy):
+            if isinstance(copy, _LocalCopy):
                 copy.delete()
 
     # --- finding a record ---
 
-    def _open(self, url: str) -> Store:
+    def _open(self, url: str) -> WorkStore:
         return open_store(url, self._run.cluster_token, self._run.certificates, key=self._resume.checkpoint_key)
 
     def _take_over(self, earlier: EarlierAttempt) -> Done:
@@ -168,14 +168,14 @@ class _Attempt(TaskStorage):
             with self._reading(store):
                 record = store.find(self._resume.lineage, self._resume.run, earlier.token)
             if record is None:
-                raise _NotReusable("their output was deleted")
+                raise _ReuseError("their output was deleted")
             done = self._copy(store, record)
-        except _NotReusable as reason:
+        except _ReuseError as reason:
             raise LostOutput([self._start.attempt], LossKind.MISSING, str(reason)) from None
         self._keep(replace(record, report=done), store)
         return done
 
-    def _earlier_run(self, journal: int, offset: int, length: int) -> tuple[Store, FinishedTask]:
+    def _earlier_run(self, journal: int, offset: int, length: int) -> tuple[WorkStore, FinishedTask]:
         resume = self._resume
         stage = self._start.attempt.stage
         url, name = resume.journals[journal]
@@ -183,44 +183,44 @@ class _Attempt(TaskStorage):
         with self._reading(store):
             record = records.decode_record(store.read(f"{resume.lineage}/{name}", offset, length))
         if not isinstance(record, FinishedTask):
-            raise _NotReusable("their record is damaged")
+            raise _ReuseError("their record is damaged")
         variables = {_VARIABLE + name for one in resume.fingerprints if one.stage == stage for name in one.variables}
         for name, value in resume.environments[record.environment].items():
             is_used = name in variables or not name.startswith(_VARIABLE)
             if is_used and self._environment.values.get(name) != value:
-                raise _NotReusable(f"{name} changed")
+                raise _ReuseError(f"{name} changed")
         for path, version in (*record.opened, *resume.opened.get(stage, ())):
             if opened_files.file_version(path) != version:
                 if len(resume.reusable[stage]) > _NAMING_TASKS_MAX:
-                    raise _NotReusable("a file that the code opens changed")
-                raise _NotReusable(f"the file {path!r} changed")
+                    raise _ReuseError("a file that the code opens changed")
+                raise _ReuseError(f"the file {path!r} changed")
         if record.input != self._input():
-            raise _NotReusable("a task that they read produced different output")
+            raise _ReuseError("a task that they read produced different output")
         return store, record
 
     @contextlib.contextmanager
-    def _reading(self, store: Store) -> Iterator[None]:
+    def _reading(self, store: WorkStore) -> Iterator[None]:
         """Convert the errors of a store. Only an inaccessible checkpoint fails the attempt.
 
         A timeout leaves a mark among the job's scratch directories, or each of its tasks would wait in turn.
         """
         silent_mark = Path(self._run.scratch).with_name(f"silent-{digest(store.url)}")
         if silent_mark.exists():
-            raise _NotReusable(f"{store} could not be read")
+            raise _ReuseError(f"{store} could not be read")
         try:
             yield
         except FileNotFoundError:
-            raise _NotReusable("their output was deleted") from None
+            raise _ReuseError("their output was deleted") from None
         except CorruptData:
-            raise _NotReusable("their output is damaged") from None
+            raise _ReuseError("their output is damaged") from None
         except OSError as error:
             if self._is_checkpoint(store):
                 raise StorageFailed(f"cannot read the checkpoint: {error}") from None
             if isinstance(error, TimeoutError) or error.errno == errno.EHOSTUNREACH:
                 make_directories(silent_mark, levels=2)
-            raise _NotReusable(f"{store} could not be read") from None
+            raise _ReuseError(f"{store} could not be read") from None
 
-    def _is_checkpoint(self, store: Store) -> bool:
+    def _is_checkpoint(self, store: WorkStore) -> bool:
         return self._checkpoint is not None and store.url == self._checkpoint.url
 
     def _input_files(self) -> set[str]:
@@ -245,26 +245,26 @@ class _Attempt(TaskStorage):
 
     # --- copying ---
 
-    def _copy(self, store: Store, record: FinishedTask) -> Done:
-        """Make a record's files the output of this attempt, and return its report. Raises _NotReusable."""
+    def _copy(self, store: WorkStore, record: FinishedTask) -> Done:
+        """Make a record's files the output of this attempt, and return its report. Raises _ReuseError."""
         start = self._start
         report = record.report
         params_read = {name: is_read for name, is_read in report.notes.params_read.items() if name in self._plan.params}
         notes = replace(report.notes, params_read=params_read, is_reused=True)
         report = replace(report, attempt=start.attempt, token=start.token, notes=notes)
-        if isinstance(report, OutputDone):
+        if isinstance(report, OutputResult):
             return replace(report, files=self._copy_parts(store, record, report.files))
         if record.block:
             return replace(report, bytes=self._copy_block(store, record, report))
         return report
 
-    def _chunks(self, store: Store, name: str) -> Iterator[bytes]:
+    def _chunks(self, store: WorkStore, name: str) -> Iterator[bytes]:
         with self._reading(store):
             for chunk in store.chunks(f"{self._resume.lineage}/{name}"):
                 self._progress()
                 yield chunk
 
-    def _copy_block(self, store: Store, record: FinishedTask, report: MapDone) -> int:
+    def _copy_block(self, store: WorkStore, record: FinishedTask, report: MapResult) -> int:
         path = Path(self._block)
         make_directories(path.parent, levels=3)  # blocks/<job>/<stage>
         copy = path.with_suffix(".tmp")
@@ -273,14 +273,14 @@ class _Attempt(TaskStorage):
                 file.writelines(self._chunks(store, record.block))
             return adopt_block(copy, path, report)
         except CorruptData:
-            raise _NotReusable("their output is damaged") from None
+            raise _ReuseError("their output is damaged") from None
         finally:
             copy.unlink(missing_ok=True)
 
-    def _copy_parts(self, store: Store, record: FinishedTask, files: list[OutputFile]) -> list[OutputFile]:
+    def _copy_parts(self, store: WorkStore, record: FinishedTask, files: list[OutputFile]) -> list[OutputFile]:
         for output_name, schema in self._schemas.items():
             if _is_narrow(schema, [file for file in files if file.output == output_name]):
-                raise _NotReusable("other parts have wider column types")
+                raise _ReuseError("other parts have wider column types")
         with self.open_attempt(self._plan, self._start) as output:
             for file, kept in zip(files, record.parts, strict=True):
                 writer = output.create(self._renumbered(file), file.output)
@@ -292,7 +292,7 @@ class _Attempt(TaskStorage):
                 writer.flush()
                 copied = writer.describe(file.output)
                 if (copied.bytes, copied.checksum) != (file.bytes, file.checksum):
-                    raise _NotReusable("their output is damaged")
+                    raise _ReuseError("their output is damaged")
                 writer.finish()
             return output.seal()
 
@@ -324,15 +324,15 @@ class _Attempt(TaskStorage):
             bytes_max = None  # A checkpoint needs every file.
             if self._checkpoint is None:
                 bytes_max = self._resume.bytes_max
-            copy = self._files[writer.name] = _Copy(path, bytes_max)
+            copy = self._files[writer.name] = _LocalCopy(path, bytes_max)
             writer.on_write = copy.write
 
-    def _keep(self, record: FinishedTask, source: Store | None = None) -> None:
+    def _keep(self, record: FinishedTask, source: WorkStore | None = None) -> None:
         """Store an attempt's result. If it was copied from a `source`, that store's files are not written again."""
         done = record.report
         resume = self._resume
-        has_block = isinstance(done, MapDone) and done.bytes > 0
-        if isinstance(done, OutputDone):  # The report may have only summaries.
+        has_block = isinstance(done, MapResult) and done.bytes > 0
+        if isinstance(done, OutputResult):  # The report may have only summaries.
             done = replace(done, files=[writer.describe(output) for output, writer in self._writers])
         paths = [self._path_of(writer) for _, writer in self._writers]
         if has_block:
@@ -367,7 +367,7 @@ class _Attempt(TaskStorage):
     def _path_of(self, writer: OutputWriter) -> str:
         """Return the local path of an output file or of its complete copy, or ""."""
         file = self._files.get(writer.name, "")
-        if isinstance(file, _Copy):
+        if isinstance(file, _LocalCopy):
             return file.finish()
         return file
 
@@ -385,7 +385,7 @@ class _Attempt(TaskStorage):
         journal = f"{directory}/{record.run}.{record.environment}{records.JOURNAL}"
         try:
             descriptor = os.open(journal, os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC)
-            head: tuple[records.Record, ...] = ()
+            head: tuple[records.JournalRecord, ...] = ()
         except FileNotFoundError:  # Slots that race here each write the first lines, which is harmless.
             make_directories(directory, levels=2)
             descriptor = os.open(journal, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -426,7 +426,7 @@ class _Attempt(TaskStorage):
                 raise
         return True
 
-    def _upload(self, store: Store, record: FinishedTask, paths: list[str]) -> None:
+    def _upload(self, store: WorkStore, record: FinishedTask, paths: list[str]) -> None:
         def chunks(path: str) -> Iterator[bytes]:
             for chunk in file_chunks(path):
                 self._progress()
@@ -469,7 +469,7 @@ class _WatchedFiles:
         self._files.__exit__(kind, error, trace)
 
 
-class _Copy:
+class _LocalCopy:
     """A local copy of a file that is written to an object store. With `bytes_max`, it is dropped if it does not fit."""
 
     def __init__(self, path: str, bytes_max: int | None) -> None:

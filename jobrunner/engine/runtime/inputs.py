@@ -16,16 +16,16 @@ from jobrunner.data.formats.bad_records import BadRecords
 from jobrunner.data.formats.inputs import RecordReader, open_file_range
 from jobrunner.data.formats.limit import RecordBudget
 from jobrunner.data.formats.outputs import PartWriter, writing
-from jobrunner.data.formats.values.batches import NoColumns, batches_of
+from jobrunner.data.formats.values.batches import BatchConversionError, batches_of
 from jobrunner.data.formats.values.row_buffer import RowBuffer
-from jobrunner.data.formats.values.spool import Workspace
+from jobrunner.data.formats.values.spool import WriterContext
 from jobrunner.data.storage.urls import is_local, local_path, shown_url
 from jobrunner.engine.functions.context import SharedSplit, SplitInfo, StoredBatches, Task
 from jobrunner.engine.planner.plan import JobPlan, TaskSplit
 from jobrunner.engine.resume.task.checkpoint_blocks import CheckpointBlocks
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.shuffle.files.batch_blocks import StoredRuns
-from jobrunner.engine.shuffle.files.runs import Run, StoredRun
+from jobrunner.engine.shuffle.files.runs import SortedRun, StoredRun
 from jobrunner.engine.shuffle.kernels.columns import plain_columns
 from jobrunner.engine.shuffle.reduce_side.fetch import FetchedRuns, OpenCopy, OutputTracker, fetch_runs
 from jobrunner.engine.shuffle.reduce_side.reduce import pairs_of
@@ -54,7 +54,7 @@ class MapInput(Protocol):
         ...
 
 
-class Split:
+class SplitInput:
     """A list of byte ranges in the job's input files. With a `limit`, only that many of their records are read."""
 
     def __init__(self, plan: JobPlan, split: TaskSplit, task: Task, bad: BadRecords, limit: int = 0) -> None:
@@ -157,7 +157,7 @@ class StepOutput:
 class _PairSource(RecordReader):
     """A reader of pairs, or of record batches with key and value columns. Its records have no file position."""
 
-    def __init__(self, runs: Sequence[Run]) -> None:
+    def __init__(self, runs: Sequence[SortedRun]) -> None:
         self._runs = runs
 
     def __iter__(self) -> Iterator[list[Any]]:
@@ -178,7 +178,7 @@ def _pair_batches(pairs: list[tuple[object, object]]) -> Iterator[pa.RecordBatch
     """Convert pairs to record batches with columns key and value. Raises TaskError if Arrow has no type for them."""
     try:
         yield from batches_of(pairs)
-    except NoColumns as error:
+    except BatchConversionError as error:
         reason = f"cannot convert the previous step's pairs to Arrow columns: {error}"
         raise TaskError(f"{reason}; remove @batch from the map function to process them individually") from error
 
@@ -239,7 +239,7 @@ def fetch_input(
 def _fetch_edge(
     run: ipc.ExecuteAttempt,
     edge: EdgeInput,
-    outputs: ipc.Outputs,
+    outputs: ipc.EncodedOutputs,
     limits: ShufflePlan,
     progress: Callable[[], None],
     first_partition: int,
@@ -275,7 +275,7 @@ def _refuse_pairs(stage: str) -> NoReturn:
     raise Fatal(f"broadcast: found {stage!r}, which stores batches, allowed: a stage that stores pairs")
 
 
-def _read_pairs(runs: Sequence[Run], progress: Callable[[], None]) -> Iterator[tuple[Any, Any]]:
+def _read_pairs(runs: Sequence[SortedRun], progress: Callable[[], None]) -> Iterator[tuple[Any, Any]]:
     for run in runs:
         for rows in run.batches():
             progress()
@@ -287,7 +287,9 @@ class TaskStorage:
 
     def open_split(self, plan: JobPlan, task: Task, bad: BadRecords) -> MapInput:
         split = plan.split(plan.split_of(task.attempt_id))
-        return Split(plan=plan, split=split, task=task, bad=bad, limit=dict(plan.split_limits).get(split.number, 0))
+        return SplitInput(
+            plan=plan, split=split, task=task, bad=bad, limit=dict(plan.split_limits).get(split.number, 0)
+        )
 
     def open_attempt(self, plan: JobPlan, start: Start) -> AttemptFiles:
         return committer_for(plan).open_attempt(
@@ -295,7 +297,7 @@ class TaskStorage:
         )
 
     def write_part(
-        self, plan: JobPlan, start: Start, file: OutputWriter, workspace: Workspace
+        self, plan: JobPlan, start: Start, file: OutputWriter, workspace: WriterContext
     ) -> AbstractContextManager[PartWriter]:
         return writing(plan.output_of(start.attempt), cast("BinaryIO", file), start.schema, workspace)
 

@@ -8,7 +8,7 @@ of their frame, so frames and descriptors arrive in the same order.
                             and, on a separate socket, ExecuteAttempt
     agent ◄── fork server:  ModulesImported, ImportFailed, ChildForked, ChildExited
     agent ◄── slot:         ModulesImported, ImportFailed, ProgressMade, InputStalled, InputWanted, CallsWanted,
-                            Finished
+                            AttemptFinished
 
 Both ends always run the same version, because they are forked from the same process.
 """
@@ -24,7 +24,7 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from jobrunner.engine.resume.task.opened_files import Reads
+from jobrunner.engine.resume.task.opened_files import ReadSet
 from jobrunner.protocol.map_outputs import ExpectedOwners
 from jobrunner.protocol.rpc.tls import Certificates
 from jobrunner.protocol.values import EndCause, TaskKind
@@ -103,7 +103,7 @@ class ModulesImported(IpcMessage, frozen=True):
 
     threads: int
     open_files: int = 0
-    reads: Reads = Reads()
+    reads: ReadSet = ReadSet()
 
 
 class ImportFailed(IpcMessage, frozen=True):
@@ -134,7 +134,7 @@ class ChildExited(IpcMessage, frozen=True):
 # --- agent to slot ---------------------------------------------------------------------------------------------------
 
 
-class Outputs(msgspec.Struct, frozen=True, array_like=True):
+class EncodedOutputs(msgspec.Struct, frozen=True, array_like=True):
     """Encoded MapOutputs or Winners, either inline or, if large, in a file."""
 
     file: str = ""
@@ -157,7 +157,7 @@ class ExecuteAttempt(IpcMessage, frozen=True):
     cluster_token: str
     certificates: Certificates | None = None
     memory_bytes: int = 0  # The attempt's memory limit, or 0 for none.
-    outputs: tuple[Outputs, ...] = ()  # The MapOutputs of each of `start.inputs`, or the Winners to publish.
+    outputs: tuple[EncodedOutputs, ...] = ()  # The MapOutputs of each of `start.inputs`, or the Winners to publish.
     gpus: tuple[str, ...] = ()  # Assigned to the slot for its whole lifetime.
     finished: tuple[str, ...] = ()  # The directories in which to keep finished work. See AgentConfig.
     split: str = ""  # Path of the attempt's TaskSplit, if the plan has a stored listing.
@@ -174,7 +174,7 @@ class CallsGranted(IpcMessage, frozen=True):
 class InputLocated(IpcMessage, frozen=True):
     """The response to InputWanted: the current MapOutputs of that stage."""
 
-    outputs: Outputs
+    outputs: EncodedOutputs
 
 
 class InputMoved(IpcMessage, frozen=True):
@@ -216,7 +216,7 @@ class CallsWanted(IpcMessage, frozen=True):
     request: ReserveCalls
 
 
-class Finished(IpcMessage, frozen=True):
+class AttemptFinished(IpcMessage, frozen=True):
     """The attempt has finished, and the agent has drained its stdout and stderr.
 
     A `spent` slot must not be reused, because the attempt may have left state in the process.
@@ -231,7 +231,7 @@ class Finished(IpcMessage, frozen=True):
 ToForkServer = AgentHello | StartForkServer | ImportModules | ForkSlot | KillChild | WarnChild
 ForkServerRequest = StartForkServer | ForkSlot | ImportModules
 FromForkServer = ModulesImported | ImportFailed | ChildForked | ChildExited
-AttemptEvent = ProgressMade | InputStalled | InputWanted | CallsWanted | Finished
+AttemptEvent = ProgressMade | InputStalled | InputWanted | CallsWanted | AttemptFinished
 SlotResponse = CallsGranted | InputLocated | InputMoved
 FromSlot = AttemptEvent | ModulesImported | ImportFailed
 
@@ -277,7 +277,7 @@ class FrameDecoder(Generic[_T]):
 
 
 class MessageSocket(Generic[_T]):
-    """The blocking end of a socket, for fork servers and slots. The agent's end is `child_io.Link`."""
+    """The blocking end of a socket, for fork servers and slots. The agent's end is `child_io.ChildLink`."""
 
     def __init__(self, sock: socket.socket, kind: Any) -> None:
         self.socket = sock

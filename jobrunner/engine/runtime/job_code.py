@@ -34,7 +34,7 @@ from jobrunner.engine.shipping.loading.process_reuse import may_leave_state
 from jobrunner.engine.shuffle.reduce_side.fetch import OutputTracker
 from jobrunner.engine.shuffle.timing import stopwatch
 from jobrunner.protocol.values import TaskKind
-from jobrunner.protocol.worker import MapDone, OutputDone
+from jobrunner.protocol.worker import MapResult, OutputResult
 from jobrunner.support.system import portability
 
 _INHERITED = "their process shared the modules of a program that was started without PYTHONHASHSEED=0"
@@ -58,7 +58,7 @@ class StageCode(msgspec.Struct, frozen=True):
         progress: Callable[[], None],
         tracker: OutputTracker | None,
         storage: TaskStorage = FILES,
-    ) -> MapDone | OutputDone:
+    ) -> MapResult | OutputResult:
         """Run an attempt. Raises LostOutput and propagates errors from user code and I/O."""
         seed_task(run.start.attempt.task, self.plan.seeds)
         pickle_by_value(is_on=self.reuse_processes)
@@ -76,7 +76,7 @@ class StageCode(msgspec.Struct, frozen=True):
         progress: Callable[[], None],
         tracker: OutputTracker | None,
         storage: TaskStorage,
-    ) -> MapDone | OutputDone:
+    ) -> MapResult | OutputResult:
         function_times.begin()
         run_task = run_reduce if run.start.kind is TaskKind.REDUCE else run_map
         with coroutines_awaited():

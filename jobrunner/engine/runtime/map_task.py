@@ -29,7 +29,7 @@ from jobrunner.engine.runtime.results import write_results
 from jobrunner.engine.runtime.user_code import UserCodeError, name_function_in_errors
 from jobrunner.engine.shuffle.reduce_side.fetch import OutputTracker
 from jobrunner.engine.shuffle.timing import stopwatch
-from jobrunner.protocol.worker import MapDone, OutputDone
+from jobrunner.protocol.worker import MapResult, OutputResult
 from jobrunner.support.errors import BadInput
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.spec.error_policy import error_policy
@@ -47,7 +47,7 @@ def run_map(
     tracker: OutputTracker | None,
     *,
     storage: TaskStorage = FILES,
-) -> MapDone | OutputDone:
+) -> MapResult | OutputResult:
     """Run a map attempt. If it reads the previous step's output, `tracker` follows what is lost of that.
 
     Raises LostOutput and propagates errors from user code and I/O.
@@ -106,7 +106,7 @@ def _open_input(
 
 
 class MapRunner:
-    """The `Runner` of a map attempt. With a `name`, the calls of its function are counted."""
+    """The `TaskRunner` of a map attempt. With a `name`, the calls of its function are counted."""
 
     def __init__(self, records: MapInput, function: UserFunction, task: Task, *, name: str = "") -> None:
         self.function = function

@@ -31,7 +31,7 @@ from jobrunner.data.formats.values.file_sizes import FileDivision
 from jobrunner.data.formats.values.object_reuse import MIXED_RESULTS, is_pair, is_row
 from jobrunner.data.formats.values.row_buffer import Parcel, RowBuffer, as_bad_output
 from jobrunner.data.formats.values.rows import capture_rows, capture_table
-from jobrunner.data.formats.values.spool import Spool, Workspace
+from jobrunner.data.formats.values.spool import TableSpool, WriterContext
 from jobrunner.engine.functions.context import Task
 from jobrunner.engine.functions.keys import encode_keys
 from jobrunner.engine.planner.plan import JobPlan
@@ -45,7 +45,7 @@ from jobrunner.engine.shuffle.map_side.writer import write_partitions
 from jobrunner.engine.shuffle.reduce_side.reduce import pairs_of
 from jobrunner.engine.shuffle.timing import phase, stopwatch
 from jobrunner.protocol.values import FOOTPRINT, MAIN_OUTPUT, RESERVED_OUTPUTS
-from jobrunner.protocol.worker import MapDone, OutputDone, Start
+from jobrunner.protocol.worker import MapResult, OutputResult, Start
 from jobrunner.support.errors import Fatal
 from jobrunner.support.spec.column_types import NO_PAIRS, is_row_schema
 from jobrunner.support.spec.notes import TallyFunction
@@ -152,7 +152,7 @@ class SidePartitions:
         self._stage = plan.stage(start.attempt.stage)
         self._partition = start.attempt.partition
         self._count = self._stage.side_partitions
-        self._spool = Spool(_workspace(task))
+        self._spool = TableSpool(_workspace(task))
         self._positions = list[int]()
         names = plan.named_outputs if self._count else ()
         self.named = NamedRows(task, names, self._store)
@@ -322,7 +322,7 @@ class FinalOutputs:
         else:
             self._buffers[name].add_table(chunk)
 
-    def finish(self, input_digest: int, tally: TallyFunction) -> OutputDone | MapDone:
+    def finish(self, input_digest: int, tally: TallyFunction) -> OutputResult | MapResult:
         """Write the named outputs, make all files durable, and return the attempt's report."""
         self.named.flush()
         for name, buffer in self._buffers.items():
@@ -334,7 +334,7 @@ class FinalOutputs:
             files = self._files.seal()
         stopwatch.moved("sync", sum(file.bytes for file in files))
         counters, notes = tally()
-        return OutputDone(
+        return OutputResult(
             attempt=self._start.attempt,
             token=self._start.token,
             files=files,
@@ -398,7 +398,7 @@ class _RegroupedOutputs(FinalOutputs):
     def _store_result(self, buffer: RowBuffer) -> None:
         self._buffers[self._stage.output] = buffer
 
-    def finish(self, input_digest: int, tally: TallyFunction) -> MapDone:
+    def finish(self, input_digest: int, tally: TallyFunction) -> MapResult:
         self.named.flush()
         attempt = self._start.attempt
         token = self._start.token
@@ -419,7 +419,7 @@ class _RegroupedOutputs(FinalOutputs):
         partitions = (next_partition() for _ in range(stage.tasks))
         summary = write_partitions(path, partitions, stage.shuffle, attempt, token, input_digest, tally)
         counters, notes = tally()
-        return MapDone(
+        return MapResult(
             attempt=attempt,
             token=token,
             digest=summary.digest,
@@ -454,8 +454,8 @@ def _side_row(*value: object) -> pa.RecordBatch:
     return make_rows(encode_keys([_SIDE_KEY]), value_column([value]))
 
 
-def _workspace(task: Task) -> Workspace:
-    return Workspace(lambda: task.scratch_directory, task.progress)
+def _workspace(task: Task) -> WriterContext:
+    return WriterContext(lambda: task.scratch_directory, task.progress)
 
 
 def _has_pairs(table: pa.Table | pa.RecordBatch) -> bool:

@@ -29,7 +29,7 @@ _jitter = random.SystemRandom()  # The global generator belongs to the user's fu
 Results = Callable[[Any], Iterable[Any]]  # Calls the function for a record, perhaps lazily.
 
 
-class Guard:
+class ErrorGuard:
     """The policy of one function in one task. `dropped` stands for the results of a record that is skipped."""
 
     def __init__(self, policy: ErrorPolicy, limits: CallLimits, *, dropped: tuple[object, ...] = ()) -> None:
@@ -119,10 +119,10 @@ class Guard:
         return results, None
 
 
-def guard_for(policy: ErrorPolicy | None, limits: CallLimits, *, dropped: tuple[object, ...] = ()) -> Guard | None:
+def guard_for(policy: ErrorPolicy | None, limits: CallLimits, *, dropped: tuple[object, ...] = ()) -> ErrorGuard | None:
     if policy is None:
         return None
-    return Guard(policy, limits, dropped=dropped)
+    return ErrorGuard(policy, limits, dropped=dropped)
 
 
 def _may_be_caused_by_record(error: BaseException) -> bool:

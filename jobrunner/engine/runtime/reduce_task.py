@@ -29,12 +29,12 @@ from jobrunner.engine.runtime.outputs import open_outputs
 from jobrunner.engine.runtime.results import write_results
 from jobrunner.engine.runtime.user_code import StepTimer, name_function_in_errors, raised_by_user
 from jobrunner.engine.shuffle.files.merge import merge_all
-from jobrunner.engine.shuffle.files.runs import Run, StoredRun, join_small_runs
-from jobrunner.engine.shuffle.kernels.groups import NO_KEY, Groups
+from jobrunner.engine.shuffle.files.runs import SortedRun, StoredRun, join_small_runs
+from jobrunner.engine.shuffle.kernels.groups import NO_KEY, GroupIterator
 from jobrunner.engine.shuffle.reduce_side.fetch import OutputTracker
 from jobrunner.engine.shuffle.reduce_side.reduce import gives_rows, pairs_of, reduce_partition, reduce_rows
 from jobrunner.engine.shuffle.timing import stopwatch
-from jobrunner.protocol.worker import MapDone, OutputDone
+from jobrunner.protocol.worker import MapResult, OutputResult
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.spec.notes import AttemptNotes, empty_tally
 from jobrunner.support.spec.plan_values import ShufflePlan
@@ -43,7 +43,7 @@ from jobrunner.support.system.files import empty_directory
 
 def _write_side_partition(
     run: ipc.ExecuteAttempt, plan: JobPlan, task: Task, tracker: OutputTracker | None, storage: TaskStorage
-) -> OutputDone | MapDone:
+) -> OutputResult | MapResult:
     """Write the rows that the previous stage has stored for a side stage. Raises BadOutput, LostOutput, OSError."""
     stage = plan.stage(run.start.attempt.stage)
     fetched = fetch_input(run, plan, stage.shuffle, task, tracker)
@@ -62,7 +62,7 @@ def run_reduce(
     tracker: OutputTracker | None,
     *,
     storage: TaskStorage = FILES,
-) -> OutputDone | MapDone:
+) -> OutputResult | MapResult:
     """Run a reduce attempt. `tracker` follows what is lost of its input.
 
     Raises LostOutput and propagates errors from user code and I/O.
@@ -87,7 +87,7 @@ def run_reduce(
 
 
 class ReduceRunner:
-    """The `Runner` of a reduce attempt."""
+    """The `TaskRunner` of a reduce attempt."""
 
     def __init__(self, fetched: FetchedInput, reducer: Any, stage: StagePlan, task: Task, scratch: Path) -> None:
         self.task = task
@@ -102,7 +102,7 @@ class ReduceRunner:
         self._reducer = reducer
         self._stage = stage
         self._scratch = scratch
-        self._groups = Groups(StepTimer(task.progress))
+        self._groups = GroupIterator(StepTimer(task.progress))
 
     def results(self) -> Iterator[Any]:
         return chain.from_iterable(self._call())
@@ -141,7 +141,7 @@ class ReduceRunner:
         return counters | self.bad.counters, msgspec.structs.replace(self.task.notes(), calls=self.bad.calls)
 
 
-def _watched(runs: Sequence[StoredRun], limits: ShufflePlan, task: Task) -> list[Run]:
+def _watched(runs: Sequence[StoredRun], limits: ShufflePlan, task: Task) -> list[SortedRun]:
     """Return the runs to merge."""
     return [WatchedRun(run, task.progress) for run in join_small_runs(runs, limits)]
 
@@ -149,7 +149,7 @@ def _watched(runs: Sequence[StoredRun], limits: ShufflePlan, task: Task) -> list
 class WatchedRun:
     """A run that reports progress for each batch that is read from it."""
 
-    def __init__(self, run: Run, progress: Callable[[], None]) -> None:
+    def __init__(self, run: SortedRun, progress: Callable[[], None]) -> None:
         self._run = run
         self._progress = progress
 

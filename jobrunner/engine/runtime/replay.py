@@ -19,7 +19,7 @@ from jobrunner.engine.runtime.job_code import JobCode, load_code, load_whole_pla
 from jobrunner.protocol.balancing import PartitionSizes, Slice, choose_slices, shares_of
 from jobrunner.protocol.client import EdgeKind, StageSpec
 from jobrunner.protocol.rpc.tls import Certificates
-from jobrunner.protocol.worker import BlockOwner, EdgeInput, MapDone, MapOutputs, OutputDone, Start
+from jobrunner.protocol.worker import BlockOwner, EdgeInput, MapOutputs, MapResult, OutputResult, Start
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import AttemptId, SessionId, StageName, Token
 
@@ -51,7 +51,7 @@ class Replay(msgspec.Struct):
     cluster_token: str = ""  # This field and the next give access to the finished work on workers.
     certificates: Certificates | None = None
 
-    def run(self, attempt: AttemptId, plan: JobPlan, stage: StageSpec) -> MapDone | OutputDone:
+    def run(self, attempt: AttemptId, plan: JobPlan, stage: StageSpec) -> MapResult | OutputResult:
         """Run the attempt. `plan` and `stage` come from `plan_of`.
 
         Propagates errors from user code, imports and I/O.
@@ -86,12 +86,12 @@ class LocalAttempts:
         self._tokens = count(1)
         self._specs = {spec.name: spec for spec in code.plan.stages}
         self._code = code.by_stage()
-        self._done: dict[AttemptId, MapDone] = {}
+        self._done: dict[AttemptId, MapResult] = {}
         self._job = code.plan.job
         self._slices: dict[StageName, list[Slice]] = {}
         (home / "blocks").mkdir()
 
-    def run(self, attempt: AttemptId, *, schemas: Mapping[str, str] | None = None) -> MapDone | OutputDone:
+    def run(self, attempt: AttemptId, *, schemas: Mapping[str, str] | None = None) -> MapResult | OutputResult:
         """Run an attempt after its upstream tasks. `schemas` are those of the tables written so far, by output."""
         spec = self._specs[attempt.stage]
         if attempt.partition >= (tasks := self.tasks_of(spec.name)):
@@ -119,7 +119,7 @@ class LocalAttempts:
             finished=self.finished,
         )
         done = self._code[spec.name].run_attempt(run, lambda: None, None, self._storage)
-        if isinstance(done, MapDone):
+        if isinstance(done, MapResult):
             self._done[attempt] = done
         return done
 
@@ -144,18 +144,18 @@ class LocalAttempts:
             self._slices[spec.name] = choose_slices(spec.balancing, spec.tasks, sizes, maps)
         return self._slices[spec.name]
 
-    def _run_sources(self, reader: AttemptId, edge: EdgeInput) -> ipc.Outputs:
+    def _run_sources(self, reader: AttemptId, edge: EdgeInput) -> ipc.EncodedOutputs:
         """Run the unfinished tasks whose output an edge carries, and return their MapOutputs."""
         tasks = self.tasks_of(edge.stage)
         partitions = range(tasks)
         if edge.share:
             partitions = range(edge.share.first, edge.share.last)
         done = self._finish(str(reader), edge.stage, partitions)
-        return ipc.Outputs(data=msgspec.msgpack.encode(_map_outputs(done, tasks)))
+        return ipc.EncodedOutputs(data=msgspec.msgpack.encode(_map_outputs(done, tasks)))
 
-    def _finish(self, reader: str, source: StageName, partitions: range) -> dict[int, MapDone]:
+    def _finish(self, reader: str, source: StageName, partitions: range) -> dict[int, MapResult]:
         """Return the results of some tasks of a stage, running those that have not run yet."""
-        done = dict[int, MapDone]()
+        done = dict[int, MapResult]()
         for partition in partitions:
             attempt = AttemptId(self._job, source, partition, 0)
             if attempt not in self._done:
@@ -168,7 +168,7 @@ class LocalAttempts:
         return done
 
 
-def _map_outputs(done: dict[int, MapDone], tasks: int) -> MapOutputs:
+def _map_outputs(done: dict[int, MapResult], tasks: int) -> MapOutputs:
     """Build MapOutputs for local outputs. Tasks that did not run get zeros, which are never read."""
     outputs = MapOutputs(
         version=0,

@@ -1,8 +1,8 @@
 """The destination of a stage function's results, which is the same for map and reduce attempts.
 
-    results ─┬─► FinalOutputs ─► staged parts ─► OutputDone
-             ├─► MapOutputWriter ─► block file of pairs ─► MapDone
-             └─► BatchWriter ─► block file of batches ─► MapDone
+    results ─┬─► FinalOutputs ─► staged parts ─► OutputResult
+             ├─► MapOutputWriter ─► block file of pairs ─► MapResult
+             └─► BatchWriter ─► block file of batches ─► MapResult
 
 What the function declares that it gives selects the method that writes them.
 """
@@ -27,13 +27,13 @@ from jobrunner.engine.runtime.inputs import TaskStorage
 from jobrunner.engine.runtime.outputs import FinalOutputs, SidePartitions, open_outputs
 from jobrunner.engine.runtime.user_code import ProgressMeter, StepTimer
 from jobrunner.engine.shuffle.files.blocks import block_file
-from jobrunner.engine.shuffle.kernels.groups import Groups
+from jobrunner.engine.shuffle.kernels.groups import GroupIterator
 from jobrunner.engine.shuffle.map_side.batch_writer import BatchWriter
 from jobrunner.engine.shuffle.map_side.writer import NO_ROWS, BlockSummary, MapOutputWriter, write_block
-from jobrunner.engine.shuffle.repartition import ForwardRows, sampled_cuts
+from jobrunner.engine.shuffle.repartition import RowForwarder, sampled_cuts
 from jobrunner.engine.shuffle.timing import stopwatch
 from jobrunner.protocol.values import BAD_RECORDS, TaskKind
-from jobrunner.protocol.worker import MapDone, OutputDone
+from jobrunner.protocol.worker import MapResult, OutputResult
 from jobrunner.support.spec.notes import AttemptNotes, TallyFunction
 
 _OUTPUT_METHODS: dict[Gives, Callable[[FinalOutputs, Iterable[Any]], int]] = {
@@ -45,7 +45,7 @@ _OUTPUT_METHODS: dict[Gives, Callable[[FinalOutputs, Iterable[Any]], int]] = {
 }
 
 
-class Runner(Protocol):
+class TaskRunner(Protocol):
     """The function of a map or reduce attempt, applied to its input."""
 
     task: Task
@@ -68,10 +68,10 @@ def write_results(
     run: ipc.ExecuteAttempt,
     plan: JobPlan,
     code: StageFunctions,
-    runner: Runner,
+    runner: TaskRunner,
     input_digest: int,
     storage: TaskStorage,
-) -> MapDone | OutputDone:
+) -> MapResult | OutputResult:
     """Write all results of an attempt, and return its report. Propagates errors from user code and I/O."""
     stage = plan.stage(run.start.attempt.stage)
     if stage.has_results:
@@ -99,10 +99,10 @@ def _block_report(
     tally: TallyFunction,
     *,
     has_weights: bool,
-) -> MapDone:
+) -> MapResult:
     """Return the report of an attempt that has written a block file, or NO_ROWS."""
     counters, notes = tally()
-    return MapDone(
+    return MapResult(
         attempt=run.start.attempt,
         token=run.start.token,
         digest=summary.digest,
@@ -121,7 +121,7 @@ def _block_of(run: ipc.ExecuteAttempt) -> str:
 
 
 def _store(
-    run: ipc.ExecuteAttempt, plan: JobPlan, code: StageFunctions, runner: Runner, input_digest: int
+    run: ipc.ExecuteAttempt, plan: JobPlan, code: StageFunctions, runner: TaskRunner, input_digest: int
 ) -> BlockSummary:
     stage = plan.stage(run.start.attempt.stage)
     task = runner.task
@@ -157,7 +157,7 @@ def _add_batches(writer: BatchWriter, results: Iterator[Any]) -> int:
     return sum(starmap(writer.add, results))
 
 
-def _add_pairs(writer: MapOutputWriter, runner: Runner, results: Iterator[Any]) -> int:
+def _add_pairs(writer: MapOutputWriter, runner: TaskRunner, results: Iterator[Any]) -> int:
     if runner.gives == "records":
         count = writer.add(results, runner.task.progress)
     elif runner.gives == "rows":
@@ -187,7 +187,7 @@ def _pair_writer(run: ipc.ExecuteAttempt, stage: StagePlan, code: StageFunctions
         scratch += "/given"
         code = StageFunctions()
         cuts = None
-    elif isinstance(code.map, ForwardRows) and code.map.by_range:
+    elif isinstance(code.map, RowForwarder) and code.map.by_range:
         cuts = sampled_cuts(stage.output_partitions)
     return MapOutputWriter(
         scratch_dir=scratch,
@@ -200,12 +200,12 @@ def _pair_writer(run: ipc.ExecuteAttempt, stage: StagePlan, code: StageFunctions
         partition_fn=None if cuts is not None else code.partition,
         is_reduced=code.reduce is not None,
         cuts=cuts,
-        groups=Groups(StepTimer(task.progress)),
+        groups=GroupIterator(StepTimer(task.progress)),
         has_headers=takes_headers(code.reduce),
     )
 
 
-def _store_sorted(run: ipc.ExecuteAttempt, stage: StagePlan, runner: Runner, input_digest: int) -> BlockSummary:
+def _store_sorted(run: ipc.ExecuteAttempt, stage: StagePlan, runner: TaskRunner, input_digest: int) -> BlockSummary:
     """Stream the shuffle rows of a reducer to the file. They are in order, so they need no buffer."""
 
     def counted() -> Iterator[pa.RecordBatch]:

@@ -117,7 +117,7 @@ class ProgressMeter:
             size = next_step(size, time.monotonic() - started)
 
 
-class Mark(msgspec.Struct, frozen=True, gc=False):
+class CursorMark(msgspec.Struct, frozen=True, gc=False):
     """A place of a RecordCursor. One is made for each record that is read ahead, so it must be cheap."""
 
     source: RecordReader | None = None
@@ -162,7 +162,7 @@ class RecordCursor:
         self._records: list[object] = []  # Records of the current step.
         self._count = 0
         self._positions: RecordReader | None = None
-        self.pinned: Mark | None = None  # A mark that overrides the current record.
+        self.pinned: CursorMark | None = None  # A mark that overrides the current record.
         self.origins: dict[int, RecordReader] = {}  # The positions of the rows of batches in use, by the batch's id.
 
     def enter(self, source: RecordReader, count: int = 1) -> None:
@@ -185,18 +185,18 @@ class RecordCursor:
         self._records = records
         return self._step
 
-    def mark(self) -> Mark:
+    def mark(self) -> CursorMark:
         """Return the place of the current record, which stays valid when the cursor advances."""
         if self.pinned is not None:
             return self.pinned
         if self._source is None:
-            return Mark()
+            return CursorMark()
         if self._positions is None:
             self._positions = self._source.positions(self._count)
         behind = length_hint(self._step) + 1
         if behind > len(self._records):
-            return Mark(self._positions, self._end - behind)
-        return Mark(self._positions, self._end - behind, self._records[-behind])
+            return CursorMark(self._positions, self._end - behind)
+        return CursorMark(self._positions, self._end - behind, self._records[-behind])
 
     def position(self) -> RecordPosition | None:
         """Return the position of the current record or batch, or None if it is not from a file."""

@@ -15,7 +15,7 @@ import msgspec
 
 from jobrunner.engine.functions.context import task
 from jobrunner.engine.functions.decorators import stage_function
-from jobrunner.engine.functions.total_order import CUT_BYTES_MAX, CUT_KEYS, EvenRows, cut_points, task_keys
+from jobrunner.engine.functions.total_order import CUT_BYTES_MAX, CUT_KEYS, StrideSampler, cut_points, task_keys
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -27,7 +27,7 @@ _MERGED_KEYS = 8_192
 
 
 @stage_function("rows", "rows")
-class ForwardRows(msgspec.Struct, frozen=True):
+class RowForwarder(msgspec.Struct, frozen=True):
     """A map function that passes on shuffle rows as they are. With `by_range`, its stage partitions them by range."""
 
     by_range: bool = False
@@ -37,7 +37,7 @@ class ForwardRows(msgspec.Struct, frozen=True):
 
 
 @stage_function("rows", "records")
-class SampleKeys(msgspec.Struct, frozen=True):
+class KeySampler(msgspec.Struct, frozen=True):
     """A map function that emits evenly spaced keys of sorted rows, with the number of rows that each stands for."""
 
     is_composite: bool  # The rows are those of Distinct().
@@ -49,7 +49,7 @@ class SampleKeys(msgspec.Struct, frozen=True):
         wanted = task_keys(
             tasks=own.stage_tasks, reducers=own.reducers_max, stage_keys=_STAGE_KEYS, usual_keys=_TASK_KEYS
         )
-        even = EvenRows(wanted, own.partition)
+        even = StrideSampler(wanted, own.partition)
         sample: list[bytes] = []
         for rows in batches:
             if self.is_composite:

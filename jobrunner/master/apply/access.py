@@ -23,7 +23,7 @@ from jobrunner.master.state.job_lifecycle import JobEvent, JobPhase, commit_task
 from jobrunner.master.state.jobs import LISTED_MAX, SOURCES_MAX, CutOffWorker, DeniedWorker, JobRecord, Requirement
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import DEFAULT_REQUEST, fits_any, slots_for
-from jobrunner.master.state.tasks import COMMIT_KINDS, Stage, TaskState
+from jobrunner.master.state.tasks import COMMIT_KINDS, StageRecord, TaskState
 from jobrunner.protocol.client import NO_ACCESS_ERROR, UNKNOWN_OUTCOME_ERROR, JobError
 from jobrunner.protocol.status import ExcludedWorker
 from jobrunner.protocol.values import OUTPUT_PATH, DenialKind, EndCause, InputPath, TaskKind
@@ -92,7 +92,7 @@ def _confirmed(job: JobRecord) -> int:
     return job.exclusions.confirmed
 
 
-def requirement(job: JobRecord, stage: Stage, partition: int) -> Requirement:
+def requirement(job: JobRecord, stage: StageRecord, partition: int) -> Requirement:
     """Return the access that a task requires of its worker."""
     spec = stage.spec
     if spec.kind in COMMIT_KINDS and spec.kind != TaskKind.SETUP:
@@ -111,19 +111,19 @@ def requirement(job: JobRecord, stage: Stage, partition: int) -> Requirement:
     return Requirement(paths, fetches=bool(spec.edges), serves=not spec.final)
 
 
-def allows(job: JobRecord, stage: Stage, partition: int, session: SessionId) -> bool:
+def allows(job: JobRecord, stage: StageRecord, partition: int, session: SessionId) -> bool:
     """Return whether a worker is eligible for a task."""
     return not job.exclusions.has_any or job.exclusions.allows(session, requirement(job, stage, partition))
 
 
-def barred_workers(job: JobRecord, stage: Stage, partition: int) -> set[SessionId]:
+def barred_workers(job: JobRecord, stage: StageRecord, partition: int) -> set[SessionId]:
     """Return the workers that are excluded from a task."""
     if job.exclusions.has_any:
         return job.exclusions.barred(requirement(job, stage, partition))
     return set()
 
 
-def same_requirement_until(job: JobRecord, stage: Stage, partition: int) -> int:
+def same_requirement_until(job: JobRecord, stage: StageRecord, partition: int) -> int:
     """Return the next partition whose requirement may differ, or the task count if there is none."""
     spec = stage.spec
     if not spec.reads_splits:
@@ -132,12 +132,12 @@ def same_requirement_until(job: JobRecord, stage: Stage, partition: int) -> int:
     return min((bound for bound in bounds if partition < bound < spec.tasks), default=spec.tasks)
 
 
-def others_may_differ(job: JobRecord, stage: Stage, partition: int) -> bool:
+def others_may_differ(job: JobRecord, stage: StageRecord, partition: int) -> bool:
     """Return whether later tasks of the stage may be allowed on workers that are excluded from this one."""
     return bool(job.exclusions.denied) and same_requirement_until(job, stage, partition) < stage.spec.tasks
 
 
-def open_requirements(job: JobRecord) -> Iterator[tuple[Stage, Requirement]]:
+def open_requirements(job: JobRecord) -> Iterator[tuple[StageRecord, Requirement]]:
     """Yield the requirements of the job's remaining tasks."""
     due = commit_task_due(job.phase)
     if due is not None:
@@ -170,7 +170,9 @@ def _stages_to_move(job: JobRecord) -> set[StageName]:
     return moving
 
 
-def eligible_workers(state: MasterState, job: JobRecord, stage: Stage, needed: Requirement) -> Iterator[SessionId]:
+def eligible_workers(
+    state: MasterState, job: JobRecord, stage: StageRecord, needed: Requirement
+) -> Iterator[SessionId]:
     """Yield the live workers that are large enough for a task and not known to violate its requirement.
 
     A draining worker counts only while it is still running attempts of the job.
@@ -210,7 +212,7 @@ def unmet_requirement(state: MasterState, job: JobRecord) -> Requirement | None:
 def deny(
     state: MasterState,
     job: JobRecord,
-    stage: Stage,
+    stage: StageRecord,
     attempt: AttemptId,
     session: WorkerSession,
     denials: Iterable[Denial],
@@ -232,7 +234,7 @@ def deny(
     return True
 
 
-def confirm(job: JobRecord, stage: Stage, session: SessionId) -> None:
+def confirm(job: JobRecord, stage: StageRecord, session: SessionId) -> None:
     """Clear a retrying worker's denials for the paths that it has rechecked."""
     worker = job.exclusions.denied.get(session)
     if worker is not None and worker.may_retry:
@@ -299,7 +301,7 @@ def is_outcome_unknown(job: JobRecord) -> bool:
     return job.phase in (JobPhase.COMMITTING, JobPhase.RETRACTING) and _has_begun(job.commit_stages[_PUBLISH])
 
 
-def _has_begun(stage: Stage) -> bool:
+def _has_begun(stage: StageRecord) -> bool:
     return stage.started > stage.ends.get(EndCause.NO_ACCESS, 0)
 
 

@@ -29,10 +29,10 @@ from jobrunner.master.locks.sessions import WorkerSession
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord, WorkerLoss
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, Stage, TaskEvent, TaskState
-from jobrunner.protocol.client import EdgeKind, JobError, Keeping
+from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, StageRecord, TaskEvent, TaskState
+from jobrunner.protocol.client import EdgeKind, JobError, WorkRetention
 from jobrunner.protocol.values import EndCause, TaskKind
-from jobrunner.protocol.worker import BlockOffer, EarlierAttempt, LossKind, MapDone
+from jobrunner.protocol.worker import BlockOffer, EarlierAttempt, LossKind, MapResult
 from jobrunner.support.ids import AttemptId, SessionId, Token
 
 _NAMED_MAX = 10  # Maximum number of workers listed in a message.
@@ -46,7 +46,7 @@ _WITNESSES_MIN = 2
 # --- changed output ---------------------------------------------------------------------------------------------------
 
 
-def accept_output(state: MasterState, job: JobRecord, stage: Stage, output: MapDone | BlockOffer) -> bool:
+def accept_output(state: MasterState, job: JobRecord, stage: StageRecord, output: MapResult | BlockOffer) -> bool:
     """Apply the decision table in the module docstring. Return False if the job failed."""
     partition = output.attempt.partition
     if not stage.done_token[partition] or stage.digest[partition] == output.digest:
@@ -60,7 +60,7 @@ def accept_output(state: MasterState, job: JobRecord, stage: Stage, output: MapD
     return True
 
 
-def _fail_not_deterministic(state: MasterState, job: JobRecord, stage: Stage, attempt: AttemptId) -> None:
+def _fail_not_deterministic(state: MasterState, job: JobRecord, stage: StageRecord, attempt: AttemptId) -> None:
     message = (
         f"your {stage.spec.kind} is not deterministic, or a database that it reads has changed: when rerun, its output "
         "differed from what finished partitions had read"
@@ -68,7 +68,7 @@ def _fail_not_deterministic(state: MasterState, job: JobRecord, stage: Stage, at
     state.fail_job(job, JobError("not_deterministic", message, str(attempt.task), str(attempt)))
 
 
-def _restart_all(state: MasterState, job: JobRecord, stage: Stage, reason: str) -> None:
+def _restart_all(state: MasterState, job: JobRecord, stage: StageRecord, reason: str) -> None:
     """Restart all tasks of a stage, including finished ones."""
     for running in stage.attempts():
         state.drop_attempt(running, EndCause.LOST_INPUT, reason)
@@ -99,7 +99,7 @@ def worker_lost(state: MasterState, session: WorkerSession, reason: str, *, is_a
     if culprit is not None:
         _fail_culprit(state, culprit)
     for job in state.active.values():
-        if job.phase == JobPhase.RUNNING and job.submit.keeps is Keeping.CHECKPOINT:
+        if job.phase == JobPhase.RUNNING and job.submit.keeps is WorkRetention.CHECKPOINT:
             _fall_back_to_checkpoint(job, session.id)
         elif job.phase == JobPhase.RUNNING:
             for stage, count in _rerun_outputs_at(state, job, session.id):
@@ -119,7 +119,7 @@ def _fall_back_to_checkpoint(job: JobRecord, session: SessionId) -> None:
             stage.note_change(partition)
 
 
-def _rerun_outputs_at(state: MasterState, job: JobRecord, session: SessionId) -> Iterator[tuple[Stage, int]]:
+def _rerun_outputs_at(state: MasterState, job: JobRecord, session: SessionId) -> Iterator[tuple[StageRecord, int]]:
     """Reopen the tasks whose output is on this worker and still needed. Yield each stage with its count."""
     for stage in job.stages.values():
         for partition in stage.recorded_at(session):
@@ -264,7 +264,7 @@ def lose_output(state: MasterState, reader: AttemptId, lost: list[AttemptId], ki
     evacuate_unreachable(state, job)
 
 
-def _stage_of_current(job: JobRecord, attempt: AttemptId) -> Stage | None:
+def _stage_of_current(job: JobRecord, attempt: AttemptId) -> StageRecord | None:
     """Return an attempt's stage if its output is the task's current one, and is still needed."""
     stage = job.stages.get(attempt.stage)
     if stage is None or stage.spec.final or stage.state_of(attempt.partition) != TaskState.DONE:
@@ -304,10 +304,10 @@ def evacuate_unreachable(state: MasterState, job: JobRecord) -> None:
             job.add_event(state.at_ms, "worker unreachable", cause=cause, worker=worker)
 
 
-def movable_outputs(state: MasterState, session: SessionId) -> Iterator[tuple[JobRecord, Stage, list[int]]]:
+def movable_outputs(state: MasterState, session: SessionId) -> Iterator[tuple[JobRecord, StageRecord, list[int]]]:
     """Yield the needed outputs that a draining worker can hand over. Those in a checkpoint need not move."""
     for job in state.active.values():
-        if job.submit.keeps is not Keeping.WORKERS or job.phase != JobPhase.RUNNING or not _has_heir(state, job):
+        if job.submit.keeps is not WorkRetention.WORKERS or job.phase != JobPhase.RUNNING or not _has_heir(state, job):
             continue
         for stage in job.stages.values():
             if needed := job.needed_outputs(stage.spec.name, stage.outputs_at(session)):
@@ -330,7 +330,7 @@ def hand_over(state: MasterState, session: SessionId) -> None:
         job.add_event(state.at_ms, "worker draining", cause=cause, worker=state.describe_worker(session))
 
 
-def earlier_attempt(state: MasterState, stage: Stage, partition: int) -> EarlierAttempt | None:
+def earlier_attempt(state: MasterState, stage: StageRecord, partition: int) -> EarlierAttempt | None:
     """Return the attempt whose output a moving task copies, or None for any other task."""
     if partition not in stage.moving:
         return None
@@ -338,20 +338,22 @@ def earlier_attempt(state: MasterState, stage: Stage, partition: int) -> Earlier
     return EarlierAttempt(Token(stage.done_token[partition]), address)
 
 
-def copy_failed(state: MasterState, job: JobRecord, stage: Stage, partition: int) -> None:
+def copy_failed(state: MasterState, job: JobRecord, stage: StageRecord, partition: int) -> None:
     """Recompute the output of a moving task, if it is still needed."""
     _cancel_move(state, job, stage, partition)
     _rerun(state, job, stage, job.needed_outputs(stage.spec.name, [partition]))
 
 
-def _cancel_move(state: MasterState, job: JobRecord, stage: Stage, partition: int) -> None:
+def _cancel_move(state: MasterState, job: JobRecord, stage: StageRecord, partition: int) -> None:
     for running in stage.attempts_of(partition):
         state.drop_attempt(running, EndCause.LOST_INPUT, "the output that it was to copy is lost")
     stage.cancel_move(partition)
     job.version += 1
 
 
-def _is_lost_too_often(state: MasterState, job: JobRecord, stage: Stage, attempt: AttemptId, kind: LossKind) -> bool:
+def _is_lost_too_often(
+    state: MasterState, job: JobRecord, stage: StageRecord, attempt: AttemptId, kind: LossKind
+) -> bool:
     """Count a corrupt or missing output. If that reaches the limit, fail the job and return True."""
     partition = attempt.partition
     submit = job.submit
@@ -374,14 +376,14 @@ def _list_attempts(lost: list[AttemptId]) -> str:
     return f"{shown} and {len(lost) - 3} more"
 
 
-def _rerun(state: MasterState, job: JobRecord, stage: Stage, partitions: list[int]) -> None:
+def _rerun(state: MasterState, job: JobRecord, stage: StageRecord, partitions: list[int]) -> None:
     """Reopen finished tasks whose output was lost."""
     if partitions:
         _reopen(state, job, stage, partitions, what="output lost")
         rerun_inputs(state, job, stage, partitions)
 
 
-def _reopen(state: MasterState, job: JobRecord, stage: Stage, partitions: list[int], *, what: str) -> None:
+def _reopen(state: MasterState, job: JobRecord, stage: StageRecord, partitions: list[int], *, what: str) -> None:
     for partition in partitions:
         stage.move(partition, TaskEvent.OUTPUT_LOST)
         stage.note_change(partition)
@@ -390,9 +392,9 @@ def _reopen(state: MasterState, job: JobRecord, stage: Stage, partitions: list[i
     job.version += len(partitions)
 
 
-def rerun_inputs(state: MasterState, job: JobRecord, stage: Stage, partitions: Sequence[int]) -> None:
+def rerun_inputs(state: MasterState, job: JobRecord, stage: StageRecord, partitions: Sequence[int]) -> None:
     """Recompute any input of reopened tasks that was lost while no task needed it."""
-    if job.submit.keeps is Keeping.CHECKPOINT:  # Readers find it there.
+    if job.submit.keeps is WorkRetention.CHECKPOINT:  # Readers find it there.
         return
     for edge in stage.spec.edges:
         source = job.stages[edge.source]
@@ -402,7 +404,7 @@ def rerun_inputs(state: MasterState, job: JobRecord, stage: Stage, partitions: S
             _rerun_lost(state, job, source, range(source.spec.tasks))
 
 
-def _rerun_lost(state: MasterState, job: JobRecord, source: Stage, partitions: Container[int]) -> None:
+def _rerun_lost(state: MasterState, job: JobRecord, source: StageRecord, partitions: Container[int]) -> None:
     """Reopen the given tasks if their output was on a lost worker."""
     gone = source.outputs.keys() - state.sessions.live.keys()
     lost = [partition for owner in gone for partition in source.outputs_at(owner) if partition in partitions]

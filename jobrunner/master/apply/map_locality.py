@@ -6,7 +6,7 @@ Locations are only a placement preference; access.py decides where a map is allo
 from jobrunner.master.locks.sessions import WorkerSession
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.tasks import Stage
+from jobrunner.master.state.tasks import StageRecord
 from jobrunner.protocol.locations import host_keys
 from jobrunner.support.ids import SessionId
 from jobrunner.support.spec.notes import add_counts
@@ -24,7 +24,7 @@ def _is_on(session: WorkerSession, host: DataHost) -> bool:
     return not set(worker_keys(session)).isdisjoint(host_keys(host.name, host.address))
 
 
-def count_locality(state: MasterState, job: JobRecord, stage: Stage, partition: int, worker: SessionId) -> None:
+def count_locality(state: MasterState, job: JobRecord, stage: StageRecord, partition: int, worker: SessionId) -> None:
     """Count a finished map as local or remote, if its split has hosts."""
     if hosts := state.blobs.locations(stage.spec.locations).of(partition):
         session = state.sessions.live.get(worker)

@@ -2,8 +2,8 @@
 
     CommandEntry ──► apply_entry ──► result for the proposer: a value, or an error to raise
 
-`apply_entry` depends only on the state and the entry, so all masters reach the same state. `Containment` limits the
-effect of a bug to the job that triggered it.
+`apply_entry` depends only on the state and the entry, so all masters reach the same state. `JobErrorBoundary` limits
+the effect of a bug to the job that triggered it.
 """
 
 import logging
@@ -57,7 +57,7 @@ from jobrunner.master.state.job_lifecycle import JobEvent, JobPhase
 from jobrunner.master.state.jobs import KILL_ERROR, JobRecord
 from jobrunner.master.state.model import AssignmentIndex, MasterState
 from jobrunner.master.state.snapshot import index_attempts
-from jobrunner.master.state.tasks import Stage, TaskState, check_stages
+from jobrunner.master.state.tasks import StageRecord, TaskState, check_stages
 from jobrunner.protocol.client import JobError, JobState, OutputTotals, SubmitJob
 from jobrunner.protocol.locks import OUTPUT_PREFIX
 from jobrunner.protocol.worker import Verdict
@@ -95,7 +95,7 @@ _NOT_CONTAINED = (JobrunnerError, MemoryError, RecursionError, OSError, ImportEr
 _UNPUBLISHED = (JobPhase.QUEUED, JobPhase.RUNNING, JobPhase.FAILED, JobPhase.KILLED)
 
 
-class Containment:
+class JobErrorBoundary:
     """A context manager for changes to a single job. It converts an unexpected exception into Unavailable.
 
     That aborts the entry. The proposer then retries the command, so the other jobs in it are unaffected.
@@ -312,7 +312,7 @@ def _kill(state: MasterState, command: Kill) -> Result:
     if waits:
         stop_publication(state, job, "the job was killed")
         event = JobEvent.PUBLISH_REFUSED
-    with Containment(state, command.job):
+    with JobErrorBoundary(state, command.job):
         state.move_job(job, event)
     return job.state
 
@@ -325,13 +325,13 @@ def _prioritize(state: MasterState, command: Prioritize) -> Result:
 
 
 def _commit_job(state: MasterState, command: CommitJob) -> Result:
-    with Containment(state, command.job):
+    with JobErrorBoundary(state, command.job):
         return transitions.commit(state, state.job(command.job))
 
 
 def _recheck(state: MasterState, command: Recheck) -> Result:
     if command.job in state.active:
-        with Containment(state, command.job):
+        with JobErrorBoundary(state, command.job):
             access.recheck(state, state.active[command.job])
     return None
 
@@ -339,7 +339,7 @@ def _recheck(state: MasterState, command: Recheck) -> Result:
 def _give_up(state: MasterState, command: GiveUp) -> Result:
     job = state.active.get(command.job)
     if job is not None and job.phase == command.phase:
-        with Containment(state, command.job):
+        with JobErrorBoundary(state, command.job):
             access.give_up(state, job)
     return None
 
@@ -361,7 +361,7 @@ def _forget_jobs(state: MasterState, command: ForgetJobs) -> Result:
 def _assign(state: MasterState, command: Assign) -> Result:
     """Start the placed attempts and return how many were started."""
     started = 0
-    open_stages: dict[JobId, list[Stage]] = {}  # Cached per job: assigning a task closes no other stage.
+    open_stages: dict[JobId, list[StageRecord]] = {}  # Cached per job: assigning a task closes no other stage.
     # The leader has counted every placement as load, also those that turn out to be stale.
     state.assigned.mark_changed(placement.session for placement in command.placements)
     for placement in command.placements:
@@ -373,13 +373,13 @@ def _assign(state: MasterState, command: Assign) -> Result:
             open_stages[placement.job] = job.open_stages()
         if stage.state_of(placement.partition) != TaskState.OPEN or stage not in open_stages[placement.job]:
             continue
-        with Containment(state, placement.job):
+        with JobErrorBoundary(state, placement.job):
             if transitions.assign(state, job, stage, placement):
                 started += 1
     return started
 
 
-def _find_target(state: MasterState, placement: Placement) -> tuple[JobRecord, Stage] | None:
+def _find_target(state: MasterState, placement: Placement) -> tuple[JobRecord, StageRecord] | None:
     """Return the job and stage of a placement, or None if the placement is stale."""
     job = state.active.get(placement.job)
     session = state.sessions.live.get(placement.session)
@@ -403,7 +403,7 @@ def _speculate(state: MasterState, command: Speculate) -> Result:
         if len(running) != 1 or running[0].session == placement.session or job.input_lost(stage, placement.partition):
             continue
         cause = f"attempt {running[0].attempt.attempt} is slow"
-        with Containment(state, placement.job):
+        with JobErrorBoundary(state, placement.job):
             if transitions.assign(state, job, stage, placement, cause=cause):
                 started += 1
     return started
@@ -414,7 +414,7 @@ def _end_attempts(state: MasterState, command: EndAttempts) -> Result:
     is_live = command.session in state.sessions.live
     verdicts = []
     for item in command.items:
-        with Containment(state, item.attempt.job):
+        with JobErrorBoundary(state, item.attempt.job):
             verdicts.append(transitions.end_attempt(state, command.session, item))
     if not is_live and any(verdict is None for verdict in verdicts):
         raise SessionEnded(f"session {command.session} has ended")
@@ -425,7 +425,7 @@ def _drop_attempts(state: MasterState, command: DropAttempts) -> Result:
     for token in command.tokens:
         running = state.assigned.by_token.get(token)
         if running is not None:
-            with Containment(state, running.attempt.job):
+            with JobErrorBoundary(state, running.attempt.job):
                 state.drop_attempt(running, command.cause, command.reason)
     return None
 
@@ -436,13 +436,13 @@ def _offer(state: MasterState, command: Offer) -> Result:
         raise SessionEnded(f"session {command.session} has ended")
     keep = []
     for block in command.blocks:
-        with Containment(state, block.attempt.job):
+        with JobErrorBoundary(state, block.attempt.job):
             keep.append(transitions.offer(state, command.session, block))
     return keep
 
 
 def _lose_output(state: MasterState, command: LoseOutput) -> Result:
-    with Containment(state, command.reader.job):
+    with JobErrorBoundary(state, command.reader.job):
         lost_output.lose_output(state, command.reader, command.lost, command.kind)
     return None
 

@@ -17,19 +17,19 @@ from jobrunner.master.state.job_lifecycle import JobEvent, JobPhase
 from jobrunner.master.state.jobs import KILL_ERROR, JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import grow_memory, size_at, task_resource_request
-from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, Stage, TaskEvent, TaskState
+from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, StageRecord, TaskEvent, TaskState
 from jobrunner.protocol.balancing import PartitionSizes
 from jobrunner.protocol.client import AttemptInfo, EdgeKind, JobError
 from jobrunner.protocol.tally import JobTally
 from jobrunner.protocol.values import CHARGED, FAILS_JOB, OUTPUT_PATH, DenialKind, EndCause, OutputFile, TaskKind
 from jobrunner.protocol.worker import (
+    AttemptFailure,
     BlockOffer,
-    CommitTaskDone,
+    CommitTaskResult,
     Denial,
     Ended,
-    Failed,
-    MapDone,
-    OutputDone,
+    MapResult,
+    OutputResult,
     Verdict,
 )
 from jobrunner.support.encoding import big_integers
@@ -46,7 +46,7 @@ from jobrunner.support.spec.column_types import describe_conflict, is_row_schema
 # process terminates. Nothing is published until it does.
 
 
-def widen_schema(job: JobRecord, stage: Stage, item: OutputDone) -> str:
+def widen_schema(job: JobRecord, stage: StageRecord, item: OutputResult) -> str:
     """Widen the schemas of the job's outputs for an attempt's tables. Return an error message if none fits, else ""."""
     for file in item.files:
         output = _output_of(stage, file)
@@ -60,7 +60,7 @@ def widen_schema(job: JobRecord, stage: Stage, item: OutputDone) -> str:
     return ""
 
 
-def _output_of(stage: Stage, file: OutputFile) -> str:
+def _output_of(stage: StageRecord, file: OutputFile) -> str:
     """Return the output whose schema a file shares. Any final stage can write rows to a named output."""
     if is_row_schema(file.schema):
         return file.output
@@ -77,7 +77,7 @@ def _describe_mismatch(schema: str, file: OutputFile) -> str:
     )
 
 
-def _is_narrow(job: JobRecord, stage: Stage, files: Sequence[OutputFile]) -> bool:
+def _is_narrow(job: JobRecord, stage: StageRecord, files: Sequence[OutputFile]) -> bool:
     """Return whether an attempt wrote a table with another schema than its output's, or pairs instead of rows."""
     if any(file.schema not in ("", job.schemas.get(_output_of(stage, file), "")) for file in files):
         return True
@@ -86,7 +86,7 @@ def _is_narrow(job: JobRecord, stage: Stage, files: Sequence[OutputFile]) -> boo
     return has_pairs and is_row_schema(job.schema_of(stage))
 
 
-def reopen_narrow_tables(state: MasterState, job: JobRecord) -> list[tuple[Stage, list[int]]]:
+def reopen_narrow_tables(state: MasterState, job: JobRecord) -> list[tuple[StageRecord, list[int]]]:
     """Reopen the sealed partitions whose schema differs from the job's, and return them by stage.
 
     All partitions must be sealed.
@@ -147,7 +147,7 @@ _COMMIT_EVENTS = {
 }
 
 
-def assign(state: MasterState, job: JobRecord, stage: Stage, placement: Placement, *, cause: str = "") -> bool:
+def assign(state: MasterState, job: JobRecord, stage: StageRecord, placement: Placement, *, cause: str = "") -> bool:
     """Start a task's next attempt on a live worker.
 
     Return False if the task does not fit on that worker or is excluded from it.
@@ -201,25 +201,25 @@ def end_attempt(state: MasterState, reporter: SessionId, item: Ended) -> Verdict
     stage = job.stage(item.attempt.stage)
     if stage is None or not _was_assigned(stage, item):
         return Verdict.GONE
-    if isinstance(item, OutputDone):
+    if isinstance(item, OutputResult):
         return _seal(state, job, stage, reporter, item)
-    if isinstance(item, CommitTaskDone):
+    if isinstance(item, CommitTaskResult):
         return _end_commit_task(state, job, stage, reporter, item)
     if reporter not in state.sessions.live:
         return None
-    if isinstance(item, MapDone):
+    if isinstance(item, MapResult):
         return _end_map(state, job, stage, reporter, item)
     return _fail_attempt(state, job, stage, reporter, item)
 
 
-def _was_assigned(stage: Stage, item: Ended | BlockOffer) -> bool:
+def _was_assigned(stage: StageRecord, item: Ended | BlockOffer) -> bool:
     return stage.was_assigned(item.attempt.partition, item.attempt.attempt, item.token)
 
 
 # --- final output ----------------------------------------------------------------------------------------------------
 
 
-def _seal(state: MasterState, job: JobRecord, stage: Stage, reporter: SessionId, item: OutputDone) -> Verdict:
+def _seal(state: MasterState, job: JobRecord, stage: StageRecord, reporter: SessionId, item: OutputResult) -> Verdict:
     """Make an attempt the winner of its partition, unless the partition already has one."""
     partition = item.attempt.partition
     winner = state.locks.winner(item.attempt.job, item.attempt.stage, partition)
@@ -268,9 +268,9 @@ def _seal(state: MasterState, job: JobRecord, stage: Stage, reporter: SessionId,
 def _count(
     state: MasterState,
     job: JobRecord,
-    stage: Stage,
+    stage: StageRecord,
     worker: SessionId,
-    item: MapDone | BlockOffer | OutputDone,
+    item: MapResult | BlockOffer | OutputResult,
     *,
     is_rerun: bool,
 ) -> None:
@@ -284,7 +284,9 @@ def _count(
         count_locality(state, job, stage, item.attempt.partition, worker)
 
 
-def _check_tally(state: MasterState, job: JobRecord, stage: Stage, item: MapDone | BlockOffer | OutputDone) -> None:
+def _check_tally(
+    state: MasterState, job: JobRecord, stage: StageRecord, item: MapResult | BlockOffer | OutputResult
+) -> None:
     """Fail the job for too many bad records, or for a suspected mistake that no task has refuted."""
     if text := job.tally.bad_records_error(job.submit.bad_records_max):
         state.fail_job(job, JobError("bad_records", text, str(item.attempt.task)))
@@ -302,12 +304,12 @@ def _check_tally(state: MasterState, job: JobRecord, stage: Stage, item: MapDone
         state.fail_job(job, JobError(EndCause.FATAL, message, str(task)))
 
 
-def _input_is_current(job: JobRecord, stage: Stage, item: OutputDone | MapDone | BlockOffer) -> bool:
+def _input_is_current(job: JobRecord, stage: StageRecord, item: OutputResult | MapResult | BlockOffer) -> bool:
     """Return whether the input that an attempt read matches the currently recorded upstream output."""
     return job.input_digest(stage, item.attempt.partition) == item.input_digest
 
 
-def _reject_old_input(state: MasterState, job: JobRecord, stage: Stage, item: OutputDone | MapDone) -> None:
+def _reject_old_input(state: MasterState, job: JobRecord, stage: StageRecord, item: OutputResult | MapResult) -> None:
     """End an attempt whose input has since been replaced.
 
     The worker will delete the attempt's files, so a late duplicate of its report must not win, even if the input
@@ -320,7 +322,7 @@ def _reject_old_input(state: MasterState, job: JobRecord, stage: Stage, item: Ou
 # --- map output ------------------------------------------------------------------------------------------------------
 
 
-def _end_map(state: MasterState, job: JobRecord, stage: Stage, reporter: SessionId, item: MapDone) -> Verdict:
+def _end_map(state: MasterState, job: JobRecord, stage: StageRecord, reporter: SessionId, item: MapResult) -> Verdict:
     partition = item.attempt.partition
     if job.phase != JobPhase.RUNNING or stage.spec.final or stage.spec.kind in COMMIT_KINDS:
         return Verdict.GONE
@@ -360,7 +362,7 @@ def offer(state: MasterState, session: SessionId, block: BlockOffer) -> bool:
 
 
 def _record_output(
-    state: MasterState, job: JobRecord, stage: Stage, owner: SessionId, item: MapDone | BlockOffer
+    state: MasterState, job: JobRecord, stage: StageRecord, owner: SessionId, item: MapResult | BlockOffer
 ) -> bool:
     """Finish a task that produces intermediate output. Return False if the job failed instead."""
     if not lost_output.accept_output(state, job, stage, item):
@@ -368,7 +370,7 @@ def _record_output(
     partition = item.attempt.partition
     is_counted = stage.owner[partition] > 0  # The task has produced output before, even if it was since discarded.
     running = _finish(state, job, stage, item)
-    if isinstance(item, MapDone):
+    if isinstance(item, MapResult):
         _note_run(state, job, stage, running, partition, ran_ms=item.ran_ms, read=item.read_bytes, written=item.bytes)
     stage.record_output(
         partition, attempt=item.attempt.attempt, token=item.token, owner=owner, digest=item.digest, bytes=item.bytes
@@ -384,7 +386,7 @@ def _record_output(
     return True
 
 
-def _is_partitioned(job: JobRecord, stage: Stage) -> bool:
+def _is_partitioned(job: JobRecord, stage: StageRecord) -> bool:
     """Return whether the sizes of a stage's partitions matter: it is a map stage, or a reduce stage that shuffles."""
     if stage.spec.kind != TaskKind.REDUCE:
         return stage.spec.kind == TaskKind.MAP
@@ -395,7 +397,7 @@ def _is_partitioned(job: JobRecord, stage: Stage) -> bool:
 
 
 def _end_commit_task(
-    state: MasterState, job: JobRecord, stage: Stage, reporter: SessionId, item: CommitTaskDone
+    state: MasterState, job: JobRecord, stage: StageRecord, reporter: SessionId, item: CommitTaskResult
 ) -> Verdict:
     """Apply the outcome of a commit task, regardless of which worker reports it or how late."""
     event = _COMMIT_EVENTS.get((stage.spec.kind, item.outcome))
@@ -427,7 +429,9 @@ def _end_commit_task(
 # --- failed attempts -------------------------------------------------------------------------------------------------
 
 
-def _fail_attempt(state: MasterState, job: JobRecord, stage: Stage, reporter: SessionId, item: Failed) -> Verdict:
+def _fail_attempt(
+    state: MasterState, job: JobRecord, stage: StageRecord, reporter: SessionId, item: AttemptFailure
+) -> Verdict:
     """End a failed attempt. Fail the job if the task is out of retries or retrying would be pointless."""
     partition = item.attempt.partition
     running = state.assigned.by_token.get(item.token)
@@ -483,7 +487,9 @@ def _fail_attempt(state: MasterState, job: JobRecord, stage: Stage, reporter: Se
     return Verdict.ACCEPTED
 
 
-def _is_repeated_failure(state: MasterState, job: JobRecord, stage: Stage, reporter: SessionId, item: Failed) -> bool:
+def _is_repeated_failure(
+    state: MasterState, job: JobRecord, stage: StageRecord, reporter: SessionId, item: AttemptFailure
+) -> bool:
     """Return whether the task has already failed with the same error on the same record.
 
     If so, the record or the function is at fault and a retry would fail too. With several workers, the earlier failure
@@ -506,7 +512,10 @@ def _is_repeated_failure(state: MasterState, job: JobRecord, stage: Stage, repor
 
 
 def _finish(
-    state: MasterState, job: JobRecord, stage: Stage, item: MapDone | OutputDone | CommitTaskDone | BlockOffer
+    state: MasterState,
+    job: JobRecord,
+    stage: StageRecord,
+    item: MapResult | OutputResult | CommitTaskResult | BlockOffer,
 ) -> AssignedAttempt | None:
     """Mark the attempt's task as done and supersede the task's other attempts.
 
@@ -544,7 +553,7 @@ def _began_ms(state: MasterState, running: AssignedAttempt | None, ran_ms: int) 
 def _note_run(
     state: MasterState,
     job: JobRecord,
-    stage: Stage,
+    stage: StageRecord,
     running: AssignedAttempt | None,
     partition: int,
     *,
@@ -562,7 +571,11 @@ def _note_run(
 
 
 def _end_if_running(
-    state: MasterState, job: JobRecord, stage: Stage, item: OutputDone | CommitTaskDone | MapDone, cause: EndCause
+    state: MasterState,
+    job: JobRecord,
+    stage: StageRecord,
+    item: OutputResult | CommitTaskResult | MapResult,
+    cause: EndCause,
 ) -> None:
     running = state.assigned.by_token.get(item.token)
     if running is not None:

@@ -25,7 +25,7 @@ logger = logging.getLogger(__name__)
 logger.setLevel(logging.ERROR)  # At lower levels, kazoo logs every disconnect and even passwords.
 
 
-class _Handler(SequentialThreadingHandler):  # type: ignore[misc]
+class _DisconnectingHandler(SequentialThreadingHandler):  # type: ignore[misc]
     """A handler that can disconnect permanently. kazoo itself can only close the session, which releases all locks."""
 
     _is_cut = False
@@ -58,7 +58,7 @@ class ZooKeeperSession:
         hosts = ",".join(f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in address.hosts)
         options = address.options
         self._node = _NODES[options.get("recipe", "kazoo")]
-        self._handler = _Handler()
+        self._handler = _DisconnectingHandler()
         self._client = KazooClient(
             hosts,
             timeout=TTL_S,

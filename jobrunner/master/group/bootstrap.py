@@ -20,16 +20,16 @@ import msgspec
 
 from jobrunner.consensus.core.admission import Admission, PeerStatus, admit_new, check_not_outdated
 from jobrunner.consensus.driver import Driver
-from jobrunner.consensus.storage.store import BOOTSTRAP_FILE, Store
+from jobrunner.consensus.storage.store import BOOTSTRAP_FILE, LogStore
 from jobrunner.master.config import MasterConfig
 from jobrunner.protocol.rpc.address import split_address
 from jobrunner.protocol.rpc.connection import Connection
-from jobrunner.protocol.rpc.dialer import Session, fetch
+from jobrunner.protocol.rpc.dialer import ClusterSession, fetch
 from jobrunner.protocol.rpc.server import RpcServer
 from jobrunner.protocol.rpc.tls import certificates_of
 from jobrunner.support.errors import CorruptData, JobrunnerError
 from jobrunner.support.ids import MemberId
-from jobrunner.support.system.files import RealFiles, write_atomically
+from jobrunner.support.system.files import RealFileSystem, write_atomically
 
 logger = logging.getLogger(__name__)
 
@@ -59,14 +59,14 @@ class BootstrapRecord(msgspec.Struct, frozen=True):
 
     def write(self, directory: Path) -> None:
         """Write the file and sync it."""
-        files = RealFiles()
+        files = RealFileSystem()
         files.make_dir(str(directory))
         write_atomically(os.path.join(directory, BOOTSTRAP_FILE), msgspec.json.encode(self) + b"\n", files=files)
         files.sync_dir(str(directory.parent))
 
 
 async def fetch_peer_statuses(
-    http: Session, member: MemberId, others: Mapping[MemberId, str], *, timeout_s: float
+    http: ClusterSession, member: MemberId, others: Mapping[MemberId, str], *, timeout_s: float
 ) -> dict[MemberId, PeerStatus]:
     """Fetch each peer's status for `member`. Peers that do not respond in time are omitted."""
 
@@ -82,11 +82,11 @@ async def fetch_peer_statuses(
     return {other: response for other, response in zip(others, responses, strict=True) if response is not None}
 
 
-async def check_no_lost_state(config: MasterConfig, store: Store) -> None:
+async def check_no_lost_state(config: MasterConfig, store: LogStore) -> None:
     """Raise CorruptData if this directory has lost votes or entries that another master has on record."""
     named = {one.id: one.address for one in store.log.memberships.current.members.values()}
     others = {one: address for one, address in named.items() if one != config.member}
-    http = Session(config.cluster_token, certificates_of(config.settings.cluster))
+    http = ClusterSession(config.cluster_token, certificates_of(config.settings.cluster))
     try:
         peers = await fetch_peer_statuses(http, config.member, others, timeout_s=config.settings.probe_timeout_s)
     finally:
@@ -175,7 +175,7 @@ async def wait_admission(config: MasterConfig, sock: socket | None, host: str, p
     )
     server.values[PATH] = read_status
     await server.start(sock, host, port)
-    http = Session(config.cluster_token, certificates_of(config.settings.cluster))
+    http = ClusterSession(config.cluster_token, certificates_of(config.settings.cluster))
     try:
         timeout_s = config.settings.probe_timeout_s
         began = reminded = time.monotonic()

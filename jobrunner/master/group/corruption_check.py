@@ -9,7 +9,7 @@ same directory. Hashes are never part of the state.
 
 The state is hashed in parts of bounded size, so that no check blocks a master for long:
 
-    "" (all but jobs) ─► job ─► job ─► ...      part = about PART_ROWS rows, starting at a Cursor
+    "" (all but jobs) ─► job ─► job ─► ...      part = about PART_ROWS rows, starting at a StateCursor
 
 The parts cover everything that `apply_entry` reads. Blobs are represented by their hashes. corruption_monitor.py does
 the I/O.
@@ -27,7 +27,7 @@ import msgspec
 from jobrunner.master.state.commands import AnyCommand, HashState, StopMaster
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.tasks import Stage
+from jobrunner.master.state.tasks import StageRecord
 from jobrunner.support.encoding.big_integers import BigIntegerEncoder
 from jobrunner.support.errors import CorruptData
 from jobrunner.support.ids import JobId, MemberId
@@ -44,17 +44,17 @@ _EVENT_COST = 4
 _LOCK_COST = 4
 
 
-class Cursor(NamedTuple):
+class StateCursor(NamedTuple):
     """A position in the state. `source` is a job id, or "" for all other state. `row` indexes the source's items."""
 
     source: str
     row: int
 
 
-START = Cursor("", 0)
+START = StateCursor("", 0)
 
 
-class _Block(NamedTuple):
+class _HashBlock(NamedTuple):
     rows: int
     cost: int  # Cost per row.
     values: Callable[[int, int], object]  # (first, last) -> rows first to last - 1.
@@ -63,7 +63,7 @@ class _Block(NamedTuple):
 _encoder = BigIntegerEncoder(enc_hook=lambda of: [getattr(of, name) for name in type(of).__slots__])
 
 
-def encode_part(state: MasterState, start: Cursor, rows: int) -> tuple[bytes, Cursor]:
+def encode_part(state: MasterState, start: StateCursor, rows: int) -> tuple[bytes, StateCursor]:
     """Encode about `rows` rows from `start`. Return the bytes and the cursor of the next part.
 
     The cursor wraps to START after the last row, or if the job of `start` no longer exists.
@@ -76,7 +76,7 @@ def encode_part(state: MasterState, start: Cursor, rows: int) -> tuple[bytes, Cu
         for block in _blocks(state, source):
             while row < done + block.rows:
                 if budget <= 0:
-                    return b"".join(chunks), Cursor(source, row)
+                    return b"".join(chunks), StateCursor(source, row)
                 first = row - done
                 count = min(block.rows - first, max(1, budget // block.cost))
                 chunks.append(_encoder.encode(block.values(first, first + count)))
@@ -95,23 +95,25 @@ def _sources(state: MasterState, first: str) -> Iterator[str]:
         yield from islice(state.jobs, list(state.jobs).index(JobId(first)), None)
 
 
-def _blocks(state: MasterState, source: str) -> Iterator[_Block]:
+def _blocks(state: MasterState, source: str) -> Iterator[_HashBlock]:
     if source:
         yield from _blocks_of_job(state, state.jobs[JobId(source)])
         return
     service = state.service
-    yield _Block(1, _REST_COST, lambda first, last: _rest(state))
+    yield _HashBlock(1, _REST_COST, lambda first, last: _rest(state))
     yield _dict_block(service.clients.live, _ITEM_COST)
     yield _dict_block(service.names.locks, _LOCK_COST)
     yield _dict_block(service.names.of_client, _LOCK_COST)
     yield _dict_block(service.keys.items, _ITEM_COST)
     history = service.keys.history
-    yield _Block(len(history), _ITEM_COST, lambda first, last: list(islice(history, first, last)))
+    yield _HashBlock(len(history), _ITEM_COST, lambda first, last: list(islice(history, first, last)))
 
 
-def _dict_block(values: dict[Any, Any], cost: int) -> _Block:
+def _dict_block(values: dict[Any, Any], cost: int) -> _HashBlock:
     """Build a block from a dict's items. Order is significant, because `apply_entry` depends on it for some dicts."""
-    return _Block(len(values), cost, lambda first, last: [_plain(item) for item in islice(values.items(), first, last)])
+    return _HashBlock(
+        len(values), cost, lambda first, last: [_plain(item) for item in islice(values.items(), first, last)]
+    )
 
 
 def _plain(item: tuple[Any, Any]) -> object:
@@ -141,16 +143,16 @@ def _rest(state: MasterState) -> object:
     )  # fmt: skip
 
 
-def _blocks_of_job(state: MasterState, job: JobRecord) -> Iterator[_Block]:
-    yield _Block(1, _JOB_COST, lambda first, last: _head(job))
-    yield _Block(1, _JOB_COST, lambda first, last: (job.exclusions, job.losses))
-    yield _Block(len(job.unsuccessful), _RECORD_COST, lambda first, last: job.unsuccessful[first:last])
+def _blocks_of_job(state: MasterState, job: JobRecord) -> Iterator[_HashBlock]:
+    yield _HashBlock(1, _JOB_COST, lambda first, last: _head(job))
+    yield _HashBlock(1, _JOB_COST, lambda first, last: (job.exclusions, job.losses))
+    yield _HashBlock(len(job.unsuccessful), _RECORD_COST, lambda first, last: job.unsuccessful[first:last])
     for events in (job.history.ordinary, job.history.notable):
-        yield _Block(len(events), _EVENT_COST, partial(_slice, events))
+        yield _HashBlock(len(events), _EVENT_COST, partial(_slice, events))
     for stage in job.all_stages():
         if stage.started:
             winners: Mapping[int, object] = state.locks.winners.get((job.submit.job, stage.spec.name), {})
-            yield _Block(len(stage.state), 1, partial(_rows, stage, winners))
+            yield _HashBlock(len(stage.state), 1, partial(_rows, stage, winners))
 
 
 def _slice(items: Sequence[object], first: int, last: int) -> object:
@@ -181,7 +183,7 @@ def _head(job: JobRecord) -> object:
     )  # fmt: skip
 
 
-def _sums(stage: Stage) -> object:
+def _sums(stage: StageRecord) -> object:
     sums = stage.sizes
     if sums is None:
         return None
@@ -194,7 +196,7 @@ def _sums(stage: Stage) -> object:
     )
 
 
-def _rows(stage: Stage, winners: Mapping[int, object], first: int, last: int) -> object:
+def _rows(stage: StageRecord, winners: Mapping[int, object], first: int, last: int) -> object:
     columns = [bytes(memoryview(getattr(stage, name))[first:last]) for name in _COLUMNS]
     by_partition = [getattr(stage, name) for name in _BY_PARTITION]
     found = [[(p, of[p]) for p in range(first, last) if p in of] if of else [] for of in (*by_partition, winners)]
@@ -275,7 +277,7 @@ class CorruptionCheck:
             self._changed = True
 
     def _hash(self, index: int, command: HashState, state: MasterState) -> None:
-        start = Cursor(command.source, command.row)
+        start = StateCursor(command.source, command.row)
         if start == START:
             self._changed = False
         data, self._next = encode_part(state, start, command.rows)

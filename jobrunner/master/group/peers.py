@@ -12,11 +12,11 @@ from collections.abc import Callable
 
 import msgspec
 
-from jobrunner.consensus.core.interfaces import Members
+from jobrunner.consensus.core.interfaces import MemberList
 from jobrunner.master.config import MasterConfig
 from jobrunner.protocol.cluster import MasterList, MasterMember
 from jobrunner.protocol.rpc.connection import Peer
-from jobrunner.protocol.rpc.dialer import Session, fetch
+from jobrunner.protocol.rpc.dialer import ClusterSession, fetch
 from jobrunner.protocol.rpc.peers import PeerLinks
 from jobrunner.protocol.status import MasterInfo
 from jobrunner.support.errors import JobrunnerError, Refused
@@ -33,7 +33,7 @@ class PeerAddress(msgspec.Struct, frozen=True):
     address: str
 
 
-def master_list(members: Members) -> MasterList:
+def master_list(members: MemberList) -> MasterList:
     """Convert the log's membership to its client-facing form."""
     peers = [MasterMember(one.master_id, one.id, one.address, votes=True) for one in members.voters]
     peers += [MasterMember(one.master_id, one.id, one.address, votes=False) for one in members.learners]
@@ -47,7 +47,7 @@ class Roster:
         self,
         config: MasterConfig,
         links: PeerLinks,
-        http: Session,
+        http: ClusterSession,
         *,
         on_change: Callable[[MasterList], None],
         on_removed: Callable[[], None],
@@ -66,7 +66,7 @@ class Roster:
         self._infos: dict[MemberId, MasterInfo] = {}  # Last known status of each master.
         self._probes: dict[MemberId, asyncio.Task[MasterInfo]] = {}  # Status requests in flight.
 
-    def on_members(self, members: Members) -> None:
+    def on_members(self, members: MemberList) -> None:
         """Adopt the membership from the log."""
         if members.voters:
             self.peers = {one.id: PeerAddress(one.master_id, one.address) for one in members.reachable}

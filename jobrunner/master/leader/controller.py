@@ -42,9 +42,17 @@ from jobrunner.master.state.commands import (
 )
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import AssignmentIndex, MasterState
-from jobrunner.master.state.tasks import COMMIT_KINDS, Stage
+from jobrunner.master.state.tasks import COMMIT_KINDS, StageRecord
 from jobrunner.protocol.values import CHARGED, EndCause, WorkerLoad
-from jobrunner.protocol.worker import CommitTaskDone, Ended, Failed, Instruct, MapDone, OutputDone, WorkerHeartbeat
+from jobrunner.protocol.worker import (
+    AttemptFailure,
+    CommitTaskResult,
+    Ended,
+    Instruct,
+    MapResult,
+    OutputResult,
+    WorkerHeartbeat,
+)
 from jobrunner.support.ids import AttemptId, Epoch, Hash, JobId, SessionId, StageName, Token
 from jobrunner.support.settings.structs import NotificationEvent, Settings
 from jobrunner.support.system.clock import update_median
@@ -156,21 +164,21 @@ class Controller:
         worker = self.workers.get(session)
         if worker is not None:
             worker.reported(items)
-        tasks = [item for item in items if not isinstance(item, CommitTaskDone)]
+        tasks = [item for item in items if not isinstance(item, CommitTaskResult)]
         if tasks:
             last = tasks[-1].attempt
             key = (last.job, last.stage)
             ms = run_us / 1000 / len(tasks)
             self._ran_s[last.job] = self._ran_s.get(last.job, 0.0) + run_us / 1e6
-            if not any(isinstance(item, Failed) for item in tasks):
+            if not any(isinstance(item, AttemptFailure) for item in tasks):
                 usual = self._run_ms.get(key, ms)
                 self._run_ms[key] = update_median(usual, ms)
-                if not any(isinstance(item, MapDone | OutputDone) and item.notes.is_reused for item in tasks):
+                if not any(isinstance(item, MapResult | OutputResult) and item.notes.is_reused for item in tasks):
                     self._stragglers.record(*key, ms)  # Beside copies, every task that runs would be a straggler.
                 if max(ms, usual) > LONG_MS:  # Shorter run times may be dominated by CPU contention.
                     self.health.finished(session, ms / max(usual, 1.0), now)
         for item in items:
-            if isinstance(item, Failed):
+            if isinstance(item, AttemptFailure):
                 if item.cause in CHARGED and not item.denials:
                     self._failures.add(session, item.attempt, now)
                 continue
@@ -406,7 +414,7 @@ class Controller:
             placements_max=self._limits.placements_max,
         )
 
-    def _prefetch_depth(self, job: JobRecord, stage: Stage) -> int:
+    def _prefetch_depth(self, job: JobRecord, stage: StageRecord) -> int:
         """Return a stage's prefetch depth per slot: about PREFETCH_MS of work if attempts are short, otherwise 0.
 
         Prefetching is off while tasks from a lost worker rerun, so that the masters know exactly which tasks were

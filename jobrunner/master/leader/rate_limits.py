@@ -16,7 +16,7 @@ _FULL_S = 0.25  # If a schedule is full for a shorter time, some attempts have m
 _SHOWN_S = 2.0  # A job counts as throttled for this long after the reservation that had to wait.
 
 
-class Throttling(msgspec.Struct):
+class ThrottledPeriod(msgspec.Struct):
     """A period in which a job's attempts want more than `rate` calls per second."""
 
     rate: float
@@ -31,7 +31,7 @@ class RateLimits:
         self._elected_at = now
         self._inherited: set[JobId] | None = None
         self._schedules: dict[JobId, dict[int, CallSchedule]] = {}
-        self._throttled: dict[JobId, Throttling] = {}
+        self._throttled: dict[JobId, ThrottledPeriod] = {}
 
     def inherit(self, active: Iterable[JobId]) -> None:
         """Record the jobs that an earlier leader may have served. Only the first call has an effect."""
@@ -49,10 +49,10 @@ class RateLimits:
         if reservation.count < request.wanted or now + reservation.delay_s - schedule.idle_at > _FULL_S:
             known = self.throttling(request.job, now)
             since_ms = known.since_ms if known else wall_ms
-            self._throttled[request.job] = Throttling(request.rate, since_ms, now + reservation.delay_s + _SHOWN_S)
+            self._throttled[request.job] = ThrottledPeriod(request.rate, since_ms, now + reservation.delay_s + _SHOWN_S)
         return reservation
 
-    def throttling(self, job: JobId, now: float) -> Throttling | None:
+    def throttling(self, job: JobId, now: float) -> ThrottledPeriod | None:
         """Return the current period in which a rate limit holds the job back, if any."""
         known = self._throttled.get(job)
         if known is not None and now < known.until:

@@ -27,8 +27,8 @@ from jobrunner.protocol.worker import (
     HeldAttempt,
     Instruct,
     Instruction,
-    MapDone,
-    OutputDone,
+    MapResult,
+    OutputResult,
     Reclaim,
     Start,
     Stop,
@@ -94,7 +94,7 @@ class WorkerReconciler(msgspec.Struct):
         """Remove attempts whose reports were acknowledged, since the worker no longer holds them."""
         for item in items:
             self.held.pop(item.token, None)
-            if isinstance(item, MapDone | OutputDone):
+            if isinstance(item, MapResult | OutputResult):
                 self.checked[item.attempt.job] = None
 
     def stuck(self) -> list[Token]:

@@ -17,12 +17,12 @@ from jobrunner.protocol.locks import (
     Delete,
     Get,
     KeyChange,
-    Keys,
+    KeyPage,
     KeyStep,
     KeyValue,
     Put,
     Transact,
-    Transacted,
+    TransactionResult,
 )
 from jobrunner.support.errors import Compacted, Refused
 from jobrunner.support.ids import ClientId
@@ -44,7 +44,7 @@ class KvStore:
         self.compacted = 0  # Changes up to this revision have been discarded.
         self._sorted: list[str] | None = None
 
-    def transact(self, client: ClientId, request: Transact, limits: LockLimits) -> Transacted:
+    def transact(self, client: ClientId, request: Transact, limits: LockLimits) -> TransactionResult:
         """Apply a transaction atomically. Raises Refused, leaving the store unchanged."""
         if len(request.compares) + len(request.then) + len(request.otherwise) > limits.steps_max:
             raise Refused(f"a transaction has at most {limits.steps_max} steps: locks.steps_max")
@@ -54,7 +54,7 @@ class KvStore:
         results = [self._step(client, step, staged, limits) for step in steps]
         self._check_capacity(staged, limits)
         self._commit(staged, limits)
-        return Transacted(self.revision, succeeded, results)
+        return TransactionResult(self.revision, succeeded, results)
 
     def end_client(self, client: ClientId, limits: LockLimits) -> None:
         """Delete the ephemeral keys of a client, in one revision."""
@@ -143,13 +143,13 @@ class KvStore:
             return len(step.key.encode()) + len(step.value)
         return _size(self.items.get(step.key))
 
-    def read(self, prefix: str, *, exact: bool, after: str, bytes_max: int) -> Keys:
+    def read(self, prefix: str, *, exact: bool, after: str, bytes_max: int) -> KeyPage:
         """Return as many items as fit in `bytes_max` (at least one), sorted by key."""
         if exact:
             item = self.items.get(prefix)
             if item is None:
-                return Keys(self.revision, [], more=False)
-            return Keys(self.revision, [item], more=False)
+                return KeyPage(self.revision, [], more=False)
+            return KeyPage(self.revision, [item], more=False)
         if self._sorted is None:
             self._sorted = sorted(self.items)
         items: list[KeyValue] = []
@@ -161,9 +161,9 @@ class KvStore:
             item = self.items[key]
             budget -= _size(item) + CHANGE_BYTES
             if budget < 0 and items:
-                return Keys(self.revision, items, more=True)
+                return KeyPage(self.revision, items, more=True)
             items.append(item)
-        return Keys(self.revision, items, more=False)
+        return KeyPage(self.revision, items, more=False)
 
     def changes(self, prefix: str, start: int, *, bytes_max: int) -> tuple[list[KeyChange], int]:
         """Return a page of changes from `start`, and the `start` of the next page. Raises Compacted.

@@ -18,7 +18,16 @@ from itertools import islice
 import msgspec
 
 from jobrunner.master.locks.limits import LockLimits
-from jobrunner.protocol.locks import Acquire, AnyOutcome, Busy, Forced, Granted, LockInfo, LockOwner, Queued
+from jobrunner.protocol.locks import (
+    Acquire,
+    AnyOutcome,
+    ForcedRelease,
+    LockConflict,
+    LockGrant,
+    LockInfo,
+    LockOwner,
+    QueuePosition,
+)
 from jobrunner.support.errors import Refused
 from jobrunner.support.ids import ClientId, JobId, Token
 from jobrunner.support.system.clock import rfc3339
@@ -81,7 +90,7 @@ class NamedLocks:
         self.locks: dict[str, NamedLock] = {}  # Contains only locks with a holder, a waiter or a delay.
         self.of_client: dict[ClientId, dict[Ticket, str]] = {}  # Held and awaited locks, by client.
         self.delayed: dict[Token, str] = {}  # Lock name by the delay's token.
-        self.forced: list[Forced] = []  # The most recent FORCED_KEPT_MAX.
+        self.forced: list[ForcedRelease] = []  # The most recent FORCED_KEPT_MAX.
         self.granted: list[Ticket] = []  # Waiters granted by the last entry. Not part of the replicated state.
 
     # --- clients -----------------------------------------------------------------------------------------------------
@@ -89,7 +98,7 @@ class NamedLocks:
     def acquire(
         self, client: ClientId, ticket: int, operation: Acquire, *, owner: str, at_ms: int, limits: LockLimits
     ) -> AnyOutcome:
-        """Return Granted, Queued, or Busy if the client does not want to wait. Raises Refused."""
+        """Return LockGrant, QueuePosition, or LockConflict if the client does not want to wait. Raises Refused."""
         self._check(operation, limits)
         lock = self.locks.get(operation.name) or NamedLock()
         request = LockRequest(
@@ -102,14 +111,14 @@ class NamedLocks:
         )
         if not lock.waiters and lock.is_free(shared=operation.shared):
             self.locks[operation.name] = lock
-            return Granted(self._grant(operation.name, lock, request, at_ms))
+            return LockGrant(self._grant(operation.name, lock, request, at_ms))
         if not operation.wait:
-            return Busy(lock.owner())
+            return LockConflict(lock.owner())
         if len(lock.waiters) >= limits.waiters_max:
             raise Refused(f"lock {operation.name}: {len(lock.waiters)} clients are waiting: locks.waiters_max")
         lock.waiters[client, ticket] = request
         self.of_client.setdefault(client, {})[client, ticket] = operation.name
-        return Queued(len(lock.waiters) - 1)
+        return QueuePosition(len(lock.waiters) - 1)
 
     def _check(self, operation: Acquire, limits: LockLimits) -> None:
         if not operation.name or len(operation.name.encode()) > limits.name_bytes_max:
@@ -119,16 +128,16 @@ class NamedLocks:
         if operation.name not in self.locks and len(self.locks) >= limits.locks_max:
             raise Refused(f"there are {len(self.locks)} locks: locks.locks_max")
 
-    def outcome(self, client: ClientId, name: str, ticket: int) -> Granted | Queued | None:
+    def outcome(self, client: ClientId, name: str, ticket: int) -> LockGrant | QueuePosition | None:
         """Return the current state of a request, or None if there is none."""
         lock = self.locks.get(name)
         if lock is None:
             return None
         held = lock.holders.get((client, ticket))
         if held is not None:
-            return Granted(held.token)
+            return LockGrant(held.token)
         if (client, ticket) in lock.waiters:
-            return Queued(list(lock.waiters).index((client, ticket)))
+            return QueuePosition(list(lock.waiters).index((client, ticket)))
         return None
 
     def tokens(self, client: ClientId) -> set[Token]:
@@ -188,7 +197,7 @@ class NamedLocks:
         ticket = (request.client, request.ticket)
         del lock.holders[ticket]
         self._forget_request(ticket)
-        forced = Forced(name=name, owner=request.owner, token=token, reason=reason, at=rfc3339(at_ms))
+        forced = ForcedRelease(name=name, owner=request.owner, token=token, reason=reason, at=rfc3339(at_ms))
         self.forced = [*self.forced, forced][-FORCED_KEPT_MAX:]
         self._delay(name, lock, request, at_ms)
         self._grant_waiters(name, lock, at_ms)

@@ -11,7 +11,7 @@ from jobrunner.master.locks.kv import KvStore
 from jobrunner.master.locks.limits import LockLimits
 from jobrunner.master.locks.named_locks import NamedLocks
 from jobrunner.master.locks.sessions import ClientSession, ClientTable
-from jobrunner.protocol.locks import Acquire, AnyOperation, AnyOutcome, OperationRefused, Release, Released
+from jobrunner.protocol.locks import Acquire, AnyOperation, AnyOutcome, OperationRefusal, Release, ReleaseResult
 from jobrunner.support.errors import Refused
 from jobrunner.support.ids import ClientId, Token
 
@@ -42,7 +42,7 @@ class LockService:
         try:
             response = self._apply(client, sequence, operation, at_ms)
         except Refused as refusal:
-            response = OperationRefused(str(refusal))
+            response = OperationRefusal(str(refusal))
         self.clients.save_response(client, sequence, response)
         return response
 
@@ -51,7 +51,7 @@ class LockService:
             owner = self.clients.live[client].owner
             return self.names.acquire(client, sequence, operation, owner=owner, at_ms=at_ms, limits=self.limits)
         if isinstance(operation, Release):
-            return Released(self.names.release(client, operation.name, operation.ticket, at_ms))
+            return ReleaseResult(self.names.release(client, operation.name, operation.ticket, at_ms))
         return self.keys.transact(client, operation, self.limits)
 
     def end(self, client: ClientId, at_ms: int, *, failed: bool) -> bool:

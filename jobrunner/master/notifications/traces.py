@@ -48,7 +48,7 @@ class Span(msgspec.Struct, frozen=True, rename="camel"):
     kind: int = _INTERNAL
 
 
-class _Run(msgspec.Struct, frozen=True, order=True):
+class _TracedAttempt(msgspec.Struct, frozen=True, order=True):
     """A successful attempt. `began_ms` is relative to job submission."""
 
     ran_ms: int
@@ -62,7 +62,7 @@ class TraceBuilder:
     """Incremental trace builder. It consumes task columns in pages, so each step is short even for a million tasks."""
 
     def __init__(self) -> None:
-        self._slowest: list[_Run] = []
+        self._slowest: list[_TracedAttempt] = []
         self._times: dict[StageName, tuple[int, int]] = {}  # First start and last end in each stage.
         self._submitted_ms = 0
 
@@ -88,7 +88,7 @@ class TraceBuilder:
         if slow:
             worker = from_little_endian("H", columns.worker)
             runs = [
-                _Run(
+                _TracedAttempt(
                     ran_ms=ran[row],
                     began_ms=began[row],
                     partition=page.offset + row,
@@ -178,7 +178,7 @@ def _failed_span(trace: str, one: AttemptInfo) -> Span:
     )
 
 
-def _done_span(trace: str, status: JobStatus, run: _Run, begun_ms: int) -> Span:
+def _done_span(trace: str, status: JobStatus, run: _TracedAttempt, begun_ms: int) -> Span:
     began = begun_ms + run.began_ms
     stage = stage_span(run.stage)
     span = _DONE_SPAN | run.partition << 32 | stage & 0xFFFF_FFFF

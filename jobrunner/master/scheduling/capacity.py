@@ -14,7 +14,7 @@ from jobrunner.master.scheduling.fair_share import SlotLimits
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import WorkerShape, slots_for, task_resource_request
-from jobrunner.master.state.tasks import Stage, TaskState
+from jobrunner.master.state.tasks import StageRecord, TaskState
 from jobrunner.protocol.values import ResourceRequest
 from jobrunner.support.ids import JobId, SessionId, StageName
 
@@ -193,7 +193,7 @@ Refuses = Callable[[SessionId], bool]
 
 
 def unfit_workers(
-    state: MasterState, job: JobRecord, stage: Stage, partition: int, capacity: WorkerCapacity
+    state: MasterState, job: JobRecord, stage: StageRecord, partition: int, capacity: WorkerCapacity
 ) -> set[SessionId]:
     """Return the workers excluded from a task, plus those lost while running it if there are alternatives.
 
@@ -221,7 +221,7 @@ class FittingWorkers:
         self.served: set[JobId] = set()  # Jobs that got a wide task placed in this tick.
         self.wanted: dict[JobId, int] = {}  # Per job, the most slots that its waiting task takes on any worker.
 
-    def resource_request_of(self, job: JobRecord, stage: Stage, partition: int) -> ResourceRequest:
+    def resource_request_of(self, job: JobRecord, stage: StageRecord, partition: int) -> ResourceRequest:
         return task_resource_request(job, stage, partition, self._state.assigned.shapes)
 
     def take(self, resources: ResourceRequest, slots_max: float, refuses: Refuses) -> tuple[SessionId, int] | None:

@@ -21,7 +21,7 @@ from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState, SlotCounts
 from jobrunner.master.state.resources import DEFAULT_REQUEST
-from jobrunner.master.state.tasks import Stage
+from jobrunner.master.state.tasks import StageRecord
 from jobrunner.protocol.client import SubmitJob
 from jobrunner.protocol.values import DEFAULT_QUEUE, Priority
 from jobrunner.support.ids import JobId
@@ -37,7 +37,7 @@ class OpenJob(msgspec.Struct, eq=False):
 
     number: int
     job: JobRecord
-    stages: list[Stage]
+    stages: list[StageRecord]
 
 
 class JobWatch:
@@ -50,7 +50,7 @@ class JobWatch:
         self.open: dict[JobId, OpenJob] = {}
         self.fresh: dict[JobId, None] = {}  # Jobs that have never had a task assigned.
         self.sealed: dict[JobId, None] = {}  # Jobs that are ready to commit.
-        self.commit_tasks: dict[JobId, tuple[JobRecord, Stage]] = {}  # Jobs with a commit task due.
+        self.commit_tasks: dict[JobId, tuple[JobRecord, StageRecord]] = {}  # Jobs with a commit task due.
 
     def update(self, state: MasterState) -> None:
         versions = self._versions

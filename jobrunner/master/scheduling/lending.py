@@ -26,7 +26,7 @@ from jobrunner.master.state.commands import Placement
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import slots_for, task_resource_request
-from jobrunner.master.state.tasks import Stage
+from jobrunner.master.state.tasks import StageRecord
 from jobrunner.protocol.worker import HeldAttempt
 from jobrunner.support.ids import JobId, SessionId, StageName, Token
 
@@ -97,7 +97,7 @@ class SlotLending:
         return placements
 
     def _place_tasks(
-        self, state: MasterState, job: JobRecord, stage: Stage, tasks: list[int], *, slots_max: int
+        self, state: MasterState, job: JobRecord, stage: StageRecord, tasks: list[int], *, slots_max: int
     ) -> Iterator[tuple[Placement, int]]:
         """Yield placements with their slots. The last one may exceed `slots_max`, or a wide task would never run."""
         capacity = self._capacity
@@ -134,7 +134,7 @@ class SlotLending:
         return rooms
 
     def _choose(
-        self, state: MasterState, job: JobRecord, stage: Stage, partition: int, rooms: dict[SessionId, int]
+        self, state: MasterState, job: JobRecord, stage: StageRecord, partition: int, rooms: dict[SessionId, int]
     ) -> tuple[SessionId, int] | None:
         """Return a worker and the slots that the task takes there. Prefer one where it has not failed."""
         resources = task_resource_request(job, stage, partition, state.assigned.shapes)
@@ -151,6 +151,6 @@ class SlotLending:
         return fallback
 
 
-def _may_borrow(job: JobRecord, stage: Stage) -> bool:
+def _may_borrow(job: JobRecord, stage: StageRecord) -> bool:
     """Return whether a stage's open tasks recompute lost output, and would not have to wait themselves."""
     return stage.is_recorded and job.inputs_complete(stage) and not job.submit.resources.gpus

@@ -21,7 +21,7 @@ from jobrunner.master.scheduling.capacity import (
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import slots_for
-from jobrunner.master.state.tasks import Stage, TaskState
+from jobrunner.master.state.tasks import StageRecord, TaskState
 from jobrunner.protocol.client import EdgeKind
 from jobrunner.protocol.locations import SplitLocations, host_keys
 from jobrunner.support.ids import JobId, SessionId, StageName
@@ -45,7 +45,7 @@ class InputLocator:
         self._hosts.follow(state)
         return self._hosts
 
-    def nearest(self, job: JobRecord, stage: Stage, partition: int) -> SessionId:
+    def nearest(self, job: JobRecord, stage: StageRecord, partition: int) -> SessionId:
         """Return the worker that stores more than half of a task's input, or 0. The worker may no longer be live."""
         inputs = [one for one in job.inputs_of(stage, partition) if one.kind != EdgeKind.BROADCAST]
         sources = [one.source for one in inputs]
@@ -70,7 +70,7 @@ class InputLocator:
             self._hosts.keep_only(jobs)
 
 
-def _main_holder(sources: list[Stage]) -> SessionId:
+def _main_holder(sources: list[StageRecord]) -> SessionId:
     """Return the worker that stores more than half of the bytes of these stages' output, or 0."""
     held: dict[int, int] = {}
     if sum(len(source.owner) for source in sources) <= _OUTPUTS_MAX:
@@ -104,7 +104,7 @@ Failures = dict[int, set[SessionId]]  # The workers on which each map has failed
 class MapWindow:
     """A stage's next open maps by host, in reverse order. Some may have been assigned since."""
 
-    def __init__(self, stage: Stage, locations: SplitLocations) -> None:
+    def __init__(self, stage: StageRecord, locations: SplitLocations) -> None:
         self._stage = stage
         self._started = stage.started - stage.speculative_started
         self._open = stage.open_count
@@ -114,7 +114,7 @@ class MapWindow:
             for host in locations.of(partition):
                 self.by_host.setdefault(host, []).append(partition)
 
-    def is_current(self, stage: Stage) -> bool:
+    def is_current(self, stage: StageRecord) -> bool:
         started = stage.started - stage.speculative_started - self._started
         reopened = stage.open_count - (self._open - started)
         has_reopened = reopened * _REOPENED_PART >= min(WINDOW, stage.open_count)
@@ -149,7 +149,7 @@ class HostDirectory:
         return sorted({id for key in host_keys(host.name, host.address) for id in self._workers.get(key, ())})
 
     def maps_by_worker(
-        self, job: JobRecord, stage: Stage, locations: SplitLocations
+        self, job: JobRecord, stage: StageRecord, locations: SplitLocations
     ) -> dict[SessionId, list[list[int]]]:
         """Return the lists of the job's MapWindow for each worker that has any."""
         window = self._windows.get((job.submit.job, stage.spec.name))
@@ -174,7 +174,7 @@ class DataLocalMaps:
         self,
         state: MasterState,
         job: JobRecord,
-        stage: Stage,
+        stage: StageRecord,
         hosts: HostDirectory,
         capacity: WorkerCapacity,
         fitting: FittingWorkers,

@@ -38,7 +38,7 @@ from jobrunner.master.state.commands import Placement
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState, setup_queue_of
 from jobrunner.master.state.resources import fits_any, needs_extra_resources
-from jobrunner.master.state.tasks import Stage
+from jobrunner.master.state.tasks import StageRecord
 from jobrunner.protocol.values import TaskKind
 from jobrunner.support.ids import AttemptId, JobId, SessionId, StageName
 
@@ -98,16 +98,16 @@ _PASSED_MAX = 1_000  # Tasks skipped per job and tick because they cannot run on
 JOBS_AHEAD = 4  # Per-worker limit on jobs that are being set up or awaiting their first task.
 JOBS_BEGUN = 32  # Per-worker limit on started jobs. Each has a process on every worker that runs its tasks.
 _SETUP = StageName(TaskKind.SETUP.value)
-AttemptsAhead = Callable[[JobRecord, Stage], int]
+AttemptsAhead = Callable[[JobRecord, StageRecord], int]
 
 
 class OpenTasks:
     """A cursor over a job's assignable tasks, in scheduling order."""
 
-    def __init__(self, job: JobRecord, stages: list[Stage]) -> None:
+    def __init__(self, job: JobRecord, stages: list[StageRecord]) -> None:
         self._job = job
         self._stages = iter(stages)
-        self.stage: Stage | None = next(self._stages, None)
+        self.stage: StageRecord | None = next(self._stages, None)
         self._tasks: list[int] = []
         self._position = self._requested = 0
         self.passed = 0  # Tasks skipped because they cannot run on any worker with capacity.
@@ -455,7 +455,7 @@ class Placer:
         failed = self._failures.of(job.submit.job, stage, 0)
         return failed is not None and failed.pause_until > self._now
 
-    def _place_commit_task(self, job: JobRecord, stage: Stage) -> None:
+    def _place_commit_task(self, job: JobRecord, stage: StageRecord) -> None:
         """Place a commit task on the least loaded eligible worker, if there is one."""
         failed = self._failures.of(job.submit.job, stage.spec.name, 0)
         by_session = self._state.assigned.by_session

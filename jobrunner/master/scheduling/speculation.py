@@ -23,7 +23,7 @@ from jobrunner.master.state.job_lifecycle import NEEDS_LOCK
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import slots_for, task_resource_request
-from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, Stage, TaskState
+from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, StageRecord, TaskState
 from jobrunner.protocol.worker import HeldAttempt
 from jobrunner.support.ids import AttemptId, JobId, SessionId, StageName, Token
 
@@ -187,7 +187,7 @@ class StragglerFinder:
         self._raced = {id: raced for id, raced in self._raced.items() if id in sessions}
 
 
-def _relative_size(job: JobRecord, stage: Stage, partition: int) -> float:
+def _relative_size(job: JobRecord, stage: StageRecord, partition: int) -> float:
     """Return a partition's size relative to the average if it is known to be large, otherwise 1.0."""
     sizes = job.partition_sizes(stage)
     if sizes is None:

@@ -38,7 +38,6 @@ from jobrunner.master.views.map_outputs import PART_BYTES, MapOutputsCache
 from jobrunner.master.views.wait_reasons import with_throttling, without_quorum
 from jobrunner.protocol.client import (
     AttemptList,
-    BlobsHeld,
     FindJobs,
     GetAttempts,
     GetCluster,
@@ -48,21 +47,22 @@ from jobrunner.protocol.client import (
     GetJob,
     GetMember,
     HaveBlobs,
-    JobsFound,
+    JobMatches,
     KillJob,
     ListJobs,
+    MissingBlobs,
     PrioritizeJob,
     PutBlob,
     SubmitJob,
-    Submitted,
+    SubmitResponse,
     SubmitWithBlobs,
     TransferLeadership,
-    Transferred,
+    TransferResponse,
     WaitJob,
 )
 from jobrunner.protocol.cluster import (
     AddMaster,
-    Draining,
+    DrainStatus,
     DrainWorker,
     ForgetWorker,
     GetMasters,
@@ -70,7 +70,7 @@ from jobrunner.protocol.cluster import (
     MasterList,
     PromoteMaster,
     RemoveMaster,
-    Slots,
+    SlotCount,
 )
 from jobrunner.protocol.doctor import CheckFailed, CheckOutcome, RelayCheck, RelayedCheck
 from jobrunner.protocol.messages import Ack
@@ -95,12 +95,12 @@ from jobrunner.protocol.worker import (
     LossKind,
     MapOutputsPart,
     OfferBlocks,
-    Offered,
-    Registered,
+    OfferResponse,
     RegisterWorker,
+    Registration,
     Report,
-    Reported,
     ReportLostOutput,
+    ReportResponse,
     ReserveCalls,
     Winners,
     WorkerHeartbeat,
@@ -139,7 +139,7 @@ class _Waiter(msgspec.Struct, eq=False):
     future: asyncio.Future[None]
 
 
-class Requests:
+class RequestDispatcher:
     """Dispatches each request to its handler."""
 
     def __init__(self, master: Master) -> None:
@@ -193,7 +193,7 @@ class Requests:
 
     # --- workers -----------------------------------------------------------------------------------------------------
 
-    async def _register(self, message: RegisterWorker) -> Registered:
+    async def _register(self, message: RegisterWorker) -> Registration:
         controller = self._master.leading()
         known = self._master.state.sessions.find_process(message.directory, message.process)
         if known is not None:  # A retry: the lease must not expire before the response is sent.
@@ -214,7 +214,7 @@ class Requests:
         controller.leases.renew(session, self._master.now())
         times = self._master.settings.session
         heartbeat_ms = heartbeat_ms_of(times, len(self._master.state.sessions.live))
-        return Registered(session, controller.epoch, times.ttl_ms, heartbeat_ms)
+        return Registration(session, controller.epoch, times.ttl_ms, heartbeat_ms)
 
     async def _heartbeat(self, message: WorkerHeartbeat) -> WorkerHeartbeatAck:
         controller = self._master.leading()
@@ -233,7 +233,7 @@ class Requests:
         await self._master.barrier()
         return WorkerHeartbeatAck(controller.epoch, heartbeat_ms)
 
-    async def _drain_session(self, message: DrainSession) -> Draining:
+    async def _drain_session(self, message: DrainSession) -> DrainStatus:
         self._master.leading()
         await self._master.barrier()
         await self._check_session(message.session)
@@ -258,19 +258,19 @@ class Requests:
         if session not in self._master.state.sessions.live:
             raise SessionEnded(f"session {session} has ended")
 
-    async def _report(self, message: Report) -> Reported:
+    async def _report(self, message: Report) -> ReportResponse:
         controller = self._master.leading()
         jobs = self._master.state.jobs
         items = [validate_result(jobs.get(one.attempt.job), one) for one in message.items]
         verdicts = await self._master.propose(EndAttempts(message.session, items))
         controller.reported(message.session, message.items, message.run_us, self._master.now())
-        return Reported(verdicts)
+        return ReportResponse(verdicts)
 
-    async def _offer(self, message: OfferBlocks) -> Offered:
+    async def _offer(self, message: OfferBlocks) -> OfferResponse:
         self._master.leading()
         jobs = self._master.state.jobs
         blocks = [without_invalid_weights(jobs.get(one.attempt.job), one) for one in message.blocks]
-        return Offered(await self._master.propose(Offer(message.session, blocks)))
+        return OfferResponse(await self._master.propose(Offer(message.session, blocks)))
 
     async def _lost_output(self, message: ReportLostOutput) -> Ack:
         self._master.leading()
@@ -299,12 +299,12 @@ class Requests:
         reservation = self._master.leading().rate_limits.reserve(message, self._master.now(), self._master.wall_ms())
         return CallsReserved(reservation.delay_s, reservation.count)
 
-    async def _get_slots(self, message: GetSlots) -> Slots:
+    async def _get_slots(self, message: GetSlots) -> SlotCount:
         self._master.leading()
         sessions = self._master.state.sessions
-        return Slots(sum(one.slots for one in sessions.live.values() if not sessions.is_draining(one)))
+        return SlotCount(sum(one.slots for one in sessions.live.values() if not sessions.is_draining(one)))
 
-    async def _drain_worker(self, message: DrainWorker) -> Draining:
+    async def _drain_worker(self, message: DrainWorker) -> DrainStatus:
         self._master.leading()
         await self._master.barrier()
         state = self._master.state
@@ -330,9 +330,9 @@ class Requests:
 
     # --- clients -----------------------------------------------------------------------------------------------------
 
-    async def _have_blobs(self, message: HaveBlobs) -> BlobsHeld:
+    async def _have_blobs(self, message: HaveBlobs) -> MissingBlobs:
         self._master.leading().touch_blobs(message.hashes, self._master.now())
-        return BlobsHeld([hash for hash in message.hashes if not self._master.state.blobs.has(hash)])
+        return MissingBlobs([hash for hash in message.hashes if not self._master.state.blobs.has(hash)])
 
     async def _put_blob(self, message: PutBlob) -> Ack:
         self._master.leading()
@@ -345,7 +345,7 @@ class Requests:
         if total_bytes > limits.job_bytes_max or len(chunk) > limits.frame_bytes_max:
             raise Refused(f"a blob of {total_bytes} bytes: limits.job_bytes_max is {limits.job_bytes_max}")
 
-    async def _submit(self, message: SubmitJob, blobs: dict[Hash, bytes]) -> Submitted:
+    async def _submit(self, message: SubmitJob, blobs: dict[Hash, bytes]) -> SubmitResponse:
         self._master.leading()
         limits = self._master.settings.limits
         for data in blobs.values():
@@ -357,7 +357,7 @@ class Requests:
             if spec.tasks > limits.tasks_max:
                 raise Refused(f"stage {spec.name} has {spec.tasks} tasks: limits.tasks_max is {limits.tasks_max}")
         if message.report is not None:  # It needs no slot or lock.
-            return Submitted(message.job, await self._master.propose(Submit(message)))
+            return SubmitResponse(message.job, await self._master.propose(Submit(message)))
         if message.job not in self._master.state.jobs:
             self._check_new(message)
         for spec in message.stages:
@@ -374,7 +374,7 @@ class Requests:
             message = msgspec.structs.replace(message, lock_service=lock_service)
         command = PutAndSubmit(message, blobs) if blobs else Submit(message)
         existing: bool = await self._master.propose(command)
-        return Submitted(message.job, existing)
+        return SubmitResponse(message.job, existing)
 
     def _check_new(self, message: SubmitJob) -> None:
         """Raise Refused if the cluster cannot accept the job."""
@@ -473,7 +473,7 @@ class Requests:
         page = views.job_list(self._master.state, message, bytes_max=self._page_bytes)
         return msgspec.structs.replace(page, jobs=[self._status_for_client(status) for status in page.jobs])
 
-    async def _find_jobs(self, message: FindJobs) -> JobsFound:
+    async def _find_jobs(self, message: FindJobs) -> JobMatches:
         if not message.stale:
             await self._master.barrier()
         return views.jobs_found(self._master.state, message.prefix)
@@ -513,8 +513,8 @@ class Requests:
     async def _group(self, message: GetMasters | AddMaster | PromoteMaster | RemoveMaster) -> MasterList:
         return await self._master.membership.handle(message)
 
-    async def _transfer(self, message: TransferLeadership) -> Transferred:
-        return Transferred(await self._master.transfer(message.master))
+    async def _transfer(self, message: TransferLeadership) -> TransferResponse:
+        return TransferResponse(await self._master.transfer(message.master))
 
 
 # --- doctor ----------------------------------------------------------------------------------------------------------

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from jobrunner.master.external_locks.table import ExternalLockTable
 from jobrunner.master.leader.controller import Controller
 from jobrunner.master.notifications.outbox import Notification
-from jobrunner.master.service.handlers import Master, Requests
+from jobrunner.master.service.handlers import Master, RequestDispatcher
 from jobrunner.master.state.commands import RecordExternalLock, RecordNotification
 from jobrunner.support.errors import JobrunnerError, NotLeader
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from jobrunner.master.external_locks.holder import ExternalLockReport, LockHolder
 
 
-async def send_notifications(master: Master, requests: Requests, controller: Controller) -> None:
+async def send_notifications(master: Master, requests: RequestDispatcher, controller: Controller) -> None:
     """Send notifications until `controller` loses leadership."""
     from jobrunner.master.notifications.sender import NotificationSender  # Lazy: most clusters have no sinks.
 

@@ -34,7 +34,7 @@ from jobrunner.consensus.core.quorums import quorums_of
 from jobrunner.data.storage.record_files import read_record_part
 from jobrunner.master.config import MasterConfig
 from jobrunner.master.state.model import MasterState
-from jobrunner.protocol.rpc.dialer import Session
+from jobrunner.protocol.rpc.dialer import ClusterSession
 from jobrunner.protocol.rpc.transfer import (
     DIRECTORY,
     HASH,
@@ -51,7 +51,7 @@ from jobrunner.protocol.rpc.wire import Wire
 from jobrunner.protocol.worker import BlobRecord, GetBlobRecord
 from jobrunner.support.errors import CorruptData, JobrunnerError, Refused, Unavailable
 from jobrunner.support.ids import Hash, JobId, parse_job_id
-from jobrunner.support.system.files import TEMPORARY, RealFiles, make_directories, remove_tree
+from jobrunner.support.system.files import TEMPORARY, RealFileSystem, make_directories, remove_tree
 
 logger = logging.getLogger(__name__)
 
@@ -72,7 +72,7 @@ _TOO_LARGE = 413
 _NO_SPACE = 507
 
 
-class _Failures(msgspec.Struct, frozen=True):
+class _CopyFailures(msgspec.Struct, frozen=True):
     """The failed copies of one blob."""
 
     count: int
@@ -98,7 +98,7 @@ class LargeBlobs:
     def __init__(
         self,
         config: MasterConfig,
-        http: Session,
+        http: ClusterSession,
         *,
         state: Callable[[], MasterState | None],
         voters: Callable[[], Sequence[Member]],
@@ -111,7 +111,7 @@ class LargeBlobs:
         self._used_at: dict[JobId, float] = {}  # For each job that has a directory.
         self._held: set[BlobId] = set()
         self._copies: dict[BlobId, asyncio.Task[None]] = {}
-        self._failures: dict[BlobId, _Failures] = {}
+        self._failures: dict[BlobId, _CopyFailures] = {}
         self._lost: set[BlobId] = set()  # No other voter has an intact copy, so waiting for one would be futile.
         self._backlog: set[BlobId] | None = None  # None until the log has caught up.
         self._may_copy = asyncio.Semaphore(_COPIES_MAX)
@@ -307,7 +307,7 @@ class LargeBlobs:
                     count = self._failures[blob].count
                 if not count:
                     logger.warning("job %s: cannot copy blob %s: %s", blob.job, blob.hash[:12], error)
-                self._failures[blob] = _Failures(count + 1, time.monotonic(), error)
+                self._failures[blob] = _CopyFailures(count + 1, time.monotonic(), error)
 
         if blob not in self._copies:
             self._used_at.setdefault(blob.job, time.monotonic())
@@ -374,7 +374,7 @@ class LargeBlobs:
             await asyncio.to_thread(self._make_room, directory, size, sum(size for _, size in self._receiving))
             await write(self._path(blob))
             for parent in (directory, self._root, str(self._config.directory)):
-                await asyncio.to_thread(RealFiles(waits=False).sync_dir, parent)
+                await asyncio.to_thread(RealFileSystem(waits=False).sync_dir, parent)
         except OSError as error:
             raise Refused(f"cannot store a blob in {self._root}: {error.strerror}", status=_NO_SPACE) from error
         finally:

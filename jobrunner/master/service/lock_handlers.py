@@ -17,24 +17,24 @@ from jobrunner.master.state.model import MasterState
 from jobrunner.protocol.locks import (
     AnyOutcome,
     AwaitGrant,
-    ClientOpened,
     CloseClient,
     ForceRelease,
-    Granted,
     KeepAlive,
-    KeptAlive,
+    KeepAliveResponse,
     KeyChanges,
-    Keys,
+    KeyPage,
     ListLocks,
+    LockGrant,
     LockInfo,
     LockList,
     OpenClient,
-    OperationRefused,
+    OpenClientResponse,
+    OperationRefusal,
     OperationRequest,
     OperationResponse,
-    Queued,
+    QueuePosition,
     ReadKeys,
-    Released,
+    ReleaseResult,
     Transact,
     WatchKeys,
 )
@@ -110,16 +110,16 @@ class LockRequests:
 
     # --- sessions ----------------------------------------------------------------------------------------------------
 
-    async def _open(self, message: OpenClient) -> ClientOpened:
+    async def _open(self, message: OpenClient) -> OpenClientResponse:
         controller = self._master.leading()
         known = self._service.clients.by_key.get(message.key)
         if known is not None:  # A retry: the lease must not expire before the response is sent.
             controller.lock_timers.renew(self._service, known, self._master.now())
         client: ClientId = await self._master.propose(BeginClient(message.key, message.owner, message.ttl_ms))
         controller.lock_timers.renew(self._service, client, self._master.now())
-        return ClientOpened(client)
+        return OpenClientResponse(client)
 
-    async def _keep_alive(self, message: KeepAlive) -> KeptAlive:
+    async def _keep_alive(self, message: KeepAlive) -> KeepAliveResponse:
         controller = self._master.leading()
         controller.lock_timers.renew(self._service, message.client, self._master.now())
         await self._master.barrier()
@@ -129,7 +129,7 @@ class LockRequests:
         if controller.lock_timers.is_ending(message.client):
             raise Unavailable(f"the session of client {message.client} is expiring")
         held = self._service.names.tokens(message.client)
-        return KeptAlive([token for token in message.held if token not in held])
+        return KeepAliveResponse([token for token in message.held if token not in held])
 
     async def _close(self, message: CloseClient) -> Ack:
         self._master.leading()
@@ -158,7 +158,7 @@ class LockRequests:
     async def _await_grant(self, message: AwaitGrant) -> OperationResponse:
         self._master.leading()
         ticket = (message.client, message.ticket)
-        if isinstance(self._outcome(message), Queued):
+        if isinstance(self._outcome(message), QueuePosition):
             try:
                 await self._wait(self._grants.setdefault(ticket, set()), message.timeout_ms)
             finally:
@@ -170,9 +170,9 @@ class LockRequests:
             self._service.clients.session(message.client)
             outcome = self._outcome(message)
         self._master.leading()
-        return OperationResponse(outcome or Released(False))
+        return OperationResponse(outcome or ReleaseResult(False))
 
-    def _outcome(self, message: AwaitGrant) -> Granted | Queued | None:
+    def _outcome(self, message: AwaitGrant) -> LockGrant | QueuePosition | None:
         return self._service.names.outcome(message.client, message.name, message.ticket)
 
     async def _list(self, message: ListLocks) -> LockList:
@@ -201,7 +201,7 @@ class LockRequests:
 
     # --- key-value store ---------------------------------------------------------------------------------------------
 
-    async def _read(self, message: ReadKeys) -> Keys:
+    async def _read(self, message: ReadKeys) -> KeyPage:
         await self._master.barrier()
         keys = self._service.keys
         return keys.read(message.prefix, exact=message.exact, after=message.after, bytes_max=self._page_bytes)
@@ -283,7 +283,7 @@ def _operation(message: OperationRequest) -> RunOperation:
 
 def _to_response(outcome: AnyOutcome) -> OperationResponse:
     """Convert an operation's outcome to a response. Raises Refused."""
-    if isinstance(outcome, OperationRefused):
+    if isinstance(outcome, OperationRefusal):
         raise Refused(outcome.reason)
     return OperationResponse(outcome)
 

@@ -12,10 +12,10 @@ from jobrunner.master.state import commands
 from jobrunner.master.state.commands import AnyCommand
 from jobrunner.protocol.client import SubmitJob
 from jobrunner.protocol.secret_masking import mask_text, sanitize
-from jobrunner.protocol.worker import BlockOffer, CommitTaskDone, Ended, Failed, MapDone, OutputDone
+from jobrunner.protocol.worker import AttemptFailure, BlockOffer, CommitTaskResult, Ended, MapResult, OutputResult
 from jobrunner.support.encoding.terminal import escape_controls
 
-_Counted = TypeVar("_Counted", bound=MapDone | OutputDone | BlockOffer)
+_Counted = TypeVar("_Counted", bound=MapResult | OutputResult | BlockOffer)
 
 
 def sanitized(command: AnyCommand) -> AnyCommand:
@@ -61,9 +61,9 @@ def _job(job: SubmitJob) -> SubmitJob:
 
 
 def _result(item: Ended) -> Ended:
-    if isinstance(item, CommitTaskDone):
+    if isinstance(item, CommitTaskResult):
         return replace(item, detail=sanitize(item.detail))
-    if not isinstance(item, Failed):
+    if not isinstance(item, AttemptFailure):
         return _notes(item)
     if item.position is not None:
         item = replace(item, position=replace(item.position, url=sanitize(item.position.url)))

@@ -17,11 +17,11 @@ from typing import Any
 import msgspec
 
 from jobrunner.consensus.core.engine import Engine
-from jobrunner.consensus.core.interfaces import Rules
+from jobrunner.consensus.core.interfaces import GroupRules
 from jobrunner.consensus.core.messages import Member
 from jobrunner.consensus.driver import Driver, complete_future
 from jobrunner.consensus.raft.engine import RaftEngine
-from jobrunner.consensus.storage.store import MEMBER_FILE, Store
+from jobrunner.consensus.storage.store import MEMBER_FILE, LogStore
 from jobrunner.master.apply.state_machine import apply_entry
 from jobrunner.master.config import MasterConfig, check_same_rules, consensus_info, consensus_settings
 from jobrunner.master.group.backup import Backup, BackupInfo, encode_backup
@@ -36,7 +36,7 @@ from jobrunner.master.locks.limits import limits_of
 from jobrunner.master.locks.sessions import WorkerSession
 from jobrunner.master.scheduling.fair_share import sharing_rules
 from jobrunner.master.service.clones import CloneWatch
-from jobrunner.master.service.handlers import Requests, relay_check
+from jobrunner.master.service.handlers import RequestDispatcher, relay_check
 from jobrunner.master.service.integrations import LockHolders, send_notifications
 from jobrunner.master.service.large_blobs import LargeBlobs
 from jobrunner.master.service.lock_handlers import begin
@@ -62,17 +62,17 @@ from jobrunner.protocol.host import same_pid_space
 from jobrunner.protocol.messages import LeaderChanged, message_decoder
 from jobrunner.protocol.rpc.address import split_address
 from jobrunner.protocol.rpc.connection import Connection, Respond
-from jobrunner.protocol.rpc.dialer import Session, fetch
+from jobrunner.protocol.rpc.dialer import ClusterSession, fetch
 from jobrunner.protocol.rpc.peers import PeerLinks
 from jobrunner.protocol.rpc.server import LazyHandler, RpcServer, WebLoader
 from jobrunner.protocol.rpc.tls import certificates_of
 from jobrunner.protocol.rpc.transfer import PATH as LARGE_BLOBS_PATH
-from jobrunner.protocol.rpc.turns import Rounds, TurnQuota
+from jobrunner.protocol.rpc.turns import RoundRobin, TurnQuota
 from jobrunner.protocol.status import ClusterInfo, MasterInfo, MemberInfo
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
-    CommitTaskDone,
-    Failed,
+    AttemptFailure,
+    CommitTaskResult,
     GetBlobRecord,
     Instruct,
     OfferBlocks,
@@ -109,9 +109,9 @@ def pass_failpoints(command: AnyCommand, result: object, state: MasterState) -> 
                 continue
             if stage.spec.final:
                 failpoint("master.seal.applied")
-            elif isinstance(item, CommitTaskDone) and stage.spec.kind == TaskKind.PUBLISH:
+            elif isinstance(item, CommitTaskResult) and stage.spec.kind == TaskKind.PUBLISH:
                 failpoint("master.committed.applied")
-            elif isinstance(item, CommitTaskDone) and stage.spec.kind == TaskKind.CLEANUP:
+            elif isinstance(item, CommitTaskResult) and stage.spec.kind == TaskKind.CLEANUP:
                 failpoint("master.cleaned.applied")
 
 
@@ -130,7 +130,7 @@ _READS_PER_TURN = 32  # One read barrier can release a request from every worker
 _INSTRUCTION_BYTES = 512  # Twice the size of a Start.
 
 
-def _engine_of(rules: Rules) -> type[Engine]:
+def _engine_of(rules: GroupRules) -> type[Engine]:
     """Choose the consensus protocol. Nothing else in a master depends on the choice."""
     if rules.protocol == "raft":
         return RaftEngine
@@ -146,7 +146,7 @@ class PeerFrame(msgspec.Struct, frozen=True):
     data: bytes
 
 
-class _Machine:
+class _StateMachineAdapter:
     """Adapter from MasterServer to the consensus driver's state machine interface."""
 
     def __init__(self, server: "MasterServer") -> None:
@@ -162,17 +162,17 @@ class MasterParts(msgspec.Struct, frozen=True):
 
     master: "MasterServer"
     config: MasterConfig
-    requests: Requests
+    requests: RequestDispatcher
     driver: Driver
     roster: Roster
     server: RpcServer
-    http: Session
+    http: ClusterSession
 
 
 class MasterServer:
     """Wires together the log, the state, the controller and the network. Must be created in a running event loop."""
 
-    def __init__(self, config: MasterConfig, store: Store, load_web: WebLoader[MasterParts]) -> None:
+    def __init__(self, config: MasterConfig, store: LogStore, load_web: WebLoader[MasterParts]) -> None:
         self.settings = config.settings
         self.state = MasterState()
         self._snapshots = SnapshotEncoder()
@@ -182,7 +182,7 @@ class MasterServer:
         self._clock = SystemClock()
         self._loop = asyncio.get_running_loop()
         self._decoder = message_decoder(strict=True)
-        self._requests = Requests(self)
+        self._requests = RequestDispatcher(self)
         self._fresh = store.log.last_index == 1
         self._joins = store.log.last_index == 0  # An empty directory: this master must join the group.
         self._controller: Controller | None = None
@@ -192,7 +192,7 @@ class MasterServer:
         self._ticked_at = self._clock.now()
         self._timer: asyncio.TimerHandle | None = None
         self._lock_holders: LockHolders | None = None  # Created on the leader once a job needs an external lock.
-        self._beacons = {role: Rounds(partial(self._connections_of, role)) for role in ("client", "worker")}
+        self._beacons = {role: RoundRobin(partial(self._connections_of, role)) for role in ("client", "worker")}
         self._failure_logged_at = -math.inf  # When a failed tick was last logged.
         self._tasks: set[asyncio.Task[None]] = set()
         self._workers: dict[str, Connection] = {}  # Connections for instructions, by the worker's directory.
@@ -200,7 +200,7 @@ class MasterServer:
         self._readers = TurnQuota(_READS_PER_TURN)
         self._links = self._make_links()
         self._server = self._make_server()
-        self._http = Session(config.cluster_token, certificates_of(config.settings.cluster))
+        self._http = ClusterSession(config.cluster_token, certificates_of(config.settings.cluster))
         self._large_blobs = LargeBlobs(config, self._http, state=self._current_state, voters=self._voters)
         self._server.streams[LARGE_BLOBS_PATH] = self._large_blobs.serve
         self._roster = Roster(config, self._links, self._http, on_change=self._broadcast, on_removed=self._removed)
@@ -251,11 +251,11 @@ class MasterServer:
         server.values["/backup"] = self._get_backup
         return server
 
-    def _make_driver(self, store: Store) -> Driver:
+    def _make_driver(self, store: LogStore) -> Driver:
         return Driver(
             protocol=_engine_of(store.identity.rules),
             store=store,
-            machine=_Machine(self),
+            machine=_StateMachineAdapter(self),
             transport=self._links,
             settings=consensus_settings(self.settings),
             clock=self._clock,
@@ -542,7 +542,7 @@ class MasterServer:
             starts = [item for item in instruct.items if isinstance(item, Start)]
             start = max(starts, key=lambda item: item.schema_bytes)
             message = f"the schema of the output is too large: {error} (limits.frame_bytes_max)"
-            failed = Failed(start.attempt, start.token, EndCause.FATAL, message)
+            failed = AttemptFailure(start.attempt, start.token, EndCause.FATAL, message)
             self._propose_for(controller, Proposal(f"fail {start.token}", EndAttempts(instruct.session, [failed])))
 
     def _propose_for(self, controller: Controller, proposal: Proposal) -> None:
@@ -758,7 +758,7 @@ async def serve_master(
 
     Raises SpecError, CorruptData, LogTooNew or StorageFailed if the master cannot start.
     """
-    store = Store.open(str(config.directory), consensus_settings(config.settings))
+    store = LogStore.open(str(config.directory), consensus_settings(config.settings))
     try:
         check_same_rules(config.settings.cluster, store.identity.rules, config.directory / MEMBER_FILE)
         await check_no_lost_state(config, store)

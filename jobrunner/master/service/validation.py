@@ -37,14 +37,14 @@ from jobrunner.protocol.rpc.address import parse_host_port
 from jobrunner.protocol.run_report import RunReport
 from jobrunner.protocol.values import INPUT_PATHS_MAX, KEYS_MAX, PARTITIONS_MAX, EndCause, Weights
 from jobrunner.protocol.worker import (
+    AttemptFailure,
     BlockOffer,
-    CommitTaskDone,
+    CommitTaskResult,
     Ended,
-    Failed,
     GetMapOutputs,
     GetWinners,
-    MapDone,
-    OutputDone,
+    MapResult,
+    OutputResult,
     RegisterWorker,
     Report,
     ReserveCalls,
@@ -69,7 +69,7 @@ _LARGE_BLOBS_MAX = 1_000
 _JOB_ID = re.compile(JOB_ID_PATTERN)
 _MEMBER_ID = re.compile(r"[0-9a-f]{32}")
 
-_Output = TypeVar("_Output", MapDone, BlockOffer)
+_Output = TypeVar("_Output", MapResult, BlockOffer)
 
 
 def validate(message: msgspec.Struct) -> msgspec.Struct:
@@ -194,11 +194,11 @@ def validate_result(job: JobRecord | None, item: Ended) -> Ended:
 
     A retried report must get the same verdict, so this depends only on the item and the submission.
     """
-    if isinstance(item, MapDone):
+    if isinstance(item, MapResult):
         return without_invalid_weights(job, item)
-    if isinstance(item, CommitTaskDone):
+    if isinstance(item, CommitTaskResult):
         return replace(item, detail=item.detail[:MESSAGE_CHARS_MAX])
-    if isinstance(item, Failed):
+    if isinstance(item, AttemptFailure):
         position = item.position and replace(item.position, url=item.position.url[:URL_CHARS_MAX])
         denials = tuple(replace(one, reason=one.reason[:NAME_CHARS_MAX]) for one in item.denials[: INPUT_PATHS_MAX + 1])
         return replace(
@@ -212,11 +212,11 @@ def validate_result(job: JobRecord | None, item: Ended) -> Ended:
     try:
         _check_files(item)
     except SpecError as error:
-        return Failed(item.attempt, item.token, EndCause.FATAL, f"the worker reported invalid output: {error}")
+        return AttemptFailure(item.attempt, item.token, EndCause.FATAL, f"the worker reported invalid output: {error}")
     return item
 
 
-def _check_files(item: OutputDone) -> None:
+def _check_files(item: OutputResult) -> None:
     for file in item.files:
         _check_range("records", file.records, 0, _INT64_MAX)
         _check_range("bytes", file.bytes, 0, _INT64_MAX)

@@ -16,7 +16,7 @@ from jobrunner.master.state.job_lifecycle import (
     next_phase,
     public_state,
 )
-from jobrunner.master.state.tasks import COMMIT_KINDS, Stage, TaskState
+from jobrunner.master.state.tasks import COMMIT_KINDS, StageRecord, TaskState
 from jobrunner.protocol.balancing import PartitionSizes, choose_slices, shares_of, tasks_reading
 from jobrunner.protocol.client import (
     NO_TASK,
@@ -32,7 +32,7 @@ from jobrunner.protocol.client import (
 )
 from jobrunner.protocol.run_report import RunReport
 from jobrunner.protocol.tally import JobTally
-from jobrunner.protocol.values import Balancing, OutputFile, Share, TaskKind
+from jobrunner.protocol.values import BalancingRule, OutputFile, PartitionShare, TaskKind
 from jobrunner.protocol.worker import Denial, combine_digests
 from jobrunner.support.ids import AttemptId, SessionId, StageName
 from jobrunner.support.spec.column_types import is_row_schema
@@ -221,8 +221,8 @@ def _append(events: list[HistoryEvent], event: HistoryEvent, kept_max: int) -> N
 _COMMIT_SPECS = [StageSpec(StageName(kind.value), kind, 1, final=False) for kind in TaskKind if kind in COMMIT_KINDS]
 
 
-def _commit_stages() -> dict[StageName, Stage]:
-    return {spec.name: Stage(spec) for spec in _COMMIT_SPECS}
+def _commit_stages() -> dict[StageName, StageRecord]:
+    return {spec.name: StageRecord(spec) for spec in _COMMIT_SPECS}
 
 
 class WorkerLoss(msgspec.Struct, frozen=True, array_like=True):
@@ -241,9 +241,9 @@ TaskLosses = dict[StageName, dict[int, list[WorkerLoss]]]
 class TaskInput(msgspec.Struct, frozen=True):
     """The map output that one task reads over one edge. `share` None: its own partition of every output."""
 
-    source: Stage
+    source: StageRecord
     kind: EdgeKind
-    share: Share | None = None
+    share: PartitionShare | None = None
 
     @property
     def is_available(self) -> bool:
@@ -269,8 +269,8 @@ class JobRecord(msgspec.Struct):
 
     submit: SubmitJob
     phase: JobPhase = JobPhase.QUEUED
-    stages: dict[StageName, Stage] = msgspec.field(default_factory=dict)  # In topological order.
-    commit_stages: dict[StageName, Stage] = msgspec.field(default_factory=_commit_stages)
+    stages: dict[StageName, StageRecord] = msgspec.field(default_factory=dict)  # In topological order.
+    commit_stages: dict[StageName, StageRecord] = msgspec.field(default_factory=_commit_stages)
     tally: JobTally = msgspec.field(default_factory=JobTally)
     error: JobError | None = None
     finished_ms: int | None = None
@@ -294,7 +294,7 @@ class JobRecord(msgspec.Struct):
 
     def __post_init__(self) -> None:
         if not self.stages:
-            self.stages = {spec.name: Stage(spec) for spec in self.submit.stages}
+            self.stages = {spec.name: StageRecord(spec) for spec in self.submit.stages}
 
     @property
     def state(self) -> JobState:
@@ -314,7 +314,7 @@ class JobRecord(msgspec.Struct):
         return is_cleaned_up(self.phase)
 
     @property
-    def split_stages(self) -> list[Stage]:
+    def split_stages(self) -> list[StageRecord]:
         """The stages that read the job's input."""
         return [stage for stage in self.stages.values() if stage.spec.reads_splits]
 
@@ -328,12 +328,12 @@ class JobRecord(msgspec.Struct):
         """The number of running or queued attempts, excluding commit tasks."""
         return sum(len(stage.running) + len(stage.speculative) for stage in self.stages.values())
 
-    def losses_of(self, stage: Stage, partition: int) -> Sequence[WorkerLoss]:
+    def losses_of(self, stage: StageRecord, partition: int) -> Sequence[WorkerLoss]:
         """Return the worker losses that count against a task."""
         losses = self.losses.get(stage.spec.name, {}).get(partition, ())
         return [loss for loss in losses if not loss.is_excused]
 
-    def runs_alone(self, stage: Stage, partition: int) -> bool:
+    def runs_alone(self, stage: StageRecord, partition: int) -> bool:
         """Return whether a task needs a worker to itself, so that another loss can be attributed to it."""
         if not self.losses:
             return False
@@ -348,23 +348,23 @@ class JobRecord(msgspec.Struct):
 
     # --- stage dependencies -------------------------------------------------------------------------------------------
 
-    def stage(self, name: StageName) -> Stage | None:
+    def stage(self, name: StageName) -> StageRecord | None:
         return self.stages.get(name) or self.commit_stages.get(name)
 
-    def all_stages(self) -> Iterator[Stage]:
+    def all_stages(self) -> Iterator[StageRecord]:
         yield from self.stages.values()
         yield from self.commit_stages.values()
 
-    def final_stages(self) -> list[Stage]:
+    def final_stages(self) -> list[StageRecord]:
         return [stage for stage in self.stages.values() if stage.spec.final]
 
-    def schema_of(self, stage: Stage) -> str:
+    def schema_of(self, stage: StageRecord) -> str:
         """Return the schema of the output that a stage writes, or "" if it has no sealed table."""
         if not stage.spec.final:
             return ""
         return self.schemas.get(stage.spec.output, "")
 
-    def other_schemas(self, stage: Stage) -> dict[str, str]:
+    def other_schemas(self, stage: StageRecord) -> dict[str, str]:
         """Return the schemas of rows that a final stage may write besides its own output, by output."""
         if not stage.spec.final:
             return {}
@@ -378,19 +378,19 @@ class JobRecord(msgspec.Struct):
     def may_commit(self) -> bool:
         return self.all_sealed() and not self.lacks_lock
 
-    def parents(self, stage: Stage) -> list[Stage]:
+    def parents(self, stage: StageRecord) -> list[StageRecord]:
         """Return the source of each of a stage's edges."""
         return [self.stages[edge.source] for edge in stage.spec.edges]
 
-    def edges_from(self, name: StageName) -> list[tuple[Stage, EdgeKind]]:
+    def edges_from(self, name: StageName) -> list[tuple[StageRecord, EdgeKind]]:
         """Return the consumer and kind of each edge from a stage."""
         return [(one, edge.kind) for one in self.stages.values() for edge in one.spec.edges if edge.source == name]
 
-    def readers(self, name: StageName) -> list[Stage]:
+    def readers(self, name: StageName) -> list[StageRecord]:
         """Return the stages that read this stage's output, each once."""
         return list({stage.spec.name: stage for stage, _ in self.edges_from(name)}.values())
 
-    def dependents(self, name: StageName) -> list[Stage]:
+    def dependents(self, name: StageName) -> list[StageRecord]:
         """Return the stages that depend on this stage's output, directly or transitively."""
         depends = {name: None}
         for other, stage in self.stages.items():
@@ -402,7 +402,7 @@ class JobRecord(msgspec.Struct):
         """Return whether an unfinished task may still read this stage's output."""
         return bool(self._unfinished_edges(name))
 
-    def _unfinished_edges(self, name: StageName) -> list[tuple[Stage, EdgeKind]]:
+    def _unfinished_edges(self, name: StageName) -> list[tuple[StageRecord, EdgeKind]]:
         """Return the edges from a stage whose consumers have tasks that need input."""
         return [(one, kind) for one, kind in self.edges_from(name) if one.done + len(one.moving) < one.spec.tasks]
 
@@ -415,11 +415,11 @@ class JobRecord(msgspec.Struct):
             return list(partitions)
         return [p for p in partitions if any(stage.needs_input(p) for stage, _ in edges)]
 
-    def input_lost(self, stage: Stage, partition: int) -> bool:
+    def input_lost(self, stage: StageRecord, partition: int) -> bool:
         """Return whether part of this task's input was lost and is being recomputed."""
         return not all(one.is_available for one in self.inputs_of(stage, partition))
 
-    def input_digest(self, stage: Stage, partition: int) -> int | None:
+    def input_digest(self, stage: StageRecord, partition: int) -> int | None:
         """Return the digest over all edges that a valid result of a task has, or None if some input is not recorded."""
         digests = []
         for one in self.inputs_of(stage, partition):
@@ -428,7 +428,7 @@ class JobRecord(msgspec.Struct):
             digests.append(digest)
         return combine_digests(digests)
 
-    def inputs_of(self, stage: Stage, partition: int) -> list[TaskInput]:
+    def inputs_of(self, stage: StageRecord, partition: int) -> list[TaskInput]:
         """Return the map output that a task reads, in order."""
         shares = shares_of(stage.spec, stage.slices, partition, self._tasks_of)
         return [TaskInput(self.stages[edge.source], edge.kind, share) for edge, share in shares]
@@ -436,20 +436,20 @@ class JobRecord(msgspec.Struct):
     def _tasks_of(self, name: StageName) -> int:
         return self.stages[name].spec.tasks
 
-    def shuffle_parents(self, stage: Stage) -> list[Stage]:
+    def shuffle_parents(self, stage: StageRecord) -> list[StageRecord]:
         """Return the stages that shuffle into a reduce stage. For any other kind of stage the list is empty."""
         if stage.spec.kind != TaskKind.REDUCE:
             return []
         return [self.stages[edge.source] for edge in stage.spec.edges if edge.kind == EdgeKind.SHUFFLE]
 
-    def partition_sizes(self, stage: Stage) -> PartitionSizes | None:
+    def partition_sizes(self, stage: StageRecord) -> PartitionSizes | None:
         """Return the sizes of a reduce stage's partitions over all its shuffle edges, or None if they are unknown."""
         known = [maps.sizes for maps in self.shuffle_parents(stage) if maps.sizes is not None]
         if len(known) > 1:
             return PartitionSizes.combine(known)
         return next(iter(known), None)
 
-    def balance_readers(self, maps: Stage) -> None:
+    def balance_readers(self, maps: StageRecord) -> None:
         """Decide the input of each reduce task that reads a stage, if every task of its parents has finished once.
 
         This happens once for each reduce stage, so a rerun of a map changes no task's slice.
@@ -466,7 +466,7 @@ class JobRecord(msgspec.Struct):
                 if parent.sizes is not None and all(one.is_balanced for one in readers):
                     parent.sizes.keep_largest(max(one.partitions for one in readers))
 
-    def _choose_slices(self, reduces: Stage, rule: Balancing) -> None:
+    def _choose_slices(self, reduces: StageRecord, rule: BalancingRule) -> None:
         names = with_followers(self.submit.stages, reduces.spec.name)
         parents = self.parents(reduces)
         sizes = []
@@ -483,11 +483,11 @@ class JobRecord(msgspec.Struct):
 
     # --- tasks to assign ---------------------------------------------------------------------------------------------
 
-    def inputs_complete(self, stage: Stage) -> bool:
+    def inputs_complete(self, stage: StageRecord) -> bool:
         """Return whether all of a stage's input is available."""
         return all(self.stages[edge.source].complete for edge in stage.spec.edges)
 
-    def may_start(self, stage: Stage) -> bool:
+    def may_start(self, stage: StageRecord) -> bool:
         """Return whether a stage's tasks may be assigned: its input is complete, or all that was lost is being rerun.
 
         Where workers are lost all the time, the input may never be complete. Tasks with GPUs cannot wait for input.
@@ -496,7 +496,7 @@ class JobRecord(msgspec.Struct):
             return self.inputs_complete(stage)
         return all(one.complete or (one.is_recorded and not one.open_count) for one in self.parents(stage))
 
-    def open_stages(self) -> list[Stage]:
+    def open_stages(self) -> list[StageRecord]:
         """Return the stages with assignable tasks, maps before reduces. If a commit task is due, return only that."""
         due = commit_task_due(self.phase)
         if due is not None:
@@ -510,7 +510,7 @@ class JobRecord(msgspec.Struct):
             return []
         return [stage for stage in self.stages.values() if self.may_start(stage) and stage.open_count]
 
-    def next_tasks(self, stage: Stage, count: int) -> list[int]:
+    def next_tasks(self, stage: StageRecord, count: int) -> list[int]:
         """Return up to `count` tasks to start next, largest partition first where sizes are known."""
         sizes = self.partition_sizes(stage)
         if sizes is None or count <= 0:

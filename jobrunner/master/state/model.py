@@ -20,7 +20,7 @@ from jobrunner.master.notifications.outbox import NotificationOutbox
 from jobrunner.master.state.job_lifecycle import JobEvent, JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.resources import WorkerShape
-from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, Stage, TaskEvent
+from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, StageRecord, TaskEvent
 from jobrunner.protocol.client import AttemptInfo, ClusterEvent, JobError, JobState, SubmitJob
 from jobrunner.protocol.locks import OUTPUT_PREFIX
 from jobrunner.protocol.values import Capacity, EndCause, Priority, TaskKind
@@ -77,7 +77,7 @@ class AttemptTotals(msgspec.Struct, array_like=True):
     """Totals for the attempts of one task kind."""
 
     ends: dict[str, int] = {}  # Count by EndCause.
-    run_times: list[int] = []  # Run time histogram of successful attempts, as in Stage.
+    run_times: list[int] = []  # Run time histogram of successful attempts, as in StageRecord.
     run_ms: int = 0  # Sum of these run times.
 
 
@@ -195,7 +195,7 @@ class AssignmentIndex:
         # Sessions to reconcile in the controller's next tick, which clears this set.
         self.changed: dict[SessionId, None] = {}
         self.sessions_version = 0  # Incremented whenever a session starts or ends.
-        self.is_updating = False  # Stays set if `add` or `remove` raises. See `Containment`.
+        self.is_updating = False  # Stays set if `add` or `remove` raises. See `JobErrorBoundary`.
 
     def begin_session(self, session: SessionId, slots: int, capacity: Capacity) -> None:
         self.by_session[session] = {}
@@ -436,7 +436,7 @@ class MasterState:
 
     # --- attempts ----------------------------------------------------------------------------------------------------
 
-    def end_running(self, job: JobRecord, stage: Stage, running: AssignedAttempt, cause: EndCause) -> None:
+    def end_running(self, job: JobRecord, stage: StageRecord, running: AssignedAttempt, cause: EndCause) -> None:
         """End an attempt without a result. The task is reopened unless it has another running attempt."""
         stage.end_running(running, cause)
         self.assigned.remove(running, job.submit)
@@ -499,7 +499,7 @@ class MasterState:
             job.error = error
             self.move_job(job, JobEvent.FAIL)
 
-    def give_up_task(self, job: JobRecord, stage: Stage, error: JobError) -> None:
+    def give_up_task(self, job: JobRecord, stage: StageRecord, error: JobError) -> None:
         """Handle a task that has run out of retries."""
         kind = stage.spec.kind
         if kind == TaskKind.PUBLISH:

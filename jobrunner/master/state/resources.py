@@ -15,7 +15,7 @@ from msgspec.structs import astuple, replace
 
 from jobrunner.master.locks.sessions import WorkerSession
 from jobrunner.master.state.jobs import JobRecord
-from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, Stage
+from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, StageRecord
 from jobrunner.protocol.values import AttemptSize, Capacity, ResourceRequest
 
 WorkerShape = tuple[int, Capacity]  # Slot count and total capacity.
@@ -66,7 +66,7 @@ def needs_extra_resources(job: JobRecord, shapes: Iterable[WorkerShape]) -> bool
 
 
 def task_resource_request(
-    job: JobRecord, stage: Stage, partition: int, shapes: Iterable[WorkerShape]
+    job: JobRecord, stage: StageRecord, partition: int, shapes: Iterable[WorkerShape]
 ) -> ResourceRequest:
     """Return a task's resource request, given the shapes of all live workers."""
     if stage.spec.kind in COMMIT_KINDS:
@@ -106,7 +106,7 @@ def _memory_of(slots: int, session: WorkerSession) -> int:
 
 
 def grow_memory(
-    job: JobRecord, stage: Stage, running: AssignedAttempt, session: WorkerSession, shapes: Iterable[WorkerShape]
+    job: JobRecord, stage: StageRecord, running: AssignedAttempt, session: WorkerSession, shapes: Iterable[WorkerShape]
 ) -> bool:
     """Double the memory for a task's next attempt. Return False if no worker has more."""
     had = running.size.memory_bytes or _memory_of(running.size.slots, session)

@@ -1,6 +1,6 @@
 """Snapshot encoding and decoding of the replicated state. A snapshot replaces the log up to an index.
 
-    bytes   magic 8 "JRSTATE\\0", version u16, level u16 (little-endian), then msgpack of `_State`
+    bytes   magic 8 "JRSTATE\\0", version u16, level u16 (little-endian), then msgpack of `_StateImage`
 
 Equal states encode to identical bytes on every master. `apply_entry` depends on the order of some dicts, so order is
 preserved. Columns are little-endian bytes. Integers wider than 64 bits are stored as text (see big_integers.py).
@@ -28,10 +28,10 @@ from jobrunner.master.state.commands import LEVEL
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import Exclusions, JobEventLog, JobRecord, SavedEventLog, TaskLosses
 from jobrunner.master.state.model import EndedTotals, EventLog, MasterState
-from jobrunner.master.state.tasks import RUN_FIELDS, AssignedAttempt, Stage
+from jobrunner.master.state.tasks import RUN_FIELDS, AssignedAttempt, StageRecord
 from jobrunner.protocol.balancing import PartitionSizes, Slice
 from jobrunner.protocol.client import AttemptInfo, JobError, OutputTotals, StageSpec, SubmitJob
-from jobrunner.protocol.locks import Forced, KeyChange, KeyValue
+from jobrunner.protocol.locks import ForcedRelease, KeyChange, KeyValue
 from jobrunner.protocol.run_report import RunReport
 from jobrunner.protocol.tally import JobTally
 from jobrunner.support.encoding.big_integers import BigIntegerEncoder
@@ -48,13 +48,13 @@ _STAGE_FIELDS = ("earlier", "reopened", "faults", "corruptions", "ends", "starte
                  "run_ms", "is_balanced", "slices", "moving")  # fmt: skip
 
 
-class _Part(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class _Image(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     pass
 
 
-class _Stage(_Part, frozen=True):
+class _StageImage(_Image, frozen=True):
     spec: StageSpec
-    state: memoryview  # A view of the Stage or of the snapshot, so that a million tasks are not copied.
+    state: memoryview  # A view of the StageRecord or of the snapshot, so that a million tasks are not copied.
     columns: list[memoryview]
     running: list[AssignedAttempt]
     speculative: list[AssignedAttempt]
@@ -79,11 +79,11 @@ class _Stage(_Part, frozen=True):
     moving: dict[int, None]
 
 
-class _Job(_Part, frozen=True):
+class _JobImage(_Image, frozen=True):
     submit: SubmitJob
     phase: JobPhase
-    stages: list[_Stage]
-    commit_stages: list[_Stage]
+    stages: list[_StageImage]
+    commit_stages: list[_StageImage]
     tally: JobTally
     error: JobError | None
     finished_ms: int | None
@@ -104,7 +104,7 @@ class _Job(_Part, frozen=True):
     report: RunReport | None
 
 
-class _Lock(_Part, frozen=True):
+class _LockImage(_Image, frozen=True):
     name: str
     holders: list[tuple[Ticket, LockRequest]]
     waiters: list[tuple[Ticket, LockRequest]]
@@ -112,15 +112,15 @@ class _Lock(_Part, frozen=True):
     job: JobId | None
 
 
-class _Service(_Part, frozen=True):
+class _LockServiceImage(_Image, frozen=True):
     limits: LockLimits
     clients: list[ClientSession]
     by_key: dict[str, ClientId]
     clients_version: int
-    locks: list[_Lock]
+    locks: list[_LockImage]
     of_client: list[tuple[ClientId, list[tuple[Ticket, str]]]]
     delayed: dict[Token, str]
-    forced: list[Forced]
+    forced: list[ForcedRelease]
     items: list[KeyValue]
     revision: int
     kv_bytes: int
@@ -130,7 +130,7 @@ class _Service(_Part, frozen=True):
     compacted: int
 
 
-class _State(_Part, frozen=True):
+class _StateImage(_Image, frozen=True):
     level: int
     epoch: Epoch
     jobs: list[msgspec.Raw]
@@ -141,7 +141,7 @@ class _State(_Part, frozen=True):
     last_token: int
     winners: list[tuple[JobId, StageName, msgspec.Raw]]  # See PackedWinners.pack.
     paths: dict[str, JobId]
-    service: _Service
+    service: _LockServiceImage
     blobs: dict[Hash, bytes]
     partial: dict[Hash, bytes]
     attempts: list[tuple[SessionId, list[int]]]  # Only tokens. The attempts themselves are in `jobs`.
@@ -154,8 +154,8 @@ class _State(_Part, frozen=True):
 
 
 _encoder = BigIntegerEncoder()
-_state_decoder = msgspec.msgpack.Decoder(_State, strict=False)
-_job_decoder = msgspec.msgpack.Decoder(_Job, strict=False)
+_state_decoder = msgspec.msgpack.Decoder(_StateImage, strict=False)
+_job_decoder = msgspec.msgpack.Decoder(_JobImage, strict=False)
 
 
 class SnapshotEncoder:
@@ -178,10 +178,10 @@ class SnapshotEncoder:
         _encoder.encode_into(self._state(state), buffer, _HEAD.size)
         return buffer
 
-    def _state(self, state: MasterState) -> _State:
+    def _state(self, state: MasterState) -> _StateImage:
         sessions = state.sessions
         locks = state.locks
-        return _State(
+        return _StateImage(
             level=state.level,
             epoch=state.epoch,
             jobs=[self._job(id, job) for id, job in state.jobs.items()],
@@ -232,8 +232,8 @@ def decode_state(data: bytes | bytearray, source: str = "the snapshot") -> Maste
 # --- encode ----------------------------------------------------------------------------------------------------------
 
 
-def _job(job: JobRecord) -> _Job:
-    return _Job(
+def _job(job: JobRecord) -> _JobImage:
+    return _JobImage(
         submit=job.submit,
         phase=job.phase,
         stages=[_stage(stage) for stage in job.stages.values()],
@@ -259,10 +259,10 @@ def _job(job: JobRecord) -> _Job:
     )
 
 
-def _stage(stage: Stage) -> _Stage:
+def _stage(stage: StageRecord) -> _StageImage:
     columns = [little_endian_view(getattr(stage, name)) for name in _COLUMNS]
     rest: dict[str, Any] = {name: getattr(stage, name) for name in _STAGE_FIELDS}
-    return _Stage(
+    return _StageImage(
         spec=stage.spec,
         state=memoryview(stage.state),
         columns=columns,
@@ -272,12 +272,12 @@ def _stage(stage: Stage) -> _Stage:
     )
 
 
-def _service(service: LockService) -> _Service:
+def _service(service: LockService) -> _LockServiceImage:
     clients = service.clients
     names = service.names
     keys = service.keys
     locks = [
-        _Lock(
+        _LockImage(
             name=name,
             holders=list(lock.holders.items()),
             waiters=list(lock.waiters.items()),
@@ -286,7 +286,7 @@ def _service(service: LockService) -> _Service:
         )
         for name, lock in names.locks.items()
     ]
-    return _Service(
+    return _LockServiceImage(
         limits=service.limits,
         clients=list(clients.live.values()),
         by_key=clients.by_key,
@@ -308,7 +308,7 @@ def _service(service: LockService) -> _Service:
 # --- decode -----------------------------------------------------------------------------------------------------------
 
 
-def _restore(saved: _State) -> MasterState:
+def _restore(saved: _StateImage) -> MasterState:
     state = MasterState()
     state.level = saved.level
     state.epoch = saved.epoch
@@ -348,7 +348,7 @@ def index_attempts(state: MasterState, attempts: list[tuple[SessionId, list[int]
             state.assigned.job_cleaned_up(id, job.workers_used)
 
 
-def _restore_job(saved: _Job) -> JobRecord:
+def _restore_job(saved: _JobImage) -> JobRecord:
     return JobRecord(
         submit=saved.submit,
         phase=saved.phase,
@@ -375,11 +375,11 @@ def _restore_job(saved: _Job) -> JobRecord:
     )
 
 
-def _restore_stage(saved: _Stage) -> Stage:
+def _restore_stage(saved: _StageImage) -> StageRecord:
     rest: dict[str, Any] = {name: getattr(saved, name) for name in _STAGE_FIELDS}
     running = {one.attempt.partition: one for one in saved.running}
     speculative = {one.attempt.partition: one for one in saved.speculative}
-    stage = Stage(saved.spec, state=bytearray(saved.state), running=running, speculative=speculative, **rest)
+    stage = StageRecord(saved.spec, state=bytearray(saved.state), running=running, speculative=speculative, **rest)
     for name, data in zip(_COLUMNS, saved.columns, strict=True):
         column = from_little_endian(getattr(stage, name).typecode, data)
         setattr(stage, name, column)
@@ -390,13 +390,13 @@ def _restore_stage(saved: _Stage) -> Stage:
     return stage
 
 
-def _restore_locks(locks: LockTable, saved: _State) -> None:
+def _restore_locks(locks: LockTable, saved: _StateImage) -> None:
     locks.last_token = saved.last_token
     locks.winners = {(job, stage): PackedWinners.unpack(winners) for job, stage, winners in saved.winners}
     locks.paths = saved.paths
 
 
-def _restore_service(service: LockService, saved: _Service) -> None:
+def _restore_service(service: LockService, saved: _LockServiceImage) -> None:
     service.limits = saved.limits
     service.clients.live = {one.id: one for one in saved.clients}
     service.clients.by_key = saved.by_key
@@ -412,7 +412,7 @@ def _restore_service(service: LockService, saved: _Service) -> None:
     keys.history_bytes = saved.history_bytes
 
 
-def _restore_names(names: NamedLocks, saved: _Service) -> None:
+def _restore_names(names: NamedLocks, saved: _LockServiceImage) -> None:
     for one in saved.locks:
         lock = names.locks[one.name] = NamedLock()
         lock.holders = dict(one.holders)

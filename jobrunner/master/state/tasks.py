@@ -74,7 +74,7 @@ class AssignedAttempt(msgspec.Struct, array_like=True, gc=False):
 
 
 RUN_TIMES = 24  # Buckets in the run time histogram. The last one is unbounded.
-RUN_FIELDS = 5  # Fields per task in Stage.runs.
+RUN_FIELDS = 5  # Fields per task in StageRecord.runs.
 _WORKER = struct.Struct("=I")
 _REST = struct.Struct("=4I")
 _RUN_BYTES = _WORKER.size + _REST.size
@@ -98,7 +98,7 @@ class OutputIndex:
         self.stored[owner].append(partition)
 
 
-class Stage(msgspec.Struct):
+class StageRecord(msgspec.Struct):
     """The tasks of one stage.
 
     Dicts are keyed by partition. Columns have one row per partition, up to the highest that has ever been assigned.

@@ -21,7 +21,7 @@ from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import DEFAULT_REQUEST, describe_workers, fits_any
-from jobrunner.master.state.tasks import AssignedAttempt, Stage, TaskState
+from jobrunner.master.state.tasks import AssignedAttempt, StageRecord, TaskState
 from jobrunner.master.views.timeline import timeline_of
 from jobrunner.master.views.wait_reasons import external_lock_status, wait_reason, waiting_for, with_wait_reason
 from jobrunner.protocol.advice import advise
@@ -33,13 +33,13 @@ from jobrunner.protocol.client import (
     GetHistory,
     HistoryEvent,
     JobError,
-    JobsFound,
+    JobMatches,
     JobState,
-    Keeping,
     ListJobs,
     OutputTotals,
+    WorkRetention,
 )
-from jobrunner.protocol.cluster import Draining
+from jobrunner.protocol.cluster import DrainStatus
 from jobrunner.protocol.run_report import RunOutcome, make_report
 from jobrunner.protocol.status import (
     Changes,
@@ -94,7 +94,7 @@ def time_left(job: JobRecord, slots: int) -> tuple[int, int] | None:
     return int(low), int(high)
 
 
-def _long_ms(stage: Stage) -> int:
+def _long_ms(stage: StageRecord) -> int:
     """Return an upper bound on the 75th percentile of task durations, to allow for a last task that runs alone."""
     left = 3 * sum(stage.run_times) // 4
     for power, count in enumerate(stage.run_times):
@@ -219,7 +219,7 @@ def fit_status(status: JobStatus, bytes_max: int) -> JobStatus:
     return replace(status, stages=stages, counters=counters, phases={}, notes=JobNotes())
 
 
-def _stage_status(state: MasterState, job: JobRecord, stage: Stage) -> StageStatus:
+def _stage_status(state: MasterState, job: JobRecord, stage: StageRecord) -> StageStatus:
     attempts = {
         "started": stage.started,
         "failed": sum(stage.faults.values()),
@@ -253,7 +253,7 @@ def _skew(job: JobRecord) -> JobSkew | None:
     return None
 
 
-def _shown_partition(stage: Stage, sizes: PartitionSizes, partition: int) -> ShownPartition:
+def _shown_partition(stage: StageRecord, sizes: PartitionSizes, partition: int) -> ShownPartition:
     tasks = tasks_reading(stage.slices, partition)
     parts = 0
     if len(tasks) > 1:
@@ -304,11 +304,11 @@ def _job_filter(request: ListJobs) -> Callable[[JobRecord], bool]:
     return wanted
 
 
-def jobs_found(state: MasterState, prefix: str) -> JobsFound:
+def jobs_found(state: MasterState, prefix: str) -> JobMatches:
     """Find jobs by id prefix."""
     found = [id for id in state.jobs if id.startswith(prefix)]
     found.reverse()
-    return JobsFound(found[:_FOUND_MAX], len(found))
+    return JobMatches(found[:_FOUND_MAX], len(found))
 
 
 # --- event history ---------------------------------------------------------------------------------------------------
@@ -440,7 +440,7 @@ def outputs_needed(state: MasterState, session: SessionId) -> int:
     """Count the map outputs on a worker that a task may still read or copy, and that no checkpoint holds."""
     count = 0
     for job in state.active.values():
-        if job.submit.keeps is Keeping.CHECKPOINT:
+        if job.submit.keeps is WorkRetention.CHECKPOINT:
             continue
         for stage in job.stages.values():
             name = stage.spec.name
@@ -453,17 +453,17 @@ def outputs_needed(state: MasterState, session: SessionId) -> int:
     return count
 
 
-def draining(state: MasterState, sessions: list[SessionId]) -> Draining:
+def draining(state: MasterState, sessions: list[SessionId]) -> DrainStatus:
     """Return the remaining work of these workers. A worker whose session has ended counts as drained."""
     live = [state.sessions.live[id] for id in sessions if id in state.sessions.live]
     is_draining = all(state.sessions.is_draining(session) for session in live)
     running = sum(len(state.attempts[session.id]) for session in live)
     needed = sum(outputs_needed(state, session.id) for session in live)
     is_drained = is_draining and not running and not needed
-    return Draining(draining=is_draining, running=running, needed=needed, drained=is_drained)
+    return DrainStatus(draining=is_draining, running=running, needed=needed, drained=is_drained)
 
 
-def stopping(state: MasterState, session: SessionId) -> Draining:
+def stopping(state: MasterState, session: SessionId) -> DrainStatus:
     """Return the remaining work of a worker that is about to stop.
 
     If all workers are draining and idle, none will read or copy its output, so it counts as drained.

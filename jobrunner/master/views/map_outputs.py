@@ -12,10 +12,10 @@ import msgspec
 
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.tasks import Stage, TaskState
-from jobrunner.protocol.client import Keeping
+from jobrunner.master.state.tasks import StageRecord, TaskState
+from jobrunner.protocol.client import WorkRetention
 from jobrunner.protocol.map_outputs import EncodedRows, cut_part, pack_column, pack_sizes
-from jobrunner.protocol.worker import GetMapOutputs, MapOutputsPart, Place
+from jobrunner.protocol.worker import GetMapOutputs, MapOutputsPart, OutputPlace
 from jobrunner.support.encoding.integers import little_endian
 from jobrunner.support.errors import Refused, Unavailable
 from jobrunner.support.ids import JobId, SessionId, StageName
@@ -27,16 +27,16 @@ _STAGES_KEPT = 64
 _IS_DONE = bytes(value == TaskState.DONE for value in range(256))  # For bytes.translate.
 
 
-class _Encoded(msgspec.Struct, frozen=True):
+class _EncodedLocationTable(msgspec.Struct, frozen=True):
     version: int
     data: bytes
     checksum: int
 
 
 class _StageCache(msgspec.Struct):
-    stage: Stage  # A restored snapshot, or a job that is submitted again, has other Stage objects.
-    whole: _Encoded | None = None
-    changes: dict[int, _Encoded] = {}  # By the version that they start from.
+    stage: StageRecord  # A restored snapshot, or a job that is submitted again, has other StageRecord objects.
+    whole: _EncodedLocationTable | None = None
+    changes: dict[int, _EncodedLocationTable] = {}  # By the version that they start from.
 
 
 class MapOutputsCache:
@@ -70,7 +70,7 @@ class MapOutputsCache:
         for key in [key for key in self._stages if key[0] not in state.active]:
             del self._stages[key]
 
-    def _cache_of(self, request: GetMapOutputs, stage: Stage) -> _StageCache:
+    def _cache_of(self, request: GetMapOutputs, stage: StageRecord) -> _StageCache:
         key = (request.job, request.stage)
         cache = self._stages.pop(key, None)
         if cache is None or cache.stage is not stage:
@@ -80,19 +80,21 @@ class MapOutputsCache:
         self._stages[key] = cache
         return cache
 
-    def _whole(self, state: MasterState, job: JobRecord, cache: _StageCache) -> _Encoded:
+    def _whole(self, state: MasterState, job: JobRecord, cache: _StageCache) -> _EncodedLocationTable:
         stage = cache.stage
         if cache.whole is None or self._is_outdated(cache.whole, stage):
             cache.whole = _encode_whole(state, job, stage)
         return cache.whole
 
-    def _is_outdated(self, whole: _Encoded, stage: Stage) -> bool:
+    def _is_outdated(self, whole: _EncodedLocationTable, stage: StageRecord) -> bool:
         changes = stage.version - whole.version
         if len(whole.data) <= self._bytes_max:  # Encoding it again costs less than a second request from each worker.
             return changes > 0
         return changes > stage.changes_kept // 2
 
-    def _changes(self, state: MasterState, job: JobRecord, cache: _StageCache, known: int) -> _Encoded | None:
+    def _changes(
+        self, state: MasterState, job: JobRecord, cache: _StageCache, known: int
+    ) -> _EncodedLocationTable | None:
         """Encode the next changes after version `known`. Return None if the stage does not remember them."""
         stage = cache.stage
         # Long runs of changes are cut at the same versions for all workers, which then share the encodings.
@@ -110,7 +112,7 @@ class MapOutputsCache:
         return encoded
 
 
-def _stage_of(state: MasterState, job: JobRecord, request: GetMapOutputs) -> Stage:
+def _stage_of(state: MasterState, job: JobRecord, request: GetMapOutputs) -> StageRecord:
     name = f"{request.job}/{request.stage}"
     stage = job.stages.get(request.stage)
     if stage is None:
@@ -124,7 +126,7 @@ def _stage_of(state: MasterState, job: JobRecord, request: GetMapOutputs) -> Sta
     return stage
 
 
-def _encode_whole(state: MasterState, job: JobRecord, stage: Stage) -> _Encoded:
+def _encode_whole(state: MasterState, job: JobRecord, stage: StageRecord) -> _EncodedLocationTable:
     count = stage.spec.tasks
 
     def padded(column: "array[int]") -> "array[int]":
@@ -147,7 +149,9 @@ def _encode_whole(state: MasterState, job: JobRecord, stage: Stage) -> _Encoded:
     return _encode(rows)
 
 
-def _encode_changes(state: MasterState, job: JobRecord, stage: Stage, partitions: list[int], version: int) -> _Encoded:
+def _encode_changes(
+    state: MasterState, job: JobRecord, stage: StageRecord, partitions: list[int], version: int
+) -> _EncodedLocationTable:
     def picked(column: "array[int]") -> "array[int]":
         return array(column.typecode, [column[partition] for partition in partitions])
 
@@ -169,9 +173,9 @@ def _encode_changes(state: MasterState, job: JobRecord, stage: Stage, partitions
     return _encode(rows)
 
 
-def _encode(rows: EncodedRows) -> _Encoded:
+def _encode(rows: EncodedRows) -> _EncodedLocationTable:
     data = msgspec.msgpack.encode(rows)
-    return _Encoded(rows.version, data, zlib.crc32(data))
+    return _EncodedLocationTable(rows.version, data, zlib.crc32(data))
 
 
 def _live_owners(state: MasterState, owners: Iterable[SessionId]) -> list[tuple[SessionId, str, str]]:
@@ -179,8 +183,8 @@ def _live_owners(state: MasterState, owners: Iterable[SessionId]) -> list[tuple[
     return [(id, live[id].directory, live[id].address) for id in owners if id in live]
 
 
-def _fallback(job: JobRecord) -> Place:
+def _fallback(job: JobRecord) -> OutputPlace:
     """Return the place of a finished task's output whose worker is lost."""
-    if job.submit.keeps is Keeping.CHECKPOINT:
-        return Place.CHECKPOINT
-    return Place.MISSING
+    if job.submit.keeps is WorkRetention.CHECKPOINT:
+        return OutputPlace.CHECKPOINT
+    return OutputPlace.MISSING

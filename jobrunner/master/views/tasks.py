@@ -12,7 +12,7 @@ import msgspec
 from jobrunner.master.locks.sessions import WorkerSession
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.tasks import RUN_FIELDS, AssignedAttempt, Stage
+from jobrunner.master.state.tasks import RUN_FIELDS, AssignedAttempt, StageRecord
 from jobrunner.protocol.client import COLUMN_ROWS_MAX, AttemptInfo, AttemptList, GetAttempts, GetColumns
 from jobrunner.protocol.status import Columns, TaskColumns
 from jobrunner.protocol.values import EndCause
@@ -119,11 +119,11 @@ class _AttemptWalk:
         if stage is not None and self._request.task.partition < len(stage.state):
             yield "", list(self._of_task(stage, self._request.task.partition))
 
-    def _of_stage(self, stage: Stage, first: int) -> Iterator[_Step]:
+    def _of_stage(self, stage: StageRecord, first: int) -> Iterator[_Step]:
         for partition in range(first, len(stage.state)):
             yield f"{stage.spec.name}/{partition + 1}", list(self._of_task(stage, partition))
 
-    def _of_task(self, stage: Stage, partition: int) -> Iterator[AttemptInfo]:
+    def _of_task(self, stage: StageRecord, partition: int) -> Iterator[AttemptInfo]:
         """Yield a task's running attempts and its winning attempt."""
         for running in stage.attempts_of(partition):
             waits = running.token in self._state.assigned.waiting.get(running.session, ())
@@ -140,7 +140,7 @@ class _AttemptWalk:
                 info = msgspec.structs.replace(info, worker_id=worker)
             yield info
 
-    def _done(self, stage: Stage, partition: int) -> AssignedAttempt | None:
+    def _done(self, stage: StageRecord, partition: int) -> AssignedAttempt | None:
         job = self._job.submit.job
         name = stage.spec.name
         kind = stage.spec.kind

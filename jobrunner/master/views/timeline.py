@@ -4,8 +4,8 @@ from collections.abc import Iterator
 
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.tasks import RUN_FIELDS, Stage, TaskState
-from jobrunner.protocol.advice import LONG_MS, Loss, Run, Timeline
+from jobrunner.master.state.tasks import RUN_FIELDS, StageRecord, TaskState
+from jobrunner.protocol.advice import LONG_MS, Timeline, TimelineAttempt, TimelineLoss
 
 _TASKS_MAX = 2_000
 
@@ -25,19 +25,23 @@ def timeline_of(state: MasterState, job: JobRecord, now_ms: int) -> Timeline | N
         if info.began_ms is not None and info.ended_ms is not None:
             began_ms = info.began_ms - job.submitted_ms
             ran_ms = info.ended_ms - info.began_ms
-            runs.append(Run(info.attempt.stage, worker=info.worker_id or 0, began_ms=began_ms, ran_ms=ran_ms))
+            runs.append(
+                TimelineAttempt(info.attempt.stage, worker=info.worker_id or 0, began_ms=began_ms, ran_ms=ran_ms)
+            )
     losses = [event for event in job.history.events() if event.what == "worker lost"]
     return Timeline(
         runs=runs,
         is_sample=stride > 1 or job.unsuccessful_count > len(job.unsuccessful),
         busy_ms=busy_ms,
-        losses=[Loss(event.at_ms - job.submitted_ms, worker=event.worker, cause=event.cause) for event in losses],
+        losses=[
+            TimelineLoss(event.at_ms - job.submitted_ms, worker=event.worker, cause=event.cause) for event in losses
+        ],
         slots=sum(session.slots for session in state.sessions.live.values()),
         is_split_by_size=job.submit.is_split_by_size,
     )
 
 
-def _runs(stage: Stage, stride: int, elapsed_ms: int) -> Iterator[Run]:
+def _runs(stage: StageRecord, stride: int, elapsed_ms: int) -> Iterator[TimelineAttempt]:
     for partition in range(0, len(stage.state), stride):
         state = stage.state_of(partition)
         worker, began_ms, ran_ms, read_kib, _ = stage.runs[RUN_FIELDS * partition : RUN_FIELDS * (partition + 1)]
@@ -45,4 +49,6 @@ def _runs(stage: Stage, stride: int, elapsed_ms: int) -> Iterator[Run]:
             ran_ms = max(0, elapsed_ms - began_ms)
         if state != TaskState.OPEN:
             is_done = state == TaskState.DONE
-            yield Run(stage.spec.name, worker, began_ms=began_ms, ran_ms=ran_ms, read_kib=read_kib, is_done=is_done)
+            yield TimelineAttempt(
+                stage.spec.name, worker, began_ms=began_ms, ran_ms=ran_ms, read_kib=read_kib, is_done=is_done
+            )

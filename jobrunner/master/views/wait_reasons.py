@@ -12,13 +12,13 @@ from itertools import islice
 import msgspec
 
 from jobrunner.master.apply import access
-from jobrunner.master.leader.rate_limits import Throttling
+from jobrunner.master.leader.rate_limits import ThrottledPeriod
 from jobrunner.master.leader.reconciler import WorkerReconciler
 from jobrunner.master.state.job_lifecycle import NEEDS_LOCK, JobPhase, commit_task_due
 from jobrunner.master.state.jobs import JobRecord, Requirement
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.resources import DEFAULT_REQUEST, describe_workers, fits_any, needs_extra_resources
-from jobrunner.master.state.tasks import Stage, TaskState
+from jobrunner.master.state.tasks import StageRecord, TaskState
 from jobrunner.protocol.status import ExternalLockStatus, JobAhead, JobStatus
 from jobrunner.protocol.values import DEFAULT_QUEUE, TaskKind
 from jobrunner.support.ids import SessionId, StageName
@@ -108,7 +108,7 @@ def without_quorum(status: JobStatus) -> JobStatus:
     return msgspec.structs.replace(status, waiting_for=NO_QUORUM, waiting_since=None, waiting_behind=None)
 
 
-def with_throttling(status: JobStatus, throttling: Throttling | None) -> JobStatus:
+def with_throttling(status: JobStatus, throttling: ThrottledPeriod | None) -> JobStatus:
     """Return the status with a rate limit as its wait reason, if one holds back the running attempts."""
     if throttling is None or status.waiting_since is not None or not any(one.running for one in status.stages):
         return status
@@ -157,7 +157,7 @@ def _commit_task_reason(state: MasterState, job: JobRecord, due: TaskKind, since
     return WaitReason(_COMMIT_TASKS[due] + where + _failures(job, stage), since_ms)
 
 
-def _failures(job: JobRecord, stage: Stage) -> str:
+def _failures(job: JobRecord, stage: StageRecord) -> str:
     """Describe a commit task's failure count and most recent error."""
     count = sum(stage.faults.values())
     if not count:
@@ -224,7 +224,7 @@ def _blocked_by_jobs(state: MasterState, text: str, since_ms: int, *, queue: str
     return WaitReason(text, since_ms, behind, ahead)
 
 
-def _lost_input(job: JobRecord, stage: Stage, workers: Mapping[SessionId, WorkerReconciler]) -> str:
+def _lost_input(job: JobRecord, stage: StageRecord, workers: Mapping[SessionId, WorkerReconciler]) -> str:
     """Describe the input for which a stage's attempts wait, or will once they have fetched the rest. Else return ""."""
     lost = {one.spec.name: one.spec.tasks - one.done for one in job.parents(stage) if one.is_recorded}
     texts = [f"{count} of the outputs of {name}" for name, count in lost.items() if count]

@@ -18,8 +18,8 @@ from jobrunner.support.errors import JobrunnerError, SpecError, Unavailable, err
 # --- envelopes -------------------------------------------------------------------------------------------------------
 # Envelope bodies are opaque here; other packages define them.
 #
-# The caller sends `Opening`, with the cluster token, and the server responds with `Answer`. Unless that fails or has a
-# path, the caller then sends `Hello`. The server responds with `Welcome`, or with `Rejection` and closes
+# The caller sends `OpeningFrame`, with the cluster token, and the server responds with `OpeningResponse`. Unless that
+# fails or has a path, the caller then sends `Hello`. The server responds with `Welcome`, or with `Rejection` and closes
 # the connection. Both sides then exchange msgpack arrays of envelopes.
 
 PROTOCOL = 1  # Increment on changes that older peers cannot understand.
@@ -32,7 +32,7 @@ ID_MAX = (1 << 63) - 1
 OPENING_BYTES_MAX = 8_192  # So the first byte of a connection is 0, which no HTTP request starts with.
 
 
-class Opening(msgspec.Struct, frozen=True):
+class OpeningFrame(msgspec.Struct, frozen=True):
     """The first frame of a connection."""
 
     cluster_token: str
@@ -40,8 +40,8 @@ class Opening(msgspec.Struct, frozen=True):
     path: str = ""  # Set for a value or a stream (see RpcServer) instead of calls.
 
 
-class Answer(msgspec.Struct, frozen=True):
-    """The response to `Opening`. A value follows it as `size` plain bytes, since it may not fit in a frame."""
+class OpeningResponse(msgspec.Struct, frozen=True):
+    """The response to `OpeningFrame`. A value follows it as `size` plain bytes, since it may not fit in a frame."""
 
     status: int  # As in HTTP.
     size: Annotated[int, msgspec.Meta(ge=0)] = 0
@@ -123,7 +123,7 @@ class BadFrame(Exception):
     """A protocol violation by the peer. The connection must be closed."""
 
 
-class Expired(NamedTuple):
+class ExpiredCalls(NamedTuple):
     """Calls and requests past their deadline. `calls` maps each outgoing call to whether it was sent."""
 
     calls: dict[int, bool]
@@ -282,9 +282,9 @@ class Channel:
 
     # --- deadlines and shutdown ---
 
-    def expire(self, now: float) -> Expired:
+    def expire(self, now: float) -> ExpiredCalls:
         """Remove expired calls and requests. An expired call that is still queued is never sent."""
-        expired = Expired(
+        expired = ExpiredCalls(
             {call: self.forget(call) for call in self._calls.pop_expired(now)}, self._requests.pop_expired(now)
         )
         self.earliest = min(self._calls.first(), self._requests.first())

@@ -29,12 +29,12 @@ from jobrunner.protocol.rpc.channel import Role
 from jobrunner.protocol.rpc.connection import Connection
 from jobrunner.protocol.rpc.dialer import (
     Backoff,
+    ClusterSession,
     Decode,
     Dialer,
     OnConnection,
     OnPush,
     OnRequest,
-    Session,
     connect,
     fetch,
 )
@@ -58,7 +58,7 @@ class _AttemptAbandoned(Exception):
     """The client abandoned an attempt in order to retry."""
 
 
-class _Attempt(NamedTuple):
+class _CallAttempt(NamedTuple):
     connection: Connection
     tick: int
 
@@ -105,7 +105,7 @@ class MasterClient:
         self.addresses = tuple(addresses)
         self.leader_address = ""
         self.leader_epoch = 0
-        self.session = Session(cluster_token, certificates_of(settings.cluster))
+        self.session = ClusterSession(cluster_token, certificates_of(settings.cluster))
         self._cluster_id = cluster_id
         self._role: Role = role
         self._identity = identity
@@ -121,7 +121,7 @@ class MasterClient:
         self._loop = asyncio.get_running_loop()
         self._closed = False
         self._changed: asyncio.Future[None] = self._loop.create_future()
-        self._attempts: dict[asyncio.Future[msgspec.Struct], _Attempt] = {}
+        self._attempts: dict[asyncio.Future[msgspec.Struct], _CallAttempt] = {}
         self._tick = 0
         self._frames: dict[str, int] = {}  # Frames received as of the last tick, by address.
         self._silent_ticks: dict[str, int] = {}  # Ticks since the last frame, by address.
@@ -188,7 +188,7 @@ class MasterClient:
         self, connection: Connection, message: msgspec.Struct, timeout_s: float, search: _LeaderSearch
     ) -> msgspec.Struct:
         call, future = connection.send_request(message, timeout_s=timeout_s)
-        self._attempts[future] = _Attempt(connection, self._tick)
+        self._attempts[future] = _CallAttempt(connection, self._tick)
         try:
             return await future
         except Unknown:
@@ -331,7 +331,7 @@ class MasterClient:
                     lambda each: self._is_silent(each.connection) and self._tick - each.tick >= _BEACONS_MISSED
                 )
 
-    def _abandon_attempts(self, condition: "Callable[[_Attempt], bool]") -> None:
+    def _abandon_attempts(self, condition: "Callable[[_CallAttempt], bool]") -> None:
         for future, each in list(self._attempts.items()):
             if condition(each) and not future.done():
                 future.set_exception(

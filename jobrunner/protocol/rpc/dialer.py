@@ -17,10 +17,10 @@ from jobrunner.protocol.rpc.address import split_address
 from jobrunner.protocol.rpc.channel import (
     OPENING_BYTES_MAX,
     PROTOCOL,
-    Answer,
     BadFrame,
     Hello,
-    Opening,
+    OpeningFrame,
+    OpeningResponse,
     Rejection,
     Role,
     Welcome,
@@ -44,7 +44,7 @@ OnRequest = Callable[[msgspec.Struct], Awaitable[msgspec.Struct]]
 OnConnection = Callable[[Connection], None]
 
 
-class Session:
+class ClusterSession:
     """The credentials for a cluster's ports, and an HTTP client that uses them. Must be closed after use."""
 
     def __init__(self, cluster_token: str, certificates: Certificates | None = None) -> None:
@@ -134,7 +134,7 @@ async def connect(
 
     Raises Denied (wrong token, cluster, protocol or identity) or Unavailable (unreachable or timed out).
     """
-    session = Session(cluster_token, certificates_of(settings.cluster))
+    session = ClusterSession(cluster_token, certificates_of(settings.cluster))
     consensus = settings.cluster.consensus, settings.cluster.commit_quorum
     hello = Hello(
         protocol=PROTOCOL,
@@ -161,7 +161,7 @@ async def connect(
     return connection
 
 
-async def open_wire(session: Session, address: str, path: str = "") -> tuple[Wire, Answer]:
+async def open_wire(session: ClusterSession, address: str, path: str = "") -> tuple[Wire, OpeningResponse]:
     """Open a connection and present the token. The caller must close it. Raises Denied or Unavailable."""
     host, port = split_address(address)
     try:
@@ -171,8 +171,8 @@ async def open_wire(session: Session, address: str, path: str = "") -> tuple[Wir
         raise Unavailable(text, address=address, is_unresolved=isinstance(error, sockets.gaierror)) from None
     wire = Wire(reader, writer)
     with _closed_on_error(wire, address):
-        wire.send(msgspec.msgpack.encode(Opening(session.cluster_token, address, path)))
-        answer = msgspec.msgpack.decode(await wire.receive(OPENING_BYTES_MAX), type=Answer)
+        wire.send(msgspec.msgpack.encode(OpeningFrame(session.cluster_token, address, path)))
+        answer = msgspec.msgpack.decode(await wire.receive(OPENING_BYTES_MAX), type=OpeningResponse)
         if answer.status == HTTPStatus.UNAUTHORIZED:
             raise Denied(f"{address}: wrong token", address=address)
         if answer.status == HTTPStatus.FORBIDDEN:
@@ -213,7 +213,7 @@ def _checked_welcome(data: bytes, hello: Hello, address: str) -> Welcome:
     return response
 
 
-async def fetch(session: Session, address: str, path: str, *, bytes_max: int, timeout_s: float) -> bytes:
+async def fetch(session: ClusterSession, address: str, path: str, *, bytes_max: int, timeout_s: float) -> bytes:
     """Return the value at `path` (see `RpcServer.values`).
 
     Raises Unavailable (unreachable, truncated or server error), Denied, or Refused (not found, with a `status` field,

@@ -23,7 +23,7 @@ HttpHandler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 _SHUTDOWN_S = 0.1
 
 
-class Server(Protocol):
+class HttpHost(Protocol):
     """The part of `RpcServer` that HTTP needs."""
 
     frontend: HttpHandler | None
@@ -34,7 +34,7 @@ class Server(Protocol):
     async def read_value(self, path: str) -> tuple[HTTPStatus, bytes]: ...
 
 
-def make_runner(server: Server, routes: Iterable[web.RouteDef], value_paths: Iterable[str]) -> web.AppRunner:
+def make_runner(server: HttpHost, routes: Iterable[web.RouteDef], value_paths: Iterable[str]) -> web.AppRunner:
     """Return the runner for the routes, the values and the front end of `server`."""
 
     @web.middleware

@@ -62,7 +62,7 @@ class _PendingConnection(msgspec.Struct, frozen=True):
     timer: asyncio.TimerHandle
 
 
-class Arrival(asyncio.Protocol):
+class ProtocolSniffer(asyncio.Protocol):
     """The protocol of a new connection, until its first bytes show which protocol it needs."""
 
     transport: asyncio.Transport
@@ -104,7 +104,7 @@ class Listener:
     def __init__(
         self,
         sock: sockets.socket,
-        serve: Callable[[Arrival], Awaitable[None]],
+        serve: Callable[[ProtocolSniffer], Awaitable[None]],
         *,
         authenticate_s: float,
         context: SSLContext | None = None,
@@ -114,7 +114,7 @@ class Listener:
         self._authenticate_s = authenticate_s
         self._context = context
         self._loop = asyncio.get_running_loop()
-        self._pending: dict[Arrival, _PendingConnection] = {}  # Oldest first.
+        self._pending: dict[ProtocolSniffer, _PendingConnection] = {}  # Oldest first.
         self._tasks: set[asyncio.Task[None]] = set()
         self._resume: asyncio.TimerHandle | None = None
         self._warned_at = -_WARN_S
@@ -179,14 +179,14 @@ class Listener:
         with contextlib.suppress(OSError):  # Already closed.
             sock.setsockopt(sockets.IPPROTO_TCP, sockets.TCP_NODELAY, 1)
             sock.setsockopt(sockets.SOL_SOCKET, sockets.SO_KEEPALIVE, 1)
-        arrival = Arrival()
+        arrival = ProtocolSniffer()
         timer = self._loop.call_later(self._authenticate_s, self._drop, arrival)
         self._pending[arrival] = _PendingConnection(sock, host, timer)
         task = self._loop.create_task(self._connect(sock, arrival))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _connect(self, sock: sockets.socket, arrival: Arrival) -> None:
+    async def _connect(self, sock: sockets.socket, arrival: ProtocolSniffer) -> None:
         if self._context:
             limits = {"ssl_handshake_timeout": self._authenticate_s}
         else:
@@ -225,7 +225,7 @@ class Listener:
             self.warn("many hosts open connections without the cluster's token: the oldest are closed")
             self._drop(next(iter(self._pending)))
 
-    def _drop(self, arrival: Arrival) -> None:
+    def _drop(self, arrival: ProtocolSniffer) -> None:
         """Close a pending connection. Shutting down the socket works in any state, even during a TLS handshake."""
         if pending := self._pending.pop(arrival, None):
             pending.timer.cancel()

@@ -31,7 +31,7 @@ def _refuse(body: bytes) -> msgspec.Struct:
     raise msgspec.ValidationError("unexpected message on an outgoing peer link")
 
 
-class _Link:
+class _PeerLink:
     """The two connections to one master."""
 
     def __init__(self, address: str, control: Dialer, bulk: Dialer) -> None:
@@ -78,7 +78,7 @@ class PeerLinks:
         self._clock = clock
         self._loop = asyncio.get_running_loop()
         self._cluster_token = cluster_token
-        self._links: dict[MemberId, _Link] = {}
+        self._links: dict[MemberId, _PeerLink] = {}
         self._stopping: set[asyncio.Task[None]] = set()
         self._unreachable: set[MemberId] = set()  # Reported at the end of this loop iteration.
 
@@ -92,7 +92,7 @@ class PeerLinks:
         for member, address in members.items():
             if member != self._member and member not in self._links:
                 control = self._keep_connected(member, address, "master")
-                self._links[member] = _Link(address, control, self._keep_connected(member, address, "bulk"))
+                self._links[member] = _PeerLink(address, control, self._keep_connected(member, address, "bulk"))
 
     def send(self, to: MemberId, message: bytes, bulk: bool) -> None:
         """Queue `message` (one msgpack value) for a member, or drop it and report the member as unreachable.

@@ -24,13 +24,13 @@ from jobrunner.protocol.rpc.channel import (
     ROLES,
     BadFrame,
     Hello,
-    Opening,
+    OpeningFrame,
     Rejection,
     Role,
     Welcome,
 )
 from jobrunner.protocol.rpc.connection import Connection, FastPath, Handler, Outbox, Peer
-from jobrunner.protocol.rpc.listener import Arrival, Listener, clients_max
+from jobrunner.protocol.rpc.listener import Listener, ProtocolSniffer, clients_max
 from jobrunner.protocol.rpc.tls import certificates_of, server_context
 from jobrunner.protocol.rpc.transfer import send_value
 from jobrunner.protocol.rpc.turns import TurnQuota
@@ -159,7 +159,7 @@ class RpcServer:
             return HTTPStatus.NOT_FOUND, b""
         return HTTPStatus.OK, value
 
-    async def _serve(self, arrival: Arrival) -> None:
+    async def _serve(self, arrival: ProtocolSniffer) -> None:
         if arrival.data[0] == 0:
             await self._serve_frames(arrival)
             return
@@ -185,7 +185,7 @@ class RpcServer:
 
     # --- frames ---
 
-    async def _serve_frames(self, arrival: Arrival) -> None:
+    async def _serve_frames(self, arrival: ProtocolSniffer) -> None:
         reader = asyncio.StreamReader()
         protocol = asyncio.StreamReaderProtocol(reader)
         arrival.hand_over(protocol)
@@ -234,10 +234,10 @@ class RpcServer:
             status, value = await self.read_value(path)
             await send_value(wire, status, value)
 
-    async def _authenticate(self, wire: Wire, protocol: asyncio.Protocol) -> Opening | None:
+    async def _authenticate(self, wire: Wire, protocol: asyncio.Protocol) -> OpeningFrame | None:
         """Return the first frame, or None if the caller was refused."""
         try:
-            opening = msgspec.msgpack.decode(await wire.receive(OPENING_BYTES_MAX), type=Opening)
+            opening = msgspec.msgpack.decode(await wire.receive(OPENING_BYTES_MAX), type=OpeningFrame)
         except (BadFrame, msgspec.MsgspecError, ValueError, RecursionError):
             return None
         if not self.is_token(opening.cluster_token):

@@ -20,8 +20,8 @@ from typing import Annotated, BinaryIO, Literal
 
 import msgspec
 
-from jobrunner.protocol.rpc.channel import OPENING_BYTES_MAX, Answer, BadFrame
-from jobrunner.protocol.rpc.dialer import Session, open_wire
+from jobrunner.protocol.rpc.channel import OPENING_BYTES_MAX, BadFrame, OpeningResponse
+from jobrunner.protocol.rpc.dialer import ClusterSession, open_wire
 from jobrunner.protocol.rpc.wire import Wire
 from jobrunner.support.errors import CorruptData, Refused, Unavailable
 from jobrunner.support.ids import Hash, JobId
@@ -48,7 +48,7 @@ class BlobId(msgspec.Struct, frozen=True):
 
 
 class BlobRequest(msgspec.Struct, frozen=True):
-    """The first frame of a stream. The response is an Answer, followed by the blob or by the reason for an error."""
+    """The first frame of a stream. An OpeningResponse follows, and then the blob or the reason for an error."""
 
     action: Literal["get", "get compressed", "put", "replicate", "copy"]
     blob: BlobId
@@ -126,7 +126,7 @@ async def send_value(wire: Wire, status: int, value: bytes) -> None:
     One large write would be copied and encrypted at once. It would also return early, and the close that follows gives
     a TLS connection only 30 s to send the rest.
     """
-    wire.send(msgspec.msgpack.encode(Answer(status, len(value))))
+    wire.send(msgspec.msgpack.encode(OpeningResponse(status, len(value))))
     for start in range(0, len(value), _CHUNK_BYTES):
         wire.write(value[start : start + _CHUNK_BYTES])
         async with asyncio.timeout(STALL_S):
@@ -142,14 +142,14 @@ async def send_file(wire: Wire, path: str, *, compresses: bool) -> None:
         return
     with file:
         try:
-            wire.send(msgspec.msgpack.encode(Answer(HTTPStatus.OK, os.fstat(file.fileno()).st_size)))
+            wire.send(msgspec.msgpack.encode(OpeningResponse(HTTPStatus.OK, os.fstat(file.fileno()).st_size)))
             await _send_chunks(wire, file, compresses=compresses)
         except OSError:  # The client detects the short body.
             wire.close()
 
 
 async def download(
-    session: Session, addresses: list[str], blob: BlobId, path: str, *, bytes_max: int, is_durable: bool
+    session: ClusterSession, addresses: list[str], blob: BlobId, path: str, *, bytes_max: int, is_durable: bool
 ) -> None:
     """Store a blob at `path`, from the first of these masters that has an intact copy.
 
@@ -174,7 +174,7 @@ async def download(
     raise failure
 
 
-async def post(session: Session, address: str, request: BlobRequest, body: BinaryIO | None = None) -> int:
+async def post(session: ClusterSession, address: str, request: BlobRequest, body: BinaryIO | None = None) -> int:
     """Send a request, and `body` if the master asks for it. Return the status, 200 or 202.
 
     Raises Unavailable, Denied, or Refused with the field `status`.
@@ -205,7 +205,7 @@ def link_copy(cluster_dir: str, blob: BlobId, path: str, *, verifies: bool) -> b
 
 
 @contextlib.asynccontextmanager
-async def _requested(session: Session, address: str, request: BlobRequest) -> AsyncIterator[Wire]:
+async def _requested(session: ClusterSession, address: str, request: BlobRequest) -> AsyncIterator[Wire]:
     with _network_errors(address):
         async with asyncio.timeout(STALL_S):
             wire, answer = await open_wire(session, address, PATH)
@@ -219,11 +219,11 @@ async def _requested(session: Session, address: str, request: BlobRequest) -> As
         wire.close()
 
 
-async def _read_answer(wire: Wire, address: str) -> Answer:
-    """Return the next Answer, or raise the error that it reports."""
+async def _read_answer(wire: Wire, address: str) -> OpeningResponse:
+    """Return the next OpeningResponse, or raise the error that it reports."""
     with _network_errors(address):
         async with asyncio.timeout(STALL_S):
-            answer = msgspec.msgpack.decode(await wire.receive(OPENING_BYTES_MAX), type=Answer)
+            answer = msgspec.msgpack.decode(await wire.receive(OPENING_BYTES_MAX), type=OpeningResponse)
             if answer.status < HTTPStatus.BAD_REQUEST:
                 return answer
             reason = await wire.read(min(answer.size, _REASON_BYTES_MAX))

@@ -11,7 +11,7 @@ T = TypeVar("T")
 _AT_ONCE = 100  # A round with at most this many items is not spread.
 
 
-class Rounds(Generic[T]):
+class RoundRobin(Generic[T]):
     """Visits each of some items once per interval. The visits of a large round are spread evenly over the interval."""
 
     def __init__(self, items: Callable[[], list[T]]) -> None:

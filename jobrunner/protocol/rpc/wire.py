@@ -4,7 +4,7 @@ import asyncio
 
 import msgspec
 
-from jobrunner.protocol.rpc.channel import Answer, BadFrame
+from jobrunner.protocol.rpc.channel import BadFrame, OpeningResponse
 
 LENGTH_BYTES = 4
 
@@ -39,8 +39,8 @@ class Wire:
         self.write(len(frame).to_bytes(LENGTH_BYTES) + frame)
 
     def answer(self, status: int, body: bytes = b"") -> None:
-        """Write an Answer and its body. Raises OSError if the connection is closed."""
-        self.send(msgspec.msgpack.encode(Answer(status, len(body))))
+        """Write an OpeningResponse and its body. Raises OSError if the connection is closed."""
+        self.send(msgspec.msgpack.encode(OpeningResponse(status, len(body))))
         if body:
             self.write(body)
 

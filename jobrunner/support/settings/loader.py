@@ -15,7 +15,7 @@ import msgspec
 
 from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.settings.cluster_file import unedited_settings
-from jobrunner.support.settings.sources import Source, from_environment, from_flags, from_toml, single_value
+from jobrunner.support.settings.sources import SettingsSource, from_environment, from_flags, from_toml, single_value
 from jobrunner.support.settings.structs import Settings
 
 _CHILD_TIMEOUT_S = 120.0
@@ -66,7 +66,7 @@ def checked_settings(settings: Settings | Mapping[str, object] | None, file: Pat
         return resolve_settings(settings, file)
     from jobrunner.support.settings.validator import validate
 
-    return msgspec.convert(validate([Source("settings", msgspec.to_builtins(settings))]), Settings)
+    return msgspec.convert(validate([SettingsSource("settings", msgspec.to_builtins(settings))]), Settings)
 
 
 # --- for daemons, which never import the validator -------------------------------------------------------------------
@@ -98,10 +98,10 @@ def override_worker(settings: Settings, options: Mapping[str, int | None], envir
     overrides += [source for source in from_environment(environ) if "worker" in source.tables]
     if not overrides:
         return settings
-    return _validate_in_child([*overrides, Source("the cluster's settings", msgspec.to_builtins(settings))])
+    return _validate_in_child([*overrides, SettingsSource("the cluster's settings", msgspec.to_builtins(settings))])
 
 
-def _validate_in_child(sources: list[Source]) -> Settings:
+def _validate_in_child(sources: list[SettingsSource]) -> Settings:
     import subprocess
 
     search_path = os.pathsep.join(entry for entry in sys.path if entry)  # Ray adds its runtime environment to it.

@@ -13,23 +13,23 @@ from jobrunner.support.errors import SpecError
 _PREFIX = "JOBRUNNER_"
 
 
-class Source(msgspec.Struct, frozen=True):
+class SettingsSource(msgspec.Struct, frozen=True):
     """The settings of one flag, variable or file."""
 
     name: str  # For error messages, such as "--set raft.election_ms".
     tables: dict[str, object]  # Nested as in TOML: {"raft": {"election_ms": "300"}}.
 
 
-def single_value(name: str, path: Sequence[str], value: object) -> Source:
+def single_value(name: str, path: Sequence[str], value: object) -> SettingsSource:
     """Return a source that gives only the key at `path`, such as ["queues", "etl", "share"]."""
     *sections, key = path
     tables = {key: value}
     for section in reversed(sections):
         tables = {section: tables}
-    return Source(name, tables)
+    return SettingsSource(name, tables)
 
 
-def from_flags(sets: Sequence[str]) -> list[Source]:
+def from_flags(sets: Sequence[str]) -> list[SettingsSource]:
     """Parse each `section.key=value`. A later flag overrides an earlier one. Raises SpecError."""
     sources = []
     for text in reversed(sets):
@@ -41,7 +41,7 @@ def from_flags(sets: Sequence[str]) -> list[Source]:
     return sources
 
 
-def from_environment(environ: Mapping[str, str]) -> list[Source]:
+def from_environment(environ: Mapping[str, str]) -> list[SettingsSource]:
     """Return the variables named JOBRUNNER_SECTION__KEY. Others, such as JOBRUNNER_CLUSTER, are not settings."""
     sources = []
     for variable, value in environ.items():
@@ -51,15 +51,15 @@ def from_environment(environ: Mapping[str, str]) -> list[Source]:
     return sources
 
 
-def from_toml(text: str, name: str) -> Source:
+def from_toml(text: str, name: str) -> SettingsSource:
     """Parse the text of a settings file. Raises SpecError."""
     try:
-        return Source(name, tomllib.loads(text))
+        return SettingsSource(name, tomllib.loads(text))
     except tomllib.TOMLDecodeError as error:
         raise SpecError(f"{name}: not TOML: {error}") from error
 
 
-def merge(sources: Sequence[Source]) -> dict[str, object]:
+def merge(sources: Sequence[SettingsSource]) -> dict[str, object]:
     """Return the tables of all sources together."""
     merged: dict[str, object] = {}
     for source in reversed(sources):
@@ -78,7 +78,7 @@ def _overridden(table: dict[str, object], changes: dict[str, object]) -> dict[st
     return result
 
 
-def origin_of(path: Sequence[str], sources: Sequence[Source]) -> str:
+def origin_of(path: Sequence[str], sources: Sequence[SettingsSource]) -> str:
     """Return the name of the source that gives the key at `path`, or else the nearest table around it."""
     return max(sources, key=lambda source: _depth_given(path, source.tables)).name
 

@@ -17,7 +17,7 @@ from pydantic_core import ErrorDetails
 from jobrunner.support.error_text import nearest, shown_value
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.models import Section, Settings
-from jobrunner.support.settings.sources import Source, merge, origin_of
+from jobrunner.support.settings.sources import SettingsSource, merge, origin_of
 
 _UNITS = {  # By a pattern in the name of the setting.
     r"(^|_)ms(_|$)": "ms",
@@ -28,7 +28,7 @@ _UNITS = {  # By a pattern in the name of the setting.
 }
 
 
-def validate(sources: Sequence[Source]) -> dict[str, object]:
+def validate(sources: Sequence[SettingsSource]) -> dict[str, object]:
     """Return the values of all settings, with defaults for those that no source gives.
 
     Raises SpecError with one line that lists each invalid key, its source, its value and the allowed values.
@@ -78,7 +78,7 @@ def _unit(name: str) -> str:
     return ""
 
 
-def _describe(detail: ErrorDetails, sources: Sequence[Source]) -> str:
+def _describe(detail: ErrorDetails, sources: Sequence[SettingsSource]) -> str:
     path = [part for part in detail["loc"] if isinstance(part, str)]  # Without the index of a list's element.
     key = ".".join(path)
     where = f"{key} ({origin_of(path, sources)})"

@@ -75,7 +75,7 @@ _DESCRIPTOR_S = 0.02  # Retry interval while file descriptors are exhausted.
 _WARN_TRIES = 250
 
 
-class File(Protocol):
+class FileHandle(Protocol):
     """An open file."""
 
     def append(self, data: bytes | bytearray) -> None: ...
@@ -102,14 +102,14 @@ class File(Protocol):
     def close(self) -> None: ...
 
 
-class Files(Protocol):
+class FileSystem(Protocol):
     """File operations. All of them raise OSError."""
 
     def make_dir(self, directory: str) -> None:
         """Create a directory with mode 0700, and its parents, unless it exists."""
         ...
 
-    def lock(self, path: str) -> File:
+    def lock(self, path: str) -> FileHandle:
         """Open `path` and lock it until the file is closed. Raises BlockingIOError if another process has the lock."""
         ...
 
@@ -117,11 +117,11 @@ class Files(Protocol):
         """Return the names in `directory`, sorted."""
         ...
 
-    def create(self, path: str) -> File:
+    def create(self, path: str) -> FileHandle:
         """Create a file, or truncate an existing one."""
         ...
 
-    def open(self, path: str) -> File: ...
+    def open(self, path: str) -> FileHandle: ...
 
     def rename(self, old: str, new: str) -> None: ...
 
@@ -178,7 +178,7 @@ def _with_descriptor(path: str, action: Callable[[], T]) -> T:
         time.sleep(_DESCRIPTOR_S)
 
 
-class RealFiles:
+class RealFileSystem:
     """File operations on the real file system.
 
     Descriptor exhaustion does not indicate a disk failure, so operations wait for a free descriptor. If `waits` is
@@ -234,7 +234,7 @@ class RealFiles:
 def write_atomically(
     path: str,
     *chunks: bytes | bytearray,
-    files: Files | None = None,
+    files: FileSystem | None = None,
     sync_file: bool = True,
     sync_name: bool = True,
 ) -> None:
@@ -243,7 +243,7 @@ def write_atomically(
     The new file is durable on return, unless `sync_file` or `sync_name` is False. Without `sync_name`, a power failure
     may restore the old file. Without `sync_file`, it may leave a corrupt one.
     """
-    files = files or RealFiles(waits=False)
+    files = files or RealFileSystem(waits=False)
     temporary = f"{path}.{os.getpid()}.{get_ident()}{TEMPORARY}"  # Unique per concurrent writer.
     with name_in_errors(path):
         try:

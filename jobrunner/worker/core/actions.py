@@ -6,13 +6,13 @@ from jobrunner.protocol.worker import Ended, Start, Verdict
 from jobrunner.support.ids import JobId, SlotOwner, Token
 
 
-class Prepare(msgspec.Struct, frozen=True):
+class PrepareAttempt(msgspec.Struct, frozen=True):
     """Fetch the attempt's artifacts and import its job's modules. Then call `prepared`, or `ended` on failure."""
 
     start: Start
 
 
-class Unprepare(msgspec.Struct, frozen=True):
+class CancelPreparation(msgspec.Struct, frozen=True):
     """Cancel an attempt's preparation."""
 
     token: Token
@@ -31,7 +31,7 @@ class RunAttempt(msgspec.Struct, frozen=True):
     gpus: tuple[str, ...] = ()  # The GPUs assigned to the slot.
 
 
-class Recall(msgspec.Struct, frozen=True):
+class RecallAttempts(msgspec.Struct, frozen=True):
     """Recall the slot's unstarted attempts and drain its messages. Then call `recalled`."""
 
     slot: int
@@ -51,7 +51,7 @@ class KillSlot(msgspec.Struct, frozen=True):
     why: str
 
 
-class Accepted(msgspec.Struct, frozen=True):
+class KeepResult(msgspec.Struct, frozen=True):
     """The result was accepted. Its files are kept until the job is forgotten."""
 
     report: Ended
@@ -71,22 +71,22 @@ class ForgetJob(msgspec.Struct, frozen=True):
     is_resumable: bool = True  # If false, also delete the finished work for its output.
 
 
-class Refuse(msgspec.Struct, frozen=True):
+class RefuseAttempt(msgspec.Struct, frozen=True):
     """Log why an instruction was rejected."""
 
     why: str
 
 
 Action = (
-    Prepare
-    | Unprepare
+    PrepareAttempt
+    | CancelPreparation
     | StartSlot
     | RunAttempt
     | ResumeAttempt
-    | Recall
+    | RecallAttempts
     | KillSlot
-    | Accepted
+    | KeepResult
     | DeleteFiles
     | ForgetJob
-    | Refuse
+    | RefuseAttempt
 )

@@ -18,15 +18,15 @@ from heapq import heappop, heappush
 
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
+    AttemptFailure,
     Ended,
-    Failed,
     Forget,
     GetMapOutputs,
     GetWinners,
     HeldAttempt,
     Instruct,
-    MapDone,
-    OutputDone,
+    MapResult,
+    OutputResult,
     Reclaim,
     Start,
     Stop,
@@ -34,23 +34,23 @@ from jobrunner.protocol.worker import (
 )
 from jobrunner.support.ids import AttemptId, Epoch, Hash, JobId, SessionId, SlotOwner, Token
 from jobrunner.worker.core.actions import (
-    Accepted,
     Action,
+    CancelPreparation,
     DeleteFiles,
     ForgetJob,
+    KeepResult,
     KillSlot,
-    Prepare,
-    Recall,
-    Refuse,
+    PrepareAttempt,
+    RecallAttempts,
+    RefuseAttempt,
     ResumeAttempt,
     RunAttempt,
     StartSlot,
-    Unprepare,
 )
 from jobrunner.worker.core.slots import (
+    AttemptPhase,
     JobStage,
     LocalAttempt,
-    Phase,
     PrefetchPolicy,
     Slot,
     SlotEvent,
@@ -73,7 +73,7 @@ def requests_of(start: Start) -> list[GetMapOutputs | GetWinners]:
     return [GetMapOutputs(start.attempt.job, edge.stage, edge.version) for edge in start.inputs]
 
 
-class Attempts:
+class AttemptTable:
     """All attempts of one worker. Used only from the agent's event loop."""
 
     def __init__(
@@ -124,12 +124,12 @@ class Attempts:
     def instruct(self, message: Instruct) -> list[Action]:
         """Apply or reject an instruction from the leader."""
         if message.session != self.session:
-            return [Refuse(f"instruction for session {message.session}, current session is {self.session}")]
+            return [RefuseAttempt(f"instruction for session {message.session}, current session is {self.session}")]
         if message.epoch < self.epoch:
-            return [Refuse(f"instruction from stale epoch {message.epoch}, current epoch is {self.epoch}")]
+            return [RefuseAttempt(f"instruction from stale epoch {message.epoch}, current epoch is {self.epoch}")]
         self.leader(message.epoch)
         if message.sequence <= self._sequence_last:
-            return [Refuse(f"duplicate instruction {message.sequence}, last was {self._sequence_last}")]
+            return [RefuseAttempt(f"duplicate instruction {message.sequence}, last was {self._sequence_last}")]
         self._sequence_last = message.sequence
         self.sequence = max(self.sequence, message.void)
         if message.sequence == self.sequence + 1:
@@ -151,14 +151,16 @@ class Attempts:
         actions: list[Action] = []
         for report, verdict in zip(reports, verdicts, strict=True):
             attempt = self._attempts.get(report.token)
-            if attempt is None or attempt.phase is not Phase.ENDED:
+            if attempt is None or attempt.phase is not AttemptPhase.ENDED:
                 continue  # The job has since been forgotten.
             self._drop(report.token)
             if verdict in (Verdict.ACCEPTED, Verdict.WON):
-                actions.append(Accepted(report, verdict))
+                actions.append(KeepResult(report, verdict))
             if verdict is Verdict.REFUSED:
-                actions.append(Refuse(f"{report.attempt}: its token sealed a different result; keeping its files"))
-            if verdict in (Verdict.LOST, Verdict.GONE) or isinstance(report, Failed):
+                actions.append(
+                    RefuseAttempt(f"{report.attempt}: its token sealed a different result; keeping its files")
+                )
+            if verdict in (Verdict.LOST, Verdict.GONE) or isinstance(report, AttemptFailure):
                 actions.append(DeleteFiles(attempt.start))
         return actions
 
@@ -169,12 +171,12 @@ class Attempts:
         self._sequence_last = 0
         actions: list[Action] = []
         for token, attempt in list(self._attempts.items()):
-            if attempt.phase is not Phase.ENDED:
+            if attempt.phase is not AttemptPhase.ENDED:
                 actions += self._withdraw(token, "session expired")
-            elif not isinstance(attempt.report, OutputDone):
+            elif not isinstance(attempt.report, OutputResult):
                 # Map output is offered again after registration. Failures expire with the session.
                 self._drop(token)
-                if not isinstance(attempt.report, MapDone):
+                if not isinstance(attempt.report, MapResult):
                     actions.append(DeleteFiles(attempt.start))
         for number, slot in self._slots.items():
             if not slot.is_dying:
@@ -186,7 +188,7 @@ class Attempts:
     def prepared(self, token: Token, timeout_s: float, owner: SlotOwner | None = None) -> list[Action]:
         """Mark an attempt as ready, with a progress timeout of `timeout_s`. The slot owner defaults to its job."""
         attempt = self._attempts.get(token)
-        if attempt is not None and attempt.phase is Phase.PREPARING:
+        if attempt is not None and attempt.phase is AttemptPhase.PREPARING:
             attempt.timeout_s = timeout_s
             attempt.owner = owner or attempt.start.attempt.job
             self._make_ready(attempt)
@@ -218,7 +220,7 @@ class Attempts:
     def wait(self, token: Token) -> list[Action]:
         """Record that a running attempt waits for input. Until it resumes, it has no slot and no timeout."""
         attempt = self._attempts.get(token)
-        if attempt is None or attempt.phase is not Phase.RUNNING:
+        if attempt is None or attempt.phase is not AttemptPhase.RUNNING:
             return []
         slot = self._slots[attempt.slot]
         slot.waits_in = attempt.stage
@@ -240,7 +242,7 @@ class Attempts:
     def ended(self, report: Ended, run_us: int = 0, *, spent: bool = False) -> list[Action]:
         """Handle an attempt that finished or could not be prepared. If `spent`, its slot must not be reused."""
         attempt = self._attempts.get(report.token)
-        if attempt is None or attempt.phase is Phase.ENDED:
+        if attempt is None or attempt.phase is AttemptPhase.ENDED:
             return []
         actions: list[Action] = []
         slot = self._slots.get(attempt.slot)
@@ -248,7 +250,9 @@ class Attempts:
             slot.remove(report.token)
             if slot.is_dying:
                 slot.end = None  # The attempt finished just before its slot was killed.
-            elif spent or isinstance(report, Failed) or (slot.sent >= self.slot_attempts_max and not slot.queue):
+            elif (
+                spent or isinstance(report, AttemptFailure) or (slot.sent >= self.slot_attempts_max and not slot.queue)
+            ):
                 actions += self._kill(attempt.slot, "the next attempt needs a fresh process")
             else:
                 self._begin_first(slot)
@@ -297,9 +301,11 @@ class Attempts:
             if attempt.withdrawn:
                 self._drop(token)
                 actions.append(DeleteFiles(attempt.start))
-            elif attempt.phase is Phase.RUNNING:
+            elif attempt.phase is AttemptPhase.RUNNING:
                 ran_ms = int(1000 * ((self._now or 0.0) - attempt.started_at))
-                self._end(attempt, Failed(attempt.start.attempt, token, cause, message, tail=tail, ran_ms=ran_ms))
+                self._end(
+                    attempt, AttemptFailure(attempt.start.attempt, token, cause, message, tail=tail, ran_ms=ran_ms)
+                )
             else:
                 self._make_ready(attempt)
         if slot.forget_again is not None and slot.forget_again not in self.jobs():
@@ -409,29 +415,29 @@ class Attempts:
 
     def plans_to_run(self) -> set[Hash]:
         """Return the plans of unfinished attempts that run user code."""
-        some = (one for one in self._attempts.values() if one.phase is not Phase.ENDED)
+        some = (one for one in self._attempts.values() if one.phase is not AttemptPhase.ENDED)
         return {one.start.plan for one in some if one.start.kind in USER_KINDS}
 
-    def phase(self, attempt: AttemptId) -> Phase | None:
+    def phase(self, attempt: AttemptId) -> AttemptPhase | None:
         return next((held.phase for held in self._attempts.values() if held.start.attempt == attempt), None)
 
     # --- attempts ----------------------------------------------------------------------------------------------------
 
     def _start(self, start: Start) -> list[Action]:
         if start.token <= self.token_peak:
-            return [Refuse(f"{start.attempt}: token {start.token} is not above {self.token_peak}")]
+            return [RefuseAttempt(f"{start.attempt}: token {start.token} is not above {self.token_peak}")]
         self.token_peak = start.token
         self._attempts[start.token] = LocalAttempt(start)
-        return [Prepare(start)]
+        return [PrepareAttempt(start)]
 
     def _make_ready(self, attempt: LocalAttempt) -> None:
-        attempt.phase = Phase.READY
+        attempt.phase = AttemptPhase.READY
         attempt.slot = 0
         heappush(self._ready[attempt.start.kind in USER_KINDS], (attempt.start.token, attempt.start.token))
 
     def _end(self, attempt: LocalAttempt, report: Ended) -> None:
         """Store the report until its verdict arrives."""
-        attempt.phase = Phase.ENDED
+        attempt.phase = AttemptPhase.ENDED
         attempt.report = report
         self._ended.add(attempt.start.token)
 
@@ -442,12 +448,12 @@ class Attempts:
     def _withdraw(self, token: Token, why: str) -> list[Action]:
         """Drop an attempt without a report. A finished attempt is kept, because it may be the winner."""
         attempt = self._attempts.get(token)
-        if attempt is None or attempt.phase is Phase.ENDED:
+        if attempt is None or attempt.phase is AttemptPhase.ENDED:
             return []
         slot = self._slots.get(attempt.slot)
         if slot is None:
             self._drop(token)
-            return [Unprepare(token)]
+            return [CancelPreparation(token)]
         if slot.waiting:  # The slot may be ahead of this state. A recall reveals whether the attempt has started.
             attempt.withdrawn = why
             return self._recall(attempt.slot)
@@ -456,15 +462,15 @@ class Attempts:
     def _give_back(self, token: Token) -> list[Action]:
         """Drop an attempt if it has not started. The masters reuse its number, so a started one must stay."""
         attempt = self._attempts.get(token)
-        if attempt is None or attempt.phase is Phase.ENDED:
+        if attempt is None or attempt.phase is AttemptPhase.ENDED:
             return []
         attempt.is_reclaimed = True
-        if attempt.phase is Phase.RUNNING:
+        if attempt.phase is AttemptPhase.RUNNING:
             return []  # Its slot may not have read it yet. If so, any recall drops it.
-        if attempt.phase is Phase.PREFETCHED:
+        if attempt.phase is AttemptPhase.PREFETCHED:
             return self._recall(attempt.slot)
         self._drop(token)
-        return [Unprepare(token)]
+        return [CancelPreparation(token)]
 
     def _stop_running(self, attempt: LocalAttempt, slot: Slot, why: str) -> list[Action]:
         self._drop(attempt.start.token)
@@ -506,12 +512,12 @@ class Attempts:
         if slot.state is not SlotState.OPEN:
             return []
         slot.step(SlotEvent.RECALL)
-        return [Recall(number)]
+        return [RecallAttempts(number)]
 
     def _kill(self, number: int, why: str) -> list[Action]:
         slot = self._slots[number]
         recall: list[Action] = []
-        if any(self._attempts[token].phase is Phase.PREFETCHED for token in slot.queue):
+        if any(self._attempts[token].phase is AttemptPhase.PREFETCHED for token in slot.queue):
             recall = self._recall(number)
         slot.step(SlotEvent.KILL)
         return [*recall, KillSlot(number, why)]
@@ -531,7 +537,7 @@ class Attempts:
     def _begin_first(self, slot: Slot) -> None:
         if slot.queue:
             attempt = self._attempts[slot.queue[0]]
-            attempt.phase = Phase.RUNNING
+            attempt.phase = AttemptPhase.RUNNING
             slot.job = attempt.start.attempt.job
             attempt.started_at = attempt.progress_at = self._now or 0.0
 
@@ -553,12 +559,12 @@ class Attempts:
                     actions += self._resume(attempt)
                     if attempt.is_woken:
                         break
-                elif attempt is not None and attempt.phase is Phase.READY:
+                elif attempt is not None and attempt.phase is AttemptPhase.READY:
                     if attempt.stage in waiting_stages and is_held_back(self._slots, attempt, slots_max=self.slots_max):
                         passed.append(heappop(ready))
                         continue
                     actions += self._place(attempt, user=user)
-                    if attempt.phase is Phase.READY:
+                    if attempt.phase is AttemptPhase.READY:
                         break
                 heappop(ready)
             for entry in passed:
@@ -624,7 +630,7 @@ class Attempts:
         slot = self._slots[number]
         slot.queue.append(attempt.start.token)
         slot.sent += 1
-        attempt.phase = Phase.PREFETCHED
+        attempt.phase = AttemptPhase.PREFETCHED
         attempt.slot = number
         if len(slot.queue) == 1:
             self._begin_first(slot)

@@ -32,7 +32,7 @@ _SLOW_TICKS = 2
 JobStage = tuple[JobId, StageName]
 
 
-class Phase(StrEnum):
+class AttemptPhase(StrEnum):
     PREPARING = "preparing"
     READY = "ready"
     PREFETCHED = "prefetched"  # Queued at a slot that is running another attempt.
@@ -44,7 +44,7 @@ class LocalAttempt(msgspec.Struct):
     """An attempt held by this worker."""
 
     start: Start
-    phase: Phase = Phase.PREPARING
+    phase: AttemptPhase = AttemptPhase.PREPARING
     owner: SlotOwner = JobId("")  # Owner of the slots that may run it. Unused for commit tasks.
     slot: int = 0
     timeout_s: float = 0.0
@@ -63,15 +63,15 @@ class LocalAttempt(msgspec.Struct):
 
     @property
     def is_waiting(self) -> bool:
-        return self.phase is Phase.RUNNING and self.waiting_since is not None
+        return self.phase is AttemptPhase.RUNNING and self.waiting_since is not None
 
     def describe(self, now: float, waiting_stages: Container[JobStage]) -> HeldAttempt:
         """Return the attempt's heartbeat entry. It counts as running until its report is acknowledged."""
         run_ms = 0
-        if self.phase is Phase.RUNNING and not self.is_waiting:
+        if self.phase is AttemptPhase.RUNNING and not self.is_waiting:
             run_ms = int(1000 * (now - self.started_at))
-        waits = self.is_waiting or (self.phase is Phase.READY and self.stage in waiting_stages)
-        return HeldAttempt(self.start.token, self.phase in (Phase.RUNNING, Phase.ENDED), waits, run_ms)
+        waits = self.is_waiting or (self.phase is AttemptPhase.READY and self.stage in waiting_stages)
+        return HeldAttempt(self.start.token, self.phase in (AttemptPhase.RUNNING, AttemptPhase.ENDED), waits, run_ms)
 
 
 class SlotState(Enum):

@@ -40,12 +40,12 @@ from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
     RESERVE_TIMEOUT_S,
+    AttemptFailure,
     BlockOffer,
     CallsReserved,
-    Failed,
     Instruct,
     LossKind,
-    OutputDone,
+    OutputResult,
     RegisterWorker,
     ReserveCalls,
     Start,
@@ -64,7 +64,7 @@ from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId, SlotOwner, Token
 from jobrunner.support.system.event_loop import new_event_loop
 from jobrunner.worker.core import actions
-from jobrunner.worker.core.attempts import USER_KINDS, Attempts
+from jobrunner.worker.core.attempts import USER_KINDS, AttemptTable
 from jobrunner.worker.core.slots import QUEUE_MAX, PrefetchPolicy, SlotOwners, is_tiny
 from jobrunner.worker.daemon.artifact_cache import ArtifactCache
 from jobrunner.worker.daemon.input_waits import InputWaits
@@ -82,10 +82,10 @@ from jobrunner.worker.directory import (
     split_file,
     write_new_identity,
 )
-from jobrunner.worker.logs import AttemptLog, LogStore, keep_for_replay, log_directory, replay_blobs, replay_file
+from jobrunner.worker.logs import AttemptLog, LogArchive, keep_for_replay, log_directory, replay_blobs, replay_file
 from jobrunner.worker.process.forkserver import ForkServerHandle
 from jobrunner.worker.process.pool import ImportFailure, Pool
-from jobrunner.worker.resources import MemoryWatch, Watched, memory_message, memory_share
+from jobrunner.worker.resources import MemoryWatch, WatchedAttempt, memory_message, memory_share
 
 logger = logging.getLogger(__name__)
 
@@ -107,7 +107,7 @@ class Agent:
         self.address = ""
         self._load_web = load_web
         self._settings = config.settings
-        self._core = Attempts(
+        self._core = AttemptTable(
             config.slots,
             slot_attempts_max=config.settings.attempt.slot_attempts_max,
             prefetch=PrefetchPolicy(QUEUE_MAX if ipc.CAN_PREFETCH else 0),
@@ -130,7 +130,7 @@ class Agent:
         self._actions: deque[actions.Action] = deque()  # The head is in progress.
         self._slot_memory = memory_share(config.settings.worker.memory_bytes, slots=config.slots)
         self._totals = WorkerTotals()
-        self._log_store = LogStore(config.settings, config.cluster_dir)
+        self._log_store = LogArchive(config.settings, config.cluster_dir)
         self._server = make_server(
             config,
             self._totals,
@@ -294,7 +294,7 @@ class Agent:
 
     def _watch_memory(self) -> None:
         running = [
-            Watched(slot, start.token, self._pool.pid(slot), self._memory_limit(start))
+            WatchedAttempt(slot, start.token, self._pool.pid(slot), self._memory_limit(start))
             for slot, start in self._core.running()
         ]
         for watched, size in self._memory.check(running, time.monotonic()):
@@ -369,9 +369,9 @@ class Agent:
 
     def _perform(self, action: actions.Action) -> None:
         match action:
-            case actions.Prepare(start):
+            case actions.PrepareAttempt(start):
                 self._prepare(start)
-            case actions.Unprepare(token):
+            case actions.CancelPreparation(token):
                 if token in self._preparing:
                     self._preparing.pop(token).cancel()
             case actions.StartSlot(slot, job):
@@ -380,14 +380,14 @@ class Agent:
                 self._run(slot, start, gpus)
             case actions.ResumeAttempt(slot, token):
                 self._pool.respond(slot, self._input_waits.take(token))
-            case actions.Recall(slot):
+            case actions.RecallAttempts(slot):
                 self.perform(self._core.recalled(slot, self._pool.recall(slot)))
             case actions.KillSlot(slot, why):
                 logger.debug("stopping slot %d: %s", slot, why)
                 self._pool.kill_slot(slot)
-            case actions.Accepted(report, verdict):
+            case actions.KeepResult(report, verdict):
                 self._log_store.keep(report)
-                if verdict is Verdict.WON and isinstance(report, OutputDone):
+                if verdict is Verdict.WON and isinstance(report, OutputResult):
                     failpoint("commit.sealed")
                 elif verdict is Verdict.ACCEPTED:
                     failpoint("map.reported")
@@ -395,7 +395,7 @@ class Agent:
                 self._delete_files(start)
             case actions.ForgetJob(job, is_resumable):
                 self._forget(job, is_resumable=is_resumable)
-            case actions.Refuse(why):
+            case actions.RefuseAttempt(why):
                 logger.info("refused: %s", why)
 
     # --- preparation -------------------------------------------------------------------------------------------------
@@ -515,7 +515,7 @@ class Agent:
     def _fail(self, start: Start, cause: EndCause, message: str, traceback: str = "") -> None:
         logger.warning("%s cannot start: %s", start.attempt, message)
         self._keep_for_replay(start)
-        self.perform(self._core.ended(Failed(start.attempt, start.token, cause, message, traceback=traceback)))
+        self.perform(self._core.ended(AttemptFailure(start.attempt, start.token, cause, message, traceback=traceback)))
 
     # --- slots -------------------------------------------------------------------------------------------------------
 
@@ -568,7 +568,7 @@ class Agent:
             self._spawn(self._reserve_calls(slot, message.request))
             return
         ended = message.report
-        if isinstance(ended, Failed):
+        if isinstance(ended, AttemptFailure):
             start = self._core.running_on(slot)
             ended = msgspec.structs.replace(ended, tail=self._pool.tail(slot))
             self._log_traceback(slot, ended)
@@ -620,7 +620,7 @@ class Agent:
     def warn(self, text: str) -> None:
         logger.warning("%s", text)
 
-    def without_secrets(self, failed: Failed) -> Failed:
+    def without_secrets(self, failed: AttemptFailure) -> AttemptFailure:
         """Mask the job's secret parameters, this worker's secret variables and the cluster token in a failure.
 
         The leader sanitizes the failure too, but does not know these values. Escapes make a text longer, so they are
@@ -636,7 +636,7 @@ class Agent:
             record=mask_values(failed.record, values),
         )
 
-    def _log_traceback(self, slot: int, failed: Failed) -> None:
+    def _log_traceback(self, slot: int, failed: AttemptFailure) -> None:
         log = self._pool.log(slot)
         if log is not None and failed.traceback:
             with contextlib.suppress(OSError):

@@ -17,7 +17,7 @@ import msgspec
 
 from jobrunner.data.storage.record_files import verified_record
 from jobrunner.engine.planner.plan import JobPlan, decode_plan
-from jobrunner.engine.runtime.ipc import Outputs
+from jobrunner.engine.runtime.ipc import EncodedOutputs
 from jobrunner.protocol.map_outputs import MapOutputsReader
 from jobrunner.protocol.rpc.client import MasterClient
 from jobrunner.protocol.rpc.transfer import BlobId, link_copy
@@ -46,7 +46,7 @@ _FETCHES_MAX = 8  # Maximum concurrent fetches. Each uses its own connection.
 _DOWNLOADS_MAX = 4  # The same for large blobs, which must not delay the plans of other jobs.
 
 
-class _Table(msgspec.Struct, frozen=True):
+class _OutputLocations(msgspec.Struct, frozen=True):
     """The locations of one stage's outputs."""
 
     reader: MapOutputsReader
@@ -78,8 +78,8 @@ class ArtifactCache:
         self._plans: dict[Hash, JobPlan] = {}
         self._files: dict[Key, str] = {}  # Blob paths.
         self._large: dict[JobId, set[Hash]] = {}  # The large blobs that each job has requested.
-        self._outputs: dict[Key, Outputs] = {}
-        self._tables: dict[tuple[JobId, StageName], _Table] = {}
+        self._outputs: dict[Key, EncodedOutputs] = {}
+        self._tables: dict[tuple[JobId, StageName], _OutputLocations] = {}
         self._may_fetch = asyncio.Semaphore(_FETCHES_MAX)
         self._may_download = asyncio.Semaphore(_DOWNLOADS_MAX)
         self._fetching: dict[Key, asyncio.Task[Any]] = {}
@@ -142,14 +142,14 @@ class ArtifactCache:
         """Return the path of a blob, fetching it if necessary."""
         return await self._once(self._files, ("blob", blob), lambda: self._fetch_blob(blob))
 
-    def cached_outputs(self, start: Start) -> tuple[Outputs, ...] | None:
+    def cached_outputs(self, start: Start) -> tuple[EncodedOutputs, ...] | None:
         """Return the result of `outputs` if it is cached, else None."""
         try:
             return tuple(self._outputs[_key_of(request)] for request in requests_of(start))
         except KeyError:
             return None
 
-    async def outputs(self, start: Start) -> tuple[Outputs, ...]:
+    async def outputs(self, start: Start) -> tuple[EncodedOutputs, ...]:
         """Return the MapOutputs of each edge of an attempt, or the Winners that it publishes."""
         found = []
         for request in requests_of(start):
@@ -170,7 +170,7 @@ class ArtifactCache:
             return None
         return table.reader.outputs
 
-    def keep_latest(self, job: JobId, stage: StageName, outputs: MapOutputs) -> Outputs:
+    def keep_latest(self, job: JobId, stage: StageName, outputs: MapOutputs) -> EncodedOutputs:
         """Encode a result of `map_outputs` for slots. It replaces the previous one, which slots may still be given."""
         return keep_outputs(self._directory, job, f"outputs-{stage}-latest", outputs)
 
@@ -218,7 +218,7 @@ class ArtifactCache:
             if not await asyncio.to_thread(link_copy, self._cluster_dir, blob, path, verifies=True):
                 await self._masters.download_blob(blob, path)
 
-    async def _fetch_outputs(self, key: Key, request: GetMapOutputs | GetWinners) -> Outputs:
+    async def _fetch_outputs(self, key: Key, request: GetMapOutputs | GetWinners) -> EncodedOutputs:
         if isinstance(request, GetWinners):
             return self._keep_outputs(key, await self._fetch_winners(request))
         table = self._table_of(request.job, request.stage)
@@ -228,9 +228,9 @@ class ArtifactCache:
                 outputs = await self._update(table.reader, request.version)
         return self._keep_outputs(key, outputs)
 
-    def _table_of(self, job: JobId, stage: StageName) -> _Table:
+    def _table_of(self, job: JobId, stage: StageName) -> _OutputLocations:
         if (job, stage) not in self._tables:
-            self._tables[job, stage] = _Table(MapOutputsReader(job, stage), asyncio.Lock())
+            self._tables[job, stage] = _OutputLocations(MapOutputsReader(job, stage), asyncio.Lock())
         return self._tables[job, stage]
 
     async def _update(self, reader: MapOutputsReader, version: int) -> MapOutputs:
@@ -247,7 +247,7 @@ class ArtifactCache:
             whole = Winners(whole.winners + page.winners, whole.counters, page.more)
         return whole
 
-    def _keep_outputs(self, key: Key, outputs: msgspec.Struct) -> Outputs:
+    def _keep_outputs(self, key: Key, outputs: msgspec.Struct) -> EncodedOutputs:
         kind, job, *rest = key
         if kind == "outputs":
             self._evict_older(key)

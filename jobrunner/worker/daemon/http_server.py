@@ -20,7 +20,7 @@ from jobrunner.engine.shuffle.map_side.block_server import blocks_handler
 from jobrunner.support.ids import STAGE_PATTERN, AttemptId, parse_job_id, parse_path
 from jobrunner.worker.daemon.finished_work_server import finished_routes
 from jobrunner.worker.directory import AgentConfig
-from jobrunner.worker.logs import STREAMS, LogRead, LogStore, is_replay_file, read_log, replay_file
+from jobrunner.worker.logs import STREAMS, LogArchive, LogRead, is_replay_file, read_log, replay_file
 
 logger = logging.getLogger(__name__)
 
@@ -30,7 +30,7 @@ _OFFSET = re.compile(r"-?[0-9]{1,18}", re.ASCII)
 
 
 def worker_routes(
-    config: AgentConfig, store: LogStore, *, blocks: Path, finished: str, on_sent: Callable[[int], None]
+    config: AgentConfig, store: LogArchive, *, blocks: Path, finished: str, on_sent: Callable[[int], None]
 ) -> list[web.RouteDef]:
     """Return the routes. `on_sent` receives the size of each response with map output."""
 
@@ -48,7 +48,7 @@ def worker_routes(
     ]
 
 
-async def _serve_log(request: web.Request, cluster_dir: str, store: LogStore) -> web.StreamResponse:
+async def _serve_log(request: web.Request, cluster_dir: str, store: LogArchive) -> web.StreamResponse:
     path = request.match_info
     stream = request.query.get("stream", "stdout")
     offset = request.query.get("offset", "0")
@@ -68,7 +68,7 @@ async def _serve_log(request: web.Request, cluster_dir: str, store: LogStore) ->
 
 
 def _read_log(
-    cluster_dir: str, store: LogStore, attempt: AttemptId, stream: str, offset: int
+    cluster_dir: str, store: LogArchive, attempt: AttemptId, stream: str, offset: int
 ) -> tuple[LogRead | None, str]:
     """Read a log from local disk, falling back to the log store. Return the data and its origin."""
     found = read_log(cluster_dir, attempt, stream=stream, offset=offset, bytes_max=_BYTES_MAX)

@@ -18,11 +18,11 @@ import msgspec
 from jobrunner.engine.runtime import ipc
 from jobrunner.protocol.map_outputs import is_worth_fetching, moved_outputs
 from jobrunner.protocol.values import EndCause
-from jobrunner.protocol.worker import Failed
+from jobrunner.protocol.worker import AttemptFailure
 from jobrunner.support.errors import JobrunnerError, Unavailable
 from jobrunner.support.ids import AttemptId, JobId, StageName, Token
 from jobrunner.worker.core.actions import Action
-from jobrunner.worker.core.attempts import Attempts
+from jobrunner.worker.core.attempts import AttemptTable
 from jobrunner.worker.daemon.artifact_cache import ArtifactCache
 
 logger = logging.getLogger(__name__)
@@ -31,11 +31,11 @@ _PAUSE_S_MIN = 0.05
 _PAUSE_S_MAX = 1.0
 
 
-class _Wait(msgspec.Struct):
+class _InputWait(msgspec.Struct):
     attempt: AttemptId
     wanted: ipc.InputWanted
     polled_at: float  # The last response of the leader, or the start of the wait.
-    outputs: ipc.Outputs | None = None  # Set when the attempt is woken.
+    outputs: ipc.EncodedOutputs | None = None  # Set when the attempt is woken.
 
 
 class InputWaits:
@@ -43,7 +43,7 @@ class InputWaits:
 
     def __init__(
         self,
-        core: Attempts,
+        core: AttemptTable,
         artifacts: ArtifactCache,
         *,
         perform: Callable[[list[Action]], None],
@@ -53,14 +53,14 @@ class InputWaits:
         self._core = core
         self._artifacts = artifacts
         self._perform = perform
-        self._waits: dict[Token, _Wait] = {}
+        self._waits: dict[Token, _InputWait] = {}
         self._stalled: set[tuple[JobId, StageName]] = set()  # The stages to poll once more for stalled attempts.
         self._has_waits = asyncio.Event()
         self._pause_s = _PAUSE_S_MIN
 
     def add(self, attempt: AttemptId, wanted: ipc.InputWanted) -> None:
         """Let an attempt wait, and lend its slot."""
-        self._waits[wanted.token] = _Wait(attempt, wanted, polled_at=time.monotonic())
+        self._waits[wanted.token] = _InputWait(attempt, wanted, polled_at=time.monotonic())
         self._has_waits.set()
         self._perform(self._core.wait(wanted.token))
 
@@ -101,10 +101,10 @@ class InputWaits:
             if not self._waits and not self._stalled:
                 self._has_waits.clear()
 
-    def _asleep(self) -> list[_Wait]:
+    def _asleep(self) -> list[_InputWait]:
         return [wait for token, wait in self._waits.items() if wait.outputs is None and self._core.is_waiting(token)]
 
-    def _asleep_on(self, job: JobId, stage: StageName) -> list[_Wait]:
+    def _asleep_on(self, job: JobId, stage: StageName) -> list[_InputWait]:
         return [wait for wait in self._asleep() if (wait.attempt.job, wait.wanted.stage) == (job, stage)]
 
     def _poll_failed(self, job: JobId, stage: StageName, error: Exception) -> None:
@@ -113,7 +113,7 @@ class InputWaits:
         logger.info("%s: %s", job, message)
         for wait in self._asleep_on(job, stage):
             if not isinstance(error, Unavailable) or not self._may_retry(wait.polled_at):
-                failed = Failed(wait.attempt, wait.wanted.token, EndCause.STORAGE, message)
+                failed = AttemptFailure(wait.attempt, wait.wanted.token, EndCause.STORAGE, message)
                 self._perform(self._core.ended(failed))
 
     async def _poll(self, job: JobId, stage: StageName) -> None:

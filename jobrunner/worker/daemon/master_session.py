@@ -21,25 +21,25 @@ from jobrunner.commit.registry import committer_for
 from jobrunner.data.storage.filesystem import use_config_dir
 from jobrunner.engine.planner.plan import JobPlan
 from jobrunner.protocol.client import GetJob
-from jobrunner.protocol.cluster import Draining
+from jobrunner.protocol.cluster import DrainStatus
 from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.rpc.client import MasterClient
 from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import EndCause, WorkerLoad
 from jobrunner.protocol.worker import (
+    AttemptFailure,
     BlockOffer,
     DrainSession,
     Ended,
-    Failed,
     LeaveCluster,
     LossKind,
     OfferBlocks,
-    Offered,
-    Registered,
+    OfferResponse,
     RegisterWorker,
+    Registration,
     Report,
-    Reported,
     ReportLostOutput,
+    ReportResponse,
     WorkerHeartbeat,
     WorkerHeartbeatAck,
 )
@@ -56,7 +56,7 @@ from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import AttemptId, JobId
 from jobrunner.support.settings.structs import Settings
 from jobrunner.worker.core.actions import Action
-from jobrunner.worker.core.attempts import Attempts
+from jobrunner.worker.core.attempts import AttemptTable
 from jobrunner.worker.resources import tree_bytes
 
 logger = logging.getLogger(__name__)
@@ -82,7 +82,7 @@ class SessionOwner(Protocol):
         """Apply the instructions that arrived before the registration response."""
         ...
 
-    def without_secrets(self, failed: Failed) -> Failed:
+    def without_secrets(self, failed: AttemptFailure) -> AttemptFailure:
         """Mask the secrets that only a worker knows."""
         ...
 
@@ -107,7 +107,7 @@ class MasterSession:
     def __init__(
         self,
         owner: SessionOwner,
-        core: Attempts,
+        core: AttemptTable,
         masters: MasterClient,
         hello: RegisterWorker,
         settings: Settings,
@@ -174,7 +174,7 @@ class MasterSession:
         """Run forever. Raises Denied or DirectoryCopied if rejected, or CorruptData if the directory is missing."""
         while True:
             blocks = await self._owner.find_blocks()
-            registered = await self._call(self._hello, Registered)
+            registered = await self._call(self._hello, Registration)
             self._core.registered(registered.session, registered.epoch)
             self._heartbeat_s = registered.heartbeat_ms / 1000
             logger.info("session %d of epoch %d", registered.session, registered.epoch)
@@ -243,7 +243,7 @@ class MasterSession:
         while blocks:
             some = self._prefix_that_fits(blocks[:_OFFER_COUNT_MAX])
             blocks = blocks[len(some) :]
-            offered = await self._call(OfferBlocks(session, some), Offered)
+            offered = await self._call(OfferBlocks(session, some), OfferResponse)
             await self._owner.delete_blocks([block for block, keep in zip(some, offered.keep, strict=True) if not keep])
             kept |= {block.attempt.job for block, keep in zip(some, offered.keep, strict=True) if keep}
         while self._core.has_reports:
@@ -270,10 +270,10 @@ class MasterSession:
         if len(reports) == 1:  # A single report may exceed the limit.
             reports = [self._fail_if_too_large(self._shorten_tail(reports[0]))]
         if reports:
-            if any(isinstance(report, Failed) for report in reports):
+            if any(isinstance(report, AttemptFailure) for report in reports):
                 self._check_directory()
             report = Report(self._core.session, reports, self._core.run_us(reports))
-            response = await self._call(report, Reported)
+            response = await self._call(report, ReportResponse)
             self._owner.perform(self._core.verdicts(reports, response.verdicts))
 
     async def drain(self) -> None:
@@ -289,7 +289,7 @@ class MasterSession:
             except JobrunnerError as error:
                 logger.warning("cannot drain: %s", error)
                 return
-            assert isinstance(left, Draining), left
+            assert isinstance(left, DrainStatus), left
             if left.drained:
                 logger.info("drained")
                 self._is_drained = True
@@ -326,14 +326,14 @@ class MasterSession:
             logger.warning("%s: cannot delete its staging directory: %s", plan.job, error)
 
     def _masked(self, report: Ended) -> Ended:
-        if isinstance(report, Failed):
+        if isinstance(report, AttemptFailure):
             return self._owner.without_secrets(report)
         return report
 
     def _shorten_tail(self, report: Ended) -> Ended:
         """Truncate a failed attempt's log tail so that the report fits, regardless of attempt.tail_bytes_max."""
         chars_max = self._bytes_max // _CHAR_BYTES_MAX
-        if not isinstance(report, Failed) or len(report.tail) <= chars_max:
+        if not isinstance(report, AttemptFailure) or len(report.tail) <= chars_max:
             return report
         return msgspec.structs.replace(report, tail=report.tail[-chars_max:])
 
@@ -347,7 +347,7 @@ class MasterSession:
             f"the report of the attempt, with its counters and column names, has {size} bytes; allowed: {size_max} "
             "(limits.frame_bytes_max, raft.bulk_bytes_max)"
         )
-        return Failed(report.attempt, report.token, EndCause.FATAL, message)
+        return AttemptFailure(report.attempt, report.token, EndCause.FATAL, message)
 
     def _prefix_that_fits(self, rows: list[_Row]) -> list[_Row]:
         """Return the longest prefix of `rows` that fits in one message, but at least one row."""

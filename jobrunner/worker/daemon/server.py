@@ -14,12 +14,12 @@ from jobrunner.protocol.rpc.client import MasterClient
 from jobrunner.protocol.rpc.connection import Connection
 from jobrunner.protocol.rpc.server import RpcServer
 from jobrunner.protocol.values import TaskKind
-from jobrunner.protocol.worker import MapDone, OutputDone
+from jobrunner.protocol.worker import MapResult, OutputResult
 from jobrunner.support.errors import Refused
 from jobrunner.support.spec.notes import add_counts
-from jobrunner.worker.core.attempts import Attempts
+from jobrunner.worker.core.attempts import AttemptTable
 from jobrunner.worker.directory import AgentConfig
-from jobrunner.worker.logs import LogStore
+from jobrunner.worker.logs import LogArchive
 
 if TYPE_CHECKING:
     from aiohttp import web
@@ -45,7 +45,7 @@ class WorkerTotals:
         """Update the totals from an attempt event."""
         if isinstance(message, ipc.InputWanted) and message.lost:
             self.lost_inputs[message.kind] = self.lost_inputs.get(message.kind, 0) + 1
-        elif isinstance(message, ipc.Finished) and isinstance(message.report, MapDone | OutputDone):
+        elif isinstance(message, ipc.AttemptFinished) and isinstance(message.report, MapResult | OutputResult):
             notes = message.report.notes
             add_counts(self.phase_us.setdefault(message.kind, {}), notes.phase_us)
             add_counts(self.phase_bytes.setdefault(message.kind, {}), notes.phase_bytes)
@@ -55,13 +55,13 @@ class WorkerParts(msgspec.Struct, frozen=True):
     """The worker components that probes and metrics read."""
 
     config: AgentConfig
-    core: Attempts
+    core: AttemptTable
     masters: MasterClient
     server: RpcServer
     totals: WorkerTotals
 
 
-class _NoRequests:
+class _RejectingHandler:
     """An RPC handler that rejects every request."""
 
     def decode(self, role: str, body: bytes) -> msgspec.Struct:
@@ -81,14 +81,14 @@ class _NoRequests:
 
 
 def make_server(
-    config: AgentConfig, totals: WorkerTotals, store: LogStore, *, identity: str, blocks: Path, finished: str
+    config: AgentConfig, totals: WorkerTotals, store: LogArchive, *, identity: str, blocks: Path, finished: str
 ) -> RpcServer:
     """Create the agent's server without starting it."""
     server = RpcServer(
         cluster_id=config.cluster_id,
         cluster_token=config.cluster_token,
         settings=config.settings,
-        handler=_NoRequests(),
+        handler=_RejectingHandler(),
         role="worker",
         identity=identity,
         name=f"worker-{config.name}",

@@ -29,7 +29,7 @@ _T = TypeVar("_T")
 MakeLog = Callable[[], AttemptLog]
 
 
-class Link(Generic[_T]):
+class ChildLink(Generic[_T]):
     """A message socket to a fork server or slot. Callbacks are invoked by the event loop or by `drain`."""
 
     def __init__(

@@ -24,7 +24,7 @@ from jobrunner.engine.planner.plan import JobPlan, path_of_file
 from jobrunner.engine.resume.stores import checkpoint_store
 from jobrunner.engine.runtime import ipc
 from jobrunner.protocol.values import OUTPUT_PATH, DenialKind, TaskKind
-from jobrunner.protocol.worker import CommitTaskDone, Denial, Start, Winners
+from jobrunner.protocol.worker import CommitTaskResult, Denial, Start, Winners
 from jobrunner.support.errors import CommitRefused, JobrunnerError, StageGone, StorageFailed
 from jobrunner.support.spec.plan_values import InputFile
 
@@ -32,7 +32,7 @@ _PROGRESS_S = 5.0
 _OF_THIS_HOST = (errno.EACCES, errno.EPERM, errno.EROFS)  # Another worker may run as another user.
 
 
-def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskDone:
+def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskResult:
     """Run one commit task. Raises StorageFailed, CorruptData or OSError for retryable failures."""
     start = run.start
     committer = committer_for(plan)
@@ -56,7 +56,7 @@ def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskDone:
         if start.kind is TaskKind.PUBLISH and getattr(error.__cause__, "errno", None) in _OF_THIS_HOST:
             raise StorageFailed(error.message, url=plan.output.url) from error
         outcome, detail = "refused", str(error)
-    return CommitTaskDone(start.attempt, start.token, outcome, detail, report=report)
+    return CommitTaskResult(start.attempt, start.token, outcome, detail, report=report)
 
 
 def _delete_checkpoint(plan: JobPlan) -> None:

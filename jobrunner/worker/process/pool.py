@@ -18,14 +18,14 @@ from typing import Protocol
 
 import msgspec
 
-from jobrunner.engine.resume.task.opened_files import Reads
+from jobrunner.engine.resume.task.opened_files import ReadSet
 from jobrunner.engine.runtime import ipc
 from jobrunner.protocol.values import EndCause
 from jobrunner.support.ids import SlotOwner, Token
 from jobrunner.support.system import portability
 from jobrunner.worker.logs import AttemptLog
 from jobrunner.worker.process import processes
-from jobrunner.worker.process.child_io import AttemptQueue, ChildOutput, Link, MakeLog
+from jobrunner.worker.process.child_io import AttemptQueue, ChildLink, ChildOutput, MakeLog
 from jobrunner.worker.process.forkserver import ForkServerHandle
 
 _SPARE_SERVER_S = 0.05  # Delay before replacing the spare fork server, to leave the CPU to the job that just started.
@@ -65,8 +65,8 @@ class ForkServerState(Enum):
 
 class _SlotChild(msgspec.Struct, eq=False):
     child: int  # Its id in fork server messages.
-    owner: Link[ipc.FromForkServer]  # Link to its parent fork server, the only one that can kill it.
-    link: Link[ipc.FromSlot]
+    owner: ChildLink[ipc.FromForkServer]  # Link to its parent fork server, the only one that can kill it.
+    link: ChildLink[ipc.FromSlot]
     output: ChildOutput
     attempts: AttemptQueue
     number: int | None = None  # The agent's slot number, or None if not yet assigned.
@@ -81,7 +81,7 @@ class _SlotChild(msgspec.Struct, eq=False):
 
 class _ForkServerChild(msgspec.Struct, eq=False):
     child: int
-    link: Link[ipc.FromForkServer]
+    link: ChildLink[ipc.FromForkServer]
     output: ChildOutput
     state: ForkServerState = ForkServerState.SPARE
     job: "_LoadedCode | None" = None
@@ -100,7 +100,7 @@ class _LoadedCode(msgspec.Struct, eq=False):
     imported: asyncio.Future[None]  # Resolved when the first import completes.
     own_slot: _SlotChild | None = None
     fork_server: _ForkServerChild | None = None
-    reads: Reads = Reads()  # Of the first import.
+    reads: ReadSet = ReadSet()  # Of the first import.
 
 
 class Pool:
@@ -120,7 +120,7 @@ class Pool:
         self._poll_timer: asyncio.TimerHandle | None = None
         self._closing = False
         self._one_job = base.one_job
-        self._base: Link[ipc.FromForkServer] = Link(
+        self._base: ChildLink[ipc.FromForkServer] = ChildLink(
             base.socket, ipc.FromForkServer, self._on_child_message, self._on_base_closed
         )
         self._base.send(ipc.AgentHello(os.getpid()))
@@ -265,7 +265,7 @@ class Pool:
     def _fork_server(self) -> _ForkServerChild:
         self._child_last += 1
         ours, output, fds = _make_pipes()
-        link: Link[ipc.FromForkServer] = Link(
+        link: ChildLink[ipc.FromForkServer] = ChildLink(
             ours, ipc.FromForkServer, lambda message: self._on_fork_server_message(server, message), lambda: None
         )
         server = self._children[self._child_last] = _ForkServerChild(self._child_last, link, output)
@@ -274,7 +274,7 @@ class Pool:
 
     def _fork_slot(
         self,
-        owner: Link[ipc.FromForkServer],
+        owner: ChildLink[ipc.FromForkServer],
         *,
         code: str = "",
         waits: bool = False,
@@ -283,7 +283,7 @@ class Pool:
         self._child_last += 1
         ours, output, fds = _make_pipes()
         attempts = AttemptQueue()
-        link: Link[ipc.FromSlot] = Link(
+        link: ChildLink[ipc.FromSlot] = ChildLink(
             ours,
             ipc.FromSlot,
             lambda message: self._on_slot_message(slot, message),
@@ -401,7 +401,7 @@ class Pool:
             return
         assert slot.number is not None
         self._events.on_attempt_event(slot.number, message)
-        if isinstance(message, ipc.Finished):
+        if isinstance(message, ipc.AttemptFinished):
             slot.output.end_attempt()
 
     def _on_slot_closed(self, slot: _SlotChild) -> None:
@@ -463,7 +463,7 @@ class Pool:
             text = f"the process exited with status {exit_.status} before the attempt was finished"
             self._report_exit(slot, slot.number, EndCause.EXITED, text)
 
-    def _report_exits_of(self, owner: Link[ipc.FromForkServer], message: str) -> None:
+    def _report_exits_of(self, owner: ChildLink[ipc.FromForkServer], message: str) -> None:
         """Report the exits of all slots of a dead fork server, which can no longer do so itself."""
         for number, slot in list(self._slots.items()):
             if slot.owner is owner:

@@ -24,7 +24,7 @@ _HEAP_KEPT_BYTES = 160 << 20  # Roughly the footprint of a map with the default 
 _RESET = (signal.SIGINT, signal.SIGHUP, signal.SIGCHLD, signal.SIGALRM, signal.SIGUSR1, signal.SIGUSR2)
 
 
-class Exit(msgspec.Struct, frozen=True):
+class ExitStatus(msgspec.Struct, frozen=True):
     """The exit status of a process. `signal` is 0 unless it was killed by a signal."""
 
     pid: int
@@ -145,13 +145,13 @@ def _replace_all_but(kept: list[int]) -> None:
     os.close(null)
 
 
-def reap() -> list[Exit]:
+def reap() -> list[ExitStatus]:
     """Reap every dead child, and kill the rest of its group."""
-    exits: list[Exit] = []
+    exits: list[ExitStatus] = []
     with contextlib.suppress(ChildProcessError):
         while dead := portability.reap_child():
             pid, status = dead
-            exits.append(Exit(pid, max(status, 0), max(-status, 0)))
+            exits.append(ExitStatus(pid, max(status, 0), max(-status, 0)))
     return exits
 
 

@@ -41,13 +41,13 @@ from jobrunner.protocol.map_outputs import ExpectedOwners
 from jobrunner.protocol.secret_masking import sanitize
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
-    CommitTaskDone,
+    AttemptFailure,
+    CommitTaskResult,
     Denial,
     Ended,
-    Failed,
-    MapDone,
     MapOutputs,
-    OutputDone,
+    MapResult,
+    OutputResult,
     ReserveCalls,
     Start,
 )
@@ -105,7 +105,7 @@ class SlotProcess:
             ended = self._execute(decode(data))
             wait_for_reader()
             self._agent.send(ended)
-            if isinstance(ended.report, Failed) or ended.spent:
+            if isinstance(ended.report, AttemptFailure) or ended.spent:
                 while self._agent.receive() is not None:  # A cancelled call may still get its permits.
                     pass
                 return
@@ -150,7 +150,7 @@ class SlotProcess:
             raise Unavailable("the worker has stopped")
         return response
 
-    def _execute(self, run: ipc.ExecuteAttempt) -> ipc.Finished:
+    def _execute(self, run: ipc.ExecuteAttempt) -> ipc.AttemptFinished:
         self._waited_s = 0.0
         started = time.perf_counter()
         try:
@@ -166,17 +166,17 @@ class SlotProcess:
                 self._memory_bytes = 0
             run_us = int((time.perf_counter() - started) * 1_000_000)
             work_us = run_us - int(self._waited_s * 1_000_000)  # The leader compares these to find stragglers.
-            return ipc.Finished(_measured(report, run_us), run.start.kind, max(work_us, 0), self._spent)
+            return ipc.AttemptFinished(_measured(report, run_us), run.start.kind, max(work_us, 0), self._spent)
         except LostOutput as error:
-            failed = Failed(run.start.attempt, run.start.token, EndCause.LOST_INPUT, str(error))
-            return ipc.Finished(failed, run.start.kind)
+            failed = AttemptFailure(run.start.attempt, run.start.token, EndCause.LOST_INPUT, str(error))
+            return ipc.AttemptFinished(failed, run.start.kind)
         except BaseException as error:
             failed = _failed(run, error, int((time.perf_counter() - started) * 1_000))
             if self._code is not None and not self._code.plan.attempt.show_record:
                 failed = msgspec.structs.replace(failed, record="")
             if failed.cause in (EndCause.STORAGE, EndCause.INPUT_CHANGED):
                 failed = msgspec.structs.replace(failed, denials=self._explain(run.start, original_error(error)))
-            return ipc.Finished(failed, run.start.kind)
+            return ipc.AttemptFinished(failed, run.start.kind)
 
     def _explain(self, start: Start, error: BaseException) -> tuple[Denial, ...]:
         """Return the inaccessible paths that explain an attempt's failure, if any."""
@@ -227,7 +227,7 @@ class SlotProcess:
             self._spent = True
         return report
 
-    def _check_access(self, start: Start, plan: JobPlan) -> Failed | None:
+    def _check_access(self, start: Start, plan: JobPlan) -> AttemptFailure | None:
         """Check the requested paths, unless this slot has just done so.
 
         Masters stop requesting a check once it has passed, but they may queue many attempts before that.
@@ -241,11 +241,11 @@ class SlotProcess:
         self._checked_at = now
         return refusal
 
-    def _commit(self, run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskDone | Failed:
+    def _commit(self, run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskResult | AttemptFailure:
         """Run a commit task. A refusal fails the job, so report one only if this host can write the output."""
         done = run_commit_task(run, plan)
         if done.outcome == "refused" and (denials := self._explain(run.start, CommitRefused(done.detail))):
-            return Failed(done.attempt, done.token, EndCause.STORAGE, done.detail, denials=denials)
+            return AttemptFailure(done.attempt, done.token, EndCause.STORAGE, done.detail, denials=denials)
         return done
 
     def _on_memory_signal(self, number: int, frame: FrameType | None) -> None:
@@ -262,7 +262,7 @@ class SlotProcess:
             raise MemoryError(memory_message(size, limit))
 
 
-def _refuse_without_access(start: Start, plan: JobPlan) -> Failed | None:
+def _refuse_without_access(start: Start, plan: JobPlan) -> AttemptFailure | None:
     """Check the paths requested by the masters. Return a failure report if this host cannot access one of them."""
     if not start.check:
         return None
@@ -270,7 +270,7 @@ def _refuse_without_access(start: Start, plan: JobPlan) -> Failed | None:
     if not denials:
         return None
     message = "; ".join(denial.reason for denial in denials)
-    return Failed(start.attempt, start.token, EndCause.NO_ACCESS, message, denials=denials)
+    return AttemptFailure(start.attempt, start.token, EndCause.NO_ACCESS, message, denials=denials)
 
 
 def _count_threads_and_children() -> int:
@@ -294,18 +294,18 @@ def wait_for_reader() -> None:
 def _measured(report: Ended, run_us: int) -> Ended:
     """Add the attempt's duration and bytes read to its report."""
     ran_ms = -(-run_us // 1_000)
-    if isinstance(report, MapDone | OutputDone):
+    if isinstance(report, MapResult | OutputResult):
         return msgspec.structs.replace(report, ran_ms=ran_ms, read_bytes=stopwatch.read_bytes)
     return msgspec.structs.replace(report, ran_ms=ran_ms)
 
 
-def _failed(run: ipc.ExecuteAttempt, error: BaseException, ran_ms: int) -> Failed:
+def _failed(run: ipc.ExecuteAttempt, error: BaseException, ran_ms: int) -> AttemptFailure:
     failure = describe_failure(error)
     if not failure.traceback and not isinstance(original_error(error), JobrunnerError | OSError):
         # Possibly a bug in jobrunner, so record it in the attempt's log.
         print(sanitize("".join(traceback.format_exception(error))), end="", file=sys.stderr)
     start = run.start
-    return Failed(
+    return AttemptFailure(
         start.attempt,
         start.token,
         failure.cause,

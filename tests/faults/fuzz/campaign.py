@@ -170,24 +170,24 @@ class HonestPeers:
         weights = Weights((PartitionWeight(0, 900, 9), PartitionWeight(1, 10, 1)), (KeyWeight("'a'", 9),))
         item: worker.Ended
         if rng.random() < 0.1:
-            item = worker.Failed(attempt, token, rng.choice((EndCause.EXCEPTION, EndCause.MEMORY)), "failed")
+            item = worker.AttemptFailure(attempt, token, rng.choice((EndCause.EXCEPTION, EndCause.MEMORY)), "failed")
         elif rng.random() < 0.06:
             denial = worker.Denial(rng.randrange(3), rng.choice(list(DenialKind)), "is not mounted")
-            item = worker.Failed(attempt, token, EndCause.NO_ACCESS, "no access", denials=(denial,))
+            item = worker.AttemptFailure(attempt, token, EndCause.NO_ACCESS, "no access", denials=(denial,))
         elif inputs and rng.random() < 0.1:
             lost = [AttemptId(attempt.job, rng.choice(inputs).source.spec.name, 0, 0)]
             return worker.ReportLostOutput(running.session, attempt, lost, rng.choice(list(worker.LossKind)))
         elif running.kind in COMMIT_KINDS:
-            item = worker.CommitTaskDone(attempt, token, "withdrawn" if job.phase == JobPhase.RETRACTING else "done")
+            item = worker.CommitTaskResult(attempt, token, "withdrawn" if job.phase == JobPhase.RETRACTING else "done")
         elif stage.spec.final:
             schema = rng.choice(("", '["int","str"]', '["null","str"]'))
             files = [OutputFile(stage.spec.output, f"part-{attempt.partition}", 1, 10, "crc32:0", schema=schema)]
-            item = worker.OutputDone(attempt, token, files, digest, counters, ran_ms=20, notes=notes)
+            item = worker.OutputResult(attempt, token, files, digest, counters, ran_ms=20, notes=notes)
         elif rng.random() < 0.1:
             block = worker.BlockOffer(attempt, token, digest, 10, 910, counters, weights=weights, notes=notes)
             return worker.OfferBlocks(running.session, [block])
         else:
-            item = worker.MapDone(attempt, token, digest, 10, 910, counters, weights=weights, ran_ms=20, notes=notes)
+            item = worker.MapResult(attempt, token, digest, 10, 910, counters, weights=weights, ran_ms=20, notes=notes)
         return worker.Report(running.session, [item], 20_000)
 
     def _lock(self) -> msgspec.Struct:

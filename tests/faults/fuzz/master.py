@@ -10,7 +10,7 @@ from jobrunner.master.apply.state_machine import apply_entry
 from jobrunner.master.group.corruption_check import START, encode_part
 from jobrunner.master.leader.controller import Controller, LeaderLimits, Proposal
 from jobrunner.master.scheduling.fair_share import sharing_rules
-from jobrunner.master.service.handlers import Requests
+from jobrunner.master.service.handlers import RequestDispatcher
 from jobrunner.master.service.server import MasterServer, pass_failpoints
 from jobrunner.master.state.commands import AnyCommand, CommandEntry, decode_entry, encode_entry
 from jobrunner.master.state.model import MasterState
@@ -61,7 +61,7 @@ class FuzzedMaster:
         self.state, self.replica = MasterState(), MasterState()
         self.seconds, self.index, self.epoch = 0.0, 0, 0
         self.applied: set[type] = set()
-        self.requests = Requests(self)  # type: ignore[arg-type]
+        self.requests = RequestDispatcher(self)  # type: ignore[arg-type]
         self.membership = SimpleNamespace(handle=self._group)
         self._workers = _WorkerConnections()
         self._proposals: list[Proposal] = []

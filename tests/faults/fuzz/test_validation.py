@@ -20,16 +20,16 @@ from jobrunner.master.state.commands import (
 )
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import SlotCounts
-from jobrunner.master.state.tasks import AssignedAttempt, Stage
+from jobrunner.master.state.tasks import AssignedAttempt, StageRecord
 from jobrunner.master.views.jobs import OMITTED
 from jobrunner.protocol.client import GetJob, JobState, ListJobs, StageSpec, SubmitJob, SubmitWithBlobs
 from jobrunner.protocol.locations import check_locations, encode_locations
 from jobrunner.protocol.values import EndCause, HostInfo, OutputFile, ResourceRequest, TaskKind
 from jobrunner.protocol.worker import (
-    CommitTaskDone,
-    Failed,
+    AttemptFailure,
+    CommitTaskResult,
     HeldAttempt,
-    OutputDone,
+    OutputResult,
     RegisterWorker,
     Report,
     Start,
@@ -95,13 +95,13 @@ class Scene(FuzzedMaster):
     def start(self, number: int = 1, **fields: Any) -> JobId:
         job = self.submit(number, **fields)
         setup = self.assign(job, SETUP)
-        self.report(CommitTaskDone(setup.attempt, setup.token, "done"))
+        self.report(CommitTaskResult(setup.attempt, setup.token, "done"))
         return job
 
-    def output(self, job: JobId, partition: int = 0, *, schema: str = "", **counters: int) -> OutputDone:
+    def output(self, job: JobId, partition: int = 0, *, schema: str = "", **counters: int) -> OutputResult:
         running = self.assign(job, MAP, partition)
         files = [OutputFile("main", f"part-{partition}", 1, 1, "crc32:0", schema=schema)]
-        return OutputDone(running.attempt, running.token, files, 0, counters)
+        return OutputResult(running.attempt, running.token, files, 0, counters)
 
     def report(self, *items: Any) -> None:
         self.ask(Report(self.workers[0], list(items)))
@@ -208,7 +208,7 @@ def test_abandoned_cleanup_with_speculative_attempt_leaves_readable_snapshot() -
     scene.apply(Kill(job, ""))
     first = scene.assign(job, CLEANUP)
     assert scene.apply(Speculate([Placement(job, CLEANUP, 0, scene.workers[1])])) == 1
-    scene.report(Failed(first.attempt, first.token, EndCause.STORAGE, "no permission"))
+    scene.report(AttemptFailure(first.attempt, first.token, EndCause.STORAGE, "no permission"))
     scene.check()
     scene.apply(ForgetJobs([job]))
     assert not scene.state.jobs and not scene.state.assigned.by_token
@@ -286,9 +286,9 @@ def test_bug_after_commit_point_never_fails_job(monkeypatch: pytest.MonkeyPatch)
     scene.report(scene.output(job))
     scene.tick()
     publish = scene.assign(job, StageName("publish"))
-    monkeypatch.setattr(Stage, "record_output", lambda *args, **options: 1 / 0)
+    monkeypatch.setattr(StageRecord, "record_output", lambda *args, **options: 1 / 0)
     with pytest.raises(ZeroDivisionError):
-        scene.report(CommitTaskDone(publish.attempt, publish.token, "done"))
+        scene.report(CommitTaskResult(publish.attempt, publish.token, "done"))
     assert scene.state.jobs[job].state == JobState.COMMITTING
 
 

@@ -10,7 +10,7 @@ from functools import partial
 
 import msgspec
 
-from jobrunner.protocol.rpc.channel import Hello, Opening
+from jobrunner.protocol.rpc.channel import Hello, OpeningFrame
 from tests.support.fakes.loop_thread import LoopThread
 
 OTHERS = -1  # Clients and workers, as a source.
@@ -136,7 +136,7 @@ class _Link:
             self.source = OTHERS
             return
         opening, rest = _split_frame(bytes(self._start))
-        if opening and msgspec.msgpack.decode(opening, type=Opening).path:
+        if opening and msgspec.msgpack.decode(opening, type=OpeningFrame).path:
             self.source = OTHERS
             return
         frame, _ = _split_frame(rest)

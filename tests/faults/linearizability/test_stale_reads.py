@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from jobrunner import Client, JobrunnerError
-from jobrunner.protocol.locks import Keys, ReadKeys
+from jobrunner.protocol.locks import KeyPage, ReadKeys
 from jobrunner.protocol.messages import message_decoder
 from jobrunner.protocol.rpc.connection import Connection
 from jobrunner.protocol.rpc.dialer import connect
@@ -63,7 +63,7 @@ class Near:
             answer = await self._connection.call(ReadKeys(KEY, exact=True), timeout_s=CALL_S)
         except JobrunnerError:
             return None
-        assert isinstance(answer, Keys)
+        assert isinstance(answer, KeyPage)
         found = [(item.value.decode(), item.modified) for item in answer.items]
         return Operation(process, KEY, "get", None, found[0] if found else None, called, time.monotonic())
 

@@ -17,7 +17,7 @@ import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
-from jobrunner.data.storage.blobs import Spools
+from jobrunner.data.storage.blobs import BlobSpools
 from jobrunner.dataset.records import folds, joins
 from jobrunner.engine.planner.workloads import workloads_of
 from jobrunner.engine.resume.submitter.resumption import JobCodeFingerprints
@@ -501,7 +501,7 @@ def test_resume_sees_a_change_in_exactly_the_stage_that_has_it() -> None:
     def fingerprints(first: Any = lambda n: {"k": n}, key: str = "k", last: Any = lambda row: row) -> list[Any]:
         job = jr.from_items([1]).map(first).groupby(key).aggregate(n=jr.Count()).map(last).to_job("jsonl").graph
         snapshot = snapshot_of(job)
-        code = pack_job(job, Spools(1 << 20), snapshot=snapshot, bytes_max=1 << 20)
+        code = pack_job(job, BlobSpools(1 << 20), snapshot=snapshot, bytes_max=1 << 20)
         return [stage.parts for stage in JobCodeFingerprints(job, snapshot, code).stages.values()]
 
     def changes(**edit: Any) -> list[bool]:

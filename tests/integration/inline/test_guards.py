@@ -172,7 +172,7 @@ def test_pauses_grow_up_to_a_limit_and_report_progress(monkeypatch: pytest.Monke
     task = Task(attempt, {}, "", on_progress=lambda: reports.append(sum(slept)), clock=lambda: sum(slept))
     task.bad_records = bad_records.BadRecords(InputPlan(None))
     with running(task):
-        assert list(record_errors.Guard(ErrorPolicy("skip", 10), CallLimits()).each(fail, ["a"])) == [()]
+        assert list(record_errors.ErrorGuard(ErrorPolicy("skip", 10), CallLimits()).each(fail, ["a"])) == [()]
     for number in range(10):
         assert 0.74 < (calls[number + 1] - calls[number]) / min(60, 2**number) < 1.01
     assert max(after - before for before, after in zip([0, *reports], [*reports, sum(slept)], strict=True)) < 0.5
@@ -182,9 +182,9 @@ def test_pauses_grow_up_to_a_limit_and_report_progress(monkeypatch: pytest.Monke
 @pytest.mark.parametrize("method", ["job", "map", "flat_map", "filter"])
 def test_retry_delay_is_first_pause(method: str, concurrency: int | None, monkeypatch: pytest.MonkeyPatch) -> None:
     waited: list[float] = []
-    pauses = record_errors.Guard.pauses
+    pauses = record_errors.ErrorGuard.pauses
     monkeypatch.setattr(
-        record_errors.Guard, "pauses", lambda guard, tries: waited.append(sum(pauses(guard, tries))) or []
+        record_errors.ErrorGuard, "pauses", lambda guard, tries: waited.append(sum(pauses(guard, tries))) or []
     )
     options = {"retries": 2, "retry_delay": 8, "concurrency": concurrency}
     if method == "job":

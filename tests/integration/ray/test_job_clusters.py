@@ -49,7 +49,7 @@ def waiting_task(home: Path, has_failed: Callable[[], bool]) -> list[int]:
 
 def saved_tasks(home: Path) -> int:
     """Count the finished tasks in the journals of the checkpoint."""
-    return sum(path.read_text().count('"MapDone"') for path in home.glob("checkpoint/**/*.jsonl"))
+    return sum(path.read_text().count('"MapResult"') for path in home.glob("checkpoint/**/*.jsonl"))
 
 
 def processes_of(home: Path) -> list[int]:

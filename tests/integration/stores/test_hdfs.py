@@ -22,7 +22,7 @@ from jobrunner.commit.registry import choose_committer, committer_for
 from jobrunner.data.storage import native_hdfs
 from jobrunner.data.storage.capabilities import open_store
 from jobrunner.data.storage.filesystem import open_filesystem, open_input, stat_input
-from jobrunner.data.storage.hdfs import RenameResult, Tree, open_tree, probe_renames, rename_and_check
+from jobrunner.data.storage.hdfs import FileTree, RenameResult, open_tree, probe_renames, rename_and_check
 from jobrunner.data.storage.listing import list_inputs
 from jobrunner.data.storage.locations import locate_files
 from jobrunner.protocol.client import JobState
@@ -57,7 +57,7 @@ def kind(request: pytest.FixtureRequest) -> str:
 
 
 @pytest.fixture
-def tree(kind: str, request: pytest.FixtureRequest) -> Iterator[Tree]:
+def tree(kind: str, request: pytest.FixtureRequest) -> Iterator[FileTree]:
     if kind in SCHEMES:
         tree = open_tree(request.getfixturevalue("hdfs").urls[kind])[0]
         tree.delete("/r")
@@ -69,7 +69,7 @@ def tree(kind: str, request: pytest.FixtureRequest) -> Iterator[Tree]:
         yield FakeTree() if kind == "fake" else MovesInside()
 
 
-def test_tree_supports_operations_needed_for_commit(tree: Tree) -> None:
+def test_tree_supports_operations_needed_for_commit(tree: FileTree) -> None:
     """Missing paths are reported consistently, and no library-specific exceptions leak."""
     assert tree.info("/a") is None
     tree.make("/a/b")
@@ -92,7 +92,7 @@ def test_tree_supports_operations_needed_for_commit(tree: Tree) -> None:
     assert tree.info("/a") is None
 
 
-def test_rename_results_are_determined_by_their_effect(tree: Tree, kind: str) -> None:
+def test_rename_results_are_determined_by_their_effect(tree: FileTree, kind: str) -> None:
     """The probe detects the rename semantics and cleans up, and misplaced renames are undone."""
     occupied = RenameResult.OCCUPIED if kind in REFUSES else RenameResult.INSIDE
     tree.make("/r")
@@ -111,7 +111,7 @@ def test_rename_results_are_determined_by_their_effect(tree: Tree, kind: str) ->
     assert tree.list("/r") == ["b", "c"]
 
 
-def test_full_commit_protocol_works(tree: Tree, kind: str) -> None:
+def test_full_commit_protocol_works(tree: FileTree, kind: str) -> None:
     """Publication is atomic, attempts run once, and stale steps have no effect."""
     commit = commit_on(tree, kind, 1)
     winners = prepare(commit, 3)
@@ -132,7 +132,7 @@ def test_full_commit_protocol_works(tree: Tree, kind: str) -> None:
     assert tree.list("/r") == ["out"] and len(tree.list("/r/out")) == 4
 
 
-def commit_on(tree: Tree, kind: str, number: int) -> DirectoryCommitter:
+def commit_on(tree: FileTree, kind: str, number: int) -> DirectoryCommitter:
     plan = make_plan(number, "hdfs://host/r/out", commit="rename")
     return DirectoryCommitter(plan, disk=RenameDisk(tree, refuses=kind in REFUSES), path="/r/out", sleep=no_sleep)
 

@@ -17,14 +17,14 @@ from jobrunner.engine.functions.reducers import Count, Each, Sum
 from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
+    AttemptFailure,
     BlockOwner,
-    CommitTaskDone,
+    CommitTaskResult,
     Ended,
-    Failed,
     Forget,
     LossKind,
-    MapDone,
-    OutputDone,
+    MapResult,
+    OutputResult,
     Stop,
     Verdict,
 )
@@ -56,23 +56,23 @@ def test_word_count_from_setup_to_output(tmp_path: Path, fork_server: ForkServer
             master = cluster.master
             job = cluster.job(StageFunctions(words, Sum()), ["b a\na\n", "c a b\n"], reducers=2)
             set_up = await master.do(job, TaskKind.SETUP)
-            assert isinstance(set_up, CommitTaskDone) and set_up.outcome == "done"
+            assert isinstance(set_up, CommitTaskResult) and set_up.outcome == "done"
             maps = await asyncio.gather(master.do(job, TaskKind.MAP, 0), master.do(job, TaskKind.MAP, 1))
-            assert all(isinstance(done, MapDone) for done in maps)
-            counted = maps[0].counters if isinstance(maps[0], MapDone) else {}
+            assert all(isinstance(done, MapResult) for done in maps)
+            counted = maps[0].counters if isinstance(maps[0], MapResult) else {}
             assert counted == {"input.records": 2, "input.bytes": 6, "map.output_records": 3}
             reduces = [await master.do(job, TaskKind.REDUCE, number, version=1) for number in (0, 1)]
             text = "".join(sealed_text(job, done) for done in reduces)
             assert sorted(text.splitlines()) == ["a\t3", "b\t2", "c\t1"]
-            digests = sum(done.digest for done in maps if isinstance(done, MapDone)) % (1 << 64)
-            assert {done.input_digest for done in reduces if isinstance(done, OutputDone)} == {digests}
-            assert isinstance(await master.do(job, TaskKind.PUBLISH), CommitTaskDone)
+            digests = sum(done.digest for done in maps if isinstance(done, MapResult)) % (1 << 64)
+            assert {done.input_digest for done in reduces if isinstance(done, OutputResult)} == {digests}
+            assert isinstance(await master.do(job, TaskKind.PUBLISH), CommitTaskResult)
             assert sorted(path.name for path in job.output.iterdir()) == [
                 "_SUCCESS",
                 "part-00000.txt",
                 "part-00001.txt",
             ]
-            assert isinstance(await master.do(job, TaskKind.CLEANUP), CommitTaskDone)
+            assert isinstance(await master.do(job, TaskKind.CLEANUP), CommitTaskResult)
             assert [path for path in tmp_path.iterdir() if path.name.startswith(".")] == []
         assert cluster.status == 0
 
@@ -165,7 +165,7 @@ def test_user_code_failure_is_reported_with_its_cause(
             if function is segfaults:
                 assert "Segmentation fault" in report.tail
             good = cluster.job(StageFunctions(raises, Sum()), ["fine\n"])
-            assert isinstance(await cluster.master.do(good, TaskKind.MAP), MapDone)
+            assert isinstance(await cluster.master.do(good, TaskKind.MAP), MapResult)
 
     asyncio.run(main())
 
@@ -199,11 +199,11 @@ def test_logs_are_served(tmp_path: Path, fork_server: ForkServerHandle) -> None:
         return [(line, 1)]
 
     async def main() -> None:
-        from jobrunner.protocol.rpc.dialer import Session
+        from jobrunner.protocol.rpc.dialer import ClusterSession
 
         async with Cluster(tmp_path, fork_server) as cluster:
             done = await cluster.master.do(cluster.job(StageFunctions(prints, Sum()), ["a\nb\n"]), TaskKind.MAP)
-            session, stranger = Session("secret"), Session("wrong")
+            session, stranger = ClusterSession("secret"), ClusterSession("wrong")
             try:
                 address = cluster.agent.address
                 url = session.url(address, f"/logs/{done.attempt}")
@@ -245,7 +245,7 @@ def test_job_with_state_params_and_counters(tmp_path: Path, fork_server: ForkSer
             await cluster.master.do(job, TaskKind.SETUP)
             ends = [await cluster.master.do(job, TaskKind.MAP, number) for number in (0, 1)]
             assert [sealed_text(job, end) for end in ends] == ["cccc\t0\n", "\t1\n"]
-            assert isinstance(ends[0], OutputDone) and ends[0].counters["lines"] == 3
+            assert isinstance(ends[0], OutputResult) and ends[0].counters["lines"] == 3
             assert not any((tmp_path / "worker-1" / "scratch" / job.id).glob("*/*"))
 
     asyncio.run(main())
@@ -396,7 +396,7 @@ def test_setup_of_many_jobs_starts_few_processes(
         async with Cluster(tmp_path, fork_server) as cluster:
             jobs = [cluster.job(StageFunctions(words, Sum()), ["a\n"]) for _ in range(12)]
             await asyncio.gather(*(cluster.master.do(job, TaskKind.SETUP) for job in jobs))
-            assert isinstance(await cluster.master.do(jobs[-1], TaskKind.MAP), MapDone)
+            assert isinstance(await cluster.master.do(jobs[-1], TaskKind.MAP), MapResult)
             steps, waiting = 2, 2
             assert len(children(fork_server.pid)) <= steps + waiting + agent._IDLE_MAX + 1
 
@@ -531,7 +531,7 @@ def test_each_artifact_is_fetched_once(tmp_path: Path, fork_server: ForkServerHa
             await master.do(job, TaskKind.SETUP)
             await master.do(job, TaskKind.MAP)
             assert sealed_text(job, await master.do(job, TaskKind.REDUCE, version=1)) == "a\t2\nb\t1\n"
-            assert isinstance(await master.do(job, TaskKind.PUBLISH), CommitTaskDone)
+            assert isinstance(await master.do(job, TaskKind.PUBLISH), CommitTaskResult)
             assert (job.output / "part-00000.txt").read_text() == "a\t2\nb\t1\n"
             assert master.asked == ["blob", "blob", "GetMapOutputs", "GetWinners"]
 
@@ -553,7 +553,7 @@ def test_preparation_error_fails_attempt(
             monkeypatch.setattr(master, "_map_outputs", refuses)
             job = cluster.job(StageFunctions(words, Sum()), ["a\n"])
             ended = await master.do(job, TaskKind.REDUCE, version=1)
-            assert isinstance(ended, Failed)
+            assert isinstance(ended, AttemptFailure)
             assert (ended.cause, ended.message) == (EndCause.STORAGE, "does not fit a frame")
 
     asyncio.run(main())
@@ -621,7 +621,7 @@ def test_results_are_kept_while_there_is_no_leader(tmp_path: Path, fork_server: 
             await until(lambda: cluster.agent._core.reports(1), "the attempt to finish")
             assert cluster.master.ended == []
             cluster.master.mute = False
-            assert isinstance(await cluster.master.end_of(start), MapDone)
+            assert isinstance(await cluster.master.end_of(start), MapResult)
 
     asyncio.run(main())
 
@@ -643,11 +643,11 @@ def test_session_expiry_kills_attempts_reregisters_and_offers_blocks(
             assert not any(alive(pid) for pid in pids)
             assert master.registered[0].process == master.registered[1].process
             await until(lambda: master.offered, "an offer")
-            assert isinstance(done, MapDone) and done.counters["input.records"] == 1
+            assert isinstance(done, MapResult) and done.counters["input.records"] == 1
             found = [(block.token, block.counters) for block in master.offered[0].blocks]
             assert found == [(done.token, done.counters)]
             again = cluster.job(StageFunctions(words, Sum()), ["c\n"])
-            assert isinstance(await master.do(again, TaskKind.MAP), MapDone)
+            assert isinstance(await master.do(again, TaskKind.MAP), MapResult)
 
     asyncio.run(main())
 
@@ -683,7 +683,7 @@ def test_forgotten_job_leaves_nothing_on_worker(tmp_path: Path, fork_server: For
             cluster.master.instruct(Forget(job.id))
             left = ("blocks", "blobs", "scratch", "responses", "trash")
             await until(lambda: not any(any((root / name).iterdir()) for name in left), "an empty directory")
-            assert isinstance(await cluster.master.do(job, TaskKind.MAP), MapDone)
+            assert isinstance(await cluster.master.do(job, TaskKind.MAP), MapResult)
 
     asyncio.run(main())
 
@@ -702,7 +702,7 @@ def test_reducer_reports_unreachable_output_and_waits_for_it(tmp_path: Path, for
             await until(lambda: master.lost, "a report of lost output")
             master.lost_owner = None
             report = await reducing
-            assert isinstance(report, OutputDone)
+            assert isinstance(report, OutputResult)
             lost = master.lost[0]
             assert (lost.reader, lost.lost, lost.kind) == (report.attempt, [done.attempt], LossKind.UNREACHABLE)
 
@@ -734,7 +734,9 @@ def test_reducer_fails_if_it_cannot_get_locations(
             monkeypatch.setattr(f"jobrunner.worker.daemon.artifact_cache.ArtifactCache.{method}", fail)
             monkeypatch.setattr("jobrunner.worker.daemon.master_session._UNAVAILABLE_S_MAX", 0)
             report = await cluster.master.do(job, TaskKind.REDUCE, version=1)
-            assert isinstance(report, Failed) and report.cause is EndCause.STORAGE and str(error) in report.message
+            assert (
+                isinstance(report, AttemptFailure) and report.cause is EndCause.STORAGE and str(error) in report.message
+            )
 
     asyncio.run(main())
 
@@ -748,7 +750,7 @@ def test_refused_commit_task_is_reported_as_refused(tmp_path: Path, fork_server:
             await cluster.master.do(job, TaskKind.SETUP)
             job.output.write_text("in the way")
             report = await cluster.master.do(job, TaskKind.PUBLISH)
-            assert isinstance(report, CommitTaskDone) and report.outcome == "refused" and report.detail
+            assert isinstance(report, CommitTaskResult) and report.outcome == "refused" and report.detail
 
     asyncio.run(main())
 

@@ -18,7 +18,7 @@ from jobrunner.engine.functions.reducers import Sum
 from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.protocol.rpc.server import bind
 from jobrunner.protocol.values import TaskKind
-from jobrunner.protocol.worker import MapDone
+from jobrunner.protocol.worker import MapResult
 from jobrunner.worker.daemon.agent import run_worker_process
 from jobrunner.worker.process.forkserver import start_fork_server
 from tests.support.fakes.scripted_master import FakeJob, FakeMaster, agent_config, alive, until
@@ -172,7 +172,7 @@ def test_task_can_terminate_its_own_processes(worker: Worker) -> None:
     async def test(master: FakeMaster) -> None:
         job = master.add(FakeJob(worker.root, StageFunctions(terminates_children, Sum()), ["a\n"]))
         report = await master.do(job, TaskKind.MAP)
-        assert isinstance(report, MapDone), report
+        assert isinstance(report, MapResult), report
 
     worker.run(test)
 
@@ -205,7 +205,7 @@ def test_resumed_worker_learns_that_session_expired(worker: Worker) -> None:
         slot, _, child, stray = pids
         await until(lambda: not any(alive(pid) for pid in (slot, child, stray)), "the attempt's processes to exit")
         job = master.add(FakeJob(worker.root, StageFunctions(lambda line: [(line, 1)], Sum()), ["a\n"]))
-        assert isinstance(await master.do(job, TaskKind.MAP), MapDone)
+        assert isinstance(await master.do(job, TaskKind.MAP), MapResult)
 
     worker.run(test)
 
@@ -219,7 +219,7 @@ def test_job_fork_server_death_fails_attempts_and_is_recovered(worker: Worker) -
         await until(lambda: master.ended, "the attempt to finish")
         await until(lambda: not any(alive(pid) for pid in (slot, child, stray)), "its children to exit")
         job = master.add(FakeJob(worker.root, StageFunctions(lambda line: [(line, 1)], Sum()), ["a\n"]))
-        assert isinstance(await master.do(job, TaskKind.MAP), MapDone)
+        assert isinstance(await master.do(job, TaskKind.MAP), MapResult)
 
     worker.run(test)
 
@@ -246,6 +246,6 @@ def test_spare_fork_server_is_kept_for_next_job(worker: Worker) -> None:
         await until(lambda: not any(map(alive, waiting)), "the killed processes to exit")
         job = master.add(FakeJob(worker.root, StageFunctions(lambda line: [(line, 1)], Sum()), ["a\n"] * 2))
         await master.do(job, TaskKind.MAP)  # The import may fail if the agent has not noticed yet.
-        assert isinstance(await master.do(job, TaskKind.MAP, 1), MapDone)
+        assert isinstance(await master.do(job, TaskKind.MAP, 1), MapResult)
 
     worker.run(test)

@@ -15,12 +15,12 @@ from jobrunner import param
 from jobrunner.engine.functions.reducers import Sum
 from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.protocol.values import EndCause, TaskKind
-from jobrunner.protocol.worker import Failed, MapDone
+from jobrunner.protocol.worker import AttemptFailure, MapResult
 from jobrunner.support.ids import Token
 from jobrunner.support.system.portability import machine_bytes
 from jobrunner.worker import resources
 from jobrunner.worker.process.forkserver import ForkServerHandle
-from jobrunner.worker.resources import GRACE_S, MemoryWatch, Watched
+from jobrunner.worker.resources import GRACE_S, MemoryWatch, WatchedAttempt
 from tests.support.fakes.scripted_master import Cluster, FakeJob, failed
 
 # Memory shared with the parent (this process) counts too, and hundreds of earlier tests have grown it.
@@ -77,7 +77,7 @@ def frees(line: str) -> Any:
     yield line, len(kept) + len(large)
 
 
-async def _end(cluster: Cluster, job: FakeJob, kind: TaskKind = TaskKind.MAP) -> Failed:
+async def _end(cluster: Cluster, job: FakeJob, kind: TaskKind = TaskKind.MAP) -> AttemptFailure:
     return failed(await cluster.master.do(job, kind))
 
 
@@ -105,7 +105,7 @@ def test_memory_limit_fails_attempt_at_its_record_and_worker_survives(
             report = await _end(cluster, stubborn)
             assert report.cause is EndCause.MEMORY and "attempt.memory_bytes" in report.message, report
             good = cluster.job(StageFunctions(many, Sum()), ["fine\n"], memory_bytes=limit)
-            assert isinstance(await cluster.master.do(good, TaskKind.MAP), MapDone)
+            assert isinstance(await cluster.master.do(good, TaskKind.MAP), MapResult)
 
     asyncio.run(main())
 
@@ -118,7 +118,7 @@ def test_freed_memory_does_not_count_toward_limit(tmp_path: Path, fork_server: F
     async def main() -> None:
         async with Cluster(tmp_path, fork_server, slots=1) as cluster:
             job = cluster.job(StageFunctions(frees, Sum()), ["line\n"], memory_bytes=limit)
-            assert isinstance(await cluster.master.do(job, TaskKind.MAP), MapDone)
+            assert isinstance(await cluster.master.do(job, TaskKind.MAP), MapResult)
 
     asyncio.run(main())
 
@@ -133,15 +133,15 @@ def test_memory_error_in_reduce_names_key(tmp_path: Path, fork_server: ForkServe
         async with Cluster(tmp_path, fork_server, slots=1) as cluster:
             job = cluster.job(StageFunctions(many, hoards_values), ["a\n"], memory_bytes=limit)
             await cluster.master.do(job, TaskKind.SETUP)
-            assert isinstance(await cluster.master.do(job, TaskKind.MAP), MapDone)
+            assert isinstance(await cluster.master.do(job, TaskKind.MAP), MapResult)
             report = await _end(cluster, job, TaskKind.REDUCE)
             assert report.cause is EndCause.MEMORY and report.message.endswith("; at key 'heavy'"), report
 
     asyncio.run(main())
 
 
-def watched(limit: int = 100, token: int = 7) -> Watched:
-    return Watched(1, Token(token), 5, limit)
+def watched(limit: int = 100, token: int = 7) -> WatchedAttempt:
+    return WatchedAttempt(1, Token(token), 5, limit)
 
 
 @pytest.fixture
@@ -184,7 +184,7 @@ def test_twice_the_limit_is_killed_immediately(size: list[int]) -> None:
 def test_attempt_without_limit_or_pid_is_ignored(size: list[int]) -> None:
     """0 means unknown."""
     size[0] = 1 << 40
-    assert list(MemoryWatch().check([watched(limit=0), Watched(1, Token(7), 0, 100)], 0.0)) == []
+    assert list(MemoryWatch().check([watched(limit=0), WatchedAttempt(1, Token(7), 0, 100)], 0.0)) == []
 
 
 def test_slots_divide_worker_or_machine_memory() -> None:

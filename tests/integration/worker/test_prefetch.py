@@ -14,7 +14,7 @@ from jobrunner.engine.functions.reducers import Sum
 from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.engine.runtime import ipc
 from jobrunner.protocol.values import TaskKind
-from jobrunner.protocol.worker import Failed, Start
+from jobrunner.protocol.worker import AttemptFailure, Start
 from jobrunner.support.ids import AttemptId, Hash, StageName, Token, job_id_from_number
 from jobrunner.worker.process.forkserver import ForkServerHandle
 from jobrunner.worker.process.slot import SlotProcess
@@ -52,7 +52,7 @@ def test_prefetched_maps_have_separate_logs_and_crash_charges_only_one(
             for start in starts:
                 ended = await cluster.master.end_of(start)
                 number = start.attempt.partition
-                assert isinstance(ended, Failed) == (number == 50), ended
+                assert isinstance(ended, AttemptFailure) == (number == 50), ended
                 assert cluster.log(start) == (f"said {number}\n".encode() if number % 3 == 0 else b""), number
                 assert cluster.log(start, "stderr") == (f"wrote {number}\n".encode() if number % 3 == 1 else b"")
             assert len(cluster.master.ended) == count
@@ -82,6 +82,6 @@ def test_attempt_is_reported_only_after_its_output_is_drained(monkeypatch: pytes
         ended = ipc.MessageSocket[ipc.FromSlot](ours, ipc.FromSlot).receive_one()
         ours.shutdown(socket.SHUT_WR)
         server.join()
-    assert isinstance(ended, ipc.Finished)
-    assert isinstance(ended.report, Failed)
+    assert isinstance(ended, ipc.AttemptFinished)
+    assert isinstance(ended.report, AttemptFailure)
     assert unheard == [True] * 6

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.tasks import Stage
+from jobrunner.master.state.tasks import StageRecord
 from jobrunner.protocol.client import EdgeKind, StageSpec
-from jobrunner.protocol.values import Balancing, PartitionWeight, Share, Weights
+from jobrunner.protocol.values import BalancingRule, PartitionShare, PartitionWeight, Weights
 from jobrunner.protocol.worker import Start
 from jobrunner.support.ids import AttemptId, StageName
 from tests.simulation.consensus.history import Broken
@@ -19,12 +19,12 @@ from tests.support.masters.stage_graphs import ONE_TO_ONE, SHUFFLE, stage
 
 Block = tuple[StageName, int, int]  # A stage, one of its tasks, and a partition of that task's output.
 
-_COALESCING = Balancing(task_bytes_min=20, task_bytes_max=1_000, slots=4)
+_COALESCING = BalancingRule(task_bytes_min=20, task_bytes_max=1_000, slots=4)
 
 
 def skewed_join(splits: int, reduces: int) -> list[StageSpec]:
     """Return a join with a fixed number of tasks, whose left side has two edges. It needs three splits."""
-    rule = Balancing(sides=((0, 1), (2,)), has_headers=True)
+    rule = BalancingRule(sides=((0, 1), (2,)), has_headers=True)
     join = stage("join", reduces, ("left", SHUFFLE), ("more", SHUFFLE), ("right", SHUFFLE), output="main")
     return [
         stage("left", splits - 2),
@@ -92,7 +92,7 @@ class _Reading:
         self._job = job
         self._starts = starts
 
-    def check(self, planned: StageSpec, rule: Balancing) -> None:
+    def check(self, planned: StageSpec, rule: BalancingRule) -> None:
         """Check that each block is read once. In a join, each pair of blocks with the same keys meets once instead."""
         table = self._job.stages[planned.name]
         sources = [edge.source for edge in planned.edges]
@@ -115,7 +115,7 @@ class _Reading:
     def _all_blocks(self, name: StageName, partitions: range) -> list[Block]:
         return list(product([name], range(self._job.stages[name].spec.tasks), partitions))
 
-    def _blocks_of(self, table: Stage, task: int) -> list[Block]:
+    def _blocks_of(self, table: StageRecord, task: int) -> list[Block]:
         """Return the blocks that a task's accepted attempt has read."""
         token = table.done_token[task]
         if table.spec.final:
@@ -123,7 +123,7 @@ class _Reading:
         blocks = list[Block]()
         for edge in self._starts[token].inputs:
             source = self._job.stages[edge.stage]
-            share = edge.share or Share(task, 0, source.spec.tasks)
+            share = edge.share or PartitionShare(task, 0, source.spec.tasks)
             maps = range(share.first, share.last)
             blocks += product([edge.stage], maps, range(share.reducer, share.reducer + share.partitions))
         return blocks

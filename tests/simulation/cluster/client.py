@@ -20,13 +20,13 @@ from jobrunner.protocol.client import (
     GetJob,
     HaveBlobs,
     HostRules,
-    Keeping,
     KillJob,
     PrioritizeJob,
     PutBlob,
     StageSpec,
     SubmitJob,
     SubmitWithBlobs,
+    WorkRetention,
 )
 from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.messages import LeaderChanged
@@ -102,11 +102,11 @@ class SimJob:
         return crc32(b"checkpoint" + self.id.encode()) % 5 == 0
 
     @property
-    def keeps(self) -> Keeping | None:
+    def keeps(self) -> WorkRetention | None:
         """With WORKERS, a draining worker hands its output over. Simulated attempts recompute it instead of copying."""
         if self.has_checkpoint:
-            return Keeping.CHECKPOINT
-        return (None, Keeping.WORKERS)[crc32(b"keeps" + self.id.encode()) % 2]
+            return WorkRetention.CHECKPOINT
+        return (None, WorkRetention.WORKERS)[crc32(b"keeps" + self.id.encode()) % 2]
 
     @property
     def chained(self) -> int:

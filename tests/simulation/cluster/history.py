@@ -28,11 +28,11 @@ from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import AssignmentIndex, MasterState
 from jobrunner.master.state.resources import size_at
 from jobrunner.master.state.snapshot import decode_state
-from jobrunner.master.state.tasks import DIGEST_MASK, OutputIndex, Stage
+from jobrunner.master.state.tasks import DIGEST_MASK, OutputIndex, StageRecord
 from jobrunner.protocol.client import EdgeKind, JobState
 from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import CHARGED, EndCause, TaskKind
-from jobrunner.protocol.worker import Ended, Failed, OutputDone, Start, Verdict, combine_digests
+from jobrunner.protocol.worker import AttemptFailure, Ended, OutputResult, Start, Verdict, combine_digests
 from jobrunner.support.ids import AttemptId, JobId, SessionId, StageName, TaskId
 from tests.simulation.cluster.balanced import check_blocks
 from tests.simulation.cluster.loss_history import LossHistory
@@ -57,7 +57,7 @@ def state_bytes(state: MasterState) -> bytes:
     return _encoder.encode(_Parts(state))
 
 
-def _recorded_input(job: JobRecord, stage: Stage, partition: int, start: Start) -> int:
+def _recorded_input(job: JobRecord, stage: StageRecord, partition: int, start: Start) -> int:
     """Return the digest of a task's recorded input, independently of the masters."""
     if stage.spec.balancing is not None and stage.spec.balancing.sides:  # `check_blocks` checks the shares.
         digests = []
@@ -127,7 +127,7 @@ class ControlHistory:
         self._ends: dict[JobId, JobState] = {}  # Final states as reported to clients.
         self._outputs: dict[TaskId, int] = {}  # Token of each accepted map output.
         self._refused: set[int] = set()  # Tokens of results that workers were instructed to delete.
-        self._late: list[OutputDone] = []
+        self._late: list[OutputResult] = []
         self.losses = LossHistory(world)
         self._mixed: set[int] = set()  # Tokens of attempts that read other blocks than their input digest says.
 
@@ -150,7 +150,7 @@ class ControlHistory:
             self._late = [
                 item
                 for item in command.items
-                if isinstance(item, OutputDone) and not any(item.token in attempts for attempts in running)
+                if isinstance(item, OutputResult) and not any(item.token in attempts for attempts in running)
             ]
         return newest
 
@@ -158,7 +158,7 @@ class ControlHistory:
         """Record which of two attempts of a task ends first, and how."""
         ends = dict.fromkeys(state.attempts.get(command.session, ()), "lost")
         if isinstance(command, EndAttempts):
-            ends = {item.token: "failed" if isinstance(item, Failed) else "finished" for item in command.items}
+            ends = {item.token: "failed" if isinstance(item, AttemptFailure) else "finished" for item in command.items}
         for token, end in ends.items():
             running = state.assigned.by_token.get(token)
             stage = state.jobs[running.attempt.job].stage(running.attempt.stage) if running is not None else None
@@ -422,7 +422,7 @@ class ControlHistory:
 
     def told(self, report: Ended, verdict: Verdict) -> None:
         """Check the verdict that a worker receives for a result."""
-        if not isinstance(report, OutputDone) or report.token in self._rewritten:
+        if not isinstance(report, OutputResult) or report.token in self._rewritten:
             return
         winner = self._winners.get(report.attempt.task)
         if verdict in (Verdict.LOST, Verdict.GONE):

@@ -13,7 +13,7 @@ from jobrunner.client.remote.lease import LeaseState
 from jobrunner.master.locks.service import LockService
 from jobrunner.master.state.commands import AnyCommand, BeginClient, EndClient, EndDelay, RunOperation, TakeLock
 from jobrunner.master.state.model import MasterState
-from jobrunner.protocol.locks import AnyOutcome, KeyChange, KeyChanges, Keys, KeyValue
+from jobrunner.protocol.locks import AnyOutcome, KeyChange, KeyChanges, KeyPage, KeyValue
 from jobrunner.support.errors import JobrunnerError
 from jobrunner.support.ids import ClientId, Token
 from tests.simulation.consensus.history import Broken
@@ -147,7 +147,7 @@ class LockHistory:
         if known is None or known != repr(outcome):
             raise Broken(f"client {client} received {outcome} for request {sequence}, but the log has {known}")
 
-    def read(self, who: str, floor: int, answer: Keys) -> None:
+    def read(self, who: str, floor: int, answer: KeyPage) -> None:
         """Check a read. `floor` is the latest revision at the time of the request."""
         if answer.revision < floor:
             raise Broken(f"{who} reads revision {answer.revision}, but {floor} existed before the request")

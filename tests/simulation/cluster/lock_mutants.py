@@ -13,7 +13,7 @@ from jobrunner.master.locks.service import LockService
 from jobrunner.master.locks.sessions import ClientTable
 from jobrunner.master.service.lock_handlers import LockRequests
 from jobrunner.master.state import snapshot
-from jobrunner.protocol.locks import AnyOutcome, KeepAlive, KeptAlive, Keys, ReadKeys
+from jobrunner.protocol.locks import AnyOutcome, KeepAlive, KeepAliveResponse, KeyPage, ReadKeys
 from jobrunner.support.errors import SessionEnded
 from jobrunner.support.ids import ClientId, Token
 from jobrunner.support.settings.structs import LocksSection, Settings
@@ -212,7 +212,7 @@ def grant_keeps_its_old_token(patch: Patch) -> None:
 def read_without_barrier(patch: Patch) -> None:
     """A deposed leader serves stale reads."""
 
-    async def read(self: LockRequests, message: ReadKeys) -> Keys:
+    async def read(self: LockRequests, message: ReadKeys) -> KeyPage:
         self._master.leading()
         return self._service.keys.read(message.prefix, exact=message.exact, after=message.after, bytes_max=1 << 20)
 
@@ -222,12 +222,12 @@ def read_without_barrier(patch: Patch) -> None:
 def keepalive_without_quorum(patch: Patch) -> None:
     """A deposed leader confirms a lock that has been granted to another client."""
 
-    async def keep_alive(self: LockRequests, message: KeepAlive) -> KeptAlive:
+    async def keep_alive(self: LockRequests, message: KeepAlive) -> KeepAliveResponse:
         leader = self._master.leading()
         leader.lock_timers.renew(self._service, message.client, self._master.now())
         self._service.clients.session(message.client)
         held = self._service.names.tokens(message.client)
-        return KeptAlive([token for token in message.held if token not in held])
+        return KeepAliveResponse([token for token in message.held if token not in held])
 
     patch.setattr(LockRequests, "_keep_alive", keep_alive)
 

@@ -18,23 +18,23 @@ from jobrunner.protocol.locks import (
     AnyOperation,
     AnyOutcome,
     AwaitGrant,
-    ClientOpened,
     CloseClient,
     Compare,
     Delete,
-    Granted,
     KeepAlive,
-    KeptAlive,
+    KeepAliveResponse,
     KeyChanges,
-    Keys,
+    KeyPage,
+    LockGrant,
     OpenClient,
+    OpenClientResponse,
     OperationRequest,
     OperationResponse,
     Put,
-    Queued,
+    QueuePosition,
     ReadKeys,
     Release,
-    Released,
+    ReleaseResult,
     Transact,
     WatchKeys,
 )
@@ -99,7 +99,7 @@ class LockUser(Actor):
         message, sent_at = OpenClient(f"{self.name}-{number}", self.name, ttl_ms), self.now
 
         def opened(answer: msgspec.Struct) -> None:
-            assert isinstance(answer, ClientOpened)
+            assert isinstance(answer, OpenClientResponse)
             self.client = answer.client
             self.lease = Lease(ttl_ms / 1000, sent_at=sent_at, grace_s=ttl_ms / 1000)
             self._keep(number)
@@ -123,7 +123,7 @@ class LockUser(Actor):
         sent_at, held = self.now, list(self.held)
 
         def kept(answer: msgspec.Struct) -> None:
-            assert isinstance(answer, KeptAlive)
+            assert isinstance(answer, KeepAliveResponse)
             if number != self._sessions:
                 return
             self.lease.confirmed(sent_at=sent_at, now=self.now)
@@ -210,11 +210,11 @@ class LockUser(Actor):
         def outcome(ticket: int, answer: AnyOutcome) -> None:
             if number != self._sessions:
                 return
-            if isinstance(answer, Granted):
+            if isinstance(answer, LockGrant):
                 self._granted(number, Held(request.name, request.shared, ticket, answer.token))
-            elif isinstance(answer, Queued) and self.world.now_us < until_us:
+            elif isinstance(answer, QueuePosition) and self.world.now_us < until_us:
                 self._await(number, request.name, ticket, outcome)
-            elif isinstance(answer, Queued | Released):
+            elif isinstance(answer, QueuePosition | ReleaseResult):
                 self._give_up(number, request.name, ticket)
             else:
                 self._next(number)
@@ -293,7 +293,7 @@ class LockUser(Actor):
         floor = self.world.lock_history.revision
 
         def answered(answer: msgspec.Struct) -> None:
-            assert isinstance(answer, Keys)
+            assert isinstance(answer, KeyPage)
             self.world.lock_history.read(self.name, floor, answer)
             self._next(number)
 

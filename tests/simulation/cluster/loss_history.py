@@ -11,10 +11,10 @@ from jobrunner.master.state.commands import AnyCommand, Assign, CommandEntry, Dr
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.tasks import Stage, TaskState
-from jobrunner.protocol.client import Keeping
+from jobrunner.master.state.tasks import StageRecord, TaskState
+from jobrunner.protocol.client import WorkRetention
 from jobrunner.protocol.values import EndCause
-from jobrunner.protocol.worker import MapOutputs, Place
+from jobrunner.protocol.worker import MapOutputs, OutputPlace
 from jobrunner.support.ids import JobId, SessionId, StageName, TaskId
 from tests.simulation.consensus.history import Broken
 
@@ -69,7 +69,7 @@ class LossHistory:
             return
         self._losses += [msgspec.structs.replace(loss, at_ms=entry.at_ms) for loss in ended]
         for id, job in state.active.items():
-            has_checkpoint = job.submit.keeps is Keeping.CHECKPOINT and not job.exclusions.unreachable
+            has_checkpoint = job.submit.keeps is WorkRetention.CHECKPOINT and not job.exclusions.unreachable
             if has_checkpoint and _finished_tasks(job) < self._done[id]:
                 raise Broken(f"{id} lost finished tasks with a worker, despite its checkpoint")
             self._check_versions(state, job)
@@ -80,7 +80,7 @@ class LossHistory:
         """Check a worker's copy of a stage's locations. A worker may have been lost since that version began."""
         for partition, location in self._locations.get((job, stage, outputs.version), {}).items():
             owner = outputs.owners[outputs.owner[partition]]
-            if owner.place is Place.WORKER and (owner.session, outputs.token[partition]) != location:
+            if owner.place is OutputPlace.WORKER and (owner.session, outputs.token[partition]) != location:
                 raise Broken(f"{job}/{stage}/{partition}: stale location in version {outputs.version}")
 
     def drained(self, session: SessionId) -> None:
@@ -157,14 +157,14 @@ def _counted_losses(state: MasterState) -> int:
     return sum(not loss.is_excused for losses in of_tasks for loss in losses)
 
 
-def _needed_locations(state: MasterState, job: JobRecord, stage: Stage) -> dict[int, Location]:
+def _needed_locations(state: MasterState, job: JobRecord, stage: StageRecord) -> dict[int, Location]:
     if job.phase != JobPhase.RUNNING or stage.spec.final:
         return {}
     needed = job.needed_outputs(stage.spec.name, list(range(len(stage.state))))
     return {partition: _location(state, stage, partition) for partition in needed}
 
 
-def _location(state: MasterState, stage: Stage, partition: int) -> Location:
+def _location(state: MasterState, stage: StageRecord, partition: int) -> Location:
     owner = SessionId(stage.owner[partition])
     if stage.state_of(partition) == TaskState.DONE and owner in state.sessions.live:
         return owner, stage.done_token[partition]
@@ -181,7 +181,7 @@ def _is_needed(state: MasterState, session: SessionId) -> bool:
     return any(
         job.needed_outputs(name, stage.outputs_at(session))
         for job in running
-        if job.submit.keeps is not Keeping.CHECKPOINT
+        if job.submit.keeps is not WorkRetention.CHECKPOINT
         for name, stage in job.stages.items()
     )
 

@@ -17,7 +17,7 @@ from jobrunner.master.group.corruption_check import CorruptionCheck, StateHash, 
 from jobrunner.master.leader.controller import Controller, LeaderLimits, Proposal
 from jobrunner.master.locks.limits import limits_of
 from jobrunner.master.scheduling.fair_share import sharing_rules
-from jobrunner.master.service.handlers import Requests
+from jobrunner.master.service.handlers import RequestDispatcher
 from jobrunner.master.state.commands import (
     AnyCommand,
     BeginClient,
@@ -93,7 +93,7 @@ class Wait(Pending):
 
 
 class MasterStub:
-    """Adapter from Master to the interface that `Requests` expects."""
+    """Adapter from Master to the interface that `RequestDispatcher` expects."""
 
     def __init__(self, master: Master) -> None:
         self._master = master
@@ -146,7 +146,7 @@ class Master(Node):
         self.state = MasterState()
         self.encoder = SnapshotEncoder()
         self.agreement = CorruptionCheck(self.member, version="sim", check_s=self.world.check_s)
-        self.requests = Requests(MasterStub(self))
+        self.requests = RequestDispatcher(MasterStub(self))
         self.requests._locks._wait = self._wait  # type: ignore[method-assign, assignment]  # No asyncio here.
         self.leader: Controller | None = None
         self.mail: list[Deliver] = []
@@ -286,7 +286,7 @@ class Master(Node):
             error = Unknown("leadership was lost; the request may or may not be executed")
             self.world.later(self, 0, lambda node, resume=resume, error=error: resume(error))
 
-    # --- interface for `Requests` ------------------------------------------------------------------------------------
+    # --- interface for `RequestDispatcher` ---------------------------------------------------------------------------
 
     def now(self) -> float:
         return self.world.local_us(self.name) / 1_000_000

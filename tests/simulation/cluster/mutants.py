@@ -27,17 +27,17 @@ from jobrunner.master.state import jobs
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import AssignmentIndex, MasterState
-from jobrunner.master.state.tasks import AssignedAttempt, Stage, TaskEvent, TaskState
+from jobrunner.master.state.tasks import AssignedAttempt, StageRecord, TaskEvent, TaskState
 from jobrunner.master.views import jobs as job_views
 from jobrunner.protocol import balancing, map_outputs
 from jobrunner.protocol.client import EdgeKind, SubmitJob
-from jobrunner.protocol.values import EndCause, Share, TaskKind
-from jobrunner.protocol.worker import OutputDone, Verdict
+from jobrunner.protocol.values import EndCause, PartitionShare, TaskKind
+from jobrunner.protocol.worker import OutputResult, Verdict
 from jobrunner.support.ids import Epoch, SessionId, StageName, Token
 from jobrunner.support.settings.structs import LimitsSection, SessionSection, Settings, WorkerSection
 from jobrunner.worker.core import attempts
 from jobrunner.worker.core.actions import Action
-from jobrunner.worker.core.attempts import Attempts
+from jobrunner.worker.core.attempts import AttemptTable
 from jobrunner.worker.core.slots import SlotChoice
 from tests.simulation.cluster.faults import BUSY, ControlFaults, Load
 from tests.simulation.cluster.world import ControlWorld
@@ -290,7 +290,9 @@ def lost_workers_attempts_are_charged(patch: Patch) -> None:
 def task_reopens_despite_speculative_attempt(patch: Patch) -> None:
     """Losing one of two concurrent attempts starts an unnecessary third."""
 
-    def end_running(self: MasterState, job: JobRecord, stage: Stage, running: AssignedAttempt, cause: EndCause) -> None:
+    def end_running(
+        self: MasterState, job: JobRecord, stage: StageRecord, running: AssignedAttempt, cause: EndCause
+    ) -> None:
         stage.end_running(running, cause)
         self.assigned.remove(running, job.submit)
         stage.move(running.attempt.partition, TaskEvent.ENDED)
@@ -309,7 +311,9 @@ def second_winner(patch: Patch) -> None:
 
     right = transitions._seal
 
-    def again(state: MasterState, job: JobRecord, table: Stage, reporter: SessionId, item: OutputDone) -> Verdict:
+    def again(
+        state: MasterState, job: JobRecord, table: StageRecord, reporter: SessionId, item: OutputResult
+    ) -> Verdict:
         verdict = right(state, job, table, reporter, item)
         if verdict is Verdict.LOST and job.state == "running":
             winner = state.locks.winner(item.attempt.job, item.attempt.stage, item.attempt.partition)
@@ -330,14 +334,14 @@ def seal_ignores_input_digest(patch: Patch) -> None:
 
 def worker_forgets_its_result_with_its_session(patch: Patch) -> None:
     """A worker deletes the files of its own winning attempt."""
-    right = Attempts.session_ended
+    right = AttemptTable.session_ended
 
-    def session_ended(self: Attempts) -> list[Action]:
+    def session_ended(self: AttemptTable) -> list[Action]:
         actions = right(self)
         reports = self.reports(100)
         return actions + self.verdicts(reports, [Verdict.LOST] * len(reports))
 
-    patch.setattr(Attempts, "session_ended", session_ended)
+    patch.setattr(AttemptTable, "session_ended", session_ended)
 
 
 def job_evicted_before_workers_are_notified(patch: Patch) -> None:
@@ -353,7 +357,7 @@ def lost_upstream_output_not_recomputed(patch: Patch) -> None:
 def downstream_keeps_stale_results(patch: Patch) -> None:
     """A rerun map produces different rows, but later steps keep results derived from the old ones."""
     patch.setattr(JobRecord, "dependents", JobRecord.readers)
-    patch.setattr(Stage, "forget_output", lambda self, partition: None)
+    patch.setattr(StageRecord, "forget_output", lambda self, partition: None)
 
 
 def whole_queue_is_set_up(patch: Patch) -> None:
@@ -415,7 +419,7 @@ def only_first_consumer_needs_output(patch: Patch) -> None:
 def broadcast_edge_is_no_dependency(patch: Patch) -> None:
     """A stage keeps results that it computed from broadcast output that has since been replaced."""
 
-    def dependents(self: JobRecord, name: StageName) -> list[Stage]:
+    def dependents(self: JobRecord, name: StageName) -> list[StageRecord]:
         found = [name]
         for other, stage in self.stages.items():
             if any(edge.source in found and edge.kind != EdgeKind.BROADCAST for edge in stage.spec.edges):
@@ -447,9 +451,9 @@ def reader_resumes_without_a_slot(patch: Patch) -> None:
 
 def waiting_counts_as_hanging(patch: Patch) -> None:
     """Readers time out, and are charged, while their maps rerun."""
-    right = Attempts.tick
+    right = AttemptTable.tick
 
-    def tick(self: Attempts, now: float) -> list[Action]:
+    def tick(self: AttemptTable, now: float) -> list[Action]:
         before = {token: one.progress_at for token, one in self._attempts.items() if one.is_waiting}
         actions = right(self, now)
         for token, progress_at in before.items():
@@ -461,14 +465,14 @@ def waiting_counts_as_hanging(patch: Patch) -> None:
                 actions += self._kill(attempt.slot, "no progress")
         return actions
 
-    patch.setattr(Attempts, "tick", tick)
+    patch.setattr(AttemptTable, "tick", tick)
 
 
 def reader_combines_old_and_new_output(patch: Patch) -> None:
     """A reader keeps the block of a map whose rerun gave other rows, and reports the digest of the new ones."""
     right = lost_output._restart_all
 
-    def restart_all(state: MasterState, job: JobRecord, stage: Stage, reason: str) -> None:
+    def restart_all(state: MasterState, job: JobRecord, stage: StageRecord, reason: str) -> None:
         if len(job.stages) > 2:  # Longer jobs would break other invariants first.
             right(state, job, stage, reason)
 
@@ -527,7 +531,7 @@ def fallback_to_checkpoint_is_no_change(patch: Patch) -> None:
 
 def coalesced_task_reads_one_partition(patch: Patch) -> None:
     """The other partitions of its range are dropped."""
-    patch.setattr(balancing, "_share", lambda own, first, last: Share(own.first, first, last))
+    patch.setattr(balancing, "_share", lambda own, first, last: PartitionShare(own.first, first, last))
 
 
 def pieces_divide_both_sides(patch: Patch) -> None:
@@ -552,7 +556,7 @@ def slices_are_chosen_again_after_a_rerun(patch: Patch) -> None:
     """Finished tasks have read other slices than the remaining ones assume."""
     right = JobRecord.balance_readers
 
-    def balance_readers(self: JobRecord, maps: Stage) -> None:
+    def balance_readers(self: JobRecord, maps: StageRecord) -> None:
         for reduces in self.readers(maps.spec.name):
             if reduces.is_balanced and reduces.spec.balancing is not None and not reduces.spec.balancing.coalesces:
                 reduces.slices = []  # The sizes of the rerun show no hot key.

@@ -16,15 +16,15 @@ from jobrunner.master.state.tasks import DIGEST_MASK
 from jobrunner.protocol import map_outputs
 from jobrunner.protocol.values import OUTPUT_PATH, EndCause, OutputFile, PartitionWeight, TaskKind, Weights
 from jobrunner.protocol.worker import (
+    AttemptFailure,
     BlockOffer,
-    CommitTaskDone,
+    CommitTaskResult,
     Ended,
-    Failed,
     LossKind,
-    MapDone,
     MapOutputs,
-    OutputDone,
-    Place,
+    MapResult,
+    OutputPlace,
+    OutputResult,
     Start,
     Winners,
     combine_digests,
@@ -106,8 +106,8 @@ class Run:
             worker.later(self._world.rng.randint(10, MS), slot.hear)
 
     def _ended(self, report: Ended) -> None:
-        self._slot.run, self._slot.failed = None, isinstance(report, Failed)
-        if isinstance(report, MapDone) and self._world.job(report.attempt.job).has_checkpoint:
+        self._slot.run, self._slot.failed = None, isinstance(report, AttemptFailure)
+        if isinstance(report, MapResult) and self._world.job(report.attempt.job).has_checkpoint:
             self._world.checkpoint[report.token] = report.digest
         report = msgspec.structs.replace(report, ran_ms=(self._world.now_us - self._began_us) // 1_000)
         self._say(lambda: self._worker.perform(self._worker.core.ended(report)))
@@ -137,7 +137,7 @@ class Run:
         start = self._start
         denials = self._world.hosts.denials(self._worker.name, start.attempt.job, paths)
         if denials:
-            self._ended(Failed(start.attempt, start.token, cause, "no access", denials=denials))
+            self._ended(AttemptFailure(start.attempt, start.token, cause, "no access", denials=denials))
         return bool(denials)
 
     def _kill_worker(self) -> None:
@@ -151,7 +151,7 @@ class Run:
     def _raise(self, cause: EndCause) -> None:
         self._charge(cause)
         attempt = self._start.attempt
-        self._ended(Failed(attempt, self._start.token, cause, f"it failed, try {attempt.attempt}"))
+        self._ended(AttemptFailure(attempt, self._start.token, cause, f"it failed, try {attempt.attempt}"))
 
     def _exit(self, cause: EndCause) -> None:
         self._charge(cause)
@@ -180,7 +180,7 @@ class Run:
         weights = Weights((PartitionWeight(0, size, rows),)) if job.split and size else None
         if job.is_balanced:
             weights = weights_of(start.attempt, job.reduces)
-        self._ended(MapDone(start.attempt, start.token, digest, rows, size, {"maps": 1}, weights=weights))
+        self._ended(MapResult(start.attempt, start.token, digest, rows, size, {"maps": 1}, weights=weights))
 
     def _copy(self) -> None:
         """Take over the output of a draining worker."""
@@ -189,11 +189,11 @@ class Run:
         source = world.workers[earlier.address]
         block = source.blocks.get(earlier.token)
         if block is None or not world.reaches(self._worker, source) or world.rng.random() < world.faults.corruption:
-            self._ended(Failed(attempt, self.token, EndCause.LOST_INPUT, "the output cannot be copied"))
+            self._ended(AttemptFailure(attempt, self.token, EndCause.LOST_INPUT, "the output cannot be copied"))
             return
         world.mark("output handed over")
         self._worker.blocks[self.token] = msgspec.structs.replace(block, attempt=attempt, token=self.token)
-        self._ended(MapDone(attempt, self.token, block.digest, block.rows, block.bytes, {}, block.input_digest))
+        self._ended(MapResult(attempt, self.token, block.digest, block.rows, block.bytes, {}, block.input_digest))
 
     def _leave(self, input_digest: int) -> None:
         """Write the output that the next step reads."""
@@ -205,7 +205,7 @@ class Run:
         weights = None
         if job.is_balanced:
             weights = weights_of(attempt, job.reduces)
-        self._ended(MapDone(attempt, start.token, digest, 1, 10, {}, input_digest, weights))
+        self._ended(MapResult(attempt, start.token, digest, 1, 10, {}, input_digest, weights))
 
     def _read_edge(self) -> None:
         """Start to fetch the next edge. After the last one, run the task."""
@@ -238,11 +238,11 @@ class Run:
         owner = outputs.owners[outputs.owner[number]]
         token = Token(outputs.token[number])
         found: int | LossKind | None = None
-        if owner.place is Place.WORKER:
+        if owner.place is OutputPlace.WORKER:
             found = self._read_block(self._world.worker_of(owner.directory), attempt, token)
         delay_us = 30 * MS if found is LossKind.UNREACHABLE else self._world.rng.randint(100, 2 * MS)
         has_failed = isinstance(found, LossKind)
-        if owner.place is Place.CHECKPOINT or (has_failed and self._world.job(attempt.job).has_checkpoint):
+        if owner.place is OutputPlace.CHECKPOINT or (has_failed and self._world.job(attempt.job).has_checkpoint):
             found = self._read_checkpoint(attempt, token, otherwise=found or LossKind.CORRUPT)
         if isinstance(found, LossKind):
             self._lost[attempt] = found
@@ -293,7 +293,7 @@ class Run:
         self._slot.is_waiting = False
         if map_outputs.replaced_outputs(self._outputs_seen, outputs, self._maps):
             self._world.mark("waiting reader found replaced output")
-            self._ended(Failed(self._start.attempt, self.token, EndCause.LOST_INPUT, "map output was replaced"))
+            self._ended(AttemptFailure(self._start.attempt, self.token, EndCause.LOST_INPUT, "map output was replaced"))
             return
         if self._fetched:
             self._world.mark("reader resumed with its blocks")
@@ -313,7 +313,7 @@ class Run:
         schema = job.schema_of(stage.output, partition)
         file = OutputFile(stage.output, f"part-{partition}", input_digest % 97, start.token, "crc32:0")
         files = [msgspec.structs.replace(file, schema=merge_schemas(start.schema, schema) or "")]
-        self._ended(OutputDone(start.attempt, start.token, files, input_digest, {"parts": 1}))
+        self._ended(OutputResult(start.attempt, start.token, files, input_digest, {"parts": 1}))
 
     # --- commit steps ------------------------------------------------------------------------------------------------
 
@@ -353,5 +353,5 @@ class Run:
             world.mark("step of a dead worker")
         world.note(f"{self._worker.name}: {start.attempt}: {outcome}")
         self._after(
-            world.rng.randint(0, 5 * MS), lambda: self._ended(CommitTaskDone(start.attempt, start.token, outcome))
+            world.rng.randint(0, 5 * MS), lambda: self._ended(CommitTaskResult(start.attempt, start.token, outcome))
         )

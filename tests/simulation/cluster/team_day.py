@@ -35,7 +35,16 @@ from jobrunner.master.state.model import MasterState
 from jobrunner.master.views.jobs import waiting_for
 from jobrunner.protocol.client import JobState, StageSpec, SubmitJob
 from jobrunner.protocol.values import HostInfo, OutputFile, Priority, TaskKind
-from jobrunner.protocol.worker import CommitTaskDone, HeldAttempt, Instruct, MapDone, OutputDone, Reclaim, Start, Stop
+from jobrunner.protocol.worker import (
+    CommitTaskResult,
+    HeldAttempt,
+    Instruct,
+    MapResult,
+    OutputResult,
+    Reclaim,
+    Start,
+    Stop,
+)
 from jobrunner.protocol.worker import WorkerHeartbeat as Heartbeat
 from jobrunner.support.errors import SessionEnded
 from jobrunner.support.ids import Epoch, JobId, SessionId, StageName, Token, job_id_from_number
@@ -201,21 +210,21 @@ class TeamDay:
         worker = self._workers.get(session)
         if worker is None or start.token not in worker.running:
             return
-        item: MapDone | OutputDone | CommitTaskDone
+        item: MapResult | OutputResult | CommitTaskResult
         if start.kind is TaskKind.MAP:
-            item = MapDone(start.attempt, start.token, crc32(str(start.attempt.task).encode()), 1, 1, {"maps": 1})
+            item = MapResult(start.attempt, start.token, crc32(str(start.attempt.task).encode()), 1, 1, {"maps": 1})
         elif start.kind is TaskKind.REDUCE:
             files = [OutputFile("main", f"part-{start.attempt.partition}", 1, 1, "crc32:0")]
-            item = OutputDone(start.attempt, start.token, files, read, {"reduces": 1})
+            item = OutputResult(start.attempt, start.token, files, read, {"reduces": 1})
         else:
-            item = CommitTaskDone(start.attempt, start.token, "done")
+            item = CommitTaskResult(start.attempt, start.token, "done")
         del worker.held[start.token]
         worker.running.discard(start.token)
         try:
             self._apply(EndAttempts(session, [item]))
         except SessionEnded:
             return
-        run_us = 0 if isinstance(item, CommitTaskDone) else int(seconds * 1e6)
+        run_us = 0 if isinstance(item, CommitTaskResult) else int(seconds * 1e6)
         self.leader.reported(session, [item], run_us, self.now)
         self._fill(session, worker)
 

@@ -4,7 +4,7 @@ from random import Random
 
 import msgspec
 
-from jobrunner.protocol.cluster import Draining, DrainWorker
+from jobrunner.protocol.cluster import DrainStatus, DrainWorker
 from tests.simulation.cluster.world import ControlWorld
 from tests.simulation.consensus.world import MS
 
@@ -43,4 +43,4 @@ def play_drains(seed: int) -> set[bool]:
     for turn in range(100):  # Repeat, to cover workers that register late.
         world.at(turn * 200 * MS, resume)
     world.finish()
-    return {answer.draining for answer in responses if isinstance(answer, Draining)}
+    return {answer.draining for answer in responses if isinstance(answer, DrainStatus)}

@@ -6,10 +6,10 @@ from collections import deque
 import pytest
 
 from jobrunner.protocol.values import EndCause
-from jobrunner.protocol.worker import Ended, Failed, Start, Stop
+from jobrunner.protocol.worker import AttemptFailure, Ended, Start, Stop
 from jobrunner.support.ids import Token
 from jobrunner.worker.core import actions as todo
-from jobrunner.worker.core.attempts import Attempts
+from jobrunner.worker.core.attempts import AttemptTable
 from tests.support.fakes.worker_core import Worker, failed, map_done, start
 
 
@@ -28,7 +28,7 @@ class Life:
     def __init__(self, seed: int) -> None:
         self.rng = random.Random(seed)
         self.worker = Worker(slots=2, slot_attempts_max=self.rng.choice((3, 1000)))
-        self.core: Attempts = self.worker.core
+        self.core: AttemptTable = self.worker.core
         self.processes: dict[int, Process] = {}
         self.begun: list[Token] = []
         self.died_with: set[Token] = set()
@@ -51,7 +51,7 @@ class Life:
                 self.processes[action.slot].given.append(action.start)
             elif isinstance(action, todo.KillSlot):
                 self.processes[action.slot].killed = True
-            elif isinstance(action, todo.Recall):
+            elif isinstance(action, todo.RecallAttempts):
                 tokens = self.recall(action.slot)
                 self.perform(self.core.recalled(action.slot, tokens))
             self.todo.popleft()
@@ -137,5 +137,5 @@ def test_each_attempt_starts_once_and_reports_its_outcome(first: int) -> None:
         missing = {item.token for item in life.items} - set(reports) - life.stopped
         assert not missing, (seed, missing)
         for token, report in reports.items():
-            if isinstance(report, Failed) and report.message == "died":
+            if isinstance(report, AttemptFailure) and report.message == "died":
                 assert token in life.died_with, (seed, token)

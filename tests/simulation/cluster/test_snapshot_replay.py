@@ -12,8 +12,8 @@ import pytest
 
 from jobrunner.consensus.core.interfaces import ConsensusSettings
 from jobrunner.consensus.core.messages import Entry, EntryKind, Member
-from jobrunner.consensus.core.ready import HardState, Save
-from jobrunner.consensus.storage.store import Store, init_store
+from jobrunner.consensus.core.ready import HardState, SaveRequest
+from jobrunner.consensus.storage.store import LogStore, init_store
 from jobrunner.master.state.commands import LEVEL
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import SnapshotEncoder, decode_state, encode_state
@@ -87,10 +87,10 @@ def write_fixture(fixture: Path) -> None:
     init_store(str(fixture), cluster_id="c", member=member, master_id=0, members=members)
     jobs = entries_of_jobs(3, hosts=True)  # This seed has stage graphs and named outputs.
     entries = [*jobs, *entries_of_locks(2, after=jobs)]
-    store = Store.open(str(fixture), settings)
+    store = LogStore.open(str(fixture), settings)
     state = MasterState()
     for index, data in enumerate(entries, 2):
-        store.write(Save(HardState(2, member, index - 1), (Entry(index, 2, EntryKind.DATA, data),)))
+        store.write(SaveRequest(HardState(2, member, index - 1), (Entry(index, 2, EntryKind.DATA, data),)))
         replay(state, [data])
         if index == len(entries) // 2:
             (fixture / f"{index}.state").write_bytes(encode_state(state))
@@ -105,7 +105,7 @@ def test_old_log_and_snapshot_replay_to_recorded_state(fixture: Path, tmp_path: 
     """A version that cannot read older logs would lose the cluster's state on upgrade."""
     directory = tmp_path / "log"
     shutil.copytree(fixture, directory)
-    store = Store.open(str(directory), ConsensusSettings())
+    store = LogStore.open(str(directory), ConsensusSettings())
     last = store.log.last_index
     entries: list[Entry] = []
     while len(entries) < last:

@@ -1,4 +1,4 @@
-"""A simulated worker: the real `Attempts` core in a small shell that models `agent.py` and `master_session.py`.
+"""A simulated worker: the real `AttemptTable` in a small shell that models `agent.py` and `master_session.py`.
 
 Its block files survive process restarts. Slots run independently, so they can modify the shared file system while the
 agent is paused, and sometimes after it has died.
@@ -15,14 +15,14 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from jobrunner.engine.runtime.ipc import InputWanted
-from jobrunner.protocol.cluster import Draining
+from jobrunner.protocol.cluster import DrainStatus
 from jobrunner.protocol.map_outputs import MapOutputsReader, is_worth_fetching
 from jobrunner.protocol.messages import LeaderChanged
 from jobrunner.protocol.values import Capacity, EndCause, HostInfo, TaskKind
 from jobrunner.protocol.worker import (
+    AttemptFailure,
     BlockOffer,
     DrainSession,
-    Failed,
     GetMapOutputs,
     GetWinners,
     Instruct,
@@ -31,12 +31,12 @@ from jobrunner.protocol.worker import (
     MapOutputs,
     MapOutputsPart,
     OfferBlocks,
-    Offered,
-    Registered,
+    OfferResponse,
     RegisterWorker,
+    Registration,
     Report,
-    Reported,
     ReportLostOutput,
+    ReportResponse,
     Start,
     WorkerHeartbeat,
     WorkerHeartbeatAck,
@@ -120,7 +120,7 @@ class SimWorker(Actor):
         if self.number == 0:
             self.slots_max = 3  # Some jobs fit nowhere else.
         self.gpus = ("0", "1") if self.number == 0 else ("0",)[: self.number % 2]
-        self.core = core.Attempts(
+        self.core = core.AttemptTable(
             self.slots_max, slot_attempts_max=rng.choice((2, 1000)), prefetch=self._policy(), gpus=self.gpus
         )
         self.caller = Caller(self)
@@ -179,7 +179,7 @@ class SimWorker(Actor):
                 self.caller.ask(DrainSession(session), answered, lambda error: leave("no leader"), for_us=ttl_us)
 
         def answered(left: msgspec.Struct) -> None:
-            assert isinstance(left, Draining), left
+            assert isinstance(left, DrainStatus), left
             if left.drained:
                 self.world.control.losses.drained(session)
                 leave("drained")
@@ -209,7 +209,7 @@ class SimWorker(Actor):
         self.caller.ask(hello, lambda answer: self._registered(answer, found), self._not_possible)
 
     def _registered(self, answer: msgspec.Struct, found: list[BlockOffer]) -> None:
-        assert isinstance(answer, Registered), answer
+        assert isinstance(answer, Registration), answer
         self.core.registered(answer.session, answer.epoch)
         early = list(self._early)
         self._early.clear()
@@ -291,7 +291,7 @@ class SimWorker(Actor):
         self._asking = True
 
         def answered(answer: msgspec.Struct) -> None:
-            assert isinstance(answer, Offered)
+            assert isinstance(answer, OfferResponse)
             if session != self.core.session:
                 return
             kept = set()
@@ -327,7 +327,7 @@ class SimWorker(Actor):
         self._asking = True
 
         def answered(answer: msgspec.Struct) -> None:
-            assert isinstance(answer, Reported)
+            assert isinstance(answer, ReportResponse)
             for report, verdict in zip(reports, answer.verdicts, strict=True):
                 self.world.control.told(report, verdict)
             if session == self.core.session:
@@ -389,7 +389,7 @@ class SimWorker(Actor):
 
     def _perform(self, action: todo.Action) -> None:
         match action:
-            case todo.Prepare(start):
+            case todo.PrepareAttempt(start):
                 self.world.control.started(self.name, start)
                 self.later(self.world.rng.randint(0, 5 * MS), lambda: self._prepare(start))
             case todo.StartSlot(number, _):
@@ -405,7 +405,7 @@ class SimWorker(Actor):
                 self._check_load(slot)
                 if slot.alive and slot.run is not None:
                     slot.run.resume(self._located.pop(token))
-            case todo.Recall(number):
+            case todo.RecallAttempts(number):
                 slot = self.slots[number]
                 tokens = slot.recall()
                 slot.hear()
@@ -470,7 +470,7 @@ class SimWorker(Actor):
 
         def refused(error: JobrunnerError) -> None:
             if isinstance(error, UnknownJob | JobEnded):
-                self.perform(self.core.ended(Failed(start.attempt, start.token, EndCause.OPERATOR, str(error))))
+                self.perform(self.core.ended(AttemptFailure(start.attempt, start.token, EndCause.OPERATOR, str(error))))
             else:
                 self.later(RETRY_US, lambda: self._prepare(start))
 

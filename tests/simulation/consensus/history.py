@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from jobrunner.consensus.core.engine import Engine
 from jobrunner.consensus.core.messages import AppendReply, Configuration, Entry, EntryKind, decode_configuration
-from jobrunner.consensus.core.ready import Save, Send
+from jobrunner.consensus.core.ready import OutgoingMessage, SaveRequest
 from jobrunner.consensus.core.roles import Leader
 from jobrunner.consensus.core.snapshot import Snapshot
 from jobrunner.consensus.paxos.engine import PaxosEngine
@@ -31,8 +31,8 @@ class Observed:
     synced: list[Entry] = field(default_factory=list)  # Entry i is at position i - 1.
     synced_term: int = 1
     synced_vote: MemberId | None = None
-    saving: Save | None = None
-    installing: Save | None = None
+    saving: SaveRequest | None = None
+    installing: SaveRequest | None = None
     votes: dict[int, MemberId] = field(default_factory=dict)  # Votes and promises sent, by term.
     promised: int = 0  # The highest ballot in a promise sent.
 
@@ -110,7 +110,7 @@ class History:
         self.orders[engine.member].started(engine)
         self.check(engine)
 
-    def saving(self, member: MemberId, save: Save) -> None:
+    def saving(self, member: MemberId, save: SaveRequest) -> None:
         """Record a save that is written but not yet synced.
 
         Checks log matching: an index and a term identify one entry, with the same predecessor in every log.
@@ -127,7 +127,7 @@ class History:
                 )
             term_before = entry.term
 
-    def saved(self, member: MemberId, save: Save) -> None:
+    def saved(self, member: MemberId, save: SaveRequest) -> None:
         """Record a completed sync."""
         seen = self.observed[member]
         seen.saving = None
@@ -136,11 +136,11 @@ class History:
             seen.synced.extend(save.entries)
         seen.synced_term, seen.synced_vote = save.state.term, save.state.vote
 
-    def installing(self, member: MemberId, save: Save) -> None:
+    def installing(self, member: MemberId, save: SaveRequest) -> None:
         """Record that a snapshot is about to replace the log."""
         self.observed[member].installing = save
 
-    def installed(self, member: MemberId, save: Save) -> None:
+    def installed(self, member: MemberId, save: SaveRequest) -> None:
         """Record a completed installation. The entries that the snapshot covers must be committed."""
         seen = self.observed[member]
         assert save.snapshot is not None
@@ -160,7 +160,7 @@ class History:
         if self.chains.setdefault(index, chain) != chain:
             raise Broken(f"two state machines differ after entry {index}")
 
-    def sent(self, member: MemberId, send: Send) -> None:
+    def sent(self, member: MemberId, send: OutgoingMessage) -> None:
         """Check that votes and promises are unique, and that promises are durable and kept."""
         seen, term = self.observed[member], send.message.term
         match send.message:

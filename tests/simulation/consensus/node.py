@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
-from jobrunner.consensus.core.messages import Entry, EntryKind, Member, Message, TimeoutNow, encode_message
-from jobrunner.consensus.core.ready import Save, Send
-from jobrunner.consensus.core.roles import Leader, ReadReady
+from jobrunner.consensus.core.messages import ConsensusMessage, Entry, EntryKind, Member, TimeoutNow, encode_message
+from jobrunner.consensus.core.ready import OutgoingMessage, SaveRequest
+from jobrunner.consensus.core.roles import Leader, ReadState
 from jobrunner.consensus.core.snapshot import Snapshot
 from jobrunner.consensus.paxos.messages import Suffix
 from jobrunner.consensus.raft.messages import PreVoteReply
 from jobrunner.consensus.storage.snapshot_store import StoredSnapshot
-from jobrunner.consensus.storage.store import Store, init_store
+from jobrunner.consensus.storage.store import LogStore, init_store
 from jobrunner.support.errors import JobrunnerError, StorageFailed
 from jobrunner.support.ids import MemberId
 from tests.simulation.consensus.faults import MS
@@ -49,7 +49,7 @@ class Node:
         self.applied: list[Entry] = []  # Since startup or the last installed snapshot.
         self.leading_epoch = 0
         self.reads: dict[int, Callable[[bool], None]] = {}  # Callbacks by the engine's read number.
-        self.reads_due: list[ReadReady] = []
+        self.reads_due: list[ReadState] = []
         self.reads_term = 0
         self.wiped = True  # It has no directory.
         self.blank: BlankStart | None = None  # Admission in progress.
@@ -127,7 +127,7 @@ class Node:
         self.keys: dict[bytes, int] = {}
         self._drop_reads()
         self.chain, self.applied_bytes, self.snapshotting, self._config_index = 0, 0, False, 0
-        self.store = Store.open(DIRECTORY, world.settings, FaultyFiles(self.disk))
+        self.store = LogStore.open(DIRECTORY, world.settings, FaultyFiles(self.disk))
         log, newest = self.store.log, self.store.snapshot
         self.engine = world.variant.protocol(
             member=self.member, log=log, state=self.store.state, settings=world.settings, rng=world.rng,
@@ -197,7 +197,7 @@ class Node:
             self.world.mark("takeover requested")
         self.pump()
 
-    def _step_copy(self, sender: MemberId, message: Message) -> None:
+    def _step_copy(self, sender: MemberId, message: ConsensusMessage) -> None:
         """Process a message that may carry a part of a donor's log, and record what it changed."""
         engine, log = self.engine, self.engine.log
         last, installing, voters = (log.last_index, log.last_term), engine.installing, engine.voters
@@ -317,7 +317,7 @@ class Node:
         finally:
             self.disk.operations_left = None
 
-    def _install(self, save: Save, after: tuple[Send, ...]) -> None:
+    def _install(self, save: SaveRequest, after: tuple[OutgoingMessage, ...]) -> None:
         self.world.history.installing(self.member, save)
         stored = self._or_crash(lambda: self.store.install(save))
         if stored is None:
@@ -335,7 +335,7 @@ class Node:
 
         self.world.later(self, self.world.sync_delay_us(), finish)
 
-    def _write(self, save: Save, after: tuple[Send, ...]) -> None:
+    def _write(self, save: SaveRequest, after: tuple[OutgoingMessage, ...]) -> None:
         if save.snapshot is not None:
             self.world.later(self, 0, lambda node: node._install(save, after))
             return
@@ -344,7 +344,7 @@ class Node:
         self.world.history.saving(self.member, save)
         self.world.later(self, self.world.sync_delay_us(), lambda node: node._synced(save, after))
 
-    def _synced(self, save: Save, after: tuple[Send, ...]) -> None:
+    def _synced(self, save: SaveRequest, after: tuple[OutgoingMessage, ...]) -> None:
         if self._or_die(self.store.sync):
             return
         self.world.history.saved(self.member, save)
@@ -387,7 +387,7 @@ class Node:
             self.world.mark("configuration rolled back")
         self._config_index = index
 
-    def _send(self, sends: tuple[Send, ...]) -> None:
+    def _send(self, sends: tuple[OutgoingMessage, ...]) -> None:
         for send in sends:
             self.world.history.sent(self.member, send)
             self.world.send(self, send.to, encode_message(send.message))

@@ -7,7 +7,14 @@ import pytest
 
 from jobrunner.consensus.core import follower
 from jobrunner.consensus.core.engine import Engine
-from jobrunner.consensus.core.messages import Append, AppendReply, Heartbeat, Message, SnapshotChunk, SnapshotReply
+from jobrunner.consensus.core.messages import (
+    Append,
+    AppendReply,
+    ConsensusMessage,
+    Heartbeat,
+    SnapshotChunk,
+    SnapshotReply,
+)
 from jobrunner.consensus.core.snapshot import IncomingSnapshot, SnapshotReader
 from jobrunner.consensus.core.state import MemberState
 from jobrunner.consensus.raft import elections
@@ -78,7 +85,7 @@ def older_term_taken(patch: pytest.MonkeyPatch) -> None:
     """Follow any leader, even into an older term (nebula#2405)."""
     real = Engine._reply_to_stale
 
-    def reply_to_stale(self: Engine, sender: MemberId, message: Message) -> None:
+    def reply_to_stale(self: Engine, sender: MemberId, message: ConsensusMessage) -> None:
         if isinstance(message, Append | Heartbeat):
             self.term = message.term
             self.become_follower(sender)

@@ -8,14 +8,14 @@ from msgspec.structs import replace
 
 from jobrunner.consensus.core import follower, leader, state
 from jobrunner.consensus.core.engine import Engine
-from jobrunner.consensus.core.messages import Append, AppendReply, Message
+from jobrunner.consensus.core.messages import Append, AppendReply, ConsensusMessage
 from jobrunner.consensus.core.quorums import Quorums, majority, quorums_during_change, quorums_of
-from jobrunner.consensus.core.ready import HardState, Send
+from jobrunner.consensus.core.ready import HardState, OutgoingMessage
 from jobrunner.consensus.core.state import MemberState
 from jobrunner.consensus.paxos import ballot_election, prepare
 from jobrunner.consensus.paxos.engine import PaxosEngine
 from jobrunner.consensus.paxos.messages import Promise
-from jobrunner.consensus.paxos.state import PaxosState, Preparing, Promised
+from jobrunner.consensus.paxos.state import Acceptor, PaxosState, Proposer
 from jobrunner.support.ids import MemberId
 
 # --- the acceptor ---
@@ -25,8 +25,8 @@ def promise_forgotten(patch: pytest.MonkeyPatch) -> None:
     """Keep accepting the old leader's entries while waiting for the new one."""
     real = Engine._reply_to_stale
 
-    def reply_to_stale(self: PaxosEngine, sender: MemberId, message: Message) -> None:
-        waits = isinstance(self.role, Promised)
+    def reply_to_stale(self: PaxosEngine, sender: MemberId, message: ConsensusMessage) -> None:
+        waits = isinstance(self.role, Acceptor)
         if waits and isinstance(message, Append) and (message.prev_term, message.prev_index) == self.log_end:
             follower.add_entries(self, message)
             self.send_after_save(sender, AppendReply(message.term, self.log.last_index))
@@ -50,8 +50,8 @@ def promise_forgotten_on_restart(patch: pytest.MonkeyPatch) -> None:
 def promise_before_save(patch: pytest.MonkeyPatch) -> None:
     """Send a promise that a power loss can still erase."""
 
-    def send_after_save(self: MemberState, to: MemberId, message: Message) -> None:
-        (self.send_now if isinstance(message, Promise) else self.after_persist).append(Send(to, message))
+    def send_after_save(self: MemberState, to: MemberId, message: ConsensusMessage) -> None:
+        (self.send_now if isinstance(message, Promise) else self.after_persist).append(OutgoingMessage(to, message))
 
     patch.setattr(MemberState, "send_after_save", send_after_save)
 
@@ -103,7 +103,7 @@ def promises_of_the_old_configuration(patch: pytest.MonkeyPatch) -> None:
         known[me.member] = (me.voters, me.quorums)
         real_start(me, ballot, recipients)
 
-    def has_quorum(me: PaxosState, role: Preparing) -> bool:
+    def has_quorum(me: PaxosState, role: Proposer) -> bool:
         voters, quorums = known[me.member]
         if me.member not in me.voters:
             return False
@@ -120,7 +120,7 @@ def promise_of_an_old_ballot(patch: pytest.MonkeyPatch) -> None:
     """Count a delayed promise toward the candidate's next ballot."""
     real = Engine.step
 
-    def step(self: Engine, sender: MemberId, message: Message) -> None:
+    def step(self: Engine, sender: MemberId, message: ConsensusMessage) -> None:
         real(self, sender, replace(message, term=self.term) if isinstance(message, Promise) else message)
 
     patch.setattr(Engine, "step", step)

@@ -18,14 +18,14 @@ import msgspec
 from jobrunner.consensus.core import leader
 from jobrunner.consensus.core.engine import Engine
 from jobrunner.consensus.core.membership import Change
-from jobrunner.consensus.core.messages import Entry, Message
+from jobrunner.consensus.core.messages import ConsensusMessage, Entry
 from jobrunner.consensus.core.progress import Progress, ProgressState
-from jobrunner.consensus.core.ready import Save, Send
+from jobrunner.consensus.core.ready import OutgoingMessage, SaveRequest
 from jobrunner.consensus.core.roles import Follower, Leader
 from jobrunner.consensus.paxos import prepare
 from jobrunner.consensus.paxos.engine import PaxosEngine
 from jobrunner.consensus.paxos.messages import BallotReply, BallotRequest
-from jobrunner.consensus.paxos.state import Electing
+from jobrunner.consensus.paxos.state import Elector
 from jobrunner.consensus.raft import catch_up, elections
 from jobrunner.consensus.raft.engine import RaftEngine
 from jobrunner.consensus.raft.state import Candidate, PreCandidate
@@ -45,7 +45,7 @@ class Budget(IntEnum):
 class Delivery(msgspec.Struct, frozen=True):
     member: MemberId
     sender: MemberId
-    message: Message
+    message: ConsensusMessage
 
     def __str__(self) -> str:
         return f"{self.member} receives from {self.sender}: {self.message}"
@@ -70,7 +70,9 @@ Input = Delivery | Action
 class Local(NamedTuple):
     engine: Frozen
     disk: Disk
-    saving: tuple[Save, tuple[Send, ...]] | None = None  # The save in flight, and the messages that wait for it.
+    saving: tuple[SaveRequest, tuple[OutgoingMessage, ...]] | None = (
+        None  # The save in flight, and the messages that wait for it.
+    )
     overlapped: int = 0  # Inputs handled since that save began.
 
 
@@ -155,7 +157,7 @@ def local_of(model: Model, me: Engine, disk: Disk) -> Local:
             progress.catch_up_index = 0
     if isinstance(me, PaxosEngine):
         me.replies, me.requesters, me.handover = {}, {}, None
-        if isinstance(me.role, Electing):
+        if isinstance(me.role, Elector):
             me.role = Follower(0)
     if not model.detailed:
         coarsen(me)
@@ -194,7 +196,7 @@ def _outcomes(model: Model, local: Local, given: Input) -> Iterator[Outcome]:
     me: Engine = thaw(local.engine)
     me.advance(me.settings.heartbeat_ms)
     end, known = (me.log.last_term, me.log.last_index), (me.commit_index, me.term)
-    sends: list[Send] = []
+    sends: list[OutgoingMessage] = []
     if isinstance(given, Delivery):
         me.step(given.sender, given.message)
     elif given.run is not None:
@@ -231,7 +233,7 @@ def _outcomes(model: Model, local: Local, given: Input) -> Iterator[Outcome]:
     yield Outcome(after, outputs, cost, appended)
 
 
-def _deliveries(model: Model, sender: MemberId, sends: list[Send]) -> tuple[Delivery | Fact, ...]:
+def _deliveries(model: Model, sender: MemberId, sends: list[OutgoingMessage]) -> tuple[Delivery | Fact, ...]:
     return tuple(
         Delivery(send.to, sender, send.message)
         for send in sends

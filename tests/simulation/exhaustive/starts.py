@@ -8,8 +8,8 @@ from jobrunner.consensus.core.engine import Engine
 from jobrunner.consensus.core.interfaces import ConsensusSettings
 from jobrunner.consensus.core.log import Log
 from jobrunner.consensus.core.membership import AddLearner, Change, Promote, Remove
-from jobrunner.consensus.core.messages import Append, Entry, Heartbeat, Member, Message, first_entry
-from jobrunner.consensus.core.ready import HardState, Save
+from jobrunner.consensus.core.messages import Append, ConsensusMessage, Entry, Heartbeat, Member, first_entry
+from jobrunner.consensus.core.ready import HardState, SaveRequest
 from jobrunner.consensus.core.roles import Leader
 from jobrunner.support.ids import MemberId
 
@@ -22,7 +22,7 @@ class Disk(NamedTuple):
     state: HardState
     entries: tuple[Entry, ...]
 
-    def after(self, save: Save) -> "Disk":
+    def after(self, save: SaveRequest) -> "Disk":
         kept = self.entries[: save.entries[0].index - 1] if save.entries else self.entries
         return Disk(save.state, kept + save.entries)
 
@@ -73,7 +73,7 @@ class Group:
         founded = Disk(HardState(1, None, 1), (first_entry(tuple(map(_member, names[:voters]))),))
         self.disks = {name: founded if name in names[:voters] else Disk(HardState(0, None, 0), ()) for name in names}
         self.engines = {name: setup.boot(name, disk) for name, disk in self.disks.items()}
-        self.lost: tuple[type[Message], ...] = ()  # Kinds of messages that never arrive.
+        self.lost: tuple[type[ConsensusMessage], ...] = ()  # Kinds of messages that never arrive.
 
     @property
     def commit_index(self) -> int:

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from jobrunner.consensus.core.messages import Message
+from jobrunner.consensus.core.messages import ConsensusMessage
 from jobrunner.support.ids import MemberId
 from tests.simulation.exhaustive import mutants
 from tests.simulation.exhaustive.model import Model
@@ -79,7 +79,7 @@ def walk(model: Model, rng: Random) -> list[tuple[Disk, ...]]:
     """Return the disks after each step of a random schedule within the bounds, run without any abstraction."""
     group = model.start(model.setup)
     candidates, disks = model.candidates.split(), []
-    sent: list[tuple[MemberId, MemberId, Message]] = []
+    sent: list[tuple[MemberId, MemberId, ConsensusMessage]] = []
     for _ in range(150):
         name, draw = rng.choice(list(group.engines)), rng.random()
         if draw < 0.02:

@@ -8,7 +8,7 @@ import os
 import threading
 from collections.abc import Callable
 
-from jobrunner.commit.directory.disk import PosixDisk, SinkLike
+from jobrunner.commit.directory.disk import PosixDisk, WritableFile
 
 _HANG_S = 60
 
@@ -88,7 +88,7 @@ class SteppedDisk(PosixDisk):
         with open(path, "xb") as file:
             file.write(data)
 
-    def open_new(self, path: str) -> SinkLike:
+    def open_new(self, path: str) -> WritableFile:
         self.gate(f"open_new {path}")
         return super().open_new(path)
 

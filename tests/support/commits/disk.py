@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random
 
-from jobrunner.commit.directory.disk import SinkLike, fill, make_parents
+from jobrunner.commit.directory.disk import WritableFile, fill, make_parents
 
 
 class PowerCut(BaseException):
@@ -139,7 +139,7 @@ class CommitDisk:
     def write_new(self, path: str, data: bytes) -> None:
         fill(self.open_new(path), data)
 
-    def open_new(self, path: str) -> SinkLike:
+    def open_new(self, path: str) -> WritableFile:
         self._count()
         parent, name = os.path.split(path)
         directory = self._get(parent)

@@ -9,10 +9,10 @@ from msgspec.structs import replace
 
 from jobrunner.consensus.core.interfaces import ConsensusSettings
 from jobrunner.consensus.core.messages import Entry, EntryKind, Member
-from jobrunner.consensus.core.ready import HardState, Save
-from jobrunner.consensus.storage.store import Store, init_store
+from jobrunner.consensus.core.ready import HardState, SaveRequest
+from jobrunner.consensus.storage.store import LogStore, init_store
 from jobrunner.support.ids import MemberId
-from jobrunner.support.system.files import Files, RealFiles
+from jobrunner.support.system.files import FileSystem, RealFileSystem
 from tests.support.consensus.faulty_files import FaultyDisk, FaultyFiles
 
 SETTINGS = ConsensusSettings(segment_bytes_max=1 << 20)
@@ -25,11 +25,11 @@ def data(index: int, term: int = 1, text: bytes = b"") -> Entry:
     return Entry(index, term, EntryKind.DATA, text or b"entry %d" % index)
 
 
-def save(*entries: Entry, term: int = 1, vote: MemberId | None = None, commit: int = 1) -> Save:
-    return Save(HardState(max([term, *(entry.term for entry in entries)]), vote, commit), entries)
+def save(*entries: Entry, term: int = 1, vote: MemberId | None = None, commit: int = 1) -> SaveRequest:
+    return SaveRequest(HardState(max([term, *(entry.term for entry in entries)]), vote, commit), entries)
 
 
-def contents(store: Store) -> list[Entry]:
+def contents(store: LogStore) -> list[Entry]:
     log = store.log
     return log.slice(1, log.last_index, 1 << 30)
 
@@ -37,14 +37,14 @@ def contents(store: Store) -> list[Entry]:
 class Disk:
     """A store directory on either the real or the simulated file system."""
 
-    def __init__(self, directory: str, files: Files) -> None:
+    def __init__(self, directory: str, files: FileSystem) -> None:
         self.directory, self.files = directory, files
 
     def init(self) -> None:
         init_store(self.directory, cluster_id="c", member=MEMBER, master_id=1, members=MEMBERS, files=self.files)
 
-    def open(self, settings: ConsensusSettings = SETTINGS) -> Store:
-        return Store.open(self.directory, settings, self.files)
+    def open(self, settings: ConsensusSettings = SETTINGS) -> LogStore:
+        return LogStore.open(self.directory, settings, self.files)
 
     def path(self, number: int) -> str:
         return os.path.join(self.directory, f"{number:08d}.log")
@@ -61,7 +61,7 @@ class Disk:
         file.sync()
         file.close()
 
-    def write(self, *saves: Save, settings: ConsensusSettings = SETTINGS) -> None:
+    def write(self, *saves: SaveRequest, settings: ConsensusSettings = SETTINGS) -> None:
         store = self.open(settings)
         for one in saves:
             store.write(one)
@@ -78,7 +78,7 @@ class Disk:
 
 @pytest.fixture(params=["real", "simulated"])
 def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Disk:
-    files: Files = RealFiles() if request.param == "real" else FaultyFiles(FaultyDisk(Random(1)))
+    files: FileSystem = RealFileSystem() if request.param == "real" else FaultyFiles(FaultyDisk(Random(1)))
     made = Disk(str(tmp_path / "master-1"), files)
     made.init()
     return made

@@ -13,7 +13,7 @@ from jobrunner.consensus.core.interfaces import ConsensusSettings, RoleName
 from jobrunner.consensus.core.messages import Member
 from jobrunner.consensus.driver import Driver
 from jobrunner.consensus.raft.engine import RaftEngine
-from jobrunner.consensus.storage.store import Store, init_store
+from jobrunner.consensus.storage.store import LogStore, init_store
 from jobrunner.support.ids import MemberId
 from jobrunner.support.system.clock import SystemClock
 
@@ -75,8 +75,8 @@ class Group:
                 members=self.members,
             )
 
-    async def start(self, member: MemberId, *, campaign: bool = False, store: Store | None = None) -> Driver:
-        store = store or Store.open(str(self.directory / member), self.settings)
+    async def start(self, member: MemberId, *, campaign: bool = False, store: LogStore | None = None) -> Driver:
+        store = store or LogStore.open(str(self.directory / member), self.settings)
         machine = self.machines[member] = Counter()
         driver = self.drivers[member] = Driver(
             protocol=self.protocol,

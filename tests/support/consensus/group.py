@@ -11,8 +11,8 @@ from jobrunner.consensus.core.engine import Engine
 from jobrunner.consensus.core.interfaces import ConsensusSettings
 from jobrunner.consensus.core.log import Log
 from jobrunner.consensus.core.membership import Change
-from jobrunner.consensus.core.messages import Entry, EntryKind, Member, Message, first_entry
-from jobrunner.consensus.core.ready import HardState, Save, Send
+from jobrunner.consensus.core.messages import ConsensusMessage, Entry, EntryKind, Member, first_entry
+from jobrunner.consensus.core.ready import HardState, OutgoingMessage, SaveRequest
 from jobrunner.consensus.core.roles import Follower, Leader
 from jobrunner.consensus.core.snapshot import Snapshot, encode_head
 from jobrunner.consensus.paxos.engine import PaxosEngine
@@ -32,7 +32,7 @@ class MinimumRandom:
 class InFlight(NamedTuple):
     sender: MemberId
     to: MemberId
-    message: Message
+    message: ConsensusMessage
 
     def __str__(self) -> str:
         return f"{self.sender} -> {self.to} {self.message}"
@@ -55,7 +55,7 @@ class Disk:
     entries: list[Entry]
     state: HardState = field(default_factory=lambda: HardState(1, None, 1))
 
-    def write(self, save: Save) -> None:
+    def write(self, save: SaveRequest) -> None:
         self.state = save.state
         if save.snapshot is not None:  # Entries covered by the snapshot are never read again.
             index, term = save.snapshot.index, save.snapshot.term
@@ -92,7 +92,7 @@ class ManualGroup:
     disks: dict[MemberId, Disk] = field(default_factory=dict)
     engines: dict[MemberId, Engine] = field(default_factory=dict)
     network: list[InFlight] = field(default_factory=list)
-    saving: dict[MemberId, tuple[Save, tuple[Send, ...]]] = field(default_factory=dict)
+    saving: dict[MemberId, tuple[SaveRequest, tuple[OutgoingMessage, ...]]] = field(default_factory=dict)
     trace: list[str] = field(default_factory=list)
 
     def __post_init__(self) -> None:
@@ -208,11 +208,11 @@ class ManualGroup:
         self.engines[member].propose(data)
         self.pump(member)
 
-    def sent(self, kind: type[Message], to: MemberId | None = None) -> list[InFlight]:
+    def sent(self, kind: type[ConsensusMessage], to: MemberId | None = None) -> list[InFlight]:
         """Return the in-flight messages of one type."""
         return [sent for sent in self.network if isinstance(sent.message, kind) and to in (None, sent.to)]
 
-    def _put(self, sender: MemberId, sends: tuple[Send, ...]) -> None:
+    def _put(self, sender: MemberId, sends: tuple[OutgoingMessage, ...]) -> None:
         self.network += [InFlight(sender, send.to, send.message) for send in sends]
 
     def _trace_changes(self, engine: Engine) -> None:
@@ -235,7 +235,7 @@ def describe_role(engine: Engine) -> str:
     return f"{text} in term {engine.term}"
 
 
-def describe_save(save: Save) -> str:
+def describe_save(save: SaveRequest) -> str:
     entries = ", ".join(str(entry) for entry in save.entries)
     if save.snapshot is not None:
         return f"term={save.state.term} vote={save.state.vote} snapshot {save.snapshot.term}/{save.snapshot.index}"

@@ -5,7 +5,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from jobrunner.consensus.core.messages import Message
+from jobrunner.consensus.core.messages import ConsensusMessage
 from jobrunner.consensus.core.roles import Leader
 from jobrunner.consensus.paxos import prepare
 from jobrunner.consensus.paxos.engine import PaxosEngine
@@ -29,7 +29,7 @@ class PaxosGroup(ManualGroup):
         self.save(member)
         return self.engines[member]
 
-    def exchange(self, kind: type[Message], *among: MemberId) -> None:
+    def exchange(self, kind: type[ConsensusMessage], *among: MemberId) -> None:
         """Deliver the messages of one type that are in flight between `among`, and complete the receivers' saves."""
         for sent in self.sent(kind):
             if not among or {sent.sender, sent.to} <= set(among):

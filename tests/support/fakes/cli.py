@@ -16,7 +16,6 @@ from jobrunner.cli.discovery import ClusterAddress
 from jobrunner.protocol.client import (
     AttemptInfo,
     AttemptList,
-    BlobsHeld,
     FindJobs,
     GetAttempts,
     GetCluster,
@@ -24,18 +23,19 @@ from jobrunner.protocol.client import (
     GetJob,
     HaveBlobs,
     JobError,
-    JobsFound,
+    JobMatches,
     JobState,
     KillJob,
     ListJobs,
+    MissingBlobs,
     PrioritizeJob,
     PutBlob,
     SubmitJob,
-    Submitted,
+    SubmitResponse,
     SubmitWithBlobs,
     WaitJob,
 )
-from jobrunner.protocol.cluster import GetSlots, Slots
+from jobrunner.protocol.cluster import GetSlots, SlotCount
 from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.status import (
     ClusterInfo,
@@ -113,7 +113,7 @@ class FakeMasters:
         self.received.append(message)
         match message:
             case HaveBlobs(hashes=hashes):
-                return BlobsHeld([name for name in hashes if name not in self.blobs])
+                return MissingBlobs([name for name in hashes if name not in self.blobs])
             case PutBlob(hash=name, offset=offset, data=data):
                 assert offset == len(self.blobs.get(name, b""))
                 self.blobs[name] = self.blobs.get(name, b"") + data
@@ -127,7 +127,7 @@ class FakeMasters:
                     self.jobs[job] = status_of(self.states[0], output=output, job=job)
                 if self.fail_submit:
                     raise self.fail_submit
-                return Submitted(job, existing)
+                return SubmitResponse(job, existing)
             case WaitJob(job=job):
                 return await self._wait(job)
             case GetJob(job=job):
@@ -138,7 +138,7 @@ class FakeMasters:
                 return self._job(job)
             case FindJobs(prefix=prefix):
                 found = [job for job in self.jobs if job.startswith(prefix)]
-                return JobsFound(found, len(found))
+                return JobMatches(found, len(found))
             case PrioritizeJob(job=job, priority=priority):
                 self.jobs[job] = msgspec.structs.replace(self._job(job), priority=priority)
                 return self.jobs[job]
@@ -149,7 +149,7 @@ class FakeMasters:
             case GetAttempts():
                 return AttemptList(self.attempts)
             case GetSlots():
-                return Slots(self.slots)
+                return SlotCount(self.slots)
             case GetCluster():
                 return cluster_info(self.slots)
         raise AssertionError(f"unexpected message from a client: {message}")

@@ -8,7 +8,7 @@ from typing import Any
 from jobrunner import Unavailable
 from jobrunner.master.apply.state_machine import apply_entry
 from jobrunner.master.leader.controller import Controller, LeaderLimits
-from jobrunner.master.service.handlers import Requests
+from jobrunner.master.service.handlers import RequestDispatcher
 from jobrunner.master.state.commands import CommandEntry, EndClient
 from jobrunner.master.state.model import MasterState
 from jobrunner.protocol.locks import OperationRequest
@@ -48,7 +48,7 @@ class FakeMasters:
     def __init__(self) -> None:
         self.state = MasterState()
         self.leader = Controller(Epoch(1), 0.0, LeaderLimits(5, 4, 3))
-        self.requests = Requests(self)  # type: ignore[arg-type]
+        self.requests = RequestDispatcher(self)  # type: ignore[arg-type]
         self.silent = self.doubled = False
         self.deaf: type | None = None
         self.asked: list[Any] = []

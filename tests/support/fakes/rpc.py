@@ -10,7 +10,7 @@ import uvloop
 
 from jobrunner.protocol.rpc.channel import Hello
 from jobrunner.protocol.rpc.connection import Connection
-from jobrunner.protocol.rpc.dialer import Session, connect, open_wire
+from jobrunner.protocol.rpc.dialer import ClusterSession, connect, open_wire
 from jobrunner.protocol.rpc.server import RpcServer
 from jobrunner.protocol.rpc.wire import Wire
 from jobrunner.support.errors import JobrunnerError
@@ -128,7 +128,7 @@ async def dial(address: str, **options: Any) -> Connection:
 
 async def raw_wire(address: str, hello: Hello | bytes | None, token: str = TOKEN) -> Wire:
     """Present the token and send `hello`, without reading the response to it."""
-    wire, _ = await open_wire(Session(token), address)
+    wire, _ = await open_wire(ClusterSession(token), address)
     if isinstance(hello, Hello):
         wire.send(msgspec.msgpack.encode(hello))
     elif hello is not None:

@@ -22,7 +22,7 @@ from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.engine.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan, blob_hash, encode_plan
 from jobrunner.engine.shipping.bundle import Bundle, JobFunctions, pack_code, pickle_code
 from jobrunner.protocol.client import GetJob, JobState, StageSpec
-from jobrunner.protocol.cluster import Draining
+from jobrunner.protocol.cluster import DrainStatus
 from jobrunner.protocol.map_outputs import EncodedRows, cut_part, pack_column, pack_sizes
 from jobrunner.protocol.messages import Ack, message_decoder
 from jobrunner.protocol.rpc.connection import Connection
@@ -30,27 +30,27 @@ from jobrunner.protocol.rpc.server import RpcServer
 from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import OutputFile, TaskKind
 from jobrunner.protocol.worker import (
+    AttemptFailure,
     BlockOwner,
     DrainSession,
     EdgeInput,
     Ended,
-    Failed,
     GetMapOutputs,
     GetWinners,
     Instruct,
     Instruction,
     LeaveCluster,
-    MapDone,
     MapOutputsPart,
+    MapResult,
     OfferBlocks,
-    Offered,
-    OutputDone,
-    Place,
-    Registered,
+    OfferResponse,
+    OutputPlace,
+    OutputResult,
     RegisterWorker,
+    Registration,
     Report,
-    Reported,
     ReportLostOutput,
+    ReportResponse,
     Start,
     Verdict,
     Winner,
@@ -251,7 +251,7 @@ class FakeMaster:
         if isinstance(message, RegisterWorker):
             self.registered.append(message)
             self.session_over, self.session = False, self.session + 1
-            return Registered(SessionId(self.session), Epoch(self.epoch), 1000, self.heartbeat_ms)
+            return Registration(SessionId(self.session), Epoch(self.epoch), 1000, self.heartbeat_ms)
         if self.session_over:
             raise SessionEnded("over")
         if isinstance(message, WorkerHeartbeat):
@@ -259,17 +259,17 @@ class FakeMaster:
             return WorkerHeartbeatAck(Epoch(self.epoch), self.heartbeat_ms)
         if isinstance(message, Report):
             self.ended += message.items
-            return Reported([self.verdict(item) for item in message.items])
+            return ReportResponse([self.verdict(item) for item in message.items])
         if isinstance(message, DrainSession):
             self.drain_requests += 1
-            return Draining(draining=True, running=1, needed=0, drained=False)
+            return DrainStatus(draining=True, running=1, needed=0, drained=False)
         if isinstance(message, LeaveCluster):
             self.has_left = True
             return Ack()
         if isinstance(message, OfferBlocks):
             self.offered.append(message)
             self.beats_at_offer = list(self.beats)
-            return Offered([self.keep] * len(message.blocks))
+            return OfferResponse([self.keep] * len(message.blocks))
         if isinstance(message, ReportLostOutput):
             self.lost.append(message)
             return Ack()
@@ -285,7 +285,7 @@ class FakeMaster:
 
     def _map_outputs(self, asked: GetMapOutputs) -> MapOutputsPart:
         done = sorted(
-            (item for item in self.ended if isinstance(item, MapDone) and item.attempt.job == asked.job),
+            (item for item in self.ended if isinstance(item, MapResult) and item.attempt.job == asked.job),
             key=lambda item: item.attempt.partition,
         )
         hello = self.registered[-1]
@@ -295,7 +295,7 @@ class FakeMaster:
             count=len(done),
             partition=None,
             owners=[(owner.session, owner.directory, owner.address)],
-            fallback=Place.MISSING,
+            fallback=OutputPlace.MISSING,
             is_done=pack_column(array("B", [1] * len(done))),
             owner=pack_column(array("Q", [owner.session] * len(done))),
             attempt=pack_column(array("Q", [item.attempt.attempt for item in done])),
@@ -308,7 +308,7 @@ class FakeMaster:
         return cut_part(data, zlib.crc32(data), asked.offset, bytes_max=bytes_max, is_newest=True)
 
     def _winners(self, asked: GetWinners) -> Winners:
-        sealed = [item for item in self.ended if isinstance(item, OutputDone) and item.attempt.job == asked.job]
+        sealed = [item for item in self.ended if isinstance(item, OutputResult) and item.attempt.job == asked.job]
         rows = [Winner(item.attempt.partition, item.attempt.attempt, item.token, item.files) for item in sealed]
         end = asked.offset + self.page_rows
         return Winners(rows[asked.offset : end], {}, len(rows) > end)
@@ -361,14 +361,14 @@ def agent_config(root: Path, masters: tuple[str, ...], *, slots: int = 2) -> Age
     )
 
 
-def failed(report: Ended) -> Failed:
-    assert isinstance(report, Failed), report
+def failed(report: Ended) -> AttemptFailure:
+    assert isinstance(report, AttemptFailure), report
     return report
 
 
 def sealed_text(job: FakeJob, report: Ended) -> str:
-    """Return the contents of an OutputDone's only file."""
-    assert isinstance(report, OutputDone), report
+    """Return the contents of an OutputResult's only file."""
+    assert isinstance(report, OutputResult), report
     (file,) = report.files
     assert isinstance(file, OutputFile)
     attempt = report.attempt

@@ -4,16 +4,16 @@ import itertools
 
 from jobrunner.protocol.values import EndCause, OutputFile, TaskKind
 from jobrunner.protocol.worker import (
-    Failed,
+    AttemptFailure,
     Instruct,
     Instruction,
-    MapDone,
-    OutputDone,
+    MapResult,
+    OutputResult,
     Start,
 )
 from jobrunner.support.ids import AttemptId, Epoch, Hash, JobId, SessionId, StageName, Token
 from jobrunner.worker.core import actions as todo
-from jobrunner.worker.core.attempts import Attempts
+from jobrunner.worker.core.attempts import AttemptTable
 
 JOB, OTHER = JobId("j-" + "0" * 26), JobId("j-" + "1" * 26)
 
@@ -22,23 +22,23 @@ def start(token: int, kind: TaskKind = TaskKind.MAP, job: JobId = JOB) -> Start:
     return Start(AttemptId(job, StageName(kind.value), token, 0), Token(token), kind, Hash("a" * 64))
 
 
-def map_done(item: Start) -> MapDone:
-    return MapDone(item.attempt, item.token, 1, 2, 3, {})
+def map_done(item: Start) -> MapResult:
+    return MapResult(item.attempt, item.token, 1, 2, 3, {})
 
 
-def sealable(item: Start) -> OutputDone:
-    return OutputDone(item.attempt, item.token, [OutputFile("main", "part-00000.txt", 1, 2, "crc32:0")], 0, {})
+def sealable(item: Start) -> OutputResult:
+    return OutputResult(item.attempt, item.token, [OutputFile("main", "part-00000.txt", 1, 2, "crc32:0")], 0, {})
 
 
-def failed(item: Start, cause: EndCause = EndCause.EXCEPTION) -> Failed:
-    return Failed(item.attempt, item.token, cause, "no")
+def failed(item: Start, cause: EndCause = EndCause.EXCEPTION) -> AttemptFailure:
+    return AttemptFailure(item.attempt, item.token, cause, "no")
 
 
 class Worker:
     """The core with an open session, and sequence numbering for its instructions."""
 
     def __init__(self, slots: int = 2, **options: int) -> None:
-        self.core = Attempts(slots, **options)
+        self.core = AttemptTable(slots, **options)
         self.core.registered(SessionId(7), Epoch(3))
         self.core.tick(100.0)
         self._sequence = itertools.count(1)

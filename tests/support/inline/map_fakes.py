@@ -9,7 +9,7 @@ from jobrunner.data.formats.bad_records import BadRecords
 from jobrunner.data.formats.textual.text import Text
 from jobrunner.engine.functions.user_function import prepare_function
 from jobrunner.engine.planner.plan import TaskSplit
-from jobrunner.engine.runtime.inputs import Split
+from jobrunner.engine.runtime.inputs import SplitInput
 from jobrunner.engine.runtime.map_task import MapRunner
 from jobrunner.support.spec.notes import AttemptNotes
 from jobrunner.support.spec.plan_values import FileRange, InputFile, InputPlan
@@ -26,4 +26,4 @@ def mapped(path: Path, function: Any, task: Any = None) -> MapRunner:
     )
     ranges = [FileRange(0, 0, size // 2), FileRange(0, size // 2, size - size // 2)]
     split = TaskSplit(number=0, files=[file], ranges=ranges, file_numbers=[0])
-    return MapRunner(Split(plan, split, task, BadRecords(words)), prepare_function(function, "map"), task)
+    return MapRunner(SplitInput(plan, split, task, BadRecords(words)), prepare_function(function, "map"), task)

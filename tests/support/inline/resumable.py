@@ -30,7 +30,7 @@ from jobrunner.engine.runtime.job_code import JobCode
 from jobrunner.engine.runtime.replay import LocalAttempts
 from jobrunner.engine.shipping.packing.pickling import snapshot_of
 from jobrunner.protocol.tally import JobTally
-from jobrunner.protocol.worker import MapDone, OutputDone, Winner, Winners
+from jobrunner.protocol.worker import MapResult, OutputResult, Winner, Winners
 from jobrunner.support.ids import AttemptId
 from jobrunner.support.settings.loader import resolve_settings
 from jobrunner.support.spec import params
@@ -52,9 +52,9 @@ class Outcome(msgspec.Struct):
 
 
 class _Attempts(LocalAttempts):
-    reports: dict[tuple[str, int], MapDone | OutputDone]  # The last one of each task.
+    reports: dict[tuple[str, int], MapResult | OutputResult]  # The last one of each task.
 
-    def run(self, attempt: AttemptId, **options: Any) -> MapDone | OutputDone:
+    def run(self, attempt: AttemptId, **options: Any) -> MapResult | OutputResult:
         done = self.reports[attempt.stage, attempt.partition] = super().run(attempt, **options)
         params.asked.clear()  # As in a new process.
         return done
@@ -70,7 +70,7 @@ class _Attempts(LocalAttempts):
                 if number and all(file.schema in ("", schemas.get(file.output)) for file in winners[at].files):
                     continue
                 done = self.run(attempt, schemas=schemas)
-                assert isinstance(done, OutputDone)
+                assert isinstance(done, OutputResult)
                 winners[at] = Winner(at, number, done.token, done.files)
                 for file in done.files:
                     schemas[file.output] = merge_schemas(schemas.get(file.output, ""), file.schema) or ""

@@ -5,7 +5,7 @@ from collections.abc import Container, Sequence
 from jobrunner.client.submission.input_check import StoredFiles
 from jobrunner.data.formats.inputs import InputFormat, ReadContext
 from jobrunner.data.formats.textual.text import Text
-from jobrunner.engine.planner.splits import Division, SplitRequest, Workload, plan_splits
+from jobrunner.engine.planner.splits import InputDivision, SplitRequest, Workload, plan_splits
 from jobrunner.support.settings.structs import InputSection
 from jobrunner.support.spec.plan_values import FileRange, InputFile
 
@@ -23,7 +23,7 @@ class MadeUpFiles(StoredFiles):
         return None
 
 
-def division_of(files: Sequence[InputFile], section: InputSection, whole: Container[int] = ()) -> Division:
+def division_of(files: Sequence[InputFile], section: InputSection, whole: Container[int] = ()) -> InputDivision:
     request = SplitRequest(workloads=[Workload(format=Text())], section=section, slots=lambda: 1)
     return plan_splits(files, request, MadeUpFiles(whole))
 

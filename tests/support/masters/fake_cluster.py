@@ -32,13 +32,13 @@ from jobrunner.protocol.values import (
     TaskKind,
 )
 from jobrunner.protocol.worker import (
-    CommitTaskDone,
-    Failed,
+    AttemptFailure,
+    CommitTaskResult,
     Forget,
     HeldAttempt,
-    MapDone,
     MapOutputs,
-    OutputDone,
+    MapResult,
+    OutputResult,
     Reclaim,
     Start,
     Stop,
@@ -147,20 +147,20 @@ class FakeCluster:
 
     def finish(self, session: SessionId, start: Start, digest: int | None = None) -> Verdict:
         attempt, token = start.attempt, start.token
-        item: MapDone | OutputDone | CommitTaskDone
+        item: MapResult | OutputResult | CommitTaskResult
         if start.kind == TaskKind.MAP and not self.state.jobs[attempt.job].stages[MAP].spec.final:
-            item = MapDone(attempt, token, attempt.partition + 10 if digest is None else digest, 1, 1, {"m": 1})
+            item = MapResult(attempt, token, attempt.partition + 10 if digest is None else digest, 1, 1, {"m": 1})
         elif start.kind in (TaskKind.REDUCE, TaskKind.MAP):
             table = self.state.jobs[attempt.job].stages[MAP]
             input_digest = table.digest_sum if start.kind == TaskKind.REDUCE else 0
             files = [OutputFile("main", f"part-{attempt.partition}", 1, 1, "crc32:0")]
-            item = OutputDone(attempt, token, files, input_digest, {"r": 1})
+            item = OutputResult(attempt, token, files, input_digest, {"r": 1})
         else:
-            item = CommitTaskDone(attempt, token, "withdrawn" if start.kind == TaskKind.RETRACT else "done")
+            item = CommitTaskResult(attempt, token, "withdrawn" if start.kind == TaskKind.RETRACT else "done")
         self.held.get(session, {}).pop(token, None)
         return self.report(session, item)
 
-    def report(self, session: SessionId, item: MapDone | OutputDone | CommitTaskDone | Failed) -> Verdict:
+    def report(self, session: SessionId, item: MapResult | OutputResult | CommitTaskResult | AttemptFailure) -> Verdict:
         verdicts = self.propose(EndAttempts(session, [item]))
         assert isinstance(verdicts, list)
         return Verdict(verdicts[0])
@@ -169,7 +169,7 @@ class FakeCluster:
         self, session: SessionId, start: Start, cause: EndCause, position: RecordPosition | None = None
     ) -> Verdict:
         self.held[session].pop(start.token, None)
-        return self.report(session, Failed(start.attempt, start.token, cause, "boom", "tb", position=position))
+        return self.report(session, AttemptFailure(start.attempt, start.token, cause, "boom", "tb", position=position))
 
     def finish_all(self, stage: str) -> list[Verdict]:
         return [self.finish(s, h) for s, h in self.running(stage)]

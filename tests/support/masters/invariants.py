@@ -8,8 +8,8 @@ from jobrunner.master.locks.table import SealedOutput
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.tasks import COMMIT_KINDS, DIGEST_MASK, AssignedAttempt, Stage, TaskState
-from jobrunner.protocol.client import EdgeKind, Keeping, OutputTotals, SubmitJob
+from jobrunner.master.state.tasks import COMMIT_KINDS, DIGEST_MASK, AssignedAttempt, StageRecord, TaskState
+from jobrunner.protocol.client import EdgeKind, OutputTotals, SubmitJob, WorkRetention
 from jobrunner.protocol.locks import OUTPUT_PREFIX
 from jobrunner.protocol.values import CHARGED, TaskKind
 from jobrunner.support.ids import SessionId, StageName
@@ -114,7 +114,7 @@ def _output_locks(state: MasterState) -> Iterator[str]:
         yield "a lock's token exceeds the token counter"
 
 
-def _stage(job: JobRecord, stage: Stage) -> Iterator[str]:
+def _stage(job: JobRecord, stage: StageRecord) -> Iterator[str]:
     states = [TaskState(value) for value in stage.state]
     if stage.done != states.count(TaskState.DONE):
         yield f"done counter {stage.done}, actual {states.count(TaskState.DONE)}"
@@ -190,7 +190,7 @@ def _exclusions(state: MasterState, job: JobRecord) -> Iterator[str]:
             yield f"{id}/{name}: losses are counted against finished tasks"
 
 
-def _order(job: JobRecord, stage: Stage, running: AssignedAttempt) -> Iterator[str]:
+def _order(job: JobRecord, stage: StageRecord, running: AssignedAttempt) -> Iterator[str]:
     """Check that an attempt's input exists."""
     inputs = job.inputs_of(stage, running.attempt.partition)
     if job.phase == JobPhase.QUEUED or not all(one.source.recorded for one in inputs):
@@ -203,7 +203,7 @@ def _waits(state: MasterState, job: JobRecord) -> Iterator[str]:
         return
     if not (job.lacks_lock or any(stage.running for stage in job.all_stages()) or job.open_stages()):
         yield f"{job.submit.job}: {job.phase} but no task is running or assignable"
-    needs_workers = job.phase == JobPhase.RUNNING and job.submit.keeps is not Keeping.CHECKPOINT
+    needs_workers = job.phase == JobPhase.RUNNING and job.submit.keeps is not WorkRetention.CHECKPOINT
     for stage in job.stages.values() if needs_workers else ():
         for partition in stage.moving:
             if stage.state_of(partition) == TaskState.DONE or stage.owner[partition] not in state.sessions.live:

@@ -8,7 +8,7 @@ from jobrunner.master.locks.table import PackedWinners, SealedOutput
 from jobrunner.master.state.commands import Command, CommandEntry, PutChunk, RegisterSession, Submit
 from jobrunner.master.state.job_lifecycle import JobEvent
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.tasks import RUN_FIELDS, RUN_TIMES, Stage, TaskEvent, TaskState
+from jobrunner.master.state.tasks import RUN_FIELDS, RUN_TIMES, StageRecord, TaskEvent, TaskState
 from jobrunner.protocol.client import OutputTotals, StageSpec, SubmitJob
 from jobrunner.protocol.values import HostInfo, OutputFile, TaskKind
 from jobrunner.support.ids import Epoch, JobId, SessionId, StageName, Token, job_id_from_number
@@ -55,7 +55,7 @@ def submit_job(state: MasterState, id: JobId, maps: int, reduces: int) -> None:
     apply(state, Submit(submit))
 
 
-def columns_of(stage: Stage) -> "list[array[int]]":
+def columns_of(stage: StageRecord) -> "list[array[int]]":
     return [getattr(stage, name) for name in stage.__struct_fields__ if isinstance(getattr(stage, name), array)]
 
 
@@ -71,7 +71,7 @@ def apply(state: MasterState, command: Command) -> object:
     return result
 
 
-def _finish(state: MasterState, stage: Stage, done: int, owners: list[SessionId]) -> None:
+def _finish(state: MasterState, stage: StageRecord, done: int, owners: list[SessionId]) -> None:
     """Mark the first tasks of a stage as done, with one attempt each."""
     first = state.locks.last_token + 1
     state.locks.last_token += done

@@ -5,7 +5,7 @@ from collections.abc import Awaitable
 from typing import Any
 
 from jobrunner.master.leader.controller import Controller
-from jobrunner.master.service.handlers import Requests
+from jobrunner.master.service.handlers import RequestDispatcher
 from jobrunner.master.state.commands import BeginClient, RunOperation
 from jobrunner.protocol.locks import (
     Acquire,
@@ -46,11 +46,11 @@ class LockCluster(FakeCluster):
 
 
 class MasterStub:
-    """The master interface that Requests needs, backed by a LockCluster."""
+    """The master interface that RequestDispatcher needs, backed by a LockCluster."""
 
     def __init__(self, cluster: LockCluster) -> None:
         self.cluster, self.state, self.settings = cluster, cluster.state, Settings()
-        self.requests = Requests(self)  # type: ignore[arg-type]
+        self.requests = RequestDispatcher(self)  # type: ignore[arg-type]
 
     def now(self) -> float:
         return asyncio.get_running_loop().time()

@@ -4,7 +4,7 @@ import msgspec
 
 from jobrunner.master.locks.limits import LockLimits
 from jobrunner.master.locks.service import LockService
-from jobrunner.protocol.locks import Acquire, AnyOutcome, Granted, Release
+from jobrunner.protocol.locks import Acquire, AnyOutcome, LockGrant, Release
 from jobrunner.support.ids import ClientId, Token
 from tests.support.masters.lock_invariants import broken_locks
 
@@ -64,4 +64,4 @@ class LockHarness:
     def token(self, client: ClientId, ticket: int, name: str = "x") -> Token | None:
         """Return the fencing token that a ticket holds, if any."""
         outcome = self.service.names.outcome(client, name, ticket)
-        return outcome.token if isinstance(outcome, Granted) else None
+        return outcome.token if isinstance(outcome, LockGrant) else None

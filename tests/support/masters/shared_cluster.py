@@ -8,7 +8,7 @@ from jobrunner.master.scheduling.fair_share import PRIORITY_WEIGHTS, QueueRule, 
 from jobrunner.master.state.commands import Assign, Command, PutChunk, Submit
 from jobrunner.protocol.client import StageSpec, SubmitJob
 from jobrunner.protocol.values import Capacity, EndCause, TaskKind
-from jobrunner.protocol.worker import MapDone, Start
+from jobrunner.protocol.worker import MapResult, Start
 from jobrunner.support.ids import Epoch, JobId, SessionId, job_id_from_number
 from tests.support.masters.fake_cluster import MAP, FakeCluster
 
@@ -84,7 +84,7 @@ class SharedCluster(FakeCluster):
         """Finish a job's oldest running map."""
         session, start = min((pair for pair in self.running("map") if pair[1].attempt.job == job), key=_token)
         self.finish(session, start)
-        self.leader.reported(session, [MapDone(start.attempt, start.token, 0, 0, 0, {})], run_us, self.now)
+        self.leader.reported(session, [MapResult(start.attempt, start.token, 0, 0, 0, {})], run_us, self.now)
 
 
 def _token(pair: tuple[SessionId, Start]) -> int:

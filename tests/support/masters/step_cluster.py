@@ -2,10 +2,10 @@
 
 from jobrunner.engine.planner.plan import blob_hash
 from jobrunner.master.state.commands import EndSession, PutChunk, Submit
-from jobrunner.master.state.tasks import DIGEST_MASK, Stage
+from jobrunner.master.state.tasks import DIGEST_MASK, StageRecord
 from jobrunner.protocol.client import StageSpec, SubmitJob
-from jobrunner.protocol.values import OutputFile, Share, TaskKind
-from jobrunner.protocol.worker import MapDone, OutputDone, Start, Verdict, combine_digests
+from jobrunner.protocol.values import OutputFile, PartitionShare, TaskKind
+from jobrunner.protocol.worker import MapResult, OutputResult, Start, Verdict, combine_digests
 from jobrunner.support.ids import StageName
 from tests.support.masters.fake_cluster import JOB, FakeCluster
 from tests.support.masters.stage_graphs import one_to_one_from, shuffle_from
@@ -30,26 +30,26 @@ class Chain(FakeCluster):
         self.propose(Submit(submit))
         self.run_stage("setup")
 
-    def table(self, stage: str) -> Stage:
+    def table(self, stage: str) -> StageRecord:
         return self.state.jobs[JOB].stages[StageName(stage)]
 
-    def result(self, start: Start, other: int = 0) -> MapDone | OutputDone:
+    def result(self, start: Start, other: int = 0) -> MapResult | OutputResult:
         if start.earlier is not None:
             table, task = self.table(start.attempt.stage), start.attempt.partition
             read_before = self.state.jobs[JOB].input_digest(table, task) or 0
-            return MapDone(start.attempt, start.token, table.digest[task], 1, 10, {}, read_before)
+            return MapResult(start.attempt, start.token, table.digest[task], 1, 10, {}, read_before)
         digests = []
         for edge in start.inputs:
             read = self.table(edge.stage)
-            share = edge.share or Share(0, 0, read.spec.tasks)
+            share = edge.share or PartitionShare(0, 0, read.spec.tasks)
             digests.append(sum(read.digest[share.first : share.last]) & DIGEST_MASK)
         input_digest = combine_digests(digests)
         if self.table(start.attempt.stage).spec.final:
-            return OutputDone(
+            return OutputResult(
                 start.attempt, start.token, [OutputFile("main", "part", 1, 1, "crc32:0")], input_digest, {}
             )
         digest = (7 * input_digest + start.attempt.partition + 1 + other) & DIGEST_MASK
-        return MapDone(start.attempt, start.token, digest, 1, 10, {}, input_digest)
+        return MapResult(start.attempt, start.token, digest, 1, 10, {}, input_digest)
 
     def end(self, stage: str) -> list[Verdict]:
         """Successfully finish all currently runnable tasks of a stage."""

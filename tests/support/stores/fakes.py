@@ -5,7 +5,7 @@ import itertools
 from collections.abc import Callable
 from typing import Any
 
-from jobrunner.data.storage.object_store import Head, Kind, Sink, Staged
+from jobrunner.data.storage.object_store import Kind, ObjectSink, ObjectStatus, StagedObject
 
 Gate = Callable[[str, str], None]
 
@@ -41,10 +41,10 @@ class FakeStore:
 
         return self._do("read", path, action)  # type: ignore[no-any-return]
 
-    def head(self, path: str) -> Head | None:
-        def action() -> Head | None:
+    def head(self, path: str) -> ObjectStatus | None:
+        def action() -> ObjectStatus | None:
             found = self.objects.get(path)
-            return Head(len(found[0]), found[1], found[2]) if found else None
+            return ObjectStatus(len(found[0]), found[1], found[2]) if found else None
 
         return self._do("head", path, action)  # type: ignore[no-any-return]
 
@@ -84,8 +84,8 @@ class FakeStore:
     def list_files(self, prefix: str) -> list[str]:
         return self._do("paths", prefix, lambda: sorted(p for p in list(self.objects) if p.startswith(f"{prefix}/")))  # type: ignore[no-any-return]
 
-    def uploads(self, prefix: str) -> list[Staged]:
-        return [Staged(t, u) for u, (t, _, _) in self.pending.items() if t.startswith(f"{prefix}/")]
+    def uploads(self, prefix: str) -> list[StagedObject]:
+        return [StagedObject(t, u) for u, (t, _, _) in self.pending.items() if t.startswith(f"{prefix}/")]
 
     def reserve(self, target: str, source: str, metadata: dict[str, str]) -> str:
         def action() -> str:
@@ -99,8 +99,8 @@ class FakeStore:
 
         return self._do("reserve", target, action)  # type: ignore[no-any-return]
 
-    def fill(self, target: str, reserved: str, data: bytes) -> Staged:
-        def action() -> Staged:
+    def fill(self, target: str, reserved: str, data: bytes) -> StagedObject:
+        def action() -> StagedObject:
             if self.kind == "multipart":
                 if reserved not in self.pending:
                     raise FileNotFoundError(errno.ENOENT, "no such upload", target)
@@ -109,14 +109,14 @@ class FakeStore:
                 raise FileNotFoundError(errno.ENOENT, "no such object", reserved)
             else:
                 self._write(reserved, data, self.objects[reserved][2])
-            return Staged(target, reserved)
+            return StagedObject(target, reserved)
 
         return self._do("fill", target, action)  # type: ignore[no-any-return]
 
-    def stage(self, target: str, source: str, metadata: dict[str, str]) -> Sink:
-        return FakeSink(self, Staged(target, self.reserve(target, source, metadata)))
+    def stage(self, target: str, source: str, metadata: dict[str, str]) -> ObjectSink:
+        return FakeSink(self, StagedObject(target, self.reserve(target, source, metadata)))
 
-    def release(self, staged: Staged, *, if_absent: bool = False) -> bool:
+    def release(self, staged: StagedObject, *, if_absent: bool = False) -> bool:
         def action() -> bool:
             here = self.pending if self.kind == "multipart" else self.objects
             if staged.source not in here:
@@ -134,13 +134,13 @@ class FakeStore:
 
         return self._do("release", staged.target, action)  # type: ignore[no-any-return]
 
-    def withdraw(self, staged: Staged) -> None:
+    def withdraw(self, staged: StagedObject) -> None:
         here: dict[str, Any] = self.pending if self.kind == "multipart" else self.objects
         self._do("withdraw", staged.target, lambda: here.pop(staged.source, None))
 
 
 class FakeSink:
-    def __init__(self, store: FakeStore, staged: Staged) -> None:
+    def __init__(self, store: FakeStore, staged: StagedObject) -> None:
         self.staged = staged
         self._store = store
         self._data = b""
@@ -170,14 +170,14 @@ class WithoutConditions(FakeStore):
         self.delete(path)
         return True
 
-    def release(self, staged: Staged, *, if_absent: bool = False) -> bool:
+    def release(self, staged: StagedObject, *, if_absent: bool = False) -> bool:
         return super().release(staged)
 
 
 class WeakAborts(FakeStore):
     """A store whose aborted uploads can still be completed, as has been observed on S3 itself."""
 
-    def withdraw(self, staged: Staged) -> None:
+    def withdraw(self, staged: StagedObject) -> None:
         self.gate("withdraw", staged.target)
 
 

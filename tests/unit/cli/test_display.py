@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from jobrunner.cli.commands.run import _shown_progress
 from jobrunner.cli.discovery import ClusterOptions
 from jobrunner.cli.output.display import UserOutput
-from jobrunner.client.launch.progress import Started
+from jobrunner.client.launch.progress import RunStart
 from jobrunner.protocol.status import Advice
 from tests.support.fakes.cli import invoke
 from tests.support.fakes.job_status import STATUS
@@ -65,7 +65,7 @@ def test_suggested_commands_include_cluster_options() -> None:
 
 def test_run_shows_the_advice_about_idle_slots_once(capsys: pytest.CaptureFixture[str]) -> None:
     advice = (Advice("slow_function", "It is f.", "Wait."), Advice("idle_slots", "Slots are idle.", "Use them."))
-    with _shown_progress(Started(SimpleNamespace(is_printed=False))) as show:
+    with _shown_progress(RunStart(SimpleNamespace(is_printed=False))) as show:
         for version in range(2):
             show(replace(STATUS, version=version, advice=advice))
     errors = capsys.readouterr().err

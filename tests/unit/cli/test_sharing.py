@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from jobrunner import Client, Job
-from jobrunner.master.service.handlers import Requests
+from jobrunner.master.service.handlers import RequestDispatcher
 from jobrunner.protocol.client import SubmitJob
 from jobrunner.protocol.values import Priority
 from jobrunner.support.errors import Refused, SpecError
@@ -75,7 +75,7 @@ def test_unknown_queue_error_lists_existing_queues(masters: FakeMasters) -> None
     settings, state = Settings(queues={"etl": QueueSection(share=0.5)}), SimpleNamespace(jobs={}, active={}, level=1)
     master: Any = SimpleNamespace(settings=settings, state=state, leading=lambda: None)
     with pytest.raises(Refused, match=r"^queue: found elt, allowed: default, etl$"):
-        asyncio.run(Requests(master).handle(submitted(masters)))  # type: ignore[arg-type]
+        asyncio.run(RequestDispatcher(master).handle(submitted(masters)))  # type: ignore[arg-type]
 
 
 def test_queues_come_from_flags_environment_and_file(tmp_path: Path) -> None:

@@ -10,10 +10,10 @@ from typer.testing import CliRunner
 from jobrunner.cli.app import make_app
 from jobrunner.cluster.directory import ClusterDir, create_cluster_dir
 from jobrunner.cluster.recovery import Recovery, restore_cluster
-from jobrunner.consensus.core.interfaces import ConsensusSettings, Rules
+from jobrunner.consensus.core.interfaces import ConsensusSettings, GroupRules
 from jobrunner.consensus.core.messages import Configuration, config_entry
-from jobrunner.consensus.core.ready import HardState, Save
-from jobrunner.consensus.storage.store import Store, read_identity
+from jobrunner.consensus.core.ready import HardState, SaveRequest
+from jobrunner.consensus.storage.store import LogStore, read_identity
 from jobrunner.support.settings.loader import parse_settings, resolve_settings
 from tests.support.clusters.protocols import FLEXIBLE, PAXOS, RAFT
 from tests.support.masters.logs import write_log
@@ -98,8 +98,8 @@ def test_restore_and_recovery_keep_the_rules(tmp_path: Path) -> None:
     restore_cluster(backup, "backup", tmp_path / "new", settings, workers=0, now_ms=1 << 41)
     recovery.make_new_group(1 << 41)
     for name in ("old", "new"):
-        assert ClusterDir.read(tmp_path / name).file.rules == Rules("paxos", 2)
-        assert read_identity(str(tmp_path / name / "master-4")).rules == Rules("paxos", 2)
+        assert ClusterDir.read(tmp_path / name).file.rules == GroupRules("paxos", 2)
+        assert read_identity(str(tmp_path / name / "master-4")).rules == GroupRules("paxos", 2)
 
 
 def test_restore_records_the_number_of_workers(tmp_path: Path) -> None:
@@ -126,9 +126,9 @@ def test_recovery_is_complete_only_with_an_election_quorum(
 def test_recovery_does_not_rely_on_an_uncommitted_removal(tmp_path: Path) -> None:
     """Three of the four remaining voters survive, but the fourth and the removed one may have committed more."""
     cluster = five_masters(tmp_path, FLEXIBLE)
-    store = Store.open(str(tmp_path / "master-0"), ConsensusSettings())
+    store = LogStore.open(str(tmp_path / "master-0"), ConsensusSettings())
     removal = config_entry(store.log.last_index + 1, 2, Configuration(cluster.first_members()[:4]))
-    store.write(Save(HardState(2, None, 1), (removal,)))
+    store.write(SaveRequest(HardState(2, None, 1), (removal,)))
     store.close()
     for master_id in (3, 4):
         shutil.rmtree(tmp_path / f"master-{master_id}")

@@ -15,7 +15,14 @@ from jobrunner.cluster.certificates import make_certificates
 from jobrunner.cluster.directory import ClusterDir, ClusterFile, Daemon
 from jobrunner.cluster.ray import head
 from jobrunner.cluster.ray.autoscaler import open_tasks
-from jobrunner.cluster.ray.autoscaling_policy import Limits, Plan, Worker, better_leader, plan_moves, plan_workers
+from jobrunner.cluster.ray.autoscaling_policy import (
+    ScaledWorker,
+    ScalingLimits,
+    ScalingPlan,
+    better_leader,
+    plan_moves,
+    plan_workers,
+)
 from jobrunner.cluster.ray.daemon import (
     DaemonStatus,
     files_to_send,
@@ -25,9 +32,9 @@ from jobrunner.cluster.ray.daemon import (
     write_files,
 )
 from jobrunner.cluster.ray.head import is_reachable
-from jobrunner.cluster.ray.launch import Actor, RayStatus, survives_node_loss
+from jobrunner.cluster.ray.launch import ActorInfo, RayStatus, survives_node_loss
 from jobrunner.cluster.ray.placement import assign_bundles, check_section
-from jobrunner.cluster.ray.sizing import Size, fit_workers
+from jobrunner.cluster.ray.sizing import WorkerSizing, fit_workers
 from jobrunner.protocol.client import Edge, EdgeKind, JobState
 from jobrunner.protocol.status import JobStatus, StageStatus
 from jobrunner.protocol.values import TaskKind
@@ -37,11 +44,11 @@ from jobrunner.support.settings.cluster_file import dump_toml
 from jobrunner.support.settings.loader import read_settings
 from jobrunner.support.settings.structs import LimitsSection, RaySection, Settings
 
-LIMITS = Limits(least=1, most=4, slots=2, idle_s=60.0)
+LIMITS = ScalingLimits(least=1, most=4, slots=2, idle_s=60.0)
 
 
-def live(number: int, **more: object) -> Worker:
-    return Worker(number, live=True, **more)  # type: ignore[arg-type]
+def live(number: int, **more: object) -> ScaledWorker:
+    return ScaledWorker(number, live=True, **more)  # type: ignore[arg-type]
 
 
 def test_workers_scale_with_queue_up_to_maximum() -> None:
@@ -49,7 +56,7 @@ def test_workers_scale_with_queue_up_to_maximum() -> None:
     assert plan_workers([live(0, running=2)], 3, LIMITS).start == [1, 2]
     assert plan_workers([live(0, running=2)], 100, LIMITS).start == [1, 2, 3]
     assert plan_workers([], 0, LIMITS).start == [0]
-    assert plan_workers([live(0), Worker(1), Worker(2)], 6, LIMITS).start == []
+    assert plan_workers([live(0), ScaledWorker(1), ScaledWorker(2)], 6, LIMITS).start == []
 
 
 def test_lost_worker_numbers_are_reused() -> None:
@@ -69,7 +76,7 @@ def test_idle_worker_is_drained_and_stopped_once_unneeded() -> None:
 
 def test_unplaced_worker_is_stopped_when_unneeded() -> None:
     """Otherwise its actor would keep requesting a node from Ray's autoscaler."""
-    assert plan_workers([live(0), Worker(1, idle_s=90.0)], 0, LIMITS).stop == [1]
+    assert plan_workers([live(0), ScaledWorker(1, idle_s=90.0)], 0, LIMITS).stop == [1]
 
 
 def test_draining_worker_is_resumed_before_starting_new_one() -> None:
@@ -189,16 +196,18 @@ def test_workers_move_off_draining_nodes_and_keep_numbers() -> None:
     going = live(1, running=2, node_draining=True, left_s=60.0)
     assert plan_moves([live(0), going], 5.0).drain == [1]
     drained = replace(going, draining=True)
-    assert plan_moves([live(0), drained], 5.0) == Plan(2)
+    assert plan_moves([live(0), drained], 5.0) == ScalingPlan(2)
     assert plan_moves([live(0), replace(drained, running=0)], 5.0).move == [1]
     assert plan_moves([live(0), replace(drained, left_s=4.9)], 5.0).move == [1]
-    assert plan_moves([live(0, draining=True), live(1)], 5.0) == Plan(2)  # Drained by an operator, or already moved.
+    assert plan_moves([live(0, draining=True), live(1)], 5.0) == ScalingPlan(
+        2
+    )  # Drained by an operator, or already moved.
 
 
 def test_busy_worker_stops_shortly_before_node_removal() -> None:
     """Otherwise the loss of its attempts would only be detected after a timeout."""
     late = live(0, running=2, node_draining=True, draining=True, left_s=4.0)
-    limits = Limits(least=1, most=4, slots=2, idle_s=60.0, leave_s=5.0)
+    limits = ScalingLimits(least=1, most=4, slots=2, idle_s=60.0, leave_s=5.0)
     assert plan_workers([late, live(1, running=2)], 0, limits).stop == [0]
     assert plan_workers([replace(late, left_s=6.0), live(1, running=2)], 0, limits).stop == []
 
@@ -238,7 +247,7 @@ def test_certificates_ship_with_files_and_paths_are_rewritten(tmp_path: Path) ->
 def test_status_reports_problems() -> None:
     """Masters that share a node look healthy until it is lost."""
     standing = DaemonStatus("node", "host", 1, 0, 3, 5)
-    actors = [Actor("jr-master-0", standing), Actor("jr-worker-0", None)]
+    actors = [ActorInfo("jr-master-0", standing), ActorInfo("jr-worker-0", None)]
     ray = RayStatus("h:1", "jobrunner", True, False, actors, {"node": 30.4, "other": math.inf})
     lines = "\n".join(ray_lines(ray))
     for word in (
@@ -256,18 +265,18 @@ def test_status_reports_problems() -> None:
 @pytest.mark.parametrize(
     ("free", "workers", "slots", "size"),
     [
-        ([2], None, None, Size(1, 2, 1700)),
-        ([2], 2, 1, Size(2, 1, 700)),  # The defaults of `cluster up`.
-        ([8], 2, 1, Size(2, 1, 1000)),
-        ([0, 8, 8, 16], None, None, Size(4, 8, 7700)),
-        ([1, 64], None, None, Size(1, 64, 63_700)),
-        ([8], 3, None, Size(3, 2, 2000)),
-        ([7.5], None, 2, Size(3, 2, 2000)),
-        ([0.5], None, None, Size(1, 1, 1000)),
-        ([], None, None, Size(1, 1, 1000)),
+        ([2], None, None, WorkerSizing(1, 2, 1700)),
+        ([2], 2, 1, WorkerSizing(2, 1, 700)),  # The defaults of `cluster up`.
+        ([8], 2, 1, WorkerSizing(2, 1, 1000)),
+        ([0, 8, 8, 16], None, None, WorkerSizing(4, 8, 7700)),
+        ([1, 64], None, None, WorkerSizing(1, 64, 63_700)),
+        ([8], 3, None, WorkerSizing(3, 2, 2000)),
+        ([7.5], None, 2, WorkerSizing(3, 2, 2000)),
+        ([0.5], None, None, WorkerSizing(1, 1, 1000)),
+        ([], None, None, WorkerSizing(1, 1, 1000)),
     ],
 )
-def test_workers_fit_free_cpus(free: list[float], workers: int | None, slots: int | None, size: Size) -> None:
+def test_workers_fit_free_cpus(free: list[float], workers: int | None, slots: int | None, size: WorkerSizing) -> None:
     assert fit_workers(free, 300, workers=workers, slots=slots) == size
 
 

@@ -11,7 +11,7 @@ from jobrunner.cli.app import make_app
 from jobrunner.cluster.directory import CLUSTER_FILE, ClusterDir, create_cluster_dir
 from jobrunner.cluster.recovery import Recovery, restore_cluster
 from jobrunner.consensus.core.interfaces import ConsensusSettings
-from jobrunner.consensus.storage.store import Store, read_identity, replay
+from jobrunner.consensus.storage.store import LogStore, read_identity, replay
 from jobrunner.master.group.backup import state_of
 from jobrunner.master.state.snapshot import decode_state
 from jobrunner.support.errors import CorruptData, SpecError
@@ -165,7 +165,7 @@ def test_workers_keep_uuid_and_blocks(tmp_path: Path) -> None:
 def test_recovery_is_rejected_while_cluster_is_running(tmp_path: Path) -> None:
     """Otherwise two groups would continue from the same log."""
     cluster = make(tmp_path / "c")
-    store = Store.open(str(cluster.path / "master-1"), ConsensusSettings())
+    store = LogStore.open(str(cluster.path / "master-1"), ConsensusSettings())
     with pytest.raises(SpecError, match="in use"):
         Recovery(cluster.path)
     store.close()

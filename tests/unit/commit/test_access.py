@@ -13,7 +13,7 @@ import pytest
 from jobrunner.commit.committer import DirectoryCommitter, ObjectStoreCommitter
 from jobrunner.commit.directory.disk import Disk
 from jobrunner.commit.manifest import decode_manifest
-from jobrunner.data.storage.object_store import Kind, Staged
+from jobrunner.data.storage.object_store import Kind, StagedObject
 from jobrunner.protocol.worker import Winners
 from jobrunner.support.errors import CommitRefused, JobrunnerError, StageGone, StorageFailed
 from tests.support.commits.commit_fixtures import (
@@ -178,7 +178,7 @@ def test_worker_with_different_store_at_url_reports_no_outcome(kind: Kind) -> No
 class FailingReleases(FakeStore):
     is_down = False
 
-    def release(self, staged: Staged, *, if_absent: bool = False) -> bool:
+    def release(self, staged: StagedObject, *, if_absent: bool = False) -> bool:
         if self.is_down and staged.target.endswith("part-00001.txt"):
             raise OSError(errno.EREMOTEIO, "503 Slow Down")
         return super().release(staged, if_absent=if_absent)

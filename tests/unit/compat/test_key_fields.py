@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from jobrunner.compat.key_fields import Shuffling, parse_key_parts
-from jobrunner.compat.lines import Fields, resized, split_lines, whole_lines
+from jobrunner.compat.key_fields import KeyPartitioner, parse_key_parts
+from jobrunner.compat.lines import FieldSplit, resized, split_lines, whole_lines
 
 FEW = settings(max_examples=40)
 LINES = st.lists(st.lists(st.sampled_from([b"a", b":", b"\0", b"\xff"]), max_size=7).map(b"".join), min_size=1)
@@ -21,7 +21,7 @@ NUMBERS = st.tuples(
 
 
 def ordered(options: str, keys: list[str]) -> list[str]:
-    encoded = Shuffling(b"\t", parse_key_parts("options", options)).shuffle_keys(pa.array(keys, pa.binary()))
+    encoded = KeyPartitioner(b"\t", parse_key_parts("options", options)).shuffle_keys(pa.array(keys, pa.binary()))
     return [key for _, key in sorted(zip(encoded.to_pylist(), keys, strict=True))]
 
 
@@ -57,7 +57,7 @@ def test_numbers_sort_by_value(keys: list[str]) -> None:
 )  # fmt: skip
 def test_partition_of_ten(options: str | None, key: str, reducer: int, compared: str) -> None:
     hashed = None if options is None else parse_key_parts("options", options)
-    shuffling = Shuffling(b"\t", parse_key_parts("options", compared), hashed)
+    shuffling = KeyPartitioner(b"\t", parse_key_parts("options", compared), hashed)
     assert shuffling(shuffling.shuffle_keys(pa.array(["", key], pa.binary())), 10)[1] == reducer
 
 
@@ -65,13 +65,13 @@ def test_partition_of_ten(options: str | None, key: str, reducer: int, compared:
 @given(st.lists(st.binary(max_size=40), min_size=1))
 def test_hash_is_that_of_hadoops_text(keys: list[bytes]) -> None:
     hashes = [reduce(lambda hash, byte: 31 * hash + (byte ^ 128) - 128, key, 1) % 2**31 for key in keys]
-    assert Shuffling()(pa.array(keys, pa.binary()), 1_000_003).tolist() == [hash % 1_000_003 for hash in hashes]
+    assert KeyPartitioner()(pa.array(keys, pa.binary()), 1_000_003).tolist() == [hash % 1_000_003 for hash in hashes]
 
 
 @FEW
 @given(LINES, st.sampled_from([b":", b"::", b"a:a"]), st.integers(1, 3))
 def test_fields_split_like_bytes(lines: list[bytes], separator: bytes, count: int) -> None:
-    keys, values = Fields(separator, count).split(split_lines(b"".join(line + b"\n" for line in lines)))
+    keys, values = FieldSplit(separator, count).split(split_lines(b"".join(line + b"\n" for line in lines)))
     fields = [line.split(separator) for line in lines]
     assert keys.to_pylist() == [separator.join(some[:count]) for some in fields]
     assert values.to_pylist() == [separator.join(some[count:]) for some in fields]

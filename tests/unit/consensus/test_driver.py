@@ -10,7 +10,7 @@ from jobrunner.consensus.core.engine import Engine
 from jobrunner.consensus.core.interfaces import ConsensusSettings, RoleName
 from jobrunner.consensus.core.messages import Append, Entry, EntryKind, Heartbeat, encode_message
 from jobrunner.consensus.driver import Driver
-from jobrunner.consensus.storage.store import Store
+from jobrunner.consensus.storage.store import LogStore
 from jobrunner.support.errors import NotLeader, Refused, StorageFailed, Unavailable, Unknown
 from jobrunner.support.ids import MemberId
 from jobrunner.support.system.clock import SystemClock
@@ -137,7 +137,7 @@ def test_invalid_message_is_rejected_without_effect(protocol: type[Engine], tmp_
     play(protocol, tmp_path, 3, body)
 
 
-class BrokenStore(Store):
+class BrokenStore(LogStore):
     broken = False
 
     def sync(self) -> None:
@@ -185,7 +185,7 @@ def test_exception_raised_by_machine_is_fatal(protocol: type[Engine], tmp_path: 
     play(protocol, tmp_path, 1, body)
 
 
-class Instant(Store):
+class Instant(LogStore):
     """A store with instant syncs, which it records."""
 
     said: list[str]

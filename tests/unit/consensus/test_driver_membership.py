@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from jobrunner.consensus.core.engine import Engine
-from jobrunner.consensus.core.interfaces import ConsensusSettings, Members, RoleName
+from jobrunner.consensus.core.interfaces import ConsensusSettings, MemberList, RoleName
 from jobrunner.consensus.core.membership import Remove
 from jobrunner.consensus.core.messages import Member
 from jobrunner.consensus.driver import Driver
@@ -30,7 +30,7 @@ async def join(group: Group, leader: Driver, member: Member = NEWCOMER) -> Drive
     return driver
 
 
-async def insist(change: Callable[[MemberId], Awaitable[Members]], member: MemberId) -> Members:
+async def insist(change: Callable[[MemberId], Awaitable[MemberList]], member: MemberId) -> MemberList:
     """Retry a change until the learner has caught up and a quorum is responsive, as the admin tool does."""
     async with asyncio.timeout(60):
         while True:

@@ -8,7 +8,7 @@ import pytest
 from jobrunner.consensus.core.engine import Engine
 from jobrunner.consensus.core.interfaces import RoleName
 from jobrunner.consensus.core.messages import Heartbeat, HeartbeatReply, TimeoutNow, encode_message
-from jobrunner.consensus.core.roles import Leader, ReadIndexQueue, ReadReady
+from jobrunner.consensus.core.roles import Leader, ReadIndexQueue, ReadState
 from jobrunner.support.errors import NotLeader, Refused, Unavailable, Unknown
 from jobrunner.support.ids import MemberId
 from tests.support.consensus.drivers import SETTINGS, Group, add, play, until
@@ -25,9 +25,9 @@ def test_reads_arriving_during_round_share_next_round() -> None:
     reads.add(2)
     reads.add(3)
     assert not reads.begin_round(6)
-    assert reads.confirmed(1) == [ReadReady(1, 5)]
+    assert reads.confirmed(1) == [ReadState(1, 5)]
     assert reads.begin_round(7) and reads.confirmed(1) == []
-    assert reads.confirmed(2) == [ReadReady(2, 7), ReadReady(3, 7)]
+    assert reads.confirmed(2) == [ReadState(2, 7), ReadState(3, 7)]
     assert not reads.begin_round(8)
 
 
@@ -38,7 +38,7 @@ def test_heartbeat_starts_new_round_while_one_is_pending() -> None:
     assert reads.begin_round(5)
     reads.add(2)
     assert reads.begin_round(6, at_heartbeat=True)
-    assert reads.confirmed(2) == [ReadReady(1, 5), ReadReady(2, 6)]
+    assert reads.confirmed(2) == [ReadState(1, 5), ReadState(2, 6)]
 
 
 def test_pending_read_is_dropped_when_leadership_ends(protocol: type[Engine]) -> None:

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from jobrunner.protocol.advice import Loss, Run, Timeline, advise
+from jobrunner.protocol.advice import Timeline, TimelineAttempt, TimelineLoss, advise
 from jobrunner.protocol.status import FunctionSeconds, HeavyKey, JobSkew, JobStatus, ShownPartition, StageStatus
 from jobrunner.protocol.tally import PhaseTotals
 from jobrunner.protocol.values import TaskKind
@@ -15,12 +15,12 @@ from tests.support.masters.stage_graphs import shuffle_from
 
 MAP = StageStatus(StageName("map"), TaskKind.MAP, 8, 8, 0, {"started": 8})
 REDUCE = StageStatus(StageName("reduce"), TaskKind.REDUCE, 2, 2, 0, {"started": 2}, edges=shuffle_from(MAP.name))
-MAPS = [Run("map", number % 4, 0, 1000, 1000, is_done=True) for number in range(40)]
-SLOW = [Run("map", 4, 0, 2500, 1000, is_done=True)] * 5
-LONG = [Run("map", 0, 0, 9000)]
+MAPS = [TimelineAttempt("map", number % 4, 0, 1000, 1000, is_done=True) for number in range(40)]
+SLOW = [TimelineAttempt("map", 4, 0, 2500, 1000, is_done=True)] * 5
+LONG = [TimelineAttempt("map", 0, 0, 9000)]
 REDUCING = Timeline(busy_ms={"map": 1000, "reduce": 2000})
 RERUN = {"started": 18, "done": 14, "lost_worker": 3, "lost_input": 1}
-LOSS = Timeline(losses=[Loss(0, "worker 7", "its process ended")])
+LOSS = Timeline(losses=[TimelineLoss(0, "worker 7", "its process ended")])
 
 
 def job(maps: StageStatus = MAP, reduces: StageStatus = REDUCE, *, fetch_s: float = 0, **fields: Any) -> JobStatus:
@@ -43,8 +43,8 @@ def texts(status: JobStatus, timeline: Timeline | None) -> str:
 
 IDLE = Timeline(runs=LONG, slots=16, is_split_by_size=True)
 MANY = replace(MAP, tasks=2000, done=2000, attempts={"started": 2000})
-TINY = Timeline(runs=[Run("map", 0, 0, 40, is_done=True)])
-PAUSE = Timeline(runs=[*MAPS, Run("map", 0, 42_000, 1000)])
+TINY = Timeline(runs=[TimelineAttempt("map", 0, 0, 40, is_done=True)])
+PAUSE = Timeline(runs=[*MAPS, TimelineAttempt("map", 0, 42_000, 1000)])
 
 
 @pytest.mark.parametrize(
@@ -82,7 +82,7 @@ def test_problem_gets_its_advice(status: JobStatus, timeline: Timeline, text: st
         (job(), LOSS),
         (job(replace(MAP, attempts={"started": 18, "done": 8, "preempted": 5, "exception": 5})), LOSS),
         (job(), replace(PAUSE, is_sample=True)),
-        (job(), Timeline(runs=[*PAUSE.runs, Run("map", 1, 0, 42_000)])),
+        (job(), Timeline(runs=[*PAUSE.runs, TimelineAttempt("map", 1, 0, 42_000)])),
         (job(fetch_s=0.5), Timeline()),
     ],
 )

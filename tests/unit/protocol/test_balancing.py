@@ -7,12 +7,12 @@ from random import Random
 import pytest
 
 from jobrunner.protocol.balancing import PartitionSizes, Slice, choose_slices, shares_of, tasks_reading
-from jobrunner.protocol.values import Balancing, Share, Weights, heaviest_partitions
+from jobrunner.protocol.values import BalancingRule, PartitionShare, Weights, heaviest_partitions
 from tests.support.masters.stage_graphs import SHUFFLE, stage
 
-BY_SIZE = Balancing(task_bytes_min=100, task_bytes_max=1_000, slots=4)
-FOR_USER = Balancing(task_bytes_min=1, task_bytes_max=1_000, slots=4)
-JOIN = Balancing(sides=((0,), (1,)))
+BY_SIZE = BalancingRule(task_bytes_min=100, task_bytes_max=1_000, slots=4)
+FOR_USER = BalancingRule(task_bytes_min=1, task_bytes_max=1_000, slots=4)
+JOIN = BalancingRule(sides=((0,), (1,)))
 
 
 def summed(sizes: list[int], maps: int = 1, index_bytes: int = 0) -> PartitionSizes:
@@ -35,10 +35,10 @@ def summed(sizes: list[int], maps: int = 1, index_bytes: int = 0) -> PartitionSi
         (FOR_USER, [1] * 4, []),
         (FOR_USER, [0, 1, 0, 90], [(0, 3), (3, 4)]),  # Only empty partitions are saved.
         (FOR_USER, [1] * 8, [(0, 2), (2, 4), (4, 6), (6, 8)]),
-        (Balancing(), [1, 0, 0, 0], []),
+        (BalancingRule(), [1, 0, 0, 0], []),
     ],
 )
-def test_small_partitions_are_coalesced(rule: Balancing, sizes: list[int], bounds: list[tuple[int, int]]) -> None:
+def test_small_partitions_are_coalesced(rule: BalancingRule, sizes: list[int], bounds: list[tuple[int, int]]) -> None:
     assert choose_slices(rule, len(sizes), [summed(sizes)], [1]) == [Slice(*one) for one in bounds]
 
 
@@ -82,7 +82,7 @@ def test_hot_key_is_divided_although_its_rows_compress_to_nothing(partitions: in
 
 def test_replicated_side_is_not_divided() -> None:
     sizes = [summed([1] * 4, maps=8), summed([900, 1, 1, 1], maps=8)]
-    assert choose_slices(Balancing(sides=((0,),)), 4, sizes, [8, 8]) == []
+    assert choose_slices(BalancingRule(sides=((0,),)), 4, sizes, [8, 8]) == []
 
 
 def test_blocks_with_the_same_keys_meet_exactly_once() -> None:
@@ -91,7 +91,7 @@ def test_blocks_with_the_same_keys_meet_exactly_once() -> None:
         chance = Random(seed)
         partitions = chance.choice([2, 3, 8, 40])
         maps = {name: chance.randint(1, 5) for name in ("left", "more", "right")}
-        rule = Balancing(chance.choice([0, 1, 500]), 5_000, chance.randint(0, 9), sides=((0, 1), (2,)))
+        rule = BalancingRule(chance.choice([0, 1, 500]), 5_000, chance.randint(0, 9), sides=((0, 1), (2,)))
         sizes = [
             summed(chance.choices([0, 5, 50, 4_000], [9, 9, 9, 1], k=partitions), count) for count in maps.values()
         ]
@@ -101,7 +101,7 @@ def test_blocks_with_the_same_keys_meet_exactly_once() -> None:
         met = Counter[tuple[int, str, int, int]]()
         for task in range(len(slices) or partitions):
             shares = {
-                str(edge.source): share or Share(task, 0, maps[edge.source])
+                str(edge.source): share or PartitionShare(task, 0, maps[edge.source])
                 for edge, share in shares_of(spec, slices, task, maps.__getitem__)
             }
             right = shares.pop("right")

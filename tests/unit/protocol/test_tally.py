@@ -8,15 +8,19 @@ import pytest
 from jobrunner import Job
 from jobrunner.protocol.tally import JobTally, PhaseTotals
 from jobrunner.protocol.values import TaskKind
-from jobrunner.protocol.worker import MapDone
+from jobrunner.protocol.worker import MapResult
 from jobrunner.support.ids import AttemptId, StageName, Token, job_id_from_number
 from jobrunner.support.spec.file_counts import BAD_RECORDS, JOB_FILES_MAX, KEPT, UNDECODABLE
 from jobrunner.support.spec.notes import AttemptNotes, CallCounts
 
 
-def report(stage: str = "map", counters: dict[str, int] | None = None, partition: int = 0, **notes: object) -> MapDone:
+def report(
+    stage: str = "map", counters: dict[str, int] | None = None, partition: int = 0, **notes: object
+) -> MapResult:
     attempt = AttemptId(job_id_from_number(1), StageName(stage), partition, 0)
-    return MapDone(attempt, Token(1), digest=0, rows=2, bytes=30, counters=counters or {}, notes=AttemptNotes(**notes))
+    return MapResult(
+        attempt, Token(1), digest=0, rows=2, bytes=30, counters=counters or {}, notes=AttemptNotes(**notes)
+    )
 
 
 def test_empty_notes_take_one_byte_of_log() -> None:
@@ -76,7 +80,7 @@ def test_undecodable_lines_are_attributed_to_their_files(tmp_path: Path) -> None
     assert by_name == {"a": 1, "c": 2}
 
 
-def calls(stage: str, partition: int, *, failed: int) -> MapDone:
+def calls(stage: str, partition: int, *, failed: int) -> MapResult:
     counts = CallCounts(records=10, failed=failed, are_kept=True)
     return report(stage, {BAD_RECORDS: failed, KEPT: failed}, partition, calls={"f": counts})
 

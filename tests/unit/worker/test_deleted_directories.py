@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from jobrunner.engine.functions.context import Task
-from jobrunner.engine.runtime.ipc import OUTPUTS_BYTES_MAX, Outputs
+from jobrunner.engine.runtime.ipc import OUTPUTS_BYTES_MAX, EncodedOutputs
 from jobrunner.engine.shuffle.map_side.writer import MapOutputWriter
 from jobrunner.support.ids import AttemptId, JobId, StageName
 from jobrunner.support.system.files import make_directories
@@ -29,7 +29,9 @@ def log_in(home: str) -> AttemptLog:
 
 WRITERS: dict[str, Callable[[str], object]] = {
     "start": lambda home: delete_leftovers(worker_of(home)),
-    "answer": lambda home: keep_outputs(worker_of(home), ATTEMPT.job, "map", Outputs(data=bytes(OUTPUTS_BYTES_MAX))),
+    "answer": lambda home: keep_outputs(
+        worker_of(home), ATTEMPT.job, "map", EncodedOutputs(data=bytes(OUTPUTS_BYTES_MAX))
+    ),
     "scratch": lambda home: Task(ATTEMPT, {}, f"{home}/worker-0/scratch/j-1/slot-1/user").scratch_directory,
     "print": lambda home: log_in(home).stdout.write(b"text"),
     "traceback": lambda home: log_in(home).traceback("text"),

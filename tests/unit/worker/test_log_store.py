@@ -5,25 +5,25 @@ from pathlib import Path
 import pytest
 
 from jobrunner.protocol.values import EndCause
-from jobrunner.protocol.worker import Failed, MapDone
+from jobrunner.protocol.worker import AttemptFailure, MapResult
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import AttemptId, StageName, Token, job_id_from_number
 from jobrunner.support.settings.loader import load_settings
-from jobrunner.worker.logs import LogStore, log_directory
+from jobrunner.worker.logs import LogArchive, log_directory
 
 ATTEMPT = AttemptId(job_id_from_number(1), StageName("map"), 3, 0)
-FAILED = Failed(ATTEMPT, Token(1), EndCause.EXCEPTION, "boom")
+FAILED = AttemptFailure(ATTEMPT, Token(1), EndCause.EXCEPTION, "boom")
 
 
-def make_store(tmp_path: Path, url: str, kept: str = "failed") -> LogStore:
+def make_store(tmp_path: Path, url: str, kept: str = "failed") -> LogArchive:
     """Return the store of a worker that has a local log for the attempt."""
     directory = Path(log_directory(str(tmp_path), ATTEMPT))
     directory.mkdir(parents=True, exist_ok=True)
     (directory / "stderr").write_bytes(b"0123456789")
-    return LogStore(load_settings(sets=[f"worker.logs_url={url}", f"worker.logs_kept={kept}"]), str(tmp_path))
+    return LogArchive(load_settings(sets=[f"worker.logs_url={url}", f"worker.logs_kept={kept}"]), str(tmp_path))
 
 
-def finish(store: LogStore) -> None:
+def finish(store: LogArchive) -> None:
     assert store._threads is not None
     store._threads.shutdown()
 
@@ -43,7 +43,7 @@ def test_uploaded_log_is_readable_by_another_worker(tmp_path: Path, url: str) ->
 
 def test_only_selected_attempts_are_uploaded(tmp_path: Path) -> None:
     """Millions of successful attempts would fill a bucket."""
-    done = MapDone(ATTEMPT, Token(1), 1, 1, 1, {})
+    done = MapResult(ATTEMPT, Token(1), 1, 1, 1, {})
     for url, kept, copies in (("", "all", False), (f"{tmp_path}/a", "failed", False), (f"{tmp_path}/b", "all", True)):
         store = make_store(tmp_path, url, kept)
         store.keep(done)

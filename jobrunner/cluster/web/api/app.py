@@ -16,7 +16,7 @@ from aiohttp import web
 from jobrunner.cluster.web.access.authorization import Caller, check_again
 from jobrunner.cluster.web.api.rest import TABLE
 from jobrunner.cluster.web.api.routes import API, Route, StreamResult, TextResponse, from_body, from_query
-from jobrunner.cluster.web.api.source import Source
+from jobrunner.cluster.web.api.source import ApiBackend
 from jobrunner.cluster.web.servers.frontend import problem
 from jobrunner.protocol.status import JobStatus, public_form
 from jobrunner.support.errors import Denied, JobrunnerError, Refused, SpecError, Unavailable, UnknownJob
@@ -83,7 +83,7 @@ _STATUSES: dict[type[JobrunnerError], int] = {  # The first matching class wins.
 
 
 class App:
-    def __init__(self, source: Source) -> None:
+    def __init__(self, source: ApiBackend) -> None:
         self._source = source
         self.times: dict[tuple[str, str], DurationCounts] = {}  # By route and status, excluding streams.
         self._busy = asyncio.Semaphore(BUSY_MAX)

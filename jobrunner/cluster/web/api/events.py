@@ -17,7 +17,7 @@ from aiohttp import web
 from aiohttp_sse import sse_response
 
 from jobrunner.cluster.web.access.authorization import check_again
-from jobrunner.cluster.web.api.source import Source
+from jobrunner.cluster.web.api.source import ApiBackend
 from jobrunner.protocol.client import GetHistory
 from jobrunner.protocol.status import Changes, GetChanges, JobHistory
 from jobrunner.support.errors import JobrunnerError, Unavailable
@@ -61,7 +61,7 @@ class EventStreams:
         self._moment = 0
         self._next: dict[tuple[JobId | None, str], asyncio.Task[EventBatch]] = {}
 
-    async def serve(self, request: web.Request, source: Source, job: JobId | None) -> web.StreamResponse:
+    async def serve(self, request: web.Request, source: ApiBackend, job: JobId | None) -> web.StreamResponse:
         """Send events, optionally for one `job`, until the client disconnects or loses its access.
 
         Raises Unavailable or UnknownJob.
@@ -92,7 +92,7 @@ class EventStreams:
             self.count -= 1
         return stream
 
-    async def _after(self, source: Source, job: JobId | None, last: EventBatch) -> EventBatch:
+    async def _after(self, source: ApiBackend, job: JobId | None, last: EventBatch) -> EventBatch:
         """Return the batch following `last`, shared among the streams that request it on the same tick."""
         moment = int(asyncio.get_running_loop().time() / _INTERVAL_S)
         if moment != self._moment:
@@ -107,7 +107,7 @@ class EventStreams:
 STREAMS = EventStreams()
 
 
-async def batch_after(source: Source, job: JobId | None, last: EventBatch) -> EventBatch:
+async def batch_after(source: ApiBackend, job: JobId | None, last: EventBatch) -> EventBatch:
     """Return the batch following `last`. Raises UnknownJob or Unavailable."""
     changes = await source.call(GetChanges(last.index))
     assert isinstance(changes, Changes)

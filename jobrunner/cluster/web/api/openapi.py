@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from jobrunner.cluster.web.api.routes import API, Route, Table
+from jobrunner.cluster.web.api.routes import API, Route, RouteTable
 from jobrunner.protocol.values import Message
 
 _REF = "#/components/schemas/{name}"
@@ -32,7 +32,7 @@ class ProblemView(msgspec.Struct, frozen=True):
     kind: str
 
 
-def document(table: Table) -> bytes:
+def document(table: RouteTable) -> bytes:
     """Return the document as JSON."""
     responses = [route.response for route in table.routes if not isinstance(route.response, str)]
     kinds = [route.parameters for route in table.routes]
@@ -81,7 +81,7 @@ def _problem(text: str) -> dict[str, Any]:
     return {"description": text, "content": {"application/problem+json": {"schema": schema}}}
 
 
-def _operation(table: Table, route: Route, inputs: dict[str, Any]) -> dict[str, Any]:
+def _operation(table: RouteTable, route: Route, inputs: dict[str, Any]) -> dict[str, Any]:
     title, _, more = _text(route.handler.__doc__).partition("\n")
     operation: dict[str, Any] = {
         "operationId": route.handler.__name__,

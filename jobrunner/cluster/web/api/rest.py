@@ -9,8 +9,8 @@ import msgspec
 from jobrunner.cluster.web.access.authorization import Caller, WebRole
 from jobrunner.cluster.web.api.events import STREAMS
 from jobrunner.cluster.web.api.openapi import document
-from jobrunner.cluster.web.api.routes import NoParameters, Parameters, Route, StreamResult, Table, TextResponse
-from jobrunner.cluster.web.api.source import Source
+from jobrunner.cluster.web.api.routes import NoParameters, Parameters, Route, RouteTable, StreamResult, TextResponse
+from jobrunner.cluster.web.api.source import ApiBackend
 from jobrunner.cluster.web.api.submission import JobText, SubmitBody, submit_at_worker
 from jobrunner.cluster.web.api.trace import trace_file
 from jobrunner.cluster.web.api.views import AttemptsView, AttemptView, PartsView, attempt_view, part_views
@@ -28,9 +28,9 @@ from jobrunner.protocol.client import (
     ListJobs,
     PrioritizeJob,
     TransferLeadership,
-    Transferred,
+    TransferResponse,
 )
-from jobrunner.protocol.cluster import Draining, DrainWorker
+from jobrunner.protocol.cluster import DrainStatus, DrainWorker
 from jobrunner.protocol.locks import ForceRelease, ListLocks, LockList
 from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.rpc.tls import certificates_of
@@ -58,7 +58,7 @@ class TargetGroup(msgspec.Struct, frozen=True):
     labels: dict[str, str]
 
 
-async def get_targets(source: Source, params: NoParameters, caller: Caller) -> TextResponse:
+async def get_targets(source: ApiBackend, params: NoParameters, caller: Caller) -> TextResponse:
     """List masters and workers as Prometheus scrape targets.
 
     Masters that are down are included so that the outage is visible. Lost workers are omitted because they may have
@@ -88,7 +88,7 @@ Number = Annotated[int, msgspec.Meta(ge=0, le=2**31 - 1)]
 Reason = Annotated[str, msgspec.Meta(max_length=500, description="Reason, visible to other users.")]
 
 
-async def call_masters(source: Source, message: Message, kind: type[ResponseT]) -> ResponseT:
+async def call_masters(source: ApiBackend, message: Message, kind: type[ResponseT]) -> ResponseT:
     found = await source.call(message)
     assert isinstance(found, kind), f"{type(message).__name__} got a response of type {type(found).__name__}"
     return found
@@ -115,7 +115,7 @@ class JobPath(Parameters, frozen=True):
         return parse_job_id(self.job)
 
 
-async def list_jobs(source: Source, params: JobsQuery, caller: Caller) -> JobList:
+async def list_jobs(source: ApiBackend, params: JobsQuery, caller: Caller) -> JobList:
     """List jobs, newest first."""
     after = _job_id(params.after) if params.after else None
     found: list[JobStatus] = []
@@ -140,7 +140,7 @@ def _job_id(text: str) -> JobId:
         raise SpecError(f"after: {error}") from None
 
 
-async def submit_job(source: Source, params: SubmitBody, caller: Caller) -> JobStatus:
+async def submit_job(source: ApiBackend, params: SubmitBody, caller: Caller) -> JobStatus:
     """Submit a job.
 
     A worker imports the job's module and lists the input. After a 503 error, retry with the same id.
@@ -152,7 +152,7 @@ async def submit_job(source: Source, params: SubmitBody, caller: Caller) -> JobS
     return await call_masters(source, GetJob(id), JobStatus)
 
 
-async def get_job(source: Source, params: JobPath, caller: Caller) -> JobStatus:
+async def get_job(source: ApiBackend, params: JobPath, caller: Caller) -> JobStatus:
     """Get a job."""
     return await call_masters(source, GetJob(params.id, stale=not params.fresh), JobStatus)
 
@@ -170,7 +170,7 @@ class KillBody(Parameters, frozen=True):
     reason: Reason = ""
 
 
-async def kill_job(source: Source, params: KillBody, caller: Caller) -> JobStatus:
+async def kill_job(source: ApiBackend, params: KillBody, caller: Caller) -> JobStatus:
     """Kill a job and delete its partial output.
 
     A finished job is left unchanged. Callers with the submit role can kill only their own jobs.
@@ -191,7 +191,7 @@ class PriorityBody(Parameters, frozen=True):
     priority: Priority
 
 
-async def set_priority(source: Source, params: PriorityBody, caller: Caller) -> JobStatus:
+async def set_priority(source: ApiBackend, params: PriorityBody, caller: Caller) -> JobStatus:
     """Change the priority of a queued or running job.
 
     Callers with the submit role can change only their own jobs.
@@ -210,7 +210,7 @@ class HistoryQuery(JobPath, frozen=True):
     after: Number = 0
 
 
-async def get_history(source: Source, params: HistoryQuery, caller: Caller) -> JobHistory:
+async def get_history(source: ApiBackend, params: HistoryQuery, caller: Caller) -> JobHistory:
     """Get the event history of a job or one of its tasks."""
     task = _task(params.id, params.task)
     query = GetHistory(params.id, task, params.after, stale=not params.fresh, limit=params.limit)
@@ -236,7 +236,7 @@ class AttemptsQuery(JobPath, frozen=True):
     after: Annotated[str, msgspec.Meta(description="`next` from the previous page.")] = ""
 
 
-async def list_attempts(source: Source, params: AttemptsQuery, caller: Caller) -> AttemptsView:
+async def list_attempts(source: ApiBackend, params: AttemptsQuery, caller: Caller) -> AttemptsView:
     """List attempts that are running, were accepted, or ended without a result."""
     task = _task(params.id, params.task)
     found: list[AttemptView] = []
@@ -259,7 +259,7 @@ class PartsQuery(JobPath, frozen=True):
     after: Number = 0
 
 
-async def list_parts(source: Source, params: PartsQuery, caller: Caller) -> PartsView:
+async def list_parts(source: ApiBackend, params: PartsQuery, caller: Caller) -> PartsView:
     """List a job's output files."""
     status = await call_masters(source, GetJob(params.id, stale=not params.fresh), JobStatus)
     if status.state is not JobState.COMMITTED:
@@ -276,13 +276,13 @@ class ColumnsQuery(JobPath, frozen=True, kw_only=True):
     from_: Number = msgspec.field(default=0, name="from")
 
 
-async def get_columns(source: Source, params: ColumnsQuery, caller: Caller) -> TaskColumns:
+async def get_columns(source: ApiBackend, params: ColumnsQuery, caller: Caller) -> TaskColumns:
     """Get the timing, worker and bytes read and written for each task of a stage."""
     query = GetColumns(params.id, StageName(params.stage), params.from_, stale=not params.fresh)
     return await call_masters(source, query, TaskColumns)
 
 
-async def get_trace(source: Source, params: JobPath, caller: Caller) -> TextResponse:
+async def get_trace(source: ApiBackend, params: JobPath, caller: Caller) -> TextResponse:
     """Download a job's timeline for https://ui.perfetto.dev."""
     status = await call_masters(source, GetJob(params.id, stale=not params.fresh), JobStatus)
     name = f'attachment; filename="{status.id}.trace.json"'
@@ -297,7 +297,7 @@ class LogQuery(JobPath, frozen=True, kw_only=True):
     offset: Annotated[int, msgspec.Meta(description="Byte offset. If negative, it counts from the end.")] = 0
 
 
-async def get_log(source: Source, params: LogQuery, caller: Caller) -> TextResponse:
+async def get_log(source: ApiBackend, params: LogQuery, caller: Caller) -> TextResponse:
     """Get a chunk of an attempt's log.
 
     The response is empty at the end of the log. The `jobrunner-log-from` header gives the source: worker, store or tail
@@ -311,7 +311,7 @@ async def get_log(source: Source, params: LogQuery, caller: Caller) -> TextRespo
     return TextResponse(chunk.data, {f"jobrunner-log-{name}": value for name, value in headers.items()})
 
 
-async def _attempt(source: Source, id: AttemptId, *, fresh: bool) -> AttemptInfo:
+async def _attempt(source: ApiBackend, id: AttemptId, *, fresh: bool) -> AttemptInfo:
     """Return an attempt. Raises UnknownJob."""
     after = ""
     while True:
@@ -335,7 +335,7 @@ class WorkersQuery(ClusterQuery, frozen=True):
     after: Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1, description="`next` of the previous page.")] | None = None
 
 
-async def get_cluster(source: Source, params: WorkersQuery, caller: Caller) -> ClusterInfo:
+async def get_cluster(source: ApiBackend, params: WorkersQuery, caller: Caller) -> ClusterInfo:
     """Get the masters, a page of the workers, and job counts by state."""
     return await call_masters(source, GetCluster(stale=not params.fresh, after=params.after), ClusterInfo)
 
@@ -344,7 +344,7 @@ class ClusterEventsQuery(ClusterQuery, frozen=True):
     after: Number = 0
 
 
-async def get_cluster_history(source: Source, params: ClusterEventsQuery, caller: Caller) -> ClusterHistory:
+async def get_cluster_history(source: ApiBackend, params: ClusterEventsQuery, caller: Caller) -> ClusterHistory:
     """Get the cluster event log."""
     return await call_masters(source, GetClusterEvents(params.after, stale=not params.fresh), ClusterHistory)
 
@@ -354,17 +354,17 @@ class WorkerBody(Parameters, frozen=True):
     reason: Reason = ""
 
 
-async def drain_worker(source: Source, params: WorkerBody, caller: Caller) -> Draining:
+async def drain_worker(source: ApiBackend, params: WorkerBody, caller: Caller) -> DrainStatus:
     """Stop assigning new attempts to a worker.
 
     Repeat the request until the response reports that the worker is drained.
     """
-    return await call_masters(source, DrainWorker(params.worker, reason=params.reason), Draining)
+    return await call_masters(source, DrainWorker(params.worker, reason=params.reason), DrainStatus)
 
 
-async def resume_worker(source: Source, params: WorkerBody, caller: Caller) -> Draining:
+async def resume_worker(source: ApiBackend, params: WorkerBody, caller: Caller) -> DrainStatus:
     """Resume assigning attempts to a worker."""
-    return await call_masters(source, DrainWorker(params.worker, on=False, reason=params.reason), Draining)
+    return await call_masters(source, DrainWorker(params.worker, on=False, reason=params.reason), DrainStatus)
 
 
 class MasterBody(Parameters, frozen=True):
@@ -372,12 +372,12 @@ class MasterBody(Parameters, frozen=True):
     reason: Reason = ""
 
 
-async def transfer_leadership(source: Source, params: MasterBody, caller: Caller) -> Transferred:
+async def transfer_leadership(source: ApiBackend, params: MasterBody, caller: Caller) -> TransferResponse:
     """Transfer leadership to a master.
 
     Responds once that master is the leader.
     """
-    return await call_masters(source, TransferLeadership(params.master), Transferred)
+    return await call_masters(source, TransferLeadership(params.master), TransferResponse)
 
 
 # --- locks -----------------------------------------------------------------------------------------------------------
@@ -389,7 +389,7 @@ class LocksQuery(Parameters, frozen=True):
     after: Annotated[str, msgspec.Meta(description="`next` from the previous page.")] = ""
 
 
-async def list_locks(source: Source, params: LocksQuery, caller: Caller) -> LockList:
+async def list_locks(source: ApiBackend, params: LocksQuery, caller: Caller) -> LockList:
     """List locks with their holders and waiters."""
     page = await call_masters(source, ListLocks(params.prefix, params.after), LockList)
     if len(page.locks) > params.limit:
@@ -406,7 +406,7 @@ class ReleaseBody(Parameters, frozen=True):
     ] = 0
 
 
-async def release_lock(source: Source, params: ReleaseBody, caller: Caller) -> LockList:
+async def release_lock(source: ApiBackend, params: ReleaseBody, caller: Caller) -> LockList:
     """Forcibly release a lock.
 
     The holders find out shortly afterwards. The response shows the lock as it was before the release.
@@ -433,7 +433,7 @@ class EventsQuery(Parameters, frozen=True):
     job: Annotated[JobText | None, msgspec.Meta(description="Only events of this job.")] = None
 
 
-async def follow_events(source: Source, params: EventsQuery, caller: Caller) -> StreamResult:
+async def follow_events(source: ApiBackend, params: EventsQuery, caller: Caller) -> StreamResult:
     """Stream changes as Server-Sent Events.
 
     - `reset`: reload everything. Sent first, unless the stream resumes from `Last-Event-ID`, which works on any master.
@@ -453,7 +453,7 @@ async def follow_events(source: Source, params: EventsQuery, caller: Caller) -> 
     return StreamResult(lambda request: STREAMS.serve(request, source, job))
 
 
-async def get_openapi(source: Source, params: NoParameters, caller: Caller) -> TextResponse:
+async def get_openapi(source: ApiBackend, params: NoParameters, caller: Caller) -> TextResponse:
     """Get this OpenAPI document."""
     return TextResponse(await asyncio.to_thread(document, TABLE))
 
@@ -462,7 +462,7 @@ _TEXT = "text/plain"
 _SUBMIT = WebRole.SUBMIT
 _OPERATE = WebRole.OPERATE
 
-TABLE = Table(
+TABLE = RouteTable(
     (
         Route(method="GET", path="/jobs", parameters=JobsQuery, response=JobList, handler=list_jobs),
         Route(
@@ -542,7 +542,7 @@ TABLE = Table(
             method="POST",
             path="/workers/{worker}/drain",
             parameters=WorkerBody,
-            response=Draining,
+            response=DrainStatus,
             handler=drain_worker,
             role=_OPERATE,
             waits=True,
@@ -551,7 +551,7 @@ TABLE = Table(
             method="POST",
             path="/workers/{worker}/resume",
             parameters=WorkerBody,
-            response=Draining,
+            response=DrainStatus,
             handler=resume_worker,
             role=_OPERATE,
             waits=True,
@@ -560,7 +560,7 @@ TABLE = Table(
             method="POST",
             path="/masters/{master}/lead",
             parameters=MasterBody,
-            response=Transferred,
+            response=TransferResponse,
             handler=transfer_leadership,
             role=_OPERATE,
             waits=True,

@@ -11,7 +11,7 @@ import msgspec
 from aiohttp import web
 
 from jobrunner.cluster.web.access.authorization import Caller, WebRole
-from jobrunner.cluster.web.api.source import Source
+from jobrunner.cluster.web.api.source import ApiBackend
 from jobrunner.support.errors import SpecError
 
 API = "/api/v1"
@@ -38,7 +38,7 @@ class StreamResult(msgspec.Struct, frozen=True):
     serve: Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
-Handler = Callable[[Source, Any, Caller], Awaitable[msgspec.Struct | TextResponse | StreamResult]]
+Handler = Callable[[ApiBackend, Any, Caller], Awaitable[msgspec.Struct | TextResponse | StreamResult]]
 
 
 class Route(msgspec.Struct, frozen=True):
@@ -61,7 +61,7 @@ class Route(msgspec.Struct, frozen=True):
         return re.findall(r"\{(\w+)\}", self.path)
 
 
-class Table:
+class RouteTable:
     """A lookup of routes by path."""
 
     def __init__(self, routes: Sequence[Route]) -> None:

@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.protocol.client import AttemptInfo
-from jobrunner.protocol.rpc.dialer import Session
+from jobrunner.protocol.rpc.dialer import ClusterSession
 from jobrunner.protocol.values import Message
 from jobrunner.support.errors import Unavailable
 from jobrunner.support.settings.structs import Settings
@@ -30,12 +30,12 @@ class LogChunk(msgspec.Struct, frozen=True):
     origin: LogOrigin
 
 
-class Source(Protocol):
+class ApiBackend(Protocol):
     """The interface that routes require from their host process: a master or `jobrunner ui`."""
 
     settings: Settings
     cluster_id: str
-    http: Session  # For requests to workers, with the cluster's credentials.
+    http: ClusterSession  # For requests to workers, with the cluster's credentials.
 
     async def call(self, message: Message) -> Message:
         """Return the response to a client request.
@@ -60,8 +60,10 @@ class Source(Protocol):
 _OTHERS_MAX = 2  # Number of other workers to try for the log of an unreachable one.
 
 
-async def read_log(source: Source, info: AttemptInfo, stream: str, offset: int, others: Iterable[str] = ()) -> LogChunk:
-    """Implement Source.log.
+async def read_log(
+    source: ApiBackend, info: AttemptInfo, stream: str, offset: int, others: Iterable[str] = ()
+) -> LogChunk:
+    """Implement ApiBackend.log.
 
     `others` are the addresses of workers that can read `worker.logs_url`, if it is set.
     """
@@ -71,7 +73,7 @@ async def read_log(source: Source, info: AttemptInfo, stream: str, offset: int, 
     return retained_log(info, stream, offset)
 
 
-async def log_of_worker(source: Source, info: AttemptInfo, stream: str, offset: int) -> LogChunk:
+async def log_of_worker(source: ApiBackend, info: AttemptInfo, stream: str, offset: int) -> LogChunk:
     """Fetch a log chunk from the attempt's worker. Raises Unavailable if the worker or the log is gone."""
     if not info.worker:
         raise Unavailable(f"attempt {info.attempt}: its worker is gone")

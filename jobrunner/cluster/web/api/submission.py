@@ -24,7 +24,7 @@ import aiohttp
 import msgspec
 
 from jobrunner.cluster.web.api.routes import Parameters
-from jobrunner.cluster.web.api.source import Source
+from jobrunner.cluster.web.api.source import ApiBackend
 from jobrunner.data.storage.urls import is_local
 from jobrunner.protocol.host import is_loopback
 from jobrunner.protocol.rpc.address import split_address
@@ -101,7 +101,7 @@ def _options_of(body: SubmitBody) -> dict[str, Any]:
     return changed | {"job_id": body.id}
 
 
-async def submit_at_worker(source: Source, body: SubmitBody) -> JobId:
+async def submit_at_worker(source: ApiBackend, body: SubmitBody) -> JobId:
     """Submit the job through a worker. Raises SpecError, Unavailable or Unknown."""
     info = await whole_cluster(source.call)
     # As a last resort, a worker that takes no tasks or whose heartbeat is late can still import a module.

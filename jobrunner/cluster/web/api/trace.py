@@ -13,7 +13,7 @@ from itertools import islice
 
 import msgspec
 
-from jobrunner.cluster.web.api.source import Source
+from jobrunner.cluster.web.api.source import ApiBackend
 from jobrunner.protocol.client import AttemptInfo, AttemptList, GetAttempts, GetColumns
 from jobrunner.protocol.status import JobStatus, TaskColumns
 from jobrunner.support.ids import StageName
@@ -88,7 +88,7 @@ class _StageColumns:
             )
 
 
-async def trace_file(source: Source, status: JobStatus) -> AsyncIterator[bytes]:
+async def trace_file(source: ApiBackend, status: JobStatus) -> AsyncIterator[bytes]:
     """Fetch the task timings and return an iterator over the file's chunks."""
     if status.finished_at is None:
         end_ms = int(time.time() * 1000)
@@ -117,7 +117,7 @@ def _next_chunk(bars: Iterator[Bar], tracks: "Tracks") -> bytes:
     return b",\n".join(event for bar in islice(bars, _CHUNK_ROWS) for event in tracks.events(bar))
 
 
-async def _columns(source: Source, status: JobStatus, found: _StageColumns) -> _StageColumns:
+async def _columns(source: ApiBackend, status: JobStatus, found: _StageColumns) -> _StageColumns:
     tasks = 1
     rows = 0
     while rows < tasks:
@@ -135,7 +135,7 @@ async def _columns(source: Source, status: JobStatus, found: _StageColumns) -> _
     return found
 
 
-async def _failed(source: Source, status: JobStatus) -> list[Bar]:
+async def _failed(source: ApiBackend, status: JobStatus) -> list[Bar]:
     """Return the unsuccessful attempts, sorted by start time."""
     infos: list[AttemptInfo] = []
     after: str | None = ""

@@ -66,7 +66,7 @@ def build_info() -> Metric:
     return gauge("build_info", "Software version and highest supported log level.", values, ("version", "level"))
 
 
-class _Collected(Collector):
+class _StaticCollector(Collector):
     def __init__(self, metrics: Iterable[Metric]) -> None:
         self._metrics = metrics
 
@@ -83,7 +83,7 @@ def _process() -> ProcessCollector:
 async def metrics_response(request: web.Request, metrics: Iterable[Metric]) -> web.Response:
     """Return the metrics as text. `metrics` is iterated in a thread, so it must not refer to mutable state."""
     encode, content_type = choose_encoder(request.headers.get("Accept", ""))
-    body = await asyncio.to_thread(encode, _Collected(metrics))
+    body = await asyncio.to_thread(encode, _StaticCollector(metrics))
     response = web.Response(body=body, headers={"Content-Type": content_type}, zlib_executor_size=0)
     response.enable_compression()
     return response

@@ -1,4 +1,4 @@
-"""The HTTP front end for all requests from outside the cluster. Each reachable process has one FrontEnd.
+"""The HTTP front end for all requests from outside the cluster. Each reachable process has one HttpFrontEnd.
 
 request ──► host check ──► web UI files, probes (no role required)
                        └─► origin check ──► login
@@ -23,7 +23,7 @@ from jobrunner.cluster.web.static_files import StaticFile, read_static_files
 from jobrunner.protocol.host import ui_address
 from jobrunner.protocol.rpc.address import join_address
 from jobrunner.protocol.rpc.http import http_logger
-from jobrunner.protocol.rpc.listener import Arrival, Listener
+from jobrunner.protocol.rpc.listener import Listener, ProtocolSniffer
 from jobrunner.protocol.rpc.server import bind
 from jobrunner.support.errors import Denied, SpecError, Unavailable
 from jobrunner.support.settings.structs import WebSection
@@ -48,7 +48,7 @@ class HealthCheck(msgspec.Struct, frozen=True):
     critical: bool = False
 
 
-class FrontEnd:
+class HttpFrontEnd:
     def __init__(
         self,
         authorizer: Authorizer,
@@ -136,7 +136,7 @@ def refuse(status: int, error: Denied | SpecError | Unavailable) -> web.Response
     return response
 
 
-# Serves a FrontEnd on its own address: a master's `web.listen`, or the user's loopback for `jobrunner ui`.
+# Serves a HttpFrontEnd on its own address: a master's `web.listen`, or the user's loopback for `jobrunner ui`.
 #
 # Browsers need no client certificate here, and cluster-internal RPCs are not served.
 
@@ -149,7 +149,7 @@ _RETRY_S = 10.0
 
 
 class UiServer:
-    def __init__(self, frontend: FrontEnd) -> None:
+    def __init__(self, frontend: HttpFrontEnd) -> None:
         self._frontend = frontend
         self._runner: web.AppRunner | None = None
         self._listener: Listener | None = None
@@ -166,7 +166,7 @@ class UiServer:
         make_protocol = self._runner.server
         assert make_protocol is not None
 
-        async def serve(arrival: Arrival) -> None:
+        async def serve(arrival: ProtocolSniffer) -> None:
             arrival.hand_over(make_protocol())
 
         listener = Listener(sock, serve, authenticate_s=_UNAUTHENTICATED_S, context=context)
@@ -190,7 +190,7 @@ class SharedUiServer:
     disk is reloaded within a minute.
     """
 
-    def __init__(self, frontend: FrontEnd, section: WebSection) -> None:
+    def __init__(self, frontend: HttpFrontEnd, section: WebSection) -> None:
         self._server = UiServer(frontend)
         self._section = section
         self._task = asyncio.create_task(self._serve())

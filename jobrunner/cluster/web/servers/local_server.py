@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from jobrunner.cluster.web.access.authorization import Authorizer, Caller
 from jobrunner.cluster.web.api.app import App
 from jobrunner.cluster.web.api.source import LogChunk, read_log
-from jobrunner.cluster.web.servers.frontend import FrontEnd, HealthCheck, UiServer
+from jobrunner.cluster.web.servers.frontend import HealthCheck, HttpFrontEnd, UiServer
 from jobrunner.protocol.client import AttemptInfo
 from jobrunner.protocol.discovery import connect_masters
 from jobrunner.protocol.status import whole_cluster
@@ -14,7 +14,7 @@ from jobrunner.protocol.values import Message
 from jobrunner.support.settings.structs import Settings
 
 
-class ClientSource:
+class ClientBackend:
     """A Source backed by a client connection (see source.py)."""
 
     def __init__(self, addresses: Sequence[str], cluster_token: str, cluster_id: str, settings: Settings) -> None:
@@ -42,7 +42,7 @@ class ClientSource:
         return 0
 
 
-async def serve_ui(source: ClientSource, caller: Caller, *, port: int, ticket_s: int) -> tuple[UiServer, str, str]:
+async def serve_ui(source: ClientBackend, caller: Caller, *, port: int, ticket_s: int) -> tuple[UiServer, str, str]:
     """Serve the web UI on loopback. Return the server, its "host:port" and a ticket for `caller`.
 
     Cookies are signed with a per-process secret, so they are useless to any other process. Raises SpecError.
@@ -54,7 +54,7 @@ async def serve_ui(source: ClientSource, caller: Caller, *, port: int, ticket_s:
     authorizer = Authorizer(
         cluster_id=secrets.token_hex(4), cluster_token=secrets.token_hex(32), host_names=(), generation=generation
     )
-    frontend = FrontEnd(
+    frontend = HttpFrontEnd(
         authorizer, App(source).handle, health=lambda: [HealthCheck("masters", ok=bool(source.masters.connected))]
     )
     server = UiServer(frontend)

@@ -8,7 +8,7 @@ from jobrunner.cluster.web.api.app import App
 from jobrunner.cluster.web.api.source import LogChunk, read_log
 from jobrunner.cluster.web.monitoring.master_metrics import master_metrics
 from jobrunner.cluster.web.monitoring.metrics import METRICS, metrics_response
-from jobrunner.cluster.web.servers.frontend import FrontEnd, HealthCheck, SharedUiServer
+from jobrunner.cluster.web.servers.frontend import HealthCheck, HttpFrontEnd, SharedUiServer
 from jobrunner.master.service.server import MasterParts
 from jobrunner.protocol.client import AttemptInfo, GetCluster
 from jobrunner.protocol.discovery import connect_masters
@@ -20,7 +20,7 @@ _BEHIND_MAX = 10_000  # Maximum number of unapplied entries for a master to be r
 _STALE_S_MAX = 10.0
 
 
-class MasterSource:
+class MasterBackend:
     """A Source backed by this master (see source.py)."""
 
     def __init__(self, parts: MasterParts) -> None:
@@ -87,7 +87,7 @@ class MasterWebHandler:
 
     def __init__(self, parts: MasterParts) -> None:
         self._parts = parts
-        self._source = MasterSource(parts)
+        self._source = MasterBackend(parts)
         settings = parts.config.settings
         roster = parts.roster
         authorizer = Authorizer(
@@ -101,7 +101,7 @@ class MasterWebHandler:
             generation=self._generation,
         )
         self._app = App(self._source)
-        self._frontend = FrontEnd(authorizer, self._handle, health=self._health)
+        self._frontend = HttpFrontEnd(authorizer, self._handle, health=self._health)
         ticket = run_ticket(parts.config.cluster_token, parts.config.master_id)
         self._frontend.login.accept_ticket(ticket, Caller(WebRole.VIEW, RUN_USER))
         self._frontend.on_authenticated.append(parts.server.mark_authenticated)

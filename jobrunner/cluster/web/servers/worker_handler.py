@@ -10,8 +10,8 @@ from prometheus_client.core import Metric
 from jobrunner.cluster.web.access.authorization import READS, Authorizer, Caller, WebRole, generation_key
 from jobrunner.cluster.web.api.submission import PATH, handle_submit
 from jobrunner.cluster.web.monitoring.metrics import METRICS, build_info, counter, gauge, metrics_response
-from jobrunner.cluster.web.servers.frontend import FrontEnd, HealthCheck, refuse
-from jobrunner.protocol.locks import Keys, ReadKeys
+from jobrunner.cluster.web.servers.frontend import HealthCheck, HttpFrontEnd, refuse
+from jobrunner.protocol.locks import KeyPage, ReadKeys
 from jobrunner.protocol.worker import LossKind
 from jobrunner.support.errors import JobrunnerError, SpecError
 from jobrunner.worker.daemon.master_session import measure_load
@@ -64,7 +64,7 @@ class WorkerWebHandler:
             host_names=[config.host, config.advertised_host, *config.settings.web.hosts.split(",")],
             generation=self._generation,
         )
-        self._frontend = FrontEnd(authorizer, self._handle, health=self._health, has_page=False)
+        self._frontend = HttpFrontEnd(authorizer, self._handle, health=self._health, has_page=False)
         self._frontend.on_authenticated.append(parts.server.mark_authenticated)
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
@@ -104,7 +104,7 @@ class WorkerWebHandler:
             keys = await self._parts.masters.call(request, deadline_s=self._parts.config.settings.probe_timeout_s)
         except JobrunnerError:
             return known
-        assert isinstance(keys, Keys)
+        assert isinstance(keys, KeyPage)
         if len(self._generations) >= _KNOWN_MAX:
             self._generations.clear()
         known = keys.items[0].modified if keys.items else 0

@@ -74,7 +74,7 @@ class SequenceFile(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True, kw_
     def _open_blocks(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
         """Choose the classes by the column types that all parts share, since Hadoop's readers expect one pair."""
         wanted = (self.key_class, self.value_class)
-        return _BlockWriter(stream, list(map(_class_of, schema, wanted)))
+        return _SequenceBlockWriter(stream, list(map(_class_of, schema, wanted)))
 
     def reading_hint(self, parts: str) -> str:
         return f"spark.sparkContext.sequenceFile('{parts}')"
@@ -357,7 +357,7 @@ def _class_of(column: pa.Field, wanted: str) -> str:
     return fitting[0]
 
 
-class _BlockWriter(RowWriter):
+class _SequenceBlockWriter(RowWriter):
     """A writer of batches with a key and a value column. Methods raise BadOutput."""
 
     def __init__(self, file: BinaryIO, classes: list[str]) -> None:

@@ -193,10 +193,10 @@ class WarcReader(RecordReader):
             stop = _find_member(file, start=self._range.end, end=size)
         self._offset = file.seek(first)
         if codec == "gzip":
-            raw = _Text(_gzip_blocks(file))
+            raw = _DecompressedText(_gzip_blocks(file))
         else:
             whole = compression.DecompressedFile(file, self._url, codec)
-            raw = _Text((0, data) for data in iter(lambda: whole.read(_BUFFER_BYTES), b""))
+            raw = _DecompressedText((0, data) for data in iter(lambda: whole.read(_BUFFER_BYTES), b""))
         text = cast(BinaryIO, io.BufferedReader(raw, _BUFFER_BYTES))
         while _has_record(text) and raw.member < (stop or ENDLESS):
             self._offset = raw.member
@@ -354,7 +354,7 @@ def _find_member(file: BinaryIO, *, start: int, end: int) -> int | None:
     return None
 
 
-class _Text(io.RawIOBase):
+class _DecompressedText(io.RawIOBase):
     """Decompressed text as a file.
 
     `member` is the file offset of the current gzip member, whose text starts at `member_position`. One read returns the

@@ -177,10 +177,10 @@ class Files(msgspec.Struct, FileInputFormat, frozen=True):
         return self.open_unread(byte_range.file)
 
     def open_unread(self, file: InputFile) -> RecordReader:
-        return _OneFile(File(file))
+        return _WholeFileReader(File(file))
 
 
-class _OneFile(RecordReader):
+class _WholeFileReader(RecordReader):
     def __init__(self, file: File) -> None:
         self._file = file
 

@@ -31,7 +31,7 @@ _DRIVERS = ("psycopg", "sqlite3")
 _SQLITE_TRANSIENT = ("SQLITE_BUSY", "SQLITE_LOCKED", "SQLITE_IOERR", "SQLITE_CANTOPEN", "SQLITE_FULL")
 
 
-class Address(msgspec.Struct, frozen=True):
+class DatabaseAddress(msgspec.Struct, frozen=True):
     """A database. `url` has no password. For SQLite, `path` is the absolute path of the file."""
 
     kind: Kind
@@ -46,7 +46,7 @@ def is_database_url(text: str) -> bool:
     return bool(_URL.fullmatch(text))
 
 
-def parse_address(text: object) -> Address:
+def parse_address(text: object) -> DatabaseAddress:
     """Parse a URL. Raises SpecError, whose message never repeats text that may hold a password."""
     if not isinstance(text, str):
         raise SpecError(f"database: found a value of type {type(text).__name__}, allowed: {_ALLOWED}")
@@ -64,17 +64,17 @@ def parse_address(text: object) -> Address:
         )
     if match["scheme"].lower() == "sqlite":
         return _sqlite_address(rest)
-    return Address("postgresql", f"postgresql://{rest}")
+    return DatabaseAddress("postgresql", f"postgresql://{rest}")
 
 
-def _sqlite_address(rest: str) -> Address:
+def _sqlite_address(rest: str) -> DatabaseAddress:
     """As in SQLAlchemy and pyiceberg, the path follows the third slash."""
     host, _, path = rest.partition("/")
     if host or path in ("", ":memory:") or re.search(r"\?\w+=", path):
         allowed = "a file without options, as sqlite:///relative/path or sqlite:////absolute/path"
         raise SpecError(f"database: found {shown_url(f'sqlite://{rest}')}, allowed: {allowed}")
     path = os.path.realpath(os.path.expanduser(path))
-    return Address("sqlite", f"sqlite:///{path}", path)
+    return DatabaseAddress("sqlite", f"sqlite:///{path}", path)
 
 
 # --- tables ----------------------------------------------------------------------------------------------------------
@@ -147,7 +147,7 @@ class DatabaseError(SpecError):
 
 
 @contextmanager
-def database_errors(address: Address, action: str) -> Iterator[None]:
+def database_errors(address: DatabaseAddress, action: str) -> Iterator[None]:
     """Convert the errors of the drivers to a DatabaseError of one line. `action` completes "cannot ..."."""
     try:
         yield

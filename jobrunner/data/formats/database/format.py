@@ -12,14 +12,14 @@ from msgspec.structs import force_setattr
 
 from jobrunner.data.formats.database.address import (
     EXTRAS,
-    Address,
+    DatabaseAddress,
     Relation,
     TableName,
     is_database_url,
     parse_address,
     parse_table,
 )
-from jobrunner.data.formats.database.writing.parts import Mode, Target
+from jobrunner.data.formats.database.writing.parts import DatabaseTarget, Mode
 from jobrunner.data.formats.inputs import InputFormat, InputSplit, ReadContext
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.outputs import OutputFormat, RowWriter
@@ -53,7 +53,7 @@ class Database(msgspec.Struct, InputFormat, OutputFormat, frozen=True):
     partition_on: str | None = None
     columns: tuple[str, ...] = ()
     mode: Mode = "error"
-    _target: str = ""  # Set by the submitter: the `Target` as JSON.
+    _target: str = ""  # Set by the submitter: the `DatabaseTarget` as JSON.
 
     extension = ".blocks"
     has_unsized_work = True
@@ -79,7 +79,7 @@ class Database(msgspec.Struct, InputFormat, OutputFormat, frozen=True):
         force_setattr(self, "columns", tuple(names))
 
     @property
-    def address(self) -> Address:
+    def address(self) -> DatabaseAddress:
         return parse_address(self.url)
 
     @property
@@ -164,13 +164,13 @@ class Database(msgspec.Struct, InputFormat, OutputFormat, frozen=True):
         return f"{self.url}#{quote(str(self.table_name(text)), safe='')}"
 
     @property
-    def target(self) -> Target:
+    def target(self) -> DatabaseTarget:
         """The table to write. Until the submitter has looked at it, as in `run_inline`, it is assumed to be new."""
         if not self._target:
-            return Target(address=self.address, table=TableName("", self.table or "table"), mode=self.mode)
+            return DatabaseTarget(address=self.address, table=TableName("", self.table or "table"), mode=self.mode)
         return _decode_target(self._target)
 
-    def bound_to(self, target: Target) -> Database:
+    def bound_to(self, target: DatabaseTarget) -> Database:
         """Return the format with which tasks write to a table."""
         return Database(self.url, mode=self.mode, _target=msgspec.json.encode(target).decode())
 
@@ -192,11 +192,11 @@ class Database(msgspec.Struct, InputFormat, OutputFormat, frozen=True):
 
 
 @lru_cache(maxsize=4)
-def _decode_target(text: str) -> Target:
-    return msgspec.json.decode(text, type=Target)
+def _decode_target(text: str) -> DatabaseTarget:
+    return msgspec.json.decode(text, type=DatabaseTarget)
 
 
-def parse_output_url(url: str) -> tuple[Address, TableName | None]:
+def parse_output_url(url: str) -> tuple[DatabaseAddress, TableName | None]:
     """Parse a result of `Database.output_url`, or the URL of a database alone. Raises SpecError."""
     database, separator, table = url.rpartition("#")
     if not separator:

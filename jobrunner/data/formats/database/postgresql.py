@@ -6,14 +6,14 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict
 from psycopg.rows import TupleRow
 
-from jobrunner.data.formats.database.address import Address
+from jobrunner.data.formats.database.address import DatabaseAddress
 
 Connection = psycopg.Connection[TupleRow]
 
 _CONNECT_TIMEOUT_S = 30
 
 
-def connect(address: Address) -> Connection:
+def connect(address: DatabaseAddress) -> Connection:
     """Return a connection in autocommit mode, whose text is UTF-8. Raises psycopg's errors."""
     own_timeout = conninfo_to_dict(address.url).get("connect_timeout") or os.environ.get("PGCONNECT_TIMEOUT")
     return psycopg.connect(

@@ -17,7 +17,7 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from jobrunner.data.formats.database.source import Misfit
+from jobrunner.data.formats.database.source import InexactValueError
 from jobrunner.data.formats.values import text_types
 from jobrunner.support.encoding.arrow import Bytes, Integers, number_column, numpy_type
 
@@ -85,7 +85,7 @@ def _cells_at(data: Bytes, positions: Integers) -> Cells:
 
 
 def decode(cells: Cells, kind: pa.DataType) -> pa.Array:
-    """Convert values to a candidate of their type. Decimals must have been sent as text. Raises Misfit."""
+    """Convert values to a candidate of their type. Decimals must have been sent as text. Raises InexactValueError."""
     if pa.types.is_list(kind):
         return _lists(cells, kind)
     if kind in (pa.string(), pa.binary()):
@@ -135,11 +135,11 @@ def _bytes(cells: Cells) -> pa.Array:
 def _decimals(numbers: pa.Array, kind: pa.DataType) -> pa.Array:
     try:
         return text_types.parse_texts(numbers, kind)
-    except text_types.Misfit as misfit:
+    except text_types.TextParseError as misfit:
         fix = "column::numeric(precision, scale)"
         if misfit.text[-1].isalpha():
             fix = f"NULLIF(column, '{misfit.text}')"
-        raise Misfit(
+        raise InexactValueError(
             f"holds {misfit.text:.100}, which does not fit {kind}; read it with a query that has {fix}, "
             "column::float8 or column::text"
         ) from None
@@ -153,36 +153,36 @@ def _ticks(cells: Cells, kind: pa.DataType) -> npt.NDArray[np.generic]:
     if pa.types.is_date(kind):
         days = cells.integers(">i4")
         if ((days == _INT32.min) | (days == _INT32.max)).any():
-            raise Misfit(_INFINITY)
+            raise InexactValueError(_INFINITY)
         return (days + _EPOCH_DAYS).astype(np.int32)
     microseconds = cells.integers(">i8")
     if pa.types.is_timestamp(kind):
         epoch = _EPOCH_DAYS * _DAY_US
         if ((microseconds == _INT64.min) | (microseconds > _INT64.max - epoch)).any():
-            raise Misfit(_INFINITY)
+            raise InexactValueError(_INFINITY)
         return microseconds + epoch
     if pa.types.is_time(kind):
         if (microseconds == _DAY_US).any():
-            raise Misfit("holds 24:00:00, which Arrow lacks; read it with a query that has column::interval")
+            raise InexactValueError("holds 24:00:00, which Arrow lacks; read it with a query that has column::interval")
         return microseconds
     days = cells.integers(">i4", 8)
     months = cells.integers(">i4", 12)
     if pa.types.is_duration(kind):
         return _durations(months=months, days=days, microseconds=microseconds)
     if (np.abs(microseconds.astype(np.float64)) * 1_000 >= _INT64.max).any():
-        raise Misfit(_LONG_INTERVAL)
+        raise InexactValueError(_LONG_INTERVAL)
     return np.rec.fromarrays([months, days, microseconds * 1_000], dtype=_ARROW_INTERVAL)
 
 
 def _durations(*, months: Integers, days: Integers, microseconds: Integers) -> Integers:
     if months.any():
-        raise Misfit(
+        raise InexactValueError(
             "holds an interval with months, which have no fixed length; read it with a query that has column::text "
             "or extract(epoch FROM column)"
         )
     sizes = np.abs(days.astype(np.float64)) * _DAY_US + np.abs(microseconds.astype(np.float64))
     if (sizes >= _INT64.max).any():
-        raise Misfit(_LONG_INTERVAL)
+        raise InexactValueError(_LONG_INTERVAL)
     return days * _DAY_US + microseconds
 
 
@@ -214,14 +214,14 @@ def _shapes(cells: Cells, depth: int) -> Integers:
     has_items = dimensions > 0
     others = dimensions[has_items & (dimensions != depth)]
     if len(others):
-        raise Misfit(
+        raise InexactValueError(
             f"holds arrays with different numbers of dimensions, {depth} and {others[0]}; read it with a query that "
             "has to_jsonb(column)"
         )
     shapes = np.array([cells.integers(">i4", 12 + 8 * level) for level in range(depth)])
     first_indexes = np.array([cells.integers(">i4", 16 + 8 * level) for level in range(depth)])
     if (first_indexes[:, has_items] != 1).any():
-        raise Misfit("holds an array whose first index is not 1; read it with a query that has column[:]")
+        raise InexactValueError("holds an array whose first index is not 1; read it with a query that has column[:]")
     shapes[:, ~has_items] = 0
     return shapes
 

@@ -11,17 +11,17 @@ from functools import partial
 import pyarrow as pa
 from psycopg.pq import TransactionStatus
 
-from jobrunner.data.formats.database.address import Address, Relation
+from jobrunner.data.formats.database.address import DatabaseAddress, Relation
 from jobrunner.data.formats.database.postgresql import Connection, connect
 from jobrunner.data.formats.database.postgresql_binary import HEADER_BYTES, TRAILER, columns_of, decode
 from jobrunner.data.formats.database.source import (
     BATCH_BYTES,
     BATCH_ROWS,
-    Axis,
-    Column,
-    Fetched,
-    Misfit,
-    Source,
+    ColumnRange,
+    DatabaseSource,
+    FetchedRows,
+    InexactValueError,
+    SourceColumn,
     text_constant,
 )
 
@@ -71,7 +71,7 @@ _FIND_TYPE = """
 
 
 @contextmanager
-def open_source(address: Address, relation: Relation) -> Iterator[Source]:
+def open_source(address: DatabaseAddress, relation: Relation) -> Iterator[DatabaseSource]:
     """The transaction never commits, which also undoes the few writes that READ ONLY allows."""
     with closing(connect(address)) as connection:
         connection.execute(_BEGIN)
@@ -80,7 +80,7 @@ def open_source(address: Address, relation: Relation) -> Iterator[Source]:
             connection.rollback()  # A pool discards the server's connection if a client leaves in a transaction.
 
 
-class _PostgresqlSource(Source):
+class _PostgresqlSource(DatabaseSource):
     def __init__(self, relation: Relation, connection: Connection) -> None:
         super().__init__(relation)
         self._connection = connection
@@ -123,7 +123,9 @@ class _PostgresqlSource(Source):
     def candidates(self, declared: str) -> Sequence[pa.DataType]:
         kinds = _item_candidates(declared.removesuffix("[]"))
         if not kinds:
-            raise Misfit(f"has the type {declared}, which Arrow lacks; read it with a query that has column::text")
+            raise InexactValueError(
+                f"has the type {declared}, which Arrow lacks; read it with a query that has column::text"
+            )
         if not declared.endswith("[]"):
             return kinds
         lists = []
@@ -132,7 +134,7 @@ class _PostgresqlSource(Source):
             lists += kinds
         return lists
 
-    def fetch(self, columns: Sequence[Column], clause: str) -> Generator[Fetched, None, None]:
+    def fetch(self, columns: Sequence[SourceColumn], clause: str) -> Generator[FetchedRows, None, None]:
         selected = ", ".join(map(_sent, columns))
         statement = f"COPY (SELECT {selected} FROM {self.sql} {clause}) TO STDOUT (FORMAT binary)"
         with self._connection.cursor().copy(statement) as copy:
@@ -152,7 +154,7 @@ class _PostgresqlSource(Source):
         if starts:
             yield _fetched(data, starts, len(columns))
 
-    def axis(self, column: Column) -> Axis | None:
+    def axis(self, column: SourceColumn) -> ColumnRange | None:
         kind = column.kind
         number = "{}"
         constant = "{}"
@@ -174,9 +176,11 @@ class _PostgresqlSource(Source):
         if low is None:
             return None
         is_whole = pa.types.is_integer(kind) or pa.types.is_date(kind)
-        return Axis(column.sql, low=Decimal(low), high=Decimal(high), constant=constant.format, is_whole=is_whole)
+        return ColumnRange(
+            column.sql, low=Decimal(low), high=Decimal(high), constant=constant.format, is_whole=is_whole
+        )
 
-    def comparison(self, column: Column, symbol: str, values: Sequence[object]) -> str | None:
+    def comparison(self, column: SourceColumn, symbol: str, values: Sequence[object]) -> str | None:
         subject = column.sql
         if column.kind in (pa.string(), pa.uuid()):
             # A collation may order text in any way, and may find different texts equal, but never equal ones different.
@@ -225,7 +229,7 @@ def _item_candidates(declared: str) -> list[pa.DataType]:
     return _TYPES["numeric"]
 
 
-def _sent(column: Column) -> str:
+def _sent(column: SourceColumn) -> str:
     """Return the SQL for a column in the form that `decode` expects."""
     item_type = column.declared.removesuffix("[]").partition("(")[0]
     if item_type not in _SENT_AS_TEXT:
@@ -235,8 +239,8 @@ def _sent(column: Column) -> str:
     return f"{column.sql}::text"
 
 
-def _fetched(data: bytearray, starts: list[int], count: int) -> Fetched:
-    return Fetched(len(starts), [partial(decode, cells) for cells in columns_of(data, starts, count)])
+def _fetched(data: bytearray, starts: list[int], count: int) -> FetchedRows:
+    return FetchedRows(len(starts), [partial(decode, cells) for cells in columns_of(data, starts, count)])
 
 
 def _time_constant(kind: pa.DataType, value: object) -> str | None:

@@ -1,6 +1,6 @@
 """The splits of a table or query, and the tasks that read them.
 
-    submitter   open_source ─► columns() ─► plan_splits: a `_Read` for each range
+    submitter   open_source ─► columns() ─► plan_splits: a `_SplitQuery` for each range
     task        read_split ─► open_source ─► batches
 
 Each of these steps has a connection and a transaction of its own. No snapshot is shared, because it would end with the
@@ -13,14 +13,14 @@ from contextlib import contextmanager
 import msgspec
 import pyarrow as pa
 
-from jobrunner.data.formats.database.address import Address, DatabaseError, Relation, database_errors
-from jobrunner.data.formats.database.source import ALWAYS, Column, Source, schema_of
+from jobrunner.data.formats.database.address import DatabaseAddress, DatabaseError, Relation, database_errors
+from jobrunner.data.formats.database.source import ALWAYS, DatabaseSource, SourceColumn, schema_of
 from jobrunner.data.formats.inputs import InputSplit
 from jobrunner.support.errors import BadInput, SpecError, StorageFailed
 from jobrunner.support.extras import install_command
 
 
-class _Read(msgspec.Struct, frozen=True):
+class _SplitQuery(msgspec.Struct, frozen=True):
     """The data of a split. `declared` has the type in the database of each column of the serialized `schema`."""
 
     relation: Relation
@@ -30,7 +30,7 @@ class _Read(msgspec.Struct, frozen=True):
 
 
 @contextmanager
-def open_source(address: Address, relation: Relation) -> Iterator[Source]:
+def open_source(address: DatabaseAddress, relation: Relation) -> Iterator[DatabaseSource]:
     """Connect for reading. The errors of the driver, also inside the context, become DatabaseError."""
     if not hasattr(pa, "json_"):
         raise SpecError(f"the format Database needs a newer pyarrow: {install_command(address.kind)}")
@@ -48,8 +48,8 @@ def open_source(address: Address, relation: Relation) -> Iterator[Source]:
 
 
 def plan_splits(
-    source: Source,
-    columns: Sequence[Column],
+    source: DatabaseSource,
+    columns: Sequence[SourceColumn],
     *,
     partition_on: str | None,
     tasks: int,
@@ -69,16 +69,16 @@ def plan_splits(
         name = source.relation.name
         if len(ranges) > 1:
             name += f", range {number} of {len(ranges)}"
-        read = _Read(source.relation, schema=schema, declared=declared, condition=f"({own}) AND ({condition})")
+        read = _SplitQuery(source.relation, schema=schema, declared=declared, condition=f"({own}) AND ({condition})")
         splits.append(InputSplit(name, msgspec.msgpack.encode(read)))
     return splits
 
 
-def read_split(address: Address, split: InputSplit) -> Iterator[pa.RecordBatch]:
+def read_split(address: DatabaseAddress, split: InputSplit) -> Iterator[pa.RecordBatch]:
     """Yield the rows of a split as they are now. Raises BadInput, or StorageFailed if another try may succeed."""
-    read = msgspec.msgpack.decode(split.data, type=_Read)
+    read = msgspec.msgpack.decode(split.data, type=_SplitQuery)
     schema = pa.ipc.read_schema(pa.py_buffer(read.schema))
-    columns = [Column(field.name, own, field.type) for field, own in zip(schema, read.declared, strict=True)]
+    columns = [SourceColumn(field.name, own, field.type) for field, own in zip(schema, read.declared, strict=True)]
     try:
         with open_source(address, read.relation) as source:
             yield from source.batches(columns, f"WHERE {read.condition}")

@@ -28,11 +28,11 @@ _FRACTION_DIGITS = 12
 _FRACTION_UNIT = Decimal("1e-9")
 
 
-class Misfit(Exception):
+class InexactValueError(Exception):
     """A value that an Arrow type cannot hold exactly. The message says which, and how a query can convert it."""
 
 
-class Column(NamedTuple):
+class SourceColumn(NamedTuple):
     """A column with its type in the database and in Arrow. If it cannot be read, `problem` says why."""
 
     name: str
@@ -45,14 +45,14 @@ class Column(NamedTuple):
         return f"source.{quoted(self.name)}"  # SQLite would take an unknown name alone for a string.
 
 
-class Fetched(NamedTuple):
-    """Some rows. Each of `columns` converts the values of one column to a given type, or raises Misfit."""
+class FetchedRows(NamedTuple):
+    """Some rows. Each of `columns` converts the values of one column to a given type, or raises InexactValueError."""
 
     rows: int
     columns: Sequence[Callable[[pa.DataType], pa.Array]]
 
 
-class Axis(NamedTuple):
+class ColumnRange(NamedTuple):
     """The finite values of a column as numbers from `low` to `high`.
 
     subject:  The SQL expression that ranges compare.
@@ -67,7 +67,7 @@ class Axis(NamedTuple):
     is_whole: bool
 
 
-class Source:
+class DatabaseSource:
     """A table or query on an open connection that cannot write. Methods raise the driver's errors."""
 
     def __init__(self, relation: Relation) -> None:
@@ -82,22 +82,22 @@ class Source:
         raise NotImplementedError
 
     def candidates(self, declared: str) -> Sequence[pa.DataType]:
-        """Return the Arrow types that a column may get, the preferred first. Raises Misfit if there are none."""
+        """Return a column's possible Arrow types, the preferred first. Raises InexactValueError if there are none."""
         raise NotImplementedError
 
-    def fetch(self, columns: Sequence[Column], clause: str) -> Generator[Fetched, None, None]:
+    def fetch(self, columns: Sequence[SourceColumn], clause: str) -> Generator[FetchedRows, None, None]:
         """Yield the rows in bounded memory. `clause` follows FROM. The same table gives the same order."""
         raise NotImplementedError
 
-    def sample(self, columns: Sequence[Column]) -> Iterator[Fetched]:
+    def sample(self, columns: Sequence[SourceColumn]) -> Iterator[FetchedRows]:
         """Yield rows that decide between the candidates of these columns."""
         return self.fetch(columns, f"LIMIT {SAMPLE_ROWS}")
 
-    def axis(self, column: Column) -> Axis | None:
+    def axis(self, column: SourceColumn) -> ColumnRange | None:
         """Return None if the column has no finite value. Its type is one of numbers, dates or times."""
         raise NotImplementedError
 
-    def comparison(self, column: Column, symbol: str, values: Sequence[object]) -> str | None:
+    def comparison(self, column: SourceColumn, symbol: str, values: Sequence[object]) -> str | None:
         """Return a condition that holds at least wherever a dataset finds the comparison true, or None.
 
         `symbol` is a comparison operator of SQL with one value, or IN with any number. No value is None.
@@ -106,7 +106,7 @@ class Source:
 
     # --- columns ---
 
-    def columns(self, wanted: Sequence[str]) -> list[Column]:
+    def columns(self, wanted: Sequence[str]) -> list[SourceColumn]:
         """Return the columns with these names, or all of them if there are none. Raises SpecError."""
         declared = self.declared_types()
         names = [name for name, _ in declared]
@@ -121,13 +121,13 @@ class Source:
         decided = self._decided(undecided)
         return [decided.get(column.name, column) for column in columns]
 
-    def _unsampled(self, name: str, declared: str) -> Column:
+    def _unsampled(self, name: str, declared: str) -> SourceColumn:
         try:
-            return Column(name, declared, self.candidates(declared)[0])
-        except Misfit as misfit:
-            return Column(name, declared, pa.null(), problem=str(misfit))
+            return SourceColumn(name, declared, self.candidates(declared)[0])
+        except InexactValueError as misfit:
+            return SourceColumn(name, declared, pa.null(), problem=str(misfit))
 
-    def _decided(self, columns: Sequence[Column]) -> dict[str, Column]:
+    def _decided(self, columns: Sequence[SourceColumn]) -> dict[str, SourceColumn]:
         """Give each column its first candidate that fits the sample, or else the problem with the first of all."""
         if not columns:
             return {}
@@ -138,7 +138,7 @@ class Source:
                 for kind in remaining[column.name].copy():
                     try:
                         convert(kind)
-                    except Misfit as misfit:
+                    except InexactValueError as misfit:
                         remaining[column.name].remove(kind)
                         if kind == column.kind:
                             problems[column.name] = str(misfit)
@@ -150,7 +150,7 @@ class Source:
                 decided[column.name] = column._replace(problem=problems[column.name])
         return decided
 
-    def changed_column(self, planned: Sequence[Column]) -> str:
+    def changed_column(self, planned: Sequence[SourceColumn]) -> str:
         """Describe the first column that is gone or has another declared type, or return ""."""
         types = dict(self.declared_types())
         for column in planned:
@@ -160,7 +160,7 @@ class Source:
                 return f"column {column.name!r} of {self.name} was {column.declared}, and is now {types[column.name]}"
         return ""
 
-    def describe(self, column: Column, problem: str) -> str:
+    def describe(self, column: SourceColumn, problem: str) -> str:
         return f"column {column.name!r} of {self.name} {problem}, or leave the column out"
 
     # --- rows ---
@@ -185,7 +185,7 @@ class Source:
         inner = [f"{subject} > {low} AND {subject} <= {high}" for low, high in pairwise(cuts)]
         return [f"{subject} <= {cuts[0]}", *inner, f"{subject} > {cuts[-1]} OR {column.sql} IS NULL"]
 
-    def batches(self, columns: Sequence[Column], clause: str) -> Iterator[pa.RecordBatch]:
+    def batches(self, columns: Sequence[SourceColumn], clause: str) -> Iterator[pa.RecordBatch]:
         """Yield the rows in the planned types. Raises BadInput."""
         if change := self.changed_column(columns):
             raise BadInput(f"{change}; columns must not change while the job runs", url=self.name, offset=0)
@@ -196,12 +196,12 @@ class Source:
                 for column, convert in zip(columns, fetched.columns, strict=True):
                     try:
                         arrays.append(convert(column.kind))
-                    except Misfit as misfit:
+                    except InexactValueError as misfit:
                         raise BadInput(self.describe(column, str(misfit)), url=self.name, offset=0) from None
                 yield batch_of(arrays, schema, rows=fetched.rows)
 
 
-def schema_of(columns: Sequence[Column]) -> pa.Schema:
+def schema_of(columns: Sequence[SourceColumn]) -> pa.Schema:
     return pa.schema([(column.name, column.kind) for column in columns])
 
 
@@ -216,7 +216,7 @@ def _has_axis(kind: pa.DataType) -> bool:
     return any(test(kind) for test in (*numbers, pa.types.is_date, pa.types.is_timestamp, pa.types.is_time))
 
 
-def _cuts(axis: Axis, count: int) -> list[Decimal]:
+def _cuts(axis: ColumnRange, count: int) -> list[Decimal]:
     """Return from 1 to `count - 1` increasing numbers below `axis.high`, evenly spaced."""
     with localcontext(_ROUNDING) as context:
         step = (axis.high - axis.low) / count

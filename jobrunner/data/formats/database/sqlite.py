@@ -5,12 +5,12 @@ import sqlite3
 from typing import Literal
 from urllib.parse import quote
 
-from jobrunner.data.formats.database.address import Address, DatabaseError
+from jobrunner.data.formats.database.address import DatabaseAddress, DatabaseError
 
 _BUSY_TIMEOUT_S = 60
 
 
-def connect(address: Address, *, mode: Literal["ro", "rw", "rwc"]) -> sqlite3.Connection:
+def connect(address: DatabaseAddress, *, mode: Literal["ro", "rw", "rwc"]) -> sqlite3.Connection:
     """Return a connection in autocommit mode. Only "rwc" creates the file. Raises DatabaseError, sqlite3's errors."""
     if mode != "rwc" and not os.path.exists(address.path):
         hint = "an absolute path takes four slashes, as in sqlite:////data/shop.db, and every worker must see the file"

@@ -15,22 +15,22 @@ from operator import length_hint
 
 import pyarrow as pa
 
-from jobrunner.data.formats.database.address import Address, Relation
+from jobrunner.data.formats.database.address import DatabaseAddress, Relation
 from jobrunner.data.formats.database.source import (
     BATCH_BYTES,
     BATCH_ROWS,
     SAMPLE_ROWS,
-    Axis,
-    Column,
-    Fetched,
-    Misfit,
-    Source,
+    ColumnRange,
+    DatabaseSource,
+    FetchedRows,
+    InexactValueError,
+    SourceColumn,
     text_constant,
 )
 from jobrunner.data.formats.database.sqlite import connect
 from jobrunner.data.formats.values import text_types
 from jobrunner.data.formats.values.rows import column_of
-from jobrunner.data.formats.values.types import NoColumn
+from jobrunner.data.formats.values.types import ColumnTypeError
 from jobrunner.support.encoding.arrow import text_column
 
 _STORED = (pa.string(), pa.int64(), pa.float64(), pa.binary())
@@ -62,17 +62,17 @@ _DECIMAL256_DIGITS = 76
 _INTEGERS = range(-(1 << 63), 1 << 63)
 _VALUE_BYTES = 32  # What Python needs for a value, besides its text or bytes.
 _NUMBER = "CAST({} AS NUMERIC)"  # SQLite would compare a bare number with a TEXT column as text.
-_ERRORS = (NoColumn, text_types.Misfit, pa.ArrowInvalid)
+_ERRORS = (ColumnTypeError, text_types.TextParseError, pa.ArrowInvalid)
 
 
 @contextmanager
-def open_source(address: Address, relation: Relation) -> Iterator[Source]:
+def open_source(address: DatabaseAddress, relation: Relation) -> Iterator[DatabaseSource]:
     with closing(connect(address, mode="ro")) as connection:
         connection.execute("BEGIN")
         yield _SqliteSource(relation, connection)
 
 
-class _SqliteSource(Source):
+class _SqliteSource(DatabaseSource):
     def __init__(self, relation: Relation, connection: sqlite3.Connection) -> None:
         super().__init__(relation)
         self._connection = connection
@@ -97,7 +97,7 @@ class _SqliteSource(Source):
             kinds.insert(len(_decimal_type(declared)), pa.float64())
         return list(dict.fromkeys(kinds))
 
-    def fetch(self, columns: Sequence[Column], clause: str) -> Generator[Fetched, None, None]:
+    def fetch(self, columns: Sequence[SourceColumn], clause: str) -> Generator[FetchedRows, None, None]:
         selected = ", ".join(column.sql for column in columns) or "NULL"
         row_bytes = _VALUE_BYTES * len(columns)
         rows = []
@@ -112,7 +112,7 @@ class _SqliteSource(Source):
         if rows:
             yield _fetched(rows, len(columns))
 
-    def sample(self, columns: Sequence[Column]) -> Iterator[Fetched]:
+    def sample(self, columns: Sequence[SourceColumn]) -> Iterator[FetchedRows]:
         """If a column without a declared type starts with nulls only, look further for its values."""
         # In a view, newer versions of SQLite call such a column BLOB.
         unseen = {number for number, column in enumerate(columns) if column.declared in ("", "BLOB")}
@@ -122,7 +122,7 @@ class _SqliteSource(Source):
         for number in sorted(unseen):
             yield from self.fetch(columns, f"WHERE {columns[number].sql} IS NOT NULL LIMIT {SAMPLE_ROWS}")
 
-    def axis(self, column: Column) -> Axis | None:
+    def axis(self, column: SourceColumn) -> ColumnRange | None:
         kind = column.kind
         subject = column.sql
         is_time = pa.types.is_temporal(kind)
@@ -144,9 +144,9 @@ class _SqliteSource(Source):
         if low is None or high is None:
             return None
         is_whole = is_time or pa.types.is_integer(kind)
-        return Axis(subject, low=Decimal(low), high=Decimal(high), constant=constant.format, is_whole=is_whole)
+        return ColumnRange(subject, low=Decimal(low), high=Decimal(high), constant=constant.format, is_whole=is_whole)
 
-    def comparison(self, column: Column, symbol: str, values: Sequence[object]) -> str | None:
+    def comparison(self, column: SourceColumn, symbol: str, values: Sequence[object]) -> str | None:
         # A collation may order text in any way, and may find different texts equal, but never equal ones different.
         if column.kind == pa.string() and symbol not in ("=", "IN"):
             return None
@@ -156,7 +156,7 @@ class _SqliteSource(Source):
         return f"{column.sql} {symbol} ({', '.join(map(str, constants))})"
 
 
-def _constant(column: Column, value: object) -> str | None:
+def _constant(column: SourceColumn, value: object) -> str | None:
     """Return the SQL of a value that SQLite compares with the column without converting either, or None.
 
     A float is left out because SQLite's parser may miss its last bit, and a timestamp because it has many spellings.
@@ -195,26 +195,26 @@ def _decimal_type(declared: str) -> list[pa.DataType]:
     return [pa.decimal256(precision, scale)]
 
 
-def _fetched(rows: list[tuple[object, ...]], count: int) -> Fetched:
+def _fetched(rows: list[tuple[object, ...]], count: int) -> FetchedRows:
     columns = list(zip(*rows, strict=True))[:count]
-    return Fetched(len(rows), [partial(_convert, values) for values in columns])
+    return FetchedRows(len(rows), [partial(_convert, values) for values in columns])
 
 
-def _is_null(fetched: Fetched, column: int) -> bool:
+def _is_null(fetched: FetchedRows, column: int) -> bool:
     try:
         fetched.columns[column](pa.null())
-    except Misfit:
+    except InexactValueError:
         return False
     return True
 
 
 def _convert(values: Sequence[object], kind: pa.DataType) -> pa.Array:
-    """Raises Misfit."""
+    """Raises InexactValueError."""
     try:
         return _exact_column(values, kind)
     except _ERRORS:
         row = text_types.first_failure(len(values), lambda start, end: _exact_column(values[start:end], kind))
-    raise Misfit(
+    raise InexactValueError(
         f"holds {values[row]!r:.100}, which does not fit {kind}; read it with a query that has CAST(column AS TEXT)"
     )
 
@@ -225,14 +225,14 @@ def _exact_column(values: Sequence[object], kind: pa.DataType) -> pa.Array:
     if not classes:
         return pa.nulls(len(values), kind)
     if not classes <= _classes_of(kind):
-        raise NoColumn("a value has another class")
+        raise ColumnTypeError("a value has another class")
     if kind in _STORED:
         return column_of(values, kind)
     if pa.types.is_duration(kind):
         return column_of(values, pa.int64()).cast(kind)
     if pa.types.is_boolean(kind):
         if not set(values) <= {0, 1, None}:
-            raise NoColumn("a value is neither 0 nor 1")
+            raise ColumnTypeError("a value is neither 0 nor 1")
         return column_of(values, pa.int64()).cast(kind)
     spelled = text_column([None if value is None else str(value) for value in values])
     if kind == pa.json_():
@@ -241,7 +241,7 @@ def _exact_column(values: Sequence[object], kind: pa.DataType) -> pa.Array:
         return spelled.cast(kind)
     parsed = text_types.parse_texts(spelled, kind)
     if parsed.null_count > spelled.null_count:
-        raise NoColumn("a text is empty")
+        raise ColumnTypeError("a text is empty")
     return parsed
 
 

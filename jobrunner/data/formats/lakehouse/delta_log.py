@@ -31,8 +31,8 @@ from deltalake.transaction import (
 from jobrunner.data.formats.lakehouse.delta_statistics import encode_statistics
 from jobrunner.data.formats.lakehouse.file_ranges import delta_ranges
 from jobrunner.data.formats.lakehouse.scan import (
-    Scan,
     ScanFile,
+    SnapshotScan,
     make_scan,
     pack_deletions,
     stored_as,
@@ -43,16 +43,16 @@ from jobrunner.data.formats.lakehouse.schemas import encode_schema, rebuild, wal
 from jobrunner.data.formats.lakehouse.table import (
     REMOVING,
     VERSION_PREFIX,
-    Address,
-    Change,
     DataFile,
-    Layout,
-    Mark,
+    JobMark,
+    LakehouseTable,
     Mode,
     Outcome,
     PartitionField,
-    Snapshot,
-    Table,
+    TableAddress,
+    TableChange,
+    TableLayout,
+    TableSnapshot,
     TransactionState,
 )
 from jobrunner.data.formats.tabular.value_ranges import ValueRange, constant_range, has_bounds
@@ -62,7 +62,7 @@ from jobrunner.support.encoding.arrow import numbers_of
 from jobrunner.support.errors import SpecError
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId
-from jobrunner.support.system.files import RealFiles
+from jobrunner.support.system.files import RealFileSystem
 
 LOG = "_delta_log"
 
@@ -106,8 +106,8 @@ _KEEP_LOG = PostCommitHookProperties(cleanup_expired_logs=False)
 _UNESCAPED = "/=+,@()!$&';:"  # The punctuation that deltalake leaves as it is in the paths of the log.
 
 
-class DeltaLog(Table):
-    def __init__(self, address: Address) -> None:
+class DeltaLog(LakehouseTable):
+    def __init__(self, address: TableAddress) -> None:
         super().__init__(address)
         misread = "[%?#]"
         if is_local(address.name):
@@ -115,7 +115,7 @@ class DeltaLog(Table):
         if re.search(misread, address.name):
             raise SpecError(f"{address} has a path that deltalake would misread as an escaped URL: rename it")
 
-    def load(self, version: int | None = None) -> Snapshot | None:
+    def load(self, version: int | None = None) -> TableSnapshot | None:
         url = self.address.name
         try:
             table = DeltaTable(url, version, _storage_options(url))
@@ -128,10 +128,10 @@ class DeltaLog(Table):
     def new_location(self) -> str:
         return self.address.name
 
-    def check_new(self, layout: Layout) -> None:
+    def check_new(self, layout: TableLayout) -> None:
         Schema.from_arrow(layout.schema)
 
-    def create(self, mark: Mark, layout: Layout, location: str, change: Change) -> int:
+    def create(self, mark: JobMark, layout: TableLayout, location: str, change: TableChange) -> int:
         columns = [field.column for field in layout.partition]
         create_table_with_add_actions(
             location,
@@ -152,8 +152,8 @@ class DeltaLog(Table):
         return "open"
 
 
-class _DeltaSnapshot(Snapshot):
-    def __init__(self, address: Address, table: DeltaTable) -> None:
+class _DeltaSnapshot(TableSnapshot):
+    def __init__(self, address: TableAddress, table: DeltaTable) -> None:
         self.version = table.version()
         self.location = address.name
         self.table_id = str(table.metadata().id)
@@ -165,7 +165,7 @@ class _DeltaSnapshot(Snapshot):
         self._mapping = self._settings.get("delta.columnMapping.mode", "none").lower()
         self._partition = table.metadata().partition_columns
 
-    def scan(self) -> Scan:
+    def scan(self) -> SnapshotScan:
         if unknown := set(self._table.protocol().reader_features or ()) - _READER_FEATURES:
             raise SpecError(f"{self._address} needs the reader feature {min(unknown)}, which jobrunner lacks")
         actions = self._actions()
@@ -249,7 +249,7 @@ class _DeltaSnapshot(Snapshot):
                 vectors[unquote(path)] = pack_deletions(numbers_of(is_kept.values).astype(bool))
         return vectors
 
-    def layout(self, mode: Mode) -> Layout:
+    def layout(self, mode: Mode) -> TableLayout:
         protocol = self._table.protocol()
         if unknown := set(protocol.writer_features or ()) - _WRITER_FEATURES:
             self._refuse(f"needs the writer feature {min(unknown)}")
@@ -275,7 +275,7 @@ class _DeltaSnapshot(Snapshot):
         partition = tuple(map(PartitionField, self._partition))
         named = self._settings.get("delta.dataSkippingStatsColumns", "").split(",")
         kept = (*self._partition, *(name.partition(".")[0].strip("` ") for name in named if name))
-        return Layout(encode_schema(with_only_ids(self._schema)), partition, self.table_id, kept_columns=kept)
+        return TableLayout(encode_schema(with_only_ids(self._schema)), partition, self.table_id, kept_columns=kept)
 
     def _is_enabled(self, setting: str) -> bool:
         return self._settings.get(setting, "").lower() == "true"
@@ -315,7 +315,7 @@ class _DeltaSnapshot(Snapshot):
     def is_placeholder(self) -> bool:
         return self.version == 0 and any(entry.get(_OUTCOME) == "aborted" for entry in self._table.history())
 
-    def commit(self, mark: Mark, change: Change) -> int:
+    def commit(self, mark: JobMark, change: TableChange) -> int:
         actions: list[AddAction | RemoveAction] = [*_additions(change.added, self._partition), *self._removals(change)]
         table = self._table
         schema = table.schema()
@@ -372,7 +372,7 @@ class _DeltaSnapshot(Snapshot):
     def delete_unapplied(self, job: JobId, transactions: Collection[UUID]) -> None:
         """Do nothing: the only file of a transaction is its entry in the log."""
 
-    def _removals(self, change: Change) -> list[RemoveAction]:
+    def _removals(self, change: TableChange) -> list[RemoveAction]:
         """Return the actions that remove files. Those of the mode "overwrite" are left to deltalake."""
         old = []
         if change.mode == "overwrite_partitions":
@@ -422,7 +422,7 @@ def _has_variant(declared: str | dict[str, Any]) -> bool:
     return any(map(_has_variant, inner))
 
 
-def _marked(mark: Mark, change: Change) -> CommitProperties:
+def _marked(mark: JobMark, change: TableChange) -> CommitProperties:
     """Return the properties of a commit without retries. Its transactions have no timestamp, so they never expire."""
     info = {_JOB: mark.job, _OUTCOME: mark.outcome}
     transactions = [Transaction(mark.job, _MARKS[mark.outcome])]
@@ -464,7 +464,7 @@ def _sync_log(location: str, version: int) -> None:
     """Make a local commit durable, which deltalake does not do."""
     if is_local(location):
         log = os.path.join(location, LOG)
-        files = RealFiles(waits=False)
+        files = RealFileSystem(waits=False)
         with suppress(FileNotFoundError), open(os.path.join(log, f"{version:020d}.json"), "rb") as file:
             os.fsync(file.fileno())
         files.sync_dir(log)

@@ -1,7 +1,7 @@
 """The option `schema_mode`: the schema that a table has after a job.
 
     the table as the submitter found it + the types of the rows ──► evolved_schema ──► the layout of the job's files
-    the table at the commit + that layout ──► next_layout ──► `Change.new_layout`
+    the table at the commit + that layout ──► next_layout ──► `TableChange.new_layout`
 
 Tasks and the publisher each derive the layout, and agree because the masters give all parts the same types of rows.
 """
@@ -22,12 +22,12 @@ from jobrunner.data.formats.lakehouse.schemas import (
     with_children,
     with_stored_types,
 )
-from jobrunner.data.formats.lakehouse.table import Layout, Target
+from jobrunner.data.formats.lakehouse.table import LakehouseTarget, TableLayout
 from jobrunner.data.formats.values.known_columns import extended
 from jobrunner.support.errors import SpecError
 
 
-def fitted_schema(target: Target, rows: pa.Schema) -> pa.Schema:
+def fitted_schema(target: LakehouseTarget, rows: pa.Schema) -> pa.Schema:
     """Return the schema to which rows are converted. New fields have no ids yet, and may have the type null."""
     given = with_stored_types(rows, target.address.kind)
     if target.schema_mode == "merge":
@@ -39,7 +39,7 @@ def fitted_schema(target: Target, rows: pa.Schema) -> pa.Schema:
     return pa.schema([_replacement(target, field, old.get(field.name)) for field in given])
 
 
-def _found_schema(target: Target) -> pa.Schema:
+def _found_schema(target: LakehouseTarget) -> pa.Schema:
     if target.layout is None:
         return pa.schema([])
     return target.layout.schema
@@ -49,7 +49,7 @@ def _extended(known: pa.Schema, found: pa.Schema) -> pa.Schema:
     return pa.schema(list(extended(pa.struct(list(known)), pa.struct(list(found)))))
 
 
-def _replacement(target: Target, new: pa.Field, old: pa.Field | None) -> pa.Field:
+def _replacement(target: LakehouseTarget, new: pa.Field, old: pa.Field | None) -> pa.Field:
     """Return a column of a schema that replaces the table's. One that keeps its type keeps its field ids."""
     if old is None:
         return new
@@ -61,7 +61,7 @@ def _replacement(target: Target, new: pa.Field, old: pa.Field | None) -> pa.Fiel
     return new
 
 
-def evolved_schema(target: Target, rows: pa.Schema) -> pa.Schema:
+def evolved_schema(target: LakehouseTarget, rows: pa.Schema) -> pa.Schema:
     """Return the schema of a table that is created or evolves for these rows. `unstorable` may still reject it."""
     fields = list(fitted_schema(target, rows))
     if target.schema_mode == "merge":
@@ -89,7 +89,7 @@ def _with_values(fields: list[pa.Field]) -> list[pa.Field]:
     return [field for field in fields if not pa.types.is_null(field.type)]
 
 
-def missing_column(layout: Layout, schema: pa.Schema) -> str:
+def missing_column(layout: TableLayout, schema: pa.Schema) -> str:
     """Return why `schema` cannot replace that of a table whose metadata refers to columns, or ""."""
     ids = {field.name: field_id(field) for field in schema}
     for field in layout.schema:
@@ -101,7 +101,7 @@ def missing_column(layout: Layout, schema: pa.Schema) -> str:
     return ""
 
 
-def next_layout(target: Target, written: Layout, current: Layout) -> Layout | None:
+def next_layout(target: LakehouseTarget, written: TableLayout, current: TableLayout) -> TableLayout | None:
     """Return the layout that a commit of files with the layout `written` sets, or None if the table keeps its own.
 
     Raises SpecError if another writer has changed the table so that the files do not fit.
@@ -123,10 +123,10 @@ def next_layout(target: Target, written: Layout, current: Layout) -> Layout | No
         raise SpecError(f"{target.address} changed while the job ran, and {reason}: run the job again")
     if not is_changed:
         return None
-    return Layout(encode_schema(schema), current.partition, current.table_id)
+    return TableLayout(encode_schema(schema), current.partition, current.table_id)
 
 
-def _taken_id(target: Target, schema: pa.Schema, current: Layout) -> str:
+def _taken_id(target: LakehouseTarget, schema: pa.Schema, current: TableLayout) -> str:
     """Return which new field has an id that another writer has used, or "". Readers would mix up their values."""
     first_new = 1
     if target.layout is not None:

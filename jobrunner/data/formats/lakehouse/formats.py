@@ -12,15 +12,15 @@ from msgspec.structs import force_setattr
 
 from jobrunner.data.formats.inputs import InputFormat, InputSplit, ReadContext
 from jobrunner.data.formats.lakehouse.table import (
-    Address,
     Kind,
+    LakehouseTable,
+    LakehouseTarget,
     MergeRule,
     Mode,
     PartitionField,
     SchemaMode,
-    Snapshot,
-    Table,
-    Target,
+    TableAddress,
+    TableSnapshot,
     table_errors,
 )
 from jobrunner.data.formats.lazy_imports import pa
@@ -56,7 +56,7 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
     delete_if: str | None = None
     schema_mode: SchemaMode | None = None
     columns: tuple[str, ...] = ()
-    _target: str = ""  # Set by the submitter: the `Target` as JSON.
+    _target: str = ""  # Set by the submitter: the `LakehouseTarget` as JSON.
 
     kind: ClassVar[Kind]
     extension = ".parquet"
@@ -126,7 +126,7 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
         """The version to read, or None for the latest."""
         raise NotImplementedError
 
-    def address(self, url: str) -> Address:
+    def address(self, url: str) -> TableAddress:
         """Return the address of the table that the user calls `url`. Raises SpecError."""
         raise NotImplementedError
 
@@ -135,7 +135,7 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
 
     # --- input ---
 
-    def input_addresses(self, urls: Sequence[str]) -> list[Address]:
+    def input_addresses(self, urls: Sequence[str]) -> list[TableAddress]:
         """Return the tables to read. Like a file, each is read only once. Raises SpecError."""
         if self.mode != "error" or self.schema_mode or self.partition_by or self.schema is not None:
             name = type(self).__name__
@@ -163,13 +163,13 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
     # --- output ---
 
     @property
-    def target(self) -> Target:
+    def target(self) -> LakehouseTarget:
         """The table to write. Until the submitter has looked at it, as in `run_inline`, it is assumed to be new."""
         if not self._target:
-            return Target(Address(self.kind, ""), self.mode, self.partition_fields())
+            return LakehouseTarget(TableAddress(self.kind, ""), self.mode, self.partition_fields())
         return _decode_target(self._target)
 
-    def bound_to(self, target: Target) -> Self:
+    def bound_to(self, target: LakehouseTarget) -> Self:
         """Return the format with which tasks write to a table."""
         return type(self)(mode=self.mode, on=self.on, _target=msgspec.json.encode(target).decode())
 
@@ -224,8 +224,8 @@ class LakehouseFormat(TableFormat, InputFormat, frozen=True, kw_only=True):
 
 
 @lru_cache(maxsize=4)
-def _decode_target(text: str) -> Target:
-    return msgspec.json.decode(text, type=Target)
+def _decode_target(text: str) -> LakehouseTarget:
+    return msgspec.json.decode(text, type=LakehouseTarget)
 
 
 class Delta(LakehouseFormat, frozen=True, kw_only=True):
@@ -256,9 +256,9 @@ class Delta(LakehouseFormat, frozen=True, kw_only=True):
     def pinned(self) -> int | None:
         return self.version
 
-    def address(self, url: str) -> Address:
+    def address(self, url: str) -> TableAddress:
         refuse_password(url, "table")
-        return Address("delta", canonical_url(url))
+        return TableAddress("delta", canonical_url(url))
 
 
 class Iceberg(LakehouseFormat, frozen=True, kw_only=True):
@@ -292,7 +292,7 @@ class Iceberg(LakehouseFormat, frozen=True, kw_only=True):
     def pinned(self) -> int | None:
         return self.snapshot
 
-    def address(self, url: str) -> Address:
+    def address(self, url: str) -> TableAddress:
         """A table that a job has written is also found by the URL of its directory, as in `JobResult.output`."""
         if not is_identifier(url):
             found = None
@@ -305,7 +305,7 @@ class Iceberg(LakehouseFormat, frozen=True, kw_only=True):
         from jobrunner.data.formats.lakehouse.iceberg_catalog import catalog_properties
         from jobrunner.data.formats.lakehouse.iceberg_trust import trust
 
-        return Address("iceberg", url, trust(catalog_properties(self.catalog)))
+        return TableAddress("iceberg", url, trust(catalog_properties(self.catalog)))
 
     def partition_fields(self) -> tuple[PartitionField, ...]:
         def parse(text: str) -> PartitionField:
@@ -358,11 +358,11 @@ def is_identifier(text: str) -> bool:
     return bool(_IDENTIFIER.fullmatch(text))
 
 
-def stored_address(url: str) -> Address | None:
+def stored_address(url: str) -> TableAddress | None:
     """Return the address that jobs have recorded in a table's directory, or None. Raises SpecError."""
     try:
         with open_input(f"{url}/{ADDRESS_FILE}") as file:
-            address = msgspec.json.decode(file.read(), type=Address)
+            address = msgspec.json.decode(file.read(), type=TableAddress)
     except (FileNotFoundError, NotADirectoryError):
         return None
     except (OSError, msgspec.MsgspecError) as error:
@@ -377,21 +377,21 @@ def stored_address(url: str) -> Address | None:
     return address
 
 
-def trusted_address(address: Address, record_url: str) -> Address:
+def trusted_address(address: TableAddress, record_url: str) -> TableAddress:
     """Return what is safe to use of an address from a file that others may have written. Raises SpecError."""
     if address.kind != "iceberg":
         return address
     require_library("iceberg")
     from jobrunner.data.formats.lakehouse.iceberg_trust import trusted_catalog
 
-    return Address("iceberg", address.name, trusted_catalog(address, record_url))
+    return TableAddress("iceberg", address.name, trusted_catalog(address, record_url))
 
 
 def require_library(kind: Kind, *, where: str = "") -> None:
     _EXTRAS[kind].require(f"the format {kind.title()}", where=where)
 
 
-def open_table(address: Address) -> Table:
+def open_table(address: TableAddress) -> LakehouseTable:
     """Return a table without any I/O. Raises SpecError if its library is not installed."""
     require_library(address.kind)
     if address.kind == "delta":
@@ -403,7 +403,7 @@ def open_table(address: Address) -> Table:
     return IcebergCatalog(address)
 
 
-def load_snapshot(address: Address, version: int | None = None) -> Snapshot:
+def load_snapshot(address: TableAddress, version: int | None = None) -> TableSnapshot:
     """Return a version of a table that must exist. Raises SpecError, and the library's errors."""
     snapshot = open_table(address).load(version)
     if snapshot is None:

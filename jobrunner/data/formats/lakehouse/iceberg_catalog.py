@@ -51,22 +51,22 @@ from jobrunner.data.formats.lakehouse.catalog_requests import REJECTIONS, send_o
 from jobrunner.data.formats.lakehouse.file_ranges import iceberg_range, within_partition
 from jobrunner.data.formats.lakehouse.iceberg_io import StorageFileIO, delete_file, url_of
 from jobrunner.data.formats.lakehouse.iceberg_trust import check_no_plugin, trusted_config, with_own_io
-from jobrunner.data.formats.lakehouse.scan import Scan, ScanFile, make_scan, stored_as
+from jobrunner.data.formats.lakehouse.scan import ScanFile, SnapshotScan, make_scan, stored_as
 from jobrunner.data.formats.lakehouse.schemas import encode_schema, field_id, mismatch, rebuild, walk, with_only_ids
 from jobrunner.data.formats.lakehouse.table import (
     OVERWRITING,
     REMOVING,
     VERSION_PREFIX,
-    Address,
-    Change,
     DataFile,
-    Layout,
-    Mark,
+    JobMark,
+    LakehouseTable,
     Mode,
     Outcome,
     PartitionField,
-    Snapshot,
-    Table,
+    TableAddress,
+    TableChange,
+    TableLayout,
+    TableSnapshot,
     TransactionState,
 )
 from jobrunner.data.formats.tabular.value_ranges import ValueRange, has_bounds
@@ -146,7 +146,7 @@ def _location_of(url: str) -> str:
     return url
 
 
-class IcebergCatalog(Table):
+class IcebergCatalog(LakehouseTable):
     _connected: Catalog | None = None
 
     @property
@@ -175,7 +175,7 @@ class IcebergCatalog(Table):
         """Return False for a SQLite catalog that does not exist yet, which connecting would create."""
         return not self.address.catalog_file or exists(self.address.catalog_file)
 
-    def load(self, version: int | None = None) -> Snapshot | None:
+    def load(self, version: int | None = None) -> TableSnapshot | None:
         if not self._has_catalog():
             return None
         try:
@@ -222,13 +222,13 @@ class IcebergCatalog(Table):
         warehouse = url_of(self.address.catalog["warehouse"]).rstrip("/")
         return canonical_url(f"{warehouse}/{namespace}/{name}")
 
-    def check_new(self, layout: Layout) -> None:
+    def check_new(self, layout: TableLayout) -> None:
         names = [field.name for field in layout.partition]
         if repeated := [field for field in layout.partition if names.count(field.name) > 1]:
             raise SpecError(f"partition_by: found {' and '.join(map(str, repeated))}, allowed: one of them")
         new_table_metadata(*_definition(layout), UNSORTED_SORT_ORDER, "unused")
 
-    def create(self, mark: Mark, layout: Layout, location: str, change: Change) -> int:
+    def create(self, mark: JobMark, layout: TableLayout, location: str, change: TableChange) -> int:
         name = self.address.name
         namespace = name.rpartition(".")[0]
         if not self._has_namespace(namespace):
@@ -244,7 +244,7 @@ class IcebergCatalog(Table):
         return self.commit(transaction, mark, change, removed=[])
 
     def commit(
-        self, transaction: Transaction, mark: Mark, change: Change, *, removed: Sequence[manifest.DataFile]
+        self, transaction: Transaction, mark: JobMark, change: TableChange, *, removed: Sequence[manifest.DataFile]
     ) -> int:
         """Commit one snapshot and the mark. The names of the snapshot's metadata files contain the transaction's id."""
         summary = {_JOB: mark.job, _OUTCOME: mark.outcome, _TRANSACTION: str(mark.transaction)}
@@ -271,7 +271,7 @@ class IcebergCatalog(Table):
         return "open"
 
 
-def _check_data_path(address: Address, metadata: TableMetadata) -> None:
+def _check_data_path(address: TableAddress, metadata: TableMetadata) -> None:
     """Raise SpecError if the table wants its data files elsewhere than in its own directory `data`."""
     default = f"{url_of(metadata.location).rstrip('/')}/data"
     for name in (*_DATA_PATHS, _JAVA_LOCATION_PROVIDER):
@@ -283,7 +283,7 @@ def _check_data_path(address: Address, metadata: TableMetadata) -> None:
             )
 
 
-def _definition(layout: Layout) -> tuple[Schema, PartitionSpec]:
+def _definition(layout: TableLayout) -> tuple[Schema, PartitionSpec]:
     schema = arrow_io.pyarrow_to_schema(layout.schema)
     fields = [
         IcebergPartitionField(
@@ -297,7 +297,7 @@ def _definition(layout: Layout) -> tuple[Schema, PartitionSpec]:
     return schema, PartitionSpec(*fields)
 
 
-class _IcebergSnapshot(Snapshot):
+class _IcebergSnapshot(TableSnapshot):
     def __init__(self, owner: IcebergCatalog, table: IcebergTable, version: int | None) -> None:
         self._owner = owner
         self._address = owner.address
@@ -351,7 +351,7 @@ class _IcebergSnapshot(Snapshot):
             index.add_delete_file(entry, _partition_key(file))
         return index
 
-    def scan(self) -> Scan:
+    def scan(self) -> SnapshotScan:
         index = self._index_deletes()
         schema = self._table.scan(snapshot_id=self._pinned).projection()
         mapping = self._table.name_mapping()
@@ -427,7 +427,7 @@ class _IcebergSnapshot(Snapshot):
             listed_as=file.file_path if deletes else "",
         )
 
-    def layout(self, mode: Mode) -> Layout:
+    def layout(self, mode: Mode) -> TableLayout:
         table = self._table
         check_no_plugin(self._address, table.properties)
         if table.format_version != 2:  # Version 1 has no sequence numbers, so a rollback would readmit a zombie.
@@ -444,7 +444,7 @@ class _IcebergSnapshot(Snapshot):
             partition.append(PartitionField(columns[field.source_id], str(field.transform)))
         if mode in REMOVING and len(table.specs()) > 1:
             self._check_earlier_partitionings(mode)
-        return Layout(
+        return TableLayout(
             encoded_schema=encode_schema(_arrow_schema(table.schema())),
             partition=tuple(partition),
             table_id=self.table_id,
@@ -501,7 +501,7 @@ class _IcebergSnapshot(Snapshot):
         summaries = [snapshot.summary for snapshot in self._table.snapshots()]
         return len(summaries) == 1 and summaries[0] is not None and summaries[0][_OUTCOME] == "aborted"
 
-    def commit(self, mark: Mark, change: Change) -> int:
+    def commit(self, mark: JobMark, change: TableChange) -> int:
         check_no_plugin(self._address, self._table.properties)
         old = []
         if change.mode in OVERWRITING:

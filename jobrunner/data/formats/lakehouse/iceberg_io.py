@@ -17,7 +17,7 @@ from pyiceberg.io import FileIO, InputFile, OutputFile
 from jobrunner.data.storage.capabilities import open_store
 from jobrunner.data.storage.filesystem import open_input, stat_input
 from jobrunner.data.storage.urls import is_local
-from jobrunner.support.system.files import RealFiles, write_atomically
+from jobrunner.support.system.files import RealFileSystem, write_atomically
 
 
 def url_of(location: str) -> str:
@@ -37,16 +37,16 @@ def delete_file(url: str) -> None:
 
 class StorageFileIO(FileIO):
     def new_input(self, location: str) -> InputFile:
-        return _File(location)
+        return _StorageFile(location)
 
     def new_output(self, location: str) -> OutputFile:
-        return _File(location)
+        return _StorageFile(location)
 
     def delete(self, location: str | InputFile | OutputFile) -> None:
         """Keep the file. See the module's docstring."""
 
 
-class _File(InputFile, OutputFile):
+class _StorageFile(InputFile, OutputFile):
     def __len__(self) -> int:
         return stat_input(url_of(self.location)).bytes
 
@@ -85,7 +85,7 @@ class _Buffer(io.BytesIO):
         if is_local(self._url):
             directory = os.path.dirname(self._url)
             os.makedirs(directory, exist_ok=True)
-            RealFiles(waits=False).sync_dir(os.path.dirname(directory))
+            RealFileSystem(waits=False).sync_dir(os.path.dirname(directory))
             write_atomically(self._url, data)
         else:
             store, path = open_store(self._url)

@@ -15,7 +15,7 @@ from pyiceberg.io import FileIO
 from pyiceberg.utils.config import PYICEBERG_HOME, PYICEBERG_YML, Config
 
 from jobrunner.data.formats.lakehouse.iceberg_io import StorageFileIO
-from jobrunner.data.formats.lakehouse.table import Address
+from jobrunner.data.formats.lakehouse.table import TableAddress
 from jobrunner.data.storage.urls import is_local, shown_url
 from jobrunner.support.errors import SpecError
 from jobrunner.support.system.ownership import other_writers
@@ -43,7 +43,7 @@ def trusted_config() -> Config:
     return Config()
 
 
-def trusted_catalog(address: Address, record_url: str) -> dict[str, str]:
+def trusted_catalog(address: TableAddress, record_url: str) -> dict[str, str]:
     """Return the properties of a recorded catalog that are safe to use. Raises SpecError if it must not be opened."""
     if address.catalog in _named:
         return address.catalog
@@ -91,7 +91,7 @@ def with_own_io(catalog: Catalog) -> Catalog:
     return catalog
 
 
-def check_no_plugin(address: Address, properties: Mapping[str, str]) -> None:
+def check_no_plugin(address: TableAddress, properties: Mapping[str, str]) -> None:
     """Raise SpecError if writing to a table would import a module that the table names."""
     if _LOCATION_PROVIDER in properties:
         raise SpecError(f"{address} names Python code in its property {_LOCATION_PROVIDER}: remove it to write there")

@@ -18,8 +18,8 @@ from operator import itemgetter
 import msgspec
 import pyarrow as pa
 
-from jobrunner.data.formats.lakehouse.scan import Scan, make_scan
-from jobrunner.data.formats.lakehouse.table import Interval, KeyRanges, Snapshot
+from jobrunner.data.formats.lakehouse.scan import SnapshotScan, make_scan
+from jobrunner.data.formats.lakehouse.table import Interval, KeyRanges, TableSnapshot
 from jobrunner.data.formats.tabular.value_ranges import UNKNOWN, ValueRange, has_bounds
 
 INTERVALS_MAX = 1_024  # Of one column.
@@ -30,7 +30,7 @@ _ABOVE_ALL = b"\xff" * (_BOUND_BYTES_MAX + 1)
 class TableFiles(msgspec.Struct, frozen=True):
     """The files of one version of a table."""
 
-    scan: Scan
+    scan: SnapshotScan
     intervals: dict[str, list[Interval]]  # For each key column that `has_intervals`, the interval of each file.
 
     def candidates(self, keys: KeyRanges) -> list[int]:
@@ -56,7 +56,7 @@ def ordered_bytes(bound: int | bytes) -> bytes:
     return (bound + (1 << 127)).to_bytes(16)
 
 
-def table_files(snapshot: Snapshot, on: Sequence[str]) -> TableFiles:
+def table_files(snapshot: TableSnapshot, on: Sequence[str]) -> TableFiles:
     """Raises SpecError, and the library's errors."""
     scan = snapshot.scan()
     intervals = {}

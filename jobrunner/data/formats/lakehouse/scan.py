@@ -23,7 +23,7 @@ from jobrunner.data.formats.inputs import InputSplit, ReadContext
 from jobrunner.data.formats.lakehouse.schemas import FIELD_ID, children, encode_schema, field_id, rebuild
 from jobrunner.data.formats.tabular.columnar import VARIANT, describe_undecoded
 from jobrunner.data.formats.tabular.parquet_calendar import ParquetCalendar
-from jobrunner.data.formats.tabular.parquet_groups import RowGroups, open_parquet
+from jobrunner.data.formats.tabular.parquet_groups import RowGroupReader, open_parquet
 from jobrunner.data.formats.tabular.value_ranges import Bound, array_of_bounds
 from jobrunner.data.formats.tabular.widening import batch_of
 from jobrunner.data.storage.filesystem import open_input
@@ -53,7 +53,7 @@ class ScanFile(msgspec.Struct, frozen=True, omit_defaults=True):
     groups: tuple[int, ...] | None = None  # If a filter rules out some row groups, the others. `bytes` is their size.
 
 
-class Scan(msgspec.Struct, frozen=True):
+class SnapshotScan(msgspec.Struct, frozen=True):
     """The files of a snapshot. Each field of the schema says how to find it in a file: see `stored_as`."""
 
     encoded_schema: bytes
@@ -69,7 +69,7 @@ class Scan(msgspec.Struct, frozen=True):
         """The schema of the rows."""
         return pa.schema(map(_plain, self.stored_schema))
 
-    def select(self, columns: Sequence[str]) -> Scan:
+    def select(self, columns: Sequence[str]) -> SnapshotScan:
         """Return a scan of some columns, or of all if `columns` is empty. Raises SpecError."""
         schema = self.stored_schema
         if missing := [name for name in columns if name not in schema.names]:
@@ -77,7 +77,7 @@ class Scan(msgspec.Struct, frozen=True):
         if not columns:
             return self
         variants = tuple(name for name in self.variants if name in columns)
-        return Scan(encode_schema(pa.schema(map(schema.field, columns))), self.files, variants)
+        return SnapshotScan(encode_schema(pa.schema(map(schema.field, columns))), self.files, variants)
 
     def check_decodable(self) -> None:
         """Raise SpecError if the rows would contain the encoding of a value instead of the value."""
@@ -85,16 +85,16 @@ class Scan(msgspec.Struct, frozen=True):
             raise SpecError(describe_undecoded(self.variants[0], type_name=VARIANT, format_name="Delta"))
 
 
-class _Split(msgspec.Struct, frozen=True):
-    scan: Scan
+class _ScanSplit(msgspec.Struct, frozen=True):
+    scan: SnapshotScan
     shard: int = 0  # Several splits share a large file. Each reads a range of its row groups.
     shards: int = 1
     cuts_groups: bool = False  # If the file has fewer row groups than shards, each reads a range of its rows.
 
 
-def make_scan(fields: Sequence[pa.Field], files: Sequence[ScanFile], variants: Sequence[str] = ()) -> Scan:
+def make_scan(fields: Sequence[pa.Field], files: Sequence[ScanFile], variants: Sequence[str] = ()) -> SnapshotScan:
     """Return a scan whose order does not depend on the order in which the library listed the files."""
-    return Scan(encode_schema(pa.schema(fields)), sorted(files, key=lambda file: file.url), tuple(variants))
+    return SnapshotScan(encode_schema(pa.schema(fields)), sorted(files, key=lambda file: file.url), tuple(variants))
 
 
 def stored_as(field: pa.Field, names: Sequence[str] | None, number: int | None = None) -> pa.Field:
@@ -132,7 +132,7 @@ def pack_deletions(is_kept: npt.NDArray[np.bool_]) -> bytes:
 
 
 def plan_splits(
-    scan: Scan, name: str, context: ReadContext, tasks: int = 0, *, cuts_groups: bool = True
+    scan: SnapshotScan, name: str, context: ReadContext, tasks: int = 0, *, cuts_groups: bool = True
 ) -> Iterator[InputSplit]:
     """Divide large files and combine small ones, into splits of the context's size or else into about `tasks` splits.
 
@@ -149,8 +149,8 @@ def plan_splits(
         split_bytes = context.split_bytes_for(total_bytes)
 
     def split(files: list[ScanFile], shard: int = 0, shards: int = 1) -> InputSplit:
-        own = _Split(
-            Scan(scan.encoded_schema, files), shard=shard, shards=shards, cuts_groups=cuts_groups and tasks > 0
+        own = _ScanSplit(
+            SnapshotScan(scan.encoded_schema, files), shard=shard, shards=shards, cuts_groups=cuts_groups and tasks > 0
         )
         data = msgspec.msgpack.encode(own)
         if len(files) > 1:
@@ -186,16 +186,16 @@ def plan_splits(
 
 
 def read_split(data: bytes) -> Iterator[pa.RecordBatch]:
-    return _read(msgspec.msgpack.decode(data, type=_Split))
+    return _read(msgspec.msgpack.decode(data, type=_ScanSplit))
 
 
-def read_scan(scan: Scan) -> Iterator[pa.RecordBatch]:
+def read_scan(scan: SnapshotScan) -> Iterator[pa.RecordBatch]:
     """Yield the rows that are not deleted, with the scan's schema. Raises SpecError, BadInput, OSError."""
     scan.check_decodable()
-    return _read(_Split(scan))
+    return _read(_ScanSplit(scan))
 
 
-def _read(split: _Split) -> Iterator[pa.RecordBatch]:
+def _read(split: _ScanSplit) -> Iterator[pa.RecordBatch]:
     fields = list(split.scan.stored_schema)
     for file in split.scan.files:
         try:
@@ -209,7 +209,7 @@ def _read(split: _Split) -> Iterator[pa.RecordBatch]:
             raise BadInput(f"{shown_url(file.url)}: {error}", url=file.url, offset=0) from error
 
 
-def _read_file(file: ScanFile, fields: list[pa.Field], split: _Split) -> Iterator[pa.RecordBatch]:
+def _read_file(file: ScanFile, fields: list[pa.Field], split: _ScanSplit) -> Iterator[pa.RecordBatch]:
     deleted = _deleted_rows(file)
     schema = pa.schema(map(_plain, fields))
     with _open(file.url) as stream:
@@ -240,13 +240,13 @@ def stored_names(file: ScanFile, fields: Sequence[pa.Field], stored: pa.Schema) 
 
 
 def _batches(
-    stream: BinaryIO, source: pq.ParquetFile, columns: list[str], file: ScanFile, split: _Split
+    stream: BinaryIO, source: pq.ParquetFile, columns: list[str], file: ScanFile, split: _ScanSplit
 ) -> Iterator[tuple[int, pa.RecordBatch]]:
     """Yield the batches of a file that belong to a split, each with the position of its first row."""
     counts = [source.metadata.row_group(group).num_rows for group in range(source.metadata.num_row_groups)]
     starts = [0, *accumulate(counts)]
     calendar = ParquetCalendar(source)
-    reader = RowGroups(stream, source, columns)
+    reader = RowGroupReader(stream, source, columns)
     for group, own in _own_rows(counts, file.groups or range(len(counts)), split):
         row = 0
         for batch in reader.read(group, _BATCH_ROWS):
@@ -259,7 +259,7 @@ def _batches(
                 break
 
 
-def _own_rows(counts: Sequence[int], groups: Sequence[int], split: _Split) -> Iterator[tuple[int, range]]:
+def _own_rows(counts: Sequence[int], groups: Sequence[int], split: _ScanSplit) -> Iterator[tuple[int, range]]:
     """Divide the rows of some row groups among the shards. Yield the split's groups, each with its rows in them."""
     starts = [0, *accumulate(counts[group] for group in groups)]
     if split.cuts_groups and len(groups) < split.shards:

@@ -17,7 +17,7 @@ from jobrunner.support.ids import JobId
 if TYPE_CHECKING:
     from uuid import UUID
 
-    from jobrunner.data.formats.lakehouse.scan import Scan, ScanFile
+    from jobrunner.data.formats.lakehouse.scan import ScanFile, SnapshotScan
     from jobrunner.data.formats.tabular.value_ranges import ValueRange
 
 Kind = Literal["delta", "iceberg"]
@@ -27,7 +27,7 @@ Outcome = Literal["committed", "aborted"]
 # The state of a transaction after an error. An open one has no definite answer, and may take effect at any time. A
 # server has refused a rejected one, but a gateway may still deliver a copy of its request. An ended one has no future.
 TransactionState = Literal["open", "rejected", "ended"]
-VERSION_PREFIX = "jobrunner."  # Separates the names in `Change.versions` from those of other applications.
+VERSION_PREFIX = "jobrunner."  # Separates the names in `TableChange.versions` from those of other applications.
 Interval = tuple[bytes, bytes]  # Of the values of a key column, including both ends. See `merging.ordered_bytes`.
 # By key column, disjoint intervals in ascending order. A column that is left out may have any value.
 KeyRanges = dict[str, list[Interval]]
@@ -35,7 +35,7 @@ OVERWRITING = ("overwrite", "overwrite_partitions")
 REMOVING = (*OVERWRITING, "merge")
 
 
-class Address(msgspec.Struct, frozen=True, omit_defaults=True):
+class TableAddress(msgspec.Struct, frozen=True, omit_defaults=True):
     """Everything that is needed to find a table, except for credentials."""
 
     kind: Kind
@@ -76,7 +76,7 @@ class PartitionField(msgspec.Struct, frozen=True):
         return f"{name}({self.column})"
 
 
-class Layout(msgspec.Struct, frozen=True):
+class TableLayout(msgspec.Struct, frozen=True):
     """The columns and partitioning of a table, to which its data files must conform."""
 
     encoded_schema: bytes  # In Arrow's IPC format. It includes partition columns, and Iceberg's field ids.
@@ -116,13 +116,13 @@ class Footprint(msgspec.Struct, frozen=True):
     kept: list[str] = []  # Those of the other files that hold one of the keys.
 
 
-class Target(msgspec.Struct, frozen=True):
+class LakehouseTarget(msgspec.Struct, frozen=True):
     """The table that a job writes, as the submitter found it."""
 
-    address: Address
+    address: TableAddress
     mode: Mode
     partition: tuple[PartitionField, ...]
-    layout: Layout | None = None  # None if the job creates the table from the types of its rows.
+    layout: TableLayout | None = None  # None if the job creates the table from the types of its rows.
     read_version: int | None = None  # Set if the job overwrites its own input, which must then not change.
     schema_mode: SchemaMode | None = None  # If set, the job's files may have other columns than `layout`.
     encoded_rows: bytes = b""  # With `schema_mode`, the `fitted_schema` of the rows if it is known in advance.
@@ -148,17 +148,17 @@ class DataFile(msgspec.Struct, frozen=True):
     footer: Any  # pyarrow.parquet.FileMetaData
 
 
-class Change(msgspec.Struct, frozen=True):
+class TableChange(msgspec.Struct, frozen=True):
     """What one transaction does to a table."""
 
     mode: Mode
     added: Sequence[DataFile]
     removed: Collection[str] = ()  # The `ScanFile.url` of live files to remove, besides those that `mode` replaces.
-    new_layout: Layout | None = None  # Set if the table has another schema afterwards.
-    versions: Mapping[str, int] = {}  # Named numbers to set, from 0 to 2**63 - 1. See `Snapshot.version_of`.
+    new_layout: TableLayout | None = None  # Set if the table has another schema afterwards.
+    versions: Mapping[str, int] = {}  # Named numbers to set, from 0 to 2**63 - 1. See `TableSnapshot.version_of`.
 
 
-class Mark(msgspec.Struct, frozen=True):
+class JobMark(msgspec.Struct, frozen=True):
     """The record of a job's outcome that a transaction leaves in the table."""
 
     job: JobId
@@ -166,7 +166,7 @@ class Mark(msgspec.Struct, frozen=True):
     transaction: UUID  # Drawn anew for each try.
 
 
-class Snapshot(ABC):
+class TableSnapshot(ABC):
     """One version of a table. Its methods raise SpecError for what they cannot do correctly."""
 
     version: int  # Delta's version, or Iceberg's snapshot id. It is -1 for an Iceberg table without snapshots.
@@ -175,7 +175,7 @@ class Snapshot(ABC):
     identity: object  # Snapshots of one table with equal identities have the same columns and rows.
 
     @abstractmethod
-    def scan(self) -> Scan:
+    def scan(self) -> SnapshotScan:
         """Return the files with the rows of this version."""
 
     @abstractmethod
@@ -186,7 +186,7 @@ class Snapshot(ABC):
         """
 
     @abstractmethod
-    def layout(self, mode: Mode) -> Layout:
+    def layout(self, mode: Mode) -> TableLayout:
         """Return the layout for new files, after checking that jobrunner can write to this table in `mode`."""
 
     @abstractmethod
@@ -195,7 +195,7 @@ class Snapshot(ABC):
 
     @abstractmethod
     def version_of(self, name: str) -> int | None:
-        """Return the number that the latest `Change.versions` with this name has set.
+        """Return the number that the latest `TableChange.versions` with this name has set.
 
         It outlives compaction, vacuuming, the expiry of snapshots and log entries, and restoring an earlier version.
         """
@@ -213,7 +213,7 @@ class Snapshot(ABC):
         """Return True if the table was only created to abort a job. Mode "error" treats it as absent."""
 
     @abstractmethod
-    def commit(self, mark: Mark, change: Change) -> int:
+    def commit(self, mark: JobMark, change: TableChange) -> int:
         """Apply the change and add the job's mark in one transaction, provided that this is still the latest version.
 
         Return the new version. The library must not retry on a later version, which may have the job's mark, and must
@@ -225,14 +225,14 @@ class Snapshot(ABC):
         """Delete the metadata files of those transactions of a job that this version proves will never be applied."""
 
 
-class Table(ABC):
+class LakehouseTable(ABC):
     """A table that may not exist. The methods propagate the library's exceptions; see `table_errors`."""
 
-    def __init__(self, address: Address) -> None:
+    def __init__(self, address: TableAddress) -> None:
         self.address = address
 
     @abstractmethod
-    def load(self, version: int | None = None) -> Snapshot | None:
+    def load(self, version: int | None = None) -> TableSnapshot | None:
         """Return a version, by default the latest, or None if the table does not exist."""
 
     @abstractmethod
@@ -240,12 +240,12 @@ class Table(ABC):
         """Return the canonical URL that the table gets if it is created."""
 
     @abstractmethod
-    def check_new(self, layout: Layout) -> None:
+    def check_new(self, layout: TableLayout) -> None:
         """Raise the error with which `create` would reject this layout. Does no I/O."""
 
     @abstractmethod
-    def create(self, mark: Mark, layout: Layout, location: str, change: Change) -> int:
-        """Like `Snapshot.commit`, provided that the table still does not exist."""
+    def create(self, mark: JobMark, layout: TableLayout, location: str, change: TableChange) -> int:
+        """Like `TableSnapshot.commit`, provided that the table still does not exist."""
 
     @abstractmethod
     def state_after(self, error: Exception) -> TransactionState:
@@ -253,7 +253,7 @@ class Table(ABC):
 
 
 @contextmanager
-def table_errors(action: str, address: Address) -> Iterator[None]:
+def table_errors(action: str, address: TableAddress) -> Iterator[None]:
     """Convert the exceptions of the libraries, their catalogs and their stores to SpecError."""
     try:
         yield

@@ -25,7 +25,7 @@ from jobrunner.data.formats.lakehouse.schemas import (
     walk,
     with_stored_types,
 )
-from jobrunner.data.formats.lakehouse.table import DataFile, Kind, Layout, PartitionField, Target
+from jobrunner.data.formats.lakehouse.table import DataFile, Kind, LakehouseTarget, PartitionField, TableLayout
 from jobrunner.data.formats.outputs import BadOutput
 from jobrunner.data.formats.tabular.parquet import ParquetRowWriter
 from jobrunner.data.formats.values.known_columns import NEW_COLUMN_FIX
@@ -56,7 +56,7 @@ _SHOWN = {"string": "text", "integer": "integers", "date32": "dates", "timestamp
 # --- in the submitter ------------------------------------------------------------------------------------------------
 
 
-def plan_layout(target: Target, *, declared: pa.Schema | None, derived: pa.Schema | None) -> Target:
+def plan_layout(target: LakehouseTarget, *, declared: pa.Schema | None, derived: pa.Schema | None) -> LakehouseTarget:
     """Complete a target that has the user's options and an existing table's layout. Raises SpecError.
 
     `declared` is the option `schema`, and `derived` is the schema of the rows if the job knows it.
@@ -82,7 +82,7 @@ def plan_layout(target: Target, *, declared: pa.Schema | None, derived: pa.Schem
     return replace(target, layout=layout)
 
 
-def _check_partitioning(target: Target, layout: Layout) -> None:
+def _check_partitioning(target: LakehouseTarget, layout: TableLayout) -> None:
     address = target.address
     if target.partition not in ((), layout.partition):
         found = ", ".join(map(str, target.partition))
@@ -94,7 +94,7 @@ def _check_partitioning(target: Target, layout: Layout) -> None:
         check_partition_names(str(address), [field.column for field in layout.partition])
 
 
-def _check_declared(target: Target, declared: pa.Schema, layout: Layout) -> None:
+def _check_declared(target: LakehouseTarget, declared: pa.Schema, layout: TableLayout) -> None:
     stored = with_stored_types(declared, target.address.kind)
     table = [rebuild(field, lambda one: one.remove_metadata()) for field in layout.schema]
     if reason := mismatch(list(stored), table):
@@ -103,7 +103,7 @@ def _check_declared(target: Target, declared: pa.Schema, layout: Layout) -> None
         raise SpecError(f"schema: it does not fit {target.address}, because {reason}")
 
 
-def _evolved_layout(target: Target, rows: pa.Schema) -> Layout:
+def _evolved_layout(target: LakehouseTarget, rows: pa.Schema) -> TableLayout:
     """Return the layout of the files for a table that is new, or has a `schema_mode`. Raises SpecError."""
     schema = evolved_schema(target, rows)
     old = target.layout
@@ -115,7 +115,7 @@ def _evolved_layout(target: Target, rows: pa.Schema) -> Layout:
             reason = f"no column has a value, so the types are unknown: pass schema= to {target.address.kind.title()}()"
         if reason := reason or _unpartitionable(schema, target.partition):
             raise SpecError(f"{target.address} cannot be created: {reason}")
-        return Layout(encode_schema(schema), target.partition)
+        return TableLayout(encode_schema(schema), target.partition)
     if reason := reason or missing_column(old, schema) or _unpartitionable(schema, target.partition):
         raise SpecError(f"schema_mode: {target.address} cannot get the schema of the rows: {reason}")
     return replace(old, encoded_schema=encode_schema(schema))
@@ -138,7 +138,7 @@ def _unpartitionable(schema: pa.Schema, partition: Sequence[PartitionField]) -> 
 class DataFileWriter(ParquetRowWriter):
     """A writer of one data file. `schema` is the table's, or else inferred and still to be given the table's types."""
 
-    def __init__(self, stream: BinaryIO, schema: pa.Schema, target: Target) -> None:
+    def __init__(self, stream: BinaryIO, schema: pa.Schema, target: LakehouseTarget) -> None:
         self._with_nan = set[str]()
         self._stored = None
         if target.layout is None or target.schema_mode:
@@ -228,7 +228,7 @@ def _result_type(source: pa.DataType, transform: str) -> pa.DataType:
 # --- in the publisher ------------------------------------------------------------------------------------------------
 
 
-def written_layout(target: Target, schemas: Iterable[str]) -> Layout:
+def written_layout(target: LakehouseTarget, schemas: Iterable[str]) -> TableLayout:
     """Return the layout of a job's files, given their `OutputFile.schema`. Raises SpecError."""
     if target.layout is not None and target.schema_mode is None:
         return target.layout
@@ -244,7 +244,7 @@ def written_layout(target: Target, schemas: Iterable[str]) -> Layout:
     return _evolved_layout(target, pa.schema(list(arrow_type(types))))
 
 
-def inspect_file(location: str, path: str, kind: Kind, layout: Layout, *, size: int, records: int) -> DataFile:
+def inspect_file(location: str, path: str, kind: Kind, layout: TableLayout, *, size: int, records: int) -> DataFile:
     """Describe a data file for a commit. Raises CorruptData unless it is what its attempt reported, or OSError."""
     url = f"{location}/{path}"
     schema = layout.schema

@@ -46,7 +46,7 @@ def arrow_schema(declared: Any, names: Sequence[str] | None) -> pa.Schema:
     """Return the named fields of a file's schema, or all of them for None. Raises NoArrowType."""
     if not isinstance(declared, dict) or "fields" not in declared:
         raise NoArrowType("its values are not records, so they have no columns")
-    types = _Types(declared)
+    types = _ArrowTypeMapper(declared)
     fields = []
     for field in declared["fields"]:
         if names is not None and field["name"] not in names:
@@ -64,7 +64,7 @@ def batch_of_records(records: Sequence[dict[str, Any]], schema: pa.Schema) -> pa
     return batch_of(columns, schema, rows=len(records))
 
 
-class _Types:
+class _ArrowTypeMapper:
     """The types of one schema, in which a name can refer to a type that another field defines."""
 
     def __init__(self, declared: dict[str, Any]) -> None:

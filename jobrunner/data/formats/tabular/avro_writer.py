@@ -11,7 +11,7 @@ from decimal import Decimal
 from itertools import count
 from typing import Any, BinaryIO
 
-from jobrunner.data.formats.inputs import NoRows, rows_of
+from jobrunner.data.formats.inputs import RowConversionError, rows_of
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.markers import sync_marker
 from jobrunner.data.formats.outputs import CHUNK_PAIRS, BadOutput, RowWriter
@@ -41,7 +41,7 @@ class AvroRowWriter(RowWriter):
         for start in range(0, len(batch), CHUNK_PAIRS):
             try:
                 rows = rows_of(batch.slice(start, CHUNK_PAIRS))
-            except NoRows as error:
+            except RowConversionError as error:
                 raise BadOutput(f"Avro: {error}") from error
             write = self._open(rows).write
             if self._convert:
@@ -63,10 +63,10 @@ class AvroRowWriter(RowWriter):
 
 def avro_schema(fields: list[pa.Field]) -> tuple[AvroType, Convert]:
     """Return the Avro schema of rows with these fields, and their conversion. Raises BadOutput."""
-    return _Types().record(fields, "")
+    return _AvroTypeMapper().record(fields, "")
 
 
-class _Types:
+class _AvroTypeMapper:
     """The conversion of one Arrow schema. Methods return an Avro type and its `Convert`, and raise BadOutput."""
 
     def __init__(self) -> None:

@@ -13,9 +13,9 @@ from jobrunner.data.formats.detection import HEAD_BYTES
 from jobrunner.data.formats.inputs import (
     ByteRange,
     InputFormat,
-    NoRows,
     ReadContext,
     RecordReader,
+    RowConversionError,
     SeekingFormat,
     TableSize,
     map_files,
@@ -99,7 +99,7 @@ class ColumnFormat(SeekingFormat):
 
     def with_columns(self, schema: pa.Schema) -> SeekingFormat:
         without_selection = msgspec.structs.replace(cast(Any, self), columns=())
-        return _SomeColumns(without_selection, bytes(schema.serialize()))
+        return _ColumnSubset(without_selection, bytes(schema.serialize()))
 
     def selected_schema(self, file: InputFile, stored: pa.Schema, undecoded: Mapping[str, str]) -> pa.Schema:
         """Return those of a file's columns that the options select, as they are read. Raises BadInput."""
@@ -186,7 +186,7 @@ class ColumnFormat(SeekingFormat):
         return f"{name}(nanoseconds='drop') truncates such times, {name}(columns=...) omits columns"
 
 
-class _SomeColumns(msgspec.Struct, SeekingFormat, frozen=True):
+class _ColumnSubset(msgspec.Struct, SeekingFormat, frozen=True):
     """The result of `ColumnFormat.with_columns`."""
 
     format: ColumnFormat
@@ -274,7 +274,7 @@ class ColumnarReader(RecordReader):
     def _rows(self, batch: pa.RecordBatch) -> list[Any]:
         try:
             return rows_of(batch)
-        except NoRows as error:
+        except RowConversionError as error:
             name = type(self._options).__name__
             if error.fields["is_duplicate"]:
                 help = f"rename one, omit both with {name}(columns=...), or read them by position in a @batch function"

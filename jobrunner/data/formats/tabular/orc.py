@@ -1,10 +1,10 @@
 """ORC files, read as dicts or record batches. A stripe belongs to the byte range in which it starts.
 
     footer ──► calendar, time zone, Spark's types ─────────────────────────┐
-    stripe ──► pyarrow, or pyorc for the timestamps that pyarrow cannot read ──► _Values ──► record batches
+    stripe ──► pyarrow, or pyorc for the timestamps that pyarrow cannot read ──► _StripeDecoder ──► record batches
 
-Both libraries return the stored numbers, which are often not the values that the writer was given. `_Values` restores
-those, or fails if the file does not determine them.
+Both libraries return the stored numbers, which are often not the values that the writer was given. `_StripeDecoder`
+restores those, or fails if the file does not determine them.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from jobrunner.data.formats.inputs import ByteRange, ReadContext, RecordReader
 from jobrunner.data.formats.lazy_imports import arrow, np, pa, pc
 from jobrunner.data.formats.tabular.calendars import DAY_US, UTC_NAMES, ZONE_RULES_START_US, from_julian
 from jobrunner.data.formats.tabular.columnar import VARIANT, ColumnarReader, ColumnFormat, stored_numbers, with_numbers
-from jobrunner.data.formats.tabular.orc_footer import Kind, OrcFooter, OrcType
+from jobrunner.data.formats.tabular.orc_footer import OrcFooter, OrcType, OrcTypeKind
 from jobrunner.support.errors import SpecError
 from jobrunner.support.extras import Extra, install_command
 from jobrunner.support.spec.plan_values import InputFile
 
-_TIMESTAMPS = (Kind.TIMESTAMP, Kind.TIMESTAMP_INSTANT)
-_INTEGER_BITS: dict[int, int] = {Kind.SHORT: 16, Kind.INT: 32}
+_TIMESTAMPS = (OrcTypeKind.TIMESTAMP, OrcTypeKind.TIMESTAMP_INSTANT)
+_INTEGER_BITS: dict[int, int] = {OrcTypeKind.SHORT: 16, OrcTypeKind.INT: 32}
 _ARROW_MS_MAX = (1 << 63) // 1_000_000 - 2 * DAY_US // 1_000  # pyarrow reads nanoseconds, so the years 1677 to 2262.
 _UNCERTAIN_HELP = "Orc(uncertain_times='read') reads what is stored, Orc(columns=...) omits columns"
 
@@ -68,7 +68,7 @@ class Orc(msgspec.Struct, ColumnFormat, frozen=True, kw_only=True):
         return OrcReader(stream, ByteRange(file, 0, file.bytes, ReadContext()), self).schema()
 
 
-class _Refused(Exception):
+class _UnreadableValueError(Exception):
     """A value cannot be read correctly."""
 
 
@@ -95,7 +95,7 @@ class OrcReader(ColumnarReader):
 
     def _stored_columns(self) -> tuple[pa.Schema, dict[str, str]]:
         footer, source = self._open()
-        values = _Values(footer, "UTC", self._options)
+        values = _StripeDecoder(footer, "UTC", self._options)
         columns = zip(source.schema, footer.columns, strict=True)
         fields = [field.with_type(values.restored_type(field.type, kind)) for field, kind in columns]
         return pa.schema(fields), _undecoded(source.schema.names, footer)
@@ -113,11 +113,11 @@ class OrcReader(ColumnarReader):
             rows_before += stripe.rows
             if self._range.start <= stripe.offset < self._range.end:
                 self._offset = stripe.offset
-                values = _Values(footer, footer.time_zone(stripe), self._options)
+                values = _StripeDecoder(footer, footer.time_zone(stripe), self._options)
                 yield from self._read_stripe(source, number, columns, values, rows)
 
     def _read_stripe(
-        self, source: Any, number: int, columns: dict[int, OrcType], values: _Values, rows: int
+        self, source: Any, number: int, columns: dict[int, OrcType], values: _StripeDecoder, rows: int
     ) -> Iterator[pa.RecordBatch]:
         """Yield the batches of a stripe. `columns` has the types of the wanted columns, by their index in the file."""
         schema = source.schema
@@ -139,7 +139,7 @@ class OrcReader(ColumnarReader):
                     if at in readers:
                         stored[at] = readers[at].read(len(batch))
                     restored.append(values.restore(stored[at], kind))
-                except _Refused as error:
+                except _UnreadableValueError as error:
                     raise self._bad(f"column {schema.field(at).name}: {error}") from error
             if columns:
                 yield pa.RecordBatch.from_arrays(restored, [schema.field(at).name for at in columns])
@@ -155,14 +155,14 @@ def _undecoded(names: list[str], footer: OrcFooter) -> dict[str, str]:
 class _PyorcColumn:
     """One column of a stripe, read by pyorc with the types that pyarrow would give, but in microseconds."""
 
-    def __init__(self, file: BinaryIO, stripe: int, column: int, kind: pa.DataType, values: _Values) -> None:
+    def __init__(self, file: BinaryIO, stripe: int, column: int, kind: pa.DataType, values: _StripeDecoder) -> None:
         self._arguments = (file, stripe, column)
         self._type = arrow.in_microseconds(kind)
         self._values = values
         self._stripe: Any = None
 
     def read(self, rows: int) -> pa.Array:
-        """Return the next rows. Raises _Refused."""
+        """Return the next rows. Raises _UnreadableValueError."""
         import pyorc
 
         try:
@@ -170,7 +170,7 @@ class _PyorcColumn:
                 self._open(*self._arguments)
             return pa.array([value for row in self._stripe.read(rows) for value in row.values()], self._type)
         except (pyorc.ORCError, RuntimeError, OverflowError, ValueError) as error:
-            raise _Refused(f"cannot be read: {error}") from error
+            raise _UnreadableValueError(f"cannot be read: {error}") from error
 
     def _open(self, file: BinaryIO, stripe: int, column: int) -> None:
         import pyorc
@@ -188,8 +188,8 @@ class _PyorcColumn:
         self._stripe = self._reader.read_stripe(stripe)
 
 
-class _Values:
-    """The conversion of one stripe's stored values to those that the writer was given. Methods raise _Refused.
+class _StripeDecoder:
+    """A converter of one stripe's stored values to the written ones. Methods raise _UnreadableValueError.
 
     ORC's `timestamp` is a wall-clock time, which is stored as an instant together with the writer's time zone. Spark
     uses that type for instants, and for wall-clock times with nanoseconds. Reading in the writer's zone gives the
@@ -211,19 +211,19 @@ class _Values:
 
     def reader_zone(self, column: int) -> ZoneInfo:
         """Return the zone in which to read the column with this index."""
-        zoned = [kind for kind in self._footer.columns[column].walk() if kind.kind == Kind.TIMESTAMP]
+        zoned = [kind for kind in self._footer.columns[column].walk() if kind.kind == OrcTypeKind.TIMESTAMP]
         instants = [kind for kind in zoned if self._is_instant(kind)]
         if not (instants and self._is_local):
             return ZoneInfo("UTC")
         if len(instants) < len(zoned):
-            raise _Refused(
+            raise _UnreadableValueError(
                 f"has both Spark's timestamp and its timestamp_ntz with nanoseconds, written in {self._zone}: write "
                 "them as separate columns, or omit it with Orc(columns=...)"
             )
         return self._writer_zone()
 
     def _is_instant(self, kind: OrcType) -> bool:
-        if kind.kind == Kind.TIMESTAMP_INSTANT:
+        if kind.kind == OrcTypeKind.TIMESTAMP_INSTANT:
             return True
         return self._footer.is_spark and not kind.spark_type.startswith("timestamp_ntz")
 
@@ -243,16 +243,18 @@ class _Values:
             return self._nested(array, kind)
         if kind.kind in _TIMESTAMPS:
             return self._timestamps(array, kind)
-        if kind.kind == Kind.DATE and self._footer.is_julian:
+        if kind.kind == OrcTypeKind.DATE and self._footer.is_julian:
             return with_numbers(array, from_julian(stored_numbers(array, np.int32)).astype(np.int32), array.type)
-        if kind.kind == Kind.CHAR:  # As in Hive, the padding is not part of the value.
+        if kind.kind == OrcTypeKind.CHAR:  # As in Hive, the padding is not part of the value.
             return pc.ascii_rtrim(array, characters=" ")
-        if kind.kind == Kind.LONG and kind.spark_type.startswith(("time", "interval")):
+        if kind.kind == OrcTypeKind.LONG and kind.spark_type.startswith(("time", "interval")):
             types = {"timestamp_ntz": pa.timestamp("us"), "time": pa.time64("ns"), "interval": pa.duration("us")}
             name, _, _ = kind.spark_type.replace("(", " ").partition(" ")
             return array.view(types.get(name, array.type))
         if _overflows(kind):
-            raise _Refused(f"has values that do not fit its type, {array.type}: write the file again with a wider one")
+            raise _UnreadableValueError(
+                f"has values that do not fit its type, {array.type}: write the file again with a wider one"
+            )
         return array
 
     def _nested(self, array: pa.Array, kind: OrcType) -> pa.Array:
@@ -280,7 +282,7 @@ class _Values:
             numbers, rest = np.divmod(numbers, 1_000)
             if rest.any():
                 self._drop_nanoseconds()
-        has_zone = kind.kind == Kind.TIMESTAMP
+        has_zone = kind.kind == OrcTypeKind.TIMESTAMP
         is_instant = self._is_instant(kind)
         if self._options.uncertain_times == "fail" and array.null_count < len(array):
             self._check_certain(numbers, has_zone=has_zone, is_instant=is_instant)
@@ -290,10 +292,12 @@ class _Values:
 
     def _check_certain(self, numbers: arrow.Integers, *, has_zone: bool, is_instant: bool) -> None:
         if has_zone and not self._zone:
-            raise _Refused(f"has timestamps, but the file does not record their time zone; {_UNCERTAIN_HELP}")
+            raise _UnreadableValueError(
+                f"has timestamps, but the file does not record their time zone; {_UNCERTAIN_HELP}"
+            )
         if has_zone and self._is_local and self._footer.is_java and numbers.min() < ZONE_RULES_START_US:
             why = f"has a timestamp before 1900, when Java's rules for {self._zone} differ from everyone else's"
-            raise _Refused(f"{why}; {_UNCERTAIN_HELP}")
+            raise _UnreadableValueError(f"{why}; {_UNCERTAIN_HELP}")
         epoch = 0
         if self._is_local and not is_instant:
             offset = datetime.fromtimestamp(0, self._writer_zone()).utcoffset() or timedelta()
@@ -301,17 +305,17 @@ class _Values:
         # Writers round the seconds towards zero, so they store 0.5 s before the epoch like 0.5 s after it.
         if ((numbers >= epoch + 1_000) & (numbers < epoch + 1_000_000)).any():
             why = "has a timestamp in the last second of 1969 or the first of 1970 (UTC), which ORC cannot tell apart"
-            raise _Refused(f"{why}; {_UNCERTAIN_HELP}")
+            raise _UnreadableValueError(f"{why}; {_UNCERTAIN_HELP}")
 
     def _writer_zone(self) -> ZoneInfo:
         try:
             return ZoneInfo(self._zone)
         except (KeyError, ValueError) as error:
-            raise _Refused(f"has the time zone {self._zone}, which this worker's tzdata lacks") from error
+            raise _UnreadableValueError(f"has the time zone {self._zone}, which this worker's tzdata lacks") from error
 
     def _drop_nanoseconds(self) -> None:
         if self._options.nanoseconds != "drop":
-            raise _Refused(f"has timestamps with sub-microsecond precision; {self._options.time_help()}")
+            raise _UnreadableValueError(f"has timestamps with sub-microsecond precision; {self._options.time_help()}")
 
 
 def _without_bounds(kind: OrcType) -> OrcType:

@@ -31,7 +31,7 @@ _POSTSCRIPT_BYTES_MAX = 256
 _FIXED_BYTES = {1: 8, 5: 4}  # By wire type.
 
 
-class Kind(IntEnum):
+class OrcTypeKind(IntEnum):
     """The ORC types whose values need more than pyarrow's conversion."""
 
     SHORT = 2
@@ -78,7 +78,7 @@ class OrcFooter:
         file.seek(max(0, size - _POSTSCRIPT_BYTES_MAX))
         tail = file.read()
         postscript_bytes = tail[-1]
-        postscript = _Message(tail[-1 - postscript_bytes : -1])
+        postscript = _ProtobufMessage(tail[-1 - postscript_bytes : -1])
         footer_bytes = postscript.get(1)
         if postscript.get(8000, b"ORC") != b"ORC" or not 0 < footer_bytes < size - postscript_bytes:
             raise ValueError("the footer is missing")
@@ -105,11 +105,11 @@ class OrcFooter:
         """Return the time zone of a stripe's writer, or "" if it is not recorded."""
         return str(self._message(stripe.footer_offset, stripe.footer_bytes).get(3, b""), "utf-8")
 
-    def _message(self, offset: int, size: int) -> "_Message":
+    def _message(self, offset: int, size: int) -> "_ProtobufMessage":
         self._file.seek(offset)
         data = self._file.read(size)
         if not self._codec:
-            return _Message(data)
+            return _ProtobufMessage(data)
         chunks = []
         at = 0
         while at < len(data):
@@ -122,10 +122,10 @@ class OrcFooter:
             except (zlib.error, compression.BadCompression) as error:
                 raise ValueError("a footer cannot be decompressed") from error
             chunks.append(chunk)
-        return _Message(b"".join(chunks))
+        return _ProtobufMessage(b"".join(chunks))
 
 
-def _type(number: int, types: "list[_Message]", statistics: "list[_Message]") -> OrcType:
+def _type(number: int, types: "list[_ProtobufMessage]", statistics: "list[_ProtobufMessage]") -> OrcType:
     message = types[number]
     children: list[int] = []
     for some in message.fields[2]:
@@ -145,7 +145,7 @@ def _type(number: int, types: "list[_Message]", statistics: "list[_Message]") ->
     return OrcType(message.get(1), inner, spark_type, bounds, is_variant=is_variant)
 
 
-def _bounds(statistics: "_Message") -> tuple[int, int] | None:
+def _bounds(statistics: "_ProtobufMessage") -> tuple[int, int] | None:
     bounds = None
     for field, low, high in ((2, 1, 2), (9, 3, 4)):  # Integers, timestamps.
         for found in statistics.each(field):
@@ -154,7 +154,7 @@ def _bounds(statistics: "_Message") -> tuple[int, int] | None:
     return bounds
 
 
-class _Message:
+class _ProtobufMessage:
     """A decoded Protocol Buffers message. `fields` has the integers or byte strings of each field number."""
 
     def __init__(self, data: bytes) -> None:
@@ -179,8 +179,8 @@ class _Message:
     def get(self, number: int, default: Any = 0) -> Any:
         return self.fields.get(number, [default])[-1]
 
-    def each(self, number: int) -> "list[_Message]":
-        return list(map(_Message, self.fields.get(number, ())))
+    def each(self, number: int) -> "list[_ProtobufMessage]":
+        return list(map(_ProtobufMessage, self.fields.get(number, ())))
 
 
 def _varint(data: bytes, at: int) -> tuple[int, int]:

@@ -26,7 +26,7 @@ from jobrunner.data.formats.outputs import (
 )
 from jobrunner.data.formats.tabular.columnar import ColumnarReader, ColumnFormat
 from jobrunner.data.formats.tabular.parquet_calendar import ParquetCalendar, UncertainTime
-from jobrunner.data.formats.tabular.parquet_groups import RowGroups, first_byte, open_parquet
+from jobrunner.data.formats.tabular.parquet_groups import RowGroupReader, first_byte, open_parquet
 from jobrunner.data.formats.tabular.parquet_types import ParquetTypes
 from jobrunner.data.formats.tabular.tables import TableFormat, open_pairs, read_pairs, read_table_rows
 from jobrunner.support.errors import SpecError
@@ -225,7 +225,7 @@ class ParquetReader(ColumnarReader):
         types = ParquetTypes(source)
         columns = self._options.select(self.file, source.schema_arrow.names, types.undecoded, self._wanted)
         calendar = ParquetCalendar(source)
-        groups = RowGroups(self._stream, source, columns)
+        groups = RowGroupReader(self._stream, source, columns)
         rows_before = 0
         for number in range(source.metadata.num_row_groups):
             group = source.metadata.row_group(number)

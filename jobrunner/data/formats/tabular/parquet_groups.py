@@ -31,7 +31,7 @@ def open_parquet(stream: BinaryIO, metadata: pq.FileMetaData | None = None, *, b
     )
 
 
-class RowGroups:
+class RowGroupReader:
     """A reader of some columns of a file, or of all for None, whose memory does not grow with its row groups.
 
     leaves: The indices of Parquet's columns that store those columns.

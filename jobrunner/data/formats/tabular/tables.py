@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, BinaryIO
 
-from jobrunner.data.formats.inputs import NoRows, rows_of
+from jobrunner.data.formats.inputs import RowConversionError, rows_of
 from jobrunner.data.formats.lazy_imports import pa, row_values, value_types
 from jobrunner.data.formats.outputs import (
     PartitionedFormat,
@@ -65,7 +65,7 @@ def read_table_rows(part: StoredPart, read_batches: ReadBatches) -> Iterator[dic
             for start in range(0, len(batch), _READ_ROWS):
                 try:
                     rows = rows_of(batch.slice(start, _READ_ROWS))
-                except NoRows as error:
+                except RowConversionError as error:
                     raise part.unreadable(f"{error}; read it with arrow()") from error
                 if restore is None:
                     yield from rows

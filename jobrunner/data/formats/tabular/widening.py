@@ -24,7 +24,7 @@ class NoCommonType(ValueError):
     """No type holds the values of two types."""
 
 
-class Misfit(ValueError):
+class ConversionError(ValueError):
     """A column cannot be converted. The message names it."""
 
 
@@ -193,7 +193,7 @@ def _is_list(kind: pa.DataType) -> bool:
 
 
 def conform_batch(batch: pa.RecordBatch, schema: pa.Schema, constants: Mapping[str, pa.Scalar] = {}) -> pa.RecordBatch:
-    """Return a batch with exactly this schema. `constants` fill the columns that it lacks. Raises Misfit."""
+    """Return a batch with exactly this schema. `constants` fill the columns that it lacks. Raises ConversionError."""
     stored = dict(zip(batch.schema.names, batch.columns, strict=True))
     columns = []
     for field in schema:
@@ -207,7 +207,7 @@ def conform_batch(batch: pa.RecordBatch, schema: pa.Schema, constants: Mapping[s
             columns.append(conform(column, field.type))
         except (pa.ArrowInvalid, pa.ArrowNotImplementedError, pa.ArrowTypeError) as error:
             reason = f"a value of type {column.type} does not fit {field.type}, the type of all files together"
-            raise Misfit(f"column {field.name}: {reason}: {error}") from error
+            raise ConversionError(f"column {field.name}: {reason}: {error}") from error
     return batch_of(columns, schema, rows=len(batch))
 
 

@@ -186,7 +186,7 @@ class CsvWriter(NotingWriter):
 
     def __init__(self, file: BinaryIO, delimiter: str) -> None:
         self._width = 0
-        super().__init__(file, value_types.Notes(cells=True, delimiter=delimiter))
+        super().__init__(file, value_types.PairTypes(cells=True, delimiter=delimiter))
         self._delimiter = delimiter
 
     def _form(self, key: Any, value: Any) -> list[str | None]:
@@ -197,7 +197,7 @@ class CsvWriter(NotingWriter):
         return fields
 
     def _write_chunk(self, forms: list[list[str | None]]) -> None:
-        rows = _Rows()
+        rows = _RowCollector()
         csv.writer(rows, delimiter=self._delimiter, lineterminator=_CRLF).writerows(forms)
         lines = [row.removesuffix(_CRLF) for row in rows]
         for number, form in enumerate(forms):
@@ -307,7 +307,7 @@ def _written_fields(blocks: Iterable[bytes], delimiter: str) -> Iterator[list[st
         yield fields
 
 
-class _Rows(list[str]):
+class _RowCollector(list[str]):
     """A file-like list that collects the rows written by csv."""
 
     write = list.append

@@ -50,7 +50,7 @@ _HEADER_BYTES = 1 << 14  # The first read for a header.
 _TEXT = "string"
 
 
-class _Progress(msgspec.Struct):
+class _ParserState(msgspec.Struct):
     """Parser state that changes while a block of lines is decoded."""
 
     is_header_due: bool = False  # The header row has not been read yet.
@@ -61,7 +61,7 @@ class _Progress(msgspec.Struct):
 class _CsvReaderBase(LineReader):
     """Base class of the CSV readers."""
 
-    _progress: _Progress
+    _progress: _ParserState
     _names: tuple[str, ...] | None = None
     _started = 0  # Start offset of the byte range.
     _is_last = False  # The current block is the last one of the byte range.
@@ -100,7 +100,7 @@ class _CsvReaderBase(LineReader):
         self._started = start
         self._is_last = False
         self._has_torn_row = False
-        self._progress = _Progress(is_header_due=start == 0 and self.options.has_header)
+        self._progress = _ParserState(is_header_due=start == 0 and self.options.has_header)
         held: list[bytes] = []
         held_bytes = 0
         wanted = 0
@@ -385,7 +385,7 @@ class _CsvReaderBase(LineReader):
         is_inferred = name not in self.options.types
         try:
             return value_texts.parse_texts(texts, kind, is_inferred=is_inferred)
-        except value_texts.Misfit as misfit:
+        except value_texts.TextParseError as misfit:
             if is_inferred:
                 raise self._wrongly_inferred(name, misfit, texts) from None
             why = f"column {name}: {misfit.text!r:.100} is not a valid {_shown_type(kind)}"
@@ -393,7 +393,7 @@ class _CsvReaderBase(LineReader):
                 why += f"; {self._null_advice(misfit.text)}"
             raise self._bad_row(misfit.row, why) from None
 
-    def _wrongly_inferred(self, name: str, misfit: value_texts.Misfit, texts: pa.Array) -> BadInput:
+    def _wrongly_inferred(self, name: str, misfit: value_texts.TextParseError, texts: pa.Array) -> BadInput:
         """Return the error for a value unlike the sample. It is fatal, because the fault is not that of the row."""
         offset = self.position(misfit.row).offset
         (line,) = line_numbers(self.url, self.options, [offset], encoding=self._encoding)

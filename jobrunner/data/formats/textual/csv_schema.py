@@ -107,7 +107,7 @@ def _preferred_types(options: CsvOptions, sample: Mapping[str, pa.Array]) -> dic
     for name, type_name in options._preferred:
         if name in sample:
             kind = value_texts.named_type(type_name)
-            with suppress(value_texts.Misfit):
+            with suppress(value_texts.TextParseError):
                 value_texts.parse_texts(sample[name], kind, is_inferred=True)
                 types[name] = kind
     return types

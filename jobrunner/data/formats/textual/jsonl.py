@@ -272,7 +272,7 @@ class JsonBatchReader(JsonReader, BatchReader):
             for batch in value_batches.batches_of(self._decode(data), is_strict=True):
                 yield batch
                 self._before += len(batch)
-        except value_batches.NoColumns as error:
+        except value_batches.BatchConversionError as error:
             help = 'JsonLines(types={"a": "float64"}) reads all numbers in column a as floats'
             raise self._bad(0, f"at or after this line: {error}; {help}").as_fatal() from error
 
@@ -302,7 +302,7 @@ class TypedJsonReader(JsonReader, BatchReader):
         exact_rows = rows
         if any(pa.types.is_decimal(field.type) for field in self._fields):
             exact_rows = self._values(data, _decoder_of_digits)
-        with suppress(value_types.NoColumn):
+        with suppress(value_types.ColumnTypeError):
             return [self._batch_of(rows, exact_rows)]
 
         def convert(start: int, end: int) -> pa.RecordBatch:
@@ -311,17 +311,17 @@ class TypedJsonReader(JsonReader, BatchReader):
         first = value_texts.first_failure(len(rows), convert)
         try:
             convert(first, first + 1)
-        except value_types.NoColumn as error:
+        except value_types.ColumnTypeError as error:
             raise self._bad(first, str(error)) from None
         return [convert(0, len(rows))]  # No single row is at fault, so this raises the first error again.
 
     def _batch_of(self, rows: list[Any], exact_rows: list[Any]) -> pa.RecordBatch:
-        """`exact_rows` are the same rows with their floats as text. Raises NoColumn."""
+        """`exact_rows` are the same rows with their floats as text. Raises ColumnTypeError."""
         if not set(map(type, rows)) <= {dict}:
-            raise value_types.NoColumn(f"found {rows[0]!r:.100}, but the schema requires an object")
+            raise value_types.ColumnTypeError(f"found {rows[0]!r:.100}, but the schema requires an object")
         if not all(map(self._names.issuperset, rows)):
             unknown = next(name for row in rows for name in row if name not in self._names)
-            raise value_types.NoColumn(f"field {unknown!r}: the schema has no such field; add it to schema=")
+            raise value_types.ColumnTypeError(f"field {unknown!r}: the schema has no such field; add it to schema=")
         columns = {}
         for field in self._fields:
             source = rows
@@ -346,7 +346,7 @@ class JsonWriter(NotingWriter):
     """A writer of one JSON object per pair: {"key": ..., "value": ...}."""
 
     def __init__(self, file: BinaryIO) -> None:
-        super().__init__(file, value_types.Notes(blank=False))
+        super().__init__(file, value_types.PairTypes(blank=False))
 
     def _form(self, key: Any, value: Any) -> bytes:
         return _line({"key": key, "value": value}, (key, value))

@@ -108,11 +108,11 @@ class LineFormat(FileInputFormat):
 
 def _head_of_only_member(url: str) -> bytes:
     """Return the first bytes of the file in a ZIP archive. Raises ValueError unless there is exactly one."""
-    from jobrunner.data.storage.zip_files import OnlyMember  # Few jobs need zipfile.
+    from jobrunner.data.storage.zip_files import ZipMemberReader  # Few jobs need zipfile.
 
     try:
         with open_input(url) as file:
-            return OnlyMember(file).read(HEAD_BYTES)
+            return ZipMemberReader(file).read(HEAD_BYTES)
     except OSError:  # The task that reads the file reports this.
         return b""
     except (ValueError, EOFError, zlib.error) as error:

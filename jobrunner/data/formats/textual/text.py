@@ -137,7 +137,7 @@ class HadoopText(msgspec.Struct, OutputFormat, frozen=True):
 class NotingWriter(ChunkedWriter):
     """A writer that records key and value types, because its format loses them."""
 
-    def __init__(self, stream: BinaryIO, notes: value_types.Notes) -> None:
+    def __init__(self, stream: BinaryIO, notes: value_types.PairTypes) -> None:
         super().__init__(stream)
         self._notes = notes
 
@@ -214,7 +214,7 @@ class TextWriter(NotingWriter):
     """A writer of one line `key<TAB>value` per pair."""
 
     def __init__(self, stream: BinaryIO) -> None:
-        super().__init__(stream, value_types.Notes())
+        super().__init__(stream, value_types.PairTypes())
         self._has_whole_lines = False
 
     def close(self) -> FileStats:

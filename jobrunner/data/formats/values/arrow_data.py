@@ -28,7 +28,7 @@ class ArrowData(InputFormat):
     def read_from(cls, data: object) -> ArrowData:
         """Read all of an object with `__arrow_c_stream__`, which may work only once. Raises SpecError."""
         from jobrunner.data.formats.tabular.widening import conform_batch, plain_schema
-        from jobrunner.data.formats.values.types import NoColumn
+        from jobrunner.data.formats.values.types import ColumnTypeError
 
         if not hasattr(data, "__arrow_c_stream__"):
             allowed = "a table of pyarrow, pandas, Polars or DuckDB; for a list of dicts, use from_items"
@@ -39,7 +39,7 @@ class ArrowData(InputFormat):
                 raise SpecError(f"from_arrow: found two columns named {repeated}, allowed: different names")
             schema = plain_schema(reader.schema)
             batches = [conform_batch(batch, schema) for batch in reader]
-        except (pa.ArrowException, NoColumn, ValueError, TypeError, OverflowError, OSError) as error:
+        except (pa.ArrowException, ColumnTypeError, ValueError, TypeError, OverflowError, OSError) as error:
             reason = " ".join(str(error).split())
             raise SpecError(f"from_arrow: cannot read the {type(data).__name__} as a table: {reason}") from error
         return cls(pa.Table.from_batches(batches, schema))

@@ -21,7 +21,7 @@ import pyarrow as pa
 
 from jobrunner.data.formats.values.object_reuse import is_pair, is_row
 from jobrunner.data.formats.values.rows import as_dict, column_of, plain_copy, struct_of
-from jobrunner.data.formats.values.types import PLAIN, NoColumn
+from jobrunner.data.formats.values.types import PLAIN, ColumnTypeError
 from jobrunner.support.encoding.arrow import NUMPY, binary_column, text_column
 from jobrunner.support.errors import TaskError
 
@@ -35,11 +35,11 @@ _PLAIN: dict[type, pa.DataType] = {
 _DIGITS = 38
 
 
-class NoColumns(TaskError):
+class BatchConversionError(TaskError):
     """The records cannot be represented exactly as Arrow columns."""
 
 
-class _Run(NamedTuple):
+class _TypeRun(NamedTuple):
     """Consecutive values of a column that have one Arrow type."""
 
     end: int
@@ -49,21 +49,21 @@ class _Run(NamedTuple):
 def batch_of_rows(rows: Sequence[object], schema: pa.Schema) -> pa.RecordBatch:
     """Convert dicts, dataclasses or pydantic models to a record batch of a declared schema. A missing field is null.
 
-    Floats are rounded to a narrower float. Any other loss, or an unknown field, raises NoColumn. Its message names the
-    field, and its `row` is the index of the first row that does not fit.
+    Floats are rounded to a narrower float. Any other loss, or an unknown field, raises ColumnTypeError. Its message
+    names the field, and its `row` is the index of the first row that does not fit.
     """
     row_type = pa.struct(list(schema))
 
-    def error_in_first(count: int) -> NoColumn | None:
+    def error_in_first(count: int) -> ColumnTypeError | None:
         try:
             column_of(list(map(as_dict, rows[:count])), row_type)
-        except NoColumn as error:
+        except ColumnTypeError as error:
             return error
         return None
 
     try:
         column = column_of(list(map(as_dict, rows)), row_type)
-    except NoColumn as error:
+    except ColumnTypeError as error:
         row = bisect_left(range(len(rows)), True, key=lambda last: error_in_first(last + 1) is not None)
         first_error = error_in_first(row + 1) or error
         first_error.row = row
@@ -72,7 +72,7 @@ def batch_of_rows(rows: Sequence[object], schema: pa.Schema) -> pa.RecordBatch:
 
 
 def batches_of(records: Sequence[Any], *, is_strict: bool = False) -> Iterator[pa.RecordBatch]:
-    """Yield the records as non-empty record batches, in order. Raises NoColumns.
+    """Yield the records as non-empty record batches, in order. Raises BatchConversionError.
 
     Rows produce one column per field, with null for missing ones. (key, value) pairs produce the columns `key` and
     `value`, strings the column `line`, and bytes the column `record`.
@@ -94,23 +94,23 @@ def batches_of(records: Sequence[Any], *, is_strict: bool = False) -> Iterator[p
         return iter([pa.record_batch([binary_column(records)], ["record"])])
     else:
         other = next(record for record in records if not is_row(record))
-        raise NoColumns(f"{other!r:.200} has no columns: read it with a function that is not marked @batch")
+        raise BatchConversionError(f"{other!r:.200} has no columns: read it with a function that is not marked @batch")
     return _batches_of_columns(columns, len(records), is_strict=is_strict)
 
 
 def _batches_of_columns(
     columns: Mapping[str, Sequence[object]], rows: int, *, is_strict: bool
 ) -> Iterator[pa.RecordBatch]:
-    """Yield non-empty record batches, in order, from columns of `rows` values each. Raises NoColumns."""
+    """Yield non-empty record batches, in order, from columns of `rows` values each. Raises BatchConversionError."""
     if not columns and rows:
         yield pa.RecordBatch.from_struct_array(struct_of({}, rows))
         return
-    runs: dict[str, deque[_Run]] = {}
+    runs: dict[str, deque[_TypeRun]] = {}
     for name, values in columns.items():
         try:
             runs[name] = deque(_runs(values, _exact_type if is_strict else _output_type))
-        except NoColumns as error:
-            raise NoColumns(f"column {name}: {error}") from error
+        except BatchConversionError as error:
+            raise BatchConversionError(f"column {name}: {error}") from error
     ends = {run.end for run in chain.from_iterable(runs.values())}
     for start, end in pairwise([0, *sorted(ends | {rows})]):
         arrays = []
@@ -120,8 +120,8 @@ def _batches_of_columns(
                 values = values[start:end]
             try:
                 arrays.append(column_of(values, run.type, name))
-            except NoColumn as error:
-                raise NoColumns(str(error)) from error
+            except ColumnTypeError as error:
+                raise BatchConversionError(str(error)) from error
             if run.end == end:
                 runs[name].popleft()
         yield pa.RecordBatch.from_arrays(arrays, names=list(columns))
@@ -137,15 +137,15 @@ def _columns_of_dicts(records: Sequence[dict[str, object]]) -> dict[str, Sequenc
     return {name: [record.get(name) for record in records] for name in dict.fromkeys(chain.from_iterable(records))}
 
 
-def _runs(values: Sequence[Any], type_of: Callable[[Any], pa.DataType]) -> list[_Run]:
-    """Split values into runs of one Arrow type. Raises NoColumns."""
+def _runs(values: Sequence[Any], type_of: Callable[[Any], pa.DataType]) -> list[_TypeRun]:
+    """Split values into runs of one Arrow type. Raises BatchConversionError."""
     kinds = set(map(type, values)) - {type(None)}
     if len(kinds) == 1:
         (kind,) = kinds
         if kind in _PLAIN:
-            return [_Run(len(values), _PLAIN[kind])]
+            return [_TypeRun(len(values), _PLAIN[kind])]
         if kind is int and (arrow_type := _int_type(values)) is not None:
-            return [_Run(len(values), arrow_type)]
+            return [_TypeRun(len(values), arrow_type)]
     runs = []
     held = _NULL
     for number, value in enumerate(values):
@@ -154,11 +154,11 @@ def _runs(values: Sequence[Any], type_of: Callable[[Any], pa.DataType]) -> list[
         kind = type_of(value)
         merged = _merge(held, kind)
         if merged is None:
-            runs.append(_Run(number, held))
+            runs.append(_TypeRun(number, held))
             held = kind
         else:
             held = merged
-    return [*runs, _Run(len(values), held)]
+    return [*runs, _TypeRun(len(values), held)]
 
 
 def _int_type(values: Sequence[int | None]) -> pa.DataType | None:
@@ -174,7 +174,7 @@ def _int_type(values: Sequence[int | None]) -> pa.DataType | None:
 
 
 def _exact_type(value: Any) -> pa.DataType:
-    """Return the Arrow type that represents a value exactly. Raises NoColumns."""
+    """Return the Arrow type that represents a value exactly. Raises BatchConversionError."""
     kind = type(value)
     if kind in _PLAIN and not (kind is time and value.tzinfo):
         return _PLAIN[kind]
@@ -188,11 +188,14 @@ def _exact_type(value: Any) -> pa.DataType:
         return _list_of(_item_type(value))
     if kind is dict and set(map(type, value)) <= {str}:
         return pa.struct([(name, _exact_type(item)) for name, item in value.items()])
-    raise NoColumns(f"no Arrow type can represent {value!r:.200} ({kind.__name__}) exactly")
+    raise BatchConversionError(f"no Arrow type can represent {value!r:.200} ({kind.__name__}) exactly")
 
 
 def _output_type(value: Any) -> pa.DataType:
-    """Return the exact type of a value, or else the type that it alone would have in an output. Raises NoColumns."""
+    """Return the exact type of a value, or else the type that it alone would have in an output.
+
+    Raises BatchConversionError.
+    """
     try:
         if type(value) not in PLAIN:
             value = plain_copy(value)
@@ -202,10 +205,10 @@ def _output_type(value: Any) -> pa.DataType:
             return pa.struct([(name, _output_type(item)) for name, item in value.items()])
         try:
             return _exact_type(value)
-        except NoColumns:
+        except BatchConversionError:
             return column_of([value]).type
-    except NoColumn as error:
-        raise NoColumns(str(error)) from error
+    except ColumnTypeError as error:
+        raise BatchConversionError(str(error)) from error
 
 
 @lru_cache(maxsize=256)
@@ -218,7 +221,7 @@ def _item_type(value: Sequence[object]) -> pa.DataType:
     for item in value:
         merged = _merge(merged, _exact_type(item))
         if merged is None:
-            raise NoColumns(f"no Arrow type can represent all items of {value!r:.200}")
+            raise BatchConversionError(f"no Arrow type can represent all items of {value!r:.200}")
     return merged
 
 
@@ -239,7 +242,7 @@ def _timestamp_type(zone: tzinfo | None) -> pa.DataType:
     if isinstance(zone, timezone):
         offset = zone.utcoffset(None)
     if offset is None or offset % timedelta(minutes=1):
-        raise NoColumns(f"no Arrow type supports the time zone {zone!r}")
+        raise BatchConversionError(f"no Arrow type supports the time zone {zone!r}")
     sign = "-" if offset < timedelta(0) else "+"
     hours, minutes = divmod(abs(offset) // timedelta(minutes=1), 60)
     return pa.timestamp("us", f"{sign}{hours:02}:{minutes:02}")

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 def table_of_frame(frame: pd.DataFrame, types: Mapping[str, pa.DataType]) -> pa.Table:
     """Return the columns of a frame, followed by the named levels of its index. It may share the frame's memory.
 
-    `types` are those of any columns that hold Python objects. Raises NoColumn, and the errors of pyarrow.
+    `types` are those of any columns that hold Python objects. Raises ColumnTypeError, and the errors of pyarrow.
     """
     named = list(frame.items())
     for level, name in enumerate(frame.index.names):

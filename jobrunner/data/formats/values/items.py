@@ -82,7 +82,7 @@ class Items(InputFormat):
     def _pickle(self, first: int, items: list[object]) -> bytes:
         file = io.BytesIO()
         try:
-            _Pickler(file, self._shared).dump((first, items))
+            _ItemPickler(file, self._shared).dump((first, items))
         except Exception as error:  # Pickling runs user-defined __reduce__ and __getstate__ methods.
             if len(items) > 1:  # Name the item that fails.
                 for number, item in enumerate(items, first):
@@ -93,10 +93,10 @@ class Items(InputFormat):
 
 
 def _shared_object(index: int) -> object:
-    raise NotImplementedError  # Only a name in pickles, which _Unpickler resolves.
+    raise NotImplementedError  # Only a name in pickles, which _ItemUnpickler resolves.
 
 
-class _Pickler(pickle.Pickler):
+class _ItemPickler(pickle.Pickler):
     def __init__(self, file: io.BytesIO, shared: list[object]) -> None:
         super().__init__(file, 5)
         self._shared = shared
@@ -111,7 +111,7 @@ class _Pickler(pickle.Pickler):
         return _shared_object, (self._indices[id(value)],)
 
 
-class _Unpickler(pickle.Unpickler):
+class _ItemUnpickler(pickle.Unpickler):
     def __init__(self, file: io.BytesIO, shared: list[object]) -> None:
         super().__init__(file)
         self._shared = shared
@@ -131,7 +131,7 @@ class _ItemReader(RecordReader):
     def __iter__(self) -> Iterator[list[Any]]:
         file = io.BytesIO(self._data)
         while file.tell() < len(self._data):
-            self._first, items = _Unpickler(file, self._shared).load()
+            self._first, items = _ItemUnpickler(file, self._shared).load()
             yield items
 
     def batches(self) -> "Iterator[pa.RecordBatch]":

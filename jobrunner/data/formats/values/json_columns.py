@@ -9,13 +9,16 @@ from collections.abc import Sequence
 import pyarrow as pa
 
 from jobrunner.data.formats.values.rows import column_of, conform
-from jobrunner.data.formats.values.text_types import Misfit, parse_texts
-from jobrunner.data.formats.values.types import NoColumn
+from jobrunner.data.formats.values.text_types import TextParseError, parse_texts
+from jobrunner.data.formats.values.types import ColumnTypeError
 from jobrunner.support.encoding.arrow import text_column
 
 
 def json_column(values: Sequence[object], field: pa.Field) -> pa.Array:
-    """Convert the values of one field. For a decimal field, floats must be given as their text. Raises NoColumn."""
+    """Convert the values of one field. For a decimal field, floats must be given as their text.
+
+    Raises ColumnTypeError.
+    """
     if pa.types.is_decimal(field.type):
         column = text_column([None if value is None else str(value) for value in values])
     else:
@@ -23,7 +26,7 @@ def json_column(values: Sequence[object], field: pa.Field) -> pa.Array:
     if column.type != field.type:
         column = conform(_parsed(column, field), field.type, field.name)
     if column.null_count and not field.nullable:
-        raise NoColumn(f"field {field.name!r}: it is missing or None, but the schema does not allow nulls")
+        raise ColumnTypeError(f"field {field.name!r}: it is missing or None, but the schema does not allow nulls")
     return column
 
 
@@ -32,10 +35,10 @@ def _parsed(column: pa.Array, field: pa.Field) -> pa.Array:
         if pa.types.is_nested(field.type):
             return column.cast(field.type)
         return parse_texts(column, field.type)
-    except Misfit as misfit:
-        raise NoColumn(f"field {field.name!r}: {misfit.text!r:.100} is not a valid {field.type}") from None
+    except TextParseError as misfit:
+        raise ColumnTypeError(f"field {field.name!r}: {misfit.text!r:.100} is not a valid {field.type}") from None
     except pa.ArrowException as error:
-        raise NoColumn(f"field {field.name!r}: {error}") from None
+        raise ColumnTypeError(f"field {field.name!r}: {error}") from None
 
 
 def _written_type(kind: pa.DataType) -> pa.DataType:

@@ -15,7 +15,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from jobrunner.data.formats.values import rows as row_values
-from jobrunner.data.formats.values.types import NoColumn
+from jobrunner.data.formats.values.types import ColumnTypeError
 from jobrunner.support.encoding.arrow import python_values
 
 NEW_COLUMN_FIX = 'schema_mode="merge" adds it to the table'
@@ -26,7 +26,7 @@ class KnownColumns:
     """The columns of a table. With `is_open`, other fields keep their own types, and follow the known ones.
 
     An empty text is null in a column of another type, because a CSV column without values is read as text.
-    Methods raise NoColumn.
+    Methods raise ColumnTypeError.
     """
 
     def __init__(self, schema: pa.Schema, is_open: bool, *, fix: str = NEW_COLUMN_FIX) -> None:
@@ -47,7 +47,7 @@ class KnownColumns:
         """Convert at least one row from `capture_rows`."""
         try:
             return self._convert_rows(rows)
-        except NoColumn:
+        except ColumnTypeError:
             return self._convert_rows(list(map(self._without_blanks, rows)))
 
     def _convert_rows(self, rows: Sequence[dict[str, Any]]) -> pa.StructArray:
@@ -78,7 +78,7 @@ class KnownColumns:
         try:
             yield
         except row_values.UnknownField as error:
-            raise NoColumn(f"{error}; {self._fix}") from None
+            raise ColumnTypeError(f"{error}; {self._fix}") from None
 
 
 def extended(known: pa.DataType, found: pa.DataType) -> pa.DataType:

@@ -18,8 +18,8 @@ from jobrunner.data.formats.outputs import BadOutput, ChunkedWriter, FileStats, 
 from jobrunner.data.formats.values.object_reuse import copy_if_mutable, item_bytes
 from jobrunner.data.formats.values.row_buffer import RowBuffer
 from jobrunner.data.formats.values.rows import check_text, column_of, conform, struct_of
-from jobrunner.data.formats.values.spool import Workspace
-from jobrunner.data.formats.values.types import NoColumn, arrow_type, type_of, type_of_arrow
+from jobrunner.data.formats.values.spool import WriterContext
+from jobrunner.data.formats.values.types import ColumnTypeError, arrow_type, type_of, type_of_arrow
 from jobrunner.support.spec.column_types import NO_PAIRS, ColumnType, encode_schema, merge_types
 
 _BATCH_PAIRS = 1 << 16  # Per conversion, and per row group or record batch of the file.
@@ -38,8 +38,8 @@ class PairWriter(ChunkedWriter):
     def __init__(self, stream: BinaryIO, schema: str, open_rows: Callable[[BinaryIO, pa.Schema], RowWriter]) -> None:
         super().__init__(stream)
         self._open_rows = open_rows
-        self._workspace = getattr(stream, "workspace", None) or Workspace()
-        self._buffer = _PairBuffer(schema, self._workspace)
+        self._workspace = getattr(stream, "workspace", None) or WriterContext()
+        self._buffer = _PairRowBuffer(schema, self._workspace)
         self._keys: list[object] = []
         self._values: list[object] = []
         self._pending_bytes = 0  # An estimate for `_values`.
@@ -84,10 +84,10 @@ def _estimated_bytes(value: object) -> int:
     return item_bytes(value)
 
 
-class _PairBuffer(RowBuffer):
+class _PairRowBuffer(RowBuffer):
     """A RowBuffer with the types of pairs. Methods raise BadOutput and OSError."""
 
-    def __init__(self, schema: str, workspace: Workspace) -> None:
+    def __init__(self, schema: str, workspace: WriterContext) -> None:
         super().__init__(OutputFormat(), workspace=workspace, bytes_max=_HELD_BYTES)
         self._types = dict(zip(_FIELDS, json.loads(schema or NO_PAIRS), strict=True))
 
@@ -125,7 +125,9 @@ class _PairBuffer(RowBuffer):
     def _conform(self, column: pa.StructArray, target: pa.StructType) -> pa.StructArray:
         try:
             return conform(column, target)
-        except NoColumn:  # A tuple has changed between list and struct, or a value does not fit and must be named.
+        except (
+            ColumnTypeError
+        ):  # A tuple has changed between list and struct, or a value does not fit and must be named.
             keys = [_with_tuples(key, self._types["key"]) for key in column.field("key").to_pylist()]
             values = [_with_tuples(value, self._types["value"]) for value in column.field("value").to_pylist()]
             return pa.concat_arrays(list(self._convert(keys, values)))
@@ -138,7 +140,7 @@ class _PairBuffer(RowBuffer):
             try:
                 columns[name] = column_of(some, arrow_type(kind), name)
                 check_text(columns[name], name)
-            except NoColumn as error:
+            except ColumnTypeError as error:
                 if len(keys) == 1:
                     wrong = _describe(name, key=keys[0], value=some[0])
                     shown = kind if isinstance(kind, str) else arrow_type(kind)
@@ -169,7 +171,7 @@ def _common_type(name: str, values: Sequence[object], keys: Sequence[object]) ->
     """Return the type of the field `name`. Raises BadOutput."""
     try:
         kind = type_of(values)
-    except (NoColumn, RecursionError) as error:
+    except (ColumnTypeError, RecursionError) as error:
         raise BadOutput(f"{_first_without_type(name, values, keys)} cannot be stored in a column: {error}") from error
     if kind is None:
         examples = {type(value).__name__: value for value in reversed(values)}
@@ -182,7 +184,7 @@ def _first_without_type(name: str, values: Sequence[object], keys: Sequence[obje
     for key, value in zip(keys, values, strict=True):
         try:
             type_of([value])
-        except (NoColumn, RecursionError):
+        except (ColumnTypeError, RecursionError):
             return _describe(name, key=key, value=value)
     return f"column {name}: one of these values"
 

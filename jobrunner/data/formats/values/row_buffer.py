@@ -25,12 +25,12 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.formats.inputs import NoRows, rows_of
+from jobrunner.data.formats.inputs import RowConversionError, rows_of
 from jobrunner.data.formats.outputs import BadOutput, OutputFormat, RowTexts
 from jobrunner.data.formats.values import rows as row_values
 from jobrunner.data.formats.values.known_columns import extended
-from jobrunner.data.formats.values.spool import Spool, Workspace, decode_table, encode_table
-from jobrunner.data.formats.values.types import NoColumn
+from jobrunner.data.formats.values.spool import TableSpool, WriterContext, decode_table, encode_table
+from jobrunner.data.formats.values.types import ColumnTypeError
 from jobrunner.data.storage.partition_columns import PARTITION_TYPES, describe_hidden_field, partition_directory
 from jobrunner.support.encoding.arrow import Integers, NoPythonValue, number_column, numbers_of, python_values
 from jobrunner.support.encoding.checksum import crc32
@@ -52,7 +52,7 @@ def as_bad_output() -> Iterator[None]:
     """Convert the errors of invalid rows to BadOutput."""
     try:
         yield
-    except (NoColumn, NoRows, NoPythonValue) as error:
+    except (ColumnTypeError, RowConversionError, NoPythonValue) as error:
         raise BadOutput(str(error)) from None
 
 
@@ -111,7 +111,7 @@ class RowBuffer:
         schema: str = "",
         *,
         planned: str = "",
-        workspace: Workspace = Workspace(),
+        workspace: WriterContext = WriterContext(),
         bytes_max: int = 1 << 25,
     ) -> None:
         self.records = 0
@@ -145,7 +145,7 @@ class RowBuffer:
         self._last_type: pa.StructType | None = None
         self._held: list[pa.StructArray] = []
         self._held_bytes = 0
-        self._spool = Spool(workspace)
+        self._spool = TableSpool(workspace)
         self._progress = workspace.progress
         self._spooled: dict[str, array[int]] = {}  # The positions in the spool, by partition directory.
         self._counts = Counter[str]()  # The number of rows, by partition directory.
@@ -365,7 +365,7 @@ class RowBuffer:
         return extended(self._known.type, found)
 
     def _conform(self, column: pa.StructArray, target: pa.StructType) -> pa.StructArray:
-        """Convert stored rows to `_struct_type`, which may have widened since. Raises NoColumn."""
+        """Convert stored rows to `_struct_type`, which may have widened since. Raises ColumnTypeError."""
         return row_values.conform(column, target)
 
     def _pieces(self, directory: str, last: dict[str, list[pa.RecordBatch]]) -> Iterator[pa.RecordBatch]:

@@ -4,8 +4,8 @@
     Arrow table ──────────────────────► capture_table ───────────────────────────────► struct array
 
 `row_type` describes such an array for the masters, which merge the types of all tasks, and `conform` converts an array
-to the merged or declared type. Values are never coerced silently: what cannot be converted raises NoColumn, whose
-message names the field.
+to the merged or declared type. Values are never coerced silently: what cannot be converted raises ColumnTypeError,
+whose message names the field.
 
 Common types are built from buffers, because `pa.array` imports pandas, which takes longer than a short task.
 """
@@ -32,7 +32,7 @@ import pyarrow.compute as pc
 from jobrunner.data.formats.values import types
 from jobrunner.data.formats.values.fields import as_row
 from jobrunner.data.formats.values.object_reuse import IMMUTABLE, MIXED_RESULTS, is_pair, is_row
-from jobrunner.data.formats.values.types import NO_TEXT, NoColumn
+from jobrunner.data.formats.values.types import NO_TEXT, ColumnTypeError
 from jobrunner.support.encoding.arrow import (
     binary_column,
     cast_bytes,
@@ -58,7 +58,7 @@ _DEFAULT_DECIMAL = types.arrow_type(f"decimal {SCALE}")
 _OPAQUE = "arrow "  # Prefix of a type that merges only with itself. Its name and its serialized form follow.
 
 
-class NotRow(NoColumn):
+class InvalidRowError(ColumnTypeError):
     """An item that is not a row. `args[0]` is the item."""
 
     def __str__(self) -> str:
@@ -69,7 +69,7 @@ class NotRow(NoColumn):
         return f"expected a row, got {item!r:.200} of type {type(item).__name__}: {fix}"
 
 
-class UnknownField(NoColumn):
+class UnknownField(ColumnTypeError):
     """A field that the declared schema lacks."""
 
 
@@ -77,7 +77,7 @@ class UnknownField(NoColumn):
 
 
 def capture_rows(items: Iterable[object]) -> list[dict[str, Any]]:
-    """Return rows as dicts that share no mutable object with them. Raises NotRow, NoColumn.
+    """Return rows as dicts that share no mutable object with them. Raises InvalidRowError, ColumnTypeError.
 
     Each row is copied before the iterator advances, so user code may reuse it.
     """
@@ -86,10 +86,10 @@ def capture_rows(items: Iterable[object]) -> list[dict[str, Any]]:
 
 
 def as_dict(row: object) -> dict[str, Any]:
-    """Return the fields of a row, which may share objects with it. Raises NotRow."""
+    """Return the fields of a row, which may share objects with it. Raises InvalidRowError."""
     fields: dict[Any, Any] | None = as_row(row)
     if fields is None:
-        raise NotRow(row)
+        raise InvalidRowError(row)
     return fields
 
 
@@ -100,13 +100,16 @@ def _capture(row: object) -> dict[str, Any]:
         if type(value) not in _SCALARS:
             try:
                 captured[name] = plain_copy(value)
-            except (NoColumn, RecursionError) as error:
-                raise NoColumn(f"field {name!r}: {error}") from None
+            except (ColumnTypeError, RecursionError) as error:
+                raise ColumnTypeError(f"field {name!r}: {error}") from None
     return captured
 
 
 def plain_copy(value: Any) -> Any:
-    """Return a deep copy that consists of scalars, lists, tuples, dicts and numeric numpy arrays. Raises NoColumn."""
+    """Return a deep copy that consists of scalars, lists, tuples, dicts and numeric numpy arrays.
+
+    Raises ColumnTypeError.
+    """
     kind = type(value)
     if kind in _SCALARS:
         return value
@@ -136,10 +139,10 @@ def plain_copy(value: Any) -> Any:
 
 
 def capture_table(table: pa.Table | pa.RecordBatch) -> Iterable[pa.StructArray]:
-    """Yield a copy of a table or record batch as struct arrays, at least one. Raises NoColumn."""
+    """Yield a copy of a table or record batch as struct arrays, at least one. Raises ColumnTypeError."""
     names = table.schema.names
     if len(set(names)) < len(names):
-        raise NoColumn(f"the table has several columns named {max(names, key=names.count)!r}")
+        raise ColumnTypeError(f"the table has several columns named {max(names, key=names.count)!r}")
     if not len(table):
         yield pa.nulls(0, pa.struct(list(table.schema)))
     batches = [table]
@@ -246,16 +249,16 @@ def decode_arrow_schema(text: str) -> pa.Schema:
 
 
 def widened(one: ColumnType, other: ColumnType, path: str = "") -> ColumnType:
-    """Return the narrowest type for the values of both. Raises NoColumn."""
+    """Return the narrowest type for the values of both. Raises ColumnTypeError."""
     merged = merge_row_types(one, other)
     if merged is None:
-        raise NoColumn(f"{describe_conflict(one, other, path)}; a column must have one type")
+        raise ColumnTypeError(f"{describe_conflict(one, other, path)}; a column must have one type")
     check_widths(merged, path)
     return merged
 
 
 def check_widths(kind: ColumnType, path: str = "") -> None:
-    """Raise NoColumn if a type has too many fields at any depth, as when dict keys are data."""
+    """Raise ColumnTypeError if a type has too many fields at any depth, as when dict keys are data."""
     if isinstance(kind, dict):
         _check_width(kind, path)
         for name, item in kind.items():
@@ -273,10 +276,10 @@ def _check_width(names: Sized, path: str, names_max: int = FIELDS_MAX) -> None:
         raise _misfit(path, f"more than {names_max} different names; {fix}")
 
 
-def _misfit(path: str, reason: object) -> NoColumn:
+def _misfit(path: str, reason: object) -> ColumnTypeError:
     if not path:
-        return NoColumn(f"the rows have {reason}")
-    return NoColumn(f"field {path!r}: {reason}")
+        return ColumnTypeError(f"the rows have {reason}")
+    return ColumnTypeError(f"field {path!r}: {reason}")
 
 
 def path_below(path: str, name: str) -> str:
@@ -287,7 +290,7 @@ def path_below(path: str, name: str) -> str:
 
 
 def column_of(values: Sequence[object], target: pa.DataType | None = None, path: str = "") -> pa.Array:
-    """Convert values to an array of the Arrow type `target`, or else of their own type. Raises NoColumn.
+    """Convert values to an array of the Arrow type `target`, or else of their own type. Raises ColumnTypeError.
 
     Undecodable input bytes in strings are kept. Call `check_text` before the array is written to a file.
     """
@@ -336,7 +339,7 @@ def _value_type(target: pa.DataType | None) -> pa.DataType | None:
 
 
 def check_text(column: pa.Array, path: str = "") -> None:
-    """Raise NoColumn if an array has a string that is not valid UTF-8."""
+    """Raise ColumnTypeError if an array has a string that is not valid UTF-8."""
     kind = column.type
     if pa.types.is_struct(kind):
         for field, child in zip(kind, column.flatten(), strict=True):
@@ -380,7 +383,7 @@ def _column_of_kind(kind: type, values: Sequence[Any], target: pa.DataType | Non
             plain = list(map(types.plain_value, values))
         else:
             plain = list(map(plain_copy, values))
-    except (NoColumn, TypeError, RecursionError) as error:
+    except (ColumnTypeError, TypeError, RecursionError) as error:
         raise _misfit(path, error) from error
     return column_of(plain, target, path)
 
@@ -393,7 +396,7 @@ def _inferred_scalars(kind: type, values: Sequence[Any]) -> pa.Array:
     """Convert scalars whose Arrow type depends on their values, or which are too rare for a builder."""
     column_type = types.type_of(values)
     if column_type is None:
-        raise NoColumn("the values have no common type, as for datetimes with and without a time zone")
+        raise ColumnTypeError("the values have no common type, as for datetimes with and without a time zone")
     if kind is datetime:
         return _datetimes(values, column_type)
     target = types.arrow_type(column_type)
@@ -426,7 +429,7 @@ def _mixed_column(values: Sequence[object], target: pa.DataType | None, path: st
 
 
 def field_names(rows: Sequence[dict[Any, Any]], path: str = "", *, names_max: int = FIELDS_MAX) -> list[str]:
-    """Return the names of all fields, in the order in which the rows have them. Raises NoColumn."""
+    """Return the names of all fields, in the order in which the rows have them. Raises ColumnTypeError."""
     first = list(rows[0])
     names = dict.fromkeys(chain.from_iterable(rows))
     _check_width(names, path, names_max)
@@ -448,7 +451,7 @@ def field_values(rows: Sequence[dict[str, Any]], name: str) -> list[Any]:
 
 
 def transpose(rows: Sequence[dict[Any, Any]], path: str = "", *, names_max: int = FIELDS_MAX) -> dict[str, list[Any]]:
-    """Return the `field_values` of all `field_names`. Raises NoColumn."""
+    """Return the `field_values` of all `field_names`. Raises ColumnTypeError."""
     names = field_names(rows[:1], path, names_max=names_max)
     if list(chain.from_iterable(rows)) != names * len(rows):
         return {name: field_values(rows, name) for name in field_names(rows, path, names_max=names_max)}
@@ -508,7 +511,7 @@ def _sequence_column(kind: type, values: Sequence[Any], target: pa.DataType | No
         return _tuple_column(values, target, path)
     try:
         items = column_of(list(chain.from_iterable(values)), item_type, path)
-    except NoColumn:
+    except ColumnTypeError:
         if kind is not tuple or item_type is not None or not _have_one_length(values):
             raise
         return _tuple_column(values, target, path)
@@ -598,7 +601,7 @@ _BUILDERS: dict[type, Callable[[Sequence[Any]], pa.Array | None]] = {
 
 
 def conform(column: pa.Array, target: pa.DataType, path: str = "") -> pa.Array:
-    """Convert an array to an Arrow type. Missing fields become null. Raises NoColumn.
+    """Convert an array to an Arrow type. Missing fields become null. Raises ColumnTypeError.
 
     Only conversions within a family of types are allowed, so text is not parsed and numbers are not formatted. They
     must be exact, except that floats are rounded to a narrower float.
@@ -704,7 +707,7 @@ def _conform_map(column: pa.MapArray, target: pa.MapType, path: str) -> pa.Array
 
 
 def _as_union(column: pa.Array, target: pa.UnionType, path: str) -> pa.Array:
-    """Put all values into the member of a union that has their family of types. Raises NoColumn.
+    """Put all values into the member of a union that has their family of types. Raises ColumnTypeError.
 
     A Python value does not record the member that it came from, so exactly one member must match.
     """

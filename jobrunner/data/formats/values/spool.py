@@ -11,7 +11,7 @@ import msgspec
 from jobrunner.data.formats.lazy_imports import pa
 
 
-class Workspace(msgspec.Struct, frozen=True):
+class WriterContext(msgspec.Struct, frozen=True):
     """What a writer needs from its task to postpone its work."""
 
     directory: Callable[[], str | None] = lambda: None  # Creates the directory for temporary files. None: the system's.
@@ -34,10 +34,10 @@ def decode_table(data: bytes) -> pa.Table:
     return pa.ipc.open_stream(data, options=pa.ipc.IpcReadOptions(use_threads=False)).read_all()
 
 
-class Spool:
+class TableSpool:
     """Tables in a file without a name, which is created on first use and disappears with this object."""
 
-    def __init__(self, workspace: Workspace, *, compression: str | None = "lz4") -> None:
+    def __init__(self, workspace: WriterContext, *, compression: str | None = "lz4") -> None:
         self._workspace = workspace
         self._compression = compression
         self._file: IO[bytes] | None = None

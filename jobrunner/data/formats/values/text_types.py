@@ -18,7 +18,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from jobrunner.data.formats.values.rows import column_of, conform, decode_arrow_schema, encode_arrow_schema
-from jobrunner.data.formats.values.types import NoColumn
+from jobrunner.data.formats.values.types import ColumnTypeError
 from jobrunner.support.encoding.arrow import (
     Bytes,
     Integers,
@@ -39,7 +39,7 @@ _INFERRED = (  # The first that fits wins.
     pa.time64("us"),
 )
 _TRIAL_TEXTS = 64  # Arrow is slow to reject a long column, so a type is first tried on a few texts.
-_ERRORS = (ValueError, ArithmeticError, RecursionError, NoColumn, pa.ArrowException)
+_ERRORS = (ValueError, ArithmeticError, RecursionError, ColumnTypeError, pa.ArrowException)
 _DECIMAL_DIGITS = {32: 9, 64: 18, 128: 38, 256: 76}  # By the width in bits.
 _DECIMAL_ALIAS = re.compile(r"decimal(?:128)?\((\d+), ?(\d+)\)")
 _ZONED_ALIAS = re.compile(r"timestamp\[(s|ms|us|ns), ?tz=([^\]]+)\]")  # As a schema prints it.
@@ -52,7 +52,7 @@ _PRINTED_FLOAT = r"(?i)^-?[0.]*(\d\.?){0,17}[0.]*(e[+-]?\d\d?)?$"
 _PRINTED_FLOAT_MAX = 1e13
 
 
-class Misfit(ValueError):
+class TextParseError(ValueError):
     """A text that is not a value of a type. `row` is its index."""
 
     def __init__(self, row: int, text: str) -> None:
@@ -84,7 +84,7 @@ def infer_type(texts: pa.Array) -> pa.DataType:
 
 
 def parse_texts(texts: pa.Array, kind: pa.DataType, *, is_inferred: bool = False) -> pa.Array:
-    """Convert a string column to any type. Raises Misfit for the first text that does not fit.
+    """Convert a string column to any type. Raises TextParseError for the first text that does not fit.
 
     Unless the type is text or bytes, spaces around a value are ignored, and an empty text is null. Dates and times are
     in ISO 8601, a duration is a number of its units, and a list, struct or map is JSON. With `is_inferred`, a text fits
@@ -97,7 +97,7 @@ def parse_texts(texts: pa.Array, kind: pa.DataType, *, is_inferred: bool = False
     with suppress(*_ERRORS):
         return parse(texts)
     row = first_failure(len(texts), lambda start, end: parse(texts[start:end]))
-    raise Misfit(row, python_values(texts[row : row + 1])[0])
+    raise TextParseError(row, python_values(texts[row : row + 1])[0])
 
 
 def first_failure(count: int, convert: Callable[[int, int], object]) -> int:

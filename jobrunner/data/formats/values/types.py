@@ -1,7 +1,7 @@
 """Column types of Python values: inference, and restoration when output is read back.
 
     values ──► type_of ──► (merged with the types of other parts) ──► rows.column_of ──► Parquet, Arrow
-    pairs ──► Notes ──► types in the manifest ──► restorer ──► pairs
+    pairs ──► PairTypes ──► types in the manifest ──► restorer ──► pairs
 
 `spec.column_types` defines the types. Arrow's own inference is not used: it truncates datetimes to dates, treats naive
 times as UTC, and has no type for a tuple of a string and a number.
@@ -46,14 +46,14 @@ _VECTOR_ITEMS = {  # Keyed by numpy dtype name.
 _TYPES = {kind: name for name, kind in _ARROW.items()}
 
 
-class NoColumn(ValueError):
+class ColumnTypeError(ValueError):
     """The values cannot be stored in a column. `batches.batch_of_rows` sets `row` to the index of the first bad row."""
 
     row = 0
 
 
 def type_of(values: Sequence[object]) -> ColumnType | None:
-    """Return the narrowest column type for all values, or None. Raises NoColumn for an unsupported value."""
+    """Return the narrowest column type for all values, or None. Raises ColumnTypeError for an unsupported value."""
     kinds = set(map(type, values)) - {_NONE}
     if len(kinds) < 2:
         if not kinds:
@@ -91,7 +91,7 @@ def is_list(kind: list[ColumnType]) -> bool:
 def _type_of_kind(kind: type, values: Sequence[Any]) -> ColumnType | None:
     """Return the column type of values that are all instances of `kind`, or None."""
     if kind is time and any(value is not None and value.tzinfo for value in values):
-        raise NoColumn("a time of day with a time zone has no column type; use a datetime")
+        raise ColumnTypeError("a time of day with a time zone has no column type; use a datetime")
     if kind in _KINDS:
         return _KINDS[kind]
     if kind is int:
@@ -121,13 +121,13 @@ def _whole(kind: list[Any]) -> ColumnType | None:
 def _dict_type(values: Sequence[dict[Any, Any]]) -> ColumnType | None:
     names = set(chain.from_iterable(values))
     if set(map(type, names)) - {str}:
-        raise NoColumn("dict keys in a column must be strings")
+        raise ColumnTypeError("dict keys in a column must be strings")
     try:
         "".join(names).encode()
     except UnicodeError as error:
-        raise NoColumn(NO_TEXT) from error
+        raise ColumnTypeError(NO_TEXT) from error
     if len(names) > _NAMES_MAX:
-        raise NoColumn(f"dicts with more than {_NAMES_MAX} distinct keys; use a list of pairs instead")
+        raise ColumnTypeError(f"dicts with more than {_NAMES_MAX} distinct keys; use a list of pairs instead")
     fields = {name: type_of([value.get(name) for value in values]) for name in sorted(names)}
     if None in fields.values():
         return None
@@ -175,16 +175,16 @@ PLAIN = {*_KINDS, int, Decimal, datetime, tuple, list, dict}
 
 
 def plain_value(value: Any) -> Any:
-    """Convert a subclass instance or a third-party scalar or array to a built-in type. Raises NoColumn."""
+    """Convert a subclass instance or a third-party scalar or array to a built-in type. Raises ColumnTypeError."""
     if type(value) in PLAIN:
         return value
     if getattr(value, "nanosecond", 0):
-        raise NoColumn(f"{value!r} has nanoseconds; datetimes have microseconds")
+        raise ColumnTypeError(f"{value!r} has nanoseconds; datetimes have microseconds")
     for kind, plain in _BASES:
         if isinstance(value, kind):
             return plain(value)
     if hasattr(value, "to_dict") and hasattr(value, "tolist"):  # A list would lose the labels of a pandas.Series.
-        raise NoColumn(f"a {type(value).__name__} has labels; use its .to_dict() or .tolist()")
+        raise ColumnTypeError(f"a {type(value).__name__} has labels; use its .to_dict() or .tolist()")
     convert = getattr(value, "tolist", None) or getattr(value, "item", None)
     try:
         if callable(convert):
@@ -195,8 +195,8 @@ def plain_value(value: Any) -> Any:
             if type(converted) in PLAIN:
                 return converted
     except NoPythonValue as error:
-        raise NoColumn(str(error)) from error
-    raise NoColumn(f"{value!r:.200} of type {type(value).__name__} has no column type")
+        raise ColumnTypeError(str(error)) from error
+    raise ColumnTypeError(f"{value!r:.200} of type {type(value).__name__} has no column type")
 
 
 def _vector_items(values: Sequence[Any]) -> str | None:
@@ -235,16 +235,16 @@ _OFTEN = {str: "str", int: "int"}  # Fast path. Integer width is irrelevant in t
 _ESCAPED = re.compile(rb"\\(\\|x[0-9a-f]{2})")
 
 
-class Notes:
+class PairTypes:
     """The column types of pairs that are written as text.
 
     `blank`: the format writes None as an empty string. `cells`: it writes each item of a tuple or list as a field.
     """
 
     def __init__(self, *, blank: bool = True, cells: bool = False, delimiter: str = ",") -> None:
-        make = _Cells if cells else _Column
+        make = _MultiFieldColumn if cells else _ColumnObserver
         self._delimiter = delimiter
-        self.columns: tuple[_Column, _Column] = make(blank), make(blank)
+        self.columns: tuple[_ColumnObserver, _ColumnObserver] = make(blank), make(blank)
 
     def add(self, keys: Sequence[object], values: Sequence[object]) -> None:
         for column, some in zip(self.columns, (keys, values), strict=True):
@@ -268,7 +268,7 @@ class Notes:
         return json.dumps(encoded)
 
 
-class _Column:
+class _ColumnObserver:
     def __init__(self, blank: bool) -> None:
         self.types: list[ColumnType] = []
         self._blank = blank
@@ -314,12 +314,12 @@ class _Column:
         return merged
 
 
-class _Cells(_Column):
+class _MultiFieldColumn(_ColumnObserver):
     """A column whose tuples and lists are written as several fields."""
 
     def __init__(self, blank: bool) -> None:
         super().__init__(blank)
-        self._columns: list[_Column] = []
+        self._columns: list[_ColumnObserver] = []
         self._shape: tuple[str, int] | None = None  # See `_shapes`.
         self._is_mixed = False
 
@@ -328,7 +328,7 @@ class _Cells(_Column):
         shapes = _shapes(values, kinds)
         if self._shape is None and len(shapes) == 1:
             (self._shape,) = shapes
-            self._columns = [_Column(self._blank) for _ in range(self._shape[1])]
+            self._columns = [_ColumnObserver(self._blank) for _ in range(self._shape[1])]
         if shapes != {self._shape}:
             self._is_mixed = self._is_mixed or bool(shapes)
         elif self._shape and self._shape[0]:
@@ -382,7 +382,7 @@ def _noted(kinds: set[type], values: Sequence[Any]) -> ColumnType | None:
         return JSON
     try:
         return type_of(values)
-    except (NoColumn, RecursionError):
+    except (ColumnTypeError, RecursionError):
         return MIXED
 
 

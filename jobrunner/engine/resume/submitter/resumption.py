@@ -33,9 +33,9 @@ from jobrunner.engine.functions.user_function import combiner_of
 from jobrunner.engine.graph.stages import JobGraph, Stage
 from jobrunner.engine.planner.counts import default_reducers
 from jobrunner.engine.planner.plan import Fingerprint, JobPlan, ResumePlan, StagePlan
-from jobrunner.engine.resume.records import JOURNAL, Run, digest, encode_records, run_of
+from jobrunner.engine.resume.records import JOURNAL, RunRecord, digest, encode_records, run_of
 from jobrunner.engine.resume.signing import checkpoint_key
-from jobrunner.engine.resume.stores import Store, checkpoint_store, new_id, scope_of, started_ms, time_of, user_of
+from jobrunner.engine.resume.stores import WorkStore, checkpoint_store, new_id, scope_of, started_ms, time_of, user_of
 from jobrunner.engine.resume.submitter.stage_fingerprint import CodeFingerprint, JobFingerprinter
 from jobrunner.engine.shipping.bundle import open_code
 from jobrunner.engine.shipping.packing.snapshot import JobSnapshot
@@ -78,7 +78,7 @@ _INPUT_IGNORED = {
 class KeptWork(msgspec.Struct, frozen=True):
     """The stores of the cluster that will run a job, and when a job last committed its output there (Unix ms)."""
 
-    stores: Sequence[Store] = ()
+    stores: Sequence[WorkStore] = ()
     committed_ms: int = 0
 
 
@@ -109,9 +109,9 @@ def find_history(scope: str, kept: KeptWork, checkpoint: str = "", key: str = ""
     shared = None
     if checkpoint:
         shared = checkpoint_store(checkpoint, key)
-    holders: dict[str, list[Store]] = {}
+    holders: dict[str, list[WorkStore]] = {}
 
-    def read(store: Store, action: Callable[[Store], None]) -> None:
+    def read(store: WorkStore, action: Callable[[WorkStore], None]) -> None:
         try:
             action(store)
         except OSError as error:
@@ -119,7 +119,7 @@ def find_history(scope: str, kept: KeptWork, checkpoint: str = "", key: str = ""
                 raise SpecError(f"checkpoint: cannot read {store}: {error.strerror or error}") from error
             logger.warning("resume: skipping the finished work of %s: %s", store, error.strerror or error)
 
-    def list_lineages(store: Store) -> None:
+    def list_lineages(store: WorkStore) -> None:
         for lineage in store.lineages(scope):
             holders.setdefault(lineage, []).append(store)
 
@@ -147,7 +147,7 @@ def find_history(scope: str, kept: KeptWork, checkpoint: str = "", key: str = ""
     return None
 
 
-def _untouched(run: Run) -> list[InputFile]:
+def _untouched(run: RunRecord) -> list[InputFile]:
     """Return a run's inputs, without the version of each local file whose inode has changed since the run began.
 
     Tools such as `cp -p` and `tar` set the modification time of new content, but cannot set the time of that change.

@@ -71,7 +71,7 @@ _COMMAND_WORD = re.compile(r"[\w./+-]+")
 _COMMAND_WORDS_MAX = 64
 
 
-class Reads(msgspec.Struct, frozen=True):
+class ReadSet(msgspec.Struct, frozen=True):
     """What a task depends on: pairs of a path and its version, or else the reason why they are not known."""
 
     files: tuple[tuple[str, str], ...] = ()
@@ -113,7 +113,7 @@ def _log_version(path: str) -> str:
     return ""
 
 
-class _File(msgspec.Struct, frozen=True):
+class _OpenedFile(msgspec.Struct, frozen=True):
     path: str  # Under which a later run finds it.
     real: str  # Without symbolic links.
     version: str  # Before it was first read.
@@ -131,12 +131,12 @@ class ReadObserver:
 
     def reset(self) -> None:
         """Forget everything, and observe nothing until the next `observing`."""
-        self._imported = Reads()
+        self._imported = ReadSet()
         self._remembered: set[tuple[str, str]] = set()  # From the tasks since the last `forget_tasks`.
         self._last_input: set[tuple[str, str]] = set()  # What the last task has opened of its own input.
         self._doubt = ""
         # The import or task that is being observed. Files are keyed by their absolute paths.
-        self._read: dict[str, _File | None] = {}  # None: the file does not count.
+        self._read: dict[str, _OpenedFile | None] = {}  # None: the file does not count.
         self._writable: set[str] = set()  # Those of `_read` that were also opened for writing.
         self._created: set[str] = set()  # Written before they were read.
         self._directory = ""
@@ -183,7 +183,7 @@ class ReadObserver:
             self._finish()
 
     @property
-    def reads(self) -> Reads:
+    def reads(self) -> ReadSet:
         """Everything that the last task may depend on."""
         files = {*self._imported.files, *self._remembered}
         doubt = self._imported.doubt or self._doubt
@@ -192,8 +192,8 @@ class ReadObserver:
         if len(files) > FILES_MAX:
             doubt = _TOO_MANY
         if doubt:
-            return Reads(doubt=doubt)
-        return Reads(tuple(sorted(files)))
+            return ReadSet(doubt=doubt)
+        return ReadSet(tuple(sorted(files)))
 
     def end_import(self, doubt: str = "") -> None:
         """Make all tasks depend on what has been observed so far, and give them any `doubt` about it."""
@@ -333,7 +333,7 @@ class ReadObserver:
         if len(self._read) >= FILES_MAX:
             self._add_doubt(_TOO_MANY)
 
-    def _identify(self, path: str, absolute: str) -> _File | None:
+    def _identify(self, path: str, absolute: str) -> _OpenedFile | None:
         """Return a file's path and version, or None if it does not count."""
         real = os.path.realpath(path)
         if self._is_exempt(real):
@@ -349,7 +349,7 @@ class ReadObserver:
         version = file_version(path)
         if version == _SPECIAL:
             return None
-        return _File(path, real, version, is_input)
+        return _OpenedFile(path, real, version, is_input)
 
     def _is_exempt(self, real: str) -> bool:
         own = os.path.realpath(self._directory) + os.sep

@@ -95,7 +95,7 @@ def make_cell() -> CellType:
     return CellType()
 
 
-class _Unpickler(pickle.Unpickler):
+class _SnapshotUnpickler(pickle.Unpickler):
     def __init__(self, data: bytes, resolve: Callable[[Any], Any]) -> None:
         super().__init__(io.BufferedReader(io.BytesIO(data)))
         self._resolve = resolve
@@ -133,7 +133,7 @@ class _Restorer(Fingerprinter):
                 importlib.import_module(name)
         register_classes([self._class(number) for number in range(len(snapshot.classes))])
         self._set_internals(is_last_try=False)
-        pickles = _Unpickler(snapshot.pickles, self._resolve)
+        pickles = _SnapshotUnpickler(snapshot.pickles, self._resolve)
         self._restore_values(pickles)
         self._set_internals(is_last_try=True)
         functions = pickles.load()
@@ -145,7 +145,7 @@ class _Restorer(Fingerprinter):
             adopt_generators(self.generators.values())
         return functions
 
-    def _restore_values(self, pickles: _Unpickler) -> None:
+    def _restore_values(self, pickles: _SnapshotUnpickler) -> None:
         """Give each variable the imported object if that equals the submitter's value, or else the pickled one."""
         values = self._snapshot.values
         # Compare all values before replacing any, because one may contain another.
@@ -201,7 +201,7 @@ class _Restorer(Fingerprinter):
                     f"class {record.name} cannot be pickled, and the import on this worker does not reproduce it; "
                     "define it at the top level of a module, independent of files and environment"
                 )
-            kind = _Unpickler(record.skeleton, self._resolve).load()
+            kind = _SnapshotUnpickler(record.skeleton, self._resolve).load()
             self._unset += [(kind, name, data) for name, data in record.internals.items()]
             if record.place is not None:
                 self._assign(record.place, kind)
@@ -215,7 +215,7 @@ class _Restorer(Fingerprinter):
         self._unset = []
         for kind, name, data in unset:
             try:
-                setattr(kind, name, _Unpickler(data, self._resolve).load())
+                setattr(kind, name, _SnapshotUnpickler(data, self._resolve).load())
             except Exception:
                 if is_last_try:
                     raise

@@ -12,13 +12,13 @@ _ITEMS_MAX = 1_000  # A larger collection holds data, which would take long to s
 
 def calls_hash(job: JobGraph) -> bool:
     """Return whether the job's own code uses `hash`, other than to define the hash of an object."""
-    search = _Search(job)
+    search = _HashCallSearch(job)
     return search.has_reference or any(
         "hash" in global_names(code) for code in search.codes if code.co_name != "__hash__"
     )
 
 
-class _Search(JobSnapshot):
+class _HashCallSearch(JobSnapshot):
     def __init__(self, job: JobGraph) -> None:
         self.has_reference = False  # The function itself is a value, such as the key of a dataset.
         super().__init__(shipped_functions(job), job.module)

@@ -50,7 +50,7 @@ class _Variable(msgspec.Struct, frozen=True):
         return not (is_atom and now == self.value)
 
 
-class _Content(msgspec.Struct, frozen=True):
+class _TrackedObject(msgspec.Struct, frozen=True):
     """An object, and its fingerprint before the first task."""
 
     description: str
@@ -79,7 +79,7 @@ class Isolation(Fingerprinter):
         self._unset_properties: list[tuple[dict[str, object], str]] = []  # An instance's __dict__ and a key.
         self._cached_properties: dict[type, list[str]] = {}
         self._rebound: list[_Variable] = []  # With the values that a failed run has left in them.
-        self._changed: list[_Content] = []
+        self._changed: list[_TrackedObject] = []
 
         owners = _owners_of(snapshot)
         names = [name for name in snapshot.names if not name.startswith("__")]
@@ -93,7 +93,7 @@ class Isolation(Fingerprinter):
         self._contents = []
         for description, value in watched.values():
             fingerprint = self._own_fingerprint(value)
-            self._contents.append(_Content(description, value, fingerprint, is_large=self.size > _LARGE_BYTES))
+            self._contents.append(_TrackedObject(description, value, fingerprint, is_large=self.size > _LARGE_BYTES))
         self._is_finding_caches = False
         self._caches = {function: self._cache_of(function) for function in self._cached_functions}
 
@@ -189,7 +189,7 @@ class Isolation(Fingerprinter):
             if content.is_large == large and self._has_changed(content):
                 raise _refusal(content.description)
 
-    def _has_changed(self, content: _Content) -> bool:
+    def _has_changed(self, content: _TrackedObject) -> bool:
         now = self._own_fingerprint(content.value)
         # An object that pickles differently each time cannot be compared.
         return now != content.fingerprint and now == self._own_fingerprint(content.value)

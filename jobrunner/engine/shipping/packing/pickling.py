@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from jobrunner.data.formats.registry import is_built_in
-from jobrunner.data.storage.blobs import Spools
+from jobrunner.data.storage.blobs import BlobSpools
 from jobrunner.engine.functions.random_numbers import advance_generators
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.shipping.bundle import (
@@ -40,7 +40,7 @@ _VALUES_BYTES_MIN = 1 << 16  # Minimum budget for values, so that an oversized b
 
 
 def pack_job(
-    job: JobGraph, spools: Spools | None = None, *, snapshot: JobSnapshot | None = None, bytes_max: int = 1 << 30
+    job: JobGraph, spools: BlobSpools | None = None, *, snapshot: JobSnapshot | None = None, bytes_max: int = 1 << 30
 ) -> bytes:
     """Serialize the job's functions and everything they ship with. Large side files are added to `spools`.
 
@@ -48,7 +48,7 @@ def pack_job(
     Raises SpecError naming any unpicklable function or global, or code that exceeds `bytes_max`.
     """
     snapshot = snapshot or snapshot_of(job)
-    packed = pack_snapshot(job, snapshot, spools or Spools(sys.maxsize), bytes_max=bytes_max)
+    packed = pack_snapshot(job, snapshot, spools or BlobSpools(sys.maxsize), bytes_max=bytes_max)
     advance_generators(snapshot.values())
     return packed
 
@@ -57,7 +57,7 @@ def snapshot_of(job: JobGraph) -> JobSnapshot:
     return JobSnapshot(shipped_functions(job), job.module)
 
 
-def pack_snapshot(job: JobGraph, snapshot: JobSnapshot, spools: Spools, *, bytes_max: int) -> bytes:
+def pack_snapshot(job: JobGraph, snapshot: JobSnapshot, spools: BlobSpools, *, bytes_max: int) -> bytes:
     """Serialize a job as `pack_job` does, without side effects."""
     if not job.keeps_processes:  # Such a job declares that its output does not depend on what earlier tasks leave.
         refuse_leftover_state(snapshot)
@@ -107,7 +107,7 @@ def _is_run(module: ModuleSource, snapshot: JobSnapshot) -> bool:
     return saved is None or saved.is_importable
 
 
-def _side_files(job: JobGraph, spools: Spools, bytes_max: int) -> list[SideFile]:
+def _side_files(job: JobGraph, spools: BlobSpools, bytes_max: int) -> list[SideFile]:
     if not (job.files or job.archives):
         return []
     from jobrunner.engine.shipping.packing.side_files import read_side_files

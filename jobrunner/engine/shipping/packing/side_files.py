@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from jobrunner.data.storage.blobs import CHUNK_BYTES, Spools
+from jobrunner.data.storage.blobs import CHUNK_BYTES, BlobSpools
 from jobrunner.data.storage.filesystem import raise_unless_absent
 from jobrunner.engine.graph.stages import JobGraph
 from jobrunner.engine.shipping.bundle import Requirements, SideFile
@@ -24,13 +24,13 @@ _LOCAL = re.compile(r"(?:file://)?([^:]+\.(?:whl|tar\.gz|zip))(\[.*\])?")  # A b
 _DEPTH_MAX = 20
 
 
-class _Found(msgspec.Struct, frozen=True):
+class _FoundFile(msgspec.Struct, frozen=True):
     key: str  # The argument of Job that names it.
     path: str
     size: int
 
 
-def read_side_files(job: JobGraph, spools: Spools, *, bytes_max: int) -> list[SideFile]:
+def read_side_files(job: JobGraph, spools: BlobSpools, *, bytes_max: int) -> list[SideFile]:
     """Read the job's files and archives, each under the name that tasks use to open it. Raises SpecError.
 
     The smallest ones, up to `bytes_max` in total, are returned with their content. The others are streamed to a blob.
@@ -59,10 +59,10 @@ def read_side_files(job: JobGraph, spools: Spools, *, bytes_max: int) -> list[Si
     ]
 
 
-def _find_files(job: JobGraph) -> dict[str, _Found]:
+def _find_files(job: JobGraph) -> dict[str, _FoundFile]:
     """Return the job's files and archives by their names in tasks."""
     home = directory_of(job)
-    found: dict[str, _Found] = {}
+    found: dict[str, _FoundFile] = {}
     for key, paths in (("files", job.files), ("archives", job.archives)):
         for given in [os.fspath(path) for path in paths]:
             top, top_name = _split(key, given, home)
@@ -72,11 +72,11 @@ def _find_files(job: JobGraph) -> dict[str, _Found]:
                 if name in found:
                     raise SpecError(f"{key}: found two named {name!r}, allowed: one; rename one with PATH#NAME")
                 with _read_errors(key, path):
-                    found[name] = _Found(key, path, os.path.getsize(path))
+                    found[name] = _FoundFile(key, path, os.path.getsize(path))
     return found
 
 
-def _chunks(file: _Found) -> Iterator[bytes]:
+def _chunks(file: _FoundFile) -> Iterator[bytes]:
     with _read_errors(file.key, file.path), open(file.path, "rb") as opened:
         yield from iter(lambda: opened.read(CHUNK_BYTES), b"")
 

@@ -34,7 +34,7 @@ import cloudpickle
 import msgspec
 
 from jobrunner.engine.functions.random_numbers import global_generator, global_generator_name
-from jobrunner.engine.graph.stages import FrontEnd
+from jobrunner.engine.graph.stages import JobDefinition
 from jobrunner.engine.shipping.bundle import (
     CachedFunction,
     CodePickler,
@@ -223,7 +223,7 @@ class JobSnapshot(Fingerprinter):
         for key in _public(module):
             value = namespace[key]
             self._globals.setdefault(id(value), []).append((name, key))
-            if issubclass(type(value), FrontEnd):
+            if issubclass(type(value), JobDefinition):
                 for part in value.function_attributes:
                     self._globals.setdefault(id(getattr(value, part)), []).append((name, f"{key}.{part}"))
 
@@ -327,7 +327,7 @@ class JobSnapshot(Fingerprinter):
             settings=read_settings(),
             variables=read_variables(self.functions()),
         )
-        return pickle_code(_Call(restore.restore, (msgspec.msgpack.encode(snapshot),)))
+        return pickle_code(_PickledCall(restore.restore, (msgspec.msgpack.encode(snapshot),)))
 
     def _value_record(self, one: ReachedValue, group: int) -> restore.SavedValue:
         name = self._describe(one)
@@ -388,7 +388,7 @@ class JobSnapshot(Fingerprinter):
                 sink = _LimitedBuffer(bytes_max)
                 _SnapshotPickler(sink, self, earlier).dump(one.value)
                 sizes[one] = len(zlib.compress(sink.getvalue(), 1))
-            except _TooLarge:
+            except _SizeLimitError:
                 one.problem = too_large
             except Exception as error:  # Pickling runs user-defined __reduce__ and __getstate__ methods.
                 one.problem = " ".join(f"{type(error).__name__}: {error}".split())
@@ -440,7 +440,7 @@ class JobSnapshot(Fingerprinter):
         with contextlib.suppress(Exception):  # Workers report the error if they need these pickles.
             make, arguments = _reduce_class(kind)[:2]
             internals = {name: pickled(value) for name, value in self._internals(kind).items()}
-            skeleton = pickled(_Call(make, (*arguments[:-2], None, None)))  # Omits cloudpickle's random id.
+            skeleton = pickled(_PickledCall(make, (*arguments[:-2], None, None)))  # Omits cloudpickle's random id.
         name = f"{kind.__module__}.{kind.__qualname__}"
         return restore.SavedClass(
             name=name,
@@ -457,7 +457,7 @@ class JobSnapshot(Fingerprinter):
         return f"attribute {name!r} of class {self.classes[owner].__qualname__}"
 
 
-class _Call:
+class _PickledCall:
     """An object that unpickles as the result of a function call."""
 
     def __init__(self, function: object, arguments: tuple[object, ...]) -> None:
@@ -511,12 +511,12 @@ class _SnapshotPickler(CodePickler):
         return reduce_validated_call(value) or super().reducer_override(value)
 
 
-class _TooLarge(Exception):
+class _SizeLimitError(Exception):
     pass
 
 
 class _LimitedBuffer(io.BytesIO):
-    """A buffer that raises _TooLarge once its compressed size exceeds `bytes_max`."""
+    """A buffer that raises _SizeLimitError once its compressed size exceeds `bytes_max`."""
 
     def __init__(self, bytes_max: int) -> None:
         super().__init__()
@@ -538,7 +538,7 @@ class _LimitedBuffer(io.BytesIO):
             if self._compressor is not None:
                 self._compressed += len(self._compressor.compress(chunk) + self._compressor.flush(zlib.Z_SYNC_FLUSH))
                 if self._compressed > self._bytes_max:
-                    raise _TooLarge
+                    raise _SizeLimitError
         return len(view)
 
 

@@ -28,15 +28,15 @@ _MESSAGE_PREFIX_BYTES = 8  # An IPC message starts with a marker and the length 
 _EXTENSION_KEY = b"ARROW:extension:name"
 
 
-class _Layout(msgspec.Struct, frozen=True):
+class _BatchLayout(msgspec.Struct, frozen=True):
     schema: pa.Schema
     types: list[pa.DataType]
     message: bytes  # The schema, as it starts an IPC stream.
     is_flat: bool
 
 
-def _layout_of(schema: pa.Schema, message: bytes) -> _Layout:
-    return _Layout(schema=schema, types=schema.types, message=message, is_flat=all(map(_is_flat_field, schema)))
+def _layout_of(schema: pa.Schema, message: bytes) -> _BatchLayout:
+    return _BatchLayout(schema=schema, types=schema.types, message=message, is_flat=all(map(_is_flat_field, schema)))
 
 
 def _is_flat_field(field: pa.Field) -> bool:
@@ -50,7 +50,7 @@ class BatchEncoder:
     def __init__(self, compression: str) -> None:
         self._compression = compression
         self._numbers: dict[bytes, int] = {}  # By schema message.
-        self._latest: _Layout | None = None
+        self._latest: _BatchLayout | None = None
 
     @property
     def schemas(self) -> bytes:
@@ -70,7 +70,7 @@ class BatchEncoder:
         number = self._numbers[layout.message]
         write_frame(file, pieces, layout=number, rows=len(batch), has_nulls=has_nulls, compression=self._compression)
 
-    def _layout(self, schema: pa.Schema) -> _Layout:
+    def _layout(self, schema: pa.Schema) -> _BatchLayout:
         if self._latest is None or not schema.equals(self._latest.schema, check_metadata=True):
             self._latest = _layout_of(schema, schema.serialize().to_pybytes())
             self._numbers.setdefault(self._latest.message, len(self._numbers))
@@ -100,7 +100,7 @@ class StoredRuns:
             self._progress()
             yield _decode(frames, layout)
 
-    def _groups(self) -> Iterator[tuple[_Layout, list[Frame]]]:
+    def _groups(self) -> Iterator[tuple[_BatchLayout, list[Frame]]]:
         """Yield the frames of each batch: a single one, or consecutive small ones with the same flat schema."""
         layouts_of = lru_cache(maxsize=1)(_decode_layouts)  # Most block files have the same schemas.
         held: list[Frame] = []
@@ -140,12 +140,12 @@ class StoredRuns:
         return rows, size
 
 
-def _decode_layouts(schemas: bytes) -> list[_Layout]:
+def _decode_layouts(schemas: bytes) -> list[_BatchLayout]:
     messages = msgspec.msgpack.decode(schemas, type=list[bytes])
     return [_layout_of(pa.ipc.read_schema(pa.py_buffer(message)), message) for message in messages]
 
 
-def _decode(frames: list[Frame], layout: _Layout) -> pa.RecordBatch:
+def _decode(frames: list[Frame], layout: _BatchLayout) -> pa.RecordBatch:
     if not layout.is_flat:
         (frame,) = frames
         stream = pa.py_buffer(b"".join([layout.message, frame.body()]))

@@ -28,7 +28,7 @@ from typing import BinaryIO, Final, Literal
 import msgspec
 
 from jobrunner.protocol.values import Weights
-from jobrunner.protocol.worker import BlockOffer, MapDone
+from jobrunner.protocol.worker import BlockOffer, MapResult
 from jobrunner.support.encoding.checksum import crc32
 from jobrunner.support.errors import CorruptData
 from jobrunner.support.failpoints import failpoint
@@ -59,7 +59,7 @@ class _Trailer(msgspec.Struct, frozen=True):
     schemas: bytes
 
 
-class Description(msgspec.Struct, frozen=True, array_like=True):
+class BlockDescription(msgspec.Struct, frozen=True, array_like=True):
     """What a map reports about its output, in case the worker exits before it has reported it."""
 
     attempt: AttemptId
@@ -81,7 +81,7 @@ class BlockIndex(msgspec.Struct, frozen=True):
     checksums: list[int]
 
 
-_decoder = msgspec.msgpack.Decoder(Description)
+_decoder = msgspec.msgpack.Decoder(BlockDescription)
 
 
 def block_file(root: str, attempt: AttemptId, token: Token) -> str:
@@ -158,7 +158,7 @@ class PartitionFile:
     ) -> int:
         """Append the index, rename the file to `path` and return its size in bytes."""
         counters, notes = tally()
-        description = Description(
+        description = BlockDescription(
             attempt=attempt,
             token=token,
             rows=sum(self.rows),
@@ -179,7 +179,7 @@ class PartitionFile:
         return size
 
 
-def _encode_tail(index: BlockIndex, description: Description) -> bytes:
+def _encode_tail(index: BlockIndex, description: BlockDescription) -> bytes:
     """Return all that follows the last block of a file."""
     ends = map(add, index.offsets, index.lengths)
     entries = b"".join(map(_ENTRY.pack, ends, index.checksums))
@@ -195,7 +195,7 @@ def _blocks_end(index: BlockIndex) -> int:
     return len(_MAGIC) + sum(index.lengths)
 
 
-def adopt_block(copy: Path, path: Path, report: MapDone) -> int:
+def adopt_block(copy: Path, path: Path, report: MapResult) -> int:
     """Verify a copy of another attempt's block file, and move it to `path` as the output that `report` describes.
 
     Return its new size in bytes. Raises CorruptData if it is damaged or has other rows.
@@ -292,7 +292,7 @@ class BlockReader:
         """Return the places of the blocks of some partitions, or of all."""
         return locate_blocks(self._read_at, self._size(), partitions, self.name)
 
-    def description(self) -> Description:
+    def description(self) -> BlockDescription:
         trailer = _read_trailer(self._read_at, self._size(), self.name)
         data = self.read(trailer.index_offset + trailer.partitions * _ENTRY.size, trailer.description_length)
         if crc32(data) != trailer.description_checksum:
@@ -423,7 +423,7 @@ class BlocksRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     rows_version: Literal[3]  # ROWS_VERSION
 
 
-class Status(IntEnum):
+class BlockStatus(IntEnum):
     OK = 0
     MISSING = 1
     CORRUPT = 2

@@ -47,7 +47,7 @@ _OFFSET_TYPES: dict[int, _OffsetType] = {
 }
 
 
-class Header(NamedTuple):
+class FrameHeader(NamedTuple):
     codec: int
     has_nulls: bool
     layout: int  # The number of the column types. Its meaning depends on the kind of block.
@@ -57,7 +57,7 @@ class Header(NamedTuple):
 
 
 class Frame(msgspec.Struct, frozen=True):
-    header: Header
+    header: FrameHeader
     stored: memoryview
 
     def body(self) -> memoryview:
@@ -187,10 +187,10 @@ def frames_in(data: memoryview, source: str) -> Iterator[Frame]:
         yield Frame(header, data[start:position])
 
 
-def parse_header(data: bytes | memoryview, *, left: int, source: str) -> Header:
+def parse_header(data: bytes | memoryview, *, left: int, source: str) -> FrameHeader:
     """Parse the header of a frame that must end within `left` bytes. Raises CorruptData."""
     if len(data) == HEADER.size:
-        header = Header._make(HEADER.unpack(data))
+        header = FrameHeader._make(HEADER.unpack(data))
         if HEADER.size + header.stored_bytes <= left:
             return header
     raise CorruptData(f"{source}: a frame of rows is incomplete", path=source)

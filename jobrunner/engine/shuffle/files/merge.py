@@ -18,7 +18,7 @@ import pyarrow as pa
 from jobrunner.engine.functions.keys import Zones, encode_ints
 from jobrunner.engine.functions.reducers import BuiltinReducer
 from jobrunner.engine.shuffle.files.blocks import PartitionFile
-from jobrunner.engine.shuffle.files.runs import FileRun, RowsRun, Run, write_partition
+from jobrunner.engine.shuffle.files.runs import FileRun, RowsRun, SortedRun, write_partition
 from jobrunner.engine.shuffle.kernels.columns import ENCODED, concat_rows, make_rows, rows_bytes, values_list
 from jobrunner.engine.shuffle.kernels.fold import fold_sorted
 from jobrunner.engine.shuffle.kernels.groups import sorted_values, value_ranks
@@ -28,7 +28,7 @@ from jobrunner.support.spec.plan_values import ShufflePlan
 from jobrunner.support.system.files import make_directories
 
 
-def merge_batches(runs: Sequence[Run]) -> Iterator[pa.RecordBatch]:
+def merge_batches(runs: Sequence[SortedRun]) -> Iterator[pa.RecordBatch]:
     """Merge sorted runs into one sorted stream of non-empty batches, whose value types may differ.
 
     Holds two batches per run in memory and opens all runs at once; use `merge_all` for many runs.
@@ -36,7 +36,7 @@ def merge_batches(runs: Sequence[Run]) -> Iterator[pa.RecordBatch]:
     if len(runs) == 1:
         yield from runs[0].batches()
         return
-    heads = [_Head(run) for run in runs]
+    heads = [_RunCursor(run) for run in runs]
     heads = [head for head in heads if head.batch is not None]
     while heads:
         slices = _take_safe(heads)
@@ -48,10 +48,10 @@ def merge_batches(runs: Sequence[Run]) -> Iterator[pa.RecordBatch]:
         heads = [head for head in heads if head.refill()]
 
 
-class _Head:
+class _RunCursor:
     """A cursor over a run: the current batch (None at the end), its first unmerged row, and the next batch."""
 
-    def __init__(self, run: Run) -> None:
+    def __init__(self, run: SortedRun) -> None:
         self.source = run.batches()
         self.batch: pa.RecordBatch = next(self.source, None)
         self.ahead: pa.RecordBatch | None = next(self.source, None)
@@ -74,8 +74,8 @@ class _Head:
             return start - self._row
         stop = start + int(self._words[start:].searchsorted(word, "right"))
         if equal:
-            return bisect_right(_Keys(self._keys), bound, start, stop) - self._row
-        return bisect_left(_Keys(self._keys), bound, start, stop) - self._row
+            return bisect_right(_KeySequence(self._keys), bound, start, stop) - self._row
+        return bisect_left(_KeySequence(self._keys), bound, start, stop) - self._row
 
     def take(self, count: int) -> pa.RecordBatch:
         """Return the next `count` rows."""
@@ -96,7 +96,7 @@ class _Head:
         return self.batch is not None
 
 
-class _Keys:
+class _KeySequence:
     """A key column as a sequence for bisect. Only the rows that bisect accesses become Python objects."""
 
     def __init__(self, column: pa.Array) -> None:
@@ -110,7 +110,7 @@ class _Keys:
         return key
 
 
-def _take_safe(heads: list[_Head]) -> list[pa.RecordBatch]:
+def _take_safe(heads: list[_RunCursor]) -> list[pa.RecordBatch]:
     """Take from each run the rows that are known to precede all unread rows.
 
     The bound is the smallest last key of the current batches, among runs that have another batch. Rows equal to the
@@ -131,7 +131,7 @@ def _take_safe(heads: list[_Head]) -> list[pa.RecordBatch]:
 
 
 def merge_all(
-    runs: Sequence[Run], limits: ShufflePlan, scratch: Path, fold: BuiltinReducer | None = None
+    runs: Sequence[SortedRun], limits: ShufflePlan, scratch: Path, fold: BuiltinReducer | None = None
 ) -> Iterator[pa.RecordBatch]:
     """Merge any number of runs, writing intermediate passes to `scratch`, which is created on demand.
 
@@ -142,7 +142,7 @@ def merge_all(
     groups = list(_groups(runs, limits))
     while len(groups) > 1:
         make_directories(scratch, levels=2)  # <job>/<slot>
-        merged: list[Run] = []
+        merged: list[SortedRun] = []
         for number, group in enumerate(groups):
             path = scratch / f"merge-{level}-{number}.run"
             merged.append(_write_run(path, group, limits, fold))
@@ -154,14 +154,14 @@ def merge_all(
     _remove_pass(scratch, level - 1)
 
 
-def _merge_and_fold(runs: Sequence[Run], fold: BuiltinReducer | None) -> Iterator[pa.RecordBatch]:
+def _merge_and_fold(runs: Sequence[SortedRun], fold: BuiltinReducer | None) -> Iterator[pa.RecordBatch]:
     batches = merge_batches(runs)
     if fold is None:
         return batches
     return fold_batches(batches, fold)
 
 
-def _groups(runs: Sequence[Run], limits: ShufflePlan) -> Iterator[Sequence[Run]]:
+def _groups(runs: Sequence[SortedRun], limits: ShufflePlan) -> Iterator[Sequence[SortedRun]]:
     """Yield groups of adjacent runs to merge together.
 
     The grouping depends only on the runs, so merges are reproducible.
@@ -179,7 +179,7 @@ def _groups(runs: Sequence[Run], limits: ShufflePlan) -> Iterator[Sequence[Run]]
     yield runs[start:]
 
 
-def _write_run(path: Path, group: Sequence[Run], limits: ShufflePlan, fold: BuiltinReducer | None) -> FileRun:
+def _write_run(path: Path, group: Sequence[SortedRun], limits: ShufflePlan, fold: BuiltinReducer | None) -> FileRun:
     with PartitionFile(path) as file:
         write_partition(file, _merge_and_fold(group, fold), limits)
         file.finish()
@@ -246,7 +246,7 @@ def _sort_externally(
 ) -> Iterator[pa.RecordBatch]:
     """Write all batches to a new directory as sorted runs, and return their lazy merge."""
     directory.mkdir()
-    runs: list[Run] = []
+    runs: list[SortedRun] = []
     while held := _take_bytes(batches, limits.buffer_bytes // 4):
         rows = concat_rows(held)
         run = RowsRun(rows, sort_order(rows.column("key")), limits)

@@ -20,7 +20,7 @@ from jobrunner.engine.shuffle.files.frames import (
     HEADER,
     ColumnEncoder,
     Frame,
-    Header,
+    FrameHeader,
     decode_columns,
     frames_in,
     parse_header,
@@ -45,7 +45,7 @@ _SMALL_SHARE = 512  # A run is small if it has at most this fraction of the buff
 _JOINED_SHARE = 4  # Small runs are joined up to this fraction of the buffer.
 
 
-class _Layout(msgspec.Struct, frozen=True):
+class _PairLayout(msgspec.Struct, frozen=True):
     """The columns that follow the key in a frame of pairs."""
 
     values: tuple[pa.DataType, ...]  # Two for the partial results of Mean().
@@ -60,10 +60,10 @@ _VALUE_TYPES = (
     (pa.int64(), pa.int64()),
     (pa.float64(), pa.int64()),
 )
-_LAYOUTS = [_Layout(values, originals) for values in _VALUE_TYPES for originals in ((), (PICKLED,))]
+_LAYOUTS = [_PairLayout(values, originals) for values in _VALUE_TYPES for originals in ((), (PICKLED,))]
 
 
-class Run(Protocol):
+class SortedRun(Protocol):
     """A re-iterable sequence of sorted rows for one reducer."""
 
     @property
@@ -103,7 +103,7 @@ class StoredRun(msgspec.Struct, frozen=True, kw_only=True):
         """Yield the frames. Raises CorruptData."""
         raise NotImplementedError
 
-    def headers(self) -> Iterator[Header]:
+    def headers(self) -> Iterator[FrameHeader]:
         """Yield the header of each frame, without reading more. Raises CorruptData."""
         raise NotImplementedError
 
@@ -131,7 +131,7 @@ class BytesRun(StoredRun, frozen=True):
     def frames(self) -> Iterator[Frame]:
         return frames_in(memoryview(self.data), self.source)
 
-    def headers(self) -> Iterator[Header]:
+    def headers(self) -> Iterator[FrameHeader]:
         return (frame.header for frame in self.frames())
 
 
@@ -151,12 +151,12 @@ class FileRun(StoredRun, frozen=True):
                     raise CorruptData(f"{self.path}: ends within a frame", path=str(self.path))
                 yield Frame(header, stored)
 
-    def headers(self) -> Iterator[Header]:
+    def headers(self) -> Iterator[FrameHeader]:
         with open(self.path, "rb", buffering=0) as file:
             for header, _ in self._places(file.fileno()):
                 yield header
 
-    def _places(self, descriptor: int) -> Iterator[tuple[Header, int]]:
+    def _places(self, descriptor: int) -> Iterator[tuple[FrameHeader, int]]:
         """Yield each frame's header, and the offset of its body."""
         position = self.offset
         end = self.offset + self.length
@@ -178,7 +178,7 @@ class JoinedRun(msgspec.Struct, frozen=True):
         yield from sorted_chunks(rows, sort_order(rows.column("key")))
 
 
-def join_small_runs(runs: Iterable[StoredRun], limits: ShufflePlan) -> list[Run]:
+def join_small_runs(runs: Iterable[StoredRun], limits: ShufflePlan) -> list[SortedRun]:
     """Return runs that merge to the same rows, with adjacent small ones joined, since each run slows a merge down.
 
     The result depends only on the sizes of the runs, not on whether they are in memory.
@@ -197,7 +197,7 @@ def join_small_runs(runs: Iterable[StoredRun], limits: ShufflePlan) -> list[Run]
             groups.append([run])
             sizes.append(size)
             is_open = is_small
-    joined: list[Run] = []
+    joined: list[SortedRun] = []
     for group, size in zip(groups, sizes, strict=True):
         if len(group) == 1:
             joined.append(group[0])
@@ -236,7 +236,7 @@ class _RowFrames:
         values = [value]
         if is_mean(value):
             values = [value.field(0), value.field(1)]
-        layout = _Layout(tuple(column.type for column in values), tuple(column.type for column in originals))
+        layout = _PairLayout(tuple(column.type for column in values), tuple(column.type for column in originals))
         self._layout = _LAYOUTS.index(layout)
         self._encoder = ColumnEncoder([keys, *values, *originals], bounds)
         self._bounds = bounds

@@ -33,7 +33,7 @@ _STREAMED = 1 << 62  # The size of a group whose end has not been read yet.
 GroupSorter = Callable[[object, Iterator[pa.RecordBatch]], Iterator[list[object]]]
 
 
-class ReadTwice(TaskError):
+class ExhaustedIteratorError(TaskError):
     """User code iterated over an exhausted or expired iterator."""
 
 
@@ -43,18 +43,20 @@ def _describe(key: object) -> str:
     return f"values of key {key!r:.200}"
 
 
-def _too_late(key: object) -> ReadTwice:
-    return ReadTwice(f"the {_describe(key)} were read after their group ended: keep a list of them, not the iterator")
+def _too_late(key: object) -> ExhaustedIteratorError:
+    return ExhaustedIteratorError(
+        f"the {_describe(key)} were read after their group ended: keep a list of them, not the iterator"
+    )
 
 
-class Values:
-    """An iterator for user code that raises ReadTwice if a new loop starts after it is exhausted.
+class ValueIterator:
+    """An iterator for user code that raises ExhaustedIteratorError if a new loop starts after it is exhausted.
 
     `iter()` returns a plain iterator without this check. One instance is created per key, so there is no `__init__`:
-    set `source` to a list or a Stream, and `key`. Setting `items` to _EXPIRED invalidates the iterator.
+    set `source` to a list or an ItemStream, and `key`. Setting `items` to _EXPIRED invalidates the iterator.
     """
 
-    source: "list[object] | Stream"
+    source: "list[object] | ItemStream"
     key: object = NO_KEY
     items: Any = None
 
@@ -64,7 +66,7 @@ class Values:
         elif self.items is _EXPIRED:
             raise _too_late(self.key)
         elif self._is_exhausted():
-            raise ReadTwice(
+            raise ExhaustedIteratorError(
                 f"the {_describe(self.key)} were already consumed: to iterate over them again, convert them to a list "
                 "first; to continue where another loop stopped, call iter() on them first"
             )
@@ -79,7 +81,7 @@ class Values:
 
     def _is_exhausted(self) -> bool:
         """Return True if the iterator has raised StopIteration, not merely yielded the last item."""
-        if isinstance(self.source, Stream):
+        if isinstance(self.source, ItemStream):
             return self.source.is_exhausted
         self.source.append(None)  # A list iterator sees new items until it has raised StopIteration.
         remaining = length_hint(self.items)
@@ -93,7 +95,7 @@ class Values:
         return f"<the {_describe(self.key)} are an iterator: convert them to a list>"
 
 
-class Stream:
+class ItemStream:
     """Items that are produced in parts. It can be iterated once."""
 
     def __init__(self, parts: Iterable[Iterable[object]]) -> None:
@@ -108,14 +110,14 @@ class Stream:
         self.is_exhausted = True
 
 
-def read_once(parts: Iterable[Iterable[object]]) -> Values:
+def read_once(parts: Iterable[Iterable[object]]) -> ValueIterator:
     """Return a single-use iterator over the items of all parts."""
-    items = Values()
-    items.source = Stream(parts)
+    items = ValueIterator()
+    items.source = ItemStream(parts)
     return items
 
 
-class Groups:
+class GroupIterator:
     """A caller of a reduce or combine function for each key of a sorted stream.
 
     Values are passed in steps. After each step, `next_step` receives the step's size in values and returns the
@@ -137,7 +139,8 @@ class Groups:
         """Call the function with each key and its values, and yield the pairs that it emits.
 
         The key is the group's first key in its original form. Values that the function does not read are skipped. With
-        `sorter`, which handles streamed groups, the values are sorted. Raises BadResult, BadValue, ReadTwice.
+        `sorter`, which handles streamed groups, the values are sorted. Raises BadResult, BadValue,
+        ExhaustedIteratorError.
         """
         return chain.from_iterable(self._results(function, self._groups(iter(batches), sorter)))
 
@@ -158,7 +161,7 @@ class Groups:
                 if left < 0:
                     self._step = self._next_step(self._step)
                     left = self._step - size
-                values = Values()
+                values = ValueIterator()
                 self.key = values.key = key
                 if left >= 0:
                     values.source = source
@@ -170,7 +173,7 @@ class Groups:
                     if size < _STREAMED:
                         source = iter([source])
                     ended: list[bool] = []
-                    values.source = Stream(self._in_steps(key, source, ended))
+                    values.source = ItemStream(self._in_steps(key, source, ended))
                     yield items_of(call(key, values))
                     ended.append(True)
                 values.items = _EXPIRED
@@ -213,7 +216,7 @@ class Groups:
         self._rest = rows
 
     def _in_steps(self, key: object, lists: Iterator[list[object]], ended: list[bool]) -> Iterator[Iterable[object]]:
-        """Yield a group's values in steps. Raises ReadTwice once `ended` is not empty."""
+        """Yield a group's values in steps. Raises ExhaustedIteratorError once `ended` is not empty."""
         while not ended:
             some = next(lists, None)
             if some is None:

@@ -25,7 +25,7 @@ from jobrunner.engine.shuffle.files.blocks import (
     PLACE,
     BlockReader,
     BlocksRequest,
-    Status,
+    BlockStatus,
     block_file,
     read_range,
 )
@@ -75,7 +75,7 @@ def blocks_handler(
     return handle
 
 
-class _Answer(msgspec.Struct, frozen=True):
+class _BlockResponse(msgspec.Struct, frozen=True):
     """The response for one map: bytes in memory, and then a file range, which may be empty."""
 
     head: bytes
@@ -84,7 +84,7 @@ class _Answer(msgspec.Struct, frozen=True):
     length: int = 0
 
 
-def _answers(root: str, query: BlocksRequest) -> Iterator[_Answer]:
+def _answers(root: str, query: BlocksRequest) -> Iterator[_BlockResponse]:
     job = parse_job_id(query.job)
     partitions = range(query.first, query.end)
     early_bytes = 0
@@ -99,25 +99,25 @@ def _answers(root: str, query: BlocksRequest) -> Iterator[_Answer]:
                 if length <= _READ_BYTES_MAX and early_bytes + length <= _EARLY_BYTES_MAX:
                     data = file.read(index.offsets[0], length)
         except FileNotFoundError:
-            yield _Answer(HEADER.pack(partition, Status.MISSING, 0, False, 0, 0))
+            yield _BlockResponse(HEADER.pack(partition, BlockStatus.MISSING, 0, False, 0, 0))
             continue
         except (CorruptData, OSError):
-            yield _Answer(HEADER.pack(partition, Status.CORRUPT, 0, False, 0, 0))
+            yield _BlockResponse(HEADER.pack(partition, BlockStatus.CORRUPT, 0, False, 0, 0))
             continue
         early_bytes += len(data)
         has_schemas = index.schemas != sent_schemas
         pieces = [
-            HEADER.pack(partition, Status.OK, index.digest, has_schemas, len(index.schemas), crc32(index.schemas))
+            HEADER.pack(partition, BlockStatus.OK, index.digest, has_schemas, len(index.schemas), crc32(index.schemas))
         ]
         if has_schemas:
             pieces.append(index.schemas)
             sent_schemas = index.schemas
         pieces += map(PLACE.pack, index.lengths, index.checksums)
         pieces.append(data)
-        yield _Answer(b"".join(pieces), path, index.offsets[0], length - len(data))
+        yield _BlockResponse(b"".join(pieces), path, index.offsets[0], length - len(data))
 
 
-async def _send(request: web.Request, response: web.StreamResponse, answers: list[_Answer]) -> None:
+async def _send(request: web.Request, response: web.StreamResponse, answers: list[_BlockResponse]) -> None:
     """Send the answers. Raises CorruptData for a truncated file, which closes the connection to alert the reducer."""
     transport = request.transport
     if transport is None:
@@ -135,7 +135,7 @@ async def _send(request: web.Request, response: web.StreamResponse, answers: lis
             await _send_range(transport, chunk)
 
 
-def _chunks(answers: Iterable[_Answer], *, whole_max: int | None) -> Iterator[bytes | _Answer]:
+def _chunks(answers: Iterable[_BlockResponse], *, whole_max: int | None) -> Iterator[bytes | _BlockResponse]:
     """Yield chunks of about CHUNK_BYTES. For a range longer than `whole_max`, yield the head, then the answer."""
     held: list[bytes] = []
     size = 0
@@ -161,7 +161,7 @@ def _chunks(answers: Iterable[_Answer], *, whole_max: int | None) -> Iterator[by
         yield b"".join(held)
 
 
-async def _send_range(transport: asyncio.Transport, answer: _Answer) -> None:
+async def _send_range(transport: asyncio.Transport, answer: _BlockResponse) -> None:
     """Send a file range to a non-TLS socket whose transport has been drained. uvloop has no sendfile."""
     offset = answer.offset
     end = answer.offset + answer.length

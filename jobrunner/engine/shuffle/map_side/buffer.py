@@ -39,7 +39,7 @@ from jobrunner.engine.functions.keys import (
     levels,
     normalize_key,
 )
-from jobrunner.engine.functions.pickling import NO_LAYOUT, Layout, RowPickler, layouts, load_rows
+from jobrunner.engine.functions.pickling import NO_LAYOUT, ObjectLayout, RowPickler, layouts, load_rows
 from jobrunner.engine.functions.reducers import BuiltinReducer, Count, Mean, Sum, holds_nan
 from jobrunner.engine.functions.user_function import BadPair
 from jobrunner.engine.shuffle.kernels.columns import (
@@ -203,7 +203,7 @@ def _read_counts(pairs: Iterator[Any], same: int, keys: list[str]) -> Iterator[A
     return chain((pair,), pairs)
 
 
-class _Chunk:
+class _PairChunk:
     """Consecutive pairs, read by the fastest of three loops that supports their types.
 
         counts    str keys that all have the same int value, as in a word count
@@ -371,7 +371,7 @@ class PairBuffer:
         first = list(islice(source, 1))
         if not first:
             return 0, False
-        chunk = _Chunk(first[0], self._reducer, self._bytes_max // 4)
+        chunk = _PairChunk(first[0], self._reducer, self._bytes_max // 4)
         chunk.read(iter(first))
         wanted = 1  # The chunk has fewer pairs if the source is exhausted, or if its pickles have reached their limit.
         step = 1
@@ -444,7 +444,11 @@ class GroupBuffer:
         self._nan_groups: dict[bytes, list[object]] = {}  # The groups whose key may hold a NaN, by encoded key.
         self._originals: list[tuple[list[object], object]] = []  # Groups that are under a normal form, and their keys.
         self._pickler = RowPickler()
-        self._layouts = {**layouts(), set: Layout(set.copy), frozenset: Layout(frozenset)}  # Copied in one step.
+        self._layouts = {
+            **layouts(),
+            set: ObjectLayout(set.copy),
+            frozenset: ObjectLayout(frozenset),
+        }  # Copied in one step.
         self._pickles: list[bytes] = []  # Values of the current chunk that are copied by loading them again.
         self._places: list[tuple[list[object], int]] = []  # The list and index for each of those values.
 

@@ -1,7 +1,7 @@
 """Combiners, which aggregate the rows of a map attempt before they are written.
 
     combine=              class              rows after combine()
-    None                  NoCombiner         all rows
+    None                  NullCombiner         all rows
     a function            FunctionCombiner   the pairs that the function yields
     Count()               CountCombiner      (key, count)
     Sum()                 SumCombiner        (key, sum)
@@ -27,7 +27,7 @@ from jobrunner.engine.functions.reducers import BadValue, BuiltinReducer, Count,
 from jobrunner.engine.functions.user_function import BadPair, prepare_function
 from jobrunner.engine.shuffle.kernels.columns import KeyColumns, compose, concat_rows, keys_of, make_rows
 from jobrunner.engine.shuffle.kernels.fold import constant, fold_rows, gather_rows, with_first_originals
-from jobrunner.engine.shuffle.kernels.groups import NO_KEY, Groups, sorted_values
+from jobrunner.engine.shuffle.kernels.groups import NO_KEY, GroupIterator, sorted_values
 from jobrunner.engine.shuffle.kernels.key_counts import count_rows
 from jobrunner.engine.shuffle.map_side.batch_rows import (
     BareRows,
@@ -48,15 +48,15 @@ _SINGLES_MAX = 10_000  # Above this threshold, keys with a single value bypass t
 
 
 def combiner_for(
-    combine: Combine | None, bytes_max: int, groups: Groups, *, merges_keys: bool, sorts_values: bool
-) -> "NoCombiner":
+    combine: Combine | None, bytes_max: int, groups: GroupIterator, *, merges_keys: bool, sorts_values: bool
+) -> "NullCombiner":
     """Return the combiner for a job's `combine`, with a buffer of `bytes_max`.
 
     `groups` calls a combine function. See PairBuffer for `merges_keys`.
     """
     match combine:
         case None:
-            return NoCombiner(PairBuffer(bytes_max, merges_keys=merges_keys))
+            return NullCombiner(PairBuffer(bytes_max, merges_keys=merges_keys))
         case Count():
             return CountCombiner(KeyOnlyBuffer(bytes_max), combine, bytes_max // 16)
         case Sum():
@@ -70,7 +70,7 @@ def combiner_for(
     return FunctionCombiner(PairBuffer(bytes_max), combine, bytes_max, groups, sorts_values=sorts_values)
 
 
-class NoCombiner:
+class NullCombiner:
     """A pass-through combiner, and the base class of all others."""
 
     # Folds rows with equal keys in later passes; None if they must not be folded.
@@ -115,7 +115,7 @@ class NoCombiner:
         return ()
 
 
-class FoldCombiner(NoCombiner):
+class FoldCombiner(NullCombiner):
     """A combiner that folds rows into one per key with a built-in reducer."""
 
     reducer: BuiltinReducer
@@ -220,14 +220,14 @@ class SumCombiner(CountCombiner):
         return [rows_of(keys, values, self.reducer)]
 
 
-class FunctionCombiner(NoCombiner):
+class FunctionCombiner(NullCombiner):
     """A combiner that calls the user's combine function, unless that proves to remove too few rows.
 
     Rows from the function's setup() and close() are not combined again.
     """
 
     def __init__(
-        self, buffer: PairBuffer, function: object, bytes_max: int, caller: Groups, *, sorts_values: bool
+        self, buffer: PairBuffer, function: object, bytes_max: int, caller: GroupIterator, *, sorts_values: bool
     ) -> None:
         super().__init__(buffer)  # For the function's output, and for all pairs once the function is bypassed.
         self._groups = GroupBuffer(bytes_max * 3 // 2)  # Combined rows need less memory.

@@ -42,7 +42,7 @@ from jobrunner.engine.shuffle.kernels.columns import (
     values_list,
 )
 from jobrunner.engine.shuffle.kernels.fold import fold_rows, fold_sorted, group_starts
-from jobrunner.engine.shuffle.kernels.groups import Groups
+from jobrunner.engine.shuffle.kernels.groups import GroupIterator
 from jobrunner.engine.shuffle.kernels.partition import (
     HeavyHitters,
     OutputDigest,
@@ -76,7 +76,7 @@ def _ignore_progress() -> None:
 
 
 class BlockSummary(msgspec.Struct, frozen=True):
-    """A summary of a finished block file, as reported in `protocol.worker.MapDone`."""
+    """A summary of a finished block file, as reported in `protocol.worker.MapResult`."""
 
     digest: int
     rows: int
@@ -89,14 +89,14 @@ class BlockSummary(msgspec.Struct, frozen=True):
 NO_ROWS = BlockSummary(digest=0, rows=0, bytes=0, spills=0, weights=Weights())
 
 
-class Span(msgspec.Struct, frozen=True):
+class PartitionSpan(msgspec.Struct, frozen=True):
     """Consecutive partitions, which are written together: the sorted rows of one after another, and their counts."""
 
     batches: Iterable[pa.RecordBatch]
     counts: list[int]
 
 
-class _Partitioned(msgspec.Struct, frozen=True):
+class _PartitionedRows(msgspec.Struct, frozen=True):
     """Rows in memory, ordered by reducer and then by key. `order` and `key_order` are as for `sorted_chunks`."""
 
     rows: pa.RecordBatch
@@ -110,9 +110,9 @@ class _Partitioned(msgspec.Struct, frozen=True):
             return RowsRun(self.rows, self.order[part], plan)
         return RowsRun(self.rows, self.order[part], plan, self.key_order[part])
 
-    def span(self, reducers: range, plan: ShufflePlan) -> Span:
+    def span(self, reducers: range, plan: ShufflePlan) -> PartitionSpan:
         counts = np.diff(self.bounds[reducers.start : reducers.stop + 1])
-        return Span(self.run(reducers, plan).chunks(), counts.tolist())
+        return PartitionSpan(self.run(reducers, plan).chunks(), counts.tolist())
 
 
 class _Spill(msgspec.Struct, frozen=True):
@@ -148,7 +148,7 @@ class MapOutputWriter:
         *,
         is_reduced: bool = True,
         cuts: Sequence[bytes] | None = None,
-        groups: Groups | None = None,
+        groups: GroupIterator | None = None,
         has_headers: bool = False,
     ) -> None:
         """Prepare to write to `path`. Spills go to `scratch_dir`, which is created on demand.
@@ -175,7 +175,7 @@ class MapOutputWriter:
         self._is_composite = isinstance(combine, Distinct)
         self._sorts_values = plan.sort_values and is_reduced
         self._combiner = combiner_for(
-            combine, self._half, groups or Groups(), merges_keys=is_reduced, sorts_values=self._sorts_values
+            combine, self._half, groups or GroupIterator(), merges_keys=is_reduced, sorts_values=self._sorts_values
         )
         self._flush_phase = "map" if combine is None else "combine"  # Only jobs that combine report that phase.
         self._is_ended = False
@@ -322,7 +322,7 @@ class MapOutputWriter:
         bounds = np.array([*file.offsets, file.position])
         self._spills.append(_Spill(path=path, bounds=bounds, counts=np.array(span.counts), sizes=np.array(sizes)))
 
-    def _partitioned(self, rows: pa.RecordBatch) -> _Partitioned:
+    def _partitioned(self, rows: pa.RecordBatch) -> _PartitionedRows:
         """Order the rows by reducer, and then stably by key."""
         with phase("sort"):
             if self._is_composite:
@@ -341,9 +341,9 @@ class MapOutputWriter:
                 numbers = partition_of(hash_column(keys), self._reducers)[order]
                 by_reducer, bounds = self._by_reducer(numbers)
                 order = order[by_reducer]
-            return _Partitioned(rows=rows, order=order, key_order=None, bounds=bounds)
+            return _PartitionedRows(rows=rows, order=order, key_order=None, bounds=bounds)
 
-    def _partitioned_by_group(self, rows: pa.RecordBatch, keys: pa.Array) -> _Partitioned:
+    def _partitioned_by_group(self, rows: pa.RecordBatch, keys: pa.Array) -> _PartitionedRows:
         """Like `_partitioned`, choosing the reducer once for each distinct key."""
         if self._is_composite:
             order = sort_order(rows.column("key"))
@@ -363,7 +363,7 @@ class MapOutputWriter:
         key_order = None
         if not self._is_composite:
             key_order = np.repeat(firsts[groups], counts)
-        return _Partitioned(rows=rows, order=order, key_order=key_order, bounds=new_starts[group_bounds])
+        return _PartitionedRows(rows=rows, order=order, key_order=key_order, bounds=new_starts[group_bounds])
 
     def _by_reducer(self, numbers: np.ndarray) -> tuple[Integers, Integers]:
         """Return the indices that stably sort reducer numbers, and the bounds of each reducer's range."""
@@ -438,7 +438,7 @@ class MapOutputWriter:
         rows = summary.rows - self._reducers * sum(map(len, self._headers))
         return msgspec.structs.replace(summary, rows=rows, spills=len(self._spills))
 
-    def _final_partitions(self, held: _Partitioned) -> Iterator[Span | Iterable[pa.RecordBatch]]:
+    def _final_partitions(self, held: _PartitionedRows) -> Iterator[PartitionSpan | Iterable[pa.RecordBatch]]:
         """Yield the sorted batches of each reducer, or of several at once."""
         if not (self._spills or self._headers):
             yield held.span(range(self._reducers), self._plan)
@@ -456,7 +456,7 @@ class MapOutputWriter:
                 batches = phased("merge", merge_all([*runs, last], self._plan, self._scratch, self._combiner.reducer))
             yield chain(self._headers, batches)
 
-    def _merged_ranges(self, held: _Partitioned) -> Iterator[range]:
+    def _merged_ranges(self, held: _PartitionedRows) -> Iterator[range]:
         """Divide the reducers into ranges that have about a batch of rows at most, or a single reducer."""
         if self._headers:
             yield from (range(reducer, reducer + 1) for reducer in range(self._reducers))
@@ -473,13 +473,13 @@ class MapOutputWriter:
             yield range(first, end)
             first = end
 
-    def _merged_span(self, held: _Partitioned, reducers: range) -> Span:
+    def _merged_span(self, held: _PartitionedRows, reducers: range) -> PartitionSpan:
         """Merge the spilled and the held rows of several reducers with one sort."""
         last = held.span(reducers, self._plan)
         parts = [read_rows([run]) for spill in self._spills if (run := spill.run(reducers)).length]
         parts += last.batches
         if not parts:
-            return Span([], last.counts)
+            return PartitionSpan([], last.counts)
         rows = concat_rows(parts)
         counts = [spill.counts[reducers.start : reducers.stop] for spill in self._spills]
         counts.append(np.array(last.counts))
@@ -493,7 +493,7 @@ class MapOutputWriter:
             assert len(rows) == len(numbers)
             order = np.arange(len(rows))
         order = order[np.argsort(numbers, kind="stable")]
-        return Span(sorted_chunks(rows, order), np.bincount(numbers, minlength=len(reducers)).tolist())
+        return PartitionSpan(sorted_chunks(rows, order), np.bincount(numbers, minlength=len(reducers)).tolist())
 
 
 def _bounds_of(counts: Integers) -> Integers:
@@ -524,7 +524,7 @@ def write_block(
 
 def write_partitions(
     path: Path,
-    partitions: Iterable[Span | Iterable[pa.RecordBatch]],
+    partitions: Iterable[PartitionSpan | Iterable[pa.RecordBatch]],
     plan: ShufflePlan,
     attempt: AttemptId,
     token: Token,
@@ -543,7 +543,7 @@ def write_partitions(
     with PartitionFile(path.with_suffix(".tmp")) as file:
         for part in partitions:
             first = len(file.lengths)
-            if isinstance(part, Span):
+            if isinstance(part, PartitionSpan):
                 write_span(file, _digested_span(part, first, digest), part.counts, plan)
             else:
                 write_partition(file, _digested(part, first, digest), plan)
@@ -569,7 +569,7 @@ def _digested(batches: Iterable[pa.RecordBatch], partition: int, digest: OutputD
         yield batch
 
 
-def _digested_span(span: Span, first: int, digest: OutputDigest) -> Iterator[pa.RecordBatch]:
+def _digested_span(span: PartitionSpan, first: int, digest: OutputDigest) -> Iterator[pa.RecordBatch]:
     """Yield the batches of a span that starts at partition `first`, and add each to the digest."""
     bounds = _bounds_of(np.array(span.counts))
     position = 0

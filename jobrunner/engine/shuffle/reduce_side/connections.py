@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 IDLE_MAX = 64  # For each slot. An agent therefore holds about 64 idle connections for each of its own slots.
 
 
-class Peer(msgspec.Struct, frozen=True):
+class BlockServerAddress(msgspec.Struct, frozen=True):
     address: str
     certificates: Certificates | None
 
@@ -42,17 +42,17 @@ class IdleConnections:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._connections: dict[Peer, http.client.HTTPConnection] = {}  # Oldest first.
+        self._connections: dict[BlockServerAddress, http.client.HTTPConnection] = {}  # Oldest first.
 
-    def has(self, peer: Peer) -> bool:
+    def has(self, peer: BlockServerAddress) -> bool:
         return peer in self._connections
 
-    def take(self, peer: Peer) -> "http.client.HTTPConnection | None":
+    def take(self, peer: BlockServerAddress) -> "http.client.HTTPConnection | None":
         """Remove and return the peer's connection, which the peer may have closed."""
         with self._lock:
             return self._connections.pop(peer, None)
 
-    def put(self, peer: Peer, connection: "http.client.HTTPConnection") -> None:
+    def put(self, peer: BlockServerAddress, connection: "http.client.HTTPConnection") -> None:
         """Keep a connection that has no request in progress."""
         with self._lock:
             if peer in self._connections:

@@ -37,16 +37,16 @@ from jobrunner.engine.shuffle.files.blocks import (
     BlockIndex,
     BlockReader,
     BlocksRequest,
+    BlockStatus,
     ReadAt,
-    Status,
     block_file,
     locate_blocks,
 )
 from jobrunner.engine.shuffle.files.runs import BytesRun, FileRun, StoredRun
-from jobrunner.engine.shuffle.reduce_side.connections import Peer, idle_connections
+from jobrunner.engine.shuffle.reduce_side.connections import BlockServerAddress, idle_connections
 from jobrunner.protocol.map_outputs import ExpectedOwners, replaced_outputs
 from jobrunner.protocol.rpc.tls import Certificates
-from jobrunner.protocol.worker import LossKind, MapOutputs, Place
+from jobrunner.protocol.worker import LossKind, MapOutputs, OutputPlace
 from jobrunner.support.encoding.checksum import crc32
 from jobrunner.support.errors import CorruptData, Denied, JobrunnerError, StorageFailed
 from jobrunner.support.ids import AttemptId, JobId, SessionId, StageName, Token
@@ -79,7 +79,7 @@ class FetchedRuns(msgspec.Struct, frozen=True):
     bytes: int  # Total size of the runs.
 
 
-class Lost(msgspec.Struct, frozen=True):
+class LossReason(msgspec.Struct, frozen=True):
     """The reason that one map's output is lost."""
 
     kind: LossKind
@@ -113,7 +113,7 @@ class BlockCopy(msgspec.Struct, frozen=True):
 OpenCopy = Callable[[Token], BlockCopy]  # It and `read_at` raise FileNotFoundError, CorruptData and StorageFailed.
 
 
-class _Budget:
+class _MemoryBudget:
     """The remaining memory budget for fetched data. Thread-safe."""
 
     def __init__(self, bytes_max: int) -> None:
@@ -128,7 +128,7 @@ class _Budget:
             return True
 
 
-class Fetch(msgspec.Struct):
+class PartitionFetch(msgspec.Struct):
     """The state of one `fetch_runs` call, shared by its threads."""
 
     outputs: MapOutputs
@@ -141,9 +141,9 @@ class Fetch(msgspec.Struct):
     certificates: Certificates | None
     progress: Callable[[], None]
     tracker: OutputTracker | None
-    budget: _Budget
+    budget: _MemoryBudget
     runs: list[MapRuns | None]  # None until a map has been fetched.
-    lost: dict[int, Lost] = msgspec.field(default_factory=dict)
+    lost: dict[int, LossReason] = msgspec.field(default_factory=dict)
 
     def attempt(self, number: int) -> AttemptId:
         return AttemptId(self.job, self.stage, number, self.outputs.attempt[number])
@@ -177,7 +177,7 @@ def fetch_runs(
     count = len(outputs.owner)
     if numbers is None:
         numbers = range(count)
-    fetch = Fetch(
+    fetch = PartitionFetch(
         outputs=outputs,
         partitions=partitions,
         job=job,
@@ -188,7 +188,7 @@ def fetch_runs(
         certificates=certificates,
         progress=progress,
         tracker=tracker,
-        budget=_Budget(plan.fetch_bytes_max),
+        budget=_MemoryBudget(plan.fetch_bytes_max),
         runs=[None] * count,
     )
     missing = list(numbers)
@@ -215,7 +215,7 @@ def ordered_runs(by_map: Sequence[MapRuns | None]) -> list[BytesRun | FileRun]:
     return [run for _, run in blocks]
 
 
-def _fetch_from_workers(fetch: Fetch, numbers: list[int], own_directory: str, blocks_root: Path) -> None:
+def _fetch_from_workers(fetch: PartitionFetch, numbers: list[int], own_directory: str, blocks_root: Path) -> None:
     """Fetch those of the outputs that are on a worker, into `fetch.runs` and `fetch.lost`."""
     outputs = fetch.outputs
     remote: dict[int, list[int]] = {}
@@ -231,7 +231,7 @@ def _fetch_from_workers(fetch: Fetch, numbers: list[int], own_directory: str, bl
         fetch_remote(fetch, remote)
 
 
-def _wait_for_more(fetch: Fetch, missing: list[int]) -> None:
+def _wait_for_more(fetch: PartitionFetch, missing: list[int]) -> None:
     """Report the outputs that could not be read, and wait for newer locations. Without a tracker, raise LostOutput.
 
     Missing outputs are reported before corrupt ones, and those before unreachable ones.
@@ -248,20 +248,20 @@ def _wait_for_more(fetch: Fetch, missing: list[int]) -> None:
     fetch.lost = {}
 
 
-def _fetch_from_checkpoint(fetch: Fetch, numbers: list[int], open_copy: OpenCopy) -> None:
+def _fetch_from_checkpoint(fetch: PartitionFetch, numbers: list[int], open_copy: OpenCopy) -> None:
     """Fetch those of the outputs whose worker is lost, or has failed to serve them."""
     outputs = fetch.outputs
     wanted = []
     for number in numbers:
         place = outputs.owners[outputs.owner[number]].place
-        if fetch.runs[number] is None and (place is Place.CHECKPOINT or number in fetch.lost):
+        if fetch.runs[number] is None and (place is OutputPlace.CHECKPOINT or number in fetch.lost):
             wanted.append(number)
     if wanted:
         with ThreadPoolExecutor(min(_STREAMS_MAX, len(wanted)), "fetch") as pool:
             list(pool.map(partial(_fetch_copy, fetch, open_copy), wanted))
 
 
-def _fetch_copy(fetch: Fetch, open_copy: OpenCopy, number: int) -> None:
+def _fetch_copy(fetch: PartitionFetch, open_copy: OpenCopy, number: int) -> None:
     """Read one map's blocks from the checkpoint. If that fails too, its worker's failure is the one to report."""
     try:
         copy = open_copy(Token(fetch.outputs.token[number]))
@@ -273,16 +273,18 @@ def _fetch_copy(fetch: Fetch, open_copy: OpenCopy, number: int) -> None:
             if index.lengths[position]:
                 runs[partition] = _copy_block(fetch, copy, index, position, fetch.scratch / f"copy-{number}.run")
     except FileNotFoundError as error:
-        fetch.lost.setdefault(number, Lost(LossKind.MISSING, str(error)))
+        fetch.lost.setdefault(number, LossReason(LossKind.MISSING, str(error)))
     except CorruptData as error:
-        fetch.lost.setdefault(number, Lost(LossKind.CORRUPT, str(error)))
+        fetch.lost.setdefault(number, LossReason(LossKind.CORRUPT, str(error)))
     else:
         fetch.runs[number] = runs
         fetch.lost.pop(number, None)
     fetch.progress()
 
 
-def _copy_block(fetch: Fetch, copy: BlockCopy, index: BlockIndex, position: int, spill: Path) -> BytesRun | FileRun:
+def _copy_block(
+    fetch: PartitionFetch, copy: BlockCopy, index: BlockIndex, position: int, spill: Path
+) -> BytesRun | FileRun:
     """Read and verify one block, into memory or to the end of the file `spill`."""
     length = index.lengths[position]
     pieces = _verified_pieces(copy, index, position, fetch.progress)
@@ -314,19 +316,19 @@ def _verified_pieces(
         raise CorruptData(f"{copy.name}: a block is damaged", path=copy.name)
 
 
-def _fetch_local(fetch: Fetch, number: int, root: Path) -> None:
+def _fetch_local(fetch: PartitionFetch, number: int, root: Path) -> None:
     token = Token(fetch.outputs.token[number])
     path = block_file(str(root), fetch.attempt(number), token)
     try:
         fetch.runs[number] = local_runs(path, fetch.partitions, fetch.outputs.digest[number], fetch.budget)
         fetch.progress()
     except FileNotFoundError:
-        fetch.lost[number] = Lost(LossKind.MISSING, f"{path} does not exist")
+        fetch.lost[number] = LossReason(LossKind.MISSING, f"{path} does not exist")
     except CorruptData as error:
-        fetch.lost[number] = Lost(LossKind.CORRUPT, str(error))
+        fetch.lost[number] = LossReason(LossKind.CORRUPT, str(error))
 
 
-def local_runs(path: Path | str, partitions: range, digest: int, budget: _Budget) -> MapRuns:
+def local_runs(path: Path | str, partitions: range, digest: int, budget: _MemoryBudget) -> MapRuns:
     """Verify some blocks of a file whose output must have `digest`. Raises CorruptData, FileNotFoundError."""
     runs: MapRuns = {}
     with BlockReader(path) as file:
@@ -352,12 +354,12 @@ _CONNECT_SHARE = 0.4  # Of shuffle.fetch_timeout_ms. A firewall that drops packe
 _DAMAGED_MAX = 2  # Checksum mismatches per map. One may be a network error; two indicate a corrupt file.
 
 
-def fetch_remote(fetch: Fetch, numbers: dict[int, list[int]]) -> None:
+def fetch_remote(fetch: PartitionFetch, numbers: dict[int, list[int]]) -> None:
     """Fetch from other workers into `fetch.runs` and `fetch.lost`. Raises Denied.
 
     `numbers` lists the maps of each owner. Those of an owner that is abandoned end up in neither.
     """
-    sources = [_Source(fetch, owner, numbers[owner]) for owner in _visiting_order(fetch, list(numbers))]
+    sources = [_WorkerFetcher(fetch, owner, numbers[owner]) for owner in _visiting_order(fetch, list(numbers))]
     with ThreadPoolExecutor(min(_STREAMS_MAX, len(sources)), "fetch") as pool:
         unfinished = {pool.submit(source.fetch): source for source in sources}
         try:
@@ -372,7 +374,7 @@ def fetch_remote(fetch: Fetch, numbers: dict[int, list[int]]) -> None:
                 source.abandon()
 
 
-def _abandon_lost(fetch: Fetch, sources: list["_Source"]) -> None:
+def _abandon_lost(fetch: PartitionFetch, sources: list["_WorkerFetcher"]) -> None:
     """If a worker is silent, abandon those that no longer own the output that they are to send next."""
     if fetch.tracker is None or not any(source.is_silent for source in sources):
         return
@@ -382,7 +384,7 @@ def _abandon_lost(fetch: Fetch, sources: list["_Source"]) -> None:
         by_next_map[number].abandon()
 
 
-def _visiting_order(fetch: Fetch, owners: list[int]) -> list[int]:
+def _visiting_order(fetch: PartitionFetch, owners: list[int]) -> list[int]:
     """Return the owners in an order that differs between reducers, so that a few workers do not serve all at once.
 
     Those with an idle connection come first, before new connections displace it.
@@ -391,17 +393,17 @@ def _visiting_order(fetch: Fetch, owners: list[int]) -> list[int]:
     return sorted(shuffled, key=lambda owner: not idle_connections.has(_peer_of(fetch, owner)))
 
 
-def _peer_of(fetch: Fetch, owner: int) -> Peer:
-    return Peer(fetch.outputs.owners[owner].address, fetch.certificates)
+def _peer_of(fetch: PartitionFetch, owner: int) -> BlockServerAddress:
+    return BlockServerAddress(fetch.outputs.owners[owner].address, fetch.certificates)
 
 
-class _Source:
+class _WorkerFetcher:
     """A fetcher for all map outputs on one worker, using one connection at a time.
 
     One thread runs `fetch`. Another may read the public attributes, and call `abandon`.
     """
 
-    def __init__(self, fetch: Fetch, owner: int, numbers: list[int]) -> None:
+    def __init__(self, fetch: PartitionFetch, owner: int, numbers: list[int]) -> None:
         self.session: SessionId = fetch.outputs.owners[owner].session
         self.todo = numbers  # Replaced after each request, and never changed in place.
         self._fetch = fetch
@@ -438,7 +440,7 @@ class _Source:
         while self.todo and not self._is_abandoned:
             if tries >= self._fetch.limits.fetch_retries_max:
                 for number in self.todo:
-                    self._fetch.lost[number] = Lost(LossKind.UNREACHABLE, f"{self._address}: {reason}")
+                    self._fetch.lost[number] = LossReason(LossKind.UNREACHABLE, f"{self._address}: {reason}")
                 return
             if tries:
                 time.sleep(min(_BACKOFF_S * 2 ** (tries - 1), _BACKOFF_S_MAX))
@@ -532,12 +534,12 @@ class _Source:
         if partition != number:
             raise ConnectionError(f"requested map {number}, got {partition}")
         fetch = self._fetch
-        if status != Status.OK:
-            if status == Status.MISSING:
+        if status != BlockStatus.OK:
+            if status == BlockStatus.MISSING:
                 kind = LossKind.MISSING
             else:
                 kind = LossKind.CORRUPT
-            fetch.lost[number] = Lost(kind, f"{self._address} has no complete output of map {number}")
+            fetch.lost[number] = LossReason(kind, f"{self._address} has no complete output of map {number}")
             return
         if has_schemas:
             self._schemas = _read(response, schemas_length)
@@ -551,13 +553,15 @@ class _Source:
             is_intact = is_intact and received_checksum == checksum
         self._progress()
         if digest != fetch.outputs.digest[number]:
-            fetch.lost[number] = Lost(LossKind.CORRUPT, f"{self._address}: map {number} is not the recorded output")
+            fetch.lost[number] = LossReason(
+                LossKind.CORRUPT, f"{self._address}: map {number} is not the recorded output"
+            )
         elif is_intact:
             fetch.runs[number] = runs
         else:
             self._damaged[number] = self._damaged.get(number, 0) + 1
             if self._damaged[number] >= _DAMAGED_MAX:
-                fetch.lost[number] = Lost(LossKind.CORRUPT, f"{self._address}: map {number} has a wrong checksum")
+                fetch.lost[number] = LossReason(LossKind.CORRUPT, f"{self._address}: map {number} has a wrong checksum")
 
     def _keep(self, response: "http.client.HTTPResponse", length: int) -> tuple[BytesRun | FileRun, int]:
         """Read a block into memory or to disk. Return the run and its checksum."""

@@ -11,7 +11,7 @@ import pyarrow as pa
 from jobrunner.engine.functions.reducers import BuiltinReducer, Count, Distinct, Each
 from jobrunner.engine.functions.user_function import UserFunction, prepare_function
 from jobrunner.engine.shuffle.files.merge import fold_batches, merge_all, sort_group
-from jobrunner.engine.shuffle.files.runs import Run
+from jobrunner.engine.shuffle.files.runs import SortedRun
 from jobrunner.engine.shuffle.kernels.columns import (
     concat_rows,
     cut_rows,
@@ -21,7 +21,7 @@ from jobrunner.engine.shuffle.kernels.columns import (
     values_list,
 )
 from jobrunner.engine.shuffle.kernels.fold import count_distinct, fold_rows, fold_sorted, vectorises
-from jobrunner.engine.shuffle.kernels.groups import Groups, with_first_keys
+from jobrunner.engine.shuffle.kernels.groups import GroupIterator, with_first_keys
 from jobrunner.engine.shuffle.kernels.sorting import sort_order, sorted_chunks
 from jobrunner.support.spec.plan_values import ShufflePlan
 
@@ -29,7 +29,7 @@ _EACH_GROUP = UserFunction("groups", lambda key, values: ((key, values),), alway
 
 
 def reduce_partition(
-    runs: Sequence[Run], reducer: object, limits: ShufflePlan, scratch: Path, groups: Groups | None = None
+    runs: Sequence[SortedRun], reducer: object, limits: ShufflePlan, scratch: Path, groups: GroupIterator | None = None
 ) -> Iterator[Any]:
     """Yield the output pairs of one reducer.
 
@@ -47,7 +47,7 @@ def reduce_partition(
     sorter = None
     if limits.sort_values:
         sorter = partial(sort_group, limits, scratch)
-    groups = groups or Groups()
+    groups = groups or GroupIterator()
     batches = merge_all(runs, limits, scratch)
     if function.takes == "groups":
         results = function.call(groups.apply(_EACH_GROUP, batches, sorter))
@@ -59,7 +59,7 @@ def reduce_partition(
 
 
 def reduce_rows(
-    runs: Sequence[Run], reducer: "BuiltinReducer | Each", limits: ShufflePlan, scratch: Path
+    runs: Sequence[SortedRun], reducer: "BuiltinReducer | Each", limits: ShufflePlan, scratch: Path
 ) -> Iterator[pa.RecordBatch]:
     """Yield the output as (key, value) rows. Requires `gives_rows(reducer)`."""
     if isinstance(reducer, BuiltinReducer):
@@ -86,7 +86,7 @@ def pairs_of(rows: pa.RecordBatch) -> Iterator[tuple[Any, Any]]:
 
 
 def _folded_runs(
-    runs: Sequence[Run], reducer: BuiltinReducer, limits: ShufflePlan, scratch: Path
+    runs: Sequence[SortedRun], reducer: BuiltinReducer, limits: ShufflePlan, scratch: Path
 ) -> Iterator[pa.RecordBatch]:
     """Yield sorted, folded rows with distinct keys.
 
@@ -104,7 +104,7 @@ def _folded_runs(
     yield from sorted_chunks(folded, sort_order(folded.column("key")))
 
 
-def _rows_that_fit(runs: Sequence[Run], limits: ShufflePlan) -> pa.RecordBatch | None:
+def _rows_that_fit(runs: Sequence[SortedRun], limits: ShufflePlan) -> pa.RecordBatch | None:
     """Return the rows of all runs in order. Return None if there are none, or if they exceed half of the buffer."""
     held = []
     size = 0

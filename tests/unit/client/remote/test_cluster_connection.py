@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from jobrunner.client.remote.cluster_connection import Calls, ClusterConnection
+from jobrunner.client.remote.cluster_connection import ClusterConnection, MasterCalls
 from jobrunner.protocol.client import GetCluster
 from jobrunner.protocol.status import ClusterInfo
 from jobrunner.support.errors import Refused, Unavailable
@@ -19,7 +19,7 @@ from tests.support.fakes.cli import FakeMasters
 
 @pytest.fixture
 def remote() -> Iterator[ClusterConnection]:
-    async def connect() -> Calls:
+    async def connect() -> MasterCalls:
         raise Unavailable("there is no cluster here")
 
     made = ClusterConnection(connect, LimitsSection())
@@ -121,7 +121,7 @@ def test_waiting_for_unreachable_masters_logs_warning(
                 await asyncio.sleep(0.001)
             return await super().call(message, deadline_s=deadline_s, timeout_s=timeout_s)
 
-    async def connect() -> Calls:
+    async def connect() -> MasterCalls:
         return Slow()
 
     monkeypatch.setattr("jobrunner.client.remote.cluster_connection._WARN_AFTER_S", 0.01)

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from jobrunner.client.remote.diagnosis import (
     CLIENT,
-    Node,
+    CheckedHost,
     clock_problems,
     link_problems,
     storage_problems,
@@ -17,11 +17,11 @@ from jobrunner.client.remote.diagnosis import (
 from jobrunner.protocol.doctor import CompareUrl, UrlComparison
 from jobrunner.worker.inspection import FILES_MAX, compare_url, sample_url
 
-WORKERS = [Node("worker", number, f"h{number}", f"h{number}:7200") for number in range(40)]
-MASTER = Node("master", 0, "m", "m:7100")
+WORKERS = [CheckedHost("worker", number, f"h{number}", f"h{number}:7200") for number in range(40)]
+MASTER = CheckedHost("master", 0, "m", "m:7100")
 
 
-def messages(workers: list[Node], links: Iterable[tuple[Node, Node]]) -> list[str]:
+def messages(workers: list[CheckedHost], links: Iterable[tuple[CheckedHost, CheckedHost]]) -> list[str]:
     errors = {(source, target): "refused" for source, target in links if source != target}
     return [problem.message for problem in link_problems(workers, errors)]
 
@@ -42,7 +42,7 @@ def test_partition_is_reported_once_per_direction() -> None:
 
 
 @given(st.sets(st.tuples(st.sampled_from(WORKERS[:4]), st.sampled_from([*WORKERS[:3], MASTER]))))
-def test_problems_name_exactly_the_failed_links(links: set[tuple[Node, Node]]) -> None:
+def test_problems_name_exactly_the_failed_links(links: set[tuple[CheckedHost, CheckedHost]]) -> None:
     named = set()
     for message in messages(WORKERS[:4], links):
         sources, _, targets = message.partition(" cannot reach ")

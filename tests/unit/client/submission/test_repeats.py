@@ -10,7 +10,7 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.client.submission import repeats
-from jobrunner.client.submission.idle_runs import NothingToRun
+from jobrunner.client.submission.idle_runs import IdleRun
 from jobrunner.client.submission.preparation import make_request
 from jobrunner.commit.committer import DirectoryCommitter
 from jobrunner.commit.directory.publish import Publisher
@@ -143,7 +143,7 @@ def test_interrupted_commit_that_has_lost_a_file_runs_again(interrupted: None) -
 @pytest.mark.parametrize("lock", ["", "zookeeper://host:2181"])
 def test_interrupted_commit_is_finished_unless_it_needs_a_lock(interrupted: None, lock: str) -> None:
     request = make_request(JOB, input="in.txt", output="out", job_id="night 1")
-    with contextlib.suppress(NothingToRun):
+    with contextlib.suppress(IdleRun):
         with repeats.unless_repeated(request, Settings(output=OutputSection(external_lock=lock))):
             assert lock
     assert Path("out").exists() == (not lock)

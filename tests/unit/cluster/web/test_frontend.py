@@ -12,7 +12,7 @@ from aiohttp import web
 
 from jobrunner.cluster.web.access.authorization import COOKIE_S, Caller, GrantKind, WebRole
 from jobrunner.cluster.web.api.rest import TABLE
-from jobrunner.cluster.web.servers.frontend import HEADERS, FrontEnd, HealthCheck, UiServer
+from jobrunner.cluster.web.servers.frontend import HEADERS, HealthCheck, HttpFrontEnd, UiServer
 from jobrunner.cluster.web.static_files import read_static_files
 from jobrunner.protocol.host import ui_address
 from jobrunner.support.errors import SpecError
@@ -26,7 +26,7 @@ CHECKS = [HealthCheck("disk", ok=True, critical=True), HealthCheck("leader", ok=
 class Visitor:
     """An HTTP client without a cookie jar."""
 
-    def __init__(self, session: aiohttp.ClientSession, frontend: FrontEnd, address: str) -> None:
+    def __init__(self, session: aiohttp.ClientSession, frontend: HttpFrontEnd, address: str) -> None:
         self.frontend = frontend
         self._session = session
         self._url = f"http://{address}"
@@ -49,7 +49,7 @@ async def visiting(
     async def answer(request: web.Request, caller: Caller) -> web.Response:
         return web.Response(text=f"{caller.role.name} {caller.user}")
 
-    frontend = FrontEnd(make_authorizer(generations), answer, health=lambda: checks, **options)
+    frontend = HttpFrontEnd(make_authorizer(generations), answer, health=lambda: checks, **options)
     server = UiServer(frontend)
     address = await server.start("127.0.0.1", 0)
     async with aiohttp.ClientSession(cookie_jar=aiohttp.DummyCookieJar()) as session:

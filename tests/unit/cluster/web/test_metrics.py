@@ -14,8 +14,8 @@ from jobrunner.cluster.web.access.authorization import Caller, WebRole
 from jobrunner.cluster.web.api.rest import get_targets
 from jobrunner.cluster.web.api.routes import NoParameters
 from jobrunner.cluster.web.monitoring.master_metrics import master_metrics
-from jobrunner.cluster.web.monitoring.metrics import _Collected
-from jobrunner.consensus.core.interfaces import ConsensusStatus, ConsensusUsage, Members, RoleName
+from jobrunner.cluster.web.monitoring.metrics import _StaticCollector
+from jobrunner.consensus.core.interfaces import ConsensusStatus, ConsensusUsage, MemberList, RoleName
 from jobrunner.master.state.model import NAMES_MAX, EndedTotals
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.status import ClusterInfo, ConsensusInfo, MasterInfo, WorkerInfo
@@ -37,7 +37,7 @@ def parts_of(cluster: FakeCluster, *, leads: bool = True, names_max: int = 200) 
         return cluster.leader
 
     status = ConsensusStatus(
-        RoleName.LEADER if leads else RoleName.FOLLOWER, Epoch(1), MemberId("a"), 7, 7, 7, Members(0, True)
+        RoleName.LEADER if leads else RoleName.FOLLOWER, Epoch(1), MemberId("a"), 7, 7, 7, MemberList(0, True)
     )
     times = DurationCounts()
     times.add(0.002)
@@ -51,7 +51,7 @@ def parts_of(cluster: FakeCluster, *, leads: bool = True, names_max: int = 200) 
 
 def samples(parts: Any) -> dict[str, float]:
     """Return the value of each series that a master exports, excluding process metrics."""
-    text = generate_latest(_Collected(asyncio.run(master_metrics(parts)))).decode()  # type: ignore[arg-type]
+    text = generate_latest(_StaticCollector(asyncio.run(master_metrics(parts)))).decode()  # type: ignore[arg-type]
     found = {}
     for family in text_string_to_metric_families(text):
         assert family.documentation

@@ -9,7 +9,7 @@ from jobrunner.commit.object_store.attempt import read_sealed, withdraw_begun
 from jobrunner.commit.object_store.paths import StorePaths
 from jobrunner.commit.object_store.staging import Marker, withdraw_all
 from jobrunner.data.storage.capabilities import open_store
-from jobrunner.data.storage.object_store import Staged
+from jobrunner.data.storage.object_store import StagedObject
 from jobrunner.support.errors import CorruptData
 from jobrunner.support.ids import job_id_from_number
 
@@ -21,7 +21,7 @@ def test_staging_files_cannot_name_a_file_outside(outside: str) -> None:
     root = output.removesuffix("/out")
     paths = StorePaths(url, output, job_id_from_number(1))
     store.put(f"{root}/beside", b"kept")
-    staged = Staged(paths.part("part-00000.txt"), outside.format(root=root))
+    staged = StagedObject(paths.part("part-00000.txt"), outside.format(root=root))
     store.put(f"{paths.attempts}/a.begun", msgspec.json.encode(staged))
     withdraw_begun(paths, store, [f"{paths.attempts}/a.begun"])
     store.put(paths.sealed(partition=0, attempt=0, token=1), msgspec.json.encode({"part-00000.txt": staged}))

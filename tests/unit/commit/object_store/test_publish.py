@@ -9,7 +9,7 @@ import pytest
 from jobrunner.commit.object_store.checks import caveats
 from jobrunner.commit.recovery import StoreOutput
 from jobrunner.data.storage.capabilities import probe
-from jobrunner.data.storage.object_store import Kind, Staged, to_os_error
+from jobrunner.data.storage.object_store import Kind, StagedObject, to_os_error
 from jobrunner.support.errors import CommitRefused, StageGone, StorageFailed
 from jobrunner.support.failpoints import arm
 from tests.support.commits.commit_fixtures import prepare, run_job
@@ -103,7 +103,7 @@ def test_store_without_move_falls_back_to_manifest() -> None:
     """fake-gcs-server returns 400 for moveTo, which would fail the job after all its work."""
 
     class Unmoved(FakeStore):
-        def release(self, staged: Staged, *, if_absent: bool = False) -> bool:
+        def release(self, staged: StagedObject, *, if_absent: bool = False) -> bool:
             raise OSError(errno.EINVAL, "Metadata in the request couldn't decode", staged.target)
 
     store = Unmoved("move")

@@ -10,11 +10,11 @@ from jobrunner.consensus.core.log import Log
 from jobrunner.consensus.core.messages import (
     Append,
     AppendReply,
+    ConsensusMessage,
     Entry,
     EntryKind,
     Heartbeat,
     Member,
-    Message,
     decode_configuration,
     encode_message,
     first_entry,
@@ -194,7 +194,7 @@ def test_committed_entry_is_never_replaced() -> None:
         Heartbeat(3, 1),
     ],
 )
-def test_message_round_trips_and_prints_on_one_line(message: Message) -> None:
+def test_message_round_trips_and_prints_on_one_line(message: ConsensusMessage) -> None:
     assert RaftEngine.decode(encode_message(message)) == message
     assert "\n" not in str(message)
 

@@ -6,18 +6,18 @@ from jobrunner.consensus.core.membership import AddLearner, Promote, Remove
 from jobrunner.consensus.core.messages import (
     Append,
     AppendReply,
+    ConsensusMessage,
     Entry,
     EntryKind,
     Heartbeat,
     HeartbeatReply,
     Member,
-    Message,
     encode_message,
 )
 from jobrunner.consensus.core.roles import Follower, Leader
 from jobrunner.consensus.paxos.engine import PaxosEngine
-from jobrunner.consensus.paxos.messages import BallotReply, BallotRequest, Fetch, Prepare, Promise, Suffix
-from jobrunner.consensus.paxos.state import Electing, Preparing
+from jobrunner.consensus.paxos.messages import BallotReply, BallotRequest, Prepare, Promise, Suffix, SuffixRequest
+from jobrunner.consensus.paxos.state import Elector, Proposer
 from jobrunner.consensus.raft.engine import RaftEngine
 from jobrunner.consensus.raft.messages import VoteRequest
 from jobrunner.support.errors import QuorumAtRisk, Refused
@@ -62,7 +62,7 @@ def test_ballot_is_promised_to_one_candidate_even_after_restart() -> None:
 
 
 @pytest.mark.parametrize("stale", [Prepare(50, 1, 1), Heartbeat(50, 0), Append(50, 1, 1, 1, ())], ids=str)
-def test_lower_ballots_are_rejected_after_promise(stale: Message) -> None:
+def test_lower_ballots_are_rejected_after_promise(stale: ConsensusMessage) -> None:
     group = PaxosGroup(3)
     group.prepare(M1, BALLOT)
     group.exchange(Prepare)
@@ -90,11 +90,11 @@ def test_log_is_served_only_to_the_promised_candidate_until_it_leads() -> None:
     donor = group.set_log(M2, [2])
     group.prepare(M1, BALLOT)
     group.exchange(Prepare, M1, M2)
-    donor.step(M3, Fetch(BALLOT, 1, 1, 0, 0))
-    donor.step(M1, Fetch(BALLOT - 1, 1, 1, 0, 0))
+    donor.step(M3, SuffixRequest(BALLOT, 1, 1, 0, 0))
+    donor.step(M1, SuffixRequest(BALLOT - 1, 1, 1, 0, 0))
     assert not donor.ready().send_now
     group.stabilize()
-    for late in (Fetch(BALLOT, 1, 1, 0, 0), Prepare(BALLOT, 1, 1)):
+    for late in (SuffixRequest(BALLOT, 1, 1, 0, 0), Prepare(BALLOT, 1, 1)):
         donor.step(M1, late)
     assert not donor.ready().send_now and donor.leader == M1
 
@@ -106,7 +106,7 @@ def test_single_member_leads_only_when_its_own_promise_is_durable() -> None:
     """Otherwise it could lead the same epoch again after a crash."""
     group = PaxosGroup(1)
     group.tick(M1, 0)
-    assert isinstance(group.engines[M1].role, Preparing)
+    assert isinstance(group.engines[M1].role, Proposer)
     group.save(M1)
     assert group.leaders() == [M1]
 
@@ -147,7 +147,7 @@ def test_adopted_entries_are_decided_only_with_the_new_ballot() -> None:
     group = PaxosGroup(3)
     group.set_log(M2, [2])
     engine = group.prepare(M1, BALLOT)
-    for kind in (Prepare, Promise, Fetch, Suffix):
+    for kind in (Prepare, Promise, SuffixRequest, Suffix):
         group.exchange(kind, M1, M2)
     engine.step(M2, AppendReply(BALLOT, 2))
     assert engine.commit_index == 1
@@ -161,7 +161,7 @@ def test_interrupted_adoption_does_not_outrank_the_donor() -> None:
     for member in (M2, M3):
         group.set_log(member, [2, 2, 2])
     group.prepare(M1, BALLOT)
-    for kind in (Prepare, Promise, Fetch, Suffix):
+    for kind in (Prepare, Promise, SuffixRequest, Suffix):
         group.exchange(kind, M1, M2)
     group.restart(M1)
     assert terms(group.engines[M1]) == [2]
@@ -196,7 +196,7 @@ def test_candidate_adopts_a_snapshot_and_the_entries_after_it() -> None:
 def test_acceptors_wait_during_an_adoption_longer_than_the_election_timeout() -> None:
     """Otherwise two members that need a large snapshot could interrupt each other forever."""
     group = lagging_candidate()
-    while isinstance(group.engines[M1].role, Preparing):
+    while isinstance(group.engines[M1].role, Proposer):
         group.run(SETTINGS.heartbeat_ms, lambda sent: not isinstance(sent.message, Suffix) or is_due(group))
         assert group.engines[M1].now_ms < 30 * SETTINGS.election_ms
     assert group.engines[M1].now_ms > 2 * SETTINGS.election_ms
@@ -206,7 +206,7 @@ def test_acceptors_wait_during_an_adoption_longer_than_the_election_timeout() ->
 def is_due(group: PaxosGroup) -> bool:
     """Return whether m1 has received nothing new in this heartbeat interval."""
     engine = group.engines[M1]
-    return isinstance(engine.role, Preparing) and engine.role.progress_ms < engine.now_ms
+    return isinstance(engine.role, Proposer) and engine.role.progress_ms < engine.now_ms
 
 
 def test_candidate_turns_to_the_next_best_log_when_the_donor_disconnects() -> None:
@@ -227,7 +227,7 @@ def test_candidate_without_progress_gives_up_and_releases_its_acceptors() -> Non
     group.stabilize({M1, M2})
     group.tick(M1, SETTINGS.election_ms)
     group.stabilize({M1, M2})
-    assert not isinstance(engine.role, Preparing) and isinstance(group.engines[M2].role, Electing)
+    assert not isinstance(engine.role, Proposer) and isinstance(group.engines[M2].role, Elector)
 
 
 # --- flexible quorums and membership ---
@@ -243,7 +243,7 @@ def test_two_of_five_commit_and_read_but_four_must_elect() -> None:
     group.network.clear()
     successor = group.prepare(M3, BALLOT)
     group.stabilize({M3, M4, M5})
-    assert isinstance(successor.role, Preparing)
+    assert isinstance(successor.role, Proposer)
     group.stabilize({M2, M3, M4, M5})
     assert isinstance(successor.role, Leader) and successor.log.slice(3, 3, 1)[0].data == b"x"
 
@@ -295,7 +295,7 @@ def test_promises_are_counted_by_the_adopted_configuration() -> None:
     group.network.clear()
     engine = group.prepare(M3, BALLOT)
     group.stabilize({M2, M3})
-    assert M6 in engine.voters and isinstance(engine.role, Preparing)
+    assert M6 in engine.voters and isinstance(engine.role, Proposer)
     group.run(SETTINGS.heartbeat_ms, without(M1))
     assert isinstance(engine.role, Leader)
 
@@ -342,12 +342,12 @@ def test_change_that_would_leave_no_election_quorum_is_refused() -> None:
         BallotReply(3, 2, 1, True, False, (Member(M1, 1, "h1:1"),), 1),
         Prepare(3, 2, 1),
         Promise(3, 2, 1, 1),
-        Fetch(3, 2, 1, 0, 0),
+        SuffixRequest(3, 2, 1, 0, 0),
         Suffix(3, Append(3, 1, 1, 1, (Entry(2, 2, EntryKind.NOOP),))),
     ],
     ids=lambda message: type(message).__name__,
 )
-def test_message_round_trips_and_is_refused_by_raft(message: Message) -> None:
+def test_message_round_trips_and_is_refused_by_raft(message: ConsensusMessage) -> None:
     assert PaxosEngine.decode(encode_message(message)) == message and "\n" not in str(message)
     with pytest.raises(Refused):
         RaftEngine.decode(encode_message(message))

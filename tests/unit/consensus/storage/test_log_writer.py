@@ -9,7 +9,7 @@ import pytest
 
 from jobrunner.consensus.core.interfaces import ConsensusSettings
 from jobrunner.consensus.core.messages import Entry, EntryKind, Member
-from jobrunner.consensus.core.ready import HardState, Save
+from jobrunner.consensus.core.ready import HardState, SaveRequest
 from jobrunner.consensus.storage.log_writer import (
     LOOP_BYTES_MAX,
     SLOW_SECONDS,
@@ -17,7 +17,7 @@ from jobrunner.consensus.storage.log_writer import (
     DurableSave,
     LogWriter,
 )
-from jobrunner.consensus.storage.store import Store, init_store
+from jobrunner.consensus.storage.store import LogStore, init_store
 from jobrunner.support.errors import StorageFailed
 from jobrunner.support.ids import MemberId
 
@@ -29,7 +29,7 @@ class Rig:
 
     def __init__(self, directory: Path) -> None:
         init_store(str(directory), cluster_id="c", member=ME, master_id=0, members=(Member(ME, 0, "h:1"),))
-        self.store = Store.open(str(directory), ConsensusSettings())
+        self.store = LogStore.open(str(directory), ConsensusSettings())
         self.time = 0.0
         self.sync_s = 0.0
         self.broken = False
@@ -56,7 +56,7 @@ class Rig:
         """Submit a save and return whether it completed inline."""
         self._index += 1
         entry = Entry(self._index, 1, EntryKind.DATA, bytes(size))
-        return self.writer.save(Save(HardState(1, None, 1), (entry,)), ()) is not None
+        return self.writer.save(SaveRequest(HardState(1, None, 1), (entry,)), ()) is not None
 
     async def save_there(self, size: int = 8) -> None:
         """Submit a save that must go to the thread, and wait for it."""
@@ -91,7 +91,7 @@ def test_fast_disk_is_synced_inline(tmp_path: Path) -> None:
         assert [rig.save() for _ in range(3)] == [True] * 3 and rig.saved == []
 
     play(tmp_path, body)
-    again = Store.open(str(tmp_path), ConsensusSettings())
+    again = LogStore.open(str(tmp_path), ConsensusSettings())
     assert again.log.last_index == 4
     again.close()
 

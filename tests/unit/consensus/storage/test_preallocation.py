@@ -10,17 +10,17 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from jobrunner.consensus.core.ready import Save
+from jobrunner.consensus.core.ready import SaveRequest
 from jobrunner.consensus.storage.segment import FRAME_BYTES, PREALLOCATED_BYTES, SECTOR
 from jobrunner.support.errors import CorruptData, StorageFailed
-from jobrunner.support.system.files import RealFiles
+from jobrunner.support.system.files import RealFileSystem
 from tests.support.consensus.disk import MEMBER, SETTINGS, SMALL, Disk, contents, crash_disk, data, disk, save
 
 __all__ = ["disk"]  # The fixture.
 NARROW = replace(SETTINGS, segment_bytes_max=4_096)
 
 
-def killed(disk: Disk, *saves: Save) -> bytes:
+def killed(disk: Disk, *saves: SaveRequest) -> bytes:
     """Return the log contents left by a process that wrote these saves and was killed."""
     store = disk.open(NARROW)
     for one in saves:
@@ -140,7 +140,7 @@ def test_partial_write_into_preallocation_is_rolled_back(
 
     Followed by zeros in the same sector, that does not look like a torn tail, so the log would be rejected as corrupt.
     """
-    disk = Disk(str(tmp_path / "master-1"), RealFiles())
+    disk = Disk(str(tmp_path / "master-1"), RealFileSystem())
     disk.init()
     store = disk.open()
     store.write(save(data(2)))

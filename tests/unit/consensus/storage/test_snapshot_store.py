@@ -10,13 +10,13 @@ from jobrunner.consensus.core.engine import Engine
 from jobrunner.consensus.core.interfaces import ConsensusSettings
 from jobrunner.consensus.core.membership import Membership
 from jobrunner.consensus.core.messages import Configuration, Entry, EntryKind, Member
-from jobrunner.consensus.core.ready import HardState, Save
+from jobrunner.consensus.core.ready import HardState, SaveRequest
 from jobrunner.consensus.core.snapshot import IncomingSnapshot, Snapshot, decode_snapshot, encode_head, read_chunk
 from jobrunner.consensus.storage.snapshot_store import KEPT_BYTES_MIN, newest_snapshot, write_snapshot
-from jobrunner.consensus.storage.store import Store, init_store
+from jobrunner.consensus.storage.store import LogStore, init_store
 from jobrunner.support.errors import CorruptData, LogTooNew
 from jobrunner.support.ids import MemberId
-from jobrunner.support.system.files import RealFiles
+from jobrunner.support.system.files import RealFileSystem
 from tests.support.consensus.drivers import Group, add, until
 from tests.support.consensus.faulty_files import FaultyDisk, FaultyFiles, PowerCut
 from tests.support.consensus.group import load_log
@@ -32,18 +32,18 @@ def entry(index: int, term: int = 2) -> Entry:
     return Entry(index, term, EntryKind.DATA, b"%d" % index)
 
 
-def new_store(disk: FaultyDisk, entries: int = 20, *, commit: int = 99) -> Store:
+def new_store(disk: FaultyDisk, entries: int = 20, *, commit: int = 99) -> LogStore:
     init_store("/d", cluster_id="c", member=ME, master_id=1, members=MEMBERS, files=FaultyFiles(disk))
-    store = Store.open("/d", SETTINGS, FaultyFiles(disk))
+    store = LogStore.open("/d", SETTINGS, FaultyFiles(disk))
     for index in range(2, entries + 1):
-        store.write(Save(HardState(2, ME, min(index - 1, commit)), (entry(index),)))
+        store.write(SaveRequest(HardState(2, ME, min(index - 1, commit)), (entry(index),)))
         store.sync()
     return store
 
 
-def reopen(disk: FaultyDisk) -> Store:
+def reopen(disk: FaultyDisk) -> LogStore:
     disk.crash()
-    return Store.open("/d", SETTINGS, FaultyFiles(disk))
+    return LogStore.open("/d", SETTINGS, FaultyFiles(disk))
 
 
 def test_any_changed_or_missing_snapshot_byte_is_detected() -> None:
@@ -60,8 +60,8 @@ def test_any_changed_or_missing_snapshot_byte_is_detected() -> None:
 def test_large_snapshot_is_read_once_at_startup(tmp_path: Path) -> None:
     """Reading it twice would prolong the restart."""
     large = Snapshot(12, 2, GROUP, bytes(KEPT_BYTES_MIN))
-    write_snapshot(RealFiles(), str(tmp_path), large)
-    found = newest_snapshot(RealFiles(), str(tmp_path))
+    write_snapshot(RealFileSystem(), str(tmp_path), large)
+    found = newest_snapshot(RealFileSystem(), str(tmp_path))
     assert found is not None
     next(tmp_path.glob("*.snapshot")).write_bytes(b"")
     assert found.data() == large.data
@@ -172,8 +172,8 @@ def test_snapshot_install_is_atomic_under_crashes(entries: int) -> None:
             disk.operations_left = step
             done = False
             try:
-                store.install(Save(HardState(3, None, 14), (), snapshot))
-                store.write(Save(HardState(3, None, 14), (entry(15, 3),)))
+                store.install(SaveRequest(HardState(3, None, 14), (), snapshot))
+                store.write(SaveRequest(HardState(3, None, 14), (entry(15, 3),)))
                 store.sync()
                 done = True
             except PowerCut:
@@ -188,7 +188,7 @@ def test_snapshot_install_is_atomic_under_crashes(entries: int) -> None:
             again = reopen(disk)
             assert (again.log.first_index, again.log.last_index) == (found.log.first_index, found.log.last_index)
             last = again.log.last_index
-            again.write(Save(HardState(4, None, last), (entry(last + 1, 4),)))
+            again.write(SaveRequest(HardState(4, None, last), (entry(last + 1, 4),)))
             again.sync()
             assert reopen(disk).log.term_at(last + 1) == 4
             if done:
@@ -211,7 +211,7 @@ def test_gap_between_snapshot_and_log_is_rejected() -> None:
     older = Snapshot(3, 2, GROUP, b"old")
     disk.locked.clear()
     del disk.names[name]
-    Store.save_snapshot(store, older)
+    LogStore.save_snapshot(store, older)
     with pytest.raises(CorruptData, match="newest good snapshot ends at 3"):
         reopen(disk)
 

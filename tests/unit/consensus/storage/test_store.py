@@ -13,9 +13,9 @@ import pytest
 from msgspec.structs import replace
 
 from jobrunner.consensus.core.messages import Entry, EntryKind
-from jobrunner.consensus.core.ready import HardState, Save
+from jobrunner.consensus.core.ready import HardState, SaveRequest
 from jobrunner.consensus.storage.segment import HEADER_BYTES
-from jobrunner.consensus.storage.store import Store, init_store, read_identity
+from jobrunner.consensus.storage.store import LogStore, init_store, read_identity
 from jobrunner.support.errors import CorruptData, LogTooNew, SpecError, StorageFailed
 from tests.support.consensus.disk import MEMBER, MEMBERS, SETTINGS, SMALL, Disk, contents, crash_disk, data, disk, save
 from tests.support.consensus.faulty_files import FaultyDisk, FaultyFiles
@@ -23,7 +23,7 @@ from tests.support.consensus.faulty_files import FaultyDisk, FaultyFiles
 __all__ = ["disk"]  # Fixtures.
 
 
-def write_and_sync(store: Store, one: Save) -> None:
+def write_and_sync(store: LogStore, one: SaveRequest) -> None:
     store.write(one)
     store.sync()
 
@@ -201,12 +201,12 @@ def test_segment_from_another_member_is_corruption(disk: Disk, tmp_path: Path) -
         save(data(1, 2)),
         save(term=1, commit=7),
         save(term=3, vote=MEMBERS[1].id),
-        Save(HardState(3, MEMBER, 1), (data(4, 4),)),
+        SaveRequest(HardState(3, MEMBER, 1), (data(4, 4),)),
         save(data(4, 1), term=2),
     ],
     ids=["gap", "gap inside", "committed", "commit beyond", "second vote", "term above", "term back"],
 )
-def test_inconsistent_records_are_corruption(disk: Disk, wrong: Save) -> None:
+def test_inconsistent_records_are_corruption(disk: Disk, wrong: SaveRequest) -> None:
     """The checksums are valid, but no correct member could have written this sequence."""
     disk.write(save(data(2), data(3), term=3, vote=MEMBER))
     disk.write(wrong)
@@ -344,7 +344,7 @@ def test_power_loss_never_loses_synced_data(seed: int) -> None:
         term = max(term, model[-1].term)
 
 
-def model_after(model: list[Entry], one: Save) -> list[Entry]:
+def model_after(model: list[Entry], one: SaveRequest) -> list[Entry]:
     return [*model[: one.entries[0].index - 1], *one.entries]
 
 

@@ -17,8 +17,8 @@ from jobrunner.data.formats.inputs import rows_of
 from jobrunner.data.formats.values.batches import batch_of_rows
 from jobrunner.data.formats.values.row_buffer import RowBuffer
 from jobrunner.data.formats.values.rows import encode_arrow_schema
-from jobrunner.data.formats.values.spool import Spool
-from jobrunner.data.formats.values.types import NoColumn
+from jobrunner.data.formats.values.spool import TableSpool
+from jobrunner.data.formats.values.types import ColumnTypeError
 from jobrunner.support.encoding.arrow import text_column
 from jobrunner.support.errors import SpecError, TaskError
 from tests.support.formats.arrow_columns import COLUMNS, batch_of
@@ -64,7 +64,7 @@ def test_rows_may_be_objects_with_numpy_values() -> None:
 )
 def test_the_first_row_that_does_not_fit_is_named(row: Any, message: str) -> None:
     schema = pa.schema([("n", "int8"), ("price", pa.decimal128(10, 2))])
-    with pytest.raises(NoColumn, match=message) as caught:
+    with pytest.raises(ColumnTypeError, match=message) as caught:
         batch_of_rows([{"n": 1}] * 5 + [row, {"last": 1}], schema)
     assert caught.value.row == 5
 
@@ -159,7 +159,7 @@ def test_dictionaries_may_outgrow_their_indices_together(tmp_path: Path, format:
 
 
 def test_small_batches_stream_into_large_row_groups(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr(Spool, "add")
+    monkeypatch.delattr(TableSpool, "add")
     monkeypatch.setattr("jobrunner.data.formats.values.row_buffer._ARRAYS_MAX", 64)
     batch = pa.record_batch({"n": range(16)})
     pulled = 0

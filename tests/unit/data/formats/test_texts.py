@@ -6,7 +6,7 @@ from decimal import Decimal
 import pyarrow as pa
 import pytest
 
-from jobrunner.data.formats.values.text_types import Misfit, infer_type, named_type, parse_texts, type_name
+from jobrunner.data.formats.values.text_types import TextParseError, infer_type, named_type, parse_texts, type_name
 from jobrunner.support.encoding.arrow import python_values, text_column
 
 
@@ -48,7 +48,7 @@ def test_inferred_values(texts: list[str | None], values: list[object]) -> None:
 def test_odd_value_keeps_column_text_or_is_misfit(usual: str, odd: str) -> None:
     column = text_column([usual] * 70 + ["", odd, usual, odd])
     assert infer_type(column) == pa.string()
-    with pytest.raises(Misfit) as caught:
+    with pytest.raises(TextParseError) as caught:
         parse_texts(column, infer_type(column[:1]), is_inferred=True)
     assert (caught.value.row, caught.value.text) == (71, odd)
 
@@ -83,7 +83,7 @@ def test_declared_type(kind: pa.DataType, text: str, value: object, misfit: str)
     column = parse_texts(text_column([text, "", None]), kind)
     assert column.type == kind
     assert column.to_pylist() == [value, None, None]
-    with pytest.raises(Misfit) as caught:
+    with pytest.raises(TextParseError) as caught:
         parse_texts(text_column([text, misfit]), kind)
     assert caught.value.row == 1
 

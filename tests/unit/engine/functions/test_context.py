@@ -18,7 +18,7 @@ from jobrunner.client.submission.preparation import make_request, prepare
 from jobrunner.data.formats.bad_records import BadRecords
 from jobrunner.engine.functions.context import Task, running
 from jobrunner.engine.functions.user_function import prepare_map
-from jobrunner.engine.runtime.inputs import Split
+from jobrunner.engine.runtime.inputs import SplitInput
 from jobrunner.engine.runtime.map_task import MapRunner
 from jobrunner.engine.shuffle.map_side.batch_rows import table_pairs
 from jobrunner.support.ids import AttemptId, StageName, job_id_from_number
@@ -191,7 +191,7 @@ def lines_by_file(directory: Path, function: Any, settings: dict[str, object]) -
     plan = planned(directory, job, settings)
     for number in range(len(plan.splits)):
         with running(Task(ATTEMPT, {}, "/nowhere")) as current:
-            split = Split(plan, plan.split(number), current, BadRecords(plan.input))
+            split = SplitInput(plan, plan.split(number), current, BadRecords(plan.input))
             runner = MapRunner(split, prepare_map(job.graph.stages[0].functions), current)
             pairs = runner.results()
             if runner.gives == "tables":

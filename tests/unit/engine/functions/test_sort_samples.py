@@ -13,7 +13,7 @@ from jobrunner.client.submission.preparation import make_request, prepare
 from jobrunner.dataset.tables import sorting
 from jobrunner.dataset.tables.keys import SortKey
 from jobrunner.engine.functions.keys import encode_key
-from jobrunner.engine.functions.total_order import EvenRows, cut_points
+from jobrunner.engine.functions.total_order import StrideSampler, cut_points
 from jobrunner.engine.shuffle import repartition
 from jobrunner.support.settings.loader import resolve_settings
 
@@ -29,7 +29,7 @@ def largest_part(keys: np.ndarray, cuts: np.ndarray) -> float:
 @pytest.mark.parametrize("task_number", [0, 1, 6])
 @pytest.mark.parametrize("batch_rows", [1, 7, 1_000])
 def test_even_rows_do_not_depend_on_batches(task_number: int, batch_rows: int) -> None:
-    even = EvenRows(10, task_number)
+    even = StrideSampler(10, task_number)
     sample: list[int] = []
     for start in range(0, 1_000, batch_rows):
         kept, chosen = even.advance(min(batch_rows, 1_000 - start))
@@ -70,7 +70,7 @@ def test_tasks_with_sorted_rows_sample_different_quantiles(monkeypatch: pytest.M
     rows = pa.record_batch({"key": [key.to_bytes(2) for key in keys.tolist()]})
     weights: dict[bytes, list[int]] = {}
     for current.partition in range(256):
-        for key, weight in repartition.SampleKeys(is_composite=False)(iter([rows])):
+        for key, weight in repartition.KeySampler(is_composite=False)(iter([rows])):
             weights.setdefault(key, []).append(weight)
     merged = repartition.merge_samples((key, iter(weights[key])) for key in sorted(weights))
     cuts = cut_points((key for key, _ in merged), REDUCERS)

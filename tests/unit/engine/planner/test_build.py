@@ -6,7 +6,7 @@ import pytest
 from jobrunner import Job, Step
 from jobrunner.client.submission.preparation import make_request
 from jobrunner.data.formats.registry import load_format
-from jobrunner.engine.planner.build import BuiltJob, Code, Shuffling, build_job, build_plan
+from jobrunner.engine.planner.build import BuiltJob, ShippedCode, ShuffleParameters, build_job, build_plan
 from jobrunner.engine.planner.plan import blob_hash, decode_plan
 from jobrunner.protocol.client import StageSpec
 from jobrunner.protocol.values import TaskKind
@@ -36,8 +36,10 @@ def built(
     files = [InputFile(f"file:///in/{index}", size, 1) for index, size in enumerate(sizes)]
     settings = settings or Settings(input=InputSection(split_bytes=100))
     division = division_of(files, settings.input)
-    plan = build_plan(request, settings, OutputTarget("/data/out"), division, Code(code), Shuffling(reducers))
-    return build_job(request, settings, plan, Code(code), shown_sources=(), submitted_ms=5)
+    plan = build_plan(
+        request, settings, OutputTarget("/data/out"), division, ShippedCode(code), ShuffleParameters(reducers)
+    )
+    return build_job(request, settings, plan, ShippedCode(code), shown_sources=(), submitted_ms=5)
 
 
 def test_stages_are_named_map_and_reduce() -> None:

@@ -26,7 +26,7 @@ from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.map_task import run_map
 from jobrunner.engine.runtime.reduce_task import run_reduce
 from jobrunner.protocol.values import TaskKind
-from jobrunner.protocol.worker import BlockOwner, EdgeInput, MapDone, MapOutputs, Start
+from jobrunner.protocol.worker import BlockOwner, EdgeInput, MapOutputs, MapResult, Start
 from jobrunner.support.ids import AttemptId, Hash, JobId, SessionId, StageName, Token
 from jobrunner.support.settings.structs import OutputSection
 from jobrunner.support.spec.plan_values import FileRange, InputFile, InputPlan, OutputPlan, ShufflePlan
@@ -130,11 +130,17 @@ class Case:
             start = Start(id, Token(self._token), kind, Hash(""), inputs)
             directory, scratch = str(self.home), str(self.home / "scratch")
             run = ipc.ExecuteAttempt(
-                start, "", directory, scratch, "here", "", outputs=(ipc.Outputs(how["outputs"]),) if reads else ()
+                start,
+                "",
+                directory,
+                scratch,
+                "here",
+                "",
+                outputs=(ipc.EncodedOutputs(how["outputs"]),) if reads else (),
             )
             return function(run, plan, code, lambda: None, None)
 
-        def answer(done: list[MapDone]) -> str:
+        def answer(done: list[MapResult]) -> str:
             columns = zip(*[(0, 0, one.token, one.digest, one.bytes) for one in done], strict=True)
             path = self.home / f"answer-{self._token}"
             outputs = MapOutputs(0, [BlockOwner(SessionId(0), "here", "")], *map(list, columns))

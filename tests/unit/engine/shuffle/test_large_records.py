@@ -12,7 +12,7 @@ from jobrunner.engine.functions.reducers import Count
 from jobrunner.engine.shuffle.files import merge as shuffle_merge
 from jobrunner.engine.shuffle.files.blocks import read_index
 from jobrunner.engine.shuffle.files.merge import merge_all, merge_batches
-from jobrunner.engine.shuffle.files.runs import FileRun, Run
+from jobrunner.engine.shuffle.files.runs import FileRun, SortedRun
 from jobrunner.engine.shuffle.map_side.buffer import CHUNK, BadPair, chunks, take_some
 from jobrunner.engine.shuffle.map_side.writer import MapOutputWriter
 from jobrunner.support.ids import AttemptId, JobId, StageName, Token
@@ -101,7 +101,7 @@ def test_large_rows_reduce_merge_fan_in(
     """One batch per run is in memory, so 64 runs of large values would take gigabytes."""
     merged: list[int] = []
 
-    def counted(runs: Sequence[Run]) -> Iterator[Any]:
+    def counted(runs: Sequence[SortedRun]) -> Iterator[Any]:
         merged.append(len(runs))
         return merge_batches(runs)
 

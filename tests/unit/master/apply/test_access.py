@@ -23,7 +23,7 @@ from jobrunner.protocol.client import HostRules, JobState, StageSpec, SubmitJob
 from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import Capacity, DenialKind, EndCause, HostInfo, InputPath, ResourceRequest, TaskKind
-from jobrunner.protocol.worker import CommitTaskDone, Denial, Failed, LossKind, MapDone, Start
+from jobrunner.protocol.worker import AttemptFailure, CommitTaskResult, Denial, LossKind, MapResult, Start
 from jobrunner.support.ids import AttemptId, JobId, SessionId, job_id_from_number
 from jobrunner.support.spec.plan_values import DataHost
 from tests.support.masters.fake_cluster import JOB, MAP, REDUCE, FakeCluster
@@ -125,7 +125,7 @@ class Hosts(FakeCluster):
             denials = tuple(Denial(path, self.kind, "is not mounted") for path in denied)
             cause = EndCause.NO_ACCESS if checked else EndCause.STORAGE
             del self.held[session][start.token]
-            self.report(session, Failed(task, start.token, cause, "no access", denials=denials))
+            self.report(session, AttemptFailure(task, start.token, cause, "no access", denials=denials))
         elif start.inputs and not job.stages[MAP].complete:
             pass  # It waits for the map output.
         elif start.inputs and (lost := self._unreachable(number, job)):
@@ -135,7 +135,7 @@ class Hosts(FakeCluster):
             self.ran.append((number, task))
             self.finish(session, start)
             if start.kind is TaskKind.MAP:
-                self.leader.reported(session, [MapDone(task, start.token, 0, 0, 0, {})], 10**6, self.now)
+                self.leader.reported(session, [MapResult(task, start.token, 0, 0, 0, {})], 10**6, self.now)
 
     def _unreachable(self, reader: int, job: JobRecord) -> list[AttemptId]:
         maps = job.stages[MAP]
@@ -350,7 +350,7 @@ def test_persistently_failing_retraction_ends_with_unknown_outcome() -> None:
     cluster.until(lambda: cluster.running("publish"), but=is_publication)
     ((session, start),) = cluster.running("publish")
     del cluster.held[session][start.token]
-    cluster.report(session, CommitTaskDone(start.attempt, start.token, "refused", "disk full"))
+    cluster.report(session, CommitTaskResult(start.attempt, start.token, "refused", "disk full"))
     for _ in range(200):
         cluster.step(but=lambda start: True)
         for session, start in cluster.running("retract"):

@@ -9,7 +9,7 @@ from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.views.jobs import winners
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.values import OutputFile
-from jobrunner.protocol.worker import OutputDone, Start, Verdict
+from jobrunner.protocol.worker import OutputResult, Start, Verdict
 from jobrunner.support.ids import SessionId
 from jobrunner.support.spec.column_types import merge_schemas, merge_types
 from tests.support.masters.fake_cluster import JOB, REDUCE, FakeCluster
@@ -31,13 +31,13 @@ class Tables(FakeCluster):
         self.held[session].pop(start.token, None)
         return self.report(session, self.table(start))
 
-    def table(self, start: Start, schema: str = "") -> OutputDone:
+    def table(self, start: Start, schema: str = "") -> OutputResult:
         partition = start.attempt.partition
         schema = schema or merge_schemas(start.schema, self.own[partition]) or self.own[partition]
         self.sealed.append((partition, schema))
         file = OutputFile("main", f"part-{partition}", 1, 1, "crc32:0", schema=schema)
         input_digest = next(iter(self.state.jobs[JOB].stages.values())).digest_sum
-        return OutputDone(start.attempt, start.token, [file], input_digest, {"r": 1})
+        return OutputResult(start.attempt, start.token, [file], input_digest, {"r": 1})
 
 
 def run(own: list[str], slots: int) -> Tables:

@@ -18,9 +18,9 @@ from jobrunner.consensus.core.messages import (
     SnapshotChunk,
     encode_message,
 )
-from jobrunner.consensus.core.ready import HardState, Save
+from jobrunner.consensus.core.ready import HardState, SaveRequest
 from jobrunner.consensus.core.snapshot import Snapshot
-from jobrunner.consensus.storage.store import Store, init_store
+from jobrunner.consensus.storage.store import LogStore, init_store
 from jobrunner.engine.planner.plan import blob_hash
 from jobrunner.master.config import consensus_settings
 from jobrunner.master.leader.controller import LOST_KEPT_MAX, ORPHAN_BLOB_S
@@ -32,9 +32,9 @@ from jobrunner.protocol.rpc.channel import Channel
 from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import (
+    AttemptFailure,
     BlockOffer,
-    CommitTaskDone,
-    Failed,
+    CommitTaskResult,
     LossKind,
     ReportLostOutput,
     Verdict,
@@ -43,14 +43,14 @@ from jobrunner.protocol.worker import (
 from jobrunner.support.errors import NotLeader, SessionEnded, UnknownJob
 from jobrunner.support.ids import AttemptId, Epoch, MemberId, SessionId, Token
 from jobrunner.support.settings.structs import LimitsSection, RaftSection, Settings
-from jobrunner.support.system.files import File, RealFiles
+from jobrunner.support.system.files import FileHandle, RealFileSystem
 from tests.support.masters.fake_cluster import JOB, MAP, FakeCluster, cluster, finish_maps, start_job  # noqa: F401 - a fixture
 from tests.support.masters.lock_cluster import LockCluster, MasterStub, run
 
 
 def test_report_for_dropped_job_does_not_crash_leader() -> None:
     """The worker would resend the report and crash each new leader in turn."""
-    item = Failed(AttemptId(JOB, MAP, 0, 0), Token(5), EndCause.EXITED, "")
+    item = AttemptFailure(AttemptId(JOB, MAP, 0, 0), Token(5), EndCause.EXITED, "")
     pass_failpoints(EndAttempts(SessionId(1), [item]), [Verdict.GONE], FakeCluster().state)
 
 
@@ -149,12 +149,12 @@ def test_late_publisher_report_is_ignored(cluster: FakeCluster) -> None:  # noqa
     cluster.tick()
     session, retract = cluster.running("retract")[0]
     cluster.held[session].pop(retract.token)
-    cluster.report(session, CommitTaskDone(retract.attempt, retract.token, "published"))
+    cluster.report(session, CommitTaskResult(retract.attempt, retract.token, "published"))
     cluster.end()
     job = cluster.state.jobs[JOB]
     assert job.cleaned_up and job.state == JobState.COMMITTED and job.error is None
     version = job.version
-    refused = CommitTaskDone(late.attempt, late.token, "refused", "a foreign output")
+    refused = CommitTaskResult(late.attempt, late.token, "refused", "a foreign output")
     assert cluster.report(session, refused) is Verdict.GONE
     assert job.error is None and job.version == version
 
@@ -172,12 +172,12 @@ MEMBERS = (Member(ME, 1, "h1:1"),)
 GROUP = Membership.of(1, Configuration(MEMBERS))
 
 
-class InterleavingFiles(RealFiles):
+class InterleavingFiles(RealFileSystem):
     """A file system that runs `meanwhile` in another thread just before the member's own snapshot is opened."""
 
     meanwhile: Any = None
 
-    def open(self, path: str) -> File:  # type: ignore[override]
+    def open(self, path: str) -> FileHandle:  # type: ignore[override]
         if self.meanwhile is not None and path.endswith("20.snapshot"):
             thread = threading.Thread(target=self.meanwhile)
             self.meanwhile = None
@@ -191,15 +191,15 @@ def test_snapshot_install_during_snapshot_creation_is_safe(tmp_path: Path) -> No
     """A lagging follower does both. If one removed the other's file, the master would crash."""
     files, directory = InterleavingFiles(), str(tmp_path / "d")
     init_store(directory, cluster_id="c", member=ME, master_id=1, members=MEMBERS, files=files)
-    store = Store.open(directory, ConsensusSettings(), files)
+    store = LogStore.open(directory, ConsensusSettings(), files)
     installed = []
-    arrived = Save(HardState(2, None, 90), (), Snapshot(90, 2, GROUP, b"theirs"))
+    arrived = SaveRequest(HardState(2, None, 90), (), Snapshot(90, 2, GROUP, b"theirs"))
     files.meanwhile = lambda: installed.append(store.install(arrived))
     own = store.save_snapshot(Snapshot(20, 1, GROUP, b"ours"))
     files.thread.join(60)
     assert own.data() == b"ours" and installed[0].data() == b"theirs"
     store.close()
-    found = Store.open(directory, ConsensusSettings(), files)
+    found = LogStore.open(directory, ConsensusSettings(), files)
     assert found.snapshot is not None and found.snapshot.index == 90
     found.close()
 

@@ -14,18 +14,18 @@ from jobrunner.protocol.run_report import RunOutcome, RunReport
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
     BlockOffer,
-    CommitTaskDone,
+    CommitTaskResult,
     Forget,
     Instruct,
     LossKind,
-    MapDone,
-    OutputDone,
+    MapResult,
+    OutputResult,
     Verdict,
     WorkerHeartbeat,
 )
 from jobrunner.support.errors import NotLeader, OutputBusy, Refused, SessionEnded, UnknownJob
 from jobrunner.support.ids import Epoch, Hash, RecordPosition, SessionId, job_id_from_number
-from jobrunner.worker.core.attempts import Attempts
+from jobrunner.worker.core.attempts import AttemptTable
 from tests.support.masters.fake_cluster import (
     JOB,
     MAP,
@@ -237,7 +237,7 @@ def test_lost_instruction_is_resent_after_later_one_arrives(cluster: FakeCluster
     session = start_job(cluster)[0]
     cluster.run()
     assert cluster.state.jobs[JOB].cleaned_up
-    core, view = Attempts(2), cluster.leader.workers[session]
+    core, view = AttemptTable(2), cluster.leader.workers[session]
     core.registered(session, Epoch(cluster.epoch))
     view.forgotten.clear()
     view.sequence = view.void = view.unacked_heartbeats = 0
@@ -314,7 +314,7 @@ def test_repeated_seal_wins_only_with_identical_files(cluster: FakeCluster) -> N
     session, start = cluster.running("reduce")[0]
     assert cluster.finish(session, start) == Verdict.WON
     assert cluster.finish(session, start) == Verdict.WON
-    other = OutputDone(start.attempt, start.token, [], 1, {})
+    other = OutputResult(start.attempt, start.token, [], 1, {})
     assert cluster.report(session, other) == Verdict.REFUSED
 
 
@@ -323,7 +323,7 @@ def test_reduce_that_read_stale_map_output_does_not_win(cluster: FakeCluster) ->
     start_job(cluster, maps=2, reduces=1)
     finish_maps(cluster)
     session, start = cluster.running("reduce")[0]
-    stale = OutputDone(start.attempt, start.token, [], 12345, {})
+    stale = OutputResult(start.attempt, start.token, [], 12345, {})
     assert cluster.report(session, stale) == Verdict.LOST
     assert cluster.state.jobs[JOB].stages[REDUCE].faults == {}
     cluster.run()
@@ -355,7 +355,7 @@ def test_result_rejected_for_stale_input_never_wins_later(cluster: FakeCluster) 
     finish_maps(cluster)
     _, reduce = cluster.running("reduce")[0]
     digests = cluster.state.jobs[JOB].stages[MAP].digest.tolist()
-    stale = OutputDone(reduce.attempt, reduce.token, [], sum(digests), {})
+    stale = OutputResult(reduce.attempt, reduce.token, [], sum(digests), {})
     for digest, verdict in ((999, Verdict.LOST), (digests[0], Verdict.GONE)):
         owner = SessionId(cluster.state.jobs[JOB].stages[MAP].owner[0])
         cluster.propose(EndSession(owner, "gone"))
@@ -535,7 +535,9 @@ def test_refused_publication_is_retracted_and_fails_job_with_reason(cluster: Fak
         cluster.tick()
     session, start = cluster.running("publish")[0]
     cluster.held[session].pop(start.token)
-    assert cluster.report(session, CommitTaskDone(start.attempt, start.token, "refused", "foreign")) == Verdict.ACCEPTED
+    assert (
+        cluster.report(session, CommitTaskResult(start.attempt, start.token, "refused", "foreign")) == Verdict.ACCEPTED
+    )
     cluster.end()
     job = cluster.state.jobs[JOB]
     assert job.state == JobState.FAILED and job.cleaned_up
@@ -591,7 +593,7 @@ def test_attempt_missing_from_worker_is_revoked(cluster: FakeCluster) -> None:
     cluster.tick()
     _, again = cluster.running("map")[0]
     assert again.token > start.token and again.attempt == start.attempt
-    assert cluster.report(session, MapDone(start.attempt, start.token, 0, 0, 0, {})) is Verdict.GONE
+    assert cluster.report(session, MapResult(start.attempt, start.token, 0, 0, 0, {})) is Verdict.GONE
 
 
 def test_new_leader_resends_only_attempts_that_worker_lacks(cluster: FakeCluster) -> None:

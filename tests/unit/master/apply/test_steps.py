@@ -7,7 +7,7 @@ from jobrunner.master.apply.access import open_requirements
 from jobrunner.master.state.commands import LoseOutput
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.protocol.client import StageSpec
-from jobrunner.protocol.values import Share, TaskKind
+from jobrunner.protocol.values import PartitionShare, TaskKind
 from jobrunner.protocol.worker import LossKind, Verdict
 from jobrunner.support.errors import Refused
 from jobrunner.support.ids import AttemptId, SessionId, StageName
@@ -28,7 +28,10 @@ def test_step_starts_when_previous_step_is_done(chain: Chain) -> None:
         chain.tick()
         shares = [(edge.stage, edge.share) for _, start in chain.running(stage) for edge in start.inputs]
         if stage == "2-map":
-            assert sorted(shares, key=str) == [("1-reduce", Share(0, 0, 1)), ("1-reduce", Share(0, 1, 2))]
+            assert sorted(shares, key=str) == [
+                ("1-reduce", PartitionShare(0, 0, 1)),
+                ("1-reduce", PartitionShare(0, 1, 2)),
+            ]
         assert set(chain.end(stage)) == {Verdict(verdict)}
     FakeCluster.end(chain)
     assert chain.state.jobs[JOB].cleaned_up and set(chain.started().values()) == {2, 4}

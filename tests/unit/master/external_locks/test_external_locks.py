@@ -14,7 +14,7 @@ from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.views.jobs import job_status
 from jobrunner.master.views.wait_reasons import wait_reason
 from jobrunner.protocol.client import JobError
-from jobrunner.protocol.worker import CommitTaskDone
+from jobrunner.protocol.worker import CommitTaskResult
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import JobId, job_id_from_number
 from tests.support.masters.fake_cluster import JOB, FakeCluster, cluster, run_slowly  # noqa: F401
@@ -164,7 +164,7 @@ def test_publication_that_finishes_before_being_stopped_commits_job(guarded: Fak
     publishing(guarded)
     ((session, start),) = guarded.running("publish")
     say(guarded, ExternalLockState.WAITING, "host-7")
-    guarded.propose(EndAttempts(session, [CommitTaskDone(start.attempt, start.token, "done")]))
+    guarded.propose(EndAttempts(session, [CommitTaskResult(start.attempt, start.token, "done")]))
     assert phase(guarded) == JobPhase.COMMITTED
 
 
@@ -195,7 +195,7 @@ def test_kill_during_blocked_publication_determines_its_outcome(
     guarded.tick()
     (retractor,) = guarded.running("retract")
     for (session, start), said in ((retractor, outcome), (publisher, "refused")):
-        guarded.propose(EndAttempts(session, [CommitTaskDone(start.attempt, start.token, said)]))
+        guarded.propose(EndAttempts(session, [CommitTaskResult(start.attempt, start.token, said)]))
     guarded.end()
     assert phase(guarded) == end
     assert guarded.state.jobs[JOB].error == (None if outcome == "published" else JobError("killed", "enough"))

@@ -17,7 +17,7 @@ from jobrunner.master.group.backup import (
 from jobrunner.master.state.commands import BeginClient, CommandEntry, RaiseLevel, RegisterSession, RunOperation
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import decode_state, encode_state
-from jobrunner.protocol.locks import Acquire, Granted, Put, Transact
+from jobrunner.protocol.locks import Acquire, LockGrant, Put, Transact
 from jobrunner.support.errors import CorruptData, LogTooNew, Refused
 from jobrunner.support.ids import ClientId, Epoch, MemberId
 from tests.simulation.cluster.snapshot_entries import entries_of_jobs, entries_of_locks, replay
@@ -82,7 +82,7 @@ def test_restore_ends_all_sessions_and_releases_or_delays_their_holdings() -> No
     apply(state, RegisterSession("d", "p", 0, "a:1", 1, HOST, 2))
     one, two = (ClientId(apply(state, BeginClient(key, key, 1000))) for key in "ab")  # type: ignore[call-overload]
     held = apply(state, RunOperation(one, 1, 1, Acquire("x", False, True, 500)))
-    assert isinstance(held, Granted)
+    assert isinstance(held, LockGrant)
     apply(state, RunOperation(two, 1, 1, Acquire("x", False, True, 500)))
     apply(state, RunOperation(one, 2, 1, Transact([], [Put("stays", b"1"), Put("goes", b"1", True)], [])))
     reset_for_new_group(state, NOW_MS)

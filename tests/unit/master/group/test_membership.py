@@ -9,14 +9,14 @@ from typing import Any
 import msgspec
 import pytest
 
-from jobrunner.consensus.core.interfaces import FollowerStatus, Members
+from jobrunner.consensus.core.interfaces import FollowerStatus, MemberList
 from jobrunner.consensus.core.messages import Member
 from jobrunner.master.config import MasterConfig
 from jobrunner.master.group.membership import GroupMembership, replaceable, when_replaced
 from jobrunner.master.group.peers import Roster
 from jobrunner.protocol.cluster import AddMaster, MasterList, MasterMember
 from jobrunner.protocol.rpc.connection import Peer
-from jobrunner.protocol.rpc.dialer import Session
+from jobrunner.protocol.rpc.dialer import ClusterSession
 from jobrunner.protocol.status import MasterInfo
 from jobrunner.support.errors import MemberBehind, QuorumAtRisk, Refused, Unavailable
 from jobrunner.support.ids import MemberId
@@ -38,7 +38,7 @@ class FakeDriver:
     """The leader of A, B and C. Members in `silent` do not respond, and changes commit immediately."""
 
     def __init__(self) -> None:
-        self.members = Members(1, True, (member(A, 0), member(B, 1), member(C, 2)))
+        self.members = MemberList(1, True, (member(A, 0), member(B, 1), member(C, 2)))
         self.silent: set[MemberId] = set()
         self.behind: set[MemberId] = set()
         self.copying: set[MemberId] = set()
@@ -58,23 +58,23 @@ class FakeDriver:
     async def read_barrier(self) -> None:
         pass
 
-    async def add_learner(self, wanted: Member) -> Members:
+    async def add_learner(self, wanted: Member) -> MemberList:
         return self._become(learners=(*self.members.learners, wanted))
 
-    async def promote(self, id: MemberId) -> Members:
+    async def promote(self, id: MemberId) -> MemberList:
         if id in self.behind:
             raise MemberBehind("behind", member=id)
         found = next(one for one in self.members.learners if one.id == id)
         rest = tuple(one for one in self.members.learners if one.id != id)
         return self._become(voters=(*self.members.voters, found), learners=rest)
 
-    async def remove(self, id: MemberId) -> Members:
+    async def remove(self, id: MemberId) -> MemberList:
         voters = tuple(one for one in self.members.voters if one.id != id)
         return self._become(voters=voters, learners=tuple(one for one in self.members.learners if one.id != id))
 
-    def _become(self, **parts: tuple[Member, ...]) -> Members:
+    def _become(self, **parts: tuple[Member, ...]) -> MemberList:
         found = {"voters": self.members.voters, "learners": self.members.learners} | parts
-        self.members = Members(self.members.index + 1, True, **found)
+        self.members = MemberList(self.members.index + 1, True, **found)
         return self.members
 
 
@@ -195,7 +195,7 @@ def test_only_unresponsive_voter_is_replaced_and_only_by_caught_up_learner() -> 
     assert found() is None  # D has a different master id.
 
 
-def with_parts(members: Members, **changes: Any) -> Members:
+def with_parts(members: MemberList, **changes: Any) -> MemberList:
     from msgspec.structs import replace
 
     return replace(members, **changes)
@@ -209,7 +209,7 @@ class FakeLinks:
         self.members = dict(members)
 
 
-def roster(http: Session | None = None) -> tuple[Roster, FakeLinks, list[MasterList], list[str]]:
+def roster(http: ClusterSession | None = None) -> tuple[Roster, FakeLinks, list[MasterList], list[str]]:
     links, told, removed = FakeLinks(), list[MasterList](), list[str]()
     made = Roster(
         config(),
@@ -233,7 +233,7 @@ def test_peer_links_follow_log_and_incoming_connections() -> None:
     assert links.members[C] == "127.0.0.1:1002"
     made.closed(stranger)
     assert C not in links.members
-    made.on_members(Members(3, True, (member(A, 0), member(C, 2)), (member(D, 3),), (member(B, 1),)))
+    made.on_members(MemberList(3, True, (member(A, 0), member(C, 2)), (member(D, 3),), (member(B, 1),)))
     assert set(links.members) == {A, B, C, D}
     assert [(one.member, one.votes) for one in told[0].masters] == [(A, True), (C, True), (D, False)]
 
@@ -265,10 +265,10 @@ def test_slow_master_is_not_down_and_is_seen_to_recover(monkeypatch: pytest.Monk
             _, other = await made.infos(own)
             return other.role, other.pid
 
-        made, *_ = roster(Session(TOKEN))
+        made, *_ = roster(ClusterSession(TOKEN))
         async with asyncio.timeout(60), serving(Recorder()) as server:
             server.values["/member"] = respond
-            made.on_members(Members(1, True, (member(A, 0), Member(B, 1, server.address))))
+            made.on_members(MemberList(1, True, (member(A, 0), Member(B, 1, server.address))))
             assert await query(200) == ("follower", 11)
             assert await query(500) == ("down", 11)
             assert await query() == ("down", 11)  # Does not wait for the response.
@@ -284,15 +284,15 @@ def test_slow_master_is_not_down_and_is_seen_to_recover(monkeypatch: pytest.Monk
 def test_uncommitted_change_is_not_announced() -> None:
     """If the change were rolled back, clients would have dropped addresses that are still valid."""
     made, _, told, _ = roster()
-    made.on_members(Members(3, False, (member(A, 0),)))
+    made.on_members(MemberList(3, False, (member(A, 0),)))
     assert not told
 
 
 def test_master_exits_when_removed_but_not_while_joining() -> None:
     """A joining master first replays configurations that do not include it."""
     made, _, _, removed = roster()
-    made.on_members(Members(1, True, (member(B, 1),)))
+    made.on_members(MemberList(1, True, (member(B, 1),)))
     assert not removed
-    made.on_members(Members(2, True, (member(B, 1),), (member(A, 0),)))
-    made.on_members(Members(3, True, (member(B, 1),)))
+    made.on_members(MemberList(2, True, (member(B, 1),), (member(A, 0),)))
+    made.on_members(MemberList(3, True, (member(B, 1),)))
     assert removed == ["removed"]

@@ -9,15 +9,15 @@ from jobrunner.master.group.backup import TOKEN_MAX
 from jobrunner.master.leader.controller import Controller, LeaderLimits
 from jobrunner.master.leader.leases import Leases, heartbeat_ms_of
 from jobrunner.master.scheduling.scheduler import JOBS_AHEAD, FailureTracker
-from jobrunner.master.state.tasks import Stage, TaskState
+from jobrunner.master.state.tasks import StageRecord, TaskState
 from jobrunner.master.views.jobs import job_status, waiting_for, worker_page
 from jobrunner.protocol.client import StageSpec
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
-    Failed,
+    AttemptFailure,
     Forget,
     HeldAttempt,
-    MapDone,
+    MapResult,
     WorkerHeartbeat,
 )
 from jobrunner.support.ids import AttemptId, Epoch, JobId, SessionId, StageName, Token, job_id_from_number
@@ -39,7 +39,7 @@ def test_failed_task_avoids_worker_it_failed_on(cluster: FakeCluster) -> None:  
     for _ in range(6):
         for session, start in cluster.running("map"):
             if session == bad:
-                report(cluster, session, Failed(start.attempt, start.token, EndCause.STORAGE, "disk full"))
+                report(cluster, session, AttemptFailure(start.attempt, start.token, EndCause.STORAGE, "disk full"))
         cluster.tick()
         cluster.tick()
     table = cluster.state.jobs[JOB].stages[MAP]
@@ -54,7 +54,7 @@ def test_task_waiting_for_another_worker_does_not_block_others(cluster: FakeClus
     cluster.submit(maps=4, reduces=1)
     cluster.run_stage("setup")
     start = next(start for session, start in cluster.running("map") if session == first)
-    item = Failed(start.attempt, start.token, EndCause.EXCEPTION, "no")
+    item = AttemptFailure(start.attempt, start.token, EndCause.EXCEPTION, "no")
     report(cluster, first, item, run_us=60_000_000)
     cluster.tick()
     cluster.tick()
@@ -67,7 +67,7 @@ def test_task_that_failed_on_all_workers_is_retried_on_any(cluster: FakeCluster)
     (session,) = start_job(cluster, workers=1, maps=1, reduces=1)
     for _ in range(2):
         (_, start) = cluster.running("map")[0]
-        report(cluster, session, Failed(start.attempt, start.token, EndCause.EXCEPTION, "no"))
+        report(cluster, session, AttemptFailure(start.attempt, start.token, EndCause.EXCEPTION, "no"))
         cluster.tick()
         cluster.tick()
     assert cluster.running("map")
@@ -77,7 +77,7 @@ def test_short_attempts_are_prefetched_in_batches(cluster: FakeCluster) -> None:
     """Otherwise each attempt would cost a log entry and leave its slot waiting for the masters."""
     (session,) = start_job(cluster, workers=1, maps=100, reduces=1)
     for _, start in cluster.running("map"):
-        report(cluster, session, MapDone(start.attempt, start.token, 0, 0, 0, {}), run_us=1_000)
+        report(cluster, session, MapResult(start.attempt, start.token, 0, 0, 0, {}), run_us=1_000)
     cluster.tick()
     cluster.tick()
     assert len(cluster.running("map")) == 2 * (1 + 4), "expected two slots, each with queue_max prefetched attempts"
@@ -85,7 +85,7 @@ def test_short_attempts_are_prefetched_in_batches(cluster: FakeCluster) -> None:
     entries = []
     for _ in range(5):
         _, start = cluster.running("map")[0]
-        report(cluster, session, MapDone(start.attempt, start.token, 0, 0, 0, {}), run_us=1_000)
+        report(cluster, session, MapResult(start.attempt, start.token, 0, 0, 0, {}), run_us=1_000)
         entries.append(len(cluster.leader.tick(cluster.state, cluster.now)[0]))
     assert entries == [0, 0, 0, 0, 1], "no refill until the queue is half empty"
 
@@ -94,7 +94,7 @@ def test_missed_instructions_are_resent_in_bounded_messages(cluster: FakeCluster
     """A message larger than a frame would crash each leader in turn."""
     (session,) = start_job(cluster, workers=1, maps=20, reduces=1)
     for _, start in cluster.running("map"):
-        report(cluster, session, MapDone(start.attempt, start.token, 0, 0, 0, {}), run_us=1_000)
+        report(cluster, session, MapResult(start.attempt, start.token, 0, 0, 0, {}), run_us=1_000)
     cluster.tick()
     assigned = sorted(cluster.state.attempts[session])
     limits = LeaderLimits(ttl_s=5, queue_max=4, jobs_kept_max=3, instructions_max=4)
@@ -133,7 +133,7 @@ def test_prefetch_at_large_worker_fits_in_heartbeat(cluster: FakeCluster) -> Non
     cluster.submit(maps=20_000, reduces=1)
     cluster.run_stage("setup")
     _, start = cluster.running("map")[0]
-    report(cluster, session, MapDone(start.attempt, start.token, 0, 0, 0, {}), run_us=100)
+    report(cluster, session, MapResult(start.attempt, start.token, 0, 0, 0, {}), run_us=100)
     cluster.tick()
     cluster.tick()
     held = [HeldAttempt(Token(TOKEN_MAX - number), True) for number in range(len(cluster.state.attempts[session]))]
@@ -146,21 +146,21 @@ def test_long_attempts_are_not_prefetched(cluster: FakeCluster) -> None:  # noqa
     """Another worker could become free and start them sooner."""
     (session,) = start_job(cluster, workers=1, maps=100, reduces=1)
     for _, start in cluster.running("map"):
-        report(cluster, session, MapDone(start.attempt, start.token, 0, 0, 0, {}), run_us=60_000)
+        report(cluster, session, MapResult(start.attempt, start.token, 0, 0, 0, {}), run_us=60_000)
     cluster.tick()
     cluster.tick()
     assert len(cluster.running("map")) == 2
 
 
-def end_of(start: Any) -> MapDone:
-    return MapDone(start.attempt, start.token, 0, 0, 0, {})
+def end_of(start: Any) -> MapResult:
+    return MapResult(start.attempt, start.token, 0, 0, 0, {})
 
 
 def test_attempt_queued_behind_long_one_moves_to_free_worker(cluster: FakeCluster) -> None:  # noqa: F811
     """It was prefetched while attempts were short, but the one ahead of it may take hours."""
     (busy,) = start_job(cluster, workers=1, maps=8, reduces=1)
     _, start = cluster.running("map")[0]
-    report(cluster, busy, MapDone(start.attempt, start.token, 0, 0, 0, {}), run_us=1_000)
+    report(cluster, busy, MapResult(start.attempt, start.token, 0, 0, 0, {}), run_us=1_000)
     cluster.tick()
     cluster.tick()
     running, waiting = list(cluster.held[busy])[:2], list(cluster.held[busy])[2:]
@@ -181,8 +181,8 @@ def test_one_cpu_starved_attempt_does_not_disable_prefetch(cluster: FakeCluster)
     """The worker would otherwise get only two attempts per round of log replication."""
     (session,) = start_job(cluster, workers=1, maps=100, reduces=1)
     (_, quick), (_, slow) = cluster.running("map")
-    report(cluster, session, MapDone(quick.attempt, quick.token, 0, 0, 0, {}), run_us=1_000)
-    report(cluster, session, MapDone(slow.attempt, slow.token, 0, 0, 0, {}), run_us=200_000)
+    report(cluster, session, MapResult(quick.attempt, quick.token, 0, 0, 0, {}), run_us=1_000)
+    report(cluster, session, MapResult(slow.attempt, slow.token, 0, 0, 0, {}), run_us=200_000)
     cluster.tick()
     cluster.tick()
     assert len(cluster.running("map")) > 2
@@ -215,7 +215,7 @@ def test_failing_commit_task_is_retried_with_backoff() -> None:
 
 def test_open_tasks_are_ordered_without_full_scan() -> None:
     """After losing a worker with 100,000 outputs, each tick must not sort them all."""
-    table = Stage(StageSpec(MAP, TaskKind.MAP, 50, final=False))
+    table = StageRecord(StageSpec(MAP, TaskKind.MAP, 50, final=False))
     for partition in range(20):
         table.assign(AttemptId(JOB, MAP, partition, 0), Token(partition + 1), SessionId(1))
     for partition in (17, 3, 11, 3, 5):
@@ -298,7 +298,7 @@ def test_failing_setup_does_not_block_other_jobs(cluster: FakeCluster) -> None: 
         cluster.tick()
         for session, start in cluster.running("setup"):
             cluster.held[session].pop(start.token)
-            report(cluster, session, Failed(start.attempt, start.token, EndCause.STORAGE, "no"))
+            report(cluster, session, AttemptFailure(start.attempt, start.token, EndCause.STORAGE, "no"))
     cluster.tick()
     cluster.tick()
     assert [start.attempt.job for _, start in cluster.running("setup")] == jobs[JOBS_AHEAD:]
@@ -347,7 +347,7 @@ def test_short_task_is_not_queued_behind_long_ones(cluster: FakeCluster) -> None
         cluster.tick()
     ((session, start),) = (one for one in cluster.running("map") if one[1].attempt.job == JOB)
     cluster.finish(session, start)
-    cluster.leader.reported(session, [MapDone(start.attempt, start.token, 10, 1, 1, {})], 10_000, cluster.now)
+    cluster.leader.reported(session, [MapResult(start.attempt, start.token, 10, 1, 1, {})], 10_000, cluster.now)
     cluster.tick()
     assert [one.session for one in cluster.state.jobs[JOB].stages[MAP].attempts()] == [session] * 5
 
@@ -359,7 +359,9 @@ def test_fast_failures_do_not_make_healthy_workers_look_slow(cluster: FakeCluste
     for task in range(500):
         attempt, token = AttemptId(JOB, MAP, task, 0), Token(task + 1)
         if task % 10 < 9:
-            cluster.leader.reported(broken, [Failed(attempt, token, EndCause.STORAGE, "bad disk")], 0, cluster.now)
+            cluster.leader.reported(
+                broken, [AttemptFailure(attempt, token, EndCause.STORAGE, "bad disk")], 0, cluster.now
+            )
         else:
-            cluster.leader.reported(healthy, [MapDone(attempt, token, 1, 1, 1, {})], 300_000, cluster.now)
+            cluster.leader.reported(healthy, [MapResult(attempt, token, 1, 1, 1, {})], 300_000, cluster.now)
     assert not cluster.leader.health.is_avoided(healthy)

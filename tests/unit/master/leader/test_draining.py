@@ -10,8 +10,8 @@ from jobrunner.master.locks.sessions import STOPPING
 from jobrunner.master.state.commands import DrainWorkers, EndSession, ForgetWorkers
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.views.jobs import draining, stopping, waiting_for, worker_page
-from jobrunner.protocol.client import JobState, Keeping, StageSpec
-from jobrunner.protocol.cluster import Draining
+from jobrunner.protocol.client import JobState, StageSpec, WorkRetention
+from jobrunner.protocol.cluster import DrainStatus
 from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import EarlierAttempt
 from jobrunner.support.ids import SessionId, Token
@@ -38,7 +38,7 @@ def test_draining_worker_finishes_its_attempts_and_gets_no_more() -> None:
         assert not [session for session, _ in cluster.running("map") if session == first]
         for session, start in cluster.running("map"):
             cluster.finish(session, start)
-    assert draining(cluster.state, [first]) == Draining(True, 0, 2, drained=False)
+    assert draining(cluster.state, [first]) == DrainStatus(True, 0, 2, drained=False)
     assert not draining(cluster.state, [first]).drained
     cluster.run()
     assert cluster.job == JobState.COMMITTED
@@ -119,9 +119,9 @@ def test_last_workers_stop_once_no_attempt_can_read_their_output() -> None:
     for session, start in cluster.running("map"):
         if session == first:
             cluster.finish(session, start)
-    assert stopping(cluster.state, first) == Draining(True, 0, 2, drained=False)
+    assert stopping(cluster.state, first) == DrainStatus(True, 0, 2, drained=False)
     cluster.finish_all("map")
-    assert stopping(cluster.state, first) == Draining(True, 0, 2, drained=True)
+    assert stopping(cluster.state, first) == DrainStatus(True, 0, 2, drained=True)
     cluster.register(2)
     assert not stopping(cluster.state, first).drained
 
@@ -141,7 +141,7 @@ def test_drain_is_snapshotted_hashed_and_dropped_with_worker() -> None:
     assert not cluster.state.sessions.draining
 
 
-def start_keeping(cluster: FakeCluster, keeps: Keeping) -> tuple[SessionId, SessionId]:
+def start_keeping(cluster: FakeCluster, keeps: WorkRetention) -> tuple[SessionId, SessionId]:
     """Finish the four maps of a job that keeps its work, two on each worker."""
     first, second = start_job(cluster, maps=4, reduces=2)
     job = cluster.state.jobs[JOB]
@@ -152,7 +152,7 @@ def start_keeping(cluster: FakeCluster, keeps: Keeping) -> tuple[SessionId, Sess
 
 def test_draining_worker_is_needed_until_others_have_copied_its_output() -> None:
     cluster = FakeCluster()
-    first, second = start_keeping(cluster, Keeping.WORKERS)
+    first, second = start_keeping(cluster, WorkRetention.WORKERS)
     maps = cluster.state.jobs[JOB].stages[MAP]
     moving = {
         at: EarlierAttempt(Token(maps.done_token[at]), cluster.state.address_of(first)) for at in maps.outputs_at(first)
@@ -164,7 +164,7 @@ def test_draining_worker_is_needed_until_others_have_copied_its_output() -> None
     copies = cluster.running("map")
     assert {start.attempt.partition: start.earlier for _, start in copies} == moving
     assert {session for session, _ in copies} == {second}
-    assert draining(cluster.state, [first]) == Draining(True, 0, 2, drained=False)
+    assert draining(cluster.state, [first]) == DrainStatus(True, 0, 2, drained=False)
     counters = dict(cluster.state.jobs[JOB].counters)
     cluster.finish_all("map")
     assert draining(cluster.state, [first]).drained
@@ -175,7 +175,7 @@ def test_draining_worker_is_needed_until_others_have_copied_its_output() -> None
 
 def test_output_stays_while_no_other_worker_can_take_it() -> None:
     cluster = FakeCluster()
-    for session in start_keeping(cluster, Keeping.WORKERS):
+    for session in start_keeping(cluster, WorkRetention.WORKERS):
         drain(cluster, session)
     cluster.listen(1)
     assert cluster.state.jobs[JOB].stages[MAP].complete
@@ -183,7 +183,7 @@ def test_output_stays_while_no_other_worker_can_take_it() -> None:
 
 def test_worker_with_checkpointed_output_may_leave_at_once() -> None:
     cluster = FakeCluster()
-    first, _ = start_keeping(cluster, Keeping.CHECKPOINT)
+    first, _ = start_keeping(cluster, WorkRetention.CHECKPOINT)
     maps = cluster.state.jobs[JOB].stages[MAP]
     version = maps.version
     drain(cluster, first)
@@ -198,7 +198,7 @@ def test_worker_with_checkpointed_output_may_leave_at_once() -> None:
 def keeping_chain(stages: list[StageSpec] = STAGES) -> Chain:
     chain = Chain(stages)
     job = chain.state.jobs[JOB]
-    job.submit = msgspec.structs.replace(job.submit, keeps=Keeping.WORKERS)
+    job.submit = msgspec.structs.replace(job.submit, keeps=WorkRetention.WORKERS)
     return chain
 
 

@@ -14,10 +14,10 @@ from jobrunner.protocol.locks import (
     KeyChange,
     KeyStep,
     KeyValue,
-    OperationRefused,
+    OperationRefusal,
     Put,
     Transact,
-    Transacted,
+    TransactionResult,
 )
 from jobrunner.support.errors import Compacted, SessionEnded
 from jobrunner.support.ids import ClientId
@@ -37,16 +37,16 @@ def transact(
     *then: KeyStep,
     compares: Sequence[Compare] = (),
     otherwise: Sequence[KeyStep] = (),
-) -> Transacted:
+) -> TransactionResult:
     outcome = bench.send(client, Transact([*compares], [*then], [*otherwise]))
-    assert isinstance(outcome, Transacted), outcome
+    assert isinstance(outcome, TransactionResult), outcome
     return outcome
 
 
 def refused(bench: LockHarness, client: ClientId, *then: KeyStep) -> str:
     before = dict(bench.service.keys.items)
     outcome = bench.send(client, Transact([], list(then), []))
-    assert isinstance(outcome, OperationRefused), outcome
+    assert isinstance(outcome, OperationRefusal), outcome
     assert bench.service.keys.items == before
     return outcome.reason
 
@@ -257,7 +257,7 @@ def test_store_matches_dict_model_and_changes_replay_to_it(requests: list[object
         changed = model != before
         revision += changed
         done = bench.send(clients[who], Transact(compares, then, otherwise))
-        assert isinstance(done, Transacted)
+        assert isinstance(done, TransactionResult)
         assert (done.succeeded, done.revision) == (succeeded, revision)
         items = bench.service.keys.items
         assert {key: (item.value, item.modified, item.client) for key, item in items.items()} == model

@@ -6,7 +6,15 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
 from jobrunner.master.locks.named_locks import FORCED_KEPT_MAX
-from jobrunner.protocol.locks import Acquire, Busy, Granted, OperationRefused, Queued, Release, Released
+from jobrunner.protocol.locks import (
+    Acquire,
+    LockConflict,
+    LockGrant,
+    OperationRefusal,
+    QueuePosition,
+    Release,
+    ReleaseResult,
+)
 from jobrunner.support.errors import Refused, SessionEnded
 from jobrunner.support.ids import ClientId, Token, job_id_from_number
 from tests.support.masters.lock_fakes import LockHarness
@@ -23,15 +31,15 @@ def test_lock_is_granted_in_fifo_order_with_increasing_tokens(bench: LockHarness
     """FIFO order prevents starvation, and increasing tokens let a store fence off the previous holder."""
     a, b, c = bench.client("a"), bench.client("b"), bench.client("c")
     first, granted = bench.lock(a)
-    assert isinstance(granted, Granted)
+    assert isinstance(granted, LockGrant)
     second, third = bench.lock(b), bench.lock(c)
-    assert [second[1], third[1]] == [Queued(0), Queued(1)]
-    assert bench.unlock(a, first) == Released(True)
+    assert [second[1], third[1]] == [QueuePosition(0), QueuePosition(1)]
+    assert bench.unlock(a, first) == ReleaseResult(True)
     assert bench.service.names.granted == [(b, second[0])]
     assert bench.token(c, third[0]) is None
     token = bench.token(b, second[0])
     assert token is not None and token > granted.token
-    assert bench.unlock(b, second[0]) == Released(True)
+    assert bench.unlock(b, second[0]) == ReleaseResult(True)
     last = bench.token(c, third[0])
     assert last is not None and last > token
 
@@ -49,7 +57,7 @@ def test_delayed_duplicate_acquire_does_not_retake_released_lock(bench: LockHarn
     a = bench.client("a")
     ticket, _ = bench.lock(a)
     bench.unlock(a, ticket)
-    assert isinstance(bench.send(a, Acquire("x", False, True, 0), sequence=ticket), Granted)  # The cached response.
+    assert isinstance(bench.send(a, Acquire("x", False, True, 0), sequence=ticket), LockGrant)  # The cached response.
     assert "x" not in bench.service.names.locks
     bench.send(a, Release("x", ticket), lowest=3)
     with pytest.raises(Refused, match="abandoned"):
@@ -62,7 +70,7 @@ def test_two_requests_of_one_session_are_mutually_exclusive(bench: LockHarness) 
     a = bench.client("a")
     first, granted = bench.lock(a)
     second, outcome = bench.lock(a)
-    assert isinstance(granted, Granted) and outcome == Queued(0)
+    assert isinstance(granted, LockGrant) and outcome == QueuePosition(0)
     bench.unlock(a, first)
     assert bench.token(a, second) is not None
 
@@ -71,7 +79,7 @@ def test_failed_try_acquire_names_holder_and_does_not_queue(bench: LockHarness) 
     """If it were queued, it would later acquire a lock that no caller is waiting for."""
     a, b = bench.client("a"), bench.client("b")
     ticket, _ = bench.lock(a)
-    assert bench.lock(b, wait=False)[1] == Busy("a")
+    assert bench.lock(b, wait=False)[1] == LockConflict("a")
     bench.unlock(a, ticket)
     assert not bench.service.names.locks
 
@@ -80,10 +88,10 @@ def test_readers_share_lock_and_queued_writer_blocks_later_readers(bench: LockHa
     """Otherwise a stream of readers would starve the writer."""
     a, b, w, c = (bench.client(name) for name in "abwc")
     one, two = bench.lock(a, shared=True), bench.lock(b, shared=True)
-    assert isinstance(one[1], Granted) and isinstance(two[1], Granted) and two[1].token > one[1].token
+    assert isinstance(one[1], LockGrant) and isinstance(two[1], LockGrant) and two[1].token > one[1].token
     writer, later = bench.lock(w), bench.lock(c, shared=True)
-    assert writer[1] == Queued(0) and later[1] == Queued(1)
-    assert bench.lock(c, shared=True, wait=False)[1] == Busy("a")
+    assert writer[1] == QueuePosition(0) and later[1] == QueuePosition(1)
+    assert bench.lock(c, shared=True, wait=False)[1] == LockConflict("a")
     bench.unlock(a, one[0])
     assert bench.token(w, writer[0]) is None
     bench.unlock(b, two[0])
@@ -97,7 +105,7 @@ def test_cancelled_writer_unblocks_readers_behind_it(bench: LockHarness) -> None
     a, w, c = (bench.client(name) for name in "awc")
     bench.lock(a, shared=True)
     writer, reader = bench.lock(w), bench.lock(c, shared=True)
-    assert bench.unlock(w, writer[0]) == Released(False)
+    assert bench.unlock(w, writer[0]) == ReleaseResult(False)
     assert bench.token(c, reader[0]) is not None
 
 
@@ -106,7 +114,7 @@ def test_failed_holder_blocks_lock_until_delay_ends(bench: LockHarness) -> None:
     a, b = bench.client("a"), bench.client("b")
     _, granted = bench.lock(a, delay=1000)
     waiting, _ = bench.lock(b)
-    assert isinstance(granted, Granted)
+    assert isinstance(granted, LockGrant)
     bench.end(a)
     assert bench.token(b, waiting) is None
     assert bench.end_delay(Token(999)) is False
@@ -131,8 +139,8 @@ def test_failed_reader_delays_only_writers(bench: LockHarness) -> None:
     a, w, c = (bench.client(name) for name in "awc")
     bench.lock(a, shared=True, delay=1000)
     bench.end(a)
-    assert isinstance(bench.lock(c, shared=True)[1], Granted)
-    assert bench.lock(w)[1] == Queued(0)
+    assert isinstance(bench.lock(c, shared=True)[1], LockGrant)
+    assert bench.lock(w)[1] == QueuePosition(0)
 
 
 def test_waiter_is_dequeued_when_its_session_ends(bench: LockHarness) -> None:
@@ -164,7 +172,7 @@ def test_forced_release_applies_once_and_starts_lock_delay(bench: LockHarness) -
     a, b = bench.client("a"), bench.client("b")
     ticket, granted = bench.lock(a, delay=500)
     waiting, _ = bench.lock(b)
-    assert isinstance(granted, Granted)
+    assert isinstance(granted, LockGrant)
     assert bench.service.names.tokens(a) == {granted.token}
     bench.service.names.force("x", granted.token, "stuck", 7)
     bench.check()
@@ -172,7 +180,7 @@ def test_forced_release_applies_once_and_starts_lock_delay(bench: LockHarness) -
     assert [(f.name, f.owner, f.reason) for f in bench.service.names.forced] == [("x", "a", "stuck")]
     with pytest.raises(Refused, match="not held under token"):
         bench.service.names.force("x", granted.token, "again", 8)
-    assert bench.unlock(a, ticket) == Released(False)
+    assert bench.unlock(a, ticket) == ReleaseResult(False)
     bench.end_delay(granted.token)
     assert bench.token(b, waiting) is not None
 
@@ -181,7 +189,7 @@ def test_forced_release_history_is_bounded(bench: LockHarness) -> None:
     a = bench.client("a")
     for number in range(1, FORCED_KEPT_MAX + 10):
         outcome = bench.send(a, Acquire("x", False, True, 0), lowest=number)
-        assert isinstance(outcome, Granted)
+        assert isinstance(outcome, LockGrant)
         bench.service.names.force("x", outcome.token, str(number), 0)
     assert len(bench.service.names.forced) == FORCED_KEPT_MAX
 
@@ -192,11 +200,11 @@ def test_output_lock_excludes_both_jobs_and_clients(bench: LockHarness) -> None:
     assert names.reserve("output:/o", JOB) == ""
     assert names.reserve("output:/o", JOB) == ""
     assert names.reserve("output:/o", OTHER) == f"job {JOB}"
-    assert bench.lock(a, "output:/o", wait=False)[1] == Busy(f"job {JOB}")
+    assert bench.lock(a, "output:/o", wait=False)[1] == LockConflict(f"job {JOB}")
     with pytest.raises(Refused, match="kill the job"):
         names.force("output:/o", Token(1), "", 0)
     ticket, outcome = bench.lock(a, "output:/o")
-    assert outcome == Queued(0)
+    assert outcome == QueuePosition(0)
     names.unreserve("output:/o", OTHER, 0)
     assert bench.token(a, ticket, "output:/o") is None
     names.unreserve("output:/o", JOB, 0)
@@ -213,12 +221,12 @@ def test_exceeding_limit_is_rejected_without_side_effects(bench: LockHarness) ->
     for client in clients[:4]:
         bench.lock(client)
     refused = bench.lock(clients[4])[1]
-    assert isinstance(refused, OperationRefused) and "waiters_max" in refused.reason
+    assert isinstance(refused, OperationRefusal) and "waiters_max" in refused.reason
     for name in ("y", "z", "u"):
         bench.lock(clients[4], name)
     assert "locks_max" in bench.lock(clients[4], "v")[1].reason
     for name, delay in (("", 0), ("n" * 1025, 0), ("x", -1), ("x", 10**9)):
-        assert isinstance(bench.lock(clients[0], name, delay=delay)[1], OperationRefused)
+        assert isinstance(bench.lock(clients[0], name, delay=delay)[1], OperationRefusal)
     for ttl_ms in (1, 10**9):
         with pytest.raises(Refused, match="ttl"):
             bench.service.open("k", "o", ttl_ms, 0)
@@ -232,7 +240,7 @@ def test_request_beyond_unacknowledged_limit_is_not_applied(bench: LockHarness) 
     with pytest.raises(Refused, match="unacknowledged_max"):
         bench.lock(a)
     assert not bench.service.names.locks
-    assert isinstance(bench.send(a, Acquire("x", False, True, 0), lowest=9), Granted)
+    assert isinstance(bench.send(a, Acquire("x", False, True, 0), lowest=9), LockGrant)
 
 
 def test_opening_session_is_idempotent(bench: LockHarness) -> None:
@@ -267,7 +275,7 @@ class LockMachine(RuleBasedStateMachine):
         client = self.clients[who]
         line = self.waiting(name)
         ticket, outcome = self.bench.lock(client, name, shared=shared, wait=wait, delay=delay)
-        if isinstance(outcome, Granted):
+        if isinstance(outcome, LockGrant):
             assert not line, "granted ahead of the wait queue"
         self.tickets.append((client, ticket, name))
         self.look()

@@ -1,7 +1,7 @@
 """Tasks prefer the worker that stores their input, if it has a free slot."""
 
 from jobrunner.master.state.commands import Assign, Placement
-from jobrunner.protocol.worker import MapDone
+from jobrunner.protocol.worker import MapResult
 from jobrunner.support.ids import StageName
 from tests.support.masters.fake_cluster import JOB, MAP, FakeCluster, cluster  # noqa: F401 - a fixture
 from tests.support.masters.step_cluster import Chain
@@ -15,7 +15,7 @@ def finish_maps(cluster: FakeCluster, sizes: tuple[int, int]) -> None:  # noqa: 
     cluster.run_stage("setup")
     for (session, start), size in zip(sorted(cluster.running("map")), sizes, strict=True):
         cluster.held[session].pop(start.token)
-        cluster.report(session, MapDone(start.attempt, start.token, start.attempt.partition, 1, size, {}))
+        cluster.report(session, MapResult(start.attempt, start.token, start.attempt.partition, 1, size, {}))
     cluster.tick()
     cluster.tick()
 

@@ -15,7 +15,7 @@ from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.protocol.client import StageSpec, SubmitJob
 from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.values import Capacity, EndCause, HostInfo, ResourceRequest, TaskKind
-from jobrunner.protocol.worker import Failed
+from jobrunner.protocol.worker import AttemptFailure
 from jobrunner.support.errors import Refused
 from jobrunner.support.ids import JobId, SessionId, job_id_from_number
 from jobrunner.support.spec.plan_values import DataHost
@@ -61,7 +61,7 @@ class Hosts(FakeCluster):
     def fail_at(self, worker: SessionId, cause: EndCause) -> None:
         for start in list(self.held[worker].values()):
             self.fail(worker, start, cause)
-            self.leader.reported(worker, [Failed(start.attempt, start.token, cause, "")], 10**6, self.now)
+            self.leader.reported(worker, [AttemptFailure(start.attempt, start.token, cause, "")], 10**6, self.now)
 
 
 @settings(max_examples=40)

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from jobrunner.master.state.commands import DrainWorkers, EndAttempts
 from jobrunner.protocol.values import EndCause, Priority, ResourceRequest
-from jobrunner.protocol.worker import Failed
+from jobrunner.protocol.worker import AttemptFailure
 from tests.support.masters.fake_cluster import MAP
 from tests.support.masters.shared_cluster import QUEUES, PreemptingCluster
 
@@ -111,7 +111,7 @@ def test_no_preemption_on_worker_where_task_has_failed() -> None:
     jobs = [cluster.begin("ann"), cluster.begin("bob", maps=1)]
     cluster.wait(14)
     ((session, start),) = [pair for pair in cluster.running("map") if pair[1].attempt.job == jobs[1]]
-    failed = Failed(start.attempt, start.token, EndCause.STORAGE, "no space left")
+    failed = AttemptFailure(start.attempt, start.token, EndCause.STORAGE, "no space left")
     cluster.propose(EndAttempts(session, [failed]))
     cluster.leader.reported(session, [failed], 1_000_000, cluster.now)
     del cluster.held[session][start.token]

@@ -8,7 +8,7 @@ from jobrunner.master.state.commands import DrainWorkers, EndSession, Placement,
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.views.jobs import job_status, worker_page
 from jobrunner.protocol.values import EndCause, PartitionWeight, Weights
-from jobrunner.protocol.worker import Failed, HeldAttempt, MapDone, OutputDone, ReserveCalls, Start, Verdict
+from jobrunner.protocol.worker import AttemptFailure, HeldAttempt, MapResult, OutputResult, ReserveCalls, Start, Verdict
 from jobrunner.support.ids import SessionId
 from jobrunner.support.spec.notes import AttemptNotes
 from tests.support.masters.fake_cluster import JOB, MAP, REDUCE, FakeCluster, cluster, heartbeat, run_slowly, start_job  # noqa: F401 - a fixture
@@ -16,7 +16,7 @@ from tests.support.masters.fake_cluster import JOB, MAP, REDUCE, FakeCluster, cl
 
 def report(cluster: FakeCluster, session: SessionId, start: Start, run_ms: int, is_reused: bool = False) -> Verdict:  # noqa: F811
     """Finish a map and deliver its report to the leader."""
-    item = MapDone(
+    item = MapResult(
         start.attempt,
         start.token,
         start.attempt.partition + 10,
@@ -132,7 +132,9 @@ def test_failure_of_one_attempt_is_charged_and_other_continues(
     masters, slow = race
     running = attempts(masters)
     start = running[slow]
-    assert masters.report(slow, Failed(start.attempt, start.token, EndCause.STORAGE, "full")) == Verdict.ACCEPTED
+    assert (
+        masters.report(slow, AttemptFailure(start.attempt, start.token, EndCause.STORAGE, "full")) == Verdict.ACCEPTED
+    )
     stage = masters.state.jobs[JOB].stages[MAP]
     assert list(stage.faults.values()) == [1] and len(stage.running) == 1 and stage.open_count == 0
 
@@ -218,13 +220,13 @@ def test_large_partition_is_not_straggler(cluster: FakeCluster) -> None:  # noqa
     ((session, start),) = cluster.running("map")
     sizes = Weights(tuple(PartitionWeight(number, size, size) for number, size in enumerate((900, 100, 100, 100))))
     cluster.held[session].pop(start.token)
-    cluster.report(session, MapDone(start.attempt, start.token, 10, 1, 1_200, {}, weights=sizes))
+    cluster.report(session, MapResult(start.attempt, start.token, 10, 1, 1_200, {}, weights=sizes))
     cluster.tick()
     cluster.tick()
     for session, start in cluster.running("reduce"):
         if start.attempt.partition:
             assert cluster.finish(session, start) == Verdict.WON
-            cluster.leader.reported(session, [OutputDone(start.attempt, start.token, [], 0, {})], 2_000_000, 0)
+            cluster.leader.reported(session, [OutputResult(start.attempt, start.token, [], 0, {})], 2_000_000, 0)
     ((large, start),) = cluster.running("reduce")
     run_slowly(cluster, large, 11_000)
     assert cluster.running("reduce") == [(large, start)]

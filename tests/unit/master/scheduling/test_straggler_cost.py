@@ -4,7 +4,7 @@ import pytest
 
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.values import TaskKind
-from jobrunner.protocol.worker import CommitTaskDone, HeldAttempt, MapDone, OutputDone, Start, WorkerHeartbeat
+from jobrunner.protocol.worker import CommitTaskResult, HeldAttempt, MapResult, OutputResult, Start, WorkerHeartbeat
 from jobrunner.support.ids import Epoch, SessionId
 from tests.support.masters.fake_cluster import JOB, FakeCluster
 
@@ -50,9 +50,9 @@ class TimedCluster(FakeCluster):
         if ran_s * self._speeds[session] < SECONDS.get(start.kind, 0.0):
             return
         self.finish(session, start)
-        item: MapDone | OutputDone | CommitTaskDone = CommitTaskDone(start.attempt, start.token, "done")
+        item: MapResult | OutputResult | CommitTaskResult = CommitTaskResult(start.attempt, start.token, "done")
         if start.kind in SECONDS:
-            item = MapDone(start.attempt, start.token, 0, 0, 0, {})
+            item = MapResult(start.attempt, start.token, 0, 0, 0, {})
         self.leader.reported(session, [item], int(ran_s * 1e6) if start.kind in SECONDS else 0, self.now)
 
 

@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from jobrunner.master.service.handlers import Requests
+from jobrunner.master.service.handlers import RequestDispatcher
 from jobrunner.protocol.worker import WorkerHeartbeat
 from jobrunner.support.errors import NotLeader
 from jobrunner.support.ids import Epoch, SessionId
@@ -31,7 +31,7 @@ def test_heartbeats_wait_for_the_same_moment(
     monkeypatch.setattr(asyncio, "sleep", sleep)
     for now in (7.01, 7.04):
         master.now.return_value = now
-        asyncio.run(Requests(master)._heartbeat(HEARTBEAT))
+        asyncio.run(RequestDispatcher(master)._heartbeat(HEARTBEAT))
     assert waited_until == pytest.approx(ends_s)
     assert master.barrier.await_count == 2
 
@@ -41,4 +41,4 @@ def test_heartbeat_of_an_earlier_epoch_is_not_acknowledged() -> None:
     master = leader_of(2_000)
     master.leading.side_effect = [Mock(), Mock()]
     with pytest.raises(NotLeader):
-        asyncio.run(Requests(master)._heartbeat(HEARTBEAT))
+        asyncio.run(RequestDispatcher(master)._heartbeat(HEARTBEAT))

@@ -23,7 +23,7 @@ from jobrunner.master.service.large_blobs import ORPHAN_S, LargeBlobs
 from jobrunner.protocol.client import LargeBlob
 from jobrunner.protocol.rpc import transfer
 from jobrunner.protocol.rpc.client import MasterClient
-from jobrunner.protocol.rpc.dialer import Session, open_wire
+from jobrunner.protocol.rpc.dialer import ClusterSession, open_wire
 from jobrunner.protocol.rpc.server import RpcServer
 from jobrunner.protocol.rpc.transfer import PATH, BlobId, BlobRequest, download, post
 from jobrunner.support.errors import CorruptData, Denied, Refused, Unavailable
@@ -42,7 +42,7 @@ class Masters:
 
     def __init__(self, home: Path, settings: Settings) -> None:
         self.settings = settings
-        self.home, self.http = home, Session(TOKEN)
+        self.home, self.http = home, ClusterSession(TOKEN)
         self.state: Any = SimpleNamespace(active={}, jobs={})
         self.voters: list[Member] = []
         self.servers: list[RpcServer] = []
@@ -219,7 +219,7 @@ async def test_invalid_uploads_leave_no_file(masters: Masters) -> None:
         patch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=10 << 20))
         with pytest.raises(Refused, match="has 10 MiB free"):
             await masters.upload()
-    stranger = Session("wrong")
+    stranger = ClusterSession("wrong")
     with pytest.raises(Denied):
         await post(stranger, address, BlobRequest("replicate", BLOB))
     await stranger.close()

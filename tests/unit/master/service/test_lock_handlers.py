@@ -18,23 +18,23 @@ from jobrunner.protocol.locks import (
     Delete,
     ForceRelease,
     Get,
-    Granted,
     KeepAlive,
-    KeptAlive,
+    KeepAliveResponse,
     KeyStep,
     ListLocks,
+    LockGrant,
     OpenClient,
     OperationRequest,
     OperationResponse,
     Put,
-    Queued,
+    QueuePosition,
     ReadKeys,
     Release,
-    Released,
+    ReleaseResult,
     Transact,
     WatchKeys,
 )
-from jobrunner.protocol.worker import CommitTaskDone
+from jobrunner.protocol.worker import CommitTaskResult
 from jobrunner.support.errors import JobrunnerError, NotLeader, OutputBusy, Refused, SessionEnded, Unavailable
 from jobrunner.support.ids import Epoch, Token
 from jobrunner.support.settings.structs import LimitsSection, LocksSection, Settings
@@ -66,9 +66,9 @@ def test_silent_client_expires_after_ttl_and_lock_frees_after_delay(cluster: Loc
     assert cluster.is_live(a)
     cluster.ticks(0.3)
     assert not cluster.is_live(a) and cluster.is_live(b)
-    assert isinstance(cluster.state.service.names.outcome(b, "x", 1), Queued)
+    assert isinstance(cluster.state.service.names.outcome(b, "x", 1), QueuePosition)
     cluster.ticks(0.6)
-    assert isinstance(cluster.state.service.names.outcome(b, "x", 1), Granted)
+    assert isinstance(cluster.state.service.names.outcome(b, "x", 1), LockGrant)
 
 
 def test_keepalives_keep_session_alive(cluster: LockCluster) -> None:
@@ -144,14 +144,14 @@ def test_job_holds_output_lock_until_cleaned_up(cluster: LockCluster) -> None:
     worker = cluster.register(1)
     cluster.tick()
     a = cluster.open()
-    assert cluster.acquire(a, 1, "output:/out") == Queued(0)
+    assert cluster.acquire(a, 1, "output:/out") == QueuePosition(0)
     cluster.propose(Kill(JOB, "enough"))
     for _ in range(5):
         for session, start in cluster.running("cleanup"):
             assert session == worker
-            cluster.propose(EndAttempts(session, [CommitTaskDone(start.attempt, start.token, "done")]))
+            cluster.propose(EndAttempts(session, [CommitTaskResult(start.attempt, start.token, "done")]))
         assert (
-            isinstance(cluster.state.service.names.outcome(a, "output:/out", 1), Granted)
+            isinstance(cluster.state.service.names.outcome(a, "output:/out", 1), LockGrant)
             == cluster.state.jobs[JOB].cleaned_up
         )
         cluster.tick()
@@ -166,10 +166,10 @@ def test_keepalive_waits_for_barrier_and_reports_lost_locks(cluster: LockCluster
     a = cluster.open()
     held = cluster.acquire(a)
     cluster.ticks(0.1)
-    assert run(front.send(KeepAlive(a, [held.token, Token(77)]))) == KeptAlive([Token(77)])
+    assert run(front.send(KeepAlive(a, [held.token, Token(77)]))) == KeepAliveResponse([Token(77)])
     assert cluster.barriers == 1
     run(front.send(ForceRelease("x", held.token, "stuck")))
-    assert run(front.send(KeepAlive(a, [held.token]))) == KeptAlive([held.token])
+    assert run(front.send(KeepAlive(a, [held.token]))) == KeepAliveResponse([held.token])
     run(front.send(CloseClient(a)))
     with pytest.raises(SessionEnded):
         run(front.send(KeepAlive(a, [])))
@@ -225,14 +225,14 @@ def test_waiter_is_notified_immediately_on_grant(cluster: LockCluster, front: Ma
 
     async def scenario() -> None:
         queued = await front.send(OperationRequest(b, 1, 1, Acquire("x", False, True, 0)))
-        assert queued == OperationResponse(Queued(0))
+        assert queued == OperationResponse(QueuePosition(0))
         waiting = asyncio.ensure_future(front.send(AwaitGrant(b, "x", 1, 4_000)))
         await asyncio.sleep(0)
         await front.send(OperationRequest(a, 2, 1, Release("x", 1)))
         granted = (await waiting).outcome
-        assert isinstance(granted, Granted)
+        assert isinstance(granted, LockGrant)
         assert (await front.send(AwaitGrant(b, "x", 1, 0))).outcome == granted
-        assert (await front.send(AwaitGrant(a, "x", 1, 0))).outcome == Released(False)
+        assert (await front.send(AwaitGrant(a, "x", 1, 0))).outcome == ReleaseResult(False)
 
     run(scenario())
 
@@ -244,7 +244,7 @@ def test_unsuccessful_waiter_gets_response(cluster: LockCluster, front: MasterSt
     cluster.acquire(b)
 
     async def scenario() -> None:
-        assert (await front.send(AwaitGrant(b, "x", 1, 1))).outcome == Queued(0)
+        assert (await front.send(AwaitGrant(b, "x", 1, 1))).outcome == QueuePosition(0)
         first = asyncio.ensure_future(front.send(AwaitGrant(b, "x", 1, 4_000)))
         await asyncio.sleep(0)
         await front.propose(EndClient(b, True, "silent"))

@@ -7,10 +7,10 @@ import msgspec
 
 from jobrunner.cluster.daemons import load_master_web
 from jobrunner.consensus.core.messages import Member
-from jobrunner.consensus.storage.store import Store, init_store
+from jobrunner.consensus.storage.store import LogStore, init_store
 from jobrunner.master.config import MasterConfig, consensus_settings
 from jobrunner.master.service.server import MasterServer
-from jobrunner.protocol.locks import ClientOpened, OpenClient, OperationRequest, OperationResponse, Put, Transact
+from jobrunner.protocol.locks import OpenClient, OpenClientResponse, OperationRequest, OperationResponse, Put, Transact
 from jobrunner.protocol.messages import message_decoder
 from jobrunner.protocol.rpc.connection import Outbox
 from jobrunner.support.ids import ClientId, MemberId
@@ -30,7 +30,7 @@ def test_client_operations_use_no_task_and_respond_when_applied(tmp_path: Path) 
     config = MasterConfig(CLUSTER, TOKEN, directory, 0, ME, {ME: (0, ADDRESS)}, settings)
 
     async def main() -> None:
-        server = MasterServer(config, Store.open(str(directory), consensus_settings(settings)), load_master_web)
+        server = MasterServer(config, LogStore.open(str(directory), consensus_settings(settings)), load_master_web)
         asked, left = _watched(server)
         address = await server.start(None, "127.0.0.1", 0)
         try:
@@ -39,7 +39,7 @@ def test_client_operations_use_no_task_and_respond_when_applied(tmp_path: Path) 
                 address, cluster_id=CLUSTER, cluster_token=TOKEN, decode=message_decoder().decode, settings=settings
             )
             opened = await connection.call(OpenClient("k", "me", 10_000), 5)
-            assert isinstance(opened, ClientOpened)
+            assert isinstance(opened, OpenClientResponse)
             answered = await connection.call(_put(opened.client), 5)
             assert isinstance(answered, OperationResponse)
             assert [type(message) for message in asked] == [OpenClient]

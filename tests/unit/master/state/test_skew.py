@@ -15,7 +15,7 @@ from jobrunner.protocol.values import (
     TaskKind,
     Weights,
 )
-from jobrunner.protocol.worker import LossKind, MapDone, Start, Verdict
+from jobrunner.protocol.worker import LossKind, MapResult, Start, Verdict
 from jobrunner.support.ids import AttemptId
 from tests.support.masters.fake_cluster import JOB, MAP, REDUCE, FakeCluster
 from tests.support.masters.stage_graphs import shuffle_from
@@ -44,10 +44,10 @@ class SkewedCluster(FakeCluster):
     def job(self):  # type: ignore[no-untyped-def]
         return self.state.jobs[JOB]
 
-    def result(self, start: Start) -> MapDone:
+    def result(self, start: Start) -> MapResult:
         sizes = tuple(PartitionWeight(p, 10_000 if p == HEAVY else 100, 5) for p in range(REDUCES))
         weights = Weights(sizes, (KeyWeight("'the'", 70), KeyWeight("'rare'", 2)))
-        return MapDone(start.attempt, start.token, start.attempt.partition + 1, 15, 10_200, {"m": 1}, weights=weights)
+        return MapResult(start.attempt, start.token, start.attempt.partition + 1, 15, 10_200, {"m": 1}, weights=weights)
 
     def end(self, stage: str, count: int = 100) -> list[Verdict]:
         """Finish the running attempts of a stage successfully."""

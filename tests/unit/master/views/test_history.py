@@ -7,10 +7,10 @@ from jobrunner.master.state.commands import EndSession
 from jobrunner.master.state.jobs import JobEventLog
 from jobrunner.master.views.jobs import job_history
 from jobrunner.protocol.client import GetHistory
-from jobrunner.protocol.locks import Forced, LockInfo, LockList, LockOwner
+from jobrunner.protocol.locks import ForcedRelease, LockInfo, LockList, LockOwner
 from jobrunner.protocol.status import JobHistory
 from jobrunner.protocol.values import EndCause
-from jobrunner.protocol.worker import Failed
+from jobrunner.protocol.worker import AttemptFailure
 from jobrunner.support.errors import Refused
 from jobrunner.support.ids import AttemptId, ClientId, TaskId, Token
 from jobrunner.support.system.clock import rfc3339
@@ -88,7 +88,7 @@ def test_attempt_history_shows_its_own_outcome(cluster: FakeCluster) -> None:
     """The task may have finished even though this attempt failed."""
     sessions = start_job(cluster, maps=2, reduces=1)
     running = cluster.state.jobs[JOB].stages[MAP].running[0]
-    failed = Failed(running.attempt, running.token, EndCause.EXCEPTION, "ValueError: boo")
+    failed = AttemptFailure(running.attempt, running.token, EndCause.EXCEPTION, "ValueError: boo")
     cluster.state.jobs[JOB].add_attempt_event(failed.attempt, 5, failed.cause, cause=failed.message)
     result = of_attempt(job_history(cluster.state, GetHistory(JOB, running.attempt.task)), running.attempt)
     assert result.now == "ended: exception" and sessions
@@ -104,7 +104,7 @@ def test_attempt_history_shows_its_own_outcome(cluster: FakeCluster) -> None:
 def test_lock_history_includes_reason_for_forced_release() -> None:
     """The former holder must be able to see that an operator released the lock, and why."""
     holder = LockOwner("me@here", ClientId(4), Token(9), False, rfc3339(1000), 3.0)
-    forced = Forced("a/b", "old@there", Token(7), "host is gone", rfc3339(500))
+    forced = ForcedRelease("a/b", "old@there", Token(7), "host is gone", rfc3339(500))
     found = LockList([LockInfo("a/b", "exclusive", None, [holder], 0, [], [])], [forced])
     text = lock_history_text("a/b", found)
     assert "force-released from old@there (token 7): host is gone" in text

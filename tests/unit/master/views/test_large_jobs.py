@@ -12,7 +12,7 @@ import pytest
 
 from jobrunner.master.apply.lost_output import hand_over
 from jobrunner.master.leader.controller import Controller, LeaderLimits
-from jobrunner.master.service.handlers import Master, Requests
+from jobrunner.master.service.handlers import Master, RequestDispatcher
 from jobrunner.master.state.commands import EndSession
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.views import jobs
@@ -28,8 +28,8 @@ from jobrunner.protocol.client import (
     GetColumns,
     GetHistory,
     GetJob,
-    Keeping,
     ListJobs,
+    WorkRetention,
 )
 from jobrunner.protocol.cluster import DrainWorker, GetSlots
 from jobrunner.protocol.status import ClusterInfo, ConsensusInfo, whole_cluster
@@ -139,7 +139,7 @@ def counted(state: MasterState) -> MasterState:
 )
 def test_no_request_scans_all_tasks(state: MasterState, request_: msgspec.Struct) -> None:
     """Regression test: `jobrunner logs` on a million-task job stalled the leader long enough to cause an election."""
-    requests = Requests(cast("Master", LeadingMaster(state)))
+    requests = RequestDispatcher(cast("Master", LeadingMaster(state)))
     Touches.count = 0
     with suppress(Unavailable):  # The job has no winners to publish yet.
         asyncio.run(requests.handle(request_))
@@ -180,7 +180,7 @@ def test_draining_worker_counts_only_its_own_outputs() -> None:
     """Regression test: for each draining worker, each poll and each status visited all unfinished tasks."""
     state = counted(large_state(TASKS, workers=400))
     job = state.jobs[LARGE_JOB]
-    job.submit = msgspec.structs.replace(job.submit, keeps=Keeping.WORKERS)
+    job.submit = msgspec.structs.replace(job.submit, keeps=WorkRetention.WORKERS)
     sessions = list(state.sessions.live)
     for session in sessions[:40]:
         hand_over(state, session)

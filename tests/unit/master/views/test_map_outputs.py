@@ -11,13 +11,13 @@ from msgspec.structs import replace
 from jobrunner.master.state.commands import EndSession
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import decode_state, encode_state
-from jobrunner.master.state.tasks import Stage, TaskEvent, TaskState
+from jobrunner.master.state.tasks import StageRecord, TaskEvent, TaskState
 from jobrunner.master.views import map_outputs
 from jobrunner.master.views.map_outputs import MapOutputsCache
-from jobrunner.protocol.client import Keeping
+from jobrunner.protocol.client import WorkRetention
 from jobrunner.protocol.map_outputs import MapOutputsReader, pack_column
 from jobrunner.protocol.rpc.client import MasterClient
-from jobrunner.protocol.worker import GetMapOutputs, MapOutputsPart, Place
+from jobrunner.protocol.worker import GetMapOutputs, MapOutputsPart, OutputPlace
 from jobrunner.support.errors import Unavailable
 from jobrunner.support.ids import SessionId, Token
 from jobrunner.worker.daemon.artifact_cache import update_locations
@@ -37,7 +37,7 @@ def state() -> MasterState:
     return state
 
 
-def maps_of(state: MasterState) -> Stage:
+def maps_of(state: MasterState) -> StageRecord:
     return state.jobs[LARGE_JOB].stages[MAPS]
 
 
@@ -80,9 +80,13 @@ def check_copy(reader: MapOutputsReader, state: MasterState) -> None:
         owner = outputs.owners[number]
         if maps.state_of(partition) == TaskState.DONE:
             session = state.sessions.live[SessionId(maps.owner[partition])]
-            assert (owner.place, owner.directory, owner.address) == (Place.WORKER, session.directory, session.address)
+            assert (owner.place, owner.directory, owner.address) == (
+                OutputPlace.WORKER,
+                session.directory,
+                session.address,
+            )
         else:
-            assert (owner.place, owner.address) == (Place.MISSING, "")
+            assert (owner.place, owner.address) == (OutputPlace.MISSING, "")
 
 
 def test_table_is_compact_and_encoded_once(state: MasterState, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -180,10 +184,10 @@ def test_follower_sends_the_rest_of_a_large_table(state: MasterState, case: str,
 
 def test_finished_output_of_a_lost_worker_is_in_the_checkpoint(state: MasterState) -> None:
     job = state.jobs[LARGE_JOB]
-    job.submit = replace(job.submit, keeps=Keeping.CHECKPOINT)
+    job.submit = replace(job.submit, keeps=WorkRetention.CHECKPOINT)
     del state.sessions.live[SessionId(maps_of(state).owner[0])]
     reader = MapOutputsReader(LARGE_JOB, MAPS)
     update(reader, MapOutputsCache(PART_BYTES), state)
     assert reader.outputs is not None
     places = [reader.outputs.owners[number].place for number in reader.outputs.owner[:2]]
-    assert places == [Place.CHECKPOINT, Place.WORKER]
+    assert places == [OutputPlace.CHECKPOINT, OutputPlace.WORKER]

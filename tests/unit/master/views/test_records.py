@@ -16,7 +16,7 @@ from jobrunner.protocol.client import GetAttempts, GetClusterEvents, GetColumns,
 from jobrunner.protocol.cluster import MasterList, MasterMember
 from jobrunner.protocol.status import Quartiles
 from jobrunner.protocol.values import EndCause, HostInfo, WorkerLoad
-from jobrunner.protocol.worker import Failed, MapDone, WorkerHeartbeat
+from jobrunner.protocol.worker import AttemptFailure, MapResult, WorkerHeartbeat
 from jobrunner.support.ids import SessionId, job_id_from_number
 from jobrunner.support.system.clock import DurationCounts, rfc3339
 from tests.support.masters.fake_cluster import JOB, MAP, FakeCluster, cluster, finish_maps, start_job  # noqa: F401
@@ -31,7 +31,7 @@ def test_columns_record_task_timing_worker_and_bytes_read(cluster: FakeCluster) 
     start_job(cluster, workers=1, maps=2, reduces=1)
     (session, first), (_, second) = cluster.running("map")
     cluster.wall_ms = 6_000
-    done = MapDone(first.attempt, first.token, 10, 1, 5_000, {}, ran_ms=3_000, read_bytes=1 << 20)
+    done = MapResult(first.attempt, first.token, 10, 1, 5_000, {}, ran_ms=3_000, read_bytes=1 << 20)
     cluster.report(session, done)
     page = task_columns(cluster.state, GetColumns(JOB, MAP))
     columns = page.columns
@@ -60,7 +60,7 @@ def test_attempt_start_time_is_not_before_assignment(cluster: FakeCluster) -> No
     """Reports can be delayed by an election, and clocks can jump."""
     start_job(cluster, workers=1, maps=1, reduces=1)
     ((session, start),) = cluster.running("map")
-    cluster.report(session, MapDone(start.attempt, start.token, 10, 1, 1, {}, ran_ms=1 << 40))
+    cluster.report(session, MapResult(start.attempt, start.token, 10, 1, 1, {}, ran_ms=1 << 40))
     columns = task_columns(cluster.state, GetColumns(JOB, MAP)).columns
     assert (numbers(columns.began_ms), numbers(columns.ran_ms)) == ([0], [(1 << 32) - 1])
 
@@ -70,7 +70,7 @@ def test_failed_attempt_keeps_input_record_and_times(cluster: FakeCluster) -> No
     start_job(cluster, workers=1, maps=1, reduces=1)
     ((session, start),) = cluster.running("map")
     cluster.wall_ms = 4_000
-    failed = Failed(start.attempt, start.token, EndCause.EXCEPTION, "boom", record="BAD row 501", ran_ms=1_500)
+    failed = AttemptFailure(start.attempt, start.token, EndCause.EXCEPTION, "boom", record="BAD row 501", ran_ms=1_500)
     cluster.propose(EndAttempts(session, [failed]))
     asked = GetAttempts(JOB, start.attempt.task, failed_only=True)
     (info,) = attempt_list(cluster.state, asked, bytes_max=1_000).attempts

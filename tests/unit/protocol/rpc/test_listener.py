@@ -14,7 +14,7 @@ import pytest
 from jobrunner.cluster.certificates import make_certificates
 from jobrunner.support.errors import Unavailable
 from jobrunner.support.settings.structs import Settings
-from jobrunner.support.system.files import RealFiles
+from jobrunner.support.system.files import RealFileSystem
 from tests.support.fakes.rpc import SETTINGS, TOKEN, EchoRequest, Recorder, dial, run, serving, until
 
 HEAD = b"GET /rpc HTTP/1.1\r\nHost: localhost\r\nX: "  # An incomplete request head.
@@ -188,7 +188,7 @@ def test_file_open_waits_for_free_descriptor(tmp_path: Path) -> None:
     opened: list[Callable[[], None]] = []
     with descriptors(200):
         taken = take_all()
-        thread = threading.Thread(target=lambda: opened.append(RealFiles().create(str(tmp_path / "file")).close))
+        thread = threading.Thread(target=lambda: opened.append(RealFileSystem().create(str(tmp_path / "file")).close))
         thread.start()
         thread.join(0.2)
         assert not opened

@@ -13,8 +13,8 @@ from aiohttp import web
 
 from jobrunner.protocol.rpc import transfer
 from jobrunner.protocol.rpc.address import join_address, split_address
-from jobrunner.protocol.rpc.channel import PROTOCOL, Hello, Opening, Push, Rejection, Welcome
-from jobrunner.protocol.rpc.dialer import Session, fetch, open_wire
+from jobrunner.protocol.rpc.channel import PROTOCOL, Hello, OpeningFrame, Push, Rejection, Welcome
+from jobrunner.protocol.rpc.dialer import ClusterSession, fetch, open_wire
 from jobrunner.protocol.rpc.server import RpcServer, bind
 from jobrunner.support.errors import Denied, Refused, SpecError, Unavailable
 from tests.support.fakes.rpc import (
@@ -69,7 +69,7 @@ def test_valid_handshake_is_accepted(loop: str) -> None:
 @pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
 def test_disconnect_during_handshake_logs_no_traceback(caplog: pytest.LogCaptureFixture, loop: str) -> None:
     """Aborted connection attempts are harmless and must not fill a master's log."""
-    frames = [msgspec.msgpack.encode(each) for each in (Opening(TOKEN, "localhost"), client_hello())]
+    frames = [msgspec.msgpack.encode(each) for each in (OpeningFrame(TOKEN, "localhost"), client_hello())]
     whole = b"".join(len(frame).to_bytes(4) + frame for frame in frames)
 
     async def main() -> None:
@@ -324,7 +324,7 @@ def test_fetch_distinguishes_refusals_from_transient_errors() -> None:
         server = RpcServer(cluster_id=CLUSTER, cluster_token=TOKEN, settings=SETTINGS, handler=Recorder())
         server.values["/blobs/"] = blob
         address = await server.start()
-        session, stranger = Session(TOKEN), Session("wrong")
+        session, stranger = ClusterSession(TOKEN), ClusterSession("wrong")
         assert await fetch(session, address, "/blobs/x", bytes_max=100_000, timeout_s=60) == b"x" * 100_000
         for name, kind in (("missing", Refused), ("broken", Unavailable)):
             error = await outcome(fetch(session, address, f"/blobs/{name}", bytes_max=10, timeout_s=60))
@@ -397,7 +397,7 @@ def test_caller_that_stops_reading_a_value_is_disconnected(monkeypatch: pytest.M
     async def main() -> None:
         async with serving(Recorder()) as server:
             server.values["/large"] = read_value
-            session = Session(TOKEN)
+            session = ClusterSession(TOKEN)
             assert await fetch(session, server.address, "/large", bytes_max=len(value), timeout_s=60) == value
             monkeypatch.setattr(transfer, "STALL_S", 0.01)
             wire, answer = await open_wire(session, server.address, "/large")

@@ -8,7 +8,7 @@ from cryptography import x509
 
 from jobrunner.cluster.certificates import make_certificates
 from jobrunner.cluster.directory import create_cluster_dir
-from jobrunner.protocol.rpc.dialer import Session, fetch
+from jobrunner.protocol.rpc.dialer import ClusterSession, fetch
 from jobrunner.protocol.rpc.tls import Certificates, certificates_of
 from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.settings.structs import ClusterSection, Settings
@@ -30,7 +30,7 @@ def test_cluster_processes_communicate_over_tls(tmp_path: Path, loop: str) -> No
             assert await link.call(EchoRequest("hello", b"x" * 50_000), timeout_s=60) == EchoResponse(
                 "HELLO", b"x" * 50_000
             )
-            session = Session(TOKEN, certificates_of(settings.cluster))
+            session = ClusterSession(TOKEN, certificates_of(settings.cluster))
             assert (
                 type(await outcome(fetch(session, server.address, "/none", bytes_max=9, timeout_s=60)))
                 is not Unavailable

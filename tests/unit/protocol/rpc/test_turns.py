@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 from jobrunner.master.leader.leases import beacon_ms_of, heartbeat_ms_of
-from jobrunner.protocol.rpc.turns import Rounds, TurnQuota
+from jobrunner.protocol.rpc.turns import RoundRobin, TurnQuota
 from jobrunner.support.settings.structs import Settings
 
 
@@ -37,7 +37,7 @@ def test_waiting_tasks_proceed_in_order_and_a_few_in_each_turn() -> None:
 def test_beacons_have_a_limited_rate_and_are_spread(workers: int, each: int) -> None:
     """Regression test: five beacons per second to each of 2,000 workers took a third of the leader's core."""
     times = Settings().session
-    beacons = Rounds(lambda: list(range(workers)))
+    beacons = RoundRobin(lambda: list(range(workers)))
     interval_s = beacon_ms_of(times, workers) / 1000
     ticks = [beacons.due(now=tick / 20 * 1.001, interval_s=interval_s) for tick in range(400)]
     assert Counter(worker for tick in ticks for worker in tick) == dict.fromkeys(range(workers), each)

@@ -4,8 +4,8 @@ import pytest
 
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
-    CommitTaskDone,
-    Failed,
+    AttemptFailure,
+    CommitTaskResult,
     Forget,
     Instruct,
     Stop,
@@ -13,21 +13,21 @@ from jobrunner.protocol.worker import (
 )
 from jobrunner.support.ids import Epoch, Hash, SessionId
 from jobrunner.worker.core import actions as todo
-from jobrunner.worker.core.attempts import Phase
+from jobrunner.worker.core.attempts import AttemptPhase
 from tests.support.fakes.worker_core import JOB, OTHER, Worker, failed, kinds, map_done, sealable, start
 
 
 def test_attempt_is_prepared_run_and_reported() -> None:
     """The full lifecycle of a successful attempt."""
     worker, item = Worker(), start(1)
-    assert worker.instruct(item) == [todo.Prepare(item)]
-    assert worker.core.phase(item.attempt) is Phase.PREPARING
+    assert worker.instruct(item) == [todo.PrepareAttempt(item)]
+    assert worker.core.phase(item.attempt) is AttemptPhase.PREPARING
     assert worker.core.prepared(item.token, 10) == [todo.StartSlot(1, JOB), todo.RunAttempt(1, item)]
     assert worker.core.running_on(1) == item
     assert worker.core.ended(map_done(item)) == []
     assert worker.core.reports(10) == [map_done(item)]
     accepted = worker.core.verdicts([map_done(item)], [Verdict.ACCEPTED])
-    assert accepted == [todo.Accepted(map_done(item), Verdict.ACCEPTED)]
+    assert accepted == [todo.KeepResult(map_done(item), Verdict.ACCEPTED)]
     assert worker.core.held() == [] and worker.core.reports(10) == []
 
 
@@ -35,7 +35,7 @@ def test_slot_is_reused_for_successive_attempts() -> None:
     """A process per attempt would cost a fork each."""
     worker, items = Worker(slots=1), [start(1), start(2)]
     assert kinds(worker.run(*items)) == ["StartSlot", "RunAttempt"]
-    assert worker.core.phase(items[1].attempt) is Phase.READY
+    assert worker.core.phase(items[1].attempt) is AttemptPhase.READY
     assert worker.core.ended(map_done(items[0])) == [todo.RunAttempt(1, items[1])]
 
 
@@ -126,22 +126,22 @@ def test_instruction_from_stale_epoch_is_rejected() -> None:
     """A deposed leader could otherwise start tasks that the new leader has assigned elsewhere."""
     worker = Worker()
     worker.core.leader(Epoch(4))
-    assert kinds(worker.instruct(start(1), epoch=3)) == ["Refuse"]
+    assert kinds(worker.instruct(start(1), epoch=3)) == ["RefuseAttempt"]
     assert worker.core.held() == []
 
 
 def test_instruction_for_another_session_is_rejected() -> None:
     """Work assigned before this worker was declared lost has been reassigned."""
     worker = Worker()
-    assert kinds(worker.core.instruct(Instruct(Epoch(3), SessionId(6), 1, [start(1)]))) == ["Refuse"]
+    assert kinds(worker.core.instruct(Instruct(Epoch(3), SessionId(6), 1, [start(1)]))) == ["RefuseAttempt"]
 
 
 def test_duplicate_sequence_is_rejected_and_new_epoch_resets_it() -> None:
     """A duplicate instruction must not restart an attempt, and a new leader starts at 1."""
     worker = Worker()
-    assert kinds(worker.core.instruct(Instruct(Epoch(3), SessionId(7), 5, [start(1)]))) == ["Prepare"]
-    assert kinds(worker.core.instruct(Instruct(Epoch(3), SessionId(7), 5, [start(2)]))) == ["Refuse"]
-    assert kinds(worker.core.instruct(Instruct(Epoch(4), SessionId(7), 1, [start(2)]))) == ["Prepare"]
+    assert kinds(worker.core.instruct(Instruct(Epoch(3), SessionId(7), 5, [start(1)]))) == ["PrepareAttempt"]
+    assert kinds(worker.core.instruct(Instruct(Epoch(3), SessionId(7), 5, [start(2)]))) == ["RefuseAttempt"]
+    assert kinds(worker.core.instruct(Instruct(Epoch(4), SessionId(7), 1, [start(2)]))) == ["PrepareAttempt"]
     assert (worker.core.epoch, worker.core.sequence) == (4, 1)
 
 
@@ -150,11 +150,13 @@ def test_sequence_gap_shows_in_heartbeats_until_leader_voids_it() -> None:
     core = Worker().core
 
     def instruct(sequence: int, void: int = 0) -> int:
-        assert kinds(core.instruct(Instruct(Epoch(3), SessionId(7), sequence, [start(sequence)], void))) == ["Prepare"]
+        assert kinds(core.instruct(Instruct(Epoch(3), SessionId(7), sequence, [start(sequence)], void))) == [
+            "PrepareAttempt"
+        ]
         return core.sequence
 
     assert [instruct(1), instruct(3), instruct(4)] == [1, 1, 1]
-    assert kinds(core.instruct(Instruct(Epoch(3), SessionId(7), 2, [start(9)]))) == ["Refuse"]
+    assert kinds(core.instruct(Instruct(Epoch(3), SessionId(7), 2, [start(9)]))) == ["RefuseAttempt"]
     assert [instruct(5, void=4), instruct(6, void=4)] == [5, 6]
 
 
@@ -163,7 +165,7 @@ def test_stale_token_rejects_only_that_start() -> None:
     worker = Worker()
     worker.instruct(start(5))
     actions = worker.instruct(start(5), start(4), start(6))
-    assert kinds(actions) == ["Refuse", "Refuse", "Prepare"]
+    assert kinds(actions) == ["RefuseAttempt", "RefuseAttempt", "PrepareAttempt"]
 
 
 def test_new_leader_resets_reported_sequence() -> None:
@@ -182,7 +184,7 @@ def test_unstarted_attempt_is_withdrawn_without_report() -> None:
     """Work assigned in advance does not count as running, so no master waits for a report."""
     worker, item = Worker(), start(1)
     worker.instruct(item)
-    assert worker.instruct(Stop(item.token, EndCause.SUPERSEDED)) == [todo.Unprepare(item.token)]
+    assert worker.instruct(Stop(item.token, EndCause.SUPERSEDED)) == [todo.CancelPreparation(item.token)]
     assert worker.core.prepared(item.token, 10) == []
     assert worker.core.held() == []
 
@@ -218,11 +220,11 @@ def test_stop_keeps_possible_winner() -> None:
 @pytest.mark.parametrize(
     ("verdict", "expected"),
     [
-        (Verdict.ACCEPTED, ["Accepted"]),
-        (Verdict.WON, ["Accepted"]),
+        (Verdict.ACCEPTED, ["KeepResult"]),
+        (Verdict.WON, ["KeepResult"]),
         (Verdict.LOST, ["DeleteFiles"]),
         (Verdict.GONE, ["DeleteFiles"]),
-        (Verdict.REFUSED, ["Refuse"]),
+        (Verdict.REFUSED, ["RefuseAttempt"]),
     ],
 )
 def test_files_are_deleted_only_for_losing_verdicts(verdict: Verdict, expected: list[str]) -> None:
@@ -238,7 +240,7 @@ def test_failed_attempt_files_are_deleted_after_verdict() -> None:
     worker, item = Worker(), start(1)
     worker.run(item)
     worker.core.ended(failed(item))
-    assert kinds(worker.core.verdicts([failed(item)], [Verdict.ACCEPTED])) == ["Accepted", "DeleteFiles"]
+    assert kinds(worker.core.verdicts([failed(item)], [Verdict.ACCEPTED])) == ["KeepResult", "DeleteFiles"]
 
 
 def test_forgotten_job_leaves_nothing_running() -> None:
@@ -249,7 +251,7 @@ def test_forgotten_job_leaves_nothing_running() -> None:
     worker.run(running, over, kept)
     worker.core.ended(map_done(over))
     actions = worker.instruct(Forget(JOB))
-    assert sorted(kinds(actions)) == ["DeleteFiles", "ForgetJob", "KillSlot", "KillSlot", "Unprepare"]
+    assert sorted(kinds(actions)) == ["CancelPreparation", "DeleteFiles", "ForgetJob", "KillSlot", "KillSlot"]
     assert kinds(actions)[-1] == "ForgetJob"
     assert [held.token for held in worker.core.held()] == [4] and worker.core.reports(10) == []
 
@@ -274,7 +276,7 @@ def test_session_expiry_stops_everything_but_keeps_possible_winners() -> None:
     worker.core.ended(map_done(mapped))
     worker.core.ended(sealable(sealed))
     worker.core.ended(failed(broken))
-    worker.core.ended(CommitTaskDone(step.attempt, step.token, "done"))
+    worker.core.ended(CommitTaskResult(step.attempt, step.token, "done"))
     actions = worker.core.session_ended()
     assert kinds(actions).count("KillSlot") == 4  # The failed attempt's slot is already dying.
     deleted = [action.start.token for action in actions if isinstance(action, todo.DeleteFiles)]
@@ -296,7 +298,7 @@ def test_slot_crash_fails_attempt_with_exit_cause() -> None:
     actions = worker.core.slot_exited(1, EndCause.SIGNAL, "SIGSEGV", "last words")
     assert kinds(actions) == ["StartSlot", "RunAttempt"]
     (report,) = worker.core.reports(10)
-    assert isinstance(report, Failed)
+    assert isinstance(report, AttemptFailure)
     assert (report.cause, report.message, report.tail) == (EndCause.SIGNAL, "SIGSEGV", "last words")
 
 
@@ -311,7 +313,7 @@ def test_timeout_is_reported_after_process_exits() -> None:
     assert worker.core.reports(10) == [] and worker.core.tick(102.5) == []
     worker.core.slot_exited(1, EndCause.SIGNAL, "SIGKILL", "tail")
     (report,) = worker.core.reports(10)
-    assert isinstance(report, Failed) and report.cause is EndCause.TIMEOUT and report.tail == "tail"
+    assert isinstance(report, AttemptFailure) and report.cause is EndCause.TIMEOUT and report.tail == "tail"
 
 
 def test_result_that_races_with_timeout_wins() -> None:
@@ -363,30 +365,30 @@ def test_reports_are_limited_and_oldest_first() -> None:
     assert [report.token for report in worker.core.reports(3)] == [1, 2, 3]
 
 
-@pytest.mark.parametrize("phase", list(Phase))
+@pytest.mark.parametrize("phase", list(AttemptPhase))
 @pytest.mark.parametrize(
     "event", ["prepared", "ended", "exited", "recalled", "stop", "forget", "session", "verdict", "progress", "tick"]
 )
-def test_every_event_is_safe_in_every_phase(phase: Phase, event: str) -> None:
+def test_every_event_is_safe_in_every_phase(phase: AttemptPhase, event: str) -> None:
     """Messages can cross in flight, so the core must handle any order."""
     worker, item = Worker(slots=1), start(1)
     worker.instruct(item)
-    if phase is not Phase.PREPARING:
+    if phase is not AttemptPhase.PREPARING:
         quick, blocker = start(2), start(3)
-        if phase is Phase.PREFETCHED:
+        if phase is AttemptPhase.PREFETCHED:
             worker.run(quick)
             worker.core.ended(map_done(quick), run_us=100)
-        if phase in (Phase.READY, Phase.PREFETCHED):
+        if phase in (AttemptPhase.READY, AttemptPhase.PREFETCHED):
             worker.run(blocker)
         worker.core.prepared(item.token, 10)
-    if phase is Phase.ENDED:
+    if phase is AttemptPhase.ENDED:
         worker.core.ended(map_done(item))
     assert worker.core.phase(item.attempt) is phase
     events = {
         "prepared": lambda: worker.core.prepared(item.token, 10),
         "ended": lambda: worker.core.ended(map_done(item)),
         "exited": lambda: worker.core.slot_exited(1, EndCause.EXITED, "status 0"),
-        "recalled": lambda: worker.core.recalled(1, [item.token] if phase is Phase.PREFETCHED else []),
+        "recalled": lambda: worker.core.recalled(1, [item.token] if phase is AttemptPhase.PREFETCHED else []),
         "stop": lambda: worker.instruct(Stop(item.token, EndCause.OPERATOR)),
         "forget": lambda: worker.instruct(Forget(JOB)),
         "session": worker.core.session_ended,

@@ -4,10 +4,10 @@ import msgspec
 import pytest
 
 from jobrunner.protocol.values import EndCause, TaskKind
-from jobrunner.protocol.worker import EdgeInput, Failed, Forget, Reclaim, Start, Stop
+from jobrunner.protocol.worker import AttemptFailure, EdgeInput, Forget, Reclaim, Start, Stop
 from jobrunner.support.ids import StageName
 from jobrunner.worker.core import actions as todo
-from jobrunner.worker.core.attempts import Phase
+from jobrunner.worker.core.attempts import AttemptPhase
 from jobrunner.worker.core.slots import QUEUE_US, SHORT_US, SMALL_JOB_QUEUE_MAX, SMALL_JOB_US, PrefetchPolicy
 from tests.support.fakes.worker_core import JOB, OTHER, Worker, failed, kinds, map_done, start
 
@@ -29,23 +29,23 @@ def reading(reduce: Start) -> Start:
     return msgspec.structs.replace(reduce, inputs=(EdgeInput(StageName("map"), version=1),))
 
 
-def phases(worker: Worker, items: list[Start]) -> list[Phase | None]:
+def phases(worker: Worker, items: list[Start]) -> list[AttemptPhase | None]:
     return [worker.core.phase(item.attempt) for item in items]
 
 
 def test_short_maps_are_prefetched_evenly() -> None:
     """A slot that waits for the agent after each short attempt is idle half of the time."""
     worker, items = busy(4, slots=2)
-    assert phases(worker, items) == [Phase.RUNNING] * 2 + [Phase.PREFETCHED] * 4
+    assert phases(worker, items) == [AttemptPhase.RUNNING] * 2 + [AttemptPhase.PREFETCHED] * 4
     for _ in range(3):
         worker.core.ended(map_done(items.pop(0)), run_us=QUICK_US)
-    assert phases(worker, items).count(Phase.RUNNING) == 2, "each slot should have started its next attempt"
+    assert phases(worker, items).count(AttemptPhase.RUNNING) == 2, "each slot should have started its next attempt"
 
 
 def test_prefetched_work_per_slot_is_bounded() -> None:
     """An attempt queued at one slot cannot run in another."""
     worker, items = busy(300)
-    assert phases(worker, items).count(Phase.PREFETCHED) == QUEUE_US // QUICK_US
+    assert phases(worker, items).count(AttemptPhase.PREFETCHED) == QUEUE_US // QUICK_US
 
 
 def test_occasional_slow_attempts_do_not_disable_prefetching() -> None:
@@ -65,11 +65,11 @@ def test_long_attempts_and_reduces_are_not_prefetched() -> None:
     worker.run(*items[:1])
     worker.core.ended(map_done(items[0]), run_us=SHORT_US + 1)
     worker.run(*items[1:])
-    assert phases(worker, items[1:]) == [Phase.RUNNING, Phase.READY]
+    assert phases(worker, items[1:]) == [AttemptPhase.RUNNING, AttemptPhase.READY]
     reduce = start(9, TaskKind.REDUCE)
     worker.core.ended(map_done(items[1]), run_us=SMALL_JOB_US)
     worker.run(reduce)
-    assert worker.core.phase(reduce.attempt) is Phase.READY
+    assert worker.core.phase(reduce.attempt) is AttemptPhase.READY
 
 
 def test_reduces_of_small_job_share_slot_unless_first_is_slow() -> None:
@@ -83,7 +83,7 @@ def test_reduces_of_small_job_share_slot_unless_first_is_slow() -> None:
         todo.StartSlot(2, JOB), todo.RunAttempt(2, reduces[-1]),
     ]  # fmt: skip
     worker.core.tick(100.1)
-    assert todo.Recall(1) in worker.core.tick(100.2)
+    assert todo.RecallAttempts(1) in worker.core.tick(100.2)
     waiting = [reduce.token for reduce in reduces[1:-1]]
     assert worker.core.recalled(1, waiting)[:2] == [todo.StartSlot(3, JOB), todo.RunAttempt(3, reduces[1])]
 
@@ -92,29 +92,29 @@ def test_attempts_behind_slow_attempt_are_recalled() -> None:
     """One slow record among thousands of short maps must not delay the attempts queued behind it."""
     worker, items = busy(2)
     assert worker.core.tick(100.1) == []
-    assert worker.core.tick(100.2) == [todo.Recall(1)]
+    assert worker.core.tick(100.2) == [todo.RecallAttempts(1)]
     assert worker.core.tick(100.3) == [], "the recall must be sent only once"
     assert worker.core.recalled(1, [items[1].token, items[2].token]) == []
-    assert phases(worker, items) == [Phase.RUNNING, Phase.READY, Phase.READY]
+    assert phases(worker, items) == [AttemptPhase.RUNNING, AttemptPhase.READY, AttemptPhase.READY]
     late = start(20)
     worker.run(late)
-    assert worker.core.phase(late.attempt) is Phase.READY, "nothing may be sent to a slot during a recall"
+    assert worker.core.phase(late.attempt) is AttemptPhase.READY, "nothing may be sent to a slot during a recall"
     assert worker.core.ended(map_done(items[0]), run_us=QUICK_US)[0] == todo.RunAttempt(1, items[1])
 
 
 def test_stopping_unstarted_attempt_drops_it() -> None:
     """Neither the slot nor its running attempt needs to be killed."""
     worker, items = busy(2)
-    assert worker.instruct(Stop(items[1].token, EndCause.SUPERSEDED)) == [todo.Recall(1)]
+    assert worker.instruct(Stop(items[1].token, EndCause.SUPERSEDED)) == [todo.RecallAttempts(1)]
     assert worker.core.recalled(1, [items[1].token, items[2].token]) == [todo.RunAttempt(1, items[2])]
     assert not worker.core.knows(items[1].token)
-    assert phases(worker, [items[0], items[2]]) == [Phase.RUNNING, Phase.PREFETCHED]
+    assert phases(worker, [items[0], items[2]]) == [AttemptPhase.RUNNING, AttemptPhase.PREFETCHED]
 
 
 def test_stopping_attempt_that_already_started_kills_slot() -> None:
     """The previous attempt's report was still in flight."""
     worker, items = busy(2)
-    assert worker.instruct(Stop(items[1].token, EndCause.SUPERSEDED)) == [todo.Recall(1)]
+    assert worker.instruct(Stop(items[1].token, EndCause.SUPERSEDED)) == [todo.RecallAttempts(1)]
     worker.core.ended(map_done(items[0]), run_us=QUICK_US)
     actions = worker.core.recalled(1, [items[2].token])
     assert kinds(actions) == ["KillSlot", "DeleteFiles", "StartSlot", "RunAttempt"]
@@ -138,7 +138,7 @@ def test_slot_crash_charges_only_running_attempt() -> None:
     worker, items = busy(2)
     actions = worker.core.slot_exited(1, EndCause.SIGNAL, "SIGSEGV", "", [items[1].token, items[2].token])
     assert actions[:2] == [todo.StartSlot(2, JOB), todo.RunAttempt(2, items[1])]
-    ends = [report for report in worker.core.reports(9) if isinstance(report, Failed)]
+    ends = [report for report in worker.core.reports(9) if isinstance(report, AttemptFailure)]
     assert [report.token for report in ends] == [items[0].token]
 
 
@@ -147,7 +147,7 @@ def test_slot_crash_between_attempts_charges_none() -> None:
     worker, items = busy(1)
     worker.core.ended(map_done(items[0]), run_us=QUICK_US)
     worker.core.slot_exited(1, EndCause.SIGNAL, "SIGKILL", "", [items[1].token])
-    assert not [report for report in worker.core.reports(9) if isinstance(report, Failed)]
+    assert not [report for report in worker.core.reports(9) if isinstance(report, AttemptFailure)]
     assert worker.core.running_on(2) == items[1]
 
 
@@ -155,7 +155,7 @@ def test_queue_is_recalled_before_failed_slot_is_killed() -> None:
     """Queued attempts must not start in a process that a failure left in an unknown state."""
     worker, items = busy(1)
     actions = worker.core.ended(failed(items[0]))
-    assert actions[:2] == [todo.Recall(1), todo.KillSlot(1, "the next attempt needs a fresh process")]
+    assert actions[:2] == [todo.RecallAttempts(1), todo.KillSlot(1, "the next attempt needs a fresh process")]
     assert kinds(worker.core.recalled(1, [items[1].token])) == ["StartSlot", "RunAttempt"]
 
 
@@ -174,7 +174,9 @@ def test_forgetting_job_recalls_attempts_and_kills_slot() -> None:
     """Queued attempts must not start while their slot is being killed."""
     worker, items = busy(2)
     actions = worker.instruct(Forget(JOB))
-    assert kinds(actions)[:2] == ["Recall", "KillSlot"] and actions[-1] == todo.ForgetJob(JOB, is_resumable=False)
+    assert kinds(actions)[:2] == ["RecallAttempts", "KillSlot"] and actions[-1] == todo.ForgetJob(
+        JOB, is_resumable=False
+    )
     assert worker.core.recalled(1, [items[1].token, items[2].token]) == []
     assert worker.core.held() == []
     other = start(30, job=OTHER)
@@ -185,7 +187,7 @@ def test_session_expiry_recalls_attempts_and_kills_slot() -> None:
     """As when a job is forgotten, no attempts remain afterwards."""
     worker, items = busy(2)
     actions = worker.core.session_ended()
-    assert kinds(actions)[:2] == ["Recall", "KillSlot"]
+    assert kinds(actions)[:2] == ["RecallAttempts", "KillSlot"]
     worker.core.recalled(1, [items[1].token, items[2].token])
     worker.core.slot_exited(1, EndCause.SIGNAL, "SIGKILL")
     assert worker.core.held() == []
@@ -195,16 +197,16 @@ def test_exhausted_slot_is_not_reused() -> None:
     """The next attempt would inherit the previous one's state. Prefetched attempts have not started there."""
     worker, items = busy(2)
     actions = worker.core.ended(map_done(items[0]), run_us=QUICK_US, spent=True)
-    assert actions[:2] == [todo.Recall(1), todo.KillSlot(1, "the next attempt needs a fresh process")]
+    assert actions[:2] == [todo.RecallAttempts(1), todo.KillSlot(1, "the next attempt needs a fresh process")]
     assert kinds(worker.core.recalled(1, [item.token for item in items[1:]])) == ["StartSlot", "RunAttempt"]
-    assert phases(worker, items[1:]) == [Phase.RUNNING, Phase.READY], "prefetching should be disabled"
+    assert phases(worker, items[1:]) == [AttemptPhase.RUNNING, AttemptPhase.READY], "prefetching should be disabled"
 
 
 @pytest.mark.parametrize("has_started", [False, True])
 def test_reclaimed_attempt_is_dropped_only_if_it_has_not_started(has_started: bool) -> None:
     """The masters give its number to the next attempt."""
     worker, items = busy(2)
-    assert worker.instruct(Reclaim(items[0].token), Reclaim(items[1].token)) == [todo.Recall(1)]
+    assert worker.instruct(Reclaim(items[0].token), Reclaim(items[1].token)) == [todo.RecallAttempts(1)]
     unstarted = [items[1].token, items[2].token]
     if has_started:
         worker.core.ended(map_done(items[0]), run_us=QUICK_US)
@@ -216,6 +218,6 @@ def test_reclaimed_attempt_is_dropped_only_if_it_has_not_started(has_started: bo
 def test_reclaimed_attempt_is_dropped_if_its_slot_has_not_read_it() -> None:
     """It only seemed to run. The leader asks once, and neither preempts nor speculates while it is still queued."""
     worker, items = busy(1)
-    assert worker.instruct(*(Reclaim(item.token) for item in items)) == [todo.Recall(1)]
+    assert worker.instruct(*(Reclaim(item.token) for item in items)) == [todo.RecallAttempts(1)]
     assert worker.core.recalled(1, [item.token for item in items]) == []
     assert not any(worker.core.knows(item.token) for item in items)

@@ -9,10 +9,10 @@ import pytest
 
 from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.values import EndCause
-from jobrunner.protocol.worker import Failed, LossKind, Reported, Verdict, WorkerHeartbeatAck
+from jobrunner.protocol.worker import AttemptFailure, LossKind, ReportResponse, Verdict, WorkerHeartbeatAck
 from jobrunner.support.ids import AttemptId, Epoch, StageName, Token, job_id_from_number
 from jobrunner.support.settings.structs import LimitsSection, RaftSection, Settings
-from jobrunner.worker.core.attempts import Attempts
+from jobrunner.worker.core.attempts import AttemptTable
 from jobrunner.worker.daemon.master_session import MasterSession
 
 FRAME = 65_536
@@ -46,7 +46,7 @@ def test_lost_output_report_is_truncated_to_fit(settings: Settings) -> None:
     async def main() -> None:
         masters: Any = Masters()
         nobody: Any = None
-        session = MasterSession(nobody, Attempts(1), masters, nobody, settings)
+        session = MasterSession(nobody, AttemptTable(1), masters, nobody, settings)
         session.report_lost(AttemptId(JOB, StageName("reduce"), 0, 0), lost, LossKind.MISSING)
         await session._report()
         (report,) = masters.received
@@ -59,11 +59,13 @@ def test_lost_output_report_is_truncated_to_fit(settings: Settings) -> None:
 def test_long_log_tail_is_truncated_in_report(letter: str) -> None:
     """With a large attempt.tail_bytes_max, the first failed attempt would otherwise crash the agent."""
     attempt = AttemptId(JOB, StageName("map"), 0, 0)
-    core: Any = Attempts(1)
-    core.reports = lambda count: [Failed(attempt, Token(1), EndCause.EXCEPTION, "boom", tail=letter * 100_000 + "end")]
+    core: Any = AttemptTable(1)
+    core.reports = lambda count: [
+        AttemptFailure(attempt, Token(1), EndCause.EXCEPTION, "boom", tail=letter * 100_000 + "end")
+    ]
 
     async def main() -> None:
-        masters: Any = Masters(Reported([Verdict.ACCEPTED]))
+        masters: Any = Masters(ReportResponse([Verdict.ACCEPTED]))
         nobody: Any = SimpleNamespace(perform=lambda actions: None, without_secrets=lambda failed: failed)
         settings = Settings(limits=LimitsSection(frame_bytes_max=FRAME))
         await MasterSession(nobody, core, masters, nobody, settings)._report()
@@ -79,7 +81,7 @@ def test_cancellation_is_not_lost_when_heartbeat_is_due(turns: int) -> None:
     async def main() -> None:
         masters: Any = Masters(WorkerHeartbeatAck(Epoch(1), 60_000))
         nobody: Any = None
-        session = MasterSession(nobody, Attempts(1), masters, nobody, Settings())
+        session = MasterSession(nobody, AttemptTable(1), masters, nobody, Settings())
         beating = asyncio.create_task(session._send_heartbeats())
         while not masters.received:
             await asyncio.sleep(0)

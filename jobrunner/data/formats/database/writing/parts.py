@@ -6,7 +6,7 @@ from typing import BinaryIO, Literal
 
 import msgspec
 
-from jobrunner.data.formats.database.address import Address, TableName
+from jobrunner.data.formats.database.address import DatabaseAddress, TableName
 from jobrunner.data.formats.lazy_imports import pa
 
 Mode = Literal["error", "append", "overwrite"]
@@ -15,7 +15,7 @@ _LENGTH = struct.Struct("<Q")
 _CODEC = "lz4"
 
 
-class Column(msgspec.Struct, frozen=True, omit_defaults=True):
+class TargetColumn(msgspec.Struct, frozen=True, omit_defaults=True):
     """A column of a table. `type` is spelled as the database reports it, with domains resolved."""
 
     name: str
@@ -24,19 +24,19 @@ class Column(msgspec.Struct, frozen=True, omit_defaults=True):
     is_required: bool = False  # It has no default, and allows no nulls.
 
 
-class Target(msgspec.Struct, frozen=True):
+class DatabaseTarget(msgspec.Struct, frozen=True):
     """The table that a job writes, as the submitter found it."""
 
-    address: Address
+    address: DatabaseAddress
     table: TableName
     mode: Mode
-    columns: tuple[Column, ...] | None = None  # None if the job creates the table.
+    columns: tuple[TargetColumn, ...] | None = None  # None if the job creates the table.
 
 
-class Block(msgspec.Struct, frozen=True, array_like=True):
+class RowBlock(msgspec.Struct, frozen=True, array_like=True):
     """Rows that are converted for these columns. A part without rows has one block, which only names the columns."""
 
-    columns: tuple[Column, ...]
+    columns: tuple[TargetColumn, ...]
     rows: int
     bytes: int  # Of `data`.
     compressed: memoryview
@@ -52,12 +52,12 @@ class Block(msgspec.Struct, frozen=True, array_like=True):
         write(memoryview(encoded))
 
 
-def write_block(stream: BinaryIO, columns: tuple[Column, ...], rows: int, data: memoryview) -> None:
+def write_block(stream: BinaryIO, columns: tuple[TargetColumn, ...], rows: int, data: memoryview) -> None:
     compressed = memoryview(pa.compress(data, _CODEC))
-    Block(columns, rows, data.nbytes, compressed).write_to(stream.write)
+    RowBlock(columns, rows, data.nbytes, compressed).write_to(stream.write)
 
 
-def read_blocks(chunks: Iterable[bytes]) -> Iterator[Block]:
+def read_blocks(chunks: Iterable[bytes]) -> Iterator[RowBlock]:
     """Yield the complete blocks of a part, whose bytes may be divided anywhere. Raises msgspec.DecodeError."""
     held = bytearray()
     for chunk in chunks:
@@ -69,4 +69,4 @@ def read_blocks(chunks: Iterable[bytes]) -> Iterator[Block]:
                 break
             encoded = held[_LENGTH.size : end]
             del held[:end]
-            yield msgspec.msgpack.decode(encoded, type=Block)
+            yield msgspec.msgpack.decode(encoded, type=RowBlock)

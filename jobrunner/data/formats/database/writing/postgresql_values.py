@@ -1,4 +1,4 @@
-"""PostgreSQL's column types for Arrow's, and the CSV in which COPY receives values. Functions raise NoColumn.
+"""PostgreSQL's column types for Arrow's, and the CSV in which COPY receives values. Functions raise ColumnTypeError.
 
 The server refuses a value that is too large or malformed. The checks here cover what it would change instead.
 """
@@ -13,7 +13,7 @@ import pyarrow.compute as pc
 import pyarrow.csv as pa_csv
 
 from jobrunner.data.formats.database.writing import texts
-from jobrunner.data.formats.database.writing.parts import Column
+from jobrunner.data.formats.database.writing.parts import TargetColumn
 from jobrunner.data.formats.database.writing.texts import misfit
 from jobrunner.data.formats.values.rows import conform
 from jobrunner.support.encoding.arrow import python_values, text_column
@@ -67,14 +67,14 @@ def new_type(kind: pa.DataType, name: str) -> str:
     return _NEW_TYPES[family]
 
 
-def converted(values: pa.Array, column: Column) -> pa.Array:
+def converted(values: pa.Array, column: TargetColumn) -> pa.Array:
     """Return an array whose form in Arrow's CSV is the server's input for the same values."""
     values = texts.plain(values)
     name = column.name
     if pa.types.is_null(values.type):
         return pa.nulls(len(values), pa.string())
     if column.type.endswith("[]"):
-        return _array_texts(values, Column(name, column.type.removesuffix("[]")))
+        return _array_texts(values, TargetColumn(name, column.type.removesuffix("[]")))
     family = _MODIFIERS.sub("", column.type)
     modifiers = []
     if found := _MODIFIERS.search(column.type):
@@ -194,7 +194,7 @@ def _intervals(values: pa.Array, name: str, digits: int = 6) -> pa.Array:
     return texts.each_text(conform(values, pa.duration("us"), name).view(pa.int64()), text_of_duration)
 
 
-def _array_texts(values: pa.Array, item: Column) -> pa.Array:
+def _array_texts(values: pa.Array, item: TargetColumn) -> pa.Array:
     if not texts.is_list(values.type):
         raise misfit(item.name, f"found {values.type}, allowed: a list")
     items = values.flatten()

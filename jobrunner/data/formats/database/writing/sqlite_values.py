@@ -1,4 +1,4 @@
-"""SQLite's declared types for Arrow's, and the values that are bound to an INSERT. Functions raise NoColumn.
+"""SQLite's declared types for Arrow's, and the values that are bound to an INSERT. Functions raise ColumnTypeError.
 
 SQLite converts a value to the affinity of its column, which follows from the declared type. So text may become a
 number, and a number may lose digits. Source: https://www.sqlite.org/datatype3.html
@@ -14,7 +14,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from jobrunner.data.formats.database.writing import texts
-from jobrunner.data.formats.database.writing.parts import Column
+from jobrunner.data.formats.database.writing.parts import TargetColumn
 from jobrunner.data.formats.database.writing.texts import misfit
 from jobrunner.data.formats.values.rows import conform
 from jobrunner.support.encoding.arrow import number_column, python_values, text_column
@@ -57,7 +57,7 @@ def new_type(kind: pa.DataType, name: str) -> str:
     return _NEW_TYPES[family]
 
 
-def converted(values: pa.Array, column: Column) -> pa.Array:
+def converted(values: pa.Array, column: TargetColumn) -> pa.Array:
     """Return integers, doubles, strings or bytes, whose values the column keeps."""
     values = texts.plain(values)
     name = column.name

@@ -1,4 +1,4 @@
-"""The text forms of values that both databases share. Functions raise NoColumn, with the column's name."""
+"""The text forms of values that both databases share. Functions raise ColumnTypeError, with the column's name."""
 
 import math
 from collections.abc import Callable
@@ -12,7 +12,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from jobrunner.data.formats.values.rows import conform, row_type
-from jobrunner.data.formats.values.types import NoColumn
+from jobrunner.data.formats.values.types import ColumnTypeError
 from jobrunner.support.encoding.arrow import NUMPY, NoPythonValue, from_numpy, python_values, text_column
 
 T = TypeVar("T")
@@ -22,8 +22,8 @@ _DAY_MICROSECONDS = 86_400_000_000
 _json_encoder = msgspec.json.Encoder(decimal_format="number")
 
 
-def misfit(name: str, reason: str) -> NoColumn:
-    return NoColumn(f"field {name!r}: {reason}")
+def misfit(name: str, reason: str) -> ColumnTypeError:
+    return ColumnTypeError(f"field {name!r}: {reason}")
 
 
 def extension_name(kind: pa.DataType) -> str:
@@ -149,7 +149,7 @@ def _parsed(values: pa.Array, kind: pa.DataType, name: str) -> pa.Array:
 
 
 def _check_digits(microseconds: pa.Array, name: str, *, digits: int) -> None:
-    """Raise NoColumn if a time has more than `digits` decimal places of a second."""
+    """Raise ColumnTypeError if a time has more than `digits` decimal places of a second."""
     if digits >= 6:
         return
     numbers = np.array(python_values(microseconds.drop_null()), np.int64)
@@ -158,7 +158,7 @@ def _check_digits(microseconds: pa.Array, name: str, *, digits: int) -> None:
 
 
 def check_places(text: str, name: str, *, scale: int) -> None:
-    """Raise NoColumn unless a text is a number with at most `scale` decimal places."""
+    """Raise ColumnTypeError unless a text is a number with at most `scale` decimal places."""
     try:
         _, digits, exponent = Decimal(text).as_tuple()
     except InvalidOperation:

@@ -12,11 +12,11 @@ import pyarrow as pa
 
 from jobrunner.data.formats.database.address import Kind
 from jobrunner.data.formats.database.writing import postgresql_values, sqlite_values
-from jobrunner.data.formats.database.writing.parts import Column, Target, write_block
+from jobrunner.data.formats.database.writing.parts import DatabaseTarget, TargetColumn, write_block
 from jobrunner.data.formats.database.writing.texts import json_text, misfit
 from jobrunner.data.formats.outputs import BadOutput, RowWriter
 from jobrunner.data.formats.values.row_buffer import as_bad_output, size_of
-from jobrunner.data.formats.values.types import NoColumn
+from jobrunner.data.formats.values.types import ColumnTypeError
 
 _BLOCK_BYTES = 1 << 21  # Of Arrow data.
 _ZONED_TIME = re.compile(r"time(\(\d\))? with time zone")
@@ -27,7 +27,7 @@ _VALUES: dict[str, ModuleType] = {"postgresql": postgresql_values, "sqlite": sql
 class BlockWriter(RowWriter):
     """A writer that converts rows for the columns of the same names."""
 
-    def __init__(self, stream: BinaryIO, schema: pa.Schema, target: Target) -> None:
+    def __init__(self, stream: BinaryIO, schema: pa.Schema, target: DatabaseTarget) -> None:
         self._stream = stream
         self._target = target
         self._columns = columns_for(schema, target)
@@ -46,7 +46,7 @@ class BlockWriter(RowWriter):
             write_block(self._stream, self._columns, 0, memoryview(b""))
 
 
-def check_schema(schema: pa.Schema, target: Target) -> None:
+def check_schema(schema: pa.Schema, target: DatabaseTarget) -> None:
     """Check all that a schema tells about a job's rows."""
     _converted([pa.nulls(0, kind) for kind in schema.types], columns_for(schema, target), target)
     for column in target.columns or ():
@@ -54,7 +54,7 @@ def check_schema(schema: pa.Schema, target: Target) -> None:
             raise BadOutput(f"the rows lack the field {column.name!r}, which {target.table} requires")
 
 
-def columns_for(schema: pa.Schema, target: Target) -> tuple[Column, ...]:
+def columns_for(schema: pa.Schema, target: DatabaseTarget) -> tuple[TargetColumn, ...]:
     """Return the column for each field."""
     if target.columns is None:
         return _new_columns(schema, target)
@@ -68,7 +68,7 @@ def columns_for(schema: pa.Schema, target: Target) -> tuple[Column, ...]:
     return tuple(by_name[name] for name in schema.names)
 
 
-def _new_columns(schema: pa.Schema, target: Target) -> tuple[Column, ...]:
+def _new_columns(schema: pa.Schema, target: DatabaseTarget) -> tuple[TargetColumn, ...]:
     values = _VALUES[target.address.kind]
     for name in schema.names:
         if not 0 < len(name.encode()) <= values.NAME_BYTES_MAX or "\0" in name:
@@ -77,7 +77,7 @@ def _new_columns(schema: pa.Schema, target: Target) -> tuple[Column, ...]:
     if target.address.kind == "sqlite":
         _check_cases(schema.names)
     with as_bad_output():
-        return tuple(Column(field.name, values.new_type(field.type, field.name)) for field in schema)
+        return tuple(TargetColumn(field.name, values.new_type(field.type, field.name)) for field in schema)
 
 
 def _check_cases(names: Sequence[str]) -> None:
@@ -88,17 +88,17 @@ def _check_cases(names: Sequence[str]) -> None:
             raise BadOutput(f"field {name!r}: SQLite cannot tell this name from {other!r}; rename the field")
 
 
-def _converted(arrays: Sequence[pa.Array], columns: Sequence[Column], target: Target) -> list[pa.Array]:
+def _converted(arrays: Sequence[pa.Array], columns: Sequence[TargetColumn], target: DatabaseTarget) -> list[pa.Array]:
     converted = []
     for array, column in zip(arrays, columns, strict=True):
         try:
             converted.append(_VALUES[target.address.kind].converted(array, column))
-        except (NoColumn, pa.ArrowException) as error:
+        except (ColumnTypeError, pa.ArrowException) as error:
             raise BadOutput(f"{error} ({target.table}.{column.name} has the type {column.type})") from None
     return converted
 
 
-def adapt_rows(rows: list[dict[str, object]], target: Target) -> None:
+def adapt_rows(rows: list[dict[str, object]], target: DatabaseTarget) -> None:
     """Convert the values to text that have no Arrow type, or would be changed by having to share one."""
     for column in target.columns or ():
         name = column.name

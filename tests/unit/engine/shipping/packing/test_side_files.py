@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from jobrunner import Job, task
-from jobrunner.data.storage.blobs import Spools
+from jobrunner.data.storage.blobs import BlobSpools
 from jobrunner.engine.shipping.bundle import open_code
 from jobrunner.engine.shipping.loading.side_files import files_here
 from jobrunner.engine.shipping.packing.pickling import pack_job
@@ -26,7 +26,8 @@ def _here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def names(*files: str) -> list[str]:
     return [
-        file.name for file in read_side_files(Job(map=str.split, files=files).graph, Spools(1 << 20), bytes_max=1000)
+        file.name
+        for file in read_side_files(Job(map=str.split, files=files).graph, BlobSpools(1 << 20), bytes_max=1000)
     ]
 
 
@@ -58,7 +59,7 @@ def test_large_files_and_archives_stay_out_of_bundle() -> None:
     Path("noise").write_bytes(noise)
     with zipfile.ZipFile("packed.zip", "w") as archive:
         archive.write("noise")
-    spools = Spools(1 << 20)
+    spools = BlobSpools(1 << 20)
     bundle = pack_job(
         Job(map=str.split, files=["data", "noise"], archives=["packed.zip"]).graph, spools, bytes_max=65_536
     )

@@ -174,7 +174,7 @@ def test_connection_is_reused_and_replaced_without_using_up_a_try(outputs: MapOu
 def test_oldest_idle_connections_are_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "IDLE_MAX", 2)
     idle = connections.IdleConnections()
-    peers = [connections.Peer(f"host:{port}", None) for port in range(3)]
+    peers = [connections.BlockServerAddress(f"host:{port}", None) for port in range(3)]
     opened = [Mock() for _ in peers]
     for peer, connection in zip(peers, opened, strict=True):
         idle.put(peer, connection)
@@ -185,11 +185,11 @@ def test_oldest_idle_connections_are_closed(monkeypatch: pytest.MonkeyPatch) -> 
 def test_reducers_visit_workers_in_different_orders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     visited = []
 
-    def refuse(peer: connections.Peer, *, timeout_s: float) -> None:
+    def refuse(peer: connections.BlockServerAddress, *, timeout_s: float) -> None:
         visited.append(peer.address)
         raise ConnectionRefusedError
 
-    monkeypatch.setattr(connections.Peer, "connect", refuse)
+    monkeypatch.setattr(connections.BlockServerAddress, "connect", refuse)
     monkeypatch.setattr("jobrunner.engine.shuffle.reduce_side.fetch._STREAMS_MAX", 1)
     owners = [BlockOwner(SessionId(number), f"other-{number}", f"host:{number}") for number in range(8)]
     outputs = MapOutputs(1, owners, list(range(8)), [0] * 8, [1] * 8, [0] * 8, [1] * 8)

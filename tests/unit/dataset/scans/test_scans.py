@@ -15,7 +15,7 @@ import pytest
 import jobrunner as jr
 from jobrunner.data.formats.tabular.widening import conform, plain_type
 from jobrunner.dataset.scans.factory import open_scan, read_head
-from jobrunner.dataset.scans.interface import Unreadable
+from jobrunner.dataset.scans.interface import UnreadableSourceError
 from jobrunner.support.errors import BadInput, SpecError
 from tests.support.formats.arrow_columns import COLUMNS
 from tests.support.formats.scans import job_rows, scan_of, table_of
@@ -151,10 +151,10 @@ def test_unreadable_source_differs_from_one_without_a_schema(tmp_path):
     write(tmp_path, "unfinished/a.parquet", x=[1])
     (tmp_path / "unfinished/_temporary").mkdir()
     for name in ("missing", "cut", "unfinished"):
-        with pytest.raises(Unreadable, match=name):
+        with pytest.raises(UnreadableSourceError, match=name):
             scan_of(tmp_path / name)
     for format in (jr.Parquet(columns=["y"]), "arrow"):
-        with pytest.raises(Unreadable):
+        with pytest.raises(UnreadableSourceError):
             scan_of(tmp_path / "good", format)
     for format in (Doubled(), "text", "jsonl"):
         assert scan_of(tmp_path / "good", format) is None, format
