@@ -6,6 +6,7 @@ creating a ClusterConnection.
 
 import asyncio
 import concurrent.futures
+import contextlib
 import logging
 import os
 import threading
@@ -66,10 +67,8 @@ class ClusterConnection:
         """
         return self.run(self.request(message, reply, long_poll_ms=long_poll_ms, deadline_s=deadline_s))
 
-    def start(
-        self, message: msgspec.Struct, reply: type[Reply], *, long_poll_ms: int = 0
-    ) -> "concurrent.futures.Future[Reply]":
-        """Send `message` and return a future for the response."""
+    def start(self, message: msgspec.Struct, reply: type[Reply], *, long_poll_ms: int = 0) -> "BackgroundTask[Reply]":
+        """Send `message` without waiting for the response."""
         return self.spawn(self.request(message, reply, long_poll_ms=long_poll_ms))
 
     def fetch(self, path: str, *, bytes_max: int, timeout_s: float) -> bytes:
@@ -95,11 +94,9 @@ class ClusterConnection:
             self._thread = None
         if loop is None or thread is None:
             return
-        ending = asyncio.run_coroutine_threadsafe(self._end(), loop)
-        try:
-            ending.result(_CLOSE_S)
-        except (concurrent.futures.TimeoutError, concurrent.futures.CancelledError, OSError, Unavailable):
-            pass  # Any remaining connections are closed at process exit.
+        ending = BackgroundTask(self._end())
+        ending.start(loop)
+        ending.wait(_CLOSE_S)  # Any remaining connections are closed at process exit.
         loop.call_soon_threadsafe(loop.stop)
         thread.join(_CLOSE_S)
 
@@ -108,23 +105,23 @@ class ClusterConnection:
 
         Raises the coroutine's error, or Unavailable after `close`.
         """
-        task = _BlockingTask(coroutine)
-        loop: asyncio.AbstractEventLoop | None = None
+        task = BackgroundTask(coroutine)
         try:
             with self._lock:
-                loop = self._running_loop(coroutine)
-                loop.call_soon_threadsafe(task.begin, loop)
-            task.wait()
+                task.start(self._running_loop(coroutine))
+            while not task.is_done:
+                task.wait(_SIGNAL_S)
         except BaseException:
-            if loop is not None:
-                loop.call_soon_threadsafe(task.cancel)
+            task.cancel()
             raise
         return task.result()
 
-    def spawn(self, coroutine: Coroutine[Any, Any, T]) -> "concurrent.futures.Future[T]":
+    def spawn(self, coroutine: Coroutine[Any, Any, T]) -> "BackgroundTask[T]":
         """Start a coroutine in the loop's thread. Raises Unavailable after `close`."""
+        task = BackgroundTask(coroutine)
         with self._lock:
-            return asyncio.run_coroutine_threadsafe(coroutine, self._running_loop(coroutine))
+            task.start(self._running_loop(coroutine))
+        return task
 
     def _running_loop(self, coroutine: Coroutine[Any, Any, Any]) -> asyncio.AbstractEventLoop:
         """Return the loop, starting it if needed. The caller holds the lock.
@@ -145,7 +142,9 @@ class ClusterConnection:
 
         Cancelling the caller cancels the coroutine, without waiting for it to finish.
         """
-        return await asyncio.wrap_future(self.spawn(coroutine))
+        with self._lock:
+            future = asyncio.run_coroutine_threadsafe(coroutine, self._running_loop(coroutine))
+        return await asyncio.wrap_future(future)
 
     async def request(
         self, message: msgspec.Struct, reply: type[Reply], *, long_poll_ms: int = 0, deadline_s: float | None = None
@@ -202,52 +201,57 @@ def _has_succeeded(task: "asyncio.Task[T]") -> bool:
     return task.done() and not task.cancelled() and task.exception() is None
 
 
-class _BlockingTask(Generic[T]):
-    """A coroutine that runs in the loop while another thread blocks on its result.
+class BackgroundTask(Generic[T]):
+    """A coroutine that runs in the loop's thread, for which one other thread may wait.
 
-    It uses a plain lock, because a concurrent.futures.Future would take twice as long as an entire call.
+    A concurrent.futures.Future is unsafe here. Both threads take its lock in Python code, so Ctrl-C can leave that lock
+    held. The loop would then block forever, and with it the call that kills the interrupted job.
     """
 
     def __init__(self, coroutine: Coroutine[Any, Any, T]) -> None:
+        self.is_done = False
         self._coroutine = coroutine
+        self._loop: asyncio.AbstractEventLoop | None = None
         self._task: asyncio.Task[T] | None = None
-        self._running = threading.Lock()  # Held until the task finishes.
+        self._running = threading.Lock()  # Held until the task finishes. The loop's thread only releases it.
         self._running.acquire()
 
-    def begin(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Start the task. Called in the loop's thread."""
-        self._task = loop.create_task(self._coroutine)
-        self._task.add_done_callback(lambda _: self._running.release())
+    def start(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        loop.call_soon_threadsafe(self._create_task)
 
     def cancel(self) -> None:
-        """Cancel the task. Called in the loop's thread."""
-        if self._task is None:
-            self._coroutine.close()
-        else:
-            self._task.cancel()
+        if self._loop is not None:
+            with contextlib.suppress(RuntimeError):  # The loop is closed.
+                self._loop.call_soon_threadsafe(self._cancel_task)
 
-    def wait(self) -> None:
-        """Block the calling thread until the task finishes."""
-        while not self._running.acquire(timeout=_SIGNAL_S):
-            pass
+    def wait(self, timeout_s: float) -> None:
+        """Block the calling thread until the task is done, or the time is up."""
+        if not self.is_done:
+            self._running.acquire(timeout=timeout_s)
 
     def result(self) -> T:
-        """Return the result. Called after `wait`."""
+        """Return the result of a task that is done, or raise its error."""
         assert self._task is not None
         if self._task.cancelled():
             raise concurrent.futures.CancelledError
         return self._task.result()
 
+    def _create_task(self) -> None:
+        self._task = asyncio.create_task(self._coroutine)
+        self._task.add_done_callback(self._finish)
 
-def wait_for(future: "concurrent.futures.Future[T]", timeout_s: float | None = None) -> T:
-    """Return the future's result. Raises TimeoutError after `timeout_s`. An interrupt (Ctrl-C) cancels the future."""
-    try:
-        return future.result(timeout_s)
-    except concurrent.futures.TimeoutError:
-        raise
-    except BaseException:
-        future.cancel()
-        raise
+    def _cancel_task(self) -> None:
+        if self._task is None:
+            self._coroutine.close()
+        else:
+            self._task.cancel()
+
+    def _finish(self, task: "asyncio.Task[T]") -> None:
+        if not task.cancelled():
+            task.exception()  # Otherwise asyncio would log an error that nobody waits for.
+        self.is_done = True
+        self._running.release()
 
 
 def _run(loop: asyncio.AbstractEventLoop) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
 
-from jobrunner.client.remote.cluster_connection import ClusterConnection, wait_for
+from jobrunner.client.remote.cluster_connection import ClusterConnection
 from jobrunner.commit.open_output import open_output
 from jobrunner.data.storage.filesystem import open_input
 from jobrunner.data.storage.urls import compression_of
@@ -174,7 +174,8 @@ class JobHandle:
         seen: object = None
         try:
             while True:
-                status = wait_for(end) if end.done() else self.status()
+                is_answered = end.is_done
+                status = end.result() if is_answered else self.status()
                 if (version := (status.version, status.waiting_for, [one.kind for one in status.advice])) != seen:
                     seen = version
                     _delete_unseen_sentinel(status)
@@ -183,16 +184,13 @@ class JobHandle:
                     return
                 if deadline is not None and time.monotonic() >= deadline:
                     raise TimeoutError(f"job {self.id} is {status.state} after {timeout:g} s")
-                if end.done():
+                if is_answered:
                     end = self._connection.start(request, JobStatus, long_poll_ms=_WAIT_MS)
                 if deadline is None:
                     left_s = _POLL_S
                 else:
                     left_s = min(_POLL_S, max(0.0, deadline - time.monotonic()))
-                try:
-                    wait_for(end, left_s)
-                except TimeoutError:
-                    pass
+                end.wait(left_s)
         finally:
             end.cancel()
 

@@ -39,7 +39,11 @@ class Embedded:
         return [self.process.pid, *descendants(self.process.pid)]
 
     def end(self) -> tuple[str, str]:
-        return self.process.communicate(timeout=90)
+        try:
+            return self.process.communicate(timeout=90)
+        except subprocess.TimeoutExpired:
+            self.process.send_signal(signal.SIGABRT)  # faulthandler prints the stack of each thread.
+            pytest.fail(self.process.communicate(timeout=30)[1])
 
     def left(self) -> list[str]:
         """Return the names of leftover files other than the input, the job and the output."""
@@ -58,7 +62,7 @@ def embedded(directory: Path, map_s: float | str, *, nohup: bool = False, module
              "--connect-timeout", "10"]  # fmt: skip
     before = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # Behave the same when pytest itself runs under nohup.
     process = subprocess.Popen(
-        ["nohup"] * nohup + [sys.executable, "-m", "jobrunner", *words],
+        ["nohup"] * nohup + [sys.executable, "-X", "faulthandler", "-m", "jobrunner", *words],
         env={**os.environ, "TMPDIR": str(directory / "tmp"), **({"PYTHONPATH": modules} if modules else {})},
         stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, process_group=0,
     )  # fmt: skip

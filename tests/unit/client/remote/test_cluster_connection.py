@@ -2,19 +2,25 @@
 
 import asyncio
 import concurrent.futures
+import itertools
 import signal
+import sys
 import threading
 from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from types import FrameType
 from typing import Any
 
 import pytest
 
+from jobrunner import JobHandle
 from jobrunner.client.remote.cluster_connection import ClusterConnection, MasterCalls
-from jobrunner.protocol.client import GetCluster
+from jobrunner.protocol.client import GetCluster, JobState, WaitJob
 from jobrunner.protocol.status import ClusterInfo
 from jobrunner.support.errors import Refused, Unavailable
 from jobrunner.support.settings.structs import LimitsSection
-from tests.support.fakes.cli import FakeMasters
+from jobrunner.support.system.gc_pause import gc_paused
+from tests.support.fakes.cli import JOB, FakeMasters, status_of
 
 
 @pytest.fixture
@@ -153,3 +159,50 @@ def test_closing_client_aborts_pending_call(remote: ClusterConnection) -> None:
     assert ends == ["cancelled"]
     with pytest.raises(Unavailable):
         remote.run(wait_for_ever())
+
+
+@contextmanager
+def interrupted_at(step: int) -> Iterator[None]:
+    """Raise KeyboardInterrupt at one of the places where Python runs signal handlers, which it counts from 0."""
+    steps = itertools.count()
+
+    def interrupt(frame: FrameType, event: str, argument: object) -> None:
+        if event in ("call", "c_return") and next(steps) == step:
+            raise KeyboardInterrupt
+
+    with gc_paused():  # A finalizer would swallow the exception.
+        sys.setprofile(interrupt)
+        try:
+            yield
+        finally:
+            sys.setprofile(None)
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+def test_job_can_be_killed_after_an_interrupt_anywhere_in_watch(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An interrupt must not leave a lock held that the loop's thread needs. The call that kills the job would hang."""
+    versions = itertools.count()
+
+    class Running(FakeMasters):
+        async def call(self, message: Any, *, deadline_s: float, timeout_s: float) -> Any:
+            if isinstance(message, WaitJob):
+                await asyncio.Event().wait()
+            await asyncio.sleep(0)
+            return status_of(JobState.RUNNING, version=next(versions))
+
+    async def connect() -> MasterCalls:
+        return Running()
+
+    monkeypatch.setattr("jobrunner.client.remote.handle._POLL_S", 0.0001)
+    remote = ClusterConnection(connect, LimitsSection())
+    handle = JobHandle(remote, JOB)
+    handle.status()
+    for step in range(300):
+        with suppress(KeyboardInterrupt), closing(handle.watch()) as statuses, interrupted_at(step):
+            list(itertools.islice(statuses, 3))
+        killer = threading.Thread(target=handle.kill, daemon=True)
+        killer.start()
+        killer.join(30)
+        assert not killer.is_alive(), step
+    remote.close()
