@@ -29,7 +29,16 @@ from jobrunner.support.spec.column_types import (
     merge_text_types,
 )
 from jobrunner.support.spec.job_key import JobKey, is_same_key
-from jobrunner.support.spec.plan_values import CommitPlan, EarlierCode, FormatEntry, IfExists, InputFile, NewFiles
+from jobrunner.support.spec.plan_values import (
+    UNSIZED,
+    CommitPlan,
+    EarlierCode,
+    FormatEntry,
+    IfExists,
+    NewFiles,
+    OpaqueSplit,
+    PlannedInput,
+)
 
 
 class InputEntry(msgspec.Struct, frozen=True):
@@ -138,7 +147,7 @@ def make_record(
     if_exists: IfExists,
     winners: Iterable[Winner],
     counters: dict[str, int],
-    inputs: Iterable[InputFile],
+    inputs: Iterable[PlannedInput],
     commit: str = "directory",
     not_promised: Sequence[str] = (),
     formats: Sequence[FormatEntry] = (),
@@ -154,7 +163,7 @@ def make_record(
         if_exists=if_exists,
         winners=sorted(winners, key=lambda winner: winner.partition),
         counters=counters,
-        inputs=[InputEntry(shown_url(file.url), file.bytes, file.mtime_ns, file.etag) for file in inputs],
+        inputs=list(map(_input_entry, inputs)),
         commit=commit,
         not_promised=list(not_promised),
         formats=list(formats),
@@ -165,6 +174,12 @@ def make_record(
     )
     check_files(record.winners, where=f"the winners of {job}")
     return record
+
+
+def _input_entry(one: PlannedInput) -> InputEntry:
+    if isinstance(one, OpaqueSplit):
+        return InputEntry(shown_url(one.url), UNSIZED, -1, "")
+    return InputEntry(shown_url(one.url), one.bytes, one.mtime_ns, one.etag)
 
 
 def record_of(plan: CommitPlan, winners: Winners) -> CommitRecord:

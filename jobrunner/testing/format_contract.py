@@ -29,7 +29,11 @@ from jobrunner.data.formats.values.row_buffer import RowBuffer
 from jobrunner.data.formats.values.rows import capture_rows, field_names
 from jobrunner.data.storage.filesystem import stat_input
 from jobrunner.engine.shipping.bundle import pickle_code
-from jobrunner.support.spec.plan_values import InputFile, OutputPlan
+from jobrunner.support.spec.plan_values import (
+    InputFile,
+    OutputPlan,
+    TextRanges,
+)
 
 _OFFSETS_MAX = 2_048  # In a file up to this size, every offset is tried.
 _BOUNDARIES_MAX = 2  # A file can end cleanly before or after a separator, such as a sync marker.
@@ -87,7 +91,7 @@ def check_input_format(
 
 
 def _check_splits(format: FileInputFormat, url: str, records: list[object], *, text_bytes: int) -> None:
-    """Check that the records do not depend on the split boundaries. For `text_bytes`, see InputFile."""
+    """Check that the records do not depend on the split boundaries. For `text_bytes`, see TextRanges."""
     file_bytes = stat_input(url).bytes
     for offset in _offsets(file_bytes):
         found = _read(format, url, [offset], text_bytes=text_bytes)
@@ -266,14 +270,14 @@ def _read(
 ) -> list[Any]:
     """Return all records, or all batches, of the splits with these boundaries.
 
-    Each split gets its own copy of the format, as each task does. For `text_bytes`, see InputFile.
+    Each split gets its own copy of the format, as each task does. For `text_bytes`, see TextRanges.
     """
     context = ReadContext(batches=batches)
     if isinstance(format, FileInputFormat):
         file = stat_input(url)
         ranges = list(pairwise(sorted({0, *boundaries, file.bytes})))
         if text_bytes:
-            file = replace(file, ranges=len(ranges), text_bytes=text_bytes)
+            file = replace(file, cut=TextRanges(len(ranges), text_bytes))
         readers = [open_range(copy(format), ByteRange(file, start, end, context)) for start, end in ranges]
     else:
         readers = [open_split(copy(format), split, context) for split in list(format.splits([url], context))]

@@ -41,7 +41,11 @@ from jobrunner.protocol.values import OUTPUT_NAME
 from jobrunner.support.encoding.checksum import crc32
 from jobrunner.support.errors import CorruptData, JobrunnerError, SpecError
 from jobrunner.support.ids import JOB_ID_PATTERN
-from jobrunner.support.spec.plan_values import UNSIZED, InputFile
+from jobrunner.support.spec.plan_values import (
+    UNSIZED,
+    InputFile,
+    OpaqueSplit,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -51,12 +55,12 @@ _PACKAGE = os.path.dirname(jobrunner.__file__) + os.sep
 class StoredFiles:
     """The `planner.splits.FileProbe` that reads the files."""
 
-    def whole_files(self, files: Sequence[InputFile], format: InputFormat, context: ReadContext) -> set[int]:
+    def whole_files(self, files: Sequence[InputFile], format: FileInputFormat, context: ReadContext) -> set[int]:
         """Reject files that do not match their format, and return the positions of unsplittable files.
 
         Without this check, a word count over a ZIP archive would succeed and produce garbage. Raises SpecError.
         """
-        if not isinstance(format, FileInputFormat) or format.one_record_per_file:
+        if format.one_record_per_file:
             return set(range(len(files)))
         # Without range requests, each split would download the whole file.
         whole = {n for n, file in enumerate(files) if file.bytes > context.split_bytes and not has_ranges(file.url)}
@@ -82,15 +86,15 @@ class StoredFiles:
 
 def list_splits(
     format: InputFormat, urls: Sequence[str], source: int, context: ReadContext, spools: BlobSpools, *, bytes_max: int
-) -> list[InputFile]:
+) -> list[OpaqueSplit]:
     """Return the splits of an input that does not consist of files, as the plan stores them. Raises SpecError.
 
     The plan holds up to `bytes_max` of their data. The rest is streamed to a large blob.
     """
-    files: list[InputFile] = []
+    splits: list[OpaqueSplit] = []
     spool = None
     offsets = dict[int, range]()
-    is_unpinned = not format.underlying.pins_versions
+    is_pinned = format.underlying.pins_versions
     with _errors_of(format):
         for split in format.splits(urls, context):
             if not (isinstance(split, InputSplit) and isinstance(split.name, str) and isinstance(split.data, bytes)):
@@ -99,20 +103,18 @@ def list_splits(
             bytes_max -= len(split.data)
             if bytes_max < 0:
                 spool = spool or spools.create(f"<input {source + 1}>")
-                offsets[len(files)] = spool.append([split.data])
+                offsets[len(splits)] = spool.append([split.data])
                 data = b""  # Replaced by a reference below.
             else:
                 data = split.data
             name = shown_url(split.name)
-            size = int(split.size)
-            files.append(
-                InputFile(name, UNSIZED, -1, source=source, split=data, text_bytes=size, is_unpinned=is_unpinned)
-            )
+            size = max(0, int(split.size))
+            splits.append(OpaqueSplit(name, data, source=source, data_bytes=size, is_pinned=is_pinned))
     if spool is not None:
         spool.finish()
         for number, stored in offsets.items():
-            files[number] = replace(files[number], split=spool.reference(stored), is_stored=True)
-    return files
+            splits[number] = replace(splits[number], data=spool.reference(stored), is_stored=True)
+    return splits
 
 
 @contextlib.contextmanager

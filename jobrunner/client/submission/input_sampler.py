@@ -29,7 +29,12 @@ from jobrunner.engine.shuffle.map_side.buffer import chunks, counted_keys, unzip
 from jobrunner.support.errors import JobrunnerError, SpecError
 from jobrunner.support.ids import AttemptId, JobId, RecordPosition, StageName
 from jobrunner.support.spec.params import Params
-from jobrunner.support.spec.plan_values import FileRange, InputFile, InputPlan
+from jobrunner.support.spec.plan_values import (
+    FileRange,
+    InputPlan,
+    PlannedInput,
+    file_bytes,
+)
 
 if TYPE_CHECKING:
     from jobrunner.data.formats.textual.lines import BatchReader
@@ -47,7 +52,7 @@ _PARTS_PER_FILE = SAMPLE_ROWS_MAX // _PART_KEYS  # Opening a file that cannot be
 def sample_cuts(
     functions: StageFunctions,
     plan: InputPlan,
-    files: Sequence[InputFile],
+    files: Sequence[PlannedInput],
     *,
     reducers: int,
     job: JobId,
@@ -60,7 +65,7 @@ def sample_cuts(
     Raises SpecError if the map function raises or the input cannot be read.
     """
     whole_files = whole_files or getattr(plan.format, "has_large_blocks", True)
-    sizes = [abs(file.bytes) for file in files]  # UNSIZED is -1.
+    sizes = [abs(file_bytes(file)) for file in files]  # UNSIZED is -1.
     ranges = plan_samples(sizes, whole_files=whole_files, reducers=reducers)
     rows_max = max(SAMPLE_ROWS_MAX, _PART_KEYS * reducers // max(1, len(ranges)))
     open_sample = partial(_SampledInput, plan, files, ranges, rows_max)
@@ -143,7 +148,7 @@ class _SampledInput:
     def __init__(
         self,
         plan: InputPlan,
-        files: Sequence[InputFile],
+        files: Sequence[PlannedInput],
         ranges: list[FileRange],
         rows_max: int,
         task: Task,

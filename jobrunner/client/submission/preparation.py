@@ -50,6 +50,9 @@ from jobrunner.support.errors import JobrunnerError, SpecError
 from jobrunner.support.ids import new_job_id
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.spec.params import refuse_read_outside
+from jobrunner.support.spec.plan_values import (
+    PlannedInput,
+)
 from jobrunner.support.system.portability import machine_bytes
 
 if TYPE_CHECKING:
@@ -57,7 +60,7 @@ if TYPE_CHECKING:
     from jobrunner.engine.planner.build import BuiltJob
     from jobrunner.engine.planner.plan import JobPlan
     from jobrunner.engine.resume.submitter.resumption import KeptWork, Resumption
-    from jobrunner.support.spec.plan_values import InputFile, OutputTarget
+    from jobrunner.support.spec.plan_values import OutputTarget, PlannedInput
 
 logger = logging.getLogger(__name__)
 
@@ -423,8 +426,8 @@ def _divide_input(
 
 def _list_input(
     request: JobRequest, settings: Settings, splitting: SplitRequest, spools: BlobSpools
-) -> "list[InputFile]":
-    """Return the files of all sources, sorted by source. For a source without files, each split counts as one."""
+) -> list[PlannedInput]:
+    """Return the files or the opaque splits of all sources, sorted by source."""
     from jobrunner.client.submission.input_check import check_directories, list_splits
     from jobrunner.data.storage.listing import list_sources
     from jobrunner.engine.planner.build import logged_bytes_max
@@ -441,7 +444,7 @@ def _list_input(
     stored = {url: store_pipe(url, spools) for url in pipes}
     listing = list_sources(file_urls, of_records=by_name, stored=stored)
     listed = check_directories(listing, refuses=settings.input.directory_checks == "fail").files
-    files = list["InputFile"]()
+    files = list[PlannedInput]()
     bytes_max = logged_bytes_max(settings.limits)
     for index, (urls, format) in enumerate(request.sources()):
         if isinstance(format, FileInputFormat):

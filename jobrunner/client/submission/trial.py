@@ -13,7 +13,12 @@ from jobrunner.engine.functions.decorators import takes_of
 from jobrunner.engine.planner.request import JobRequest
 from jobrunner.engine.planner.splits import InputDivision
 from jobrunner.support.errors import JobrunnerError, SpecError
-from jobrunner.support.spec.plan_values import FileRange, InputFile, InputPlan, OutputTarget
+from jobrunner.support.spec.plan_values import (
+    FileRange,
+    InputPlan,
+    OutputTarget,
+    PlannedInput,
+)
 
 
 def check_trial_output(request: JobRequest, target: OutputTarget) -> None:
@@ -55,7 +60,7 @@ def trial_division(request: JobRequest, division: InputDivision) -> InputDivisio
     return replace(division, splits=first_splits, last_records=last_records)
 
 
-def _count(plan: InputPlan, files: Sequence[InputFile], split: list[FileRange], most: int, *, batches: bool) -> int:
+def _count(plan: InputPlan, files: Sequence[PlannedInput], split: list[FileRange], most: int, *, batches: bool) -> int:
     from jobrunner.data.formats.limit import RecordBudget
     from jobrunner.engine.runtime.user_code import summary
 

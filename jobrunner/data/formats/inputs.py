@@ -30,7 +30,15 @@ from jobrunner.data.storage.urls import compression_of, is_local, shown_url
 from jobrunner.support.errors import BadInput, JobrunnerError, SpecError, TaskError
 from jobrunner.support.extras import Extra
 from jobrunner.support.ids import RecordPosition
-from jobrunner.support.spec.plan_values import UNSIZED, FileRange, InputFile, InputPlan
+from jobrunner.support.spec.plan_values import (
+    UNSIZED,
+    FileRange,
+    InputFile,
+    InputPlan,
+    PlannedInput,
+    RecordShares,
+    TextRanges,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -294,7 +302,8 @@ class FileInputFormat(InputFormat):
         """Implement the function `open_range`. Internal."""
         if self.one_record_per_file:
             return self.open_unread(byte_range.file)
-        if byte_range.file.by_records and byte_range.end - byte_range.start < byte_range.file.bytes:
+        is_whole = byte_range.end - byte_range.start >= byte_range.file.bytes
+        if isinstance(byte_range.file.cut, RecordShares) and not is_whole:
             return _RecordShare(self, byte_range)
         return _FileReader(self, byte_range)
 
@@ -337,7 +346,7 @@ class FileInputFormat(InputFormat):
             if not self.is_splittable(files[number], head or b""):
                 whole.add(number)
         refuse_files(problems, self.description or f"{type(self).__name__} files")
-        _warn_if_large([files[number] for number in whole if not files[number].ranges], context)
+        _warn_if_large([files[number] for number in whole if not isinstance(files[number].cut, TextRanges)], context)
         return whole
 
 
@@ -431,7 +440,7 @@ def _read_heads(
 
 def open_file_range(
     plan: InputPlan,
-    files: Sequence[InputFile],
+    files: Sequence[PlannedInput],
     file_range: FileRange,
     counters: MutableMapping[str, int],
     skip_record: SkipRecord | None = None,
@@ -441,7 +450,7 @@ def open_file_range(
 ) -> RecordReader:
     """Open one file range of a planned split. `skip_record` receives bad records unless the policy is "fail"."""
     file = files[file_range.file]
-    if plan.format.one_record_per_file:
+    if plan.format.one_record_per_file and isinstance(file, InputFile):
         return cast(FileInputFormat, plan.format).open_unread(file)
     if plan.bad_records == "fail":
         skip_record = None
@@ -454,12 +463,12 @@ def open_file_range(
         skip_record=skip_record,
         progress=progress,
     )
-    if file.split is None:
+    if isinstance(file, InputFile):
         end = file_range.start + file_range.length
         return open_range(plan.format, ByteRange(file, file_range.start, end, context))
-    data = file.split
+    data = file.data
     if file.is_stored:
-        data = b"".join(read_stored(file.split))
+        data = b"".join(read_stored(file.data))
     return open_split(plan.format, InputSplit(file.url, data), context)
 
 

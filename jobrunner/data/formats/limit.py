@@ -12,7 +12,11 @@ from jobrunner.data.formats.inputs import ReadContext, RecordReader, SkipRecord,
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.textual.lines import BatchReader, count_lines
 from jobrunner.support.ids import RecordPosition
-from jobrunner.support.spec.plan_values import FileRange, InputFile, InputPlan
+from jobrunner.support.spec.plan_values import (
+    FileRange,
+    InputPlan,
+    PlannedInput,
+)
 
 
 class RecordBudget:
@@ -24,7 +28,7 @@ class RecordBudget:
     def open_file_range(
         self,
         plan: InputPlan,
-        files: Sequence[InputFile],
+        files: Sequence[PlannedInput],
         file_range: FileRange,
         counters: MutableMapping[str, int],
         skip_record: SkipRecord,

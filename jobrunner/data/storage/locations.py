@@ -24,7 +24,13 @@ from jobrunner.data.storage.filesystem import open_filesystem
 from jobrunner.data.storage.hdfs import call_webhdfs
 from jobrunner.data.storage.mounts import LOCAL_DISKS, Mount, at_mount_of, read_mounts
 from jobrunner.data.storage.urls import is_local, scheme_of, server_of, shown_url
-from jobrunner.support.spec.plan_values import DataHost, Extent, InputFile
+from jobrunner.support.spec.plan_values import (
+    DataHost,
+    Extent,
+    InputFile,
+    PlannedInput,
+    is_external,
+)
 
 if TYPE_CHECKING:
     from fsspec import AbstractFileSystem
@@ -37,14 +43,14 @@ _CONNECT_S = 2.0
 _REQUESTS_MAX = 16  # Concurrent requests.
 
 
-def locate_files(files: Sequence[InputFile]) -> dict[int, list[Extent]]:
+def locate_files(files: Sequence[PlannedInput]) -> dict[int, list[Extent]]:
     """Return the extents of the files whose hosts are known, keyed by file index."""
     own = DataHost(socket.gethostname(), is_private=True)
     hosts = {point: _host_behind(mount, own) for point, mount in read_mounts().items()}
     extents: dict[int, list[Extent]] = {}
     by_name_node: dict[str, dict[int, InputFile]] = {}
     for index, file in enumerate(files):
-        if file.bytes <= 0 or not file.is_external:
+        if not is_external(file) or file.bytes <= 0:
             continue
         if is_local(file.url):
             if host := at_mount_of(file.url, hosts):

@@ -46,11 +46,12 @@ from jobrunner.support.spec.plan_values import (
     Extent,
     FileRange,
     FormatEntry,
-    InputFile,
     InputPlan,
     OutputPlan,
     OutputTarget,
+    PlannedInput,
     ShufflePlan,
+    file_bytes,
 )
 
 if TYPE_CHECKING:
@@ -459,7 +460,7 @@ def _fitting(buffer_bytes: int, attempt_bytes: int) -> int:
     return min(buffer_bytes, max(_BUFFER_BYTES_MIN, (attempt_bytes - _PROCESS_BYTES) // _BUFFERS))
 
 
-def with_splits(plan: JobPlan, files: list[InputFile], splits: Mapping[str, Sequence[list[FileRange]]]) -> JobPlan:
+def with_splits(plan: JobPlan, files: list[PlannedInput], splits: Mapping[str, Sequence[list[FileRange]]]) -> JobPlan:
     """Return a plan with other splits for each stage that reads any, and with the task counts that follow."""
     stages = dict[str, StagePlan]()
     parts = Counter[str]()
@@ -630,7 +631,7 @@ def hosts_of_split(ranges: Sequence[FileRange], extents: Extents) -> list[DataHo
 
 def with_locations(built: BuiltJob, extents: Extents, *, bytes_max: int) -> BuiltJob:
     """Attach split locations to the job, if any are known and their blob fits in `bytes_max`."""
-    is_tiny = len(built.plan.splits) == 1 and sum(file.bytes for file in built.plan.inputs) <= _TINY_BYTES
+    is_tiny = len(built.plan.splits) == 1 and sum(map(file_bytes, built.plan.inputs)) <= _TINY_BYTES
     if is_tiny and not any(host.is_private for host in hosts_of_split(built.plan.splits[0], extents)):
         return built
     blobs = dict(built.blobs)

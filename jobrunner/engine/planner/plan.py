@@ -34,8 +34,12 @@ from jobrunner.support.spec.plan_values import (
     NewFiles,
     OutputPlan,
     PlannedFormat,
+    PlannedInput,
     PlanValue,
     ShufflePlan,
+    SplitStarts,
+    files_among,
+    is_external,
 )
 
 _PLAN_BYTES_MAX = 1 << 28  # Limit on the decompressed size, which excludes a stored listing.
@@ -121,7 +125,7 @@ class TaskSplit(PlanValue, array_like=True, frozen=True):
     """The input of one map task."""
 
     number: int
-    files: list[InputFile]
+    files: list[PlannedInput]
     ranges: list[FileRange]  # Their `file` is an index into `files`.
     file_numbers: list[int]  # The index of each of `files` in `JobPlan.inputs`.
 
@@ -143,7 +147,7 @@ class StoredListing(PlanValue, frozen=True):
 
 
 class _ListingBlob(PlanValue, frozen=True):
-    inputs: list[InputFile]
+    inputs: list[PlannedInput]
     splits: Splits
     new_files: NewFiles | None
 
@@ -279,7 +283,7 @@ class JobPlan(CommitPlan, frozen=True):
         """One file of each of `input_paths`."""
         if self.listing is not None:
             return self.listing.path_files
-        return tuple(self.inputs[path.file] for path in self.input_paths)
+        return tuple(files_among(self.inputs[path.file] for path in self.input_paths))
 
     @property
     def replay_blobs(self) -> list[Hash]:
@@ -350,11 +354,11 @@ class JobPlan(CommitPlan, frozen=True):
         return stage.first_part + attempt.partition
 
 
-def _for_task(file: InputFile) -> InputFile:
+def _for_task(file: PlannedInput) -> PlannedInput:
     """Drop the starts of all the file's splits, which each of them would otherwise repeat."""
-    if not file.starts:
-        return file
-    return msgspec.structs.replace(file, starts=())
+    if isinstance(file, InputFile) and isinstance(file.cut, SplitStarts):
+        return msgspec.structs.replace(file, cut=None)
+    return file
 
 
 _decoder = msgspec.msgpack.Decoder(JobPlan)
@@ -410,12 +414,12 @@ def blob_hash(data: bytes) -> Hash:
 # A job's input files are grouped by directory. Workers report access, and masters track it, per group.
 
 
-def group_inputs(files: Sequence[InputFile], splits: Splits) -> tuple[InputPath, ...]:
+def group_inputs(files: Sequence[PlannedInput], splits: Splits) -> tuple[InputPath, ...]:
     """Group consecutive files into at most INPUT_PATHS_MAX paths, at the deepest directory level that fits.
 
     Only external files that are in some split count, because no task needs access to the others.
     """
-    numbers = [number for number in splits.files() if files[number].is_external]
+    numbers = [number for number in splits.files() if is_external(files[number])]
     by_directory = groupby(numbers, key=lambda number: files[number].url.rpartition("/")[0])
     runs = [(directory.split("/"), next(run)) for directory, run in by_directory]
     depth = max((len(parts) for parts, _ in runs), default=0)

@@ -34,7 +34,16 @@ from jobrunner.data.storage.urls import compression_of
 from jobrunner.engine.planner.counts import SPLITS_PER_SLOT, small_split_bytes, split_bytes_for
 from jobrunner.support.encoding.integers import divide_up
 from jobrunner.support.settings.structs import InputSection, LimitsSection
-from jobrunner.support.spec.plan_values import FileRange, InputFile
+from jobrunner.support.spec.plan_values import (
+    FileRange,
+    InputFile,
+    PlannedInput,
+    RecordShares,
+    SplitStarts,
+    TextRanges,
+    file_bytes,
+    files_among,
+)
 
 Split = list[FileRange]
 
@@ -119,7 +128,7 @@ class SplitRequest(msgspec.Struct, frozen=True, kw_only=True):
 class InputDivision(msgspec.Struct, frozen=True, kw_only=True):
     """A job's input, divided into splits."""
 
-    files: Sequence[InputFile]  # The listing, with a note on each file that is not simply cut by bytes.
+    files: Sequence[PlannedInput]  # The listing, with the cut of each file.
     splits: Sequence[Sequence[Split]]  # For each input. No split is empty, so an empty input has none.
     section: InputSection  # With the limits that were applied.
     wanted_tasks: int = 0  # The sum over the inputs of files.
@@ -129,18 +138,18 @@ class InputDivision(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def bytes(self) -> int:
         """The size of the input. A file of unknown size counts as -1."""
-        return sum(file.bytes for file in self.files)
+        return sum(map(file_bytes, self.files))
 
     @property
     def data_bytes(self) -> int:
         """The size of what the tasks read, as far as it is known. It includes the data behind opaque splits."""
-        return sum(max(0, file.text_bytes or file.wanted_bytes) for file in self.files)
+        return sum(file.data_bytes for file in self.files)
 
 
 class FileProbe(Protocol):
     """The questions that only a file's content can answer."""
 
-    def whole_files(self, files: Sequence[InputFile], format: InputFormat, context: ReadContext) -> set[int]:
+    def whole_files(self, files: Sequence[InputFile], format: FileInputFormat, context: ReadContext) -> set[int]:
         """Return the positions of the files that cannot be cut. Raises SpecError if one does not match the format."""
 
     def split_starts(self, file: InputFile, format: FileInputFormat, context: ReadContext) -> Sequence[int]:
@@ -150,20 +159,27 @@ class FileProbe(Protocol):
         """Return the file's codec and the estimated size of its text, if it has one of `codecs` and can be cut."""
 
 
-def plan_splits(listed: Sequence[InputFile], request: SplitRequest, probe: FileProbe) -> InputDivision:
+def plan_splits(listed: Sequence[PlannedInput], request: SplitRequest, probe: FileProbe) -> InputDivision:
     """Divide the `listed` files, which are sorted by input. Raises SpecError if a file does not match its format."""
-    section = _effective_section(listed, request)
-    by_source = [list[InputFile]() for _ in request.workloads]
+    listed_files = files_among(listed)
+    section = _effective_section(listed_files, request)
+    by_source = [list[PlannedInput]() for _ in request.workloads]
     for file in listed:
         by_source[file.source].append(file)
     task_counts = _task_counts(by_source, request, section.split_bytes)
-    cutter = _Cutter(probe, section, slots=request.slots, input_bytes=_known_bytes(listed))
+    cutter = _FileCutter(probe, section, slots=request.slots, input_bytes=_known_bytes(listed_files))
 
-    files = list[InputFile]()
+    files = list[PlannedInput]()
     splits = list[list[Split]]()
     has_whole_files = False
     for workload, own, tasks in zip(request.workloads, by_source, task_counts, strict=True):
-        marked, whole = cutter.mark(own, workload, tasks)
+        if not isinstance(workload.format, FileInputFormat):
+            numbers = range(len(files), len(files) + len(own))
+            splits.append([[FileRange(number, 0, 1)] for number in numbers])
+            files += own
+            has_whole_files |= bool(own)
+            continue
+        marked, whole = cutter.mark(files_among(own), workload, workload.format, tasks)
         numbered = dict(enumerate(marked, start=len(files)))
         whole_numbers = {len(files) + position for position in whole}
         if workload.scan and not tasks:
@@ -221,13 +237,13 @@ def _large_split_bytes(split_bytes: int, input_bytes: int, slots: Callable[[], i
     return size
 
 
-def _task_counts(by_source: Sequence[Sequence[InputFile]], request: SplitRequest, split_bytes: int) -> list[int]:
+def _task_counts(by_source: Sequence[Sequence[PlannedInput]], request: SplitRequest, split_bytes: int) -> list[int]:
     """Return the number of tasks for each input. It is 0 if `split_bytes` decides, or the format already has."""
     sizes = dict[int, int]()
     other_tasks = 0
     for source, files in enumerate(by_source):
         if isinstance(request.workloads[source].format, FileInputFormat):
-            sizes[source] = _stored_bytes(files)
+            sizes[source] = _stored_bytes(files_among(files))
         else:
             other_tasks += len(files)
     total_bytes = sum(sizes.values())
@@ -250,7 +266,7 @@ def _task_counts(by_source: Sequence[Sequence[InputFile]], request: SplitRequest
 # --- 2. where files may be cut ----------------------------------------------------------------------------------------
 
 
-class _Cutter:
+class _FileCutter:
     """Notes in each `InputFile` how it is cut, if not by bytes, because its readers need to know."""
 
     def __init__(self, probe: FileProbe, section: InputSection, *, slots: Callable[[], int], input_bytes: int) -> None:
@@ -259,17 +275,18 @@ class _Cutter:
         self._slots = slots
         self._input_bytes = input_bytes
 
-    def mark(self, files: list[InputFile], workload: Workload, tasks: int) -> tuple[list[InputFile], set[int]]:
-        """Return the files of one input with their notes, and the positions of those that stay whole."""
-        format = workload.format
+    def mark(
+        self, files: list[InputFile], workload: Workload, format: FileInputFormat, tasks: int
+    ) -> tuple[list[InputFile], set[int]]:
+        """Return the files of one input with their cuts, and the positions of those that stay whole."""
         context = read_context(self._section, tasks)
         if not tasks:
             files = self._with_ranges(
                 files, workload, split_bytes=context.split_bytes, slots=self._slots, total_bytes=self._input_bytes
             )
-        if isinstance(format, FileInputFormat) and format.chooses_splits:
+        if format.chooses_splits:
             return self._with_starts(files, format, context), set()
-        if tasks and isinstance(format, FileInputFormat) and not format.one_record_per_file:
+        if tasks and not format.one_record_per_file:
             return self._mark_for_tasks(files, workload, format, context)
         return files, self._probe.whole_files(files, format, context)
 
@@ -289,7 +306,7 @@ class _Cutter:
                 whole.add(position)
             elif workload.may_share_records and _is_small(file, format, is_whole=position in whole):
                 # Dividing by records is more even than by bytes, and works for every format.
-                marked[position] = replace(file, by_records=True, ranges=0, text_bytes=0)
+                marked[position] = replace(file, cut=RecordShares())
                 whole.discard(position)
         return marked, whole
 
@@ -302,7 +319,7 @@ class _Cutter:
             starts = self._probe.split_starts(file, format, context)
             if position in whole:
                 starts = starts[:1]
-            marked.append(replace(file, starts=tuple(starts)))
+            marked.append(replace(file, cut=SplitStarts(tuple(starts))))
         return marked
 
     def _with_ranges(
@@ -314,7 +331,7 @@ class _Cutter:
         slots: Callable[[], int],
         total_bytes: int,
     ) -> list[InputFile]:
-        """Set `ranges` for compressed text files that would otherwise leave slots idle.
+        """Cut the compressed text files that would otherwise leave slots idle.
 
         Each task decompresses the text before its range too. If all start at once, none takes longer than a single
         task would, so a file gets no more ranges than its share of the slots.
@@ -337,13 +354,13 @@ class _Cutter:
             codec, text_bytes = found
             ranges = min(share, round(text_bytes / split_bytes), _RANGES_MAX[codec])
             if ranges > 1:
-                marked[position] = replace(file, ranges=ranges, text_bytes=text_bytes)
+                marked[position] = replace(file, cut=TextRanges(ranges, text_bytes))
         return marked
 
 
 def _is_small(file: InputFile, format: FileInputFormat, *, is_whole: bool) -> bool:
     """Return True if several tasks may each read all of a file. The limit is higher if no other cut is even."""
-    has_no_cut = is_whole and not file.ranges
+    has_no_cut = is_whole and not isinstance(file.cut, TextRanges)
     if has_no_cut or format.has_large_blocks:
         return file.wanted_bytes <= SHARED_BYTES_MAX
     return file.bytes <= _TINY_FILE_BYTES
@@ -353,12 +370,10 @@ def _is_small(file: InputFile, format: FileInputFormat, *, is_whole: bool) -> bo
 
 
 def _splits_of(
-    files: Mapping[int, InputFile], whole: Container[int], format: InputFormat, tasks: int, section: InputSection
+    files: Mapping[int, InputFile], whole: Container[int], format: FileInputFormat, tasks: int, section: InputSection
 ) -> Iterable[Split]:
     """Return the splits of one input, whose `files` are given by their index in the plan."""
-    if not isinstance(format, FileInputFormat):
-        return [[FileRange(number, 0, 1)] for number in files]
-    if any(file.starts for file in files.values()):
+    if format.chooses_splits:
         return _chosen_splits(files)
     if tasks:
         return _even_splits(files, whole, tasks, section, are_records=format.one_record_per_file)
@@ -367,7 +382,8 @@ def _splits_of(
 
 def _chosen_splits(files: Mapping[int, InputFile]) -> Iterator[Split]:
     for number, file in files.items():
-        for start, end in pairwise((*file.starts, abs(file.bytes))):
+        assert isinstance(file.cut, SplitStarts)
+        for start, end in pairwise((*file.cut.offsets, abs(file.bytes))):
             yield [FileRange(number, start, end - start)]
 
 
@@ -389,7 +405,7 @@ def _sized_splits(files: Mapping[int, InputFile], whole: Container[int], section
 
 def _sized_pieces(files: Mapping[int, InputFile], whole: Container[int], split_bytes: int) -> Iterator[FileRange]:
     for number, file in files.items():
-        if file.ranges:
+        if isinstance(file.cut, TextRanges):
             yield from _pieces(number, file)
             continue
         size = abs(file.wanted_bytes)
@@ -413,7 +429,8 @@ def _even_splits(
         cuttable = set[int]()
     else:
         per_file = 0
-        cuttable = {number for number, file in files.items() if number not in whole and not file.ranges}
+        compressed = {number for number, file in files.items() if isinstance(file.cut, TextRanges)}
+        cuttable = {number for number in files if number not in whole} - compressed
     pieces = list[FileRange]()
     for number, file in files.items():
         if file.bytes or are_records:
@@ -455,9 +472,9 @@ def _even_splits(
 def _pieces(number: int, file: InputFile) -> list[FileRange]:
     """Return a file as one range, or as the equal ranges of a compressed file that several tasks read."""
     size = abs(file.wanted_bytes)
-    if not file.ranges:
+    if not isinstance(file.cut, TextRanges):
         return [FileRange(number, 0, size)]
-    offsets = sorted({size * step // file.ranges for step in range(file.ranges + 1)})
+    offsets = sorted({size * step // file.cut.count for step in range(file.cut.count + 1)})
     return [FileRange(number, start, end - start) for start, end in pairwise(offsets)]
 
 
@@ -471,7 +488,7 @@ def _in_file(piece: FileRange, file: InputFile) -> FileRange:
 
 
 def _offset_in_file(wanted_offset: int, file: InputFile) -> int:
-    if file.by_records or not wanted_offset:
+    if isinstance(file.cut, RecordShares) or not wanted_offset:
         return wanted_offset * file.bytes // file.wanted_bytes
     left = wanted_offset
     for start, end in file.spans:

@@ -42,7 +42,15 @@ from jobrunner.protocol.client import EdgeKind
 from jobrunner.protocol.values import OutputFile, TaskKind
 from jobrunner.protocol.worker import OutputResult
 from jobrunner.support.spec.file_counts import KEPT
-from jobrunner.support.spec.plan_values import UNSIZED, FileRange, InputFile
+from jobrunner.support.spec.plan_values import (
+    UNSIZED,
+    FileRange,
+    InputFile,
+    OpaqueSplit,
+    PlannedInput,
+    RecordShares,
+    TextRanges,
+)
 
 UNFINISHED = "they did not finish"
 _READS_MAX = 16  # Concurrent requests to a remote store.
@@ -142,10 +150,10 @@ def _fingerprints(run: RunRecord) -> Callable[[str, int | None], Fingerprint | N
     return lambda stage, source: by_source.get((stage, source))
 
 
-def _has_version(file: InputFile) -> bool:
+def _has_version(file: PlannedInput) -> bool:
     """Return whether a change to the file would be visible. An opaque split must pin its version itself."""
-    if file.split is not None:
-        return not file.is_unpinned
+    if isinstance(file, OpaqueSplit):
+        return file.is_pinned
     if file.etag:
         return True
     return file.mtime_ns > 0 and file.bytes != UNSIZED
@@ -355,7 +363,7 @@ class _Matcher:
         if source is None:
             return "their input changed"
         files = [self._run.inputs[one.file] for one in _split_of(self._run, stage, partition)]
-        if any(file.is_unpinned for file in files):
+        if any(isinstance(file, OpaqueSplit) and not file.is_pinned for file in files):
             return "they read a database, which may have changed"
         if all(map(_has_version, files)):
             return "their input is new or changed"
@@ -429,18 +437,23 @@ def match(run: RunRecord, history: History, *, ignores_code: bool) -> dict[str, 
 # finished tasks, and uses its own only for the bytes in between. Records keep the order that a fresh run would read.
 
 
-def with_layout(file: InputFile, other: InputFile) -> InputFile:
+def with_layout(file: PlannedInput, other: PlannedInput) -> PlannedInput:
     """Return a file whose byte ranges stand for the same records as those of `other`."""
-    return replace(file, ranges=other.ranges, text_bytes=other.text_bytes, by_records=other.by_records)
+    if isinstance(file, InputFile) and isinstance(other, InputFile):
+        return replace(file, cut=other.cut)
+    return file
 
 
-def _identity(file: InputFile) -> InputFile:
-    return with_layout(file, InputFile("", 0, 0))
+def _identity(file: PlannedInput) -> PlannedInput:
+    """Return the file without a cut that depends on the cluster's size."""
+    if isinstance(file, InputFile) and isinstance(file.cut, TextRanges | RecordShares):
+        return replace(file, cut=None)
+    return file
 
 
 def keep_splits(
     run: RunRecord, history: History, *, ignores_code: bool
-) -> tuple[dict[int, InputFile], dict[str, list[list[FileRange]]]]:
+) -> tuple[dict[int, PlannedInput], dict[str, list[list[FileRange]]]]:
     """Return the splits of each stage that reads any, including those of finished tasks whose files are unchanged.
 
     The first result maps file indexes to the earlier files whose layout those splits assume.
@@ -450,7 +463,7 @@ def keep_splits(
     ranks = {number: rank for rank, number in enumerate(dict.fromkeys(read))}
     find = _fingerprints(run)
     earlier_finds = {id: _fingerprints(one) for id, one in history.runs.items()}
-    files: dict[int, InputFile] = {}
+    files: dict[int, PlannedInput] = {}
     taken: dict[int, list[FileRange]] = {}
     kept: dict[str, list[list[FileRange]]] = {}
     for earlier, task in sorted(history.known_tasks(), key=lambda pair: pair[0].run, reverse=True):

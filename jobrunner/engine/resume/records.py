@@ -13,7 +13,11 @@ from jobrunner.data.storage.urls import shown_url
 from jobrunner.engine.planner.plan import Fingerprint, JobPlan, Splits, StagePlan
 from jobrunner.protocol.worker import MapResult, OutputResult
 from jobrunner.support.encoding.checksum import crc32
-from jobrunner.support.spec.plan_values import EarlierCode, InputFile
+from jobrunner.support.spec.plan_values import (
+    EarlierCode,
+    OpaqueSplit,
+    PlannedInput,
+)
 
 JOURNAL = ".jsonl"
 
@@ -35,7 +39,7 @@ class RunRecord(JournalRecord, frozen=True):
     run: str
     job: str
     output: str
-    inputs: list[InputFile]
+    inputs: list[PlannedInput]
     splits: Splits
     stages: list[StagePlan]
     fingerprints: tuple[Fingerprint, ...]
@@ -125,9 +129,9 @@ def run_of(plan: JobPlan) -> RunRecord:
     )
 
 
-def _without_secrets(file: InputFile) -> InputFile:
-    if file.split is not None:
-        return msgspec.structs.replace(file, split=hashlib.sha256(file.split).digest())
+def _without_secrets(file: PlannedInput) -> PlannedInput:
+    if isinstance(file, OpaqueSplit):
+        return msgspec.structs.replace(file, data=hashlib.sha256(file.data).digest())
     shown = shown_url(file.url)
     if shown == file.url:
         return file

@@ -44,6 +44,9 @@ from jobrunner.support.settings.structs import ResumeSection
 from jobrunner.support.spec import params
 from jobrunner.support.spec.column_types import is_row_schema, merge_schemas
 from jobrunner.support.spec.notes import TEXT_CHARS_MAX
+from jobrunner.support.spec.plan_values import (
+    files_among,
+)
 from jobrunner.support.system.files import make_directories, open_named, remove_tree
 
 Done = MapResult | OutputResult
@@ -228,7 +231,7 @@ class _RecordedAttempt(TaskStorage):
         split = self._plan.split_for(self._start.attempt)
         if split is None:
             return set()
-        return {os.path.realpath(file.url) for file in split.files if file.split is None and is_local(file.url)}
+        return {os.path.realpath(file.url) for file in files_among(split.files) if is_local(file.url)}
 
     def _input(self) -> str:
         """Return a hash of the digests of the attempt's input, in the order in which it reads them."""

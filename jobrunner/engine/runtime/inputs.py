@@ -33,7 +33,13 @@ from jobrunner.engine.shuffle.timing import stopwatch
 from jobrunner.protocol.worker import EdgeInput, MapOutputs, Start, combine_digests
 from jobrunner.support.errors import Fatal, TaskError
 from jobrunner.support.spec.file_counts import UNDECODABLE, count_file
-from jobrunner.support.spec.plan_values import FileRange, InputFile, ShufflePlan
+from jobrunner.support.spec.plan_values import (
+    FileRange,
+    InputFile,
+    OpaqueSplit,
+    PlannedInput,
+    ShufflePlan,
+)
 
 
 class MapInput(Protocol):
@@ -76,7 +82,7 @@ class SplitInput:
 
     @property
     def bytes(self) -> int:
-        return sum(file_range.length for file_range in self._ranges if self._files[file_range.file].split is None)
+        return sum(one.length for one in self._ranges if isinstance(self._files[one.file], InputFile))
 
     def records(self) -> Iterator[RecordReader]:
         return self._open_ranges(batches=False)
@@ -116,10 +122,10 @@ class SplitInput:
             )
 
 
-def split_info(files: Sequence[InputFile], file_range: FileRange) -> SplitInfo:
+def split_info(files: Sequence[PlannedInput], file_range: FileRange) -> SplitInfo:
     """Return the `task().split` value for a chunk."""
     url = files[file_range.file].url
-    if files[file_range.file].split is not None:
+    if isinstance(files[file_range.file], OpaqueSplit):
         return SplitInfo(url, 0, 0)
     if is_local(url):
         url = local_path(url)

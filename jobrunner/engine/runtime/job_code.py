@@ -35,6 +35,9 @@ from jobrunner.engine.shuffle.reduce_side.fetch import OutputTracker
 from jobrunner.engine.shuffle.timing import stopwatch
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import MapResult, OutputResult
+from jobrunner.support.spec.plan_values import (
+    files_among,
+)
 from jobrunner.support.system import portability
 
 _INHERITED = "their process shared the modules of a program that was started without PYTHONHASHSEED=0"
@@ -179,7 +182,7 @@ def _urls_of(plan: JobPlan) -> list[str]:
     urls = [plan.output.url]
     if plan.resume:
         urls.append(plan.resume.checkpoint)
-    return urls + [file.url for file in (*plan.path_files, *plan.inputs) if file.split is None]
+    return urls + [file.url for file in (*plan.path_files, *files_among(plan.inputs))]
 
 
 def _import_format_libraries(plan: JobPlan) -> None:

@@ -3,8 +3,8 @@
 `planner.plan.JobPlan` contains them. They are defined here so that those packages need not import the planner.
 """
 
-import builtins
-from typing import Any, Literal
+from collections.abc import Iterable
+from typing import Any, Literal, TypeGuard
 
 import msgspec
 
@@ -26,7 +26,27 @@ class PlanValue(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Base class of plan structs."""
 
 
-class InputFile(PlanValue, frozen=True, omit_defaults=True, gc=False):
+class TextRanges(PlanValue, frozen=True, tag=True):
+    """The cut of a compressed file that `count` tasks read.
+
+    Each reads the part of the text that is proportional to its byte range, and the last one reads to the end.
+    """
+
+    count: int
+    text_bytes: int  # The estimated size of the decompressed text.
+
+
+class RecordShares(PlanValue, frozen=True, tag=True):
+    """The cut of a small file, of which a byte range stands for the same share of its records."""
+
+
+class SplitStarts(PlanValue, frozen=True, tag=True):
+    """The cut of a file whose format has chosen where each split starts. It shares no task with another file."""
+
+    offsets: tuple[int, ...]
+
+
+class InputFile(PlanValue, frozen=True, omit_defaults=True, gc=False, tag=0):
     """An input file with its size and version. The job fails if they change while it runs."""
 
     url: str
@@ -35,19 +55,11 @@ class InputFile(PlanValue, frozen=True, omit_defaults=True, gc=False):
     etag: str = ""
     source: int = 0  # Index of the job input that the file belongs to, which determines format and map function.
     link: str = ""  # The symlinked path under which the file was listed, if readers need it.
-    split: builtins.bytes | None = None  # If set, this is an opaque split rather than a file, and `url` is its name.
-    # A compressed file that several tasks read: their number, and the estimated size of the decompressed text. Each
-    # reads the part of the text that is proportional to its byte range, and the last one reads to the end.
-    ranges: int = 0
-    text_bytes: int = 0  # For an opaque split, this is its `InputSplit.size`.
-    is_stored: bool = False  # `split` only refers to the split's data. See `storage.blobs.read_stored`.
-    is_unpinned: bool = False  # `split` does not determine its records, so no later run may reuse its task.
-    by_records: bool = False  # A byte range of this small file stands for the same share of its records.
     # For a part of a jobrunner output: the names of its partition columns, and of their Arrow types.
     partition_types: tuple[tuple[str, str], ...] = ()
-    starts: tuple[int, ...] = ()  # Where its format has chosen to start each split. The file shares no task.
     # If a dataset's filter rules out some row groups: the byte ranges [start, end) in which the others start, in order.
     spans: tuple[tuple[int, int], ...] = ()
+    cut: TextRanges | RecordShares | SplitStarts | None = None  # How the planner has divided it, unless by bytes.
 
     @property
     def wanted_bytes(self) -> int:
@@ -57,9 +69,41 @@ class InputFile(PlanValue, frozen=True, omit_defaults=True, gc=False):
         return self.bytes
 
     @property
-    def is_external(self) -> bool:
-        """True for a file that workers need access to, unlike an opaque split or one that ships with the job."""
-        return self.split is None and not self.url.startswith("<")
+    def data_bytes(self) -> int:
+        """The size of what tasks read from it, or 0 if that is unknown."""
+        if isinstance(self.cut, TextRanges):
+            return self.cut.text_bytes
+        return max(0, self.wanted_bytes)
+
+
+class OpaqueSplit(PlanValue, frozen=True, omit_defaults=True, gc=False, tag=1):
+    """An `InputSplit` of a source that does not consist of files. Only its format understands `data`."""
+
+    url: str  # The name of the split.
+    data: bytes
+    source: int = 0
+    data_bytes: int = 0  # The size of the records that it stands for, or 0 if that is unknown.
+    is_stored: bool = False  # `data` only refers to the split's data. See `storage.blobs.read_stored`.
+    is_pinned: bool = True  # `data` determines the records, so a later run may reuse the split's task.
+
+
+PlannedInput = InputFile | OpaqueSplit
+
+
+def files_among(inputs: Iterable[PlannedInput]) -> list[InputFile]:
+    return [one for one in inputs if isinstance(one, InputFile)]
+
+
+def is_external(one: PlannedInput) -> TypeGuard[InputFile]:
+    """Return True for a file that workers need access to, unlike an opaque split or a file that ships with the job."""
+    return isinstance(one, InputFile) and not one.url.startswith("<")
+
+
+def file_bytes(one: PlannedInput) -> int:
+    """Return the size of a file, or UNSIZED."""
+    if isinstance(one, InputFile):
+        return one.bytes
+    return UNSIZED
 
 
 class FileRange(PlanValue, array_like=True, frozen=True):
@@ -197,5 +241,5 @@ class CommitPlan(PlanValue, frozen=True):
 
     job: JobId
     output: OutputPlan
-    inputs: list[InputFile]
+    inputs: list[PlannedInput]
     output_settings: OutputSection

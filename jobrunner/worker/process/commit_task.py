@@ -26,7 +26,7 @@ from jobrunner.engine.runtime import ipc
 from jobrunner.protocol.values import OUTPUT_PATH, DenialKind, TaskKind
 from jobrunner.protocol.worker import CommitTaskResult, Denial, Start, Winners
 from jobrunner.support.errors import CommitRefused, JobrunnerError, StageGone, StorageFailed
-from jobrunner.support.spec.plan_values import InputFile
+from jobrunner.support.spec.plan_values import InputFile, is_external
 
 _PROGRESS_S = 5.0
 _OF_THIS_HOST = (errno.EACCES, errno.EPERM, errno.EROFS)  # Another worker may run as another user.
@@ -124,8 +124,9 @@ def explain_failure(start: Start, plan: JobPlan, error: BaseException) -> tuple[
     inputs = dict[int, InputFile]()
     is_split_known = plan.listing is None or plan.own_split is not None  # Reading it may be what has failed.
     if is_split_known and (split := plan.split_for(start.attempt)):
-        inputs = dict(zip(split.file_numbers, split.files, strict=True))
-    files = [number for number, file in inputs.items() if file.is_external]
+        numbered = zip(split.file_numbers, split.files, strict=True)
+        inputs = {number: file for number, file in numbered if is_external(file)}
+    files = list(inputs)
     if isinstance(error, InputChanged):
         changed = [file for file in files if inputs[file].url == error.fields["url"]]
         return tuple(_denial(path_of_file(plan.input_paths, file), error) for file in changed[:1])

@@ -51,7 +51,11 @@ from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import BadInput
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.file_counts import UNDECODABLE
-from jobrunner.support.spec.plan_values import UNSIZED, InputFile
+from jobrunner.support.spec.plan_values import (
+    UNSIZED,
+    InputFile,
+    TextRanges,
+)
 
 BLOCK_BYTES = 1 << 20
 LIST_BYTES = 1 << 16  # Sized so that the parsed records are still in the CPU cache when they are mapped.
@@ -245,7 +249,7 @@ class LineReader(RecordReader):
         size = self._range.file.bytes
         start = self._range.start
         end = self._range.end
-        if self._range.file.ranges:
+        if isinstance(self._range.file.cut, TextRanges):
             start = 0  # `_bounds` selects the lines.
             end = size
         if start and not self._encoding:  # Without an explicit encoding, only UTF-8 files are split.
@@ -417,12 +421,12 @@ def _end_of_lines(block: bytes, *, excess: int) -> int:
 def _text_bounds(byte_range: ByteRange) -> tuple[int, int]:
     """Return the offsets in the decompressed text that correspond to a range of a split compressed file."""
     file = byte_range.file
-    if not file.ranges:
+    if not isinstance(file.cut, TextRanges):
         return 0, ENDLESS
-    start = byte_range.start * file.text_bytes // file.bytes
+    start = byte_range.start * file.cut.text_bytes // file.bytes
     if byte_range.end >= file.bytes:  # `text_bytes` is only an estimate.
         return start, ENDLESS
-    return start, byte_range.end * file.text_bytes // file.bytes
+    return start, byte_range.end * file.cut.text_bytes // file.bytes
 
 
 def split_lines(blocks: Iterable[bytes]) -> Iterator[bytes]:

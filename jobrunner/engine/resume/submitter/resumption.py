@@ -44,7 +44,11 @@ from jobrunner.protocol.values import MAIN_OUTPUT, TaskKind
 from jobrunner.support.errors import CorruptData, SpecError
 from jobrunner.support.ids import JobId, StageName
 from jobrunner.support.settings.structs import ResumeSection
-from jobrunner.support.spec.plan_values import EarlierCode, InputFile
+from jobrunner.support.spec.plan_values import (
+    EarlierCode,
+    PlannedInput,
+    is_external,
+)
 
 if TYPE_CHECKING:  # Only a resumed run needs the module.
     from jobrunner.engine.resume.matching import History, KeptTask, StageMatch
@@ -147,7 +151,7 @@ def find_history(scope: str, kept: KeptWork, checkpoint: str = "", key: str = ""
     return None
 
 
-def _untouched(run: RunRecord) -> list[InputFile]:
+def _untouched(run: RunRecord) -> list[PlannedInput]:
     """Return a run's inputs, without the version of each local file whose inode has changed since the run began.
 
     Tools such as `cp -p` and `tar` set the modification time of new content, but cannot set the time of that change.
@@ -161,8 +165,8 @@ def _untouched(run: RunRecord) -> list[InputFile]:
         parent = os.path.dirname(directory)
         return parent != directory and is_output(parent)
 
-    def is_touched(file: InputFile) -> bool:
-        if not (file.is_external and file.mtime_ns > 0 and is_local(file.url)):
+    def is_touched(file: PlannedInput) -> bool:
+        if not (is_external(file) and file.mtime_ns > 0 and is_local(file.url)):
             return False
         path = local_path(file.url)
         try:

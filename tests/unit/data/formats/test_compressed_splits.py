@@ -26,7 +26,12 @@ from jobrunner.data.storage.filesystem import stat_input
 from jobrunner.engine.planner.splits import SplitRequest, Workload, plan_splits
 from jobrunner.support.errors import BadInput
 from jobrunner.support.settings.structs import InputSection
-from jobrunner.support.spec.plan_values import FileRange, InputFile, InputPlan
+from jobrunner.support.spec.plan_values import (
+    FileRange,
+    InputFile,
+    InputPlan,
+    TextRanges,
+)
 from tests.support.inline.splits import division_of
 
 TEXT = random.Random(1).randbytes(20_000).hex("\n", 10).encode()
@@ -63,12 +68,12 @@ rows = st.builds(lambda *parts: b"%s,%s%s" % parts, fields, fields, st.sampled_f
 def test_csv_ranges_give_each_row_once(rows: list[bytes], cuts: list[int], text_bytes: int, batches: bool) -> None:
     with TemporaryDirectory() as directory, patch("jobrunner.data.formats.textual.lines.LIST_BYTES", 3):
         file = stored(Path(directory, "in"), gzip.compress(b'\xef\xbb\xbfa,"b\nc"\n' + b"".join(rows)))
-        split = replace(file, ranges=2, text_bytes=text_bytes)
+        split = replace(file, cut=TextRanges(2, text_bytes))
         assert outcome(split, Csv(), cuts, batches=batches) == outcome(file, Csv(), [], batches=batches)
 
 
 def test_unterminated_quote_is_an_error_at_any_boundary(tmp_path: Path) -> None:
-    file = replace(stored(tmp_path / "in", gzip.compress(b'a,b\n1,"2\n3,4\n5,6\n')), ranges=2, text_bytes=20)
+    file = replace(stored(tmp_path / "in", gzip.compress(b'a,b\n1,"2\n3,4\n5,6\n')), cut=TextRanges(2, 20))
     for cut in range(file.bytes):
         with pytest.raises(BadInput, match="byte 4: unterminated"):
             outcome(file, Csv(), [cut])
@@ -82,13 +87,13 @@ def test_malformed_row_that_spans_lines_is_not_skipped(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("text_bytes", [1, len(TEXT), 10 * len(TEXT)])
 def test_truncation_is_an_error_with_any_estimate(tmp_path: Path, text_bytes: int) -> None:
-    file = replace(stored(tmp_path / "in", gzip.compress(TEXT)[:-3]), ranges=2, text_bytes=text_bytes)
+    file = replace(stored(tmp_path / "in", gzip.compress(TEXT)[:-3]), cut=TextRanges(2, text_bytes))
     with pytest.raises(BadCompression):
         outcome(file, Text(), [file.bytes // 2])
 
 
 def test_range_reads_proportional_part_and_reports_progress_while_skipping(tmp_path: Path) -> None:
-    file = replace(stored(tmp_path / "in", bz2.compress(TEXT)), ranges=2, text_bytes=len(TEXT))
+    file = replace(stored(tmp_path / "in", bz2.compress(TEXT)), cut=TextRanges(2, len(TEXT)))
     calls, file_range = [], FileRange(0, file.bytes // 2, file.bytes - file.bytes // 2)
     plan = InputPlan(format=Text(), errors="strict", line_bytes_max=99)
     reader = open_file_range(plan, [file], file_range, {}, progress=lambda: calls.append(1))
@@ -124,7 +129,7 @@ class UncheckedFiles(StoredFiles):
 def ranges(*files: InputFile, slots: int = 4, split_bytes: int = 100, **workload: Any) -> list[int]:
     workloads = [Workload(**{"format": Text()} | workload)]
     request = SplitRequest(workloads=workloads, section=InputSection(split_bytes=split_bytes), slots=lambda: slots)
-    return [file.ranges for file in plan_splits(files, request, UncheckedFiles()).files]
+    return [getattr(file.cut, "count", 0) for file in plan_splits(files, request, UncheckedFiles()).files]
 
 
 def test_files_are_split_only_for_idle_slots(tmp_path: Path) -> None:
@@ -149,6 +154,6 @@ def test_highly_compressed_file_is_split(tmp_path: Path) -> None:
 
 
 def test_each_range_gets_own_task_regardless_of_size() -> None:
-    files = [InputFile("a", 10, 0, ranges=3), InputFile("b", 0, 0, ranges=2)]
+    files = [InputFile("a", 10, 0, cut=TextRanges(3, 100)), InputFile("b", 0, 0, cut=TextRanges(2, 100))]
     (splits,) = division_of(files, InputSection(split_bytes=100), whole={0}).splits
     assert list(splits) == [[FileRange(0, 0, 3)], [FileRange(0, 3, 3)], [FileRange(0, 6, 4)]]
