@@ -513,7 +513,7 @@ def _warn_about(request: JobRequest, plan: "JobPlan") -> None:
 def _located(built: "BuiltJob", settings: Settings) -> "BuiltJob":
     """Return the job annotated with the hosts that store its splits."""
     from jobrunner.data.storage.locations import locate_files
-    from jobrunner.engine.planner.build import with_locations
+    from jobrunner.engine.planner.locations import with_locations
 
     extents = locate_files(built.plan.inputs)
     return with_locations(built, extents, bytes_max=settings.limits.job_bytes_max)

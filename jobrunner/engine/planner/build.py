@@ -1,12 +1,10 @@
-"""Construction of a run's JobPlan, and of the SubmitJob that refers to it, including the locations of the splits.
+"""Construction of a run's JobPlan, and of the SubmitJob that refers to it.
 
 JobRequest, InputDivision, ShuffleParameters, ShippedCode ─► build_plan ─► JobPlan ─► build_job ─► BuiltJob
 """
 
-from bisect import bisect_right
 from collections import Counter
 from collections.abc import Collection, Container, Mapping, Sequence
-from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -33,7 +31,6 @@ from jobrunner.protocol.client import (
     WorkRetention,
     check_graph,
 )
-from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.secret_masking import mask_params
 from jobrunner.protocol.status import limit_note
 from jobrunner.protocol.values import DEFAULT_QUEUE, MAIN_OUTPUT, Priority, TaskKind
@@ -42,8 +39,6 @@ from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import Hash, StageName
 from jobrunner.support.settings.structs import InputSection, LimitsSection, Settings
 from jobrunner.support.spec.plan_values import (
-    DataHost,
-    Extent,
     FileRange,
     FormatEntry,
     InputPlan,
@@ -51,7 +46,6 @@ from jobrunner.support.spec.plan_values import (
     OutputTarget,
     PlannedInput,
     ShufflePlan,
-    file_bytes,
 )
 
 if TYPE_CHECKING:
@@ -598,51 +592,3 @@ def _large_blobs(plan: bytes, code: bytes, spools: "BlobSpools | None", limits: 
             spools.check_room("input", len(plan))
         sizes[blob_hash(plan)] = len(plan)
     return tuple(LargeBlob(*blob) for blob in sizes.items())
-
-
-# --- the preferred hosts of each split, which are those of its files' extents ----------------------------------------
-
-Extents = Mapping[int, Sequence[Extent]]  # By file index, sorted by offset.
-_TINY_BYTES = 1 << 20  # Below this size, running the whole job on any one worker beats data locality.
-_END = attrgetter("end")
-
-
-def hosts_of_split(ranges: Sequence[FileRange], extents: Extents) -> list[DataHost]:
-    """Return the hosts that store most of a split, best first. Each has more than half as many bytes as the best.
-
-    A private host is returned alone, however little it stores, because it may be the only one that can run the task.
-    """
-    held: dict[DataHost, int] = {}
-    for file_range in ranges:
-        of_file = extents.get(file_range.file, ())
-        end = file_range.start + file_range.length
-        for position in range(bisect_right(of_file, file_range.start, key=_END), len(of_file)):
-            extent = of_file[position]
-            if extent.start >= end:
-                break
-            size = min(end, extent.end) - max(file_range.start, extent.start)
-            for host in extent.hosts:
-                if host.is_private:
-                    return [host]
-                held[host] = held.get(host, 0) + size
-    best = sorted(held, key=held.__getitem__, reverse=True)
-    return [host for host in best if 2 * held[host] > held[best[0]]]
-
-
-def with_locations(built: BuiltJob, extents: Extents, *, bytes_max: int) -> BuiltJob:
-    """Attach split locations to the job, if any are known and their blob fits in `bytes_max`."""
-    is_tiny = len(built.plan.splits) == 1 and sum(map(file_bytes, built.plan.inputs)) <= _TINY_BYTES
-    if is_tiny and not any(host.is_private for host in hosts_of_split(built.plan.splits[0], extents)):
-        return built
-    blobs = dict(built.blobs)
-    submit = built.submit
-    for position, stage in enumerate(submit.stages):
-        if not (stage.reads_splits and extents):
-            continue
-        splits = range(stage.first_split, stage.first_split + stage.tasks)
-        blob = encode_locations(hosts_of_split(built.plan.splits[split], extents) for split in splits)
-        if 0 < len(blob) <= bytes_max:
-            name = blob_hash(blob)
-            blobs[name] = blob
-            submit = submit.located(name, position)
-    return replace(built, blobs=blobs, submit=submit)

@@ -10,7 +10,8 @@ from jobrunner import Count, Fatal, Job, SpecError, Sum, counter
 from jobrunner.client.submission.preparation import make_request, prepare
 from jobrunner.engine.functions.context import broadcast
 from jobrunner.engine.graph.builder import GraphBuilder
-from jobrunner.engine.planner.build import BuiltJob, with_locations
+from jobrunner.engine.planner.build import BuiltJob
+from jobrunner.engine.planner.locations import with_locations
 from jobrunner.protocol.client import is_chain
 from jobrunner.protocol.locations import decode_locations
 from jobrunner.support.settings.loader import resolve_settings

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from jobrunner.data.storage import locations, mounts
-from jobrunner.engine.planner.build import hosts_of_split
+from jobrunner.engine.planner.locations import hosts_of_split
 from jobrunner.protocol.locations import decode_locations, encode_locations
 from jobrunner.support.spec.plan_values import DataHost, Extent, InputFile
 from tests.support.inline.splits import sized_splits
