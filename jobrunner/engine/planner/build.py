@@ -4,7 +4,7 @@ JobRequest, InputDivision, ShuffleParameters, ShippedCode ─► build_plan ─�
 """
 
 from collections import Counter
-from collections.abc import Collection, Container, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -14,8 +14,8 @@ from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import manifest_entry, with_schema
 from jobrunner.data.formats.textual.text import HadoopText, Lines, Text
 from jobrunner.data.storage.mounts import is_on_overlay
-from jobrunner.engine.graph.stages import JobGraph
-from jobrunner.engine.planner.balancing import with_balancing
+from jobrunner.engine.graph.stages import JobGraph, Stage
+from jobrunner.engine.planner.balancing import balancing_rules, stages_with_headers
 from jobrunner.engine.planner.counts import STAGE_TASKS
 from jobrunner.engine.planner.plan import AttemptPlan, JobPlan, Splits, StagePlan, blob_hash, encode_plan, group_inputs
 from jobrunner.engine.planner.request import JobRequest
@@ -108,8 +108,6 @@ def build_plan(
 ) -> JobPlan:
     """Build the plan with all limits resolved. Raise SpecError if a stage would have too many tasks."""
     graph = request.graph
-    if not request.options["reducers"]:
-        graph = _with_tasks_for_input(graph, shuffling.reducers, settings)
     splits, split_counts, split_limits = _stage_splits(graph, division)
     _check_task_counts(len(splits), division, shuffling.reducers, settings.limits.tasks_max)
     sources = input_plans(graph, division.section)
@@ -117,17 +115,7 @@ def build_plan(
     if target.format is not None:  # A table's format, with the layout that the committer has read.
         formats[MAIN_OUTPUT] = target.format
 
-    regrouped = set[str]()
-    if settings.output.regroup_bytes:
-        regrouped = _regrouped_stages(graph, formats, shuffling.reducers)
-    specs = _stage_specs(graph, split_counts, shuffling.reducers, regrouped)
-    is_in_memory = 0 <= division.bytes * _IN_MEMORY_FACTOR < shuffling.host_bytes
-    stages = _stage_plans(graph, specs, settings, shuffling.cuts, is_in_memory=is_in_memory)
-    stages = _with_write_stages(stages, regrouped, settings.output.regroup_bytes)
-    stages = _with_side_stages(graph, stages, division.section)
-    may_coalesce = not request.options["reducers"]
-    stages = with_balancing(request.graph, stages, settings.shuffle, slots=shuffling.slots, may_coalesce=may_coalesce)
-
+    stages = _StagePlanner(request, settings, division, shuffling, split_counts, formats).plan()
     outputs = _output_plans(request, formats, target, settings.output.compression)
     entries = tuple(_format_entry(graph, name, output) for name, output in outputs.items())
     large_blobs = {}
@@ -156,19 +144,6 @@ def build_plan(
         storage=settings.storage,
         merge_files=target.merge_files,
     )
-
-
-def _with_tasks_for_input(graph: JobGraph, reducers: int, settings: Settings) -> JobGraph:
-    """Give each stage with `input_bytes` so many waves of tasks that they need not spill, within a limit."""
-    waves_max = min(_WAVES_MAX, max(1, STAGE_TASKS // max(1, reducers)))
-    buffer_bytes = _fitting(settings.shuffle.buffer_bytes_max, settings.attempt.memory_bytes)
-    stages = []
-    for stage in graph.stages:
-        if stage.input_bytes:
-            waves = min(divide_up(stage.input_bytes, reducers * buffer_bytes), waves_max)
-            stage = replace(stage, tasks=min(waves * reducers, settings.limits.tasks_max))
-        stages.append(stage)
-    return replace(graph, stages=tuple(stages))
 
 
 def input_plans(graph: JobGraph, section: InputSection) -> list[InputPlan]:
@@ -256,166 +231,209 @@ def _output_plan(request: JobRequest, format: OutputFormat, target: OutputTarget
     )
 
 
-def _regrouped_stages(graph: JobGraph, formats: Mapping[str, OutputFormat], reducers: int) -> set[str]:
-    """Return the stages whose rows are regrouped, since each of their tasks would write a file to each partition.
+class _StagePlanner:
+    """Plans the stages of the graph, followed by their side stages. Raises SpecError.
 
-    Those are the stages that follow a shuffle by hash. With a partitioner, the user has chosen the part of each row.
+    A side stage writes rows that its parent has stored in additional partitions of its block files, so those rows are
+    lost and recomputed with the others. `NAME.write` writes regrouped rows, and `NAME.named` writes named outputs and
+    kept records.
     """
-    hashed = set[str]()
-    regrouped = set[str]()
-    for stage in graph.stages:
-        if stage.is_reduce:
-            is_hashed = not stage.has_partitioner and (stage.tasks or reducers) > 1
-        else:
-            is_hashed = not hashed.isdisjoint(stage.parents)
-        if is_hashed:
-            hashed.add(stage.name)
-            if stage.output and formats[stage.output].partitioning():
-                regrouped.add(stage.name)
-    return regrouped
 
+    def __init__(
+        self,
+        request: JobRequest,
+        settings: Settings,
+        division: InputDivision,
+        shuffling: ShuffleParameters,
+        split_counts: Mapping[str, int],
+        formats: Mapping[str, OutputFormat],
+    ) -> None:
+        self._graph = request.graph
+        self._settings = settings
+        self._shuffling = shuffling
+        self._has_given_reducers = bool(request.options["reducers"])
+        self._keeps_unread_records = division.section.bad_records == "keep"
+        self._is_in_memory = 0 <= division.bytes * _IN_MEMORY_FACTOR < shuffling.host_bytes
+        self._buffer_bytes = _fitting(settings.shuffle.buffer_bytes_max, settings.attempt.memory_bytes)
+        reducers = [stage for stage in self._graph.stages if stage.is_reduce]
+        self._reducer_of = {parent: stage for stage in reducers for parent in stage.parents}
+        self._tasks = self._count_tasks(split_counts)
+        self._regrouped = self._find_regrouped(formats)
 
-def _stage_specs(
-    graph: JobGraph, split_counts: Mapping[str, int], reducers: int, regrouped: Collection[str]
-) -> list[StageSpec]:
-    """Return the stages with their task counts, as the masters see them. Raise SpecError if the graph is invalid.
-
-    `split_counts` has the number of splits of each stage with sources. The `regrouped` stages are not final, and
-    need `_with_write_stages`.
-    """
-    specs: dict[str, StageSpec] = {}
-    splits = 0
-    for stage in graph.stages:
-        kind = TaskKind.MAP
-        edge_kind = EdgeKind.ONE_TO_ONE
-        first_split = 0
-        if stage.is_reduce:
-            kind = TaskKind.REDUCE
-            edge_kind = EdgeKind.SHUFFLE
-            tasks = stage.tasks or reducers
-        elif stage.parents:
-            tasks = specs[stage.parents[0]].tasks
-        else:
-            tasks = split_counts[stage.name]
-            first_split = splits
-            splits += tasks
-        edges = [Edge(StageName(parent), edge_kind) for parent in stage.parents]
-        edges += [Edge(StageName(parent), EdgeKind.BROADCAST) for parent in stage.broadcasts]
-        specs[stage.name] = StageSpec(
-            name=StageName(stage.name),
-            kind=kind,
-            tasks=tasks,
-            final=bool(stage.output),
-            edges=tuple(edges),
-            first_split=first_split,
-            output=stage.output or MAIN_OUTPUT,
+    def plan(self) -> list[StagePlan]:
+        specs = [*self._graph_specs(), *self._side_specs()]
+        check_graph(specs)
+        rules = balancing_rules(
+            self._graph,
+            specs,
+            coalesce_bytes=0 if self._has_given_reducers else self._settings.shuffle.coalesce_bytes,
+            buffer_bytes=self._buffer_bytes,
+            slots=self._shuffling.slots,
         )
-    check_graph(list(specs.values()))
-    for name in regrouped:
-        specs[name] = replace(specs[name], final=False)
-    return list(specs.values())
+        with_headers = stages_with_headers(specs, rules)
+        stages = {stage.name: stage for stage in self._graph.stages}
+        numbering = _PartNumbering()
+        plans = []
+        for spec in specs:
+            first_partition, first_part = numbering.take(spec, spec.tasks)
+            if spec.is_side:
+                plan = StagePlan(**asdict(spec), shuffle=self._shuffle(spec.tasks), first_partition=first_partition)
+            else:
+                stage = stages[spec.name]
+                plan = StagePlan(
+                    **asdict(replace(spec, balancing=rules.get(spec.name))),
+                    shuffle=self._shuffle_of(stage),
+                    first_partition=first_partition,
+                    first_part=first_part,
+                    header_partitions=int(spec.name in with_headers),
+                    side_partitions=self._side_partitions(stage),
+                    regroup_bytes=self._settings.output.regroup_bytes if spec.name in self._regrouped else 0,
+                    batch_partitions=self._readers(stage) if stage.stores_batches else 0,
+                )
+            plans.append(plan)
+        return plans
 
+    def _count_tasks(self, split_counts: Mapping[str, int]) -> dict[str, int]:
+        tasks_max = self._settings.limits.tasks_max
+        counts = dict[str, int]()
+        for stage in self._graph.stages:
+            if stage.is_reduce:
+                tasks = self._reduce_tasks(stage)
+            elif stage.parents:
+                tasks = counts[stage.parents[0]]
+            else:
+                tasks = split_counts[stage.name]
+            if tasks > tasks_max:
+                allowed = f"at most {tasks_max} (limits.tasks_max)"
+                raise SpecError(f"stage {stage.name}: found {tasks} tasks, allowed: {allowed}")
+            counts[stage.name] = tasks
+        return counts
 
-def _stage_plans(
-    graph: JobGraph, specs: list[StageSpec], settings: Settings, cuts: list[bytes] | None, *, is_in_memory: bool
-) -> list[StagePlan]:
-    """Add to each stage what workers need to run it."""
-    shuffles: dict[str, ShufflePlan] = {}
-    readers = dict[str, int]()  # For each source of a shuffle edge, the number of tasks that read it.
-    maps = {stage.name for stage in graph.stages if not stage.is_reduce}
-    for stage, spec in zip(graph.stages, specs, strict=True):
-        if spec.tasks > settings.limits.tasks_max:
-            allowed = f"at most {settings.limits.tasks_max} (limits.tasks_max)"
-            raise SpecError(f"stage {stage.name}: found {spec.tasks} tasks, allowed: {allowed}")
+    def _reduce_tasks(self, stage: Stage) -> int:
+        """A stage with `input_bytes` gets so many waves of tasks that they need not spill, within a limit."""
+        reducers = self._shuffling.reducers
+        if self._has_given_reducers or not stage.input_bytes:
+            return stage.tasks or reducers
+        waves_max = min(_WAVES_MAX, max(1, STAGE_TASKS // reducers))
+        waves = min(divide_up(stage.input_bytes, reducers * self._buffer_bytes), waves_max)
+        return min(waves * reducers, self._settings.limits.tasks_max)
+
+    def _find_regrouped(self, formats: Mapping[str, OutputFormat]) -> set[str]:
+        """Return the stages whose rows are regrouped, since each of their tasks would write a file to each partition.
+
+        Those are the stages that follow a shuffle by hash. With a partitioner, the user has chosen each row's part.
+        """
+        hashed = set[str]()
+        regrouped = set[str]()
+        for stage in self._graph.stages:
+            if stage.is_reduce:
+                is_hashed = not stage.has_partitioner and self._tasks[stage.name] > 1
+            else:
+                is_hashed = not hashed.isdisjoint(stage.parents)
+            if is_hashed:
+                hashed.add(stage.name)
+                if self._settings.output.regroup_bytes and stage.output and formats[stage.output].partitioning():
+                    regrouped.add(stage.name)
+        return regrouped
+
+    def _is_final(self, stage: Stage) -> bool:
+        return bool(stage.output) and stage.name not in self._regrouped
+
+    def _graph_specs(self) -> Iterator[StageSpec]:
+        splits_before = 0
+        for stage in self._graph.stages:
+            edge_kind = EdgeKind.SHUFFLE if stage.is_reduce else EdgeKind.ONE_TO_ONE
+            edges = [Edge(StageName(parent), edge_kind) for parent in stage.parents]
+            edges += [Edge(StageName(parent), EdgeKind.BROADCAST) for parent in stage.broadcasts]
+            first_split = 0
+            if stage.sources:
+                first_split = splits_before
+                splits_before += self._tasks[stage.name]
+            yield StageSpec(
+                name=StageName(stage.name),
+                kind=TaskKind.REDUCE if stage.is_reduce else TaskKind.MAP,
+                tasks=self._tasks[stage.name],
+                final=self._is_final(stage),
+                edges=tuple(edges),
+                first_split=first_split,
+                output=stage.output or MAIN_OUTPUT,
+            )
+
+    def _side_specs(self) -> Iterator[StageSpec]:
+        for position, stage in enumerate(self._graph.stages):
+            if stage.name in self._regrouped:
+                yield _side_spec(stage, position, "write", tasks=self._tasks[stage.name], output=stage.output)
+        output = next(iter(self._graph.named_outputs), MAIN_OUTPUT)
+        for position, stage in enumerate(self._graph.stages):
+            if tasks := self._side_partitions(stage):
+                yield _side_spec(stage, position, "named", tasks=tasks, output=output)
+
+    def _side_partitions(self, stage: Stage) -> int:
+        """Return the number of tasks that write a stage's named outputs and kept records for it."""
+        if stage.output or stage.has_builtin_reducer:
+            return 0
+        if self._graph.named_outputs:
+            return 1 if stage.is_reduce else self._readers(stage)
+        keeps_unread = bool(stage.sources) and self._keeps_unread_records
+        if keeps_unread or self._graph.keeps_failed_records(stage):
+            return 1  # Enough for bad records, which are only copied.
+        return 0
+
+    def _readers(self, stage: Stage) -> int:
+        """Return the number of tasks among which the output of one task is divided."""
+        if reducer := self._reducer_of.get(stage.name):
+            return self._tasks[reducer.name]
+        return 1
+
+    def _shuffle_of(self, stage: Stage) -> ShufflePlan:
         if stage.is_reduce:
-            partitions = spec.tasks
-        elif spec.final:
-            partitions = 0
-        else:
-            partitions = 1
-        shuffles[stage.name] = plan_shuffle(
-            settings,
-            reducers=partitions,
+            cuts = self._shuffling.cuts if stage.samples_input else None
+            return self._shuffle(self._tasks[stage.name], sort_values=stage.sort_values, cuts=cuts)
+        if reducer := self._reducer_of.get(stage.name):  # A map stage partitions its output for that stage.
+            return self._shuffle_of(reducer)
+        partitions = 0 if self._is_final(stage) else 1
+        return self._shuffle(partitions, sort_values=stage.sort_values)
+
+    def _shuffle(self, reducers: int, *, sort_values: bool = False, cuts: list[bytes] | None = None) -> ShufflePlan:
+        return plan_shuffle(
+            self._settings,
+            reducers=reducers,
             hash_version=HASH_VERSION,
-            sort_values=stage.sort_values,
-            cuts=cuts if stage.samples_input else None,
-            is_in_memory=is_in_memory,
+            sort_values=sort_values,
+            cuts=cuts,
+            is_in_memory=self._is_in_memory,
         )
-        if stage.is_reduce:  # Its parents partition their output for it.
-            shuffles |= dict.fromkeys(maps.intersection(stage.parents), shuffles[stage.name])
-            readers |= dict.fromkeys(stage.parents, spec.tasks)
-    plans = []
-    parts = Counter[str]()
-    for stage, spec in zip(graph.stages, specs, strict=True):
-        first_partition = 0
-        first_part = 0
-        if spec.final:
-            first_partition = parts.total()
-            first_part = parts[spec.output]
-            parts[spec.output] += spec.tasks
-        batch_partitions = 0
-        if stage.stores_batches:
-            batch_partitions = readers.get(stage.name, 1)
-        plan = StagePlan(
-            **asdict(spec),
-            shuffle=shuffles[spec.name],
-            first_partition=first_partition,
-            first_part=first_part,
-            batch_partitions=batch_partitions,
-        )
-        plans.append(plan)
-    return plans
 
 
-def _with_write_stages(stages: list[StagePlan], regrouped: Container[str], regroup_bytes: int) -> list[StagePlan]:
-    """Append a final stage for each regrouped stage, to write its rows."""
-    result = list(stages)
-    for position, stage in enumerate(stages):
-        if stage.name in regrouped:
-            result[position] = replace(stage, regroup_bytes=regroup_bytes)
-            result.append(_side_stage(result, position, "write", stage.tasks, stage.output))
-    return result
-
-
-def _with_side_stages(graph: JobGraph, stages: list[StagePlan], section: InputSection) -> list[StagePlan]:
-    """Append a final stage for each stage that writes block files, to write its named outputs and kept records.
-
-    Such rows are stored in additional partitions of the block file, so they are lost and recomputed with it.
-    """
-    result = list(stages)
-    output = next(iter(graph.named_outputs), MAIN_OUTPUT)
-    for position, stage in enumerate(graph.stages):
-        plan = stages[position]
-        if plan.has_results or stage.has_builtin_reducer:
-            continue
-        keeps_unread = bool(stage.sources) and section.bad_records == "keep"
-        if not (graph.named_outputs or keeps_unread or graph.keeps_failed_records(stage)):
-            continue
-        tasks = 1  # Enough for bad records, which are only copied.
-        if graph.named_outputs and not stage.is_reduce:
-            tasks = plan.shuffle.reducers
-        result[position] = replace(plan, side_partitions=tasks)
-        result.append(_side_stage(result, position, "named", tasks, output))
-    return result
-
-
-def _side_stage(stages: Sequence[StagePlan], position: int, suffix: str, tasks: int, output: str) -> StagePlan:
-    """Return a stage to follow all `stages`, which writes the rows that the one at `position` has stored."""
-    parent = stages[position]
-    prefix = str(parent.name)
+def _side_spec(parent: Stage, position: int, suffix: str, *, tasks: int, output: str) -> StageSpec:
+    prefix = parent.name
     if len(prefix) > _NAME_CHARS_MAX:
         prefix = str(position)
-    return StagePlan(
+    return StageSpec(
         name=StageName(f"{prefix}.{suffix}"),
         kind=TaskKind.REDUCE,
         tasks=tasks,
         final=True,
-        edges=(Edge(parent.name, EdgeKind.SHUFFLE),),
+        edges=(Edge(StageName(parent.name), EdgeKind.SHUFFLE),),
         output=output,
         is_side=True,
-        first_partition=sum(stage.tasks for stage in stages if stage.final),
-        shuffle=replace(parent.shuffle, reducers=tasks, sort_values=False, cuts=None),
     )
+
+
+class _PartNumbering:
+    """Numbers the tasks of the final stages consecutively, both in the job and in each output."""
+
+    def __init__(self) -> None:
+        self._parts = Counter[str]()
+
+    def take(self, stage: StageSpec, tasks: int) -> tuple[int, int]:
+        """Return the `first_partition` and the `first_part` of the next stage."""
+        if not stage.final:
+            return 0, 0
+        first_partition = self._parts.total()
+        first_part = 0 if stage.is_side else self._parts[stage.output]
+        self._parts[stage.output] += tasks
+        return first_partition, first_part
 
 
 def plan_shuffle(
@@ -457,7 +475,7 @@ def _fitting(buffer_bytes: int, attempt_bytes: int) -> int:
 def with_splits(plan: JobPlan, files: list[PlannedInput], splits: Mapping[str, Sequence[list[FileRange]]]) -> JobPlan:
     """Return a plan with other splits for each stage that reads any, and with the task counts that follow."""
     stages = dict[str, StagePlan]()
-    parts = Counter[str]()
+    numbering = _PartNumbering()
     splits_before = 0
     for stage in plan.stages:
         tasks = stage.tasks
@@ -468,13 +486,7 @@ def with_splits(plan: JobPlan, files: list[PlannedInput], splits: Mapping[str, S
             splits_before += tasks
         elif stage.one_to_one:
             tasks = stages[stage.one_to_one[0]].tasks
-        first_partition = 0
-        first_part = 0
-        if stage.final:
-            first_partition = parts.total()
-            if not stage.is_side:
-                first_part = parts[stage.output]
-            parts[stage.output] += tasks
+        first_partition, first_part = numbering.take(stage, tasks)
         stages[stage.name] = replace(
             stage, tasks=tasks, first_split=first_split, first_partition=first_partition, first_part=first_part
         )
