@@ -30,7 +30,7 @@ from jobrunner.cluster.run_directory import mark_kept
 from jobrunner.engine.shipping.loading.importing import refuse_during_import
 from jobrunner.protocol.discovery import connect_masters
 from jobrunner.protocol.rpc.client import MasterClient
-from jobrunner.protocol.status import ClusterInfo, whole_cluster
+from jobrunner.protocol.status import ClusterInfo, WorkerState, whole_cluster
 from jobrunner.support.errors import CorruptData, JobrunnerError, LogTooNew, SpecError, StorageFailed, Unavailable
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.clock import rfc3339
@@ -249,9 +249,13 @@ async def _wait_accepting(cluster: ClusterDir, timeout_s: float, workers: int) -
 
 def _missing(cluster: ClusterDir, info: ClusterInfo, workers: int) -> list[str]:
     """Describe the daemons that are running but have not yet joined."""
-    live = [worker for worker in info.workers if worker.state == "live"]
+    live = [worker for worker in info.workers if worker.state == WorkerState.LIVE]
     # By pid, since a worker is given another id if its own is taken, for example by a session in a restored backup.
-    joined = {worker.pid for worker in info.workers if worker.state in ("live", "draining", "avoided")}
+    joined = {
+        worker.pid
+        for worker in info.workers
+        if worker.state in (WorkerState.LIVE, WorkerState.DRAINING, WorkerState.AVOIDED)
+    }
     down = {master.member for master in info.masters if master.role == "down"}
     # Do not wait for masters started by an earlier command: they may be down for a long time.
     late = [("master", one) for one in cluster.file.masters if one.member in down and one.pid in _CHILDREN]

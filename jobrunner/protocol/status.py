@@ -9,6 +9,7 @@ structs, so their docstrings are user documentation. The status of locks is in l
 """
 
 from collections.abc import Awaitable, Callable, Sequence
+from enum import StrEnum
 from typing import Literal
 
 import msgspec
@@ -221,16 +222,22 @@ class TaskResources(Value, frozen=True):
         return str(ResourceRequest(milli_cpus=milli_cpus, memory_bytes=self.memory_bytes or 0, gpus=self.gpus))
 
 
+class ExternalLockState(StrEnum):
+    WAITING = "waiting"
+    HELD = "held"
+    IN_DOUBT = "in doubt"  # Held as of the last response to this leader or its predecessor.
+
+
 class ExternalLockStatus(Value, frozen=True):
     """A job's lock in ZooKeeper, etcd or Consul, which excludes cooperating tools from its output.
 
-    `name` has the form that the lock service's own tools accept, and `service` is its URL. `state` is "waiting", "held"
-    or "in doubt". `since` is when the job acquired the lock, or when it started waiting for it.
+    `name` has the form that the lock service's own tools accept, and `service` is its URL.
+    `since` is when the job acquired the lock, or when it started waiting for it.
     """
 
     name: str
     service: str
-    state: str
+    state: ExternalLockState
     since: Time
 
 
@@ -318,7 +325,7 @@ class JobStatus(Message, frozen=True):
     @property
     def commit_lacks_lock(self) -> bool:
         """Return whether the job is committing without holding its lock. Such a job can still be killed."""
-        return self.state is JobState.COMMITTING and self.lock is not None and self.lock.state != "held"
+        return self.state is JobState.COMMITTING and self.lock is not None and self.lock.state != ExternalLockState.HELD
 
 
 def base_job_status(submit: SubmitJob, tally: JobTally, state: JobState, stages: Sequence[StageStatus]) -> JobStatus:
@@ -491,8 +498,16 @@ class MemberInfo(Message, frozen=True):
     info: MasterInfo
 
 
+class WorkerState(StrEnum):
+    LIVE = "live"
+    SUSPECT = "suspect"  # Its heartbeats are late.
+    LOST = "lost"
+    DRAINING = "draining"
+    AVOIDED = "avoided"  # It is faulty or slow, so others are preferred.
+
+
 class WorkerInfo(Value, frozen=True):
-    """A worker. `state` is live, suspect, lost, draining or avoided, and `reason` explains it.
+    """A worker. `reason` explains its `state`.
 
     `running` counts the attempts in its slots. `needed` counts map outputs on a draining worker that are still needed.
     `load` is known only to the leader, and only after a few heartbeats.
@@ -503,7 +518,7 @@ class WorkerInfo(Value, frozen=True):
     pid: int
     host: str
     slots: int
-    state: str
+    state: WorkerState
     running: int
     needed: int = 0
     reason: str = ""

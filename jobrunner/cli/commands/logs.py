@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from jobrunner.cli.discovery import ClusterAddress, ClusterOptions, find_path, from_daemon, locate, open_client
 from jobrunner.cli.options import takes_cluster
+from jobrunner.protocol.status import WorkerState
 from jobrunner.support.ids import AttemptId, TaskId
 
 if TYPE_CHECKING:
@@ -59,7 +60,7 @@ def logs(
         located = located.with_settings(client.settings)
         others = []
         if client.settings.worker.logs_url:
-            others = [one.address for one in client.cluster().workers if one.state != "lost"]
+            others = [one.address for one in client.cluster().workers if one.state != WorkerState.LOST]
         while True:
             ended = not follow or _job_ended(client, wanted)  # Check first, so that no final lines are missed.
             _print_all(client, located, wanted, printer, failed=failed, others=others)

@@ -7,6 +7,7 @@ import typer
 
 from jobrunner.cli.discovery import ClusterOptions, open_client
 from jobrunner.cli.options import JsonOpt, StaleOpt, takes_cluster
+from jobrunner.protocol.status import WorkerState
 from jobrunner.support.errors import SpecError, Unavailable
 
 if TYPE_CHECKING:
@@ -127,4 +128,4 @@ def _chosen(client: "Client", worker: int | None, *, all_workers: bool) -> list[
         raise SpecError("give either a worker's id or --all")
     if worker is not None:
         return [worker]
-    return sorted({one.id for one in client.cluster().workers if one.state != "lost"})
+    return sorted({one.id for one in client.cluster().workers if one.state != WorkerState.LOST})

@@ -22,6 +22,7 @@ from jobrunner.protocol.status import (
     JobStatus,
     StageStatus,
     TaskResources,
+    WorkerState,
     limit_note_of,
     public_fields,
     public_form,
@@ -367,7 +368,7 @@ def workers_text(info: ClusterInfo) -> str:
     workers = [("WORKER", "STATE", "ADDRESS", "PID", "HOST", "RUNNING")]
     for worker in info.workers:
         running = f"{worker.running}/{worker.slots}"
-        if worker.reason and worker.state in ("draining", "avoided"):
+        if worker.reason and worker.state in (WorkerState.DRAINING, WorkerState.AVOIDED):
             state = f"{worker.state} ({worker.reason})"
         else:
             state = worker.state

@@ -42,7 +42,15 @@ from jobrunner.protocol.cluster import (
 from jobrunner.protocol.locks import ForceRelease, ListLocks, LockList, LockOwner
 from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.run_options import SubmitOptions, check_names, takes_options
-from jobrunner.protocol.status import ClusterHistory, ClusterInfo, JobList, JobStatus, limit_note_of, whole_cluster
+from jobrunner.protocol.status import (
+    ClusterHistory,
+    ClusterInfo,
+    JobList,
+    JobStatus,
+    WorkerState,
+    limit_note_of,
+    whole_cluster,
+)
 from jobrunner.support.errors import Refused, SpecError, Unavailable, UnknownJob
 from jobrunner.support.ids import JobId, is_job_prefix, parse_job_id
 from jobrunner.support.settings.loader import checked_settings, resolve_settings
@@ -223,7 +231,9 @@ class Client:
 
         certificates = certificates_of(self.settings.cluster)
         workers = self.cluster().workers
-        stores = [WorkerStore(one.address, self._token, certificates) for one in workers if one.state != "lost"]
+        stores = [
+            WorkerStore(one.address, self._token, certificates) for one in workers if one.state != WorkerState.LOST
+        ]
         jobs = self.jobs(user=user, states=[JobState.COMMITTED])
         ran = (one for one in jobs if one.stages and not limit_note_of(one))  # Idle runs and trials do not count.
         committed = (one for one in ran if one.output == output)

@@ -11,7 +11,7 @@ import msgspec
 
 from jobrunner.data.storage.urls import is_local, shown_url
 from jobrunner.protocol.doctor import CheckFailed, HostFacts, UrlComparison, UrlSample
-from jobrunner.protocol.status import ClusterInfo
+from jobrunner.protocol.status import ClusterInfo, WorkerState
 from jobrunner.protocol.values import Value
 
 SKEW_MS_MAX = 2_000
@@ -84,7 +84,7 @@ def daemon_problems(cluster: ClusterInfo) -> Iterator[Problem]:
                 f"master {master.id} at {master.address} is down, or the leader cannot reach it",
                 f"start it and open its port; if its disk is lost, run `jobrunner masters add --replace {master.id}`",
             )
-    present = [worker for worker in cluster.workers if worker.state != "lost"]
+    present = [worker for worker in cluster.workers if worker.state != WorkerState.LOST]
     # A worker that rejoined with a new disk is listed twice.
     replaced = {(worker.id, worker.host) for worker in present}
     lost = {(one.id, one.host): one for one in cluster.workers if (one.id, one.host) not in replaced}
@@ -101,7 +101,7 @@ def daemon_problems(cluster: ClusterInfo) -> Iterator[Problem]:
         )
     if not present:
         yield problem("workers", [], "no worker is live", "start one with `jobrunner worker` or `jobrunner cluster up`")
-    elif all(worker.state == "draining" for worker in present):
+    elif all(worker.state == WorkerState.DRAINING for worker in present):
         nodes = [CheckedHost("worker", worker.id) for worker in present]
         yield problem("workers", nodes, "all workers are draining", "run `jobrunner workers resume N`, or add a worker")
 

@@ -33,7 +33,7 @@ from jobrunner.protocol.doctor import (
     UrlSample,
 )
 from jobrunner.protocol.rpc.address import split_address
-from jobrunner.protocol.status import ClusterInfo, whole_cluster
+from jobrunner.protocol.status import ClusterInfo, WorkerState, whole_cluster
 from jobrunner.protocol.values import Value
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.structs import Settings
@@ -105,7 +105,9 @@ class Doctor:
             if one.role != "down"
         }
         workers = [
-            CheckedHost("worker", one.id, one.host, one.address) for one in cluster.workers if one.state != "lost"
+            CheckedHost("worker", one.id, one.host, one.address)
+            for one in cluster.workers
+            if one.state != WorkerState.LOST
         ]
         leader = next((node for node in masters if node.id == cluster.leader), None)
         problems = await self._check_clocks(workers, leader)
@@ -131,7 +133,7 @@ class Doctor:
         hosts = {
             one.host: CheckedHost("worker", one.id, one.host, one.address)
             for one in cluster.workers
-            if one.state != "lost"
+            if one.state != WorkerState.LOST
         }
         if len(hosts) < 2:
             return True

@@ -57,7 +57,7 @@ from jobrunner.cluster.ray.placement import (
 )
 from jobrunner.protocol.client import JobState, ListJobs, TransferLeadership
 from jobrunner.protocol.cluster import DrainWorker
-from jobrunner.protocol.status import ClusterInfo, JobList, JobStatus, WorkerInfo, whole_cluster
+from jobrunner.protocol.status import ClusterInfo, JobList, JobStatus, WorkerInfo, WorkerState, whole_cluster
 from jobrunner.support.errors import JobrunnerError, Refused, Unavailable
 from jobrunner.support.ids import JobId
 
@@ -160,7 +160,7 @@ class Autoscaler:
     def _workers(
         self, actors: dict[int, Any], infos: list[WorkerInfo], node_deadlines: dict[int, float], now: float
     ) -> list[ScaledWorker]:
-        known = {info.id: info for info in infos if info.state != "lost"}
+        known = {info.id: info for info in infos if info.state != WorkerState.LOST}
         workers = []
         for number in actors:
             worker = ScaledWorker(
@@ -168,7 +168,7 @@ class Autoscaler:
             )
             info = known.get(number)
             if info is not None:
-                is_drained_by_us = info.state == "draining" and info.reason == REASON
+                is_drained_by_us = info.state == WorkerState.DRAINING and info.reason == REASON
                 worker = replace(worker, live=True, running=info.running, needed=info.needed, draining=is_drained_by_us)
             if worker.running:
                 self._idle_since.pop(number, None)

@@ -6,6 +6,7 @@ from typing import Protocol
 import msgspec
 
 from jobrunner.consensus.core.messages import Member
+from jobrunner.consensus.core.progress import ProgressState
 from jobrunner.support.ids import Epoch, MemberId
 from jobrunner.support.system.clock import DurationCounts
 
@@ -81,7 +82,7 @@ class FollowerStatus(msgspec.Struct, frozen=True):
 
     member: MemberId
     match: int  # Highest index known to be durable on the follower.
-    state: str  # probe, replicate or snapshot.
+    state: ProgressState
     responded_ms: int | None  # Time since its last response, or None if there was none.
     caught_up: bool  # If true, a learner can be promoted.
 

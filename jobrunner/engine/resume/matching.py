@@ -202,14 +202,15 @@ class StageMatch(msgspec.Struct):
     reusable: dict[int, KeptTask] = {}
     reasons: Counter[str] = msgspec.field(default_factory=Counter)
     opened: set[tuple[str, str]] = set()  # The files that the stage's ancestors have opened in any run.
-    authors: dict[int, str] = {}  # By partition: the job whose other code produced the output, or "".
+    authors: dict[int, str] = {}  # By partition: the job whose other code produced the output.
 
     @property
     def earlier_code(self) -> dict[str, list[int]]:
         """The reusable partitions that other code produced, by its job."""
         found: dict[str, list[int]] = {}
-        for partition in filter(self.authors.get, self.reusable):
-            found.setdefault(self.authors[partition], []).append(partition)
+        for partition, job in self.authors.items():
+            if partition in self.reusable:
+                found.setdefault(job, []).append(partition)
         return found
 
 
@@ -218,14 +219,13 @@ class _Matcher:
         self._run = run
         self._history = history
         self._ignores_code = ignores_code
-        runs = {**history.runs, "": run}
-        self._exact_keys = {id: task_keys(one) for id, one in runs.items()}
+        self._exact_keys = task_keys(run)
+        self._exact_earlier_keys = {id: task_keys(one) for id, one in history.runs.items()}
+        self._keys = self._exact_keys
+        self._earlier_keys = self._exact_earlier_keys
         if ignores_code:
-            used = {id: task_keys(one, ignores_code=True) for id, one in runs.items()}
-        else:
-            used = self._exact_keys
-        self._keys = used[""]
-        self._earlier_keys = {id: used[id] for id in history.runs}
+            self._keys = task_keys(run, ignores_code=True)
+            self._earlier_keys = {id: task_keys(one, ignores_code=True) for id, one in history.runs.items()}
         self._authors: dict[tuple[str, str, int], str] = {}  # By run, stage and partition: the job of earlier code.
         for id, earlier in history.runs.items():
             for code in earlier.earlier_code:
@@ -278,7 +278,10 @@ class _Matcher:
                     reason = objection
                 elif (other := self._other_code(task, partition)) and not self._ignores_code:
                     reason = "their output comes from earlier code"
-                elif not other or result.authors.get(partition) != "":  # The current code's output is preferred.
+                elif other is None:
+                    result.reusable[partition] = task
+                    result.authors.pop(partition, None)
+                elif partition in result.authors or partition not in result.reusable:  # The current code's output wins.
                     result.reusable[partition] = task
                     result.authors[partition] = other
             if key not in kept and key not in coalesced:  # It may have read anything.
@@ -302,16 +305,16 @@ class _Matcher:
                 keys.update(self._earlier_keys[run][name][tasks:])
         return keys
 
-    def _other_code(self, task: KeptTask, partition: int) -> str:
-        """Return the job whose code produced a record or its input, or "" if that code is the current one."""
+    def _other_code(self, task: KeptTask, partition: int) -> str | None:
+        """Return the job whose code produced a record or its input, or None if that code is the current one."""
         run = task.record.run
         attempt = task.record.report.attempt
         if job := self._authors.get((run, attempt.stage, attempt.partition)):
             return job
-        earlier_key = self._exact_keys[run][attempt.stage][attempt.partition]
-        current_key = self._exact_keys[""][attempt.stage][partition]
+        earlier_key = self._exact_earlier_keys[run][attempt.stage][attempt.partition]
+        current_key = self._exact_keys[attempt.stage][partition]
         if earlier_key == current_key and attempt.stage not in self._mixed[run]:
-            return ""
+            return None
         return self._history.runs[run].job
 
     def _objection(self, task: KeptTask, partition: int, inherited: set[str]) -> str:

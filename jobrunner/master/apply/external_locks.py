@@ -5,12 +5,13 @@ another client may hold the lock, a running publication is stopped. If that publ
 is still accepted.
 """
 
-from jobrunner.master.external_locks.table import ExternalLock, ExternalLockState
+from jobrunner.master.external_locks.table import ExternalLock
 from jobrunner.master.state.commands import RecordExternalLock
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.protocol.client import JobError, SubmitJob
+from jobrunner.protocol.status import ExternalLockState
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.support.ids import JobId, StageName
 

@@ -44,7 +44,7 @@ class ConsulSession:
             except NotFound:
                 raise ExternalSessionEnded from None
 
-    def take(self, lock: str, job: JobId) -> str:
+    def take(self, lock: str, job: JobId) -> str | None:
         key = f"{lock}/.lock"
         with _errors():
             _, found = self._client.kv.get(key, consistency="consistent")
@@ -54,11 +54,11 @@ class ConsulSession:
             if found:
                 holder = found.get("Session")
             if holder == self.id:
-                return ""
+                return None
             if holder is None:
                 who = f"jobrunner job {job}"
                 if self._client.kv.put(key, who, acquire=self.id, flags=_LOCK_FLAGS):
-                    return ""
+                    return None
                 return "Consul's lock delay, after the previous holder was lost"
             _, session = self._client.session.info(holder)
         if found["Value"]:

@@ -46,7 +46,7 @@ class EtcdSession:
             if self._lease.refresh() <= 0:
                 raise ExternalSessionEnded
 
-    def take(self, lock: str, job: JobId) -> str:
+    def take(self, lock: str, job: JobId) -> str | None:
         own = self._key(lock)
         with _errors():
             queue = self._queue(lock)
@@ -55,7 +55,7 @@ class EtcdSession:
                 queue = self._queue(lock)
         holder = next(iter(queue), "")
         if holder == own:
-            return ""
+            return None
         return queue.get(holder) or f"lease {holder.rpartition('/')[2]}"
 
     def _queue(self, lock: str) -> dict[str, str]:

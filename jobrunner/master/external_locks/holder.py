@@ -22,7 +22,8 @@ from jobrunner.master.external_locks.session import (
     ExternalSession,
     ExternalSessionEnded,
 )
-from jobrunner.master.external_locks.table import ExternalLock, ExternalLockResponse, ExternalLockState
+from jobrunner.master.external_locks.table import ExternalLock, ExternalLockResponse
+from jobrunner.protocol.status import ExternalLockState
 from jobrunner.support.ids import JobId
 
 logger = logging.getLogger(__name__)
@@ -153,8 +154,9 @@ class LockHolder:
                 )
             else:
                 users[name] = job
-                holder = " ".join(session.take(name, job).split())[:_CHARS_MAX]
-                if holder:
+                holder = session.take(name, job)
+                if holder is not None:
+                    holder = " ".join(holder.split())[:_CHARS_MAX] or "another client"
                     responses.append(ExternalLockResponse(job, ExternalLockState.WAITING, f"held by {holder}"))
                 else:
                     responses.append(ExternalLockResponse(job, ExternalLockState.HELD))

@@ -37,8 +37,8 @@ class ExternalSession(Protocol):
         """Keep the session alive."""
         ...
 
-    def take(self, lock: str, job: JobId) -> str:
-        """Acquire the lock or join its queue. Return "" if this session holds it, or else a description of the holder.
+    def take(self, lock: str, job: JobId) -> str | None:
+        """Acquire the lock or join its queue. Return a description of the holder, or None if it is this session.
 
         Call this periodically: it also detects a lost lock.
         """

@@ -7,17 +7,11 @@
 Work on the output path may start only while the lock is HELD.
 """
 
-from enum import StrEnum
 
 import msgspec
 
+from jobrunner.protocol.status import ExternalLockState
 from jobrunner.support.ids import JobId
-
-
-class ExternalLockState(StrEnum):
-    WAITING = "waiting"
-    HELD = "held"
-    IN_DOUBT = "in doubt"  # Held as of the last response to this leader or its predecessor.
 
 
 class ExternalLock(msgspec.Struct, frozen=True, array_like=True):

@@ -101,7 +101,7 @@ class ZooKeeperSession:
         """Sync the server with the ZooKeeper leader. kazoo sends the heartbeats itself."""
         self._call("sync", "/")
 
-    def take(self, lock: str, job: JobId) -> str:
+    def take(self, lock: str, job: JobId) -> str | None:
         queue = self._queue(lock)
         own = self._own(queue, job)
         if own is None:
@@ -117,7 +117,7 @@ class ZooKeeperSession:
         if not queue:
             return "nobody"
         if queue[0] == own:
-            return ""
+            return None
         return self._describe(lock, queue[0])
 
     def _own(self, queue: list[str], job: JobId) -> str | None:

@@ -57,6 +57,7 @@ from jobrunner.protocol.status import (
     StageChange,
     StageStatus,
     WorkerInfo,
+    WorkerState,
     base_job_status,
     base_stage_status,
 )
@@ -508,7 +509,7 @@ def worker_page(
                 infos.append(_live_worker(state, session, is_suspect=session.id in suspect, avoided=reason, load=load))
             else:
                 reason = losses.get(f"worker {session.name} ({session.address})", "")
-                infos.append(_worker_info(session, "lost", reason))
+                infos.append(_worker_info(session, WorkerState.LOST, reason))
         return sorted(infos, key=lambda info: info.state)
 
     groups, more = _page(map(infos_of, sorted(by_name)), bytes_max, WORKERS_MAX)
@@ -524,19 +525,19 @@ def _live_worker(
     reason = state.sessions.draining.get(session.directory, "") or avoided
     needed = 0
     if state.sessions.is_draining(session):
-        condition = "draining"
+        condition = WorkerState.DRAINING
         needed = outputs_needed(state, session.id)
     elif reason:
-        condition = "avoided"
+        condition = WorkerState.AVOIDED
     else:
-        condition = "live"
+        condition = WorkerState.LIVE
     if is_suspect:
-        condition = "suspect"
+        condition = WorkerState.SUSPECT
     info = _worker_info(session, condition, reason)
     return replace(info, running=_attempts_in_slots(state, session), needed=needed, load=load)
 
 
-def _worker_info(session: WorkerSession, condition: str, reason: str) -> WorkerInfo:
+def _worker_info(session: WorkerSession, condition: WorkerState, reason: str) -> WorkerInfo:
     return WorkerInfo(
         id=session.name,
         address=session.address,

@@ -256,7 +256,7 @@ class AttemptTable:
                 actions += self._kill(attempt.slot, "the next attempt needs a fresh process")
             else:
                 self._begin_first(slot)
-        if attempt.withdrawn:
+        if attempt.withdrawal_reason is not None:
             self._drop(report.token)
             return [*actions, DeleteFiles(attempt.start), *self._fill_slots()]
         attempt.run_us = run_us
@@ -278,8 +278,8 @@ class AttemptTable:
         actions: list[Action] = []
         if slot.queue and not slot.is_dying:
             first = self._attempts[slot.queue[0]]
-            if first.withdrawn:
-                actions = self._stop_running(first, slot, first.withdrawn)
+            if first.withdrawal_reason is not None:
+                actions = self._stop_running(first, slot, first.withdrawal_reason)
         return actions + self._fill_slots()
 
     def slot_exited(
@@ -298,7 +298,7 @@ class AttemptTable:
         actions: list[Action] = []
         for token in slot.queue:
             attempt = self._attempts[token]
-            if attempt.withdrawn:
+            if attempt.withdrawal_reason is not None:
                 self._drop(token)
                 actions.append(DeleteFiles(attempt.start))
             elif attempt.phase is AttemptPhase.RUNNING:
@@ -455,7 +455,7 @@ class AttemptTable:
             self._drop(token)
             return [CancelPreparation(token)]
         if slot.waiting:  # The slot may be ahead of this state. A recall reveals whether the attempt has started.
-            attempt.withdrawn = why
+            attempt.withdrawal_reason = why
             return self._recall(attempt.slot)
         return self._stop_running(attempt, slot, why)
 
@@ -529,7 +529,7 @@ class AttemptTable:
                 continue  # The job has since been forgotten.
             slot.queue.remove(token)
             attempt = self._attempts[token]
-            if attempt.withdrawn or attempt.is_reclaimed:
+            if attempt.withdrawal_reason is not None or attempt.is_reclaimed:
                 self._drop(token)
             else:
                 self._make_ready(attempt)

@@ -54,7 +54,7 @@ class LocalAttempt(msgspec.Struct):
     is_woken: bool = False  # It waits only for its slot.
     report: Ended | None = None
     run_us: int = 0
-    withdrawn: str = ""  # Reason for the withdrawal, while it is unknown whether the attempt has started.
+    withdrawal_reason: str | None = None  # Set while it is unknown whether a withdrawn attempt has started.
     is_reclaimed: bool = False  # Drop it if its slot has not started it.
 
     @property

@@ -8,8 +8,9 @@ from zlib import crc32
 
 from msgspec.structs import replace
 
-from jobrunner.master.external_locks.table import ExternalLockResponse, ExternalLockState
+from jobrunner.master.external_locks.table import ExternalLockResponse
 from jobrunner.master.state.commands import AnyCommand, RecordExternalLock, Submit
+from jobrunner.protocol.status import ExternalLockState
 from jobrunner.support.errors import JobrunnerError
 
 if TYPE_CHECKING:

@@ -3,7 +3,6 @@
 from collections import Counter
 from collections.abc import Iterator, Mapping
 
-from jobrunner.master.external_locks.table import ExternalLockState
 from jobrunner.master.locks.table import SealedOutput
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord
@@ -11,6 +10,7 @@ from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import COMMIT_KINDS, DIGEST_MASK, AssignedAttempt, StageRecord, TaskState
 from jobrunner.protocol.client import EdgeKind, OutputTotals, SubmitJob, WorkRetention
 from jobrunner.protocol.locks import OUTPUT_PREFIX
+from jobrunner.protocol.status import ExternalLockState
 from jobrunner.protocol.values import CHARGED, TaskKind
 from jobrunner.support.ids import SessionId, StageName
 from tests.support.masters.lock_invariants import broken_locks

@@ -41,6 +41,7 @@ from jobrunner.protocol.status import (
     JobList,
     JobStatus,
     TaskColumns,
+    WorkerState,
     whole_cluster,
 )
 from jobrunner.protocol.values import Message, Priority
@@ -70,7 +71,9 @@ async def get_targets(source: ApiBackend, params: NoParameters, caller: Caller) 
         common["__scheme__"] = "https"
     groups = [TargetGroup([one.address], {**common, "master": str(one.id)}) for one in info.masters]
     groups += [
-        TargetGroup([one.address], {**common, "worker": str(one.id)}) for one in info.workers if one.state != "lost"
+        TargetGroup([one.address], {**common, "worker": str(one.id)})
+        for one in info.workers
+        if one.state != WorkerState.LOST
     ]
     return TextResponse(msgspec.json.encode(groups))
 

@@ -29,7 +29,7 @@ from jobrunner.data.storage.urls import is_local
 from jobrunner.protocol.host import is_loopback
 from jobrunner.protocol.rpc.address import split_address
 from jobrunner.protocol.run_options import SubmitOptions, declared, flag_of, is_required, resolve_options
-from jobrunner.protocol.status import whole_cluster
+from jobrunner.protocol.status import WorkerState, whole_cluster
 from jobrunner.support.errors import SpecError, Unavailable, Unknown
 from jobrunner.support.ids import GIVEN_JOB_ID_PATTERN, JobId, parse_job_id
 from jobrunner.support.settings.cluster_file import dump_toml
@@ -105,8 +105,8 @@ async def submit_at_worker(source: ApiBackend, body: SubmitBody) -> JobId:
     """Submit the job through a worker. Raises SpecError, Unavailable or Unknown."""
     info = await whole_cluster(source.call)
     # As a last resort, a worker that takes no tasks or whose heartbeat is late can still import a module.
-    live = [worker for worker in info.workers if worker.state == "live"]
-    workers = live or [worker for worker in info.workers if worker.state != "lost"]
+    live = [worker for worker in info.workers if worker.state == WorkerState.LIVE]
+    workers = live or [worker for worker in info.workers if worker.state != WorkerState.LOST]
     failures: list[Exception] = []
     for worker in random.sample(workers, min(_TRIES, len(workers))):
         url = source.http.url(worker.address, PATH)

@@ -16,6 +16,7 @@ from jobrunner.master.service.server import MasterParts
 from jobrunner.master.state.model import EndedTotals, MasterState, NameTotals
 from jobrunner.master.state.tasks import COMMIT_KINDS
 from jobrunner.protocol.client import JobState
+from jobrunner.protocol.status import WorkerState
 from jobrunner.support.errors import NotLeader
 from jobrunner.support.system.clock import DurationCounts
 
@@ -104,19 +105,19 @@ def _notifications(state: MasterState) -> Iterator[Metric]:
 def _workers(parts: MasterParts, controller: Controller) -> Iterator[Metric]:
     state = parts.master.state
     suspects = parts.master.suspects()
-    workers = Counter({(of,): 0 for of in ("live", "suspect", "draining", "avoided")})
+    workers = Counter({(of.value,): 0 for of in WorkerState if of != WorkerState.LOST})
     for id, session in state.sessions.live.items():
         is_draining = state.sessions.is_draining(session)
         is_avoided = controller.health.is_avoided(id)
         if id in suspects:
-            of = "suspect"
+            of = WorkerState.SUSPECT
         elif is_draining:
-            of = "draining"
+            of = WorkerState.DRAINING
         elif is_avoided:
-            of = "avoided"
+            of = WorkerState.AVOIDED
         else:
-            of = "live"
-        workers[of,] += 1
+            of = WorkerState.LIVE
+        workers[of.value,] += 1
     busy = sum(state.assigned.slots.queues.values())
     slots = {("busy",): busy, ("free",): state.assigned.slots_total - busy}
     yield gauge("workers", "Workers with a session.", workers, ("state",))

@@ -9,7 +9,7 @@ from jobrunner.cluster.web.api.source import LogChunk, read_log
 from jobrunner.cluster.web.servers.frontend import HealthCheck, HttpFrontEnd, UiServer
 from jobrunner.protocol.client import AttemptInfo
 from jobrunner.protocol.discovery import connect_masters
-from jobrunner.protocol.status import whole_cluster
+from jobrunner.protocol.status import WorkerState, whole_cluster
 from jobrunner.protocol.values import Message
 from jobrunner.support.settings.structs import Settings
 
@@ -36,7 +36,7 @@ class ClientBackend:
         if not self.settings.worker.logs_url:
             return []
         cluster = await whole_cluster(self.call, stale=True)
-        return [worker.address for worker in cluster.workers if worker.state != "lost"]
+        return [worker.address for worker in cluster.workers if worker.state != WorkerState.LOST]
 
     def index(self) -> int:
         return 0

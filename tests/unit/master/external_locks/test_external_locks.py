@@ -7,13 +7,14 @@ import pytest
 from jobrunner.master.external_locks.address import ExternalLockAddress, check_external_lock, parse_external_lock
 from jobrunner.master.external_locks.holder import ExternalLockReport, LockHolder
 from jobrunner.master.external_locks.session import ExternalLockError, ExternalSessionEnded
-from jobrunner.master.external_locks.table import ExternalLock, ExternalLockResponse, ExternalLockState
+from jobrunner.master.external_locks.table import ExternalLock, ExternalLockResponse
 from jobrunner.master.state.commands import EndAttempts, Kill, RecordExternalLock
 from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.views.jobs import job_status
 from jobrunner.master.views.wait_reasons import wait_reason
 from jobrunner.protocol.client import JobError
+from jobrunner.protocol.status import ExternalLockState
 from jobrunner.protocol.worker import CommitTaskResult
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import JobId, job_id_from_number
@@ -262,11 +263,11 @@ class FakeLockSession:
         if self.id not in self._guard.live:
             raise ExternalSessionEnded
 
-    def take(self, lock: str, job: JobId) -> str:
+    def take(self, lock: str, job: JobId) -> str | None:
         queue = self._guard.lines.setdefault(lock, [])
         if self.id not in queue:
             queue.append(self.id)
-        return "" if queue[0] == self.id else f"session {queue[0]}"
+        return None if queue[0] == self.id else queue[0]
 
     def release(self, lock: str, job: JobId) -> None:
         if self.id in self._guard.lines.get(lock, ()):
@@ -299,6 +300,15 @@ def test_session_is_logged_before_it_acquires_locks() -> None:
     assert new_holder(lock_service).poll("1", locks(a="/out")) == held  # The next leader.
     lock_service.live.clear()
     assert holder.poll("1", locks(a="/out")) == ExternalLockReport("")
+
+
+def test_holder_with_a_blank_description_keeps_the_job_waiting() -> None:
+    lock_service = FakeLockService()
+    lock_service.lines["/jobs/:out"] = ["\n"]
+    holder = new_holder(lock_service)
+    holder.poll("", locks(a="/out"))
+    (response,) = holder.poll("1", locks(a="/out")).responses
+    assert (response.state, response.detail) == (ExternalLockState.WAITING, "held by another client")
 
 
 def test_jobs_with_same_lock_name_run_serially() -> None:
