@@ -13,7 +13,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from jobrunner.commit.committer import DirectoryCommitter
+from jobrunner.commit.directory.committer import DirectoryCommitter
 from jobrunner.commit.directory.disk import PosixDisk
 from jobrunner.data.formats.textual.text import Text
 from jobrunner.protocol.worker import Winner, Winners

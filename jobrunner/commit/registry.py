@@ -1,12 +1,8 @@
 """The output committers by name, and the choice of one for an output. Plans and manifests record these names."""
 
-from jobrunner.commit.committer import (
-    DirectoryCommitter,
-    ManifestCommitter,
-    ObjectStoreCommitter,
-    OutputCommitter,
-    RenameCommitter,
-)
+from jobrunner.commit.committer import OutputCommitter
+from jobrunner.commit.directory.committer import DirectoryCommitter, RenameCommitter
+from jobrunner.commit.object_store.committer import ManifestCommitter, ObjectStoreCommitter
 from jobrunner.data.storage.urls import refuse_password
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.plan_values import CommitPlan

@@ -17,7 +17,8 @@ from typing import Any
 import fsspec
 import pytest
 
-from jobrunner.commit.committer import DirectoryCommitter, OutputRequest, retract_job
+from jobrunner.commit.committer import OutputRequest, retract_job
+from jobrunner.commit.directory.committer import DirectoryCommitter
 from jobrunner.commit.recovery import RecoveryOutcome
 from jobrunner.commit.registry import BUILT_IN, choose_committer, committer_named
 from jobrunner.data.storage import capabilities

@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from jobrunner.commit.committer import DirectoryCommitter
+from jobrunner.commit.directory.committer import DirectoryCommitter
 from jobrunner.commit.directory.disk import RetryPolicy
-from jobrunner.commit.recovery import RecoveryOutcome, recover
+from jobrunner.commit.directory.maintenance import recover
+from jobrunner.commit.recovery import RecoveryOutcome
 from jobrunner.protocol.worker import Winners
 from jobrunner.support.errors import CommitRefused, Refused, StorageFailed
 from jobrunner.support.failpoints import NAMES, arm

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from jobrunner.commit.committer import DirectoryCommitter
+from jobrunner.commit.directory.committer import DirectoryCommitter
 from jobrunner.protocol.worker import Winner, Winners
 from tests.support.commits.commit_fixtures import make_commit, run_attempt, set_up
 from tests.support.commits.disk import CommitDisk, PowerCut

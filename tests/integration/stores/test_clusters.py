@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from jobrunner.commit.committer import ObjectStoreCommitter
 from jobrunner.commit.object_store.checks import caveats, check_store_output
+from jobrunner.commit.object_store.committer import ObjectStoreCommitter
 from jobrunner.commit.recovery import RecoveryOutcome
 from jobrunner.data.storage.capabilities import probe
 from jobrunner.data.storage.object_store import ObjectStore

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from jobrunner.cluster.run_directory import killed_runs
-from jobrunner.commit.committer import ObjectStoreCommitter
 from jobrunner.commit.object_store.checks import check_store_output
+from jobrunner.commit.object_store.committer import ObjectStoreCommitter
 from jobrunner.commit.reader import verify_output
 from jobrunner.data.storage.capabilities import open_store
 from jobrunner.data.storage.object_store import ObjectStore

@@ -14,7 +14,8 @@ from jobrunner.client.remote.handle import JobHandle
 from jobrunner.client.remote.upload import send
 from jobrunner.client.submission.preparation import make_request
 from jobrunner.client.submission.preparation import prepare as prepare_job
-from jobrunner.commit.committer import DirectoryCommitter, OutputRequest
+from jobrunner.commit.committer import OutputRequest
+from jobrunner.commit.directory.committer import DirectoryCommitter
 from jobrunner.commit.directory.hdfs_disk import RenameDisk
 from jobrunner.commit.reader import open_output, verify_output
 from jobrunner.commit.recovery import RecoveryOutcome

@@ -15,7 +15,7 @@ def test_store_libraries_are_imported_only_when_needed() -> None:
         "import sys\n"
         "import jobrunner.worker.daemon.agent\n"
         "assert 'fsspec' not in sys.modules\n"
-        "import jobrunner.worker.process.slot, jobrunner.commit.committer, jobrunner.client.submission.preparation\n"
+        "import jobrunner.worker.process.slot, jobrunner.commit.registry, jobrunner.client.submission.preparation\n"
         "from jobrunner.data.storage.filesystem import preload\n"
         "preload(['/local/file', 'file:///another'])\n"
         "assert not [name for name in ('s3fs', 'gcsfs', 'botocore', 'aiobotocore') if name in sys.modules]\n"

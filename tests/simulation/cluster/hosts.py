@@ -12,7 +12,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
-from jobrunner.commit.committer import DirectoryCommitter
+from jobrunner.commit.directory.committer import DirectoryCommitter
 from jobrunner.commit.manifest import decode_manifest
 from jobrunner.data.formats.textual.text import Text
 from jobrunner.master.state.job_lifecycle import JobPhase

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from jobrunner.commit.committer import DirectoryCommitter
+from jobrunner.commit.directory.committer import DirectoryCommitter
 from jobrunner.master.apply import access, lost_output, state_machine, transitions
 from jobrunner.master.leader import reconciler
 from jobrunner.master.leader.controller import Controller, LeaderLimits

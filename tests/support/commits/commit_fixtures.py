@@ -5,8 +5,9 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
-from jobrunner.commit.committer import DirectoryCommitter, ObjectStoreCommitter
+from jobrunner.commit.directory.committer import DirectoryCommitter
 from jobrunner.commit.directory.disk import Disk, PosixDisk
+from jobrunner.commit.object_store.committer import ObjectStoreCommitter
 from jobrunner.commit.recovery import OutputLocation
 from jobrunner.commit.registry import committer_at
 from jobrunner.data.formats.outputs import OutputFormat

@@ -9,10 +9,13 @@ from pathlib import Path
 from typing import Any
 
 from jobrunner import open_output
-from jobrunner.commit.committer import DirectoryCommitter, OutputCommitter, OutputRequest
+from jobrunner.commit.committer import OutputCommitter, OutputRequest
+from jobrunner.commit.directory.committer import DirectoryCommitter
 from jobrunner.commit.directory.hdfs_disk import RenameDisk
+from jobrunner.commit.directory.maintenance import DirectoryOutput
 from jobrunner.commit.manifest import Manifest, decode_manifest
-from jobrunner.commit.recovery import DirectoryOutput, OutputLocation, StoreOutput
+from jobrunner.commit.object_store.maintenance import StoreOutput
+from jobrunner.commit.recovery import OutputLocation
 from jobrunner.commit.registry import committer_at, committer_for, committer_named
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.plan_values import IfExists

@@ -1,7 +1,7 @@
 """Helpers for committing to object stores and reading the result. `commit_fixtures.py` runs whole jobs."""
 
-from jobrunner.commit.committer import ObjectStoreCommitter
 from jobrunner.commit.manifest import decode_manifest
+from jobrunner.commit.object_store.committer import ObjectStoreCommitter
 from jobrunner.data.storage.object_store import ObjectStore
 from jobrunner.support.ids import JobId
 from jobrunner.support.spec.plan_values import IfExists

@@ -10,9 +10,10 @@ from typing import Any
 
 import pytest
 
-from jobrunner.commit.committer import DirectoryCommitter, ObjectStoreCommitter
+from jobrunner.commit.directory.committer import DirectoryCommitter
 from jobrunner.commit.directory.disk import Disk
 from jobrunner.commit.manifest import decode_manifest
+from jobrunner.commit.object_store.committer import ObjectStoreCommitter
 from jobrunner.data.storage.object_store import Kind, StagedObject
 from jobrunner.protocol.worker import Winners
 from jobrunner.support.errors import CommitRefused, JobrunnerError, StageGone, StorageFailed

@@ -12,10 +12,13 @@ import fsspec
 import pytest
 
 from jobrunner.client.submission.input_check import check_directories
-from jobrunner.commit.committer import DirectoryCommitter, ObjectStoreCommitter
+from jobrunner.commit.directory.committer import DirectoryCommitter
+from jobrunner.commit.directory.maintenance import recover
 from jobrunner.commit.directory.paths import hidden_name, part_name
+from jobrunner.commit.object_store.committer import ObjectStoreCommitter
+from jobrunner.commit.object_store.maintenance import StoreOutput
 from jobrunner.commit.reader import open_output
-from jobrunner.commit.recovery import RecoveryOutcome, StoreOutput, recover
+from jobrunner.commit.recovery import RecoveryOutcome
 from jobrunner.data.formats.outputs import describe, writing
 from jobrunner.data.formats.textual.text import Text
 from jobrunner.data.storage.listing import list_sources

@@ -9,10 +9,12 @@ from jobrunner import SpecError, open_output
 from jobrunner.client.submission.input_check import check_directories
 from jobrunner.commit.committer import OutputCommitter
 from jobrunner.commit.directory.checks import check_output
+from jobrunner.commit.directory.maintenance import recover
 from jobrunner.commit.listing import LISTING
 from jobrunner.commit.manifest import decode_manifest
+from jobrunner.commit.object_store.maintenance import StoreOutput
 from jobrunner.commit.reader import verify_output
-from jobrunner.commit.recovery import RecoveryOutcome, StoreOutput, recover
+from jobrunner.commit.recovery import RecoveryOutcome
 from jobrunner.data.storage.listing import list_sources
 from jobrunner.data.storage.object_store import Kind
 from jobrunner.protocol.worker import Winner, Winners

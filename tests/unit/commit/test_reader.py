@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 import jobrunner
-from jobrunner.commit.committer import ObjectStoreCommitter
 from jobrunner.commit.directory.paths import part_name
 from jobrunner.commit.manifest import encode_record
+from jobrunner.commit.object_store.committer import ObjectStoreCommitter
 from jobrunner.commit.open_output import open_output
 from jobrunner.commit.reader import verify_output
 from jobrunner.commit.recovery import RecoveryOutcome

@@ -13,8 +13,8 @@ from jobrunner.client.submission.leftovers import clean_up_leftovers
 from jobrunner.cluster import run_directory
 from jobrunner.cluster.run_directory import delete_killed_run, hold, killed_runs, mark_kept, record_job
 from jobrunner.commit.directory.disk import PosixDisk
+from jobrunner.commit.directory.maintenance import DirectoryOutput, recover
 from jobrunner.commit.directory.staging import move_to_trash
-from jobrunner.commit.recovery import DirectoryOutput, recover
 from jobrunner.protocol.host import this_host
 from jobrunner.support.errors import CommitRefused, StorageFailed
 from jobrunner.support.failpoints import arm

@@ -12,7 +12,7 @@ import jobrunner as jr
 from jobrunner.client.submission import repeats
 from jobrunner.client.submission.idle_runs import IdleRun
 from jobrunner.client.submission.preparation import make_request
-from jobrunner.commit.committer import DirectoryCommitter
+from jobrunner.commit.directory.committer import DirectoryCommitter
 from jobrunner.commit.directory.publish import Publisher
 from jobrunner.support.settings.structs import OutputSection, Settings
 

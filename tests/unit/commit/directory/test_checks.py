@@ -9,10 +9,11 @@ from fsspec.implementations.memory import MemoryFileSystem
 from jobrunner.commit.directory import checks
 from jobrunner.commit.directory.checks import canonical_output, check_output
 from jobrunner.commit.directory.disk import PosixDisk, RetryPolicy
+from jobrunner.commit.directory.maintenance import recover
 from jobrunner.commit.manifest import encode_record, make_record
 from jobrunner.commit.nesting import refuse_nested
 from jobrunner.commit.reader import verify_output
-from jobrunner.commit.recovery import RecoveryOutcome, recover
+from jobrunner.commit.recovery import RecoveryOutcome
 from jobrunner.protocol.worker import Winners
 from jobrunner.support.errors import CorruptData, SpecError
 from jobrunner.support.ids import job_id_from_number

@@ -4,7 +4,7 @@ import errno
 
 import pytest
 
-from jobrunner.commit.committer import DirectoryCommitter
+from jobrunner.commit.directory.committer import DirectoryCommitter
 from jobrunner.commit.directory.hdfs_disk import RenameDisk
 from jobrunner.data.storage.hdfs import RenameResult, probe_renames, rename_and_check
 from jobrunner.support.errors import CommitRefused

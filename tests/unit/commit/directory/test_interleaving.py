@@ -15,7 +15,7 @@ from pathlib import Path
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from jobrunner.commit.committer import DirectoryCommitter
+from jobrunner.commit.directory.committer import DirectoryCommitter
 from jobrunner.master.state.job_lifecycle import (
     JobEvent,
     JobPhase,

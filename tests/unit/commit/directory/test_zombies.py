@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from jobrunner.commit.committer import DirectoryCommitter
+from jobrunner.commit.directory.committer import DirectoryCommitter
 from jobrunner.protocol.worker import Winners
 from jobrunner.support.errors import StageGone
 from tests.support.commits.actors import Actor, SteppedDisk

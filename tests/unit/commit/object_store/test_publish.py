@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from jobrunner.commit.object_store.checks import caveats
-from jobrunner.commit.recovery import StoreOutput
+from jobrunner.commit.object_store.maintenance import StoreOutput
 from jobrunner.data.storage.capabilities import probe
 from jobrunner.data.storage.object_store import Kind, StagedObject, to_os_error
 from jobrunner.support.errors import CommitRefused, StageGone, StorageFailed

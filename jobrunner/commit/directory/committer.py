@@ -1,0 +1,209 @@
+"""The steps of a job that writes to a directory on a local file system, NFS or HDFS."""
+
+import errno
+import os
+import time
+import uuid
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Literal
+
+from jobrunner.commit.committer import (
+    OutputCommitter,
+    OutputRequest,
+    find_in_directory,
+    own_commit,
+    proving_refusals,
+    set_up_with_proof,
+)
+from jobrunner.commit.directory import staging
+from jobrunner.commit.directory.attempt import AttemptOutput, open_attempt
+from jobrunner.commit.directory.disk import Disk, PosixDisk, RetryPolicy
+from jobrunner.commit.directory.hdfs_disk import RenameDisk
+from jobrunner.commit.directory.paths import staging_paths, staging_paths_at
+from jobrunner.commit.directory.publish import Publisher, inspect_output, read_listing, retract
+from jobrunner.commit.listing import expand
+from jobrunner.commit.manifest import record_of, report_of
+from jobrunner.commit.object_store.committer import ObjectStoreCommitter
+from jobrunner.commit.object_store.paths import ROOT, check_store_url
+from jobrunner.data.storage.capabilities import open_store
+from jobrunner.data.storage.hdfs import RENAME_SCHEMES, open_tree
+from jobrunner.data.storage.urls import canonical_url, is_local, scheme_of
+from jobrunner.protocol.run_report import Commit, RunReport
+from jobrunner.protocol.worker import Winner, Winners
+from jobrunner.support.errors import StageGone
+from jobrunner.support.spec.plan_values import CommitPlan, OutputTarget
+
+if TYPE_CHECKING:  # Workers run only a job's steps, so validation and maintenance are imported on demand.
+    from jobrunner.commit.recovery import ManifestLocation
+
+
+_tested_devices: set[int | None] = set()  # Cached across jobs.
+
+
+def _check_permission(directory: str) -> None:
+    """Raise the OSError that creating a file in a local directory would raise."""
+    if os.access(directory, os.W_OK | os.X_OK):
+        return
+    is_read_only = os.statvfs(directory).f_flag & os.ST_RDONLY
+    number = errno.EROFS if is_read_only else errno.EACCES
+    raise OSError(number, os.strerror(number), directory)
+
+
+class DirectoryCommitter(OutputCommitter):
+    """A committer that publishes by renaming a directory on a POSIX file system."""
+
+    discards_eagerly = True
+
+    def __init__(
+        self,
+        plan: CommitPlan,
+        *,
+        disk: Disk | None = None,
+        path: str = "",
+        sleep: Callable[[float], None] = time.sleep,
+    ) -> None:
+        """Create a committer. For a non-local URL, `path` is the output's path on `disk`."""
+        if path:
+            self.paths = staging_paths_at(path, plan.job)
+        else:
+            self.paths = staging_paths(plan.output.url, plan.job)
+        self._plan = plan
+        self._disk = disk or PosixDisk()
+        self._tested = None
+        if disk is None:
+            self._tested = _tested_devices
+        self._retry = RetryPolicy(plan.output_settings.publish_attempts_max, plan.output_settings.retry_ms, sleep)
+
+    @classmethod
+    def supports(cls, url: str) -> bool:
+        return is_local(url)
+
+    @classmethod
+    def validate(cls, request: OutputRequest) -> OutputTarget:
+        from jobrunner.commit.directory.checks import check_output
+
+        return OutputTarget(check_output(request.url, request.if_exists, request.inputs), "directory")
+
+    @classmethod
+    def locate(cls, request: OutputRequest) -> str:
+        from jobrunner.commit.directory.checks import canonical_output
+
+        return canonical_output(request.url)
+
+    @classmethod
+    def find_commit(cls, request: OutputRequest, key: str) -> Commit | None:
+        url = cls.locate(request)
+        return find_in_directory(cls.open_location(url), request, url=url, key=key)
+
+    @classmethod
+    def open_location(cls, url: str) -> "ManifestLocation":
+        from jobrunner.commit.directory.maintenance import DirectoryOutput
+
+        return DirectoryOutput(canonical_url(url), PosixDisk())
+
+    def write_sentinel(self) -> None:
+        staging.write_sentinel(self.paths, self._disk)
+
+    def delete_sentinel(self) -> None:
+        staging.delete_sentinel(self.paths, self._disk)
+
+    def prove_access(self) -> None:
+        paths = self.paths
+        disk = self._disk
+        if staging.find_sentinel(paths, disk) is None and inspect_output(paths.output, disk).job != paths.job:
+            what = "is not the directory that the submitter saw"
+            if disk.stat(paths.parent) is None:
+                what = "does not exist"
+            raise StageGone(f"{paths.parent} {what}", url=paths.output)
+
+    def check_writable(self, *, thorough: bool) -> None:
+        paths = self.paths
+        disk = self._disk
+        sentinel = staging.find_sentinel(paths, disk)
+        places = [os.path.dirname(sentinel or paths.output)]
+        if thorough and disk.stat(paths.temporary) is not None:
+            places += [paths.parent, paths.temporary]
+        if isinstance(disk, PosixDisk):
+            for place in places:
+                _check_permission(place)
+        elif thorough:
+            probe = os.path.join(places[-1], f".probe-{uuid.uuid4().hex}")
+            disk.mkdir(probe)
+            disk.remove_tree(probe)
+
+    def set_up(self) -> None:
+        def action() -> None:
+            staging.set_up(self.paths, self._disk, self._tested)
+
+        set_up_with_proof(self, lambda: self._retry.run(action, what="set up", url=self.paths.output))
+
+    def open_attempt(self, partition: int, attempt: int, token: int) -> AttemptOutput:
+        return open_attempt(self.paths, self._disk, partition=partition, attempt=attempt, token=token)
+
+    def discard_attempt(self, partition: int, attempt: int, token: int) -> None:
+        path = self.paths.attempt(partition=partition, attempt=attempt, token=token)
+        self._disk.remove_tree(path)
+
+    def list_files(self, winners: Winners) -> list[Winner]:
+        return expand(winners.winners, lambda winner: read_listing(self.paths, self._disk, winner))
+
+    def publish(self, winners: Winners) -> RunReport:
+        record = record_of(self._plan, winners)
+        publisher = Publisher(self.paths, record, self._disk)
+        with proving_refusals(self):
+            self._retry.run(publisher.publish, what="publish", url=self.paths.output)
+        return report_of(record)
+
+    def stored_commit(self) -> Commit | None:
+        return own_commit(inspect_output(self.paths.output, self._disk).manifest, self._plan)
+
+    def retract(self) -> Literal["withdrawn", "published"]:
+        published = self._retry.run_unrefusable(
+            lambda: retract(self.paths, self._disk, self.prove_access), what="retract", url=self.paths.output
+        )
+        if published:
+            return "published"
+        return "withdrawn"
+
+    def clean_up(self) -> bool:
+        return self._retry.run_unrefusable(
+            lambda: staging.clean_up(self.paths, self._disk), what="clean up after", url=self.paths.output
+        )
+
+
+class RenameCommitter(DirectoryCommitter):
+    """A committer that publishes by renaming a directory on HDFS."""
+
+    discards_eagerly = False
+
+    def __init__(self, plan: CommitPlan) -> None:
+        tree, path = open_tree(plan.output.url)
+        super().__init__(plan, disk=RenameDisk(tree, refuses=plan.output.can_swap), path=path)
+
+    @classmethod
+    def supports(cls, url: str) -> bool:
+        return scheme_of(url) in RENAME_SCHEMES
+
+    @classmethod
+    def validate(cls, request: OutputRequest) -> OutputTarget:
+        """Fall back to a manifest if the server's renames are unreliable."""
+        from jobrunner.commit.object_store.checks import check_tree_output
+
+        target = check_tree_output(request.url, request.if_exists, request.inputs)
+        return target or ObjectStoreCommitter.validate(request)
+
+    @classmethod
+    def locate(cls, request: OutputRequest) -> str:
+        return ObjectStoreCommitter.locate(request)
+
+    @classmethod
+    def open_location(cls, url: str) -> "ManifestLocation":
+        from jobrunner.commit.directory.maintenance import DirectoryOutput
+
+        output = canonical_url(url)
+        check_store_url(output)
+        store, path = open_store(output)
+        if store.list_files(f"{path}/{ROOT}"):  # Written with a manifest.
+            return ObjectStoreCommitter.open_location(url)
+        tree, _ = open_tree(output)
+        return DirectoryOutput(path, RenameDisk(tree, refuses=False))  # False is always safe.

@@ -1,0 +1,153 @@
+"""The steps of a job that writes to an object store: `multipart` on S3, `move` on GCS, and `manifest` on any."""
+
+import time
+import uuid
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Literal
+
+from jobrunner.commit.committer import (
+    OutputCommitter,
+    OutputRequest,
+    find_in_directory,
+    own_commit,
+    proving_refusals,
+    set_up_with_proof,
+)
+from jobrunner.commit.directory.disk import RetryPolicy
+from jobrunner.commit.listing import expand
+from jobrunner.commit.manifest import record_of, report_of
+from jobrunner.commit.object_store.attempt import StoreAttempt, discard_attempt, open_store_attempt, read_store_listing
+from jobrunner.commit.object_store.paths import StorePaths, check_store_url
+from jobrunner.commit.object_store.publish import StorePublisher, clean_up_store, retract_store
+from jobrunner.commit.object_store.staging import inspect_store_output, set_up_store
+from jobrunner.data.storage.capabilities import open_store
+from jobrunner.data.storage.object_store import ManifestStore, ObjectStore
+from jobrunner.data.storage.urls import canonical_url, is_local, shown_url
+from jobrunner.protocol.run_report import Commit, RunReport
+from jobrunner.protocol.worker import Winner, Winners
+from jobrunner.support.errors import StageGone
+from jobrunner.support.spec.job_key import text_of
+from jobrunner.support.spec.plan_values import CommitPlan, OutputTarget
+
+if TYPE_CHECKING:  # Workers run only a job's steps, so validation and maintenance are imported on demand.
+    from jobrunner.commit.recovery import ManifestLocation
+
+
+class ObjectStoreCommitter(OutputCommitter):
+    """A committer that releases staged files and then writes the manifest. It uses the store's best release method."""
+
+    def __init__(
+        self, plan: CommitPlan, *, store: ObjectStore | None = None, sleep: Callable[[float], None] = time.sleep
+    ) -> None:
+        output = plan.output
+        if store is None:
+            store, path = open_store(output.url)
+        else:
+            _, _, path = output.url.partition("://")
+        self.paths = StorePaths(output.url, path, plan.job)
+        if output.commit != store.kind:  # The store could release files, but the job leaves them in place.
+            store = ManifestStore(store)
+        self.store = store
+        self._plan = plan
+        self._retry = RetryPolicy(plan.output_settings.publish_attempts_max, plan.output_settings.retry_ms, sleep)
+        self._shown = shown_url(output.url)
+
+    @classmethod
+    def supports(cls, url: str) -> bool:
+        return not is_local(url)
+
+    @classmethod
+    def validate(cls, request: OutputRequest) -> OutputTarget:
+        from jobrunner.commit.object_store.checks import check_store_output
+
+        return check_store_output(request.url, request.if_exists, request.inputs)
+
+    @classmethod
+    def locate(cls, request: OutputRequest) -> str:
+        from jobrunner.commit.object_store.checks import canonical_store_output
+
+        return canonical_store_output(request.url)
+
+    @classmethod
+    def find_commit(cls, request: OutputRequest, key: str) -> Commit | None:
+        url = cls.locate(request)
+        return find_in_directory(cls.open_location(url), request, url=url, key=key)
+
+    @classmethod
+    def open_location(cls, url: str) -> "ManifestLocation":
+        from jobrunner.commit.object_store.maintenance import StoreOutput
+
+        output = canonical_url(url)
+        check_store_url(output)
+        store, path = open_store(output)
+        return StoreOutput(output, path, store)
+
+    def write_sentinel(self) -> None:
+        self.store.put(self.paths.sentinel, self.paths.job.encode())
+
+    def delete_sentinel(self) -> None:
+        self.store.delete(self.paths.sentinel)
+
+    def prove_access(self) -> None:
+        paths = self.paths
+        store = self.store
+        if store.head(paths.sentinel) is None and inspect_store_output(paths, store).job != paths.job:
+            raise StageGone(f"{self._shown} is not in the store that the submitter saw", url=paths.url)
+
+    def check_writable(self, *, thorough: bool) -> None:
+        if thorough:
+            probe = f"{self.paths.staging}/probe-{uuid.uuid4().hex}"
+            self.store.put(probe, b"probe")
+            self.store.delete(probe)
+
+    def set_up(self) -> None:
+        def action() -> None:
+            output = self._plan.output
+            can_withdraw = self.store.can_withdraw and output.can_withdraw
+            key = text_of(output.key)
+            set_up_store(self.paths, self.store, needs_create=output.can_create, can_withdraw=can_withdraw, key=key)
+
+        set_up_with_proof(self, lambda: self._retry.run(action, what="set up", url=self._shown))
+
+    def open_attempt(self, partition: int, attempt: int, token: int) -> StoreAttempt:
+        return open_store_attempt(self.paths, self.store, partition=partition, attempt=attempt, token=token)
+
+    def discard_attempt(self, partition: int, attempt: int, token: int) -> None:
+        discard_attempt(self.paths, self.store, partition=partition, attempt=attempt, token=token)
+
+    def list_files(self, winners: Winners) -> list[Winner]:
+        return expand(winners.winners, lambda winner: read_store_listing(self.paths, self.store, winner))
+
+    def publish(self, winners: Winners) -> RunReport:
+        record = record_of(self._plan, winners)
+        publisher = StorePublisher(self.paths, record, self.store)
+        with proving_refusals(self):
+            self._retry.run(publisher.publish, what="publish", url=self._shown)
+        return report_of(record)
+
+    def stored_commit(self) -> Commit | None:
+        return own_commit(inspect_store_output(self.paths, self.store).manifest, self._plan)
+
+    def retract(self) -> Literal["withdrawn", "published"]:
+        def action() -> bool:
+            self.prove_access()
+            return retract_store(self.paths, self.store, can_swap=self._plan.output.can_swap)
+
+        if self._retry.run_unrefusable(action, what="retract", url=self._shown):
+            return "published"
+        return "withdrawn"
+
+    def clean_up(self) -> bool:
+        return self._retry.run_unrefusable(
+            lambda: clean_up_store(self.paths, self.store), what="clean up after", url=self._shown
+        )
+
+
+class ManifestCommitter(ObjectStoreCommitter):
+    """A committer that leaves files where the attempts wrote them, even if the store could release them."""
+
+    @classmethod
+    def validate(cls, request: OutputRequest) -> OutputTarget:
+        from jobrunner.commit.object_store.checks import check_store_output
+
+        return check_store_output(request.url, request.if_exists, request.inputs, as_manifest=True)

@@ -1,0 +1,134 @@
+"""`recover` and `gc` on an object store."""
+
+import contextlib
+
+import msgspec
+
+from jobrunner.commit.directory.disk import RetryPolicy
+from jobrunner.commit.manifest import Manifest, decode_record
+from jobrunner.commit.object_store.paths import ROOT, StorePaths, job_of_staging_path
+from jobrunner.commit.object_store.publish import StorePublisher, clean_up_store, find_lock_holder, retract_store
+from jobrunner.commit.object_store.staging import inspect_store_output, read_marker, withdraw_all
+from jobrunner.commit.recovery import RETRY, Leftover, RecoveryOutcome, RecoveryResult, refuse_older
+from jobrunner.data.storage.object_store import ManifestStore, ObjectStore
+from jobrunner.data.storage.urls import shown_url
+from jobrunner.support.errors import CommitRefused
+from jobrunner.support.ids import JobId
+
+
+class StoreOutput(msgspec.Struct, frozen=True):
+    """An output whose staging files are stored under it. `path` is the fsspec path."""
+
+    url: str
+    path: str
+    store: ObjectStore
+
+    def leftovers(self) -> list[Leftover]:
+        """Return the leftovers by job. Files listed in the output's manifest are excluded, whichever job wrote them."""
+        files = self.store.list_files(f"{self.path}/{ROOT}")
+        uploads = self.store.uploads(self.path)
+        counted = self._counted_files()
+        files = [file for file in files if file not in counted]
+        jobs = set(filter(None, map(job_of_staging_path, files)))
+        leftovers = []
+        for job in sorted(jobs):
+            paths = self._paths(job)
+            left = [file for file in files if file.startswith(f"{paths.staging}/")]
+            # A lone COMMIT.json comes from a stale publisher that resumed after cleanup.
+            is_decided = paths.record in left and (paths.marker in left or paths.replaced in left)
+            leftovers.append(
+                Leftover(job, len(left), is_decided=is_decided, path=f"{shown_url(self.url)}/{ROOT}/{job}")
+            )
+        if uploads:
+            leftovers.append(Leftover(JobId(""), uploads=tuple(uploads)))
+        return leftovers
+
+    def delete(self, leftover: Leftover) -> None:
+        """Withdraw and delete a leftover, whose job must not be running. Raises OSError."""
+        if leftover.job:
+            clean_up_store(self._paths(leftover.job), self.store)
+        for upload in leftover.uploads:
+            self.store.withdraw(upload)
+
+    def discard(self, job: JobId) -> None:
+        def is_undecided() -> bool:
+            return any(one.job == job and not one.is_decided for one in self.leftovers())
+
+        if self._is_published(job):
+            self.delete(Leftover(job))
+        elif is_undecided():
+            # A publisher may briefly outlive its masters. Without its reservation it cannot touch the old output.
+            withdraw_all(self._paths(job), self.store)
+            if is_undecided():
+                self.delete(Leftover(job))
+
+    def delete_if_over(self, job: JobId) -> bool:
+        paths = self._paths(job)
+        left = set(self.store.list_files(paths.staging))
+        was_cleaning_up = paths.marker not in left and self._is_published(job)
+        # The sentinel is written first and deleted last. Only a stale setup writes these files after that.
+        is_stale = left <= {paths.marker, paths.staged_success} and self.store.head(paths.sentinel) is None
+        if was_cleaning_up or is_stale:
+            self.delete(Leftover(job))
+        return was_cleaning_up or is_stale
+
+    def _is_published(self, job: JobId) -> bool:
+        return inspect_store_output(self._paths(job), self.store).job == job
+
+    def recover(self, retry: RetryPolicy = RETRY) -> list[RecoveryResult]:
+        """Publish every decided job and return the results by job id. Idempotent. Raises CorruptData or OSError."""
+        return [self._recover_job(leftover, retry) for leftover in self.leftovers() if leftover.job]
+
+    def finish_key(self, key: str) -> None:
+        for leftover in self.leftovers():
+            if not leftover.job:
+                continue
+            paths = self._paths(leftover.job)
+            marker = read_marker(paths, self.store)
+            if marker is None or marker.key != key:
+                continue
+            if leftover.is_decided:
+                with contextlib.suppress(FileNotFoundError):  # Its own cluster has finished it.
+                    self._recover_job(leftover, RETRY)
+            elif find_lock_holder(self._paths(JobId("")), self.store) == leftover.job:
+                # It has stopped between the lock and COMMIT.json, and would block every repeat. It has released
+                # nothing. Its files stay, because its cluster needs them to end the job if it is only paused.
+                retract_store(paths, self.store, can_swap=False)
+
+    def manifest(self) -> Manifest | None:
+        return inspect_store_output(self._paths(JobId("")), self.store).manifest
+
+    def delete_lone_sentinel(self, job: JobId) -> None:
+        paths = self._paths(job)
+        if self.store.list_files(paths.staging) == [paths.sentinel]:
+            self.store.delete(paths.sentinel)
+
+    def _recover_job(self, leftover: Leftover, retry: RetryPolicy) -> RecoveryResult:
+        job = leftover.job
+        paths = self._paths(job)
+        if not leftover.is_decided:
+            detail = f"{shown_url(paths.staging)} has no COMMIT.json"
+            return RecoveryResult(job, self.url, RecoveryOutcome.UNDECIDED, detail)
+        record = decode_record(self.store.read(paths.record)[0], where=paths.record)
+        current = inspect_store_output(paths, self.store).job
+        refused = refuse_older(record, current, output=self.url, staging=paths.staging)
+        if refused is not None:
+            return refused
+        if record.commit == self.store.kind:
+            store = self.store
+        else:
+            store = ManifestStore(self.store)
+        try:
+            retry.run(StorePublisher(paths, record, store).publish, what="publish", url=self.url)
+        except CommitRefused as error:
+            return RecoveryResult(job, self.url, RecoveryOutcome.REFUSED, error.message)
+        clean_up_store(paths, store)
+        return RecoveryResult(job, self.url, RecoveryOutcome.PUBLISHED)
+
+    def _paths(self, job: JobId) -> StorePaths:
+        return StorePaths(self.url, self.path, job)
+
+    def _counted_files(self) -> set[str]:
+        """Return the staging files that the manifest lists, which exist only for `manifest` outputs."""
+        paths = self._paths(JobId(""))
+        return {paths.part(part.path) for part in inspect_store_output(paths, self.store).parts if part.path}
