@@ -1,37 +1,37 @@
 """The output committers by name, and the choice of one for an output. Plans and manifests record these names."""
 
+from importlib import import_module
+
 from jobrunner.commit.committer import OutputCommitter
-from jobrunner.commit.directory.committer import DirectoryCommitter, RenameCommitter
-from jobrunner.commit.object_store.committer import ManifestCommitter, ObjectStoreCommitter
+from jobrunner.commit.directory.committer import DirectoryCommitter
 from jobrunner.data.storage.urls import refuse_password
 from jobrunner.support.errors import SpecError
 from jobrunner.support.spec.plan_values import CommitPlan
 
-# The default for a URL is the first committer that supports it.
-BUILT_IN: dict[str, type[OutputCommitter]] = {
-    "directory": DirectoryCommitter,
-    "rename": RenameCommitter,
-    "multipart": ObjectStoreCommitter,
-    "move": ObjectStoreCommitter,
-    "manifest": ManifestCommitter,
-}
-TABLE = "table"  # For Delta and Iceberg. The output format selects it, and it is imported on demand.
+BUILT_IN = ("directory", "rename", "multipart", "move", "manifest")  # A URL's default is the first that supports it.
+TABLE = "table"  # For Delta and Iceberg. The output format selects it.
 DATABASE = "database"  # The same for PostgreSQL and SQLite.
+
+# The module and class of each committer that a job with a local output does not need.
+_ON_DEMAND = {
+    "rename": ("directory.hdfs_committer", "RenameCommitter"),
+    "multipart": ("object_store.committer", "ObjectStoreCommitter"),
+    "move": ("object_store.committer", "ObjectStoreCommitter"),
+    "manifest": ("object_store.committer", "ManifestCommitter"),
+    TABLE: ("lakehouse.committer", "LakehouseCommitter"),
+    DATABASE: ("database.committer", "DatabaseCommitter"),
+}
 
 
 def committer_named(name: str) -> type[OutputCommitter]:
     """Return the committer with this name. Raises SpecError if there is none."""
-    if name in BUILT_IN:
-        return BUILT_IN[name]
-    if name == TABLE:
-        from jobrunner.commit.lakehouse.committer import LakehouseCommitter
-
-        return LakehouseCommitter
-    if name == DATABASE:
-        from jobrunner.commit.database.committer import DatabaseCommitter
-
-        return DatabaseCommitter
-    raise SpecError(f"output.commit: found {name!r}, allowed: auto, {', '.join(BUILT_IN)}")
+    if name == "directory":
+        return DirectoryCommitter
+    if name not in _ON_DEMAND:
+        raise SpecError(f"output.commit: found {name!r}, allowed: auto, {', '.join(BUILT_IN)}")
+    module, class_name = _ON_DEMAND[name]
+    committer: type[OutputCommitter] = getattr(import_module(f"jobrunner.commit.{module}"), class_name)
+    return committer
 
 
 def choose_committer(url: str, preferred: str = "auto") -> type[OutputCommitter]:
@@ -42,7 +42,7 @@ def choose_committer(url: str, preferred: str = "auto") -> type[OutputCommitter]
     """
     if preferred != "auto" and committer_named(preferred).supports(url):
         return committer_named(preferred)
-    return next(committer for committer in BUILT_IN.values() if committer.supports(url))
+    return next(committer for committer in map(committer_named, BUILT_IN) if committer.supports(url))
 
 
 def committer_for(plan: CommitPlan) -> OutputCommitter:

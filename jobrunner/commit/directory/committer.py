@@ -1,4 +1,4 @@
-"""The steps of a job that writes to a directory on a local file system, NFS or HDFS."""
+"""The steps of a job that writes to a directory on a local file system or NFS."""
 
 import errno
 import os
@@ -18,16 +18,11 @@ from jobrunner.commit.committer import (
 from jobrunner.commit.directory import staging
 from jobrunner.commit.directory.attempt import AttemptOutput, open_attempt
 from jobrunner.commit.directory.disk import Disk, PosixDisk, RetryPolicy
-from jobrunner.commit.directory.hdfs_disk import RenameDisk
 from jobrunner.commit.directory.paths import staging_paths, staging_paths_at
 from jobrunner.commit.directory.publish import Publisher, inspect_output, read_listing, retract
 from jobrunner.commit.listing import expand
 from jobrunner.commit.manifest import record_of, report_of
-from jobrunner.commit.object_store.committer import ObjectStoreCommitter
-from jobrunner.commit.object_store.paths import ROOT, check_store_url
-from jobrunner.data.storage.capabilities import open_store
-from jobrunner.data.storage.hdfs import RENAME_SCHEMES, open_tree
-from jobrunner.data.storage.urls import canonical_url, is_local, scheme_of
+from jobrunner.data.storage.urls import canonical_url, is_local
 from jobrunner.protocol.run_report import Commit, RunReport
 from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.support.errors import StageGone
@@ -169,41 +164,3 @@ class DirectoryCommitter(OutputCommitter):
         return self._retry.run_unrefusable(
             lambda: staging.clean_up(self.paths, self._disk), what="clean up after", url=self.paths.output
         )
-
-
-class RenameCommitter(DirectoryCommitter):
-    """A committer that publishes by renaming a directory on HDFS."""
-
-    discards_eagerly = False
-
-    def __init__(self, plan: CommitPlan) -> None:
-        tree, path = open_tree(plan.output.url)
-        super().__init__(plan, disk=RenameDisk(tree, refuses=plan.output.can_swap), path=path)
-
-    @classmethod
-    def supports(cls, url: str) -> bool:
-        return scheme_of(url) in RENAME_SCHEMES
-
-    @classmethod
-    def validate(cls, request: OutputRequest) -> OutputTarget:
-        """Fall back to a manifest if the server's renames are unreliable."""
-        from jobrunner.commit.object_store.checks import check_tree_output
-
-        target = check_tree_output(request.url, request.if_exists, request.inputs)
-        return target or ObjectStoreCommitter.validate(request)
-
-    @classmethod
-    def locate(cls, request: OutputRequest) -> str:
-        return ObjectStoreCommitter.locate(request)
-
-    @classmethod
-    def open_location(cls, url: str) -> "ManifestLocation":
-        from jobrunner.commit.directory.maintenance import DirectoryOutput
-
-        output = canonical_url(url)
-        check_store_url(output)
-        store, path = open_store(output)
-        if store.list_files(f"{path}/{ROOT}"):  # Written with a manifest.
-            return ObjectStoreCommitter.open_location(url)
-        tree, _ = open_tree(output)
-        return DirectoryOutput(path, RenameDisk(tree, refuses=False))  # False is always safe.

@@ -16,6 +16,8 @@ def test_store_libraries_are_imported_only_when_needed() -> None:
         "import jobrunner.worker.daemon.agent\n"
         "assert 'fsspec' not in sys.modules\n"
         "import jobrunner.worker.process.slot, jobrunner.commit.registry, jobrunner.client.submission.preparation\n"
+        "assert 'jobrunner.commit.object_store.publish' not in sys.modules\n"
+        "import jobrunner.commit.directory.hdfs_committer\n"
         "from jobrunner.data.storage.filesystem import preload\n"
         "preload(['/local/file', 'file:///another'])\n"
         "assert not [name for name in ('s3fs', 'gcsfs', 'botocore', 'aiobotocore') if name in sys.modules]\n"

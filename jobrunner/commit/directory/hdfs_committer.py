@@ -1,0 +1,56 @@
+"""The directory protocol on HDFS, with a manifest as the fallback for servers whose renames are unreliable."""
+
+from typing import TYPE_CHECKING
+
+from jobrunner.commit.committer import (
+    OutputRequest,
+)
+from jobrunner.commit.directory.committer import DirectoryCommitter
+from jobrunner.commit.directory.hdfs_disk import RenameDisk
+from jobrunner.commit.object_store.committer import ObjectStoreCommitter
+from jobrunner.commit.object_store.paths import ROOT, check_store_url
+from jobrunner.data.storage.capabilities import open_store
+from jobrunner.data.storage.hdfs import RENAME_SCHEMES, open_tree
+from jobrunner.data.storage.urls import canonical_url, scheme_of
+from jobrunner.support.spec.plan_values import CommitPlan, OutputTarget
+
+if TYPE_CHECKING:  # Workers run only a job's steps, so validation and maintenance are imported on demand.
+    from jobrunner.commit.recovery import ManifestLocation
+
+
+class RenameCommitter(DirectoryCommitter):
+    """A committer that publishes by renaming a directory on HDFS."""
+
+    discards_eagerly = False
+
+    def __init__(self, plan: CommitPlan) -> None:
+        tree, path = open_tree(plan.output.url)
+        super().__init__(plan, disk=RenameDisk(tree, refuses=plan.output.can_swap), path=path)
+
+    @classmethod
+    def supports(cls, url: str) -> bool:
+        return scheme_of(url) in RENAME_SCHEMES
+
+    @classmethod
+    def validate(cls, request: OutputRequest) -> OutputTarget:
+        """Fall back to a manifest if the server's renames are unreliable."""
+        from jobrunner.commit.object_store.checks import check_tree_output
+
+        target = check_tree_output(request.url, request.if_exists, request.inputs)
+        return target or ObjectStoreCommitter.validate(request)
+
+    @classmethod
+    def locate(cls, request: OutputRequest) -> str:
+        return ObjectStoreCommitter.locate(request)
+
+    @classmethod
+    def open_location(cls, url: str) -> "ManifestLocation":
+        from jobrunner.commit.directory.maintenance import DirectoryOutput
+
+        output = canonical_url(url)
+        check_store_url(output)
+        store, path = open_store(output)
+        if store.list_files(f"{path}/{ROOT}"):  # Written with a manifest.
+            return ObjectStoreCommitter.open_location(url)
+        tree, _ = open_tree(output)
+        return DirectoryOutput(path, RenameDisk(tree, refuses=False))  # False is always safe.
