@@ -1,7 +1,7 @@
 """Task and job transitions: assigning attempts, applying their results, and committing a job.
 
 - A result is accepted whenever it arrives and from any reporter, if its attempt was assigned and its task is not done.
-- A task is charged only for its own failures. `failures_max` of them fail the job.
+- A failed attempt is retried, or fails its job (see retries.py).
 - Map output can be lost and recomputed (see lost_output.py). A sealed partition keeps its winner.
 
 This module also unifies the schemas of output tables and limits the size of a job's counters.
@@ -10,23 +10,28 @@ This module also unifies the schemas of output tables and limits the size of a j
 import json
 from collections.abc import Sequence
 
-from jobrunner.master.apply import access, lost_output
+from jobrunner.master.apply import access, lost_output, retries
 from jobrunner.master.locks.table import SealedOutput
 from jobrunner.master.state.commands import Placement
 from jobrunner.master.state.job_lifecycle import JobEvent, JobPhase
 from jobrunner.master.state.jobs import KILL_ERROR, JobRecord
 from jobrunner.master.state.model import MasterState
-from jobrunner.master.state.resources import grow_memory, size_at, task_resource_request
-from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, StageRecord, TaskEvent, TaskState
+from jobrunner.master.state.resources import size_at, task_resource_request
+from jobrunner.master.state.tasks import (
+    COMMIT_KINDS,
+    AssignedAttempt,
+    StageRecord,
+    TaskEvent,
+    TaskState,
+    estimate_start_ms,
+)
 from jobrunner.protocol.balancing import PartitionSizes
-from jobrunner.protocol.client import AttemptInfo, EdgeKind, JobError
+from jobrunner.protocol.client import EdgeKind, JobError
 from jobrunner.protocol.tally import JobTally
-from jobrunner.protocol.values import CHARGED, FAILS_JOB, OUTPUT_PATH, DenialKind, EndCause, OutputFile, TaskKind
+from jobrunner.protocol.values import EndCause, OutputFile, TaskKind
 from jobrunner.protocol.worker import (
-    AttemptFailure,
     BlockOffer,
     CommitTaskResult,
-    Denial,
     Ended,
     MapResult,
     OutputResult,
@@ -209,7 +214,7 @@ def end_attempt(state: MasterState, reporter: SessionId, item: Ended) -> Verdict
         return None
     if isinstance(item, MapResult):
         return _end_map(state, job, stage, reporter, item)
-    return _fail_attempt(state, job, stage, reporter, item)
+    return retries.fail_attempt(state, job, stage, reporter, item)
 
 
 def _was_assigned(stage: StageRecord, item: Ended | BlockOffer) -> bool:
@@ -426,88 +431,6 @@ def _end_commit_task(
     return Verdict.ACCEPTED
 
 
-# --- failed attempts -------------------------------------------------------------------------------------------------
-
-
-def _fail_attempt(
-    state: MasterState, job: JobRecord, stage: StageRecord, reporter: SessionId, item: AttemptFailure
-) -> Verdict:
-    """End a failed attempt. Fail the job if the task is out of retries or retrying would be pointless."""
-    partition = item.attempt.partition
-    running = state.assigned.by_token.get(item.token)
-    if running is None or running.session != reporter:
-        return Verdict.GONE
-    state.end_running(job, stage, running, item.cause)
-    worker = state.describe_worker(reporter)
-    session = state.sessions.live[reporter]
-    job.add_attempt_event(item.attempt, state.at_ms, item.cause, worker=worker, cause=item.message)
-    is_useless = item.cause in FAILS_JOB or _is_repeated_failure(state, job, stage, reporter, item)
-    job.add_unsuccessful(
-        AttemptInfo(
-            attempt=item.attempt,
-            token=item.token,
-            kind=running.kind,
-            state=item.cause,
-            worker=session.address,
-            message=item.message,
-            traceback=item.traceback,
-            tail=item.tail,
-            position=item.position,
-            began_ms=_began_ms(state, running, item.ran_ms),
-            ended_ms=state.at_ms,
-            worker_id=session.name,
-            record=item.record,
-        )
-    )
-    if access.deny(state, job, stage, item.attempt, session, item.denials):
-        lost_output.evacuate_unreachable(state, job)
-        return Verdict.ACCEPTED
-    if item.cause == EndCause.LOST_INPUT and partition in stage.moving:
-        lost_output.copy_failed(state, job, stage, partition)
-    if item.cause not in CHARGED:
-        return Verdict.ACCEPTED
-    if item.cause == EndCause.MEMORY and grow_memory(job, stage, running, session, state.assigned.shapes):
-        return Verdict.ACCEPTED
-    stage.faults[partition] = stage.faults.get(partition, 0) + 1
-    if stage.faults[partition] >= job.submit.failures_max or is_useless:
-        error = JobError(
-            kind=item.cause,
-            message=item.message,
-            task=str(item.attempt.task),
-            attempt=str(item.attempt),
-            traceback=item.traceback or None,
-            input=item.position,
-            record=item.record,
-        )
-        state.give_up_task(job, stage, error)
-        if stage.spec.kind == TaskKind.RETRACT:  # Try other workers, then wait for access.
-            access.deny(
-                state, job, stage, item.attempt, session, [Denial(OUTPUT_PATH, DenialKind.TEMPORARY, item.message)]
-            )
-    return Verdict.ACCEPTED
-
-
-def _is_repeated_failure(
-    state: MasterState, job: JobRecord, stage: StageRecord, reporter: SessionId, item: AttemptFailure
-) -> bool:
-    """Return whether the task has already failed with the same error on the same record.
-
-    If so, the record or the function is at fault and a retry would fail too. With several workers, the earlier failure
-    must come from a different one. Tasks that read map output have no record position; their message contains the key.
-    """
-    if item.cause != EndCause.EXCEPTION or (item.position is None and stage.spec.reads_splits):
-        return False
-    here = None
-    if len(state.sessions.live) > 1:
-        here = state.address_of(reporter)
-    return any(
-        (one.state, one.position, one.message) == (item.cause, item.position, item.message)
-        and one.attempt.task == item.attempt.task
-        and one.worker != here
-        for one in job.unsuccessful
-    )
-
-
 # --- task bookkeeping -------------------------------------------------------------------------------------------------
 
 
@@ -542,14 +465,6 @@ def _finish(
     return own
 
 
-def _began_ms(state: MasterState, running: AssignedAttempt | None, ran_ms: int) -> int:
-    """Estimate the start time, on the masters' clock, of an attempt that has just ended."""
-    began_ms = state.at_ms - ran_ms
-    if running is None or began_ms > running.at_ms:
-        return began_ms
-    return running.at_ms
-
-
 def _note_run(
     state: MasterState,
     job: JobRecord,
@@ -562,7 +477,7 @@ def _note_run(
     written: int = 0,
 ) -> None:
     """Record the statistics of the accepted attempt. `running` is None if the attempt was presumed lost."""
-    began_ms = _began_ms(state, running, ran_ms) - job.submitted_ms
+    began_ms = estimate_start_ms(running, ended_ms=state.at_ms, ran_ms=ran_ms) - job.submitted_ms
     if running is not None and running.token != stage.last_token[partition]:  # A later attempt started elsewhere.
         session = state.sessions.live.get(running.session)
         if session is not None:

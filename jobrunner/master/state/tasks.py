@@ -73,6 +73,14 @@ class AssignedAttempt(msgspec.Struct, array_like=True, gc=False):
     is_borrowing: bool = False  # It may run although it counts as queued. See scheduling/lending.py.
 
 
+def estimate_start_ms(running: AssignedAttempt | None, *, ended_ms: int, ran_ms: int) -> int:
+    """Estimate the start time, on the masters' clock, of an attempt that has just ended."""
+    began_ms = ended_ms - ran_ms
+    if running is None or began_ms > running.at_ms:
+        return began_ms
+    return running.at_ms
+
+
 RUN_TIMES = 24  # Buckets in the run time histogram. The last one is unbounded.
 RUN_FIELDS = 5  # Fields per task in StageRecord.runs.
 _WORKER = struct.Struct("=I")
