@@ -11,7 +11,7 @@ from jobrunner.commit.committer import OutputCommitter, OutputRequest
 from jobrunner.commit.database.protocol import DatabaseJob, commit_of_key, is_created, opened, resolve_table
 from jobrunner.commit.database.session import OWN_PREFIX
 from jobrunner.commit.directory.attempt import AttemptWriters, OutputWriter
-from jobrunner.commit.directory.disk import FileSink, WritableFile
+from jobrunner.commit.directory.disk import WritableFile
 from jobrunner.commit.manifest import record_of, report_of
 from jobrunner.data.formats.database.address import DatabaseError, database_errors
 from jobrunner.data.formats.database.format import Database
@@ -186,10 +186,7 @@ class DatabaseAttempt(AttemptWriters):
 
     def create(self, file_name: str, output: str = MAIN_OUTPUT) -> OutputWriter:
         assert not self._writers and output == MAIN_OUTPUT, output
-        local_path = ""
-        if isinstance(self._sink, FileSink) and self._sink.path:
-            local_path = self._sink.path
-        writer = OutputWriter(self._sink, file_name, local_path)
+        writer = OutputWriter(self._sink, file_name)
         self._writers[file_name] = (output, writer)
         return writer
 

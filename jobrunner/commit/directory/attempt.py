@@ -31,9 +31,11 @@ class OutputWriter:
     It can be passed to libraries as a binary stream with `write`, `flush`, `tell` and `close`.
     """
 
-    def __init__(self, sink: WritableFile, name: str, path: str = "") -> None:
+    def __init__(self, sink: WritableFile, name: str) -> None:
         self.name = name
-        self.path = path  # Where the file is, if it is local.
+        self.path = ""  # Where the file is, if it is local.
+        if isinstance(sink, FileSink) and sink.path:
+            self.path = sink.path
         self.on_write: Callable[[memoryview], None] | None = None  # Receives all bytes that reach the file.
         self.records = 0
         self.types = self.schema = ""  # See OutputFile.
@@ -170,7 +172,7 @@ class AttemptOutput(AttemptWriters):
             sink = self._disk.open_new(path)
         except FileNotFoundError as error:
             raise staging_gone(self._paths, self._disk) from error
-        writer = OutputWriter(sink, file_name, path if isinstance(sink, FileSink) else "")
+        writer = OutputWriter(sink, file_name)
         self._writers[file_name] = (output, writer)
         return writer
 

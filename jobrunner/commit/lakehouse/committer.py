@@ -9,9 +9,8 @@ from typing import TYPE_CHECKING, Literal
 
 from msgspec.structs import replace
 
-from jobrunner.commit.committer import OutputCommitter, OutputRequest
+from jobrunner.commit.committer import OutputCommitter, OutputRequest, proving_refusals
 from jobrunner.commit.directory.attempt import AttemptWriters, OutputWriter
-from jobrunner.commit.directory.disk import FileSink
 from jobrunner.commit.lakehouse.directory import open_directory
 from jobrunner.commit.lakehouse.merges import plan_merge
 from jobrunner.commit.lakehouse.protocol import TableJob, check_creatable
@@ -28,7 +27,7 @@ from jobrunner.data.storage.urls import is_local, shown_url
 from jobrunner.protocol.run_report import Commit, RunOutcome, RunReport
 from jobrunner.protocol.values import MAIN_OUTPUT, RESERVED_OUTPUTS, OutputFile
 from jobrunner.protocol.worker import Winners
-from jobrunner.support.errors import CommitRefused, CorruptData, Refused, SpecError, StageGone, StorageFailed
+from jobrunner.support.errors import CommitRefused, Refused, SpecError, StageGone, StorageFailed
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId
 from jobrunner.support.spec.plan_values import CommitPlan, OutputTarget
@@ -213,11 +212,8 @@ class LakehouseCommitter(OutputCommitter):
         report = report_of(record)
         if self._waits_for_rows(report):
             return replace(report, outcome=RunOutcome.NOTHING_NEW, committed_by=None)
-        try:
+        with proving_refusals(self):
             self._job.publish(self._target, record)
-        except (CommitRefused, CorruptData):
-            self.prove_access()
-            raise
         commit = self._job.stored_commit()
         if commit is None:  # The table has just been deleted.
             return report
@@ -276,10 +272,7 @@ class LakehouseAttempt(AttemptWriters):
         assert not self._is_sealed and output in (MAIN_OUTPUT, *RESERVED_OUTPUTS), output
         path = self._job.data_path(file_name, self._token)
         sink = self._job.directory.open_new(path)
-        local_path = ""
-        if isinstance(sink, FileSink) and sink.path:
-            local_path = sink.path
-        writer = OutputWriter(sink, file_name, local_path)
+        writer = OutputWriter(sink, file_name)
         self._writers[file_name] = (output, writer)
         self._paths.append(path)
         return writer

@@ -271,8 +271,6 @@ class StorePublisher:
         reasons = "this job was withdrawn, or replaced since, or the store deletes unfinished uploads"
         raise CommitRefused(f"{shown_url(url)}: the reservation for _SUCCESS is gone: {reasons}", url=url)
 
-    # The three ways to write _SUCCESS; see the module docstring.
-
     def _stage_success(self, reserved: str) -> StagedObject | None:
         """Write the manifest to the reserved upload or object. Return None if there is no reservation."""
         try:
@@ -286,11 +284,11 @@ class StorePublisher:
         """Write _SUCCESS. Return False if another process interfered."""
         failpoint("commit.publish.before")
         if self._is_manifest and current.job is not None:
-            is_written = self._replace_success(current.version)
+            is_written = self._store.replace(self._paths.success, self._manifest, current.version)
         elif staged is not None:
             is_written = self._release_success(staged)
         else:
-            is_written = self._create_success()
+            is_written = self._store.create(self._paths.success, self._manifest)
         failpoint("commit.publish.after")
         return is_written and self._is_published()
 
@@ -299,14 +297,6 @@ class StorePublisher:
             return self._store.release(staged, if_absent=True)
         except FileNotFoundError:
             return False
-
-    def _create_success(self) -> bool:
-        return self._store.create(self._paths.success, self._manifest)
-
-    def _replace_success(self, old_version: str) -> bool:
-        return self._store.replace(self._paths.success, self._manifest, old_version)
-
-    # Winners' files.
 
     def _release_winners(self) -> None:
         files: list[tuple[Winner, OutputFile, StagedObject | None]] = []
