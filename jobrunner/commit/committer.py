@@ -222,6 +222,7 @@ def retract_job(committer: OutputCommitter, plan: CommitPlan) -> tuple[str, RunR
     key = plan.output.key
     if outcome == "withdrawn" and key is None:
         return outcome, None
+    # Only the retraction makes the answer final. Before it, a paused publisher could still commit after this read.
     commit = committer.stored_commit()
     if commit is None:
         return outcome, None

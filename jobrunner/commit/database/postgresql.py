@@ -111,6 +111,8 @@ class PostgresSession(DatabaseSession):
     @contextlib.contextmanager
     def transaction(self) -> Iterator[None]:
         # All settings are local, because a pool such as PgBouncer gives the session to others afterwards.
+        # A publisher that has waited for a lock must see what its holder committed, hence READ COMMITTED. Without a
+        # synchronous commit, a crash of the server could lose rows after the job has reported success.
         settings = f"""
             SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
             SET LOCAL application_name = '{self._name}';

@@ -6,10 +6,6 @@
 Publishing and aborting both start by changing the state "running", so the row's lock puts them in order, and only the
 first has an effect. The rows of the table are added in the same transaction. After any error, even one of COMMIT
 itself, the next try reads the outcome from the row.
-
-A paused process may hold a lock for ever. So each wait for a lock is limited, and then ends the transactions on this
-table that are waiting for their client. That is always safe. The limit doubles with each try, so that two live
-publishers cannot keep ending each other's transactions.
 """
 
 import contextlib
@@ -131,6 +127,7 @@ class DatabaseJob:
         pause_s = self._settings.retry_ms / 1000
         wait_s = pause_s
         for _ in range(self._settings.publish_attempts_max - 1):
+            # The limit doubles, so that two slow but live publishers cannot keep ending each other's transactions.
             wait_s = min(2 * wait_s, WAIT_S)
             try:
                 return self._try(action, run, wait_s)
@@ -146,6 +143,8 @@ class DatabaseJob:
                 return run(wait_s)
             except Exception as error:
                 if getattr(error, "sqlstate", None) == _LOCK_TIMEOUT:
+                    # A paused publisher would hold its locks for ever. Ending its transaction is always safe, because
+                    # the table's rows and the job's state roll back together.
                     with self._session(wait_s) as session:
                         session.end_stalled()
                 raise
@@ -190,6 +189,7 @@ class DatabaseJob:
 
     def prove_access(self) -> None:
         """Raise StageGone unless this host sees the job's staging or its commit."""
+        # Look for the staging first. In the other order, the job could commit and be cleaned up between the two reads.
         with database_errors(self.address, f"open {self.table}"):
             is_staged = self.staging().exists()
         if not is_staged and not self.is_committed():
@@ -204,6 +204,9 @@ class DatabaseJob:
         def run(wait_s: float) -> Commit:
             self.prove_access()
             with self._session(wait_s) as session, session.transaction():
+                # Change the state first, to hold the row's lock for the whole transaction. A second publisher waits
+                # here and then matches no row, as does a retry after a COMMIT whose response was lost. Neither adds the
+                # rows again.
                 if not session.execute(f"{_LEAVE_RUNNING} RETURNING job", self.job, "committed"):
                     if self._state(session) != "committed":
                         raise self._refusal(f"job {self.job} was aborted, and nothing was published")
@@ -231,12 +234,15 @@ class DatabaseJob:
     ) -> None:
         parts = [winner for winner in winners if winner.files]
         staging = session.staging(self.job)
+        # PostgreSQL empties an unlogged table when it recovers from a crash, so a sealed part may be gone.
         sizes = staging.sizes()
         for winner in parts:
             if sizes.get(winner.token) != winner.files[0].bytes:
                 raise self._loss(winner)
         with_rows = [winner for winner in parts if winner.files[0].records]
         columns = self._columns_of(staging, with_rows or parts)
+        # Lock before reading the columns, so that ALTER TABLE cannot slip in between the check and the insert. An
+        # overwrite also excludes writers: its DELETE would miss their uncommitted rows, and the table would keep both.
         session.lock(excludes_writers=target.mode == "overwrite")
         found = session.columns()
         self._record(session, commit, is_new_table=found is None)
@@ -312,6 +318,7 @@ class DatabaseJob:
                 yield block
         except msgspec.DecodeError:
             raise self._loss(winner) from None
+        # The transaction is still open, so this error also rolls back the blocks that have been inserted.
         if (rows, f"crc32:{checksum:08x}") != (file.records, file.checksum):
             raise self._loss(winner)
 
@@ -331,6 +338,7 @@ class DatabaseJob:
             with self._session(wait_s) as session:
                 if self._state(session) == "running":
                     session.execute(_LEAVE_RUNNING, self.job, "aborted")
+                # Read the state again. The update may have waited for a publisher's lock, and lost to its commit.
                 return self._state(session) == "committed"
 
         return self.retrying("abort the job for", run)
@@ -342,6 +350,8 @@ class DatabaseJob:
         failpoint("database.cleanup.settled")
 
         def run(wait_s: float) -> None:
+            # `gc` finds a staging through the job's row, so a crash must not leave the staging without it. A committed
+            # row stays, because it tells a late publisher or a repeat of the job that the rows are there.
             self.staging(wait_s).drop()
             if not is_committed:
                 with self._session(wait_s) as session:

@@ -185,6 +185,8 @@ class AttemptOutput(AttemptWriters):
         files = self._finish_files()
         try:
             files = summarize(files, lambda data: self._disk.write_new(os.path.join(self.path, LISTING), data))
+            # The masters do not rerun a winner whose files are lost. Unless both directories are synced before the
+            # report, a power failure could drop the files' names, and the job would fail at its commit.
             self._disk.sync_directory(self.path)
             self._disk.sync_directory(self._paths.attempts)
         except FileNotFoundError as error:

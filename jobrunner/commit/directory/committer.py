@@ -105,6 +105,8 @@ class DirectoryCommitter(OutputCommitter):
     def prove_access(self) -> None:
         paths = self.paths
         disk = self._disk
+        # Look for the sentinel first. In the other order, the job could be published and cleaned up between the two
+        # reads, and a host that has the mount would find neither.
         if staging.find_sentinel(paths, disk) is None and inspect_output(paths.output, disk).job != paths.job:
             what = "is not the directory that the submitter saw"
             if disk.stat(paths.parent) is None:

@@ -162,6 +162,7 @@ def _recover_job(paths: StagingPaths, disk: Disk, retry: RetryPolicy) -> Recover
     record = decode_record(disk.read(paths.record), where=paths.record)
     if record.job != paths.job:
         raise CorruptData(f"{paths.record} belongs to {record.job}", url=paths.record)
+    # As in the publisher, read `final` before the output, because the job's own cluster may be publishing right now.
     instance = find_instance(paths, disk)
     was_published = instance is not None and disk.stat(instance.final) is None
     current = inspect_output(paths.output, disk).job

@@ -15,10 +15,6 @@ just before publication, and a replaced file loses it just after. At all other t
 
 Seeing the sentinel proves that a host shares the submitter's storage. If `<parent>` does not exist yet, the sentinel
 goes in its nearest existing ancestor, because directories created by the submitter might not be writable by workers.
-
-The setup that creates the staging directory chooses a random `<instance>`. A stale setup that resumes after cleanup
-recreates the directory with a different instance, so a stale publisher finds neither the source nor the target of its
-renames.
 """
 
 import hashlib

@@ -3,22 +3,11 @@
     COMMIT.json ──► winners' files into final/ ──► _SUCCESS ──► (old output moved away) ──► rename(final, output)
 
 Any process may run or repeat any step after an arbitrary pause. This is safe because each operation either touches only
-paths private to this job, or is one of two renames:
-
-- rename(final, output): there is only one `final`. The rename consumes it, and it is never recreated.
-- rename(output, old/output): `old/output` is occupied before publication, even if nothing was replaced, so this rename
-  can never remove this job's own output. Once the staging directory is in the trash, it cannot remove a later output
-  either.
-
-The staging directory may vanish at any point because another process has published or retracted the job and cleaned up.
-The publisher then gets FileNotFoundError and rechecks the staging directory and the output, in that order. If the
-staging directory is gone and the output does not belong to this job, that outcome is final.
+paths private to this job, or is one of two renames that can succeed only once: that of the output to old/output, and
+that of `final` to the output.
 
 Many files or directories are handled concurrently, but one step ends before the next begins. Within a step, the order
 does not matter: a crash leaves some subset done, as several publishers always could.
-
-Files get their part names when they move into final/. The old output's files are hidden only once the publishing rename
-is durable, because until then a retraction must be able to restore the old output with a single rename.
 
 All of this assumes that the host sees the job's storage, which the committer verifies before reporting a refusal.
 """
@@ -151,16 +140,24 @@ class Publisher:
                 if self._publish_once():
                     break
             except FileNotFoundError:
+                # Another process may have published or retracted the job, and taken the staging directory away. The
+                # next round finds out which.
                 continue
         else:
             raise OSError(errno.EAGAIN, "the output keeps changing", self._paths.output)
+        # Sync even if another publisher made the rename. It may have died before its own sync, and a power failure
+        # would then undo a commit that this process has reported.
         self._disk.sync_directory(self._paths.parent)
         if self._record.if_exists != "error":
+            # This must follow the sync. If a power failure undid the rename, a retraction would restore an old output
+            # whose files had lost their names.
             hide_replaced_output(self._paths, self._disk)
         failpoint("commit.publish.reported")
 
     def _publish_once(self) -> bool:
         """Try to publish. Return False if another process interfered and the caller should retry."""
+        # Read the staging directory before the output. In the other order, a second publisher could rename `final`
+        # between the two reads, and this one would find it in neither place and refuse a job that is committed.
         instance = find_instance(self._paths, self._disk)
         has_final = instance is not None and self._disk.stat(instance.final) is not None
         current = inspect_output(self._paths.output, self._disk)
@@ -175,11 +172,15 @@ class Publisher:
         self._read_listings(instance)
         if current.manifest is not None:
             refuse_dropped_partitions(self._record, current.manifest.files)
+        # The record precedes every move. If the whole cluster is lost while the old output is moved away, `recover`
+        # needs the list of winners to put the new one in its place.
         self._write_record()
         self._fill_final(instance)
         if self._record.if_exists != "error" and not self._move_old_output(current, instance):
             return False
         failpoint("commit.publish.before")
+        # This rename is the commit. It consumes the only `final`, so a publisher that wakes up late cannot repeat it.
+        # It also fails if the target is not empty, so an output that another cluster has just published survives.
         if not rename_unless_occupied(self._disk, instance.final, self._paths.output):
             return False
         failpoint("commit.publish.after")
@@ -238,6 +239,7 @@ class Publisher:
         map_concurrently(lambda number: self._move_file(sources[number], *files[number], instance), range(len(files)))
         failpoint("commit.move.all")
         self._disk.rename_record(success, os.path.join(instance.final, SUCCESS))
+        # Without these syncs, a power failure could keep the rename of final/ but lose some of the moves into it.
         map_concurrently(self._disk.sync_directory, [*directories, instance.final])
         failpoint("commit.success.after")
 
@@ -289,12 +291,17 @@ class Publisher:
                 self._refuse_if_still_there(current.job)
                 return False
             failpoint("commit.replace.moved")
+            # A rename takes whatever is at the path, and a user or another cluster may have exchanged the output since
+            # we inspected it. Check what was really moved, because cleanup is going to delete it.
             moved = inspect_output(instance.old, self._disk)
             if moved.job is None:
                 message = f"{self._paths.output} was modified concurrently"
                 raise CommitRefused(message, url=self._paths.output)  # Retraction restores it.
             refuse_same_key(self._record, moved.manifest)
             return True
+        # A paused publisher may have seen an old output that has since been deleted. If old/output stayed free, that
+        # publisher would wake up and move this job's own output there. A rename replaces an empty directory, so the
+        # occupant needs an entry.
         occupant = self._make_temporary()
         self._disk.mkdir(os.path.join(occupant, PLACEHOLDER))
         rename_unless_occupied(self._disk, occupant, instance.old)
@@ -338,6 +345,7 @@ def retract(paths: StagingPaths, disk: Disk, prove_access: Callable[[], None] = 
         is_published = _retract_once(paths, disk)
         prove_access()
     if disk.stat(paths.parent) is not None:
+        # The masters end the job on this answer, so a power failure must undo neither the fence nor the publication.
         disk.sync_directory(paths.parent)
     hide_withdrawn_output(paths, disk)
     failpoint("commit.retract.after")
@@ -346,6 +354,8 @@ def retract(paths: StagingPaths, disk: Disk, prove_access: Callable[[], None] = 
 
 def _retract_once(paths: StagingPaths, disk: Disk) -> bool | None:
     """Return whether the job is published, or None if the files give no evidence either way."""
+    # Fence first, and look afterwards. Once the staging directory has another name, both renames of a paused publisher
+    # fail, so it can neither publish a job that we report as withdrawn nor remove the restored output.
     move_to_trash(paths, disk)
     failpoint("commit.retract.trash")
     try:

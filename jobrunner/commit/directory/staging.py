@@ -115,10 +115,12 @@ def clean_up(paths: StagingPaths, disk: Disk) -> bool:
             move_to_trash(paths, disk)
         failpoint("commit.cleanup.trash")
         with contextlib.suppress(FileNotFoundError):
+            # If a retraction died after its fence, the trash holds the only copy of the old output.
             restore_old_output(paths, disk)
             disk.remove_tree(paths.trash)
         if disk.stat(paths.staging) is None and disk.stat(paths.trash) is None:
             failpoint("commit.cleanup.after")
+            # The sentinel goes last, because a worker that repeats an interrupted cleanup needs it as proof of access.
             return delete_sentinel(paths, disk)
     raise OSError(errno.EBUSY, "another process keeps recreating it", paths.staging)
 
@@ -147,6 +149,7 @@ def restore_old_output(paths: StagingPaths, disk: Disk) -> bool:
         if is_occupied and disk.list(instance.old) not in ([], [PLACEHOLDER]):
             if not rename_unless_occupied(disk, instance.old, paths.output):
                 disk.rename(instance.old, paths.set_aside)
+            # The trash is deleted next. A power failure must not keep that deletion and undo this rename.
             disk.sync_directory(paths.parent)
     return is_unpublished
 
@@ -233,6 +236,8 @@ def _fill(paths: StagingPaths, disk: Disk, tested: set[int | None]) -> None:
 
 def _make_instance(paths: StagingPaths, disk: Disk) -> None:
     """Create `commit/<instance>/` with final/ and old/ in one rename. Only the first setup succeeds."""
+    # A setup that wakes up after the job's cleanup recreates the staging directory. With a fixed name, it would hand a
+    # paused publisher an empty `final` to publish, and a free old/output to move the committed output into.
     drawn = uuid.uuid4().hex
     top = os.path.join(paths.temporary, drawn)
     instance = InstanceDirectory(os.path.join(top, drawn))

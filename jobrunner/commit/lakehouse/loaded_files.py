@@ -129,6 +129,8 @@ def read_loaded_files(address: TableAddress, snapshot: TableSnapshot | None) -> 
             try:
                 return record.read()
             except _DamagedRecordError as error:
+                # A concurrent job may have absorbed and deleted a segment while we read. The record is damaged only if
+                # the table still names the same one.
                 snapshot = open_table(address).load()
                 if snapshot is not None and snapshot.version_of(_SEGMENT) == record.segment:
                     raise _damaged(address, error) from None
@@ -266,5 +268,6 @@ class _RecordFiles:
         except _DamagedRecordError:  # A later job has tidied it, or the next one refuses it.
             return
         for name in self._directory.names(f"{LOADED}/{self.id}"):
+            # A segment of a later generation may belong to a publisher that has written it and is about to commit.
             if name.isdecimal() and int(name) not in used and _generation_of(int(name)) <= _generation_of(self.segment):
                 self._directory.delete(f"{LOADED}/{self.id}/{name}")

@@ -175,7 +175,7 @@ class TableLocation:
             number = snapshot.version_of(key_name(key))
         if number is None:
             return None
-        # In this order, because a job writes its manifest before it deletes its staging files.
+        # List the staging first. A job that finishes between the two listings would otherwise appear in neither.
         files = [*self._directory.names(STAGING), *self._directory.names(COMMITS)]
         names = filter(_JOB_ID.fullmatch, (file.removesuffix(".json") for file in files))
         for id in map(JobId, names):
@@ -248,6 +248,8 @@ def _obstacle(job: TableJob, stored: TableRecord | None) -> str:
             check_not_loaded(stored.target, stored.record.new_files, snapshot)
         except SpecError as error:
             return f"{error.message}; `jobrunner gc --delete` deletes the files of this run"
+    # An operator may run `recover` days after the cluster was lost. Finishing an overwrite then would silently discard
+    # everything that has been written since.
     if (
         stored.target.mode in OVERWRITING
         and snapshot is not None

@@ -89,9 +89,12 @@ def check_merge(target: LakehouseTarget, footprint: Footprint, snapshot: TableSn
         current = table_files(snapshot, target.merge.on)
     after = {file.url: _rows_of(file) for file in current.scan.files}
     ending = "while the job ran, and merging would lose that change: run the job again"
+    # If another writer has deleted rows from a file that we replace, our copy would bring them back. A file that we
+    # keep matters too: one of its rows has beaten a new row, which would have been inserted had that row been gone.
     for url in (*footprint.replaced, *footprint.kept):
         if after.get(url) != before[url]:
             raise SpecError(f"another writer changed rows of {target.address} in {shown_url(url)} {ending}")
+    # The tasks never searched a file that was added since. If it holds one of our keys, the table would get it twice.
     for number in current.candidates(footprint.keys):
         url = current.scan.files[number].url
         if before.get(url) != after[url]:

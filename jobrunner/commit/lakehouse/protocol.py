@@ -7,9 +7,6 @@ error it loads the table and looks again, which is also how a successor continue
     publish:  load ─► no mark? ─► check the files ─► write COMMIT.json ─► GATE exists? ─► commit files and mark
     abort:    delete GATE ─► COMMIT.json exists? ─► load ─► no mark? ─► commit only the mark ─► delete the files
 
-Publishing writes before it reads, and so does aborting, so at least one of them sees the other. Either the publisher
-stops at the gate, or the abort fences it with a commit. A job that never reached its commit leaves the table untouched.
-
 No error proves that a request was not applied, or will not be: a gateway may have sent it twice. Only the mark does, so
 nothing that a transaction refers to is deleted before the table has one. A catalog that rejects all commits rejects the
 fence too. So each transaction records its state, which tells an abort what it may do without a fence:
@@ -221,6 +218,8 @@ class TableJob:
             nonlocal new_version
             failpoint("table.publish.loaded")
             self._refuse_if_aborted()
+            # Every try repeats these checks on the snapshot that it commits on. The writer that won the previous race
+            # may have committed the same key, loaded the same input files or changed the schema.
             check_key(record.key, snapshot, self.address)
             layout, files = inspect()
             footprint = read_footprint()
@@ -232,6 +231,9 @@ class TableJob:
             versions = {**key_versions(self.job, record.key), **self._write_loaded_files(target, record, snapshot)}
             change = TableChange(target.mode, files, footprint.replaced, new_layout=new_layout, versions=versions)
             failpoint("table.publish.recorded")
+            # Announce the transaction, and only then check the gate again. `settle` does the reverse: it deletes the
+            # gate and then reads the announcements. So either we stop here, or it knows that it must fence us. The
+            # first check alone would let a paused publisher commit files that cleanup has since deleted.
             with self._open_transaction(mark.transaction):
                 self._refuse_if_aborted()
                 failpoint("table.publish.before")
@@ -359,6 +361,8 @@ class TableJob:
         transactions: list[uuid.UUID] = []
         while True:
             try:
+                # Look for the mark before every try. A commit whose response was lost has raised an error although it
+                # was applied, and repeating it would append the rows twice.
                 snapshot = open_table(self.address).load()
                 if snapshot is not None and (found := snapshot.outcome(self.job)):
                     if transactions and not self.directory.exists(self.sentinel):  # Cleanup has missed their files.
@@ -406,9 +410,12 @@ class TableJob:
 
         With `accepts_rejection`, a job whose transactions were all rejected counts as aborted even without a fence.
         """
+        # Close the gate before reading the record. A publisher that has not written its record by then will find the
+        # gate closed, so a job without a record needs no fence and leaves no trace in the table.
         self.directory.delete(self.gate)
         failpoint("table.abort.closed")
-        # In this order, because cleanup writes the manifest before it deletes the record.
+        # Read the record before the manifest. A concurrent cleanup writes the manifest and then deletes the record, so
+        # in the other order we could miss both, and report a committed job as aborted.
         stored = self.record()
         if self.directory.exists(self.manifest_path):
             return "committed"
@@ -438,10 +445,14 @@ class TableJob:
                     raise SpecError(f"{self.address}: {describe_error(error)}") from error
                 raise
 
-        # In this order, because the cleanup after a commit deletes these files too.
+        # Read the states before the table's mark. The cleanup after a commit deletes them, so in the other order we
+        # could see neither a mark nor an open transaction, although the job has committed.
         states = set(self._recorded_states().values())
         needs_fence = "open" in states or ("rejected" in states and not accepts_rejection)
         try:
+            # A publisher that has passed the gate can be stopped only by the table. An empty commit takes the version
+            # that it was going to write, so it must load the table again, and finds the mark. If it wins instead, the
+            # job is committed after all.
             outcome = self._transact(fence, "aborted")
         except CommitRefused:
             if needs_fence:
@@ -459,10 +470,12 @@ class TableJob:
         had_sentinel = self.directory.exists(self.sentinel)
         if had_sentinel:
             self.prove_access()
+        # Nothing is deleted until the outcome is final, or a delayed commit would add missing files to the table.
         outcome = self.settle()
         failpoint("table.cleanup.settled")
         self._delete_unapplied()
         unlisted = self.unlisted_files()
+        # Without a manifest every file is unlisted, including those that the table refers to.
         if unlisted and not self._has_lost_manifest():
             self._delete(unlisted)
         self.prune()
@@ -484,6 +497,7 @@ class TableJob:
                 snapshot.delete_unapplied(self.job, transactions)
 
     def _delete_staging(self) -> None:
+        # The sentinel goes last. A publisher that wakes up late takes its absence to mean that cleanup is over.
         self._delete([path for path in self.directory.files(self.staging) if path != self.sentinel])
         self.directory.delete(self.sentinel)
         self.directory.prune(self.staging)

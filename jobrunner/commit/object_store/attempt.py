@@ -4,7 +4,6 @@
                            <file>.begun                   sealed.json
 
 Attempts never release their own files, so a losing attempt's files never become visible.
-`<file>.begun` is written before a file's first byte, so that other processes can withdraw a killed attempt's files.
 """
 
 import contextlib
@@ -50,6 +49,8 @@ class StoreAttempt(AttemptWriters):
         source = f"{self._paths.data(**self._identity)}/{name}"
         metadata = {JOB: self._paths.job, TOKEN: str(self._identity["token"])}
         sink = self._store.stage(self._paths.part(file_name), source, metadata)
+        # Record the upload before its first byte. If this process is killed, cleanup finds the upload through this
+        # note.
         self._store.put(f"{self._paths.attempt(**self._identity)}/{name}.begun", _encode(sink.staged))
         writer = OutputWriter(sink, file_name)
         self._writers[file_name] = (output, writer)
@@ -82,6 +83,8 @@ def open_store_attempt(
     if store.head(paths.marker) is None:
         raise StageGone(f"{shown_url(paths.url)}: the job is over, its staging files are gone", url=paths.url)
     claim = f"{paths.attempt(partition=partition, attempt=attempt, token=token)}/claim"
+    # If a response is lost, the client repeats the request, which then fails its own condition. Random content tells
+    # that case from a second run of the attempt, which could overwrite the files of a winner.
     data = uuid.uuid4().hex.encode()
     if not store.create(claim, data) and store.read(claim)[0] != data:
         raise Refused(f"{claim} exists: this attempt has run before")
@@ -92,6 +95,7 @@ def discard_attempt(paths: StorePaths, store: ObjectStore, *, partition: int, at
     """Delete the files of a losing or crashed attempt. Idempotent. Must not be called for a winner."""
     identity = {"partition": partition, "attempt": attempt, "token": token}
     notes = store.list_files(paths.attempt(**identity))
+    # Withdraw before deleting the notes. After a crash in between, a retry could not find the uploads otherwise.
     withdraw_begun(paths, store, notes)
     for path in [*store.list_files(paths.data(**identity)), *notes]:
         store.delete(path)

@@ -6,7 +6,6 @@ Releasing a file means moving it to its final path. Any process may run or repea
 
 - Releasing consumes the file's source (an upload or a staged object), so a second release is a no-op. Until cleanup,
   the lock excludes other jobs, including those of other clusters.
-- Files of another output are deleted conditionally by version, so a delayed request has no effect.
 - _SUCCESS makes the output visible. It is written in one of three ways, each with a single deciding request:
 
     Capability                            Method   Risk from a stale publisher that resumes after retraction
@@ -18,8 +17,7 @@ Releasing a file means moving it to its final path. Any process may run or repea
 With `manifest`, no other files are released: they stay where the attempts wrote them.
 
 Readers that wait for _SUCCESS see the whole output or nothing; a directory listing shows files appearing one by one.
-During a replacement, _SUCCESS is temporarily absent, except with `manifest`. New files overwrite old ones of the same
-name. The first overwrite is the point of no return, after which a retraction rolls the publication forward.
+During a replacement, _SUCCESS is temporarily absent, except with `manifest`.
 """
 
 import contextlib
@@ -87,6 +85,7 @@ def lock_output(paths: StorePaths, store: ObjectStore) -> None:
         holder = _job_in(content)
         if not _is_void(paths.of(holder), store):
             raise OSError(errno.EBUSY, describe_lock_holder(paths, holder), paths.output)
+        # Two jobs may both have found the lock void. The version lets only one of them take it over.
         if store.replace(paths.lock, data, version):
             return
     raise OSError(errno.EAGAIN, "the output keeps changing", paths.output)
@@ -98,6 +97,7 @@ def unlock_output(paths: StorePaths, store: ObjectStore) -> None:
     if lock is None or lock.holder != paths.job:
         return
     try:
+        # An unconditional delete could arrive late, and remove the lock of the next job.
         store.delete_version(paths.lock, lock.version)
     except OSError as error:  # If the store lacks conditional deletes, the void lock remains.
         if error.errno not in UNKNOWN_REQUEST:
@@ -192,12 +192,14 @@ class StorePublisher:
         store = self._store
         if read_reservation(paths, store):  # Without a reservation nothing is released, and _SUCCESS alone decides.
             lock_output(paths, store)
-        # Read the output before STAGE.json: if that still exists, the state read cannot come from a later job.
+        # Read the output before STAGE.json. In the other order, a publisher could pause between the reads until its job
+        # is over, and then take the output of a later job for the one that it is meant to replace.
         current = inspect_store_output(paths, store)
         reserved = read_reservation(paths, store)
         if current.job == paths.job:
             return True
         if reserved is None:
+            # Another worker may have published the job and cleaned up between the two reads above.
             if self._is_published():
                 return True
             message = f"the staging files of {shown_url(paths.url)} are gone, and nothing was published"
@@ -207,6 +209,7 @@ class StorePublisher:
             return False
         refuse_dropped_partitions(self._record, current.parts)
         failpoint("commit.record.temp")
+        # The record precedes every visible change, so that `recover` can finish the job if its cluster is lost.
         store.put(paths.record, encode_record(self._record))
         failpoint("commit.record.after")
         failpoint("commit.success.temp")
@@ -216,6 +219,9 @@ class StorePublisher:
         if current.job is not None:
             if is_reservation_gone:  # This job can no longer publish, so keep the old output.
                 return self._refuse_unless_published()
+            # Save the old manifest first: after a crash, a retraction restores it from this copy. Then delete it before
+            # any part is overwritten, or readers would take a mixture of two jobs for a complete output. The delete
+            # names a version, so a publisher that wakes up late cannot remove a newer _SUCCESS.
             store.put(paths.replaced, current.data)
             if not self._is_manifest and not store.delete_version(paths.success, current.version):
                 return False
@@ -223,6 +229,8 @@ class StorePublisher:
         self._release_winners()
         failpoint("commit.move.all")
         if not self._is_manifest:
+            # This cannot wait for cleanup. A reader that lists the directory once _SUCCESS is there would take the old
+            # parts for results.
             self._delete_replaced()
         if is_reservation_gone:
             return self._refuse_unless_published()
@@ -346,6 +354,8 @@ class StorePublisher:
                 self._store.release(staged)
         except FileNotFoundError:
             pass
+        # A missing source may mean that another publisher has released the file, or that it was withdrawn. Only the
+        # metadata of the target tells which, since a part of the old output may have the same name and size.
         head = self._store.head(target)
         if not self._is_ours(head, winner):
             return None
@@ -381,6 +391,7 @@ def _delete_files_of(job: JobId, files: list[str], store: ObjectStore) -> None:
     def delete(path: str) -> None:
         head = store.head(path)
         if head is not None and head.metadata.get(JOB) == job:
+            # While this process is paused, a later job may write a part with the same name, which must survive.
             store.delete_version(path, head.version)
 
     map_concurrently(delete, files)
@@ -397,9 +408,13 @@ def retract_store(paths: StorePaths, store: ObjectStore, *, can_swap: bool) -> b
     That manifest lists nonexistent files, and open_output and verify_output reject it.
     """
     if _is_half_replaced(paths, store):
+        # The first overwritten part was the point of no return. The old output cannot be restored any more, so
+        # withdrawing the new one would leave the user with neither.
         record = decode_record(store.read(paths.record)[0], where=paths.record)
         with contextlib.suppress(CommitRefused, CorruptData):  # Neither output can be completed in that case.
             StorePublisher(paths, record, store).publish()
+    # Fence first, and look afterwards. Otherwise a paused publisher could release _SUCCESS just after we found it
+    # missing, and we would go on to delete the parts of a committed output.
     withdraw_all(paths, store)
     store.delete(paths.marker)
     failpoint("commit.retract.trash")
@@ -420,6 +435,7 @@ def clean_up_store(paths: StorePaths, store: ObjectStore) -> bool:
         advice = f"`jobrunner recover {shown_url(paths.url)}` finishes it"
         raise OSError(errno.EPERM, f"the job has partially replaced the old output; {advice}", paths.output)
     delete_staging_files(paths, store)
+    # Unlock only after the staged files are withdrawn, or a delayed release could overwrite a part of the next job.
     unlock_output(paths, store)
     if store.head(paths.sentinel) is None:
         return False
@@ -447,6 +463,8 @@ def _restore_old_success(paths: StorePaths, store: ObjectStore) -> bool:
         if current.data == written:  # The request was repeated, and the copy failed its condition.
             return True
         if current.job is not None:
+            # A paused publisher may be about to delete or replace this version. On S3 the version is a hash of the
+            # content, so only different bytes make that request fail.
             written = current.data + b"\n"
             done = store.replace(paths.success, written, current.version)
         elif current.is_free and (old := _read_replaced_manifest(paths, store)) is not None:

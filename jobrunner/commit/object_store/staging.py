@@ -133,6 +133,7 @@ def delete_staging_files(paths: StorePaths, store: ObjectStore) -> None:
     kept = set()
     if current.job == paths.job:
         kept = {paths.part(part.path) for part in current.parts if part.path}
+        # Only REPLACED.json lists the old files, so they must go before it does, or a crash would orphan them.
         _delete_replaced(paths, store)
     for _ in range(_ROUNDS_MAX):
         # Delete the marker first, so that no new attempt or publisher can start.

@@ -178,6 +178,7 @@ class Engine(MemberState, ABC):
         """
         role = self.leader_role()
         if role.transfer is not None:
+            # Under a steady stream of proposals, the target might never catch up with the end of the log.
             raise Unavailable("a leadership transfer is in progress")
         entry = Entry(self.log.last_index + 1, self.term, EntryKind.DATA, data)
         if entry.size > self.settings.bulk_bytes_max:

@@ -68,6 +68,7 @@ def resign(me: MemberState, role: Leader) -> None:
 
 def tick(me: MemberState, role: Leader) -> None:
     if role.transfer is not None and me.now_ms >= role.transfer.deadline_ms:
+        # Proposals are refused during a transfer, so a target that has stalled must not keep it open.
         role.transfer = None
     if me.now_ms >= role.heartbeat_due_ms:
         if me.now_ms >= role.quorum_due_ms and not has_active_quorum(me, role):
@@ -145,8 +146,10 @@ def _readiness(me: MemberState, progress: Progress) -> tuple[bool, bool, int]:
 def finish_transfer(me: MemberState, role: Leader) -> None:
     """Send TimeoutNow to the target once it has the whole log and every entry is committed and applied."""
     last = me.log.last_index
+    # A target that lacks entries would depose this leader with its higher term, and might then lose the election.
     if role.transfer is None or role.transfer.sent or role.progress[role.transfer.target].match < last:
         return
+    # A leader that steps down with uncommitted proposals can only tell their clients that the outcome is unknown.
     if me.applied_index == me.commit_index == last:
         role.transfer.sent = True
         me.send(role.transfer.target, TimeoutNow(me.term))

@@ -109,6 +109,8 @@ def request_vote(me: RaftState, role: Candidate, member: MemberId) -> None:
 def enter_higher_term(me: RaftState, sender: MemberId, message: ElectionMessage) -> bool:
     """Adopt the higher term of `message` where the rules require it. Return False if the message is fully handled."""
     match message:
+        # A member that was cut off must not depose a healthy leader. A transfer is exempt: the leader has asked for
+        # that election, and every voter has just heard from it.
         case PreVoteRequest() | VoteRequest(transfer=False) if me.has_live_leader():
             if isinstance(message, PreVoteRequest):
                 me.send(sender, PreVoteReply(me.term, False))

@@ -113,6 +113,7 @@ def _comparable_rows(batch: pa.RecordBatch, rule: MergeRule) -> pa.RecordBatch:
         return with_columns(batch, {_SEQUENCE: pa.nulls(len(batch))})
     sequence = batch.column(rule.sequence_by)
     if pa.types.is_floating(sequence.type):
+        # NaN often stands for a missing value, so like null it must lose against every real sequence.
         sequence = pc.if_else(pc.is_nan(sequence), pa.nulls(len(batch), sequence.type), sequence)
     return with_columns(batch, {_SEQUENCE: sequence})
 
@@ -304,6 +305,8 @@ class Search(Operator, frozen=True):
         if not task().plan.merge_files:
             return
         files = _table_files()
+        # The tasks divide the candidates by position, without talking to each other. Each must therefore derive the
+        # same list, from the plan's files and the ranges of all new keys, or some file would be searched by none.
         keys = _key_ranges(chain.from_iterable(items))
         if keys is None or not files.scan.files:
             return
@@ -352,6 +355,7 @@ class Decide(Operator, frozen=True):
         writers = min(partitions, 1 + new.bytes * partitions // _WRITER_BYTES)
         writer = partitions - 1 - task().partition % writers  # The first tasks have the most files to rewrite.
         rows = chain(self._matching(old, new), _having(_DELETES, new))
+        # New rows have a null _FILE, which sorts first, so a new row beats an old one with the same sequence.
         order = [*map(SortKey, self.rule.on), SortKey(_SEQUENCE, descending=True, nulls_last=True), SortKey(_FILE)]
         contest = _Contest(self.rule)
         for batch in sorted_batches((_conformed(batch, row_type) for batch in rows), order):
@@ -438,6 +442,7 @@ class _Contest:
         task().count(DELETED, int(is_replaced.sum()) - updated)
 
         places = where(selected(batch, [_FILE, _ROW]), is_old)
+        # An old row that wins is reported too, so that the publisher notices if another writer changes its file.
         rows = np.where(is_replaced[is_old], numbers_of(places.column(_ROW)), _STAYS)
         return winners, with_columns(places, {_ROW: number_column(rows)})
 
@@ -468,6 +473,8 @@ class _TieCheck:
         if rule.sequence_by is None:
             fix = 'name the column that decides with sequence_by="column", or remove the duplicates with distinct()'
             raise Fatal(f"merge: the key {self._key(later, 0)} occurs twice in the new rows; {fix}")
+        # Equal rows are harmless, as when a change is delivered twice. Between different ones, the winner would depend
+        # on the order in which the input happened to be read.
         for name in later.schema.names:
             row = _first_difference(earlier.column(name), later.column(name))
             if row is not None:

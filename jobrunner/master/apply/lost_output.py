@@ -51,6 +51,8 @@ def accept_output(state: MasterState, job: JobRecord, stage: StageRecord, output
     partition = output.attempt.partition
     if not stage.done_token[partition] or stage.digest[partition] == output.digest:
         return True
+    # A row may now belong to another partition than before. If some readers kept the old output and others read the new
+    # one, that row would be lost or counted twice. All of them must start again, which a sealed one cannot.
     dependents = job.dependents(stage.spec.name)
     if any(dependent.done for dependent in dependents if dependent.spec.final):
         _fail_not_deterministic(state, job, stage, output.attempt)
@@ -89,6 +91,7 @@ def worker_lost(state: MasterState, session: WorkerSession, reason: str, *, is_a
     is_announced = is_announced and all(one.attempt.attempt < EXCUSED_ATTEMPTS_MAX for one in attempts)
     culprit = None
     if not is_announced and not state.sessions.is_draining(session):
+        # Count before dropping the attempts, while the state still shows which of them ran and which were queued.
         culprit = _count_loss(state, session, attempts)
     else:
         excuse_mass_loss(state, (), is_witness=not _has_suspect(state, attempts))
@@ -116,11 +119,14 @@ def _fall_back_to_checkpoint(job: JobRecord, session: SessionId) -> None:
     """Tell readers that a lost worker's outputs are now in the checkpoint only. Their tasks stay finished."""
     for stage in job.stages.values():
         for partition in stage.outputs_at(session):
+            # Workers fetch only the locations that have changed, and would keep sending readers to the lost worker.
             stage.note_change(partition)
 
 
 def _rerun_outputs_at(state: MasterState, job: JobRecord, session: SessionId) -> Iterator[tuple[StageRecord, int]]:
     """Reopen the tasks whose output is on this worker and still needed. Yield each stage with its count."""
+    # A task that is being handed over is open, so the second loop would overlook it, although its copy has just lost
+    # its source. Cancelling the move makes it finished again, and it is then rerun like any other.
     for stage in job.stages.values():
         for partition in stage.recorded_at(session):
             if partition in stage.moving:
@@ -147,6 +153,8 @@ def _count_loss(state: MasterState, session: WorkerSession, attempts: list[Assig
     for one in (*ran.values(), *queued[:_WAITING_MAX]):
         task = one.attempt
         job = state.jobs[task.job]
+        # A queued attempt is not blamed, but it may have started unreported. Its empty entry stops the leader from
+        # queueing more tasks of the stage, so that the next loss has a known cause.
         losses = job.losses.setdefault(task.stage, {}).setdefault(task.partition, [])
         if one.token in ran:
             _add_loss(losses, loss, losses_max=job.submit.rules.losses_max)
@@ -269,6 +277,7 @@ def _stage_of_current(job: JobRecord, attempt: AttemptId) -> StageRecord | None:
     stage = job.stages.get(attempt.stage)
     if stage is None or stage.spec.final or stage.state_of(attempt.partition) != TaskState.DONE:
         return None
+    # Many readers report the same loss, some of them after the rerun has finished. They must not discard its output.
     if stage.done_attempt[attempt.partition] != attempt.attempt:
         return None
     if not job.needed_outputs(attempt.stage, [attempt.partition]):
@@ -324,6 +333,8 @@ def _has_heir(state: MasterState, job: JobRecord) -> bool:
 def hand_over(state: MasterState, session: SessionId) -> None:
     """Reopen the tasks whose output is on a draining worker. Their next attempts copy it: see `earlier_attempt`."""
     for job, stage, partitions in movable_outputs(state, session):
+        # Unlike `_rerun`, this leaves the tasks' inputs alone, since a copy needs none. The old owner stays recorded
+        # until the copy is accepted, so it does not count as drained, and leave, while it has the only copy.
         _reopen(state, job, stage, partitions, what="output moving")
         stage.moving.update(dict.fromkeys(partitions))
         cause = f"{len(partitions)} outputs of {stage.spec.name} are copied to other workers"
@@ -340,6 +351,8 @@ def earlier_attempt(state: MasterState, stage: StageRecord, partition: int) -> E
 
 def copy_failed(state: MasterState, job: JobRecord, stage: StageRecord, partition: int) -> None:
     """Recompute the output of a moving task, if it is still needed."""
+    # A moving task needs no input, so input that was lost meanwhile has not been recomputed. Simply retrying the task
+    # would leave it without that input, whereas `_rerun` reopens its parents too.
     _cancel_move(state, job, stage, partition)
     _rerun(state, job, stage, job.needed_outputs(stage.spec.name, [partition]))
 
@@ -408,4 +421,5 @@ def _rerun_lost(state: MasterState, job: JobRecord, source: StageRecord, partiti
     """Reopen the given tasks if their output was on a lost worker."""
     gone = source.outputs.keys() - state.sessions.live.keys()
     lost = [partition for owner in gone for partition in source.outputs_at(owner) if partition in partitions]
+    # `gone` is a set, and every master must reopen the tasks in the same order.
     _rerun(state, job, source, sorted(lost))

@@ -26,11 +26,13 @@ def fail_attempt(
     partition = item.attempt.partition
     running = state.assigned.by_token.get(item.token)
     if running is None or running.session != reporter:
+        # A report is sent again if its response is lost, and must not charge the task twice.
         return Verdict.GONE
     state.end_running(job, stage, running, item.cause)
     worker = state.describe_worker(reporter)
     session = state.sessions.live[reporter]
     job.add_attempt_event(item.attempt, state.at_ms, item.cause, worker=worker, cause=item.message)
+    # Compare before recording this failure, which on a single worker would count as its own repetition.
     is_useless = item.cause in FAILS_JOB or _is_repeated_failure(state, job, stage, reporter, item)
     job.add_unsuccessful(
         AttemptInfo(
@@ -49,6 +51,7 @@ def fail_attempt(
             record=item.record,
         )
     )
+    # A worker that lacks a mount must not use up the retries of a task that the others could run.
     if access.deny(state, job, stage, item.attempt, session, item.denials):
         lost_output.evacuate_unreachable(state, job)
         return Verdict.ACCEPTED

@@ -226,6 +226,7 @@ def _drain_workers(state: MasterState, command: DrainWorkers) -> Result:
 
 def _hand_over(state: MasterState, command: HandOver) -> Result:
     session = state.sessions.live.get(command.session)
+    # The worker may have been lost, or its drain cancelled, since the leader proposed this command.
     if session is not None and state.sessions.is_draining(session):
         lost_output.hand_over(state, session.id)
     return None

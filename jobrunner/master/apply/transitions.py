@@ -210,6 +210,8 @@ def end_attempt(state: MasterState, reporter: SessionId, item: Ended) -> Verdict
         return _seal(state, job, stage, reporter, item)
     if isinstance(item, CommitTaskResult):
         return _end_commit_task(state, job, stage, reporter, item)
+    # The results above are in shared storage, and outlive their worker. Map output is on the reporter's disk: if it
+    # were recorded for a session that has already ended, no later loss of a worker would reopen its task.
     if reporter not in state.sessions.live:
         return None
     if isinstance(item, MapResult):
@@ -232,12 +234,15 @@ def _seal(state: MasterState, job: JobRecord, stage: StageRecord, reporter: Sess
         if winner.token != item.token:
             _end_if_running(state, job, stage, item, EndCause.SUPERSEDED)
             return Verdict.LOST
+        # The winner repeats its report if the response was lost. LOST would make it delete the files to be published.
         is_same = (winner.files, winner.input_digest) == (item.files, item.input_digest)
         if is_same:
             return Verdict.WON
         return Verdict.REFUSED
     if job.phase != JobPhase.RUNNING or not stage.spec.final:
         return Verdict.GONE
+    # A reducer that was cut off may report after one of its maps was rerun with different output. The other partitions
+    # read the new output, so accepting this one would lose or duplicate keys.
     if not _input_is_current(job, stage, item):
         _reject_old_input(state, job, stage, item)
         return Verdict.LOST

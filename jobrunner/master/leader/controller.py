@@ -343,6 +343,7 @@ class Controller:
         """Move map output off draining workers, provided that another worker can take it."""
         if not state.sessions.draining or not self._capacity.slots_of or now < self._hand_over_due:
             return
+        # One handover is not enough, because attempts that are still running on a draining worker add more output.
         self._hand_over_due = now + _HAND_OVER_S
         for session in filter(state.sessions.is_draining, state.sessions.live.values()):
             if any(movable_outputs(state, session.id)):

@@ -201,6 +201,8 @@ def _token_of(running: AssignedAttempt) -> Token:
 
 def _must_not_wait(state: MasterState, running: AssignedAttempt) -> bool:
     """Return whether an attempt waits for tasks to which it cannot lend what it holds."""
+    # A process cannot lend its GPUs, and a draining worker gets no new tasks. Such a reader would hold its GPUs against
+    # the very map that it waits for, or keep its worker from leaving.
     is_draining = state.sessions.is_draining(state.sessions.live[running.session])
     if not running.size.gpus and not is_draining:
         return False

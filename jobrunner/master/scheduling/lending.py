@@ -4,11 +4,8 @@
                                        └─► map 3, in the borrowed slot ──┘
 
 Only a job that has waiting attempts borrows, and no more slots than these hold, so its share and its limits stay as
-they are. It borrows them from any waiting attempt, whichever job that belongs to, but never within one stage, which
-bounds the number of processes on a worker.
-
-There is no deadlock: the earliest stage with lost output has all its input, so none of its attempts waits, and its
-tasks may use every slot whose attempt does. An attempt that cannot lend is restarted (see leader/reconciler.py).
+they are. It borrows them from any waiting attempt, whichever job that belongs to. An attempt that cannot lend is
+restarted (see leader/reconciler.py).
 
 The state counts a borrower as queued at its worker, which runs it because a slot there is waiting. Who waits is known
 from heartbeats, and is not replicated.
@@ -58,6 +55,8 @@ class SlotLending:
             held = waiting.get(running.token)
             if held is not None:
                 lender.by_stage[task.job, task.stage] += running.size.slots
+            # An attempt that is only queued behind waiting ones holds no slot. Credit for it would exceed the job's
+            # share.
             if held is not None and held.running:
                 lender.credit[task.job] += running.size.slots
             elif held is None and running.is_borrowing:
@@ -89,6 +88,7 @@ class SlotLending:
                 if count <= 0:  # The credit is negative if borrowers have outlasted their lenders.
                     break
                 key = (job.submit.job, stage.spec.name)
+                # The placements of this tick are not applied yet, so their tasks still look open.
                 taken = {other.partition for other in placed if (other.job, other.stage) == key}
                 tasks = [task for task in job.next_tasks(stage, count + len(taken) + _PASSED_MAX) if task not in taken]
                 for placement, slots in self._place_tasks(state, job, stage, tasks, slots_max=count):
@@ -128,6 +128,8 @@ class SlotLending:
                 continue
             room = capacity.slots_of[id] - capacity.attempts(id)
             if (lender := self._lenders.get(id)) is not None:
+                # A stage never borrows from itself. If the borrower came to wait too, it would lend the same slot to
+                # the next task, and the processes on this worker would pile up without limit.
                 room += lender.by_stage.total() - lender.by_stage[borrower]
             if room > 0:
                 rooms[id] = room
@@ -153,4 +155,6 @@ class SlotLending:
 
 def _may_borrow(job: JobRecord, stage: StageRecord) -> bool:
     """Return whether a stage's open tasks recompute lost output, and would not have to wait themselves."""
+    # Readers may fill every slot of the cluster, and yet there is no deadlock: the earliest stage with lost output has
+    # all its input, so its tasks can borrow those slots and finish.
     return stage.is_recorded and job.inputs_complete(stage) and not job.submit.resources.gpus

@@ -91,6 +91,7 @@ class InputWaits:
             self._pause_s = min(2 * self._pause_s, _PAUSE_S_MAX)
             stages = {(wait.attempt.job, wait.wanted.stage) for wait in self._asleep()}
             stages |= {(job, stage) for job, stage in self._stalled if job in self._core.jobs()}
+            # Clear before the first await, so that an attempt that stalls during a poll is served in the next round.
             self._stalled.clear()
             for job, stage in stages:
                 try:
@@ -118,6 +119,7 @@ class InputWaits:
 
     async def _poll(self, job: JobId, stage: StageName) -> None:
         outputs = await self._artifacts.map_outputs(job, stage)
+        # Collect the waits only now, because attempts may have been killed or begun to wait during the request.
         of_stage = self._asleep_on(job, stage)
         for wait in of_stage:
             wait.polled_at = time.monotonic()
@@ -126,5 +128,6 @@ class InputWaits:
             return
         kept = self._artifacts.keep_latest(job, stage, outputs)
         for wait in woken:
+            # If the attempt's slot is free, `wake` resumes it at once, and `take` needs the locations then.
             wait.outputs = kept
             self._perform(self._core.wake(wait.wanted.token))

@@ -70,6 +70,7 @@ def table_files(snapshot: TableSnapshot, on: Sequence[str]) -> TableFiles:
 def _interval_of(values: ValueRange) -> Interval:
     if not values.may_have_values:
         return _ABOVE_ALL, _ABOVE_ALL
+    # A missing bound must match every key. If the file were skipped, its keys would be inserted a second time.
     low = b""
     if isinstance(values.low, int | bytes):
         low = ordered_bytes(values.low)

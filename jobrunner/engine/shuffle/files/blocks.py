@@ -7,9 +7,6 @@ A block is one partition of the output: pairs, stably sorted by key (see `runs.p
 reader needs only the trailer, the schemas and the entries of its own blocks, so its cost does not depend on their
 number. Only files with record batches have schemas. Numbers are little-endian.
 
-A file is written under a temporary name and then renamed, so a file with its final name is complete. It is not synced,
-so a power failure can corrupt it. All parts have checksums, and the map is rerun if one does not match.
-
 The path is JOB/STAGE/<partition>-<attempt>-<token>.jrb under the worker's blocks directory. This module never decodes
 rows, so agents can use it without pyarrow.
 """
@@ -173,6 +170,8 @@ class PartitionFile:
         size = self.position + self._file.write(_encode_tail(index, description))
         self._file.close()
         failpoint("map.block.temp")
+        # A restarted worker offers the files that have their final names, so a killed map must not leave one. There is
+        # no sync: if a power failure tears the file, a checksum fails and the map is rerun.
         os.replace(self.path, path)
         self._finished = True
         failpoint("map.block.after")
@@ -203,10 +202,12 @@ def adopt_block(copy: Path, path: Path, report: MapResult) -> int:
     with BlockReader(copy) as reader:
         index = reader.index()
         description = reader.description()
+        # Verify every block now. Once the copy is accepted, a draining worker may leave with the intact original.
         for partition in range(len(index.lengths)):
             reader.check(index, partition)
     if index.digest != report.digest or description.rows < report.rows:  # A report does not count header rows.
         raise CorruptData(f"{copy}: not the recorded output", path=str(copy))
+    # After a restart, `scan_blocks` deletes a file whose description names another attempt than its path does.
     description = msgspec.structs.replace(
         description, attempt=report.attempt, token=report.token, counters=report.counters, notes=report.notes
     )

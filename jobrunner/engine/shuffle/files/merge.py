@@ -172,6 +172,7 @@ def _groups(runs: Sequence[SortedRun], limits: ShufflePlan) -> Iterator[Sequence
         peak = run.peak or limits.batch_bytes
         size += peak
         count = end - start
+        # A group takes two runs however large their batches are. With only one, the passes would never end.
         if count >= limits.merge_runs_max or (count >= 2 and size > limits.merge_bytes):
             yield runs[start:end]
             start = end

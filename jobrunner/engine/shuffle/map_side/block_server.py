@@ -99,6 +99,8 @@ def _answers(root: str, query: BlocksRequest) -> Iterator[_BlockResponse]:
                 if length <= _READ_BYTES_MAX and early_bytes + length <= _EARLY_BYTES_MAX:
                     data = file.read(index.offsets[0], length)
         except FileNotFoundError:
+            # Answer for this map alone. If the request failed, the reducer would report the whole worker as
+            # unreachable, and its intact outputs might be recomputed too.
             yield _BlockResponse(HEADER.pack(partition, BlockStatus.MISSING, 0, False, 0, 0))
             continue
         except (CorruptData, OSError):
@@ -130,7 +132,8 @@ async def _send(request: web.Request, response: web.StreamResponse, answers: lis
         if isinstance(chunk, bytes):
             await response.write(chunk)
         else:
-            while transport.get_write_buffer_size():  # Flush earlier writes first.
+            # sendfile bypasses the transport's buffer, so the blocks would overtake a header that is still in there.
+            while transport.get_write_buffer_size():
                 await asyncio.sleep(_DRAIN_POLL_S)
             await _send_range(transport, chunk)
 

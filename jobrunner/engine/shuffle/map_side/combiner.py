@@ -1,7 +1,7 @@
 """Combiners, which aggregate the rows of a map attempt before they are written.
 
     combine=              class              rows after combine()
-    None                  NullCombiner         all rows
+    None                  NullCombiner       all rows
     a function            FunctionCombiner   the pairs that the function yields
     Count()               CountCombiner      (key, count)
     Sum()                 SumCombiner        (key, sum)
@@ -239,6 +239,8 @@ class FunctionCombiner(NullCombiner):
 
     @property
     def buffer(self) -> PairBuffer | GroupBuffer:
+        # Count rows instead of timing the function. A rerun on a slower host must stop combining at the same pair, or
+        # its output would differ from the one that some reducers have already read.
         pays = self._rows_in < _TRIAL_ROWS or self._rows_out * 2 <= self._rows_in
         if pays:
             return self._groups

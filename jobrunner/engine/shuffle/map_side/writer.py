@@ -1,10 +1,7 @@
 """The map output writer, which turns an attempt's pairs or tables into one block file.
 
-    pairs ─► PairBuffer ─► combiner ─┬─► held rows ─► sorted spills ─► merge ─► block file
-    tables ──────────────► combiner ─┘   (half of the memory)
-
-A map that is rerun on the same input must write the same rows. Combining and spilling therefore depend only on the
-pairs and how they are divided among calls to `add`, never on timing or free memory.
+pairs ─► PairBuffer ─► combiner ─┬─► held rows ─► sorted spills ─► merge ─► block file
+tables ──────────────► combiner ─┘   (half of the memory)
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -220,6 +217,7 @@ class MapOutputWriter:
             self._held_max = self._half * 3 // 2  # The pair buffer stays empty, so held rows can use its memory.
         keys_only = isinstance(self._buffer, KeyOnlyBuffer)
         for keys, values in table_chunks(table, bytes_max=self._half // 2, keys_only=keys_only):
+            # Pairs that were added earlier go first, so that the values of a key stay in the order of their emission.
             self._flush()
             self._heavy_hitters.add(keys, column_keys)
             self._hold_all(self._combiner.combine_table(keys, values))
@@ -244,6 +242,8 @@ class MapOutputWriter:
         """Hold combined rows, folding or spilling all held rows when they exceed their memory budget."""
         for rows in batches:
             self._hold(rows)
+            # Only the rows decide when to fold or spill, never the clock or the free memory. A rerun would otherwise
+            # add up floats in other groups, get another digest, and be taken for a map that is not deterministic.
             if self._held_bytes < self._held_max:
                 continue
             reducer = self._combiner.reducer

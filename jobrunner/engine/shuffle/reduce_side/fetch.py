@@ -200,6 +200,8 @@ def fetch_runs(
         if not missing:
             break
         _wait_for_more(fetch, missing)
+        # A map that is not deterministic may have been rerun while we waited. The blocks that we hold and the digest
+        # that we report are those of the old outputs, so they must not be combined with the new ones.
         if replaced := replaced_outputs(outputs, fetch.outputs, numbers):
             attempts = [fetch.attempt(number) for number in replaced]
             raise LostOutput(attempts, LossKind.MISSING, "their reruns gave different output")
@@ -211,6 +213,8 @@ def fetch_runs(
 def ordered_runs(by_map: Sequence[MapRuns | None]) -> list[BytesRun | FileRun]:
     """Return the runs ordered by partition, and then by map."""
     blocks = [block for runs in by_map if runs for block in runs.items()]
+    # The order of arrival must not matter. It would change the order of a key's values from one attempt to the next,
+    # and with it the result of First() or of a sum of floats.
     blocks.sort(key=itemgetter(0))
     return [run for _, run in blocks]
 
@@ -370,6 +374,7 @@ def fetch_remote(fetch: PartitionFetch, numbers: dict[int, list[int]]) -> None:
                     future.result()
                 _abandon_lost(fetch, list(unfinished.values()))
         finally:
+            # After an error, leaving the pool would otherwise wait until every silent worker has timed out.
             for source in unfinished.values():
                 source.abandon()
 
@@ -378,6 +383,8 @@ def _abandon_lost(fetch: PartitionFetch, sources: list["_WorkerFetcher"]) -> Non
     """If a worker is silent, abandon those that no longer own the output that they are to send next."""
     if fetch.tracker is None or not any(source.is_silent for source in sources):
         return
+    # A host that loses power resets no connection. Without asking the masters, the reducer would sit through all its
+    # timeouts, even if the output has long been recomputed elsewhere.
     by_next_map = {todo[0]: source for source in sources if (todo := source.todo)}
     owners = {number: source.session for number, source in by_next_map.items()}
     for number in fetch.tracker.moved(ExpectedOwners(fetch.stage, fetch.outputs.version, owners)):
@@ -454,6 +461,7 @@ class _WorkerFetcher:
             unread = (number for number in self.todo if self._fetch.runs[number] is None)
             left = [number for number in unread if number not in self._fetch.lost]
             if len(left) < len(self.todo):
+                # A worker that delivers something on each try is not unreachable, however often the connection breaks.
                 tries = 0
             self.todo = left
 
@@ -470,6 +478,7 @@ class _WorkerFetcher:
             if connected is None:
                 return
             if self._is_abandoned:
+                # `abandon` ran while we were connecting, and found no socket to shut down.
                 raise ConnectionAbortedError
             self._socket = socket.fromfd(connected.fileno(), connected.family, connected.type)
 
@@ -546,12 +555,15 @@ class _WorkerFetcher:
         is_intact = crc32(self._schemas) == schemas_checksum
         places = PLACE.iter_unpack(_read(response, PLACE.size * len(fetch.partitions)))
         runs: MapRuns = {}
+        # Read on after a mismatch, because the next map's header follows these blocks in the same response.
         for partition, (length, checksum) in zip(fetch.partitions, places, strict=True):
             received_checksum = 0
             if length:
                 runs[partition], received_checksum = self._keep(response, length)
             is_intact = is_intact and received_checksum == checksum
         self._progress()
+        # Checksums show only that the blocks are intact. The digest shows that they are the output that the masters
+        # have recorded, and hence the one that the other reducers read.
         if digest != fetch.outputs.digest[number]:
             fetch.lost[number] = LossReason(
                 LossKind.CORRUPT, f"{self._address}: map {number} is not the recorded output"
