@@ -420,9 +420,14 @@ class MapOutputWriter:
         else:
             held = key_columns([]).with_values(value_column([]))
         self._held = []
+        partitioned = self._partitioned(held)
+        # The user's close() must run before the file has its final name. A worker that restarts offers that file as the
+        # task's result, which would lack the counters of close(), and hide its failure.
+        if self._partitioner is not None:
+            self._partitioner.close()
         summary = write_partitions(
             Path(self._path),
-            self._final_partitions(self._partitioned(held)),
+            self._final_partitions(partitioned),
             self._plan,
             attempt=self._attempt,
             token=self._token,
@@ -431,8 +436,6 @@ class MapOutputWriter:
             side_partitions=side_partitions,
             keys=self._heavy_hitters.heaviest(),
         )
-        if self._partitioner is not None:
-            self._partitioner.close()
         for spill in self._spills:
             spill.path.unlink(missing_ok=True)
         rows = summary.rows - self._reducers * sum(map(len, self._headers))
