@@ -249,7 +249,7 @@ def _obstacle(job: TableJob, stored: TableRecord | None) -> str:
         except SpecError as error:
             return f"{error.message}; `jobrunner gc --delete` deletes the files of this run"
     # An operator may run `recover` days after the cluster was lost. Finishing an overwrite then would silently discard
-    # everything that has been written since.
+    # rows that have been written since.
     if (
         stored.target.mode in OVERWRITING
         and snapshot is not None

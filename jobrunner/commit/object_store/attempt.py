@@ -95,7 +95,7 @@ def discard_attempt(paths: StorePaths, store: ObjectStore, *, partition: int, at
     """Delete the files of a losing or crashed attempt. Idempotent. Must not be called for a winner."""
     identity = {"partition": partition, "attempt": attempt, "token": token}
     notes = store.list_files(paths.attempt(**identity))
-    # Withdraw before deleting the notes. After a crash in between, a retry could not find the uploads otherwise.
+    # The notes go last. If they went first, a crash would leave uploads that no retry of this step could find.
     withdraw_begun(paths, store, notes)
     for path in [*store.list_files(paths.data(**identity)), *notes]:
         store.delete(path)

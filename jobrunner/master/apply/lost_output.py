@@ -351,8 +351,8 @@ def earlier_attempt(state: MasterState, stage: StageRecord, partition: int) -> E
 
 def copy_failed(state: MasterState, job: JobRecord, stage: StageRecord, partition: int) -> None:
     """Recompute the output of a moving task, if it is still needed."""
-    # A moving task needs no input, so input that was lost meanwhile has not been recomputed. Simply retrying the task
-    # would leave it without that input, whereas `_rerun` reopens its parents too.
+    # A copy needs no input, so input that was lost meanwhile may not have been recomputed. The task is open already,
+    # but it goes through `_rerun` so that its parents are reopened too.
     _cancel_move(state, job, stage, partition)
     _rerun(state, job, stage, job.needed_outputs(stage.spec.name, [partition]))
 
