@@ -6,8 +6,9 @@ from importlib import import_module
 from typing import Annotated, Any
 
 import typer
-from typer.core import TyperCommand, TyperGroup
+from typer.core import TyperGroup
 
+from jobrunner.cli.help import JobCommand, write_section
 from jobrunner.cli.output.stdio import redirect_to_devnull
 from jobrunner.support.errors import INTERRUPTED, JobrunnerError, SpecError
 from jobrunner.support.system.files import name_in_errors
@@ -54,7 +55,19 @@ class ErrorReportingGroup(TyperGroup):
             raise typer.Exit(INTERRUPTED) from None
 
 
-class _ScriptCommand(TyperCommand):
+class _MainGroup(ErrorReportingGroup):
+    """The program itself, whose help lists its commands in sections, and its own options last."""
+
+    def format_options(self, ctx: Any, formatter: Any) -> None:
+        width = max(map(len, _COMMANDS))
+        for title, names in _SECTIONS.items():
+            rows = [(name.ljust(width), self.commands[name].get_short_help_str(formatter.width)) for name in names]
+            write_section(formatter, title, rows)
+        options = (parameter.get_help_record(ctx) for parameter in self.get_params(ctx))
+        write_section(formatter, "Options", [row for row in options if row])
+
+
+class _ScriptCommand(JobCommand):
     """A command whose script has options too."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
@@ -118,36 +131,47 @@ def _options(
 
 
 # Each command's module and function, in --help order.
-_COMMANDS = {
-    "run": "run.run",
-    "submit": "run.submit",
-    "wait": "run.wait",
-    "streaming": "compat.streaming",
-    "mrjob": "compat.mrjob",
-    "jobs": "jobs.jobs",
-    "status": "jobs.status",
-    "kill": "jobs.kill",
-    "priority": "jobs.priority",
-    "logs": "logs.logs",
-    "ui": "web.ui",
-    "history": "jobs.history",
-    "report": "report.report",
-    "replay": "replay.replay",
-    "head": "head.head",
-    "verify": "outputs.verify",
-    "recover": "outputs.recover",
-    "gc": "outputs.gc",
-    "doctor": "doctor.doctor",
-    "lock": "locks.lock",
-    "master": "clusters.master",
-    "worker": "clusters.worker",
-    "locks": "locks.locks",
-    "kv": "kv.kv",
-    "cluster": "clusters.cluster",
-    "masters": "masters.masters",
-    "workers": "workers.workers",
-    "token": "web.token",
+_SECTIONS = {
+    "Run jobs": {
+        "run": "run.run",
+        "submit": "run.submit",
+        "wait": "run.wait",
+        "streaming": "compat.streaming",
+        "mrjob": "compat.mrjob",
+    },
+    "Follow and debug jobs": {
+        "jobs": "jobs.jobs",
+        "status": "jobs.status",
+        "logs": "logs.logs",
+        "ui": "web.ui",
+        "kill": "jobs.kill",
+        "priority": "jobs.priority",
+        "history": "jobs.history",
+        "replay": "replay.replay",
+        "report": "report.report",
+    },
+    "Inspect and repair data": {
+        "head": "head.head",
+        "verify": "outputs.verify",
+        "recover": "outputs.recover",
+        "gc": "outputs.gc",
+    },
+    "Operate a cluster": {
+        "cluster": "clusters.cluster",
+        "doctor": "doctor.doctor",
+        "workers": "workers.workers",
+        "masters": "masters.masters",
+        "token": "web.token",
+        "master": "clusters.master",
+        "worker": "clusters.worker",
+    },
+    "Locks and keys": {
+        "lock": "locks.lock",
+        "locks": "locks.locks",
+        "kv": "kv.kv",
+    },
 }
+_COMMANDS = {name: path for commands in _SECTIONS.values() for name, path in commands.items()}
 # The command parses Hadoop's options itself. With -h, an option such as -archives would count as several short ones.
 _FOREIGN_OPTIONS = {"ignore_unknown_options": True, "help_option_names": ["--help", "-help", "-info"]}
 
@@ -156,7 +180,7 @@ def make_app(only: str = "") -> typer.Typer:
     """Build the app with all commands. If `only` names one, the others are left out and not imported."""
     app = typer.Typer(
         name="jobrunner",
-        cls=ErrorReportingGroup,
+        cls=_MainGroup,
         help=_HELP,
         epilog=_EPILOG,
         no_args_is_help=True,
@@ -174,9 +198,11 @@ def make_app(only: str = "") -> typer.Typer:
         if isinstance(command, typer.Typer):
             app.add_typer(command, name=name)
         elif name == "streaming":
-            app.command(name, context_settings=_FOREIGN_OPTIONS)(command)
+            app.command(name, cls=JobCommand, context_settings=_FOREIGN_OPTIONS)(command)
         elif name == "mrjob":
             app.command(name, cls=_ScriptCommand)(command)
+        elif name in ("run", "submit"):
+            app.command(name, cls=JobCommand)(command)
         else:
             app.command(name)(command)
     return app

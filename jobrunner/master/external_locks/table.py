@@ -7,7 +7,6 @@
 Work on the output path may start only while the lock is HELD.
 """
 
-
 import msgspec
 
 from jobrunner.protocol.status import ExternalLockState

@@ -2,6 +2,7 @@
 
 import errno
 import json
+import re
 from pathlib import Path
 
 import msgspec
@@ -277,6 +278,27 @@ def test_version_failpoints_and_help() -> None:
     assert invoke("--version")[0].startswith("jobrunner 0.")
     assert {line.split()[0] for line in invoke("--failpoints")[0].splitlines()} == set(NAMES)
     assert "Examples:" in invoke("--help")[0] and "Exit status:" in invoke("--help")[0]
+
+
+def help_sections(*command: str) -> dict[str, list[str]]:
+    """Return the first word of each entry, by section."""
+    sections = re.findall(r"^(\w.*):\n((?: .*\n)+)", invoke(*command, "--help")[0], re.MULTILINE)
+    return {title: re.findall(r"^  ([\w-]+)", body, re.MULTILINE) for title, body in sections}
+
+
+def test_help_lists_every_command_in_a_section() -> None:
+    *sections, _ = help_sections().values()
+    assert sections[0][:3] == ["run", "submit", "wait"]
+    assert sorted(name for names in sections for name in names) == sorted(get_command(make_app()).commands)
+
+
+@pytest.mark.parametrize("command", ["run", "submit"])
+def test_help_starts_with_the_everyday_options(command: str) -> None:
+    """A new option belongs in a section of cli/help.py."""
+    sections = help_sections(command)
+    assert list(sections)[:2] == ["Arguments", "Everyday options"]
+    assert sections["Everyday options"][0] == "--output"
+    assert sections["Other options"] == ["--name", "--config", "--set", "-h"]
 
 
 def test_every_command_has_example_and_short_summary() -> None:
