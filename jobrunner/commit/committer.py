@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from types import TracebackType
-from typing import TYPE_CHECKING, ClassVar, Literal, Protocol
+from typing import TYPE_CHECKING, ClassVar, Protocol
 
 import msgspec
 
@@ -19,7 +19,7 @@ from jobrunner.commit.directory.attempt import OutputWriter
 from jobrunner.commit.manifest import Manifest, commit_of
 from jobrunner.protocol.run_report import Commit, RunReport
 from jobrunner.protocol.values import OutputFile
-from jobrunner.protocol.worker import Winner, Winners
+from jobrunner.protocol.worker import CommitOutcome, Winner, Winners
 from jobrunner.support.errors import CommitRefused, CorruptData, StorageFailed
 from jobrunner.support.ids import JobId
 from jobrunner.support.spec.job_key import is_same_key, text_of
@@ -171,7 +171,7 @@ class OutputCommitter(ABC):
         """
 
     @abstractmethod
-    def retract(self) -> Literal["withdrawn", "published"]:
+    def retract(self) -> CommitOutcome:
         """After a refusal, fence off publication and restore any replaced output, unless the job was published.
 
         Raises StorageFailed or StageGone if the outcome is not yet known.
@@ -213,14 +213,14 @@ class OutputCommitter(ABC):
         return verify_output(url)
 
 
-def retract_job(committer: OutputCommitter, plan: CommitPlan) -> tuple[str, RunReport | None]:
+def retract_job(committer: OutputCommitter, plan: CommitPlan) -> tuple[CommitOutcome, RunReport | None]:
     """Retract a job, and return the outcome with the report if there is one. Raises as `retract` does.
 
     A job that has lost the race against another run of itself counts as published, whatever the refusal was.
     """
     outcome = committer.retract()
     key = plan.output.key
-    if outcome == "withdrawn" and key is None:
+    if outcome == CommitOutcome.WITHDRAWN and key is None:
         return outcome, None
     # Only the retraction makes the answer final. Before it, a paused publisher could still commit after this read.
     commit = committer.stored_commit()
@@ -229,7 +229,7 @@ def retract_job(committer: OutputCommitter, plan: CommitPlan) -> tuple[str, RunR
     if commit.report.committed_by == plan.job:
         return outcome, commit.report
     if key is not None and key.is_repeat_of(commit.key or key):
-        return "published", commit.report.repeated()
+        return CommitOutcome.PUBLISHED, commit.report.repeated()
     return outcome, None
 
 

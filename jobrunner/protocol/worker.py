@@ -117,15 +117,19 @@ class OutputResult(Value, tag=True, frozen=True):
     notes: AttemptNotes = msgspec.field(default_factory=AttemptNotes)
 
 
-class CommitTaskResult(Value, tag=True, frozen=True):
-    """A commit task is done.
+class CommitOutcome(StrEnum):
+    DONE = "done"
+    REFUSED = "refused"  # Of a setup or a publication.
+    WITHDRAWN = "withdrawn"  # Of a retraction: nothing was published, and nothing will be.
+    PUBLISHED = "published"  # Of a retraction that came too late.
 
-    `outcome` is done or refused (setup, publish), withdrawn or published (retract), or done (cleanup).
-    """
+
+class CommitTaskResult(Value, tag=True, frozen=True):
+    """A commit task is done."""
 
     attempt: AttemptId
     token: Token
-    outcome: str
+    outcome: CommitOutcome
     detail: str = ""
     ran_ms: Natural = 0
     report: RunReport | None = None  # If the job, or another with its key, is published.

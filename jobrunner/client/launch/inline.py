@@ -46,7 +46,7 @@ from jobrunner.protocol.client import JobError, JobState, OutputTotals
 from jobrunner.protocol.run_report import RunOutcome, RunReport
 from jobrunner.protocol.status import JobStatus, base_job_status, base_stage_status
 from jobrunner.protocol.tally import JobTally
-from jobrunner.protocol.worker import MapResult, OutputResult, Winner, Winners
+from jobrunner.protocol.worker import CommitOutcome, MapResult, OutputResult, Winner, Winners
 from jobrunner.support.errors import CommitRefused, Fatal, SpecError, StorageFailed
 from jobrunner.support.ids import AttemptId, StageName
 from jobrunner.support.settings.structs import Settings
@@ -241,7 +241,7 @@ def _publish(committer: OutputCommitter, local: LocalJob, plan: JobPlan, retry: 
         return retry.run(lambda: committer.publish(decided), what="publish", url=plan.output.url)
     except CommitRefused as error:
         outcome, report = retract_job(committer, plan)
-        if outcome == "published":
+        if outcome == CommitOutcome.PUBLISHED:
             return report or report_of(record_of(plan, decided))
         return JobError("commit_refused", str(error))
 

@@ -5,7 +5,7 @@ import errno
 import os
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Literal, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from jobrunner.commit.committer import OutputCommitter, OutputRequest
 from jobrunner.commit.database.protocol import DatabaseJob, commit_of_key, is_created, opened, resolve_table
@@ -19,7 +19,7 @@ from jobrunner.data.formats.database.writing.parts import DatabaseTarget
 from jobrunner.data.formats.registry import load_format
 from jobrunner.protocol.run_report import Commit, RunReport
 from jobrunner.protocol.values import MAIN_OUTPUT, OutputFile
-from jobrunner.protocol.worker import Winners
+from jobrunner.protocol.worker import CommitOutcome, Winners
 from jobrunner.support.errors import Refused, SpecError, StageGone, StorageFailed
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId
@@ -151,12 +151,12 @@ class DatabaseCommitter(OutputCommitter):
         parts = sorted(winners.winners, key=lambda winner: winner.partition)
         return self._job.publish(self._target, parts, commit).report
 
-    def retract(self) -> Literal["withdrawn", "published"]:
+    def retract(self) -> CommitOutcome:
         self.set_up()  # It proves access.
         with self._unrefusable():
             if self._job.settle():
-                return "published"
-        return "withdrawn"
+                return CommitOutcome.PUBLISHED
+        return CommitOutcome.WITHDRAWN
 
     def stored_commit(self) -> Commit | None:
         with self._unrefusable():

@@ -1,6 +1,6 @@
 """`recover` and `gc` for a database. A job has committed or not, so there is never a commit to finish."""
 
-from jobrunner.commit.database.protocol import DatabaseJob, State, is_created, opened, resolve_table
+from jobrunner.commit.database.protocol import DatabaseJob, JobRowState, is_created, opened, resolve_table
 from jobrunner.commit.database.session import JOBS
 from jobrunner.commit.recovery import Leftover, RecoveryOutcome, RecoveryResult
 from jobrunner.data.formats.database.address import TableName, database_errors
@@ -16,7 +16,7 @@ class DatabaseLocation:
         self._url = url
         self._address, self._table = parse_output_url(url)
 
-    def _jobs(self) -> dict[JobId, tuple[DatabaseJob, State]]:
+    def _jobs(self) -> dict[JobId, tuple[DatabaseJob, JobRowState]]:
         """Return the jobs that are not cleaned up."""
         address = self._address
         if not is_created(address):
@@ -35,7 +35,7 @@ class DatabaseLocation:
                         "SELECT job, table_name, state FROM {jobs} WHERE table_name = $1", wanted.name
                     )
             for id, name, state in rows:
-                if state != "committed" or id in staged:
+                if state != JobRowState.COMMITTED or id in staged:
                     jobs[id] = (DatabaseJob(address, TableName(schema, name), id, OutputSection()), state)
         return dict(sorted(jobs.items()))
 
@@ -63,14 +63,14 @@ class DatabaseLocation:
         if found is None:
             return True
         left, state = found
-        if state != "running":
+        if state != JobRowState.RUNNING:
             left.clean_up()
-        return state != "running"
+        return state != JobRowState.RUNNING
 
     def recover(self) -> list[RecoveryResult]:
         recovered = []
         for id, (job, state) in self._jobs().items():
-            if state == "running":
+            if state == JobRowState.RUNNING:
                 detail = f"it has not committed to {job.table}; `jobrunner gc` deletes {job.staging().place}"
                 recovered.append(RecoveryResult(id, self._url, RecoveryOutcome.UNDECIDED, detail))
             else:
@@ -82,4 +82,4 @@ class DatabaseLocation:
         self.discard(job)
 
 
-_OUTCOMES = {"committed": RecoveryOutcome.PUBLISHED, "aborted": RecoveryOutcome.WITHDRAWN}
+_OUTCOMES = {JobRowState.COMMITTED: RecoveryOutcome.PUBLISHED, JobRowState.ABORTED: RecoveryOutcome.WITHDRAWN}

@@ -13,7 +13,8 @@ import os
 import re
 import time
 from collections.abc import Callable, Iterator, Sequence
-from typing import Literal, TypeVar
+from enum import StrEnum
+from typing import TypeVar
 
 import msgspec
 
@@ -30,13 +31,18 @@ from jobrunner.support.ids import JobId
 from jobrunner.support.settings.structs import OutputSection
 
 T = TypeVar("T")
-State = Literal["running", "committed", "aborted"]
 
 WAIT_S = 600.0  # The longest wait for a lock.
 
 _LOCK_TIMEOUT = "55P03"
 _COPIED_COLUMN = re.compile(r'COPY .*, line \d+, column (.+?): "')
 _LEAVE_RUNNING = "UPDATE {jobs} SET state = $2 WHERE job = $1 AND state = 'running'"
+
+
+class JobRowState(StrEnum):
+    RUNNING = "running"
+    COMMITTED = "committed"
+    ABORTED = "aborted"
 
 
 def open_session(
@@ -163,21 +169,20 @@ class DatabaseJob:
 
         self.retrying("start a job for", run)
 
-    def _state(self, session: DatabaseSession) -> State | None:
+    def _state(self, session: DatabaseSession) -> JobRowState | None:
         if has_jobs(session):
             for row in session.execute("SELECT state FROM {jobs} WHERE job = $1", self.job):
-                state: State = row[0]
-                return state
+                return JobRowState(row[0])
         return None
 
     def is_committed(self) -> bool:
         with opened(self.address, self.table, f"read the jobs of {self.table}") as session:
-            return self._state(session) == "committed"
+            return self._state(session) == JobRowState.COMMITTED
 
     def stored_commit(self, key: str | None) -> Commit | None:
         """Return the commit of this job, or else that of the key."""
         with opened(self.address, self.table, f"read the jobs of {self.table}") as session:
-            if self._state(session) == "committed":
+            if self._state(session) == JobRowState.COMMITTED:
                 return self._own_commit(session)
             if key is None:
                 return None
@@ -207,8 +212,8 @@ class DatabaseJob:
                 # Change the state first, to hold the row's lock for the whole transaction. A second publisher waits
                 # here and then matches no row, as does a retry after a COMMIT whose response was lost. Neither adds the
                 # rows again.
-                if not session.execute(f"{_LEAVE_RUNNING} RETURNING job", self.job, "committed"):
-                    if self._state(session) != "committed":
+                if not session.execute(f"{_LEAVE_RUNNING} RETURNING job", self.job, JobRowState.COMMITTED.value):
+                    if self._state(session) != JobRowState.COMMITTED:
                         raise self._refusal(f"job {self.job} was aborted, and nothing was published")
                     return self._own_commit(session)
                 failpoint("database.publish.locked")
@@ -336,10 +341,10 @@ class DatabaseJob:
 
         def run(wait_s: float) -> bool:
             with self._session(wait_s) as session:
-                if self._state(session) == "running":
-                    session.execute(_LEAVE_RUNNING, self.job, "aborted")
+                if self._state(session) == JobRowState.RUNNING:
+                    session.execute(_LEAVE_RUNNING, self.job, JobRowState.ABORTED.value)
                 # Read the state again. The update may have waited for a publisher's lock, and lost to its commit.
-                return self._state(session) == "committed"
+                return self._state(session) == JobRowState.COMMITTED
 
         return self.retrying("abort the job for", run)
 
@@ -355,7 +360,7 @@ class DatabaseJob:
             self.staging(wait_s).drop()
             if not is_committed:
                 with self._session(wait_s) as session:
-                    if self._state(session) == "aborted":
+                    if self._state(session) == JobRowState.ABORTED:
                         session.execute("DELETE FROM {jobs} WHERE job = $1", self.job)
 
         self.retrying("clean up after", run)

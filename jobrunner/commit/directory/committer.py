@@ -5,7 +5,7 @@ import os
 import time
 import uuid
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING
 
 from jobrunner.commit.committer import (
     OutputCommitter,
@@ -24,7 +24,7 @@ from jobrunner.commit.listing import expand
 from jobrunner.commit.manifest import record_of, report_of
 from jobrunner.data.storage.urls import canonical_url, is_local
 from jobrunner.protocol.run_report import Commit, RunReport
-from jobrunner.protocol.worker import Winner, Winners
+from jobrunner.protocol.worker import CommitOutcome, Winner, Winners
 from jobrunner.support.errors import StageGone
 from jobrunner.support.spec.plan_values import CommitPlan, OutputTarget
 
@@ -154,13 +154,13 @@ class DirectoryCommitter(OutputCommitter):
     def stored_commit(self) -> Commit | None:
         return own_commit(inspect_output(self.paths.output, self._disk).manifest, self._plan)
 
-    def retract(self) -> Literal["withdrawn", "published"]:
+    def retract(self) -> CommitOutcome:
         published = self._retry.run_unrefusable(
             lambda: retract(self.paths, self._disk, self.prove_access), what="retract", url=self.paths.output
         )
         if published:
-            return "published"
-        return "withdrawn"
+            return CommitOutcome.PUBLISHED
+        return CommitOutcome.WITHDRAWN
 
     def clean_up(self) -> bool:
         return self._retry.run_unrefusable(

@@ -5,7 +5,7 @@ import errno
 import os
 import uuid
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -19,14 +19,14 @@ from jobrunner.commit.manifest import record_of, report_of
 from jobrunner.commit.nesting import refuse_nested
 from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, open_table, require_library
-from jobrunner.data.formats.lakehouse.table import OVERWRITING, LakehouseTarget, TableAddress, table_errors
+from jobrunner.data.formats.lakehouse.table import OVERWRITING, JobOutcome, LakehouseTarget, TableAddress, table_errors
 from jobrunner.data.formats.lazy_imports import row_values
 from jobrunner.data.formats.registry import load_format
 from jobrunner.data.storage.filesystem import exists
 from jobrunner.data.storage.urls import is_local, shown_url
 from jobrunner.protocol.run_report import Commit, RunOutcome, RunReport
 from jobrunner.protocol.values import MAIN_OUTPUT, RESERVED_OUTPUTS, OutputFile
-from jobrunner.protocol.worker import Winners
+from jobrunner.protocol.worker import CommitOutcome, Winners
 from jobrunner.support.errors import CommitRefused, Refused, SpecError, StageGone, StorageFailed
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId
@@ -149,7 +149,7 @@ class LakehouseCommitter(OutputCommitter):
             for id in earlier:
                 job = TableJob(self._directory, address, id, self._plan.output_settings)
                 outcome = snapshot.outcome(id) if snapshot else None
-                if outcome == "committed":
+                if outcome == JobOutcome.COMMITTED:
                     raise SpecError(
                         f"resume: job {id} was interrupted after it had appended its rows to {address}, so there is "
                         "nothing to resume; a run without --resume would append them again"
@@ -238,13 +238,13 @@ class LakehouseCommitter(OutputCommitter):
                 return TableLocation(self._directory.url).find_commit(self._target.address, key.text)
             return None
 
-    def retract(self) -> Literal["withdrawn", "published"]:
+    def retract(self) -> CommitOutcome:
         with self._unrefusable():
             self.prove_access()
             outcome = self._job.settle(accepts_rejection=True)
-            if outcome == "committed":
-                return "published"
-            return "withdrawn"
+            if outcome == JobOutcome.COMMITTED:
+                return CommitOutcome.PUBLISHED
+            return CommitOutcome.WITHDRAWN
 
     def clean_up(self) -> bool:
         with self._unrefusable():

@@ -49,8 +49,8 @@ from jobrunner.data.formats.lakehouse.table import (
     DataFile,
     Footprint,
     JobMark,
+    JobOutcome,
     LakehouseTarget,
-    Outcome,
     TableAddress,
     TableChange,
     TableLayout,
@@ -243,7 +243,7 @@ class TableJob:
                     new_version = snapshot.commit(mark, change)
             failpoint("table.publish.after")
 
-        if self._transact(commit, "committed") == "aborted":
+        if self._transact(commit, JobOutcome.COMMITTED) == JobOutcome.ABORTED:
             raise CommitRefused(f"{self.address}: job {self.job} was aborted", url=self.directory.url)
         if record.new_files is not None:
             tidy_record(self.address, self.job)
@@ -261,7 +261,7 @@ class TableJob:
     @contextlib.contextmanager
     def _open_transaction(self, transaction: uuid.UUID) -> Iterator[None]:
         """Record that a transaction may take effect at any time, and then what an error tells about it."""
-        path = self._record_state(transaction, "open")
+        path = self._record_state(transaction, TransactionState.OPEN)
         try:
             yield
         except (CommitRefused, SpecError):  # No request was sent.
@@ -276,16 +276,16 @@ class TableJob:
         self.directory.put(path, state.encode())
         return path
 
-    def _recorded_states(self) -> dict[uuid.UUID, str]:
+    def _recorded_states(self) -> dict[uuid.UUID, TransactionState]:
         """Return the last state of each transaction."""
-        states: dict[uuid.UUID, str] = {}
+        states: dict[uuid.UUID, TransactionState] = {}
         for path in self.directory.files(self._transactions):
             match = _STATE_FILE.search(path)
             if match is None:  # A temporary file.
                 continue
             transaction = uuid.UUID(match["transaction"])
-            if states.get(transaction, "open") == "open":
-                states[transaction] = match["state"]
+            if states.get(transaction, TransactionState.OPEN) == TransactionState.OPEN:
+                states[transaction] = TransactionState(match["state"])
         return states
 
     def _refuse_if_aborted(self) -> None:
@@ -353,7 +353,7 @@ class TableJob:
         with self._thread_pool() as pool:
             return united_footprint(pool.map(read, sizes))
 
-    def _transact(self, commit: Callable[[TableSnapshot | None, JobMark], None], outcome: Outcome) -> Outcome:
+    def _transact(self, commit: Callable[[TableSnapshot | None, JobMark], None], outcome: JobOutcome) -> JobOutcome:
         """Call `commit` on the latest version until the table has a mark of the job, and return that mark."""
         failures = conflicts = 0
         error: Exception | None = None
@@ -405,7 +405,7 @@ class TableJob:
 
     # --- aborting and cleaning up ---
 
-    def settle(self, *, accepts_rejection: bool = False) -> Outcome:
+    def settle(self, *, accepts_rejection: bool = False) -> JobOutcome:
         """Make the job's outcome final: abort it, unless it is committed. Raises CommitRefused if it stays unknown.
 
         With `accepts_rejection`, a job whose transactions were all rejected counts as aborted even without a fence.
@@ -418,11 +418,11 @@ class TableJob:
         # in the other order we could miss both, and report a committed job as aborted.
         stored = self.record()
         if self.directory.exists(self.manifest_path):
-            return "committed"
+            return JobOutcome.COMMITTED
         if stored is None or not self.directory.exists(self.sentinel):  # No transaction can be under way.
             if self.directory.exists(self.manifest_path):
-                return "committed"
-            return "aborted"
+                return JobOutcome.COMMITTED
+            return JobOutcome.ABORTED
 
         def fence(snapshot: TableSnapshot | None, mark: JobMark) -> None:
             self.prove_access()
@@ -432,7 +432,9 @@ class TableJob:
                     f"{self.address} was renamed, dropped or replaced during the commit: give it its name back, or "
                     f"if it is gone, delete {self.data} and {self.staging} in {shown_url(self.directory.url)}"
                 )
-            self._record_state(mark.transaction, "ended")  # It adds no data files, so it needs no fence itself.
+            self._record_state(
+                mark.transaction, TransactionState.ENDED
+            )  # It adds no data files, so it needs no fence itself.
             failpoint("table.abort.before")
             table = open_table(self.address)
             try:
@@ -441,27 +443,27 @@ class TableJob:
                 else:
                     snapshot.commit(mark, TableChange("append", []))
             except Exception as error:
-                if table.state_after(error) == "rejected":  # Retries would only delay the job's failure.
+                if table.state_after(error) == TransactionState.REJECTED:  # Retries would only delay the job's failure.
                     raise SpecError(f"{self.address}: {describe_error(error)}") from error
                 raise
 
         # Read the states before the table's mark. The cleanup after a commit deletes them, so in the other order we
         # could see neither a mark nor an open transaction, although the job has committed.
         states = set(self._recorded_states().values())
-        needs_fence = "open" in states or ("rejected" in states and not accepts_rejection)
+        needs_fence = TransactionState.OPEN in states or (TransactionState.REJECTED in states and not accepts_rejection)
         try:
             # A publisher that has passed the gate can be stopped only by the table. An empty commit takes the version
             # that it was going to write, so it must load the table again, and finds the mark. If it wins instead, the
             # job is committed after all.
-            outcome = self._transact(fence, "aborted")
+            outcome = self._transact(fence, JobOutcome.ABORTED)
         except CommitRefused:
             if needs_fence:
                 raise
             self.prove_access()
-            outcome = self._mark() or "aborted"
+            outcome = self._mark() or JobOutcome.ABORTED
         if stored.record.new_files is not None:
             tidy_record(self.address, self.job)
-        if outcome == "committed":
+        if outcome == JobOutcome.COMMITTED:
             self._write_manifest(self._manifest(stored.record))
         return outcome
 
@@ -480,7 +482,9 @@ class TableJob:
             self._delete(unlisted)
         self.prune()
         failpoint("table.cleanup.deleted")
-        if outcome == "committed":  # The manifest now proves access, and later only the staging files lead here.
+        if (
+            outcome == JobOutcome.COMMITTED
+        ):  # The manifest now proves access, and later only the staging files lead here.
             self._delete_catalog_sentinel()
         self._delete_staging()
         self._delete_catalog_sentinel()
@@ -510,13 +514,13 @@ class TableJob:
     def is_committed(self) -> bool:
         if self.directory.exists(self.manifest_path):
             return True
-        return self.directory.exists(self.record_path) and self._mark() == "committed"
+        return self.directory.exists(self.record_path) and self._mark() == JobOutcome.COMMITTED
 
     def committed_manifest(self) -> TableManifest | None:
         """Return the job's manifest if it has committed, even if its publisher died before storing that."""
         unfinished = self.record()  # Read first, because cleanup writes the manifest before it deletes the record.
         stored = read_json(self.directory, self.manifest_path, TableManifest)
-        if stored is None and unfinished is not None and self._mark() == "committed":
+        if stored is None and unfinished is not None and self._mark() == JobOutcome.COMMITTED:
             return TableManifest(self._manifest(unfinished.record), time.time_ns() // 1_000_000)
         return stored
 
@@ -531,9 +535,9 @@ class TableJob:
 
     def _has_lost_manifest(self) -> bool:
         """Return True if the job is committed although somebody has deleted its manifest."""
-        return not self.directory.exists(self.manifest_path) and self._mark() == "committed"
+        return not self.directory.exists(self.manifest_path) and self._mark() == JobOutcome.COMMITTED
 
-    def _mark(self) -> Outcome | None:
+    def _mark(self) -> JobOutcome | None:
         with table_errors("read", self.address):
             snapshot = open_table(self.address).load()
             if not snapshot:

@@ -3,7 +3,7 @@
 import time
 import uuid
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING
 
 from jobrunner.commit.committer import (
     OutputCommitter,
@@ -24,7 +24,7 @@ from jobrunner.data.storage.capabilities import open_store
 from jobrunner.data.storage.object_store import ManifestStore, ObjectStore
 from jobrunner.data.storage.urls import canonical_url, is_local, shown_url
 from jobrunner.protocol.run_report import Commit, RunReport
-from jobrunner.protocol.worker import Winner, Winners
+from jobrunner.protocol.worker import CommitOutcome, Winner, Winners
 from jobrunner.support.errors import StageGone
 from jobrunner.support.spec.job_key import text_of
 from jobrunner.support.spec.plan_values import CommitPlan, OutputTarget
@@ -128,14 +128,14 @@ class ObjectStoreCommitter(OutputCommitter):
     def stored_commit(self) -> Commit | None:
         return own_commit(inspect_store_output(self.paths, self.store).manifest, self._plan)
 
-    def retract(self) -> Literal["withdrawn", "published"]:
+    def retract(self) -> CommitOutcome:
         def action() -> bool:
             self.prove_access()
             return retract_store(self.paths, self.store, can_swap=self._plan.output.can_swap)
 
         if self._retry.run_unrefusable(action, what="retract", url=self._shown):
-            return "published"
-        return "withdrawn"
+            return CommitOutcome.PUBLISHED
+        return CommitOutcome.WITHDRAWN
 
     def clean_up(self) -> bool:
         return self._retry.run_unrefusable(

@@ -31,6 +31,7 @@ from jobrunner.protocol.tally import JobTally
 from jobrunner.protocol.values import EndCause, OutputFile, TaskKind
 from jobrunner.protocol.worker import (
     BlockOffer,
+    CommitOutcome,
     CommitTaskResult,
     Ended,
     MapResult,
@@ -142,13 +143,13 @@ def counters_error(tally: JobTally) -> str:
 # --- transitions -----------------------------------------------------------------------------------------------------
 
 _COMMIT_EVENTS = {
-    (TaskKind.SETUP, "done"): JobEvent.SET_UP,
-    (TaskKind.SETUP, "refused"): JobEvent.SET_UP_REFUSED,
-    (TaskKind.PUBLISH, "done"): JobEvent.PUBLISHED,
-    (TaskKind.PUBLISH, "refused"): JobEvent.PUBLISH_REFUSED,
-    (TaskKind.RETRACT, "withdrawn"): JobEvent.WITHDRAWN,
-    (TaskKind.RETRACT, "published"): JobEvent.PUBLISHED_AFTER_ALL,
-    (TaskKind.CLEANUP, "done"): JobEvent.CLEANED_UP,
+    (TaskKind.SETUP, CommitOutcome.DONE): JobEvent.SET_UP,
+    (TaskKind.SETUP, CommitOutcome.REFUSED): JobEvent.SET_UP_REFUSED,
+    (TaskKind.PUBLISH, CommitOutcome.DONE): JobEvent.PUBLISHED,
+    (TaskKind.PUBLISH, CommitOutcome.REFUSED): JobEvent.PUBLISH_REFUSED,
+    (TaskKind.RETRACT, CommitOutcome.WITHDRAWN): JobEvent.WITHDRAWN,
+    (TaskKind.RETRACT, CommitOutcome.PUBLISHED): JobEvent.PUBLISHED_AFTER_ALL,
+    (TaskKind.CLEANUP, CommitOutcome.DONE): JobEvent.CLEANED_UP,
 }
 
 
@@ -425,7 +426,7 @@ def _end_commit_task(
     _note_run(state, job, stage, running, 0, ran_ms=item.ran_ms)
     owner = SessionId(max(0, reporter))  # The column is unsigned.
     stage.record_output(0, attempt=item.attempt.attempt, token=item.token, owner=owner, digest=0, bytes=0)
-    if item.outcome == "refused" and job.error is None:
+    if item.outcome == CommitOutcome.REFUSED and job.error is None:
         job.error = JobError("commit_refused", item.detail, str(item.attempt.task), str(item.attempt))
     is_killed = job.error is not None and job.error.kind == KILL_ERROR
     if event == JobEvent.WITHDRAWN and is_killed:

@@ -24,7 +24,7 @@ from jobrunner.engine.planner.plan import JobPlan, path_of_file
 from jobrunner.engine.resume.stores import checkpoint_store
 from jobrunner.engine.runtime import ipc
 from jobrunner.protocol.values import OUTPUT_PATH, DenialKind, TaskKind
-from jobrunner.protocol.worker import CommitTaskResult, Denial, Start, Winners
+from jobrunner.protocol.worker import CommitOutcome, CommitTaskResult, Denial, Start, Winners
 from jobrunner.support.errors import CommitRefused, JobrunnerError, StageGone, StorageFailed
 from jobrunner.support.spec.plan_values import InputFile, is_external
 
@@ -36,7 +36,7 @@ def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskResult:
     """Run one commit task. Raises StorageFailed, CorruptData or OSError for retryable failures."""
     start = run.start
     committer = committer_for(plan)
-    outcome = "done"
+    outcome = CommitOutcome.DONE
     detail = ""
     report = None
     try:
@@ -55,7 +55,7 @@ def run_commit_task(run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskResult:
     except CommitRefused as error:
         if start.kind is TaskKind.PUBLISH and getattr(error.__cause__, "errno", None) in _OF_THIS_HOST:
             raise StorageFailed(error.message, url=plan.output.url) from error
-        outcome, detail = "refused", str(error)
+        outcome, detail = CommitOutcome.REFUSED, str(error)
     return CommitTaskResult(start.attempt, start.token, outcome, detail, report=report)
 
 

@@ -42,6 +42,7 @@ from jobrunner.protocol.secret_masking import sanitize
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
     AttemptFailure,
+    CommitOutcome,
     CommitTaskResult,
     Denial,
     Ended,
@@ -244,7 +245,7 @@ class SlotProcess:
     def _commit(self, run: ipc.ExecuteAttempt, plan: JobPlan) -> CommitTaskResult | AttemptFailure:
         """Run a commit task. A refusal fails the job, so report one only if this host can write the output."""
         done = run_commit_task(run, plan)
-        if done.outcome == "refused" and (denials := self._explain(run.start, CommitRefused(done.detail))):
+        if done.outcome == CommitOutcome.REFUSED and (denials := self._explain(run.start, CommitRefused(done.detail))):
             return AttemptFailure(done.attempt, done.token, EndCause.STORAGE, done.detail, denials=denials)
         return done
 

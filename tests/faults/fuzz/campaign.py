@@ -62,6 +62,7 @@ from jobrunner.protocol.values import (
     Weights,
     WorkerLoad,
 )
+from jobrunner.protocol.worker import CommitOutcome
 from jobrunner.support.errors import JobrunnerError, SpecError
 from jobrunner.support.ids import (
     AttemptId,
@@ -178,7 +179,9 @@ class HonestPeers:
             lost = [AttemptId(attempt.job, rng.choice(inputs).source.spec.name, 0, 0)]
             return worker.ReportLostOutput(running.session, attempt, lost, rng.choice(list(worker.LossKind)))
         elif running.kind in COMMIT_KINDS:
-            item = worker.CommitTaskResult(attempt, token, "withdrawn" if job.phase == JobPhase.RETRACTING else "done")
+            item = worker.CommitTaskResult(
+                attempt, token, CommitOutcome.WITHDRAWN if job.phase == JobPhase.RETRACTING else CommitOutcome.DONE
+            )
         elif stage.spec.final:
             schema = rng.choice(("", '["int","str"]', '["null","str"]'))
             files = [OutputFile(stage.spec.output, f"part-{attempt.partition}", 1, 10, "crc32:0", schema=schema)]

@@ -27,6 +27,7 @@ from jobrunner.protocol.locations import check_locations, encode_locations
 from jobrunner.protocol.values import EndCause, HostInfo, OutputFile, ResourceRequest, TaskKind
 from jobrunner.protocol.worker import (
     AttemptFailure,
+    CommitOutcome,
     CommitTaskResult,
     HeldAttempt,
     OutputResult,
@@ -95,7 +96,7 @@ class Scene(FuzzedMaster):
     def start(self, number: int = 1, **fields: Any) -> JobId:
         job = self.submit(number, **fields)
         setup = self.assign(job, SETUP)
-        self.report(CommitTaskResult(setup.attempt, setup.token, "done"))
+        self.report(CommitTaskResult(setup.attempt, setup.token, CommitOutcome.DONE))
         return job
 
     def output(self, job: JobId, partition: int = 0, *, schema: str = "", **counters: int) -> OutputResult:
@@ -288,7 +289,7 @@ def test_bug_after_commit_point_never_fails_job(monkeypatch: pytest.MonkeyPatch)
     publish = scene.assign(job, StageName("publish"))
     monkeypatch.setattr(StageRecord, "record_output", lambda *args, **options: 1 / 0)
     with pytest.raises(ZeroDivisionError):
-        scene.report(CommitTaskResult(publish.attempt, publish.token, "done"))
+        scene.report(CommitTaskResult(publish.attempt, publish.token, CommitOutcome.DONE))
     assert scene.state.jobs[job].state == JobState.COMMITTING
 
 

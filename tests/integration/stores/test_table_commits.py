@@ -25,7 +25,7 @@ from jobrunner.commit.recovery import RecoveryOutcome
 from jobrunner.commit.registry import committer_at
 from jobrunner.data.formats.lakehouse import iceberg_catalog
 from jobrunner.data.formats.lakehouse.formats import open_table
-from jobrunner.data.formats.lakehouse.table import JobMark, TableChange
+from jobrunner.data.formats.lakehouse.table import JobMark, JobOutcome, TableChange
 from jobrunner.protocol.run_report import RunReport
 from jobrunner.support.errors import CommitRefused, CorruptData, Refused, StageGone, StorageFailed
 from jobrunner.support.failpoints import NAMES
@@ -247,10 +247,10 @@ def test_pyiceberg_retries_unless_the_property_is_set_in_memory(lake: Lake, monk
     assert first is not None and second is not None
     lake.write(LATER)
     with pytest.raises(Exception, match=r"has changed|sequence number"):
-        first.commit(JobMark("j-stale", "committed", uuid.uuid4()), TableChange("append", []))
+        first.commit(JobMark("j-stale", JobOutcome.COMMITTED, uuid.uuid4()), TableChange("append", []))
     assert lake.version() == 2 and iceberg_catalog.RETRIES not in lake.table().properties
     monkeypatch.setattr(iceberg_catalog, "RETRIES", "unknown")
-    second.commit(JobMark("j-stale", "committed", uuid.uuid4()), TableChange("append", []))
+    second.commit(JobMark("j-stale", JobOutcome.COMMITTED, uuid.uuid4()), TableChange("append", []))
     assert lake.version() == 3
 
 
@@ -261,7 +261,9 @@ def test_versions_outlive_restoring_and_expiry(lake: Lake) -> None:
     table = open_table(lake.format().address(lake.name))
     assert table.load().version_of("a") is None
     for job, versions in [("j-first", {"a": 1, "b": 2**63 - 1}), ("j-second", {"a": 0})]:
-        table.load().commit(JobMark(job, "committed", uuid.uuid4()), TableChange("append", [], versions=versions))
+        table.load().commit(
+            JobMark(job, JobOutcome.COMMITTED, uuid.uuid4()), TableChange("append", [], versions=versions)
+        )
     if lake.kind == "delta":
         lake.write(LATER)
         lake.table().restore(before.version())

@@ -36,6 +36,7 @@ from jobrunner.master.views.jobs import waiting_for
 from jobrunner.protocol.client import JobState, StageSpec, SubmitJob
 from jobrunner.protocol.values import HostInfo, OutputFile, Priority, TaskKind
 from jobrunner.protocol.worker import (
+    CommitOutcome,
     CommitTaskResult,
     HeldAttempt,
     Instruct,
@@ -217,7 +218,7 @@ class TeamDay:
             files = [OutputFile("main", f"part-{start.attempt.partition}", 1, 1, "crc32:0")]
             item = OutputResult(start.attempt, start.token, files, read, {"reduces": 1})
         else:
-            item = CommitTaskResult(start.attempt, start.token, "done")
+            item = CommitTaskResult(start.attempt, start.token, CommitOutcome.DONE)
         del worker.held[start.token]
         worker.running.discard(start.token)
         try:

@@ -33,6 +33,7 @@ from jobrunner.protocol.values import (
 )
 from jobrunner.protocol.worker import (
     AttemptFailure,
+    CommitOutcome,
     CommitTaskResult,
     Forget,
     HeldAttempt,
@@ -156,7 +157,9 @@ class FakeCluster:
             files = [OutputFile("main", f"part-{attempt.partition}", 1, 1, "crc32:0")]
             item = OutputResult(attempt, token, files, input_digest, {"r": 1})
         else:
-            item = CommitTaskResult(attempt, token, "withdrawn" if start.kind == TaskKind.RETRACT else "done")
+            item = CommitTaskResult(
+                attempt, token, CommitOutcome.WITHDRAWN if start.kind == TaskKind.RETRACT else CommitOutcome.DONE
+            )
         self.held.get(session, {}).pop(token, None)
         return self.report(session, item)
 

@@ -45,9 +45,9 @@ from jobrunner.data.formats.lakehouse.table import (
     VERSION_PREFIX,
     DataFile,
     JobMark,
+    JobOutcome,
     LakehouseTable,
     Mode,
-    Outcome,
     PartitionField,
     TableAddress,
     TableChange,
@@ -67,7 +67,7 @@ from jobrunner.support.system.files import RealFileSystem
 LOG = "_delta_log"
 
 _EPOCH = date(1970, 1, 1)
-_MARKS: dict[Outcome, int] = {"aborted": 0, "committed": 1}
+_MARKS: dict[JobOutcome, int] = {JobOutcome.ABORTED: 0, JobOutcome.COMMITTED: 1}
 _JOB = "jobrunner.job"  # Both are in the commit's info, for the table's history.
 _OUTCOME = "jobrunner.outcome"
 _PREPARED = "jobrunner.prepared."  # With a job id, it names the version that has prepared the job's new columns.
@@ -148,8 +148,8 @@ class DeltaLog(LakehouseTable):
 
     def state_after(self, error: Exception) -> TransactionState:
         if is_local(self.address.name):
-            return "ended"
-        return "open"
+            return TransactionState.ENDED
+        return TransactionState.OPEN
 
 
 class _DeltaSnapshot(TableSnapshot):
@@ -293,12 +293,12 @@ class _DeltaSnapshot(TableSnapshot):
                     "with the engine that wrote it, or use mode append"
                 )
 
-    def outcome(self, job: JobId) -> Outcome | None:
+    def outcome(self, job: JobId) -> JobOutcome | None:
         mark = self._table.transaction_version(job)
         if mark is None:
             return None
         _sync_log(self.location, self.version)  # Its writer may have died before it could.
-        return "committed" if mark else "aborted"
+        return JobOutcome.COMMITTED if mark else JobOutcome.ABORTED
 
     def version_of(self, name: str) -> int | None:
         version = self._table.transaction_version(VERSION_PREFIX + name)
@@ -308,12 +308,12 @@ class _DeltaSnapshot(TableSnapshot):
 
     def version_committed_by(self, job: JobId) -> int | None:
         for entry in self._table.history():
-            if (entry.get(_JOB), entry.get(_OUTCOME)) == (job, "committed"):
+            if (entry.get(_JOB), entry.get(_OUTCOME)) == (job, JobOutcome.COMMITTED):
                 return int(entry["version"])
         return None
 
     def is_placeholder(self) -> bool:
-        return self.version == 0 and any(entry.get(_OUTCOME) == "aborted" for entry in self._table.history())
+        return self.version == 0 and any(entry.get(_OUTCOME) == JobOutcome.ABORTED for entry in self._table.history())
 
     def commit(self, mark: JobMark, change: TableChange) -> int:
         actions: list[AddAction | RemoveAction] = [*_additions(change.added, self._partition), *self._removals(change)]
@@ -424,7 +424,7 @@ def _has_variant(declared: str | dict[str, Any]) -> bool:
 
 def _marked(mark: JobMark, change: TableChange) -> CommitProperties:
     """Return the properties of a commit without retries. Its transactions have no timestamp, so they never expire."""
-    info = {_JOB: mark.job, _OUTCOME: mark.outcome}
+    info = {_JOB: mark.job, _OUTCOME: mark.outcome.value}
     transactions = [Transaction(mark.job, _MARKS[mark.outcome])]
     transactions += [Transaction(VERSION_PREFIX + name, version) for name, version in change.versions.items()]
     return CommitProperties(info, max_commit_retries=0, app_transactions=transactions)

@@ -59,9 +59,9 @@ from jobrunner.data.formats.lakehouse.table import (
     VERSION_PREFIX,
     DataFile,
     JobMark,
+    JobOutcome,
     LakehouseTable,
     Mode,
-    Outcome,
     PartitionField,
     TableAddress,
     TableChange,
@@ -247,7 +247,7 @@ class IcebergCatalog(LakehouseTable):
         self, transaction: Transaction, mark: JobMark, change: TableChange, *, removed: Sequence[manifest.DataFile]
     ) -> int:
         """Commit one snapshot and the mark. The names of the snapshot's metadata files contain the transaction's id."""
-        summary = {_JOB: mark.job, _OUTCOME: mark.outcome, _TRANSACTION: str(mark.transaction)}
+        summary = {_JOB: mark.job, _OUTCOME: mark.outcome.value, _TRANSACTION: str(mark.transaction)}
         update = transaction.update_snapshot(summary)
         producer = update.overwrite() if removed else update.fast_append()
         with producer as snapshot:
@@ -259,16 +259,16 @@ class IcebergCatalog(LakehouseTable):
             for file in _data_files(transaction.table_metadata, change.added):
                 snapshot.append_data_file(file)
         versions = {VERSION_PREFIX + name: str(version) for name, version in change.versions.items()}
-        transaction.set_properties({_MARK + mark.job: mark.outcome, **versions})
+        transaction.set_properties({_MARK + mark.job: mark.outcome.value, **versions})
         self._write(transaction.commit_transaction)
         return producer.snapshot_id
 
     def state_after(self, error: Exception) -> TransactionState:
         if self.address.catalog_file:
-            return "ended"
+            return TransactionState.ENDED
         if isinstance(error, REJECTIONS):
-            return "rejected"
-        return "open"
+            return TransactionState.REJECTED
+        return TransactionState.OPEN
 
 
 def _check_data_path(address: TableAddress, metadata: TableMetadata) -> None:
@@ -476,13 +476,13 @@ class _IcebergSnapshot(TableSnapshot):
                 "rewrite those files, or use mode overwrite"
             )
 
-    def outcome(self, job: JobId) -> Outcome | None:
+    def outcome(self, job: JobId) -> JobOutcome | None:
         mark = self._table.properties.get(_MARK + job)
         if mark is None:
             return None
-        if mark == "aborted":
-            return "aborted"
-        return "committed"
+        if mark == JobOutcome.ABORTED:
+            return JobOutcome.ABORTED
+        return JobOutcome.COMMITTED
 
     def version_of(self, name: str) -> int | None:
         version = self._table.properties.get(VERSION_PREFIX + name)
@@ -493,13 +493,13 @@ class _IcebergSnapshot(TableSnapshot):
     def version_committed_by(self, job: JobId) -> int | None:
         for snapshot in self._table.snapshots():
             summary = snapshot.summary
-            if summary is not None and (summary[_JOB], summary[_OUTCOME]) == (job, "committed"):
+            if summary is not None and (summary[_JOB], summary[_OUTCOME]) == (job, JobOutcome.COMMITTED):
                 return snapshot.snapshot_id
         return None
 
     def is_placeholder(self) -> bool:
         summaries = [snapshot.summary for snapshot in self._table.snapshots()]
-        return len(summaries) == 1 and summaries[0] is not None and summaries[0][_OUTCOME] == "aborted"
+        return len(summaries) == 1 and summaries[0] is not None and summaries[0][_OUTCOME] == JobOutcome.ABORTED
 
     def commit(self, mark: JobMark, change: TableChange) -> int:
         check_no_plugin(self._address, self._table.properties)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from enum import StrEnum
 from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
@@ -23,16 +24,25 @@ if TYPE_CHECKING:
 Kind = Literal["delta", "iceberg"]
 Mode = Literal["error", "append", "overwrite", "overwrite_partitions", "merge"]
 SchemaMode = Literal["merge", "overwrite"]
-Outcome = Literal["committed", "aborted"]
-# The state of a transaction after an error. An open one has no definite answer, and may take effect at any time. A
-# server has refused a rejected one, but a gateway may still deliver a copy of its request. An ended one has no future.
-TransactionState = Literal["open", "rejected", "ended"]
 VERSION_PREFIX = "jobrunner."  # Separates the names in `TableChange.versions` from those of other applications.
 Interval = tuple[bytes, bytes]  # Of the values of a key column, including both ends. See `merging.ordered_bytes`.
 # By key column, disjoint intervals in ascending order. A column that is left out may have any value.
 KeyRanges = dict[str, list[Interval]]
 OVERWRITING = ("overwrite", "overwrite_partitions")
 REMOVING = (*OVERWRITING, "merge")
+
+
+class JobOutcome(StrEnum):
+    COMMITTED = "committed"
+    ABORTED = "aborted"
+
+
+class TransactionState(StrEnum):
+    """The state of a transaction after an error."""
+
+    OPEN = "open"  # It has no definite answer, and may take effect at any time.
+    REJECTED = "rejected"  # A server has refused it, but a gateway may still deliver a copy of its request.
+    ENDED = "ended"  # It can no longer take effect.
 
 
 class TableAddress(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -162,7 +172,7 @@ class JobMark(msgspec.Struct, frozen=True):
     """The record of a job's outcome that a transaction leaves in the table."""
 
     job: JobId
-    outcome: Outcome
+    outcome: JobOutcome
     transaction: UUID  # Drawn anew for each try.
 
 
@@ -190,7 +200,7 @@ class TableSnapshot(ABC):
         """Return the layout for new files, after checking that jobrunner can write to this table in `mode`."""
 
     @abstractmethod
-    def outcome(self, job: JobId) -> Outcome | None:
+    def outcome(self, job: JobId) -> JobOutcome | None:
         """Return the mark that a commit of the job has left in the table."""
 
     @abstractmethod

@@ -23,7 +23,15 @@ from jobrunner.protocol.client import HostRules, JobState, StageSpec, SubmitJob
 from jobrunner.protocol.locations import encode_locations
 from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import Capacity, DenialKind, EndCause, HostInfo, InputPath, ResourceRequest, TaskKind
-from jobrunner.protocol.worker import AttemptFailure, CommitTaskResult, Denial, LossKind, MapResult, Start
+from jobrunner.protocol.worker import (
+    AttemptFailure,
+    CommitOutcome,
+    CommitTaskResult,
+    Denial,
+    LossKind,
+    MapResult,
+    Start,
+)
 from jobrunner.support.ids import AttemptId, JobId, SessionId, job_id_from_number
 from jobrunner.support.spec.plan_values import DataHost
 from tests.support.masters.fake_cluster import JOB, MAP, REDUCE, FakeCluster
@@ -350,7 +358,7 @@ def test_persistently_failing_retraction_ends_with_unknown_outcome() -> None:
     cluster.until(lambda: cluster.running("publish"), but=is_publication)
     ((session, start),) = cluster.running("publish")
     del cluster.held[session][start.token]
-    cluster.report(session, CommitTaskResult(start.attempt, start.token, "refused", "disk full"))
+    cluster.report(session, CommitTaskResult(start.attempt, start.token, CommitOutcome.REFUSED, "disk full"))
     for _ in range(200):
         cluster.step(but=lambda start: True)
         for session, start in cluster.running("retract"):

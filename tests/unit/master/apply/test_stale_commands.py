@@ -34,6 +34,7 @@ from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import (
     AttemptFailure,
     BlockOffer,
+    CommitOutcome,
     CommitTaskResult,
     LossKind,
     ReportLostOutput,
@@ -149,12 +150,12 @@ def test_late_publisher_report_is_ignored(cluster: FakeCluster) -> None:  # noqa
     cluster.tick()
     session, retract = cluster.running("retract")[0]
     cluster.held[session].pop(retract.token)
-    cluster.report(session, CommitTaskResult(retract.attempt, retract.token, "published"))
+    cluster.report(session, CommitTaskResult(retract.attempt, retract.token, CommitOutcome.PUBLISHED))
     cluster.end()
     job = cluster.state.jobs[JOB]
     assert job.cleaned_up and job.state == JobState.COMMITTED and job.error is None
     version = job.version
-    refused = CommitTaskResult(late.attempt, late.token, "refused", "a foreign output")
+    refused = CommitTaskResult(late.attempt, late.token, CommitOutcome.REFUSED, "a foreign output")
     assert cluster.report(session, refused) is Verdict.GONE
     assert job.error is None and job.version == version
 

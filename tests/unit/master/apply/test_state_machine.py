@@ -14,6 +14,7 @@ from jobrunner.protocol.run_report import RunOutcome, RunReport
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
     BlockOffer,
+    CommitOutcome,
     CommitTaskResult,
     Forget,
     Instruct,
@@ -536,7 +537,8 @@ def test_refused_publication_is_retracted_and_fails_job_with_reason(cluster: Fak
     session, start = cluster.running("publish")[0]
     cluster.held[session].pop(start.token)
     assert (
-        cluster.report(session, CommitTaskResult(start.attempt, start.token, "refused", "foreign")) == Verdict.ACCEPTED
+        cluster.report(session, CommitTaskResult(start.attempt, start.token, CommitOutcome.REFUSED, "foreign"))
+        == Verdict.ACCEPTED
     )
     cluster.end()
     job = cluster.state.jobs[JOB]

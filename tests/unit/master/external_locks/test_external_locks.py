@@ -15,7 +15,7 @@ from jobrunner.master.views.jobs import job_status
 from jobrunner.master.views.wait_reasons import wait_reason
 from jobrunner.protocol.client import JobError
 from jobrunner.protocol.status import ExternalLockState
-from jobrunner.protocol.worker import CommitTaskResult
+from jobrunner.protocol.worker import CommitOutcome, CommitTaskResult
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import JobId, job_id_from_number
 from tests.support.masters.fake_cluster import JOB, FakeCluster, cluster, run_slowly  # noqa: F401
@@ -165,7 +165,7 @@ def test_publication_that_finishes_before_being_stopped_commits_job(guarded: Fak
     publishing(guarded)
     ((session, start),) = guarded.running("publish")
     say(guarded, ExternalLockState.WAITING, "host-7")
-    guarded.propose(EndAttempts(session, [CommitTaskResult(start.attempt, start.token, "done")]))
+    guarded.propose(EndAttempts(session, [CommitTaskResult(start.attempt, start.token, CommitOutcome.DONE)]))
     assert phase(guarded) == JobPhase.COMMITTED
 
 

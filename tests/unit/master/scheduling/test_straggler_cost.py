@@ -4,7 +4,15 @@ import pytest
 
 from jobrunner.protocol.client import JobState
 from jobrunner.protocol.values import TaskKind
-from jobrunner.protocol.worker import CommitTaskResult, HeldAttempt, MapResult, OutputResult, Start, WorkerHeartbeat
+from jobrunner.protocol.worker import (
+    CommitOutcome,
+    CommitTaskResult,
+    HeldAttempt,
+    MapResult,
+    OutputResult,
+    Start,
+    WorkerHeartbeat,
+)
 from jobrunner.support.ids import Epoch, SessionId
 from tests.support.masters.fake_cluster import JOB, FakeCluster
 
@@ -50,7 +58,9 @@ class TimedCluster(FakeCluster):
         if ran_s * self._speeds[session] < SECONDS.get(start.kind, 0.0):
             return
         self.finish(session, start)
-        item: MapResult | OutputResult | CommitTaskResult = CommitTaskResult(start.attempt, start.token, "done")
+        item: MapResult | OutputResult | CommitTaskResult = CommitTaskResult(
+            start.attempt, start.token, CommitOutcome.DONE
+        )
         if start.kind in SECONDS:
             item = MapResult(start.attempt, start.token, 0, 0, 0, {})
         self.leader.reported(session, [item], int(ran_s * 1e6) if start.kind in SECONDS else 0, self.now)

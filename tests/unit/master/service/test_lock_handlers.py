@@ -34,7 +34,7 @@ from jobrunner.protocol.locks import (
     Transact,
     WatchKeys,
 )
-from jobrunner.protocol.worker import CommitTaskResult
+from jobrunner.protocol.worker import CommitOutcome, CommitTaskResult
 from jobrunner.support.errors import JobrunnerError, NotLeader, OutputBusy, Refused, SessionEnded, Unavailable
 from jobrunner.support.ids import Epoch, Token
 from jobrunner.support.settings.structs import LimitsSection, LocksSection, Settings
@@ -149,7 +149,7 @@ def test_job_holds_output_lock_until_cleaned_up(cluster: LockCluster) -> None:
     for _ in range(5):
         for session, start in cluster.running("cleanup"):
             assert session == worker
-            cluster.propose(EndAttempts(session, [CommitTaskResult(start.attempt, start.token, "done")]))
+            cluster.propose(EndAttempts(session, [CommitTaskResult(start.attempt, start.token, CommitOutcome.DONE)]))
         assert (
             isinstance(cluster.state.service.names.outcome(a, "output:/out", 1), LockGrant)
             == cluster.state.jobs[JOB].cleaned_up

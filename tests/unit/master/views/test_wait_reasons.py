@@ -10,7 +10,7 @@ from jobrunner.master.views.jobs import job_status
 from jobrunner.master.views.wait_reasons import NO_QUORUM, WaitReason, wait_reason, without_quorum
 from jobrunner.protocol.status import JobAhead
 from jobrunner.protocol.values import Capacity, EndCause, ResourceRequest
-from jobrunner.protocol.worker import AttemptFailure, CommitTaskResult
+from jobrunner.protocol.worker import AttemptFailure, CommitOutcome, CommitTaskResult
 from jobrunner.support.ids import JobId, SessionId, job_id_from_number
 from jobrunner.support.system.clock import rfc3339
 from tests.support.masters.fake_cluster import JOB, FakeCluster, cluster, start_job  # noqa: F401
@@ -83,7 +83,7 @@ def test_reason_reports_publication_failure(cluster: FakeCluster, event: str) ->
     if event == "retract":
         tick_twice(cluster)
         (session, start), *_ = cluster.running("publish")
-        done = CommitTaskResult(start.attempt, start.token, "refused", "foreign files")
+        done = CommitTaskResult(start.attempt, start.token, CommitOutcome.REFUSED, "foreign files")
         cluster.propose(EndAttempts(session, [done]))
         cluster.held[session].pop(start.token, None)
         assert "was published" in reason(cluster).text

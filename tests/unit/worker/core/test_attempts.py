@@ -5,6 +5,7 @@ import pytest
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
     AttemptFailure,
+    CommitOutcome,
     CommitTaskResult,
     Forget,
     Instruct,
@@ -276,7 +277,7 @@ def test_session_expiry_stops_everything_but_keeps_possible_winners() -> None:
     worker.core.ended(map_done(mapped))
     worker.core.ended(sealable(sealed))
     worker.core.ended(failed(broken))
-    worker.core.ended(CommitTaskResult(step.attempt, step.token, "done"))
+    worker.core.ended(CommitTaskResult(step.attempt, step.token, CommitOutcome.DONE))
     actions = worker.core.session_ended()
     assert kinds(actions).count("KillSlot") == 4  # The failed attempt's slot is already dying.
     deleted = [action.start.token for action in actions if isinstance(action, todo.DeleteFiles)]
