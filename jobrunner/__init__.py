@@ -11,7 +11,10 @@
 `jobrunner run wordcount.py books/ --output out` runs this job locally, with its own masters and worker.
 `job.run(input="books/", output="out")` does the same from Python. `Client` submits jobs to a running cluster.
 
-    cli ► api ► planner ► [ masters: one shared log ] ► workers ► shuffle ► commit ► output
+A package imports only from those after it:
+
+    cli ► testing, compat ► dataset ► client ► cluster ► master, worker ► engine ► commit ► protocol
+        ► data, consensus ► support
 
 Public names are imported lazily, so `import jobrunner` is fast.
 """

@@ -2,13 +2,14 @@
 
     app.py       command table; maps errors to messages and exit statuses
     commands/    the commands                       output/      what they print
-    options.py   shared options                     discovery.py   locates the cluster and its token
-    target.py    imports the user's Job
+    options.py   shared options                     discovery.py locates the cluster and its token
+    target.py    imports the user's Job             help.py      the sections of --help
 
 Results (a job id, a JSON object, a table) go to stdout; everything else goes to stderr. Commands import large modules
 lazily to keep `jobrunner --help` fast.
 
-Job validation and planning belong in `submission`, and cluster startup in `cluster`.
+May use: every other package. Validation and planning belong in `client`, and the start of daemons in `cluster`.
+Start reading at `commands/run.py`.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""Starting and stopping a cluster's masters and workers.
+"""Starting and stopping a cluster's masters and workers, and its web UI.
 
     directory.py      the cluster directory: addresses, pids, token, settings
     addresses.py      bind and advertised addresses
@@ -7,11 +7,13 @@
     local.py          `cluster up` and `cluster down`: the same daemons in the background on this machine
     job_cluster.py    base class for clusters that exist for a single job
     embedded.py       masters and workers forked from one `jobrunner run`
-    prefork.py     starts its fork server before the job is known
+    prefork.py        starts its fork server before the job is known
     run_directory.py  a run's temporary directory, and cleanup after killed runs
     ray/              the same daemons on a Ray cluster
+    web/              the web UI, the REST API and metrics, which the daemons serve
     members.py        online membership changes
     recovery.py       backup, restore and disaster recovery
 
-This package does not depend on the protocol between masters and workers.
+May use: `master`, `worker` and all below them.
+Start reading at `daemons.py`.
 """

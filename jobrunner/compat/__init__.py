@@ -12,5 +12,6 @@ Each map or reduce task is a chain of filters, which pass blocks of lines to eac
     java_classes.py   aggregate, field selection          lines.py        operations on blocks of lines
     mrjob_groups.py   a shortcut for counting jobs
 
-Only the two commands and the jobs that they build import this package.
+May use: every package but `cli` and `testing`.
+Start reading at `streaming.py`.
 """

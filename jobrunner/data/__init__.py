@@ -1,1 +1,8 @@
-"""The package `data`."""
+"""Reading and writing data.
+
+    formats/   bytes to records and back: text, CSV, JSON, Parquet, Delta, Iceberg, databases, and their column types
+    storage/   bytes alone: local files, object stores and HDFS; listing and compression
+
+May use: `support`. It knows nothing of tasks, and leaves it to `commit` to make an output visible.
+Start reading at `formats/inputs.py`.
+"""

@@ -5,20 +5,20 @@
                   └──────────── controller.tick, only on the leader ◄────────────────────┘
                                         └─► instructions to workers
 
-    state/        the replicated state, its commands and its snapshot format
-    apply/        deterministic rules that apply commands to the state
-    scheduling/   scheduling policy: fair sharing, locality, preemption, speculation
-    leader/       the control loop: leases, reconciliation, proposals
-    views/        read-only views of the state for status requests
-    group/        membership, bootstrap, backups and corruption checks of the group
-    service/      the server process, request validation and handlers
-    config.py     the configuration of one master
+    service/          the server process, request validation and handlers
+    group/            membership, bootstrap, backups and corruption checks of the group
+    views/            read-only views of the state for status requests
+    leader/           the control loop: leases, reconciliation, proposals
+    scheduling/       scheduling policy: fair sharing, locality, preemption, speculation
+    apply/            the deterministic rules of the state: transitions, retries, lost output
+    state/            the replicated state, its commands and its snapshot format
+    locks/            sessions, the winner of each partition, named locks and the key-value store
+    external_locks/   locks on outputs in ZooKeeper, etcd or Consul
+    notifications/    webhooks, lineage and traces
 
-The leader reconciles the state with worker reports by proposing commands and sending instructions. It can be replaced
-at any time, so anything durable goes through the log.
+The leader can be replaced at any time, so anything durable goes through the log. A tick visits only workers that have
+changed, so the cost per task is independent of cluster size.
 
-A tick visits only workers that have changed, so the cost per task is independent of cluster size. The bottlenecks are
-the leader's single CPU and then snapshot size (see benchmarks/masters.md).
-
-The masters must not depend on user code, file contents or Arrow.
+May use: `engine` and all below it, but never `worker`, user code, the contents of files, or Arrow.
+Start reading at `apply/state_machine.py`.
 """

@@ -1,4 +1,4 @@
-"""Messages between masters, workers and clients, as frozen structs.
+"""Messages between masters, workers and clients, as frozen structs, and the RPC layer that carries them.
 
     client ──PutBlob, SubmitJob, GetJob──►┐      ┌◄──RegisterWorker, WorkerHeartbeat, Report── agent
                                           ▼      ▼
@@ -9,5 +9,8 @@
 types, `messages` the decoder, `locations` the encoding of split locations, and `status` the public status model.
 `secret_masking` redacts what they display. `tally` sums the reports of a job's tasks. `run_options` declares the
 options of a run, and `host` describes this machine. `discovery` connects to the masters and follows their
-announcements. The other modules must not depend on sockets or the log.
+announcements. `rpc/` has the connections, and knows nothing of the messages.
+
+May use: `data` and `support`. Only `discovery`, `host` and `rpc/` touch the network.
+Start reading at `client.py` and `worker.py`.
 """

@@ -1,1 +1,12 @@
-"""The package `support`."""
+"""The definitions and small tools that all other packages share.
+
+    spec/                plain values that describe a job: parts of its plan, parameters and column types
+    settings/            every setting, and its sources and validation
+    system/              files, processes and clocks, with all Linux-specific code
+    encoding/            checksums and other small encodings
+    errors, ids          the exceptions; the ids of jobs, tasks and attempts
+    extras, failpoints   optional dependencies; the places where a test can stop a process
+
+May use: no other package of jobrunner.
+Start reading at `errors.py` and `ids.py`.
+"""

@@ -12,6 +12,9 @@
         handle.wait()
 
 `check_input_format`, `check_output_format` and `check_row_format` test a custom format.
+
+May use: every package but `cli` and `compat`.
+Start reading at `inline.py`.
 """
 
 import importlib

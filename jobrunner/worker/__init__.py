@@ -17,6 +17,8 @@
 Slots execute user code through `jobrunner.engine.runtime`. To start a worker, call `start_fork_server()` before the
 process has threads or an event loop, then `run_worker_process(config, fork_server, load_web)`.
 
-This package must not depend on the masters' scheduling logic or on the contents of block files. The agent never runs or
-unpickles user code. A slot never contacts a master.
+The agent never runs or unpickles user code, and a slot never contacts a master.
+
+May use: `engine` and all below it, but never `master`.
+Start reading at `core/attempts.py`.
 """

@@ -80,6 +80,12 @@ def test_paths_and_names_in_developer_pages_exist(page: str) -> None:
         pkgutil.resolve_name(f"jobrunner.{name}")
 
 
+@pytest.mark.parametrize(("directory", "pattern"), [("examples", "*.*py*"), ("findings", "*.sh")])
+def test_index_lists_every_file(directory: str, pattern: str) -> None:
+    index = (ROOT / directory / "README.md").read_text()
+    assert [file.name for file in (ROOT / directory).glob(pattern) if f"]({file.name})" not in index] == []
+
+
 def shell_lines() -> list[tuple[Path, str]]:
     return [
         (page, line)

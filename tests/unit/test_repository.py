@@ -5,6 +5,7 @@ import os
 import re
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from graphlib import TopologicalSorter
 from importlib.metadata import version
@@ -62,6 +63,31 @@ def style_problems(path: Path, nodes: list[ast.AST]) -> Iterator[str]:
 
 def test_modules_have_docstrings_and_short_functions(modules: Modules) -> None:
     assert not [f"{name}: {text}" for name, nodes in modules.items() for text in style_problems(Path(name), nodes)]
+
+
+def test_packages_explain_themselves_and_import_nothing(modules: Modules) -> None:
+    """Python runs a package's `__init__.py` for each of its modules, so an import there slows down every process."""
+    for name, (root, *_) in modules.items():
+        assert isinstance(root, ast.Module)
+        package = Path(name).parent
+        if not name.endswith("/__init__.py"):
+            continue
+        if len(package.parts) == 1:
+            start = re.search(r"\nMay use: .*\nStart reading at `(.*?)`", ast.get_docstring(root) or "")
+            assert start and f"{package}/{start[1]}" in modules, name
+        if package.name not in ("cli", "testing"):  # The entry point, and lazy exports.
+            assert len(root.body) == 1, name
+
+
+def test_unit_tests_mirror_the_packages() -> None:
+    directories = {path.parent.relative_to(ROOT / "tests/unit") for path in (ROOT / "tests/unit").rglob("*.py")}
+    assert [directory for directory in directories if not (ROOT / "jobrunner" / directory).is_dir()] == []
+
+
+def test_no_two_classes_share_a_name(modules: Modules) -> None:
+    written = [nodes for name, nodes in modules.items() if name != "support/settings/structs.py"]  # A generated copy.
+    names = Counter(node.name.lstrip("_") for nodes in written for node in nodes if isinstance(node, ast.ClassDef))
+    assert [name for name, count in names.items() if count > 1] == []
 
 
 def test_value_classes_are_structs(modules: Modules) -> None:

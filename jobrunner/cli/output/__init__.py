@@ -1,6 +1,6 @@
 """What the commands print.
 
-display    a job's progress and result
-present    JSON objects and tables
-stdio      guards the standard streams and the terminal
+display      a job's progress and result
+formatting   JSON objects and tables
+stdio        guards the standard streams and the terminal
 """

@@ -2,7 +2,7 @@
 
 run            `run_job`, which Python and the command line both call
 progress       what a run reports to its caller
-own_cluster    a job on a cluster that was started for it
+job_cluster    a job on a cluster that was started for it
 inline         runs one task at a time in this process
 replay_plan    the plan with which `jobrunner replay` runs one attempt
 """

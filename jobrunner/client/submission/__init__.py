@@ -1,10 +1,11 @@
 """The steps from a job and its options to a plan that the masters accept.
 
-prepare                       validate, list the input, pack the code and plan
+preparation                   validate, list the input, pack the code and plan
 input_check, input_sampler    check the input files; sample them for TotalOrder()
 pipes, trial                  input that can be read only once; the option `limit`
+repeats, incremental          the options `job_id` and `incremental`, which may leave nothing to run
 leftovers                     clean up after killed runs
-exclusive                     one thread at a time plans a job or runs it inline
+planning_lock                 one thread at a time plans a job or runs it inline
 
 An invalid job is rejected as early as possible.
 """

@@ -6,7 +6,6 @@
     monitoring/        Prometheus metrics
     static_files.py    bundles the web UI in static/
     report.py          single-file HTML report
-    vendor.py          updates vendored JavaScript
 
 `cluster/daemons.py` passes each daemon a function that imports its handler. The daemon calls it on the first request
 from outside the cluster, so this package costs nothing until it is used.

@@ -1,7 +1,7 @@
 """Multi-Paxos as Sequence Paxos: any member that reaches an election quorum can lead, whatever its log holds.
 
     ballot leader election       prepare phase                         accept phase
-    `ballot_election.py`         `prepare.py`                          `jobrunner.consensus`
+    `ballot_election.py`         `prepare.py`                          `consensus/core/`
     who reaches a quorum?  ────► collect promises for a new ballot, ─► replicate the log; an entry is decided
     the best of those goes on    adopt the most up-to-date log         once a commit quorum has stored it
 

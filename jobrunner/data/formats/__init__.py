@@ -8,9 +8,9 @@ binary/            fixed-length records, SequenceFiles, web archives and whole f
 lakehouse/         Delta Lake and Iceberg tables
 database/          PostgreSQL and SQLite tables
 values/            conversion between Python values and Arrow columns
-encoding           detection of a file's compression and encoding
+detection          detection of a file's compression and encoding
 markers            sync markers, the split boundaries of binary files
 bad_records        tracking of skipped records
 limit              the first records of a split
-lazy               pyarrow and numpy, imported on first use
+lazy_imports       pyarrow and numpy, imported on first use
 """

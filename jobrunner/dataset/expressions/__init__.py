@@ -1,9 +1,9 @@
 """Expressions on the columns of a dataset, such as `col("price") * (1 - col("discount"))`.
 
     tree, arguments   what the user builds: plain values that ship with the job, and need no pyarrow
-    evaluate          the types and values of expressions for a record batch, and the rows that reach each branch
+    evaluation        the types and values of expressions for a record batch, and the rows that reach each branch
       arithmetic, comparisons, casts, text, parsing, times, calls     the operations
-      arrays, exact, constants, zones                                 their operands
+      arrays, exact_numbers, constants, zones                         their operands
     errors            wrong types, and rows without a result
 
 An operation's result depends on the values alone, not on the width, unit or layout of their type, because the

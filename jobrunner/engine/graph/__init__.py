@@ -8,5 +8,9 @@
     builder   GraphBuilder, which also adds the stages that copy rows and those that sample keys
     limits    validation of resource requests and call limits
 
+A map stage reads input splits or one-to-one edges, and a reduce stage reads shuffle edges. Either may also have
+broadcast edges. An edge carries pairs, which the shuffle sorts and merges, or record batches, which keep their order.
+A stage without consumers writes one of the job's outputs, all of which share one lock, one manifest and one commit.
+
 The package performs no I/O. It must not know any front end, or how many tasks a run will have.
 """

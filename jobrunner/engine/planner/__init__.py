@@ -1,11 +1,12 @@
 """Job planning. The client runs the planner once, before it submits the job.
 
     JobRequest ─► workloads.py ─┐
-                         files ─┴─► splits.py ─► Division ─► build.py ─► JobPlan (plan.py), for the workers
-                                                                     └─► SubmitJob, for the masters
+                         files ─┴─► splits.py ─► InputDivision ─► build.py ─► JobPlan (plan.py), for the workers
+                                                                          └─► SubmitJob, for the masters
 
 A JobRequest (request.py) is a stage graph with the options of one run. The planner gives each stage its number of
-tasks, and adds the side stages that write named outputs and regrouped rows.
+tasks, and adds the side stages that write named outputs and regrouped rows. The plan embeds the submitter's
+settings, so all attempts of a job use the same values.
 
 The package is pure: equal arguments produce equal plans. It must not depend on how a job is executed, or use sockets,
 disks or clocks.

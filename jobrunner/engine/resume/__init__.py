@@ -13,7 +13,8 @@ A run and the runs that resume it form a lineage, which is one directory in each
 
 `records` defines the journals, `stores` reads and writes them, `signing` has the key of a checkpoint, `matching`
 decides what a run may reuse, and `retention` deletes work.
-Submitters use them through `submitter/`, and attempts through `task/`.
+Submitters use them through `submitter/`, and attempts through `runtime/finished_work.py`. Any new field of a plan is
+part of the fingerprint, unless `submitter/resumption.py` lists it as irrelevant.
 
 This package runs no user code and never decodes rows.
 """

@@ -6,8 +6,13 @@
     adapters         the calling of map functions
     results          the writing of results, to outputs or to block files
     user_code        progress tracking and error reports
+    record_errors    `on_error` and `retries` for the calls of a function. The masters retry whole tasks
+    finished_work    copies an earlier result instead of running, and keeps the attempt's own
     ipc              messages between the agent, fork servers and slots
     replay           in-process execution of attempts
+
+There is one calling convention. A *stage function* is called once with the task's whole input, returns an iterator,
+and declares the form of both (see `functions/decorators.py`). Adapters make one out of any other kind of function.
 
 The package is independent of masters and scheduling: an `ipc.ExecuteAttempt` message fully describes an attempt.
 """

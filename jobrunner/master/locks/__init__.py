@@ -3,7 +3,6 @@
     register ──► SessionTable ──ended──► its attempts are lost
     seal     ──► LockTable: the winner of (job, stage, partition), and the one live job of each output path
     client   ──► LockService: sessions, named locks with fencing tokens, keys with revisions
-                 └── lease.py, in the client: whether its locks are still valid
 
 `sessions` holds the worker and client session tables, and `table` the LockTable. `service` combines `named_locks` and
 `kv`, subject to `limits`.

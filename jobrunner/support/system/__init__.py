@@ -1,9 +1,9 @@
 """The operating system and the interpreter. No module here knows about jobs.
 
-portable        every Linux-specific operation, with a portable fallback
+portability     every Linux-specific operation, with a portable fallback
 files           atomic replacement of files, and directory helpers
 ownership       checks that no other user can change a file that we trust
-own_directory   detects that a daemon's directory was deleted or replaced
+directory_watch detects that a daemon's directory was deleted or replaced
 clock           a replaceable clock
 event_loop, gc_pause, hash_seed: the setup of a process
 """

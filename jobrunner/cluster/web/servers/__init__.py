@@ -1,5 +1,1 @@
-"""HTTP servers.
-
-frontend                            security headers, health probes, dedicated listener
-on_master, on_worker, on_client     setup for each kind of host process
-"""
+"""HTTP servers. `frontend` has the security headers and health probes, and the others set it up for a process."""

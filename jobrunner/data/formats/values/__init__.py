@@ -10,7 +10,7 @@ known_columns   the conversion of rows for a table, which may get new columns
 file_sizes      the division of a part into several files
 batches, pairs  the choice of Arrow types for input records, and for the pairs of table formats
 types           column types of Python values, and their restoration when output is read back
-texts           the types of columns of text, such as CSV fields, and their conversion
+text_types      the types of columns of text, such as CSV fields, and their conversion
 json_columns    columns of a declared type from JSON values
 object_reuse    copies of the objects that user code may modify after yielding them
 items           Python values as the input of a job

@@ -1,5 +1,1 @@
-"""An attempt's side of finished work.
-
-finished_work    copies a matching result instead of running, and keeps the attempt's own result
-opened_files     observes the files that the attempt reads
-"""
+"""An attempt's side of finished work: the files that it opens, and map output in a checkpoint."""
