@@ -74,7 +74,7 @@ def test_paths_and_names_in_developer_pages_exist(page: str) -> None:
     for path in re.findall(r"`(\w+/[\w/]+\.py)`", text):
         assert (ROOT / path).exists() or (ROOT / "jobrunner" / path).exists(), path
     not_code = {"pyproject.toml", "uv.lock", "output.external_lock", "settings.output.probe_ms", "state.level"}
-    not_code |= {"output.commit"}
+    not_code |= {"output.commit", "__init__.py"}
     not_code |= {"plan.attempt", "plan.input", "plan.output_settings", "plan.storage", "stage.shuffle"}
     for name in set(re.findall(r"`([a-z_]+(?:\.\w+)+)`", text)) - not_code:
         pkgutil.resolve_name(f"jobrunner.{name}")
