@@ -192,7 +192,7 @@ def _text_response(kind: str, result: TextResponse) -> web.Response:
     charset = "utf-8" if kind.startswith("text/") else None
     # zlib_executor_size=0 compresses in a thread, off the master's event loop.
     response = web.Response(body=result.body, content_type=kind, charset=charset, headers=headers, zlib_executor_size=0)
-    if not isinstance(result.body, bytes) or len(result.body) >= _COMPRESS_BYTES_MIN:
+    if len(result.body) >= _COMPRESS_BYTES_MIN:
         response.enable_compression()
     return response
 

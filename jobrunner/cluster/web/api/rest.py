@@ -12,7 +12,6 @@ from jobrunner.cluster.web.api.openapi import document
 from jobrunner.cluster.web.api.routes import NoParameters, Parameters, Route, RouteTable, StreamResult, TextResponse
 from jobrunner.cluster.web.api.source import ApiBackend
 from jobrunner.cluster.web.api.submission import JobText, SubmitBody, submit_at_worker
-from jobrunner.cluster.web.api.trace import trace_file
 from jobrunner.cluster.web.api.views import AttemptsView, AttemptView, PartsView, attempt_view, part_views
 from jobrunner.protocol.client import (
     AttemptInfo,
@@ -285,13 +284,6 @@ async def get_columns(source: ApiBackend, params: ColumnsQuery, caller: Caller) 
     return await call_masters(source, query, TaskColumns)
 
 
-async def get_trace(source: ApiBackend, params: JobPath, caller: Caller) -> TextResponse:
-    """Download a job's timeline for https://ui.perfetto.dev."""
-    status = await call_masters(source, GetJob(params.id, stale=not params.fresh), JobStatus)
-    name = f'attachment; filename="{status.id}.trace.json"'
-    return TextResponse(await trace_file(source, status), {"Content-Disposition": name})
-
-
 class LogQuery(JobPath, frozen=True, kw_only=True):
     stage: str
     partition: Number
@@ -505,9 +497,6 @@ TABLE = RouteTable(
             handler=get_columns,
         ),
         Route(method="GET", path="/jobs/{job}/parts", parameters=PartsQuery, response=PartsView, handler=list_parts),
-        Route(
-            method="GET", path="/jobs/{job}/trace", parameters=JobPath, response="application/json", handler=get_trace
-        ),
         Route(
             method="POST",
             path="/jobs/{job}/kill",

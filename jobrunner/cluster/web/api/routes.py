@@ -4,7 +4,7 @@ path under /api/v1 ──► Route ──► parameter struct ──► handler 
 """
 
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -26,9 +26,9 @@ class NoParameters(Parameters, frozen=True):
 
 
 class TextResponse(msgspec.Struct, frozen=True):
-    """A raw response. `body` may be streamed in chunks."""
+    """A raw response."""
 
-    body: bytes | AsyncIterator[bytes]
+    body: bytes
     headers: dict[str, str] = {}
 
 

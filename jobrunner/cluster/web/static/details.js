@@ -46,8 +46,7 @@ export function timeline(data, at, put) {
     const [from, to] = range ? range.map((second) => second.toFixed(3)) : [];
     go(href({ ...at, from, to }), { replace: true });
   };
-  const note = html`${view ? html`<a href=${href({ ...at, from: "", to: "" })}>Reset zoom</a>` : "drag to zoom, click an attempt to open it"}${recorded
-    ? nothing : html`, or <a href=${`api/v1/jobs/${job.id}/trace`} download>download the trace</a> for Perfetto`}`;
+  const note = view ? html`<a href=${href({ ...at, from: "", to: "" })}>Reset zoom</a>` : "drag to zoom, click an attempt to open it";
   return section("Timeline", html`
     <job-timeline role="img" aria-label="Attempts by worker and time. The table below has the same data."
       .data=${{ all: tasks, submitted: Date.parse(job.submitted_at), view, onzoom, onopen: opener(data), marked: markedOf(data) }}></job-timeline>

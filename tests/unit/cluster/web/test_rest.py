@@ -16,7 +16,6 @@ from jobrunner.cluster.web.api.app import BUSY_MAX, App
 from jobrunner.cluster.web.api.events import events_of
 from jobrunner.cluster.web.api.openapi import document
 from jobrunner.cluster.web.api.rest import TABLE
-from jobrunner.cluster.web.api.trace import Bar, Tracks
 from jobrunner.protocol.client import JobState, KillJob
 from jobrunner.protocol.status import Changes, ExternalLockStatus, JobChange
 from jobrunner.support.ids import JobId
@@ -139,16 +138,6 @@ def test_events_report_changes_and_end_with_resume_id() -> None:
     assert [kind for kind, _ in events_of(changes)] == ["cluster", "jobs"]
     assert list(events_of(changes, JobId("j-2"))) == [("job", two)]
     assert list(events_of(Changes(9, reset=True))) == [("reset", {})]
-
-
-def test_overlapping_attempts_get_separate_tracks() -> None:
-    """Perfetto would draw them on top of each other on a single track."""
-    tracks, bars = Tracks(), [Bar(0, 1, 10, "map/0", "map", "done"), Bar(5, 1, 10, "map/1", "map", "done"),
-                              Bar(10, 1, 5, "map/2", "map", "done")]  # fmt: skip
-    events = [json.loads(event) for bar in bars for event in tracks.events(bar)]
-    assert [(event["name"], event["tid"]) for event in events if event["ph"] == "X"] == [
-        ("map/0", 0), ("map/1", 1), ("map/2", 0),
-    ]  # fmt: skip
 
 
 def test_overload_asks_client_to_retry(monkeypatch: pytest.MonkeyPatch) -> None:
