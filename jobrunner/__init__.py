@@ -84,7 +84,6 @@ if TYPE_CHECKING:
         TopK,
     )
     from jobrunner.engine.functions.total_order import TotalOrder
-    from jobrunner.engine.shuffle.kernels.words import count_words, split_words
     from jobrunner.protocol.run_report import RunReport
     from jobrunner.support.errors import (
         Compacted,
@@ -114,9 +113,9 @@ __all__ = [
     "Mean", "Min", "Orc", "Output", "OutputBusy", "OutputFormat", "Parquet", "Quantile", "ReadContext", "RecordReader",
     "RecordWriter", "Records", "Refused", "RowWriter", "RunReport", "SequenceFile", "SpecError", "Step", "Sum",
     "TaskError", "Text", "TopK", "TotalOrder", "Unavailable", "Unknown", "UnknownJob", "Warc", "apply", "batch",
-    "coalesce", "col", "count_words", "counter", "from_arrow", "from_items", "lit", "named_output", "open_output",
+    "coalesce", "col", "counter", "from_arrow", "from_items", "lit", "named_output", "open_output",
     "param", "read", "read_csv", "read_database", "read_delta", "read_files", "read_iceberg", "read_json",
-    "read_parquet", "read_text", "split_words", "task", "when", "whole_split",
+    "read_parquet", "read_text", "task", "when", "whole_split",
 ]  # fmt: skip
 
 _HOMES = {
@@ -161,7 +160,6 @@ _HOMES = {
     "jobrunner.data.formats.binary.warc": ("Warc",),
     "jobrunner.data.formats.binary.whole_files": ("File", "Files"),
     "jobrunner.engine.functions.context": ("counter", "named_output", "param", "task"),
-    "jobrunner.engine.shuffle.kernels.words": ("count_words", "split_words"),
 }  # fmt: skip
 _HOME = {name: module for module, names in _HOMES.items() for name in names}
 

@@ -11,7 +11,7 @@ import msgspec
 from jobrunner.data.formats.inputs import InputFormat
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import input_format, output_format
-from jobrunner.engine.functions.decorators import is_async, is_batch, is_fused, takes_of, takes_split
+from jobrunner.engine.functions.decorators import is_async, is_batch, is_fused, takes_split
 from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.reducers import BuiltinReducer, Count, Each, First, Max, Min, Sum, refuse_field
 from jobrunner.engine.functions.total_order import TotalOrder
@@ -26,7 +26,6 @@ from jobrunner.engine.graph.stages import (
     Stage,
     StageFunctions,
 )
-from jobrunner.engine.shuffle.kernels.words import WordCounter
 from jobrunner.protocol.run_options import RunOptions, Urls, takes_options
 from jobrunner.protocol.values import BAD_RECORDS_NAME, MAIN_OUTPUT, OUTPUT_NAME, OUTPUT_NAMES
 from jobrunner.support.errors import SpecError
@@ -85,9 +84,6 @@ class Step:
             if is_async(getattr(self, key)):
                 raise SpecError(f"{key}: found an async function, allowed: only as map; add a Step that maps the pairs")
         self._check_builtin_reducers()
-        if isinstance(self.map, WordCounter) and not _may_add(self.reduce):
-            allowed = "Sum(), or a function that adds, because count_words() gives partial counts"
-            raise _invalid("reduce", self.reduce, allowed)
         if self.reduce is None:
             for key, value in (("combine", self.combine), ("partition", self.partition)):
                 if value is not None:
@@ -436,10 +432,6 @@ class Job(JobDefinition):
             refuse_policy(policy, "with a map function that takes many records at once")
 
     def _check_steps(self, steps: Sequence[Step], maps: Sequence[Sequence[object]], main_format: OutputFormat) -> None:
-        for number, step in enumerate(steps[1:], 2):
-            if takes_of(step.map) == "blocks":
-                name = type(step.map).__name__
-                raise SpecError(f"steps: step {number} has {name}, which reads text, allowed: in step 1 only")
         for step, own_maps in zip(steps, maps, strict=True):
             check_call_limits(step.concurrency, step.rate_limit, own_maps)
             if step.rate_limit is not None and self.rate_limit is not None:
@@ -470,13 +462,6 @@ def _source(urls: Urls, format: InputFormat | str, function: Callable[..., Any])
 
 def _can_reduce(value: object) -> bool:
     return callable(value) or is_built_in_reducer(value)
-
-
-def _may_add(reduce: object) -> bool:
-    """Return whether a reducer may add up its values. Any function is trusted to."""
-    if isinstance(reduce, BuiltinReducer):
-        return isinstance(reduce, Sum)
-    return reduce is not None
 
 
 def _invalid(key: str, found: object, allowed: str) -> SpecError:

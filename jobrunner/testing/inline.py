@@ -30,7 +30,6 @@ from jobrunner.data.formats.values.rows import field_names
 from jobrunner.data.formats.values.spool import WriterContext
 from jobrunner.data.storage.blobs import BlobSpools
 from jobrunner.engine.functions.context import SplitInfo, Task, is_built_in
-from jobrunner.engine.functions.decorators import takes_of
 from jobrunner.engine.functions.keys import UnsupportedKey, encode_key
 from jobrunner.engine.functions.random_numbers import advance_generators, draw_seeds
 from jobrunner.engine.graph.stages import JobGraph
@@ -94,7 +93,7 @@ def run_inline(
     snapshot = snapshot_of(graph)
     spools = BlobSpools(_SETTINGS.limits.job_data_bytes_max)
     packed = pack_snapshot(graph, snapshot, spools, bytes_max=_SETTINGS.limits.job_bytes_max)
-    lists = _ListStorage([split for _, split in splits], graph)
+    lists = _ListStorage([split for _, split in splits])
     local = LocalJob(graph, snapshot, packed)
     with local.entered():
         with local.isolated():
@@ -163,20 +162,19 @@ def _plan(
 class _ListStorage(TaskStorage):
     """In-memory task storage that reads splits from lists, collects output pairs in `parts` and discards the bytes."""
 
-    def __init__(self, splits: list[list[Any]], job: JobGraph) -> None:
+    def __init__(self, splits: list[list[Any]]) -> None:
         self.parts: dict[int, Pairs] = {}
         self._rows: dict[str, dict[int, list[dict[str, Any]]]] = {}  # By output and partition.
         self._splits = splits
-        self._takes_blocks = [takes_of(source.map) == "blocks" for source in job.sources]
 
     def open_split(self, plan: JobPlan, task: Task, bad: BadRecords) -> MapInput:
         split = plan.split_of(task.attempt_id)
-        return _ListInput(self._splits[split], task, bad, blocks=self._takes_blocks[plan.split(split).source])
+        return _ListInput(self._splits[split], task, bad)
 
     def open_sample(self, task: Task, bad: BadRecords) -> MapInput:
         """Return the sample that a client would take of small files: the first records of each."""
         records = [record for split in self._splits for record in split[:SAMPLE_ROWS_MAX]]
-        return _ListInput(records, task, bad, blocks=self._takes_blocks[0])
+        return _ListInput(records, task, bad)
 
     def open_attempt(self, plan: JobPlan, start: Start) -> AttemptFiles:
         return _DroppedFiles()
@@ -200,14 +198,13 @@ class _ListStorage(TaskStorage):
 
 
 class _ListInput:
-    """A list of records as the input of a map attempt. With `blocks`, a batch is bytes."""
+    """A list of records as the input of a map attempt."""
 
     bytes = 0
 
-    def __init__(self, records: list[Any], task: Task, bad: BadRecords, *, blocks: bool) -> None:
+    def __init__(self, records: list[Any], task: Task, bad: BadRecords) -> None:
         self.bad = bad
         self._records = list(map(copy_if_mutable, records))  # Functions may mutate records that are read twice.
-        self._blocks = blocks
         task.split = SplitInfo(_URL, 0, 0)
 
     def records(self) -> Iterator[Any]:
@@ -215,9 +212,7 @@ class _ListInput:
             yield _ListSource([self._records])
 
     def batches(self) -> Iterator[Any]:
-        if self._records and self._blocks:
-            yield _ListSource(["".join(f"{line}\n" for line in self._records).encode()])
-        elif self._records:
+        if self._records:
             yield _ListSource(batches_of(self._records))
 
     def counters(self, records: int) -> dict[str, int]:

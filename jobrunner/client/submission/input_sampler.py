@@ -10,7 +10,7 @@ import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 from jobrunner.data.formats.bad_records import BadRecords
 from jobrunner.data.formats.inputs import RecordReader, open_file_range
@@ -37,7 +37,7 @@ from jobrunner.support.spec.plan_values import (
 )
 
 if TYPE_CHECKING:
-    from jobrunner.data.formats.textual.lines import BatchReader
+    pass
 
 SAMPLES = 128  # At least. With more reducers, there is one for each.
 SAMPLE_BYTES = 16_384
@@ -200,9 +200,6 @@ class _FirstRecords(RecordReader):
 
     def batches(self) -> Iterator[Any]:
         return _first(self._source.batches(), self._count)
-
-    def blocks(self) -> Iterator[bytes]:
-        yield from cast("BatchReader", self._source).blocks()
 
 
 def _first(parts: Iterable[Any], count: int) -> Iterator[Any]:

@@ -557,10 +557,6 @@ class _FileReader(_FormatReader):
             return map(self._with_columns, super().batches())
         return super().batches()
 
-    def blocks(self) -> Iterator[bytes]:
-        """Yield blocks of whole lines. Only `Text` supports this."""
-        return self._read(lambda reader: reader.blocks())
-
     def _read(self, pull: Callable[[Any], Iterator[T]]) -> Iterator[T]:
         planned = self._range.file
         if self._range.end > self._range.start:

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, MutableMapping, Sequence
-from itertools import islice
-from typing import Any, cast
+from typing import Any
 
 import msgspec
 
 from jobrunner.data.formats.inputs import ReadContext, RecordReader, SkipRecord, open_file_range
 from jobrunner.data.formats.lazy_imports import pa
-from jobrunner.data.formats.textual.lines import BatchReader, count_lines
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.plan_values import (
     FileRange,
@@ -69,9 +67,6 @@ class _LimitedReader(RecordReader):
     def batches(self) -> Iterator[pa.RecordBatch]:
         return self._first(self._reader.batches())
 
-    def blocks(self) -> Iterator[bytes]:
-        return self._first(cast(BatchReader, self._reader).blocks())
-
     def position(self, record: int) -> RecordPosition | None:
         return self._reader.position(record)
 
@@ -81,10 +76,7 @@ class _LimitedReader(RecordReader):
     def _first(self, chunks: Iterator[Any]) -> Iterator[Any]:
         budget = self._budget
         for chunk in chunks:
-            if isinstance(chunk, bytes):
-                count = count_lines(chunk)
-            else:
-                count = len(chunk)
+            count = len(chunk)
             if count >= budget.left:
                 kept = budget.left
                 budget.left = 0
@@ -92,10 +84,7 @@ class _LimitedReader(RecordReader):
                 if self._unread:  # Finding a position is slow.
                     last = self._reader.position(kept - 1)
                 self._report(last)
-                if isinstance(chunk, bytes):
-                    yield _first_lines(chunk, kept)
-                else:
-                    yield chunk[:kept]
+                yield chunk[:kept]
                 return
             budget.left -= count
             self._report(None)
@@ -109,7 +98,3 @@ class _LimitedReader(RecordReader):
             if not is_later:
                 self._context.bad_record(position.url, position.offset, text=text, reason=reason)
         self._unread.clear()
-
-
-def _first_lines(block: bytes, count: int) -> bytes:
-    return b"".join(line + b"\n" for line in islice(block.split(b"\n", count), count))

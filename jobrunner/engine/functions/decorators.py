@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, get_args
 if TYPE_CHECKING:
     from jobrunner.support.spec.error_policy import ErrorPolicy
 
-_EACH = "__jobrunner_each__"  # What a function takes one at a time, if not records.
+_IS_BATCH = "__jobrunner_batch__"
 _TAKES = "__jobrunner_takes__"
 _GIVES = "__jobrunner_gives__"
 
@@ -33,7 +33,6 @@ _GIVES = "__jobrunner_gives__"
 Takes = Literal[
     "records",  # Of a source, or the pairs of one-to-one edges.
     "batches",  # The same as Arrow record batches.
-    "blocks",  # Nonempty bytes of complete lines, as valid UTF-8 straight from the file.
     "columns",  # Record batches without positions. In a reduce stage: plain columns `key` and `value`, sorted by key.
     "rows",  # The batches of shuffle rows of one-to-one edges, not decoded.
     "groups",  # In a reduce stage: (key, values) for each key.
@@ -54,18 +53,12 @@ Function = TypeVar("Function")
 
 def batch(function: Function) -> Function:
     """Mark a map function, or a class with `__call__`, as taking record batches."""
-    setattr(function, _EACH, "batches")
-    return function
-
-
-def blocks(function: Function) -> Function:
-    """Like `batch`, for a function that takes "blocks"."""
-    setattr(function, _EACH, "blocks")
+    setattr(function, _IS_BATCH, True)
     return function
 
 
 def is_batch(function: object) -> bool:
-    return getattr(function, _EACH, None) in ("batches", "blocks")
+    return getattr(function, _IS_BATCH, False) is True
 
 
 def whole_split(function: Function) -> Function:
@@ -93,7 +86,7 @@ def takes_of(function: object) -> Takes:
     if takes_split(function):
         return cast(Takes, getattr(function, _TAKES))
     if is_batch(function):
-        return cast(Takes, getattr(function, _EACH))
+        return "batches"
     return "records"
 
 

@@ -9,13 +9,11 @@ from msgspec.structs import replace
 
 from jobrunner.data.formats.inputs import InputFormat
 from jobrunner.data.formats.outputs import OutputFormat
-from jobrunner.data.formats.textual.text import Text
 from jobrunner.engine.functions.decorators import (
     error_policies,
     gives_of,
     has_slot_setup,
     is_batch,
-    takes_of,
     takes_split,
     user_functions,
 )
@@ -51,9 +49,6 @@ class Source(msgspec.Struct, frozen=True):
     origin: object = None  # Identifies the source to `JobGraph.replan`.
 
     def __post_init__(self) -> None:
-        if takes_of(self.map) == "blocks" and type(self.format) is not Text:
-            name = type(self.map).__name__
-            raise SpecError(f"input_format: found {self.format}, allowed: 'text', because {name} reads text")
         if is_batch(self.map) and self.format.one_record_per_file:
             raise SpecError("map: found @batch with Files(), allowed: a function of one file, or @whole_split")
 

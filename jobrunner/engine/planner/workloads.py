@@ -42,7 +42,7 @@ def workloads_of(graph: JobGraph) -> list[Workload]:
                 prefers_large_splits=combines_batches or writes_partitions,
                 shuffles_every_pair=is_per_record and _reduces_uncombined(stage.functions),
                 takes_split=needs_whole_files,
-                may_share_records=calls_per_record or not (needs_whole_files or takes_of(source.map) == "blocks"),
+                may_share_records=calls_per_record or not needs_whole_files,
                 scan=source.format.scan_work,
             )
             workloads.append(workload)

@@ -15,7 +15,6 @@ from typing import Any, cast
 
 import pyarrow as pa
 
-from jobrunner.data.formats.textual.lines import BatchReader, count_lines
 from jobrunner.data.formats.values.object_reuse import copy_pair_if_mutable
 from jobrunner.engine.functions.context import Task
 from jobrunner.engine.functions.decorators import Takes
@@ -83,20 +82,12 @@ class InputReader:
                 self.cursor.leave()
         self.leave()
 
-    def _batches(self, takes: Takes) -> Iterator[pa.RecordBatch | bytes]:
+    def _batches(self, takes: Takes) -> Iterator[pa.RecordBatch]:
         for source in self.input.batches():
-            batches: Iterable[pa.RecordBatch | bytes]
-            if takes == "blocks" and hasattr(source, "blocks"):
-                batches = cast(BatchReader, source).blocks()
-            else:
-                batches = source.batches()
-            for batch in phased("read", batches):
+            for batch in phased("read", source.batches()):
                 if takes != "columns":  # Such a function reads far ahead, so a position would mislead.
                     self.cursor.enter(source)
-                if isinstance(batch, bytes):
-                    self._records += count_lines(batch)
-                else:
-                    self._records += len(batch)
+                self._records += len(batch)
                 self.task.progress()
                 self.cursor.origins[id(batch)] = BatchPositions(source, len(batch))
                 try:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import jobrunner
-from jobrunner import Input, Job, Step, Sum, count_words
+from jobrunner import Input, Job, Step, Sum
 from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.engine.shipping.bundle import open_code
 from jobrunner.engine.shipping.packing.pickling import pack_job
@@ -28,7 +28,7 @@ def test_importing_jobrunner_loads_no_heavy_dependencies() -> None:
     heavy = "pyarrow", "numpy", "pydantic", "aiohttp", "asyncio", "fsspec", "typer"
     code = (
         "import sys, jobrunner\n"
-        "from jobrunner import count_words, Job, Sum\n"
+        "from jobrunner import batch, Job, Sum\n"
         f"print([name for name in {heavy!r} if name in sys.modules])"
     )
     root = Path(__file__).parents[3]
@@ -63,12 +63,7 @@ def test_job_is_immutable() -> None:
         ({"map": words, "sort_values": True}, "sort_values: found True without reduce"),
         ({"map": words, "input_format": "xml"}, "input_format: found 'xml', allowed: text, csv"),
         ({"map": words, "output_format": 3}, "output_format: found 3, allowed: text, csv"),
-        ({"map": count_words(), "reduce": Sum(), "input_format": "csv"}, "WordCounter reads text"),
         ({"map": words, "reduce": Sum(), "partition": 3}, "partition: found 3, allowed: a function"),
-        (
-            {"steps": [Step(map=words), Step(map=count_words(), reduce=Sum())]},
-            "step 2 has WordCounter, which reads text",
-        ),
         ({"steps": [Step(map=words, reduce=Sum())], "sort_values": True}, "steps: given together with"),
         ({"steps": [Step(map=words)], "map": words}, "steps: given together with map"),
         ({"steps": [words]}, "allowed: a list of Step"),

@@ -451,10 +451,6 @@ class BatchReader(LineReader):
         """Yield non-empty record batches. Raises the same errors as LineReader."""
         return filter(len, self._decode_blocks(self._batches))
 
-    def blocks(self) -> Iterator[bytes]:
-        """Yield complete lines as UTF-8 with their original terminators. Raises the same errors as LineReader."""
-        return self._decode_blocks(lambda data: [self._valid(data)])
-
     def _block_bytes(self) -> int:
         return BATCH_BYTES
 
@@ -496,11 +492,3 @@ def lines_column(data: bytes) -> pa.Array:
     cuts[2::2] = np.minimum(ends + 1, len(data))
     parts = pa.Array.from_buffers(pa.string(), 2 * len(ends), [None, pa.py_buffer(cuts), pa.py_buffer(data)])
     return parts.take(arrow.number_column(np.arange(0, 2 * len(ends), 2)))
-
-
-def count_lines(data: bytes) -> int:
-    """Count the lines of non-empty text. The last line may be unterminated."""
-    count = int(np.count_nonzero(np.frombuffer(data, np.uint8) == 10))
-    if not data.endswith(b"\n"):
-        count += 1
-    return count

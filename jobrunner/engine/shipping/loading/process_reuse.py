@@ -29,7 +29,6 @@ from jobrunner.engine.functions.decorators import user_functions
 from jobrunner.engine.functions.random_numbers import global_generator_name
 from jobrunner.engine.shipping.loading.fingerprint import ATOMS, global_names, look_up, operations
 from jobrunner.engine.shuffle import repartition
-from jobrunner.engine.shuffle.kernels.words import WordCounter
 
 _IMMUTABLE = ATOMS | {
     *(range, Decimal, Fraction, re.Pattern, struct.Struct, PosixPath, PurePosixPath, MethodDescriptorType),
@@ -74,7 +73,7 @@ def may_leave_state(functions: Iterable[object]) -> bool:
 
 def _is_built_in(function: object) -> bool:
     """Return whether this is a built-in jobrunner callable, which is copied for each task."""
-    return type(function) is WordCounter or type(function).__module__ in (reducers.__name__, repartition.__name__)
+    return type(function).__module__ in (reducers.__name__, repartition.__name__)
 
 
 def _parts(value: Any, names: set[str]) -> Iterable[object] | None:

@@ -251,7 +251,7 @@ class TextCounter:
         """Count a non-empty pa.BinaryArray without nulls."""
         if not self.add_short(texts):
             self._are_disjoint = False
-            self.add_long(texts)
+            self._add_long(texts)
             self._group()  # User code may own the memory of `texts` and reuse it.
 
     def add_short(self, texts: pa.Array, skip: int = 0) -> bool:
@@ -265,16 +265,16 @@ class TextCounter:
         if are_mostly_long or not raw.all():  # Integers cannot represent zero bytes.
             return False
         self._empty += int(np.count_nonzero(sizes == skip))
-        doubles, long = load_strings(raw, offsets, self.reserve(len(sizes)), skip)
-        self.add_doubles(doubles)
+        doubles, long = load_strings(raw, offsets, self._reserve(len(sizes)), skip)
+        self._add_doubles(doubles)
         if len(long):
             others = texts.take(number_column(long))
             if skip:
                 others = remove_first_byte(others)
-            self.add_long(others)
+            self._add_long(others)
         return True
 
-    def reserve(self, count: int) -> Words:
+    def _reserve(self, count: int) -> Words:
         """Reserve an array for `count` short strings as integers. The caller fills it; zeros are not counted."""
         if self._integers is None:
             self._integers = np.empty(self._short_max, np.uint64)
@@ -285,7 +285,7 @@ class TextCounter:
         self._filled += count
         return self._integers[self._filled - count : self._filled]
 
-    def add_doubles(self, doubles: pa.Table) -> None:
+    def _add_doubles(self, doubles: pa.Table) -> None:
         """Count two-integer strings, as returned by `load_doubles`."""
         if len(doubles):
             self._pairs.append(doubles)
@@ -293,7 +293,7 @@ class TextCounter:
         if self._pairs_bytes >= 8 * self._short_max:
             self._group_doubles()
 
-    def add_long(self, texts: pa.Array) -> None:
+    def _add_long(self, texts: pa.Array) -> None:
         """Count a pa.BinaryArray of strings that do not fit in integers."""
         if len(texts):
             self._slices.append(texts)

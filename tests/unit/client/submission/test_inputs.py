@@ -8,7 +8,7 @@ import pyarrow as pa
 import pyarrow.parquet
 import pytest
 
-from jobrunner import Collect, Csv, Input, Job, SpecError, Sum, count_words
+from jobrunner import Collect, Csv, Input, Job, SpecError
 from jobrunner.client.submission.preparation import make_request, prepare
 from jobrunner.engine.shipping.bundle import open_code
 from jobrunner.support.settings.structs import InputSection, Settings
@@ -86,7 +86,6 @@ def test_all_missing_inputs_are_reported_together(shop: Path) -> None:
         ({"inputs": [Input("a")]}, "map: not given"),
         ({"inputs": [Input("a", "xml")], "map": orders}, "input_format: found 'xml'"),
         ({"inputs": [Input("a")], "map": orders, "input_format": "csv"}, r"in each Input\(..., format\)"),
-        ({"inputs": [Input("a", "csv", map=count_words())], "reduce": Sum()}, "WordCounter reads text"),
     ],
 )
 def test_invalid_inputs_are_rejected(words: dict[str, Any], what: str) -> None:

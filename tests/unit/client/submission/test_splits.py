@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from jobrunner import Each, Job, Sum, count_words
+from jobrunner import Each, Job, Sum, batch
 from jobrunner.client.submission.preparation import make_request, prepare
 from jobrunner.support.settings.structs import InputSection, Settings
 
@@ -16,7 +16,7 @@ def words(line: str) -> list[tuple[str, int]]:
     return [(word, 1) for word in line.split()]
 
 
-COUNTED, BY_LINE = Job(map=count_words(), reduce=Sum()), Job(map=words, reduce=Sum())
+COUNTED, BY_LINE = Job(map=batch(lambda lines: None), reduce=Sum()), Job(map=words, reduce=Sum())
 
 
 def splits(directory: Path, job: Job, size: int, slots: int, settings: Settings | None = None) -> int:
@@ -45,5 +45,5 @@ def test_split_size_is_unchanged_for_record_functions_or_explicit_setting(tmp_pa
 
 def test_split_size_is_unchanged_for_sort(tmp_path: Path) -> None:
     """A sort combines nothing, so a larger split would only add a spill and a merge."""
-    job = Job(map=count_words(), reduce=Each())
+    job = Job(map=batch(lambda lines: None), reduce=Each())
     assert splits(tmp_path, job, 512, 2) == 16

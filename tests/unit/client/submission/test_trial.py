@@ -47,7 +47,7 @@ def test_limit_counts_across_files_and_splits(books: Path, limit: int, settings:
 def test_limit_applies_to_each_source_and_to_every_kind_of_function(books: Path, tmp_path: Path) -> None:
     pq.write_table(pa.table({"key": list("xyz"), "value": [1, 1, 1]}), tmp_path / "a.parquet")
     inputs = [
-        jr.Input(books, map=jr.count_words()),
+        jr.Input(books, map=jr.batch(lambda rows: pa.table({"key": rows["line"], "value": [1] * len(rows)}))),
         jr.Input(tmp_path / "a.parquet", "parquet", map=jr.batch(lambda rows: rows)),
         jr.Input.from_items(["ab", "de", "m", "n", "o"], map=lambda item: [(item, 1)]),
     ]

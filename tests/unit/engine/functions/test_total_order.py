@@ -19,7 +19,6 @@ from jobrunner import (
     Sum,
     TotalOrder,
     batch,
-    count_words,
     counter,
     open_output,
     whole_split,
@@ -99,10 +98,9 @@ class Lengths:
     [
         Job(map=lambda line: [line], reduce=Count(), partition=TotalOrder()),
         Job(map=whole_split(lambda lines: [*lines]), reduce=Count(), partition=TotalOrder()),
-        Job(map=count_words(), reduce=Sum(), partition=TotalOrder()),
         Job(map=Lengths, reduce=Sum(), partition=TotalOrder()),
     ],
-    ids=["bare keys", "bare keys of a split", "blocks", "a table at the end"],
+    ids=["bare keys", "bare keys of a split", "a table at the end"],
 )
 def test_sampling_accepts_every_valid_map_function(tmp_path: Path, job: Job) -> None:
     """A job that works without TotalOrder() must not be rejected with it."""

@@ -14,7 +14,7 @@ from typing import Any, ClassVar
 import pyarrow.compute
 import pytest
 
-from jobrunner import Count, Sum, batch, count_words, counter, param, split_words
+from jobrunner import Count, Sum, batch, counter, param
 from jobrunner.engine.shipping.loading.process_reuse import may_leave_state
 
 COUNTS: Counter[str] = Counter()
@@ -132,7 +132,7 @@ def bound(line: str, add: Any = COUNTS.update) -> None:
 
 @batch
 def tables(lines: Any) -> Any:
-    return {"key": pyarrow.compute.utf8_lower(split_words(lines["line"]))}
+    return {"key": pyarrow.compute.utf8_lower(lines["line"])}
 
 
 def takes_module(module: Any) -> None:
@@ -140,7 +140,7 @@ def takes_module(module: Any) -> None:
 
 
 STATELESS = [
-    *(clean, reads, tables, len, str.split, Sum(), Count(), count_words(), None),
+    *(clean, reads, tables, len, str.split, Sum(), Count(), None),
     *(functools.partial(clean), lambda line: [(os.path.basename(line), Path("a"))]),
 ]
 STATEFUL = [
