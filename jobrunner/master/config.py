@@ -14,9 +14,7 @@ from jobrunner.support.settings.structs import ClusterSection, Settings
 if TYPE_CHECKING:
     from jobrunner.protocol.status import ConsensusInfo
 
-_SENT = ("append_bytes_max", "bulk_bytes_max", "snapshot_chunk_bytes")
-_OF_CLUSTER = ("commit_quorum", "preferred_leaders")  # The other consensus settings are in [raft].
-_AROUND_BYTES = 1024  # Size of a consensus message, excluding its entries or snapshot chunk.
+_CHUNKS_PER_SEGMENT = 16  # Small segments give small snapshot chunks, so that a small state also takes several.
 
 
 class MasterConfig(msgspec.Struct, frozen=True):
@@ -37,16 +35,13 @@ class MasterConfig(msgspec.Struct, frozen=True):
 
 
 def consensus_settings(settings: Settings) -> ConsensusSettings:
-    """Return the consensus settings, with sizes clamped so that every message fits in a frame.
-
-    An oversized message would crash every leader in turn.
-    """
     section = settings.raft
-    most = settings.limits.frame_bytes_max - _AROUND_BYTES
-    values = {name: getattr(section, name) for name in ConsensusSettings.__struct_fields__ if name not in _OF_CLUSTER}
-    values |= {name: min(values[name], most) for name in _SENT}
+    chunk_bytes = min(ConsensusSettings().snapshot_chunk_bytes, section.segment_bytes_max // _CHUNKS_PER_SEGMENT)
     return ConsensusSettings(
-        **values, commit_quorum=settings.cluster.commit_quorum, preferred_leaders=preferred_leaders(settings.cluster)
+        **{name: getattr(section, name) for name in ConsensusSettings.__struct_fields__ if hasattr(section, name)},
+        snapshot_chunk_bytes=chunk_bytes,
+        commit_quorum=settings.cluster.commit_quorum,
+        preferred_leaders=preferred_leaders(settings.cluster),
     )
 
 

@@ -151,7 +151,7 @@ class AttemptFailure(Value, tag=True, frozen=True, omit_defaults=True):
     cause: EndCause
     message: str
     traceback: str = ""
-    tail: str = ""  # The last attempt.tail_bytes_max bytes of its stdout and stderr.
+    tail: str = ""  # The end of its stdout and stderr.
     position: RecordPosition | None = None
     record: str = ""  # A prefix of the record that caused the failure. "" if attempt.show_record is false.
     ran_ms: Natural = 0

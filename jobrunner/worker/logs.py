@@ -31,6 +31,7 @@ logger = logging.getLogger(__name__)
 
 STREAMS = ("stdout", "stderr", "traceback")
 # A disk is nearly full if less than a tenth of it and less than 1 GiB is free.
+TAIL_BYTES = 16_384  # The end of a failed attempt's log, which the masters store.
 _LOW_SHARE = 10
 _LOW_BYTES = 1 << 30
 
@@ -88,7 +89,7 @@ class StreamLog:
 class AttemptLog:
     """The log of one attempt, or of the import of a job's modules."""
 
-    def __init__(self, cluster_dir: str, directory: str, *, bytes_max: int, tail_bytes_max: int) -> None:
+    def __init__(self, cluster_dir: str, directory: str, *, bytes_max: int, tail_bytes_max: int = TAIL_BYTES) -> None:
         self._cluster_dir = cluster_dir
         self.directory = directory
         self.tail = Tail(tail_bytes_max)
@@ -97,7 +98,7 @@ class AttemptLog:
 
     def tail_only(self) -> "AttemptLog":
         """Return a log that keeps only the in-memory tail."""
-        return AttemptLog(self._cluster_dir, self.directory, bytes_max=0, tail_bytes_max=self.tail.bytes_max)
+        return AttemptLog(self._cluster_dir, self.directory, bytes_max=0)
 
     def traceback(self, text: str) -> None:
         """Write the user's traceback next to the stream files. Raises OSError."""

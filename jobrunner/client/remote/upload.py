@@ -46,7 +46,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_SMALL_BLOB_SHARE = 16  # Blobs up to 1/16 of a chunk are sent inline with the job, which saves a round trip.
+_CHUNK_BYTES = 1 << 18  # The part of a blob in one log entry.
+_SMALL_BLOB_BYTES = _CHUNK_BYTES // 16  # Blobs up to this size are sent with the submission.
 _SUBMIT_TRIES = 3
 
 
@@ -110,7 +111,7 @@ def send(cluster: Destination, built: "BuiltJob") -> JobHandle:
     indeterminate.
     """
     failpoint("client.submit.before")
-    message = SubmitWithBlobs(built.submit, _small_blobs(built, cluster.settings))
+    message = SubmitWithBlobs(built.submit, _small_blobs(built))
     _upload_large(cluster, built)
     _upload_missing(cluster, built, message)
     try:
@@ -129,9 +130,8 @@ def send(cluster: Destination, built: "BuiltJob") -> JobHandle:
 # --- upload -----------------------------------------------------------------------------------------------------------
 
 
-def _small_blobs(built: "BuiltJob", settings: Settings) -> dict[Hash, bytes]:
-    bytes_max = settings.limits.chunk_bytes // _SMALL_BLOB_SHARE
-    return {name: built.blobs[name] for name in built.submit.blobs if len(built.blobs[name]) <= bytes_max}
+def _small_blobs(built: "BuiltJob") -> dict[Hash, bytes]:
+    return {name: built.blobs[name] for name in built.submit.blobs if len(built.blobs[name]) <= _SMALL_BLOB_BYTES}
 
 
 def _upload_large(cluster: Destination, built: "BuiltJob") -> None:
@@ -149,15 +149,14 @@ def _open_large(built: "BuiltJob", name: Hash) -> BinaryIO:
 
 def _upload_missing(cluster: Destination, built: "BuiltJob", message: SubmitWithBlobs) -> bool:
     """Upload the blobs that are neither on the masters nor in `message`. Return True if there were any."""
-    chunk_bytes = cluster.settings.limits.chunk_bytes
     others = [name for name in dict.fromkeys(built.submit.blobs) if name not in message.blobs]
     if not others:
         return False
     missing = cluster.connection.call(HaveBlobs(others), MissingBlobs).missing
     for name in missing:
         data = built.blobs[name]
-        for offset in range(0, len(data), chunk_bytes):
-            cluster.connection.call(PutBlob(name, offset, len(data), data[offset : offset + chunk_bytes]), Ack)
+        for offset in range(0, len(data), _CHUNK_BYTES):
+            cluster.connection.call(PutBlob(name, offset, len(data), data[offset : offset + _CHUNK_BYTES]), Ack)
     return bool(missing)
 
 

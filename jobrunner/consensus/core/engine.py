@@ -184,7 +184,7 @@ class Engine(MemberState, ABC):
         if entry.size > self.settings.bulk_bytes_max:
             raise Refused(f"a proposal of {len(data)} bytes is over the limit of {self.settings.bulk_bytes_max}")
         if role.uncommitted and role.uncommitted_bytes + entry.size > self.settings.proposals_bytes_max:
-            raise Unavailable("too much uncommitted data is waiting for the masters' disks (raft.proposals_bytes_max)")
+            raise Unavailable("too much uncommitted data is waiting for the masters' disks")
         role.uncommitted.append((entry.index, entry.size))
         role.uncommitted_bytes += entry.size
         self.log.append(entry)

@@ -122,13 +122,12 @@ class ConsensusSettings(msgspec.Struct, frozen=True):
     heartbeat_ms: int = 50
     election_ms: int = 500  # Minimum election timeout. A protocol may wait up to twice this.
     append_bytes_max: int = 65_536  # Larger messages go over the bulk connection.
-    bulk_bytes_max: int = 786_432  # Also the size limit for a proposal.
-    inflight_max: int = 64
+    bulk_bytes_max: int = 786_432  # Also the size limit for a proposal. It must fit in a frame of the transport.
+    inflight_max: int = 64  # Unacknowledged append messages per follower.
     inflight_bytes_max: int = 4_194_304
-    proposals_bytes_max: int = 67_108_864
+    proposals_bytes_max: int = 67_108_864  # Uncommitted bytes before proposals are refused.
     segment_bytes_max: int = 16_777_216
-    cache_bytes_max: int = 33_554_432
-    queue_bytes_max: int = 8_388_608  # For the transport. The engine itself does not queue messages.
+    cache_bytes_max: int = 33_554_432  # Recent entries in memory. Older ones are read from disk.
     sync_hang_ms: int = 5_000
     # Take a snapshot after applying this many bytes of entries.
     snapshot_bytes: int = 4_194_304

@@ -47,7 +47,7 @@ class KvStore:
     def transact(self, client: ClientId, request: Transact, limits: LockLimits) -> TransactionResult:
         """Apply a transaction atomically. Raises Refused, leaving the store unchanged."""
         if len(request.compares) + len(request.then) + len(request.otherwise) > limits.steps_max:
-            raise Refused(f"a transaction has at most {limits.steps_max} steps: locks.steps_max")
+            raise Refused(f"a transaction has at most {limits.steps_max} steps")
         succeeded = all(self._holds(compare) for compare in request.compares)
         staged: Staged = {}
         steps = request.then if succeeded else request.otherwise

@@ -197,7 +197,7 @@ class ClientTable:
             raise Refused(f"request {sequence} of client {id} was abandoned: the lowest is now {session.lowest}")
         known = session.responses.get(sequence)
         if known is None and len(session.responses) >= limits.unacknowledged_max:
-            raise Refused(f"client {id} has {len(session.responses)} unacknowledged requests: locks.unacknowledged_max")
+            raise Refused(f"client {id} has {len(session.responses)} unacknowledged requests")
         return known
 
     def save_response(self, id: ClientId, sequence: int, response: AnyOutcome) -> None:

@@ -74,6 +74,7 @@ from jobrunner.protocol.cluster import (
 )
 from jobrunner.protocol.doctor import CheckFailed, CheckOutcome, RelayCheck, RelayedCheck
 from jobrunner.protocol.messages import Ack
+from jobrunner.protocol.rpc.channel import FRAME_BYTES_MAX, PAGE_BYTES
 from jobrunner.protocol.rpc.connection import Connection
 from jobrunner.protocol.status import (
     Changes,
@@ -147,8 +148,7 @@ class RequestDispatcher:
         self._waiters: set[_Waiter] = set()
         self._locks = LockRequests(master)
         self._changes = ChangeLog()
-        self._page_bytes = master.settings.limits.frame_bytes_max // 2
-        self._map_outputs_cache = MapOutputsCache(min(PART_BYTES, self._page_bytes))
+        self._map_outputs_cache = MapOutputsCache(min(PART_BYTES, PAGE_BYTES))
         self._handlers: dict[type, Callable[[Any], Awaitable[msgspec.Struct]]] = {
             RegisterWorker: self._register,
             WorkerHeartbeat: self._heartbeat,
@@ -290,7 +290,7 @@ class RequestDispatcher:
     async def _winners(self, message: GetWinners) -> Winners:
         if not message.stale:
             await self._master.barrier()
-        return views.winners(self._master.state, message.job, message.offset, bytes_max=self._page_bytes)
+        return views.winners(self._master.state, message.job, message.offset, bytes_max=PAGE_BYTES)
 
     async def _reserve_calls(self, message: ReserveCalls) -> CallsReserved:
         await self._master.barrier()  # Otherwise a deposed leader would grant the same times as its successor.
@@ -336,20 +336,20 @@ class RequestDispatcher:
 
     async def _put_blob(self, message: PutBlob) -> Ack:
         self._master.leading()
-        self._check_blob(message.total, message.data)
+        self._check_blob(message.total)
         await self._master.propose(PutChunk(message.hash, message.offset, message.total, message.data))
         return Ack()
 
-    def _check_blob(self, total_bytes: int, chunk: bytes) -> None:
+    def _check_blob(self, total_bytes: int) -> None:
         limits = self._master.settings.limits
-        if total_bytes > limits.job_bytes_max or len(chunk) > limits.frame_bytes_max:
+        if total_bytes > limits.job_bytes_max:
             raise Refused(f"a blob of {total_bytes} bytes: limits.job_bytes_max is {limits.job_bytes_max}")
 
     async def _submit(self, message: SubmitJob, blobs: dict[Hash, bytes]) -> SubmitResponse:
         self._master.leading()
         limits = self._master.settings.limits
         for data in blobs.values():
-            self._check_blob(len(data), data)
+            self._check_blob(len(data))
         size = sum(large.bytes for large in message.large_blobs)
         if size > limits.job_data_bytes_max:
             raise Refused(f"the job has {size} bytes of data: limits.job_data_bytes_max is {limits.job_data_bytes_max}")
@@ -414,7 +414,7 @@ class RequestDispatcher:
 
     def _status_for_client(self, status: JobStatus) -> JobStatus:
         """Trim a status to fit in a frame, and add the wait reasons that are not in the replicated state."""
-        status = views.fit_status(status, self._master.settings.limits.frame_bytes_max - _ENVELOPE_BYTES)
+        status = views.fit_status(status, FRAME_BYTES_MAX - _ENVELOPE_BYTES)
         try:
             controller = self._master.leading()
         except NotLeader as error:
@@ -470,7 +470,7 @@ class RequestDispatcher:
     async def _list_jobs(self, message: ListJobs) -> JobList:
         if not message.stale:
             await self._master.barrier()
-        page = views.job_list(self._master.state, message, bytes_max=self._page_bytes)
+        page = views.job_list(self._master.state, message, bytes_max=PAGE_BYTES)
         return msgspec.structs.replace(page, jobs=[self._status_for_client(status) for status in page.jobs])
 
     async def _find_jobs(self, message: FindJobs) -> JobMatches:
@@ -485,7 +485,7 @@ class RequestDispatcher:
     async def _get_attempts(self, message: GetAttempts) -> AttemptList:
         if not message.stale:
             await self._master.barrier()
-        return tasks.attempt_list(self._master.state, message, bytes_max=self._page_bytes)
+        return tasks.attempt_list(self._master.state, message, bytes_max=PAGE_BYTES)
 
     async def _get_columns(self, message: GetColumns) -> TaskColumns:
         if not message.stale:
@@ -495,12 +495,12 @@ class RequestDispatcher:
     async def _get_history(self, message: GetHistory) -> JobHistory:
         if not message.stale:
             await self._master.barrier()
-        return views.job_history(self._master.state, message, bytes_max=self._page_bytes)
+        return views.job_history(self._master.state, message, bytes_max=PAGE_BYTES)
 
     async def _get_cluster_events(self, message: GetClusterEvents) -> ClusterHistory:
         if not message.stale:
             await self._master.barrier()
-        return views.cluster_events(self._master.state, message, bytes_max=self._page_bytes)
+        return views.cluster_events(self._master.state, message, bytes_max=PAGE_BYTES)
 
     async def _get_cluster(self, message: GetCluster) -> msgspec.Struct:
         if not message.stale:

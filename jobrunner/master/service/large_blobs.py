@@ -34,6 +34,7 @@ from jobrunner.consensus.core.quorums import quorums_of
 from jobrunner.data.storage.record_files import read_record_part
 from jobrunner.master.config import MasterConfig
 from jobrunner.master.state.model import MasterState
+from jobrunner.protocol.rpc.channel import PAGE_BYTES
 from jobrunner.protocol.rpc.dialer import ClusterSession
 from jobrunner.protocol.rpc.transfer import (
     DIRECTORY,
@@ -192,10 +193,9 @@ class LargeBlobs:
         blob = BlobId(request.job, request.blob)
         if blob not in self._held:
             raise Refused("this master has no such blob", status=_NOT_FOUND)
-        bytes_max = self._config.settings.limits.frame_bytes_max // 2
         try:
             data, more = await asyncio.to_thread(
-                read_record_part, self._path(blob), request.number, offset=request.offset, bytes_max=bytes_max
+                read_record_part, self._path(blob), request.number, offset=request.offset, bytes_max=PAGE_BYTES
             )
         except (OSError, CorruptData) as error:
             raise Refused(str(error)) from None

@@ -39,6 +39,7 @@ from jobrunner.protocol.locks import (
     WatchKeys,
 )
 from jobrunner.protocol.messages import Ack
+from jobrunner.protocol.rpc.channel import FRAME_BYTES_MAX
 from jobrunner.support.errors import JobrunnerError, NotLeader, Refused, Unavailable
 from jobrunner.support.ids import ClientId
 from jobrunner.support.settings.structs import Settings
@@ -104,10 +105,6 @@ class LockRequests:
     def _service(self) -> LockService:
         return self._master.state.service
 
-    @property
-    def _page_bytes(self) -> int:
-        return min(_PAGE_BYTES_MAX, self._master.settings.limits.frame_bytes_max // 2)
-
     # --- sessions ----------------------------------------------------------------------------------------------------
 
     async def _open(self, message: OpenClient) -> OpenClientResponse:
@@ -147,7 +144,7 @@ class LockRequests:
         session = self._service.clients.live.get(message.client)
         if session is not None and message.sequence in session.responses:
             return
-        most = self._master.settings.limits.frame_bytes_max - _ENVELOPE_BYTES
+        most = FRAME_BYTES_MAX - _ENVELOPE_BYTES
         for steps in (request.then, request.otherwise):
             size = sum(_FOUND_BYTES + self._service.keys.result_bytes(step) for step in steps)
             if size > most:
@@ -204,13 +201,13 @@ class LockRequests:
     async def _read(self, message: ReadKeys) -> KeyPage:
         await self._master.barrier()
         keys = self._service.keys
-        return keys.read(message.prefix, exact=message.exact, after=message.after, bytes_max=self._page_bytes)
+        return keys.read(message.prefix, exact=message.exact, after=message.after, bytes_max=_PAGE_BYTES_MAX)
 
     async def _watch(self, message: WatchKeys) -> KeyChanges:
         self._master.leading()
         deadline = self._master.now() + message.timeout_ms / 1000
         while True:
-            changes, after = self._service.keys.changes(message.prefix, message.revision, bytes_max=self._page_bytes)
+            changes, after = self._service.keys.changes(message.prefix, message.revision, bytes_max=_PAGE_BYTES_MAX)
             left_s = deadline - self._master.now()
             if changes or left_s <= 0:
                 return KeyChanges(changes, after)

@@ -61,6 +61,7 @@ from jobrunner.protocol.doctor import RelayCheck
 from jobrunner.protocol.host import same_pid_space
 from jobrunner.protocol.messages import LeaderChanged, message_decoder
 from jobrunner.protocol.rpc.address import split_address
+from jobrunner.protocol.rpc.channel import PAGE_BYTES
 from jobrunner.protocol.rpc.connection import Connection, Respond
 from jobrunner.protocol.rpc.dialer import ClusterSession, fetch
 from jobrunner.protocol.rpc.peers import PeerLinks
@@ -127,7 +128,6 @@ _OVERDUE_MS = 1_000  # However frequent heartbeats are, a shorter delay is norma
 _FAILING_S = 10.0  # Interval between reports of failing ticks. A second consecutive report transfers leadership.
 _WORKERS_PER_TICK = 64
 _READS_PER_TURN = 32  # One read barrier can release a request from every worker.
-_INSTRUCTION_BYTES = 512  # Twice the size of a Start.
 
 
 def _engine_of(rules: GroupRules) -> type[Engine]:
@@ -394,7 +394,6 @@ class MasterServer:
             ttl_s=settings.session.ttl_ms / 1000,
             queue_max=settings.worker.queue_max,
             jobs_kept_max=settings.limits.jobs_kept_max,
-            instructions_max=settings.limits.frame_bytes_max // _INSTRUCTION_BYTES,
             reconciled_max=_WORKERS_PER_TICK,
             locks=limits_of(settings.locks),
             sharing=sharing_rules(settings),
@@ -541,7 +540,7 @@ class MasterServer:
         except SpecError as error:  # The frame is too large. Only schemas are unbounded in size.
             starts = [item for item in instruct.items if isinstance(item, Start)]
             start = max(starts, key=lambda item: item.schema_bytes)
-            message = f"the schema of the output is too large: {error} (limits.frame_bytes_max)"
+            message = f"the schema of the output is too large: {error}"
             failed = AttemptFailure(start.attempt, start.token, EndCause.FATAL, message)
             self._propose_for(controller, Proposal(f"fail {start.token}", EndAttempts(instruct.session, [failed])))
 
@@ -726,8 +725,9 @@ class MasterServer:
             avoided = self._controller.health.reasons(self.now())
             loads = self._controller.loads
             epoch = self._controller.epoch
-        bytes_max = self.settings.limits.frame_bytes_max // 2
-        workers, next = views.worker_page(self.state, self.suspects(), avoided, loads, after=after, bytes_max=bytes_max)
+        workers, next = views.worker_page(
+            self.state, self.suspects(), avoided, loads, after=after, bytes_max=PAGE_BYTES
+        )
         leads = self._roster.master_id_of(self._leader_address)
         consensus = consensus_info(self.settings.cluster, len(self._voters()))
         return ClusterInfo(

@@ -29,6 +29,10 @@ ROLES: frozenset[str] = frozenset(("master", "bulk", "worker", "client"))
 
 DEADLINE_MS_MAX = 86_400_000  # One day. To wait longer, resend the request.
 ID_MAX = (1 << 63) - 1
+FRAME_BYTES_MAX = 1 << 20  # The largest message between processes.
+PAGE_BYTES = FRAME_BYTES_MAX // 2  # The items in one page of a long response.
+QUEUE_BYTES_MAX = 8 << 20  # Unsent bytes per connection before messages are dropped.
+CALLS_MAX = 4_096  # Outstanding calls per connection.
 OPENING_BYTES_MAX = 8_192  # So the first byte of a connection is 0, which no HTTP request starts with.
 
 
@@ -200,11 +204,11 @@ class Channel:
         full.
         """
         if len(self._calls.by_id) >= self.calls_max:
-            raise Unavailable(f"{self.calls_max} calls are outstanding on this connection (limits.calls_max)")
+            raise Unavailable(f"{self.calls_max} calls are outstanding on this connection")
         call = self._last_id + 1
         deadline_ms = min(max(round(timeout_s * 1000), 0), DEADLINE_MS_MAX)
         if not self._enqueue(self._encoder.encode(Request(call, deadline_ms, self._body(message))), call=call):
-            raise Unavailable(f"{self.queue_bytes} bytes are queued on this connection (raft.queue_bytes_max)")
+            raise Unavailable(f"{self.queue_bytes} bytes are queued on this connection")
         self._last_id = call
         self._unsent.add(call)
         self._set_deadline(self._calls, call, now + deadline_ms / 1000)
@@ -258,7 +262,7 @@ class Channel:
         Responses to abandoned calls are dropped, and requests over the limit are rejected. Raises BadFrame.
         """
         if len(frame) > self.frame_bytes_max:
-            raise BadFrame(f"a frame of {len(frame)} bytes (limits.frame_bytes_max is {self.frame_bytes_max})")
+            raise BadFrame(f"a frame of {len(frame)} bytes (the limit is {self.frame_bytes_max})")
         try:
             envelopes = self._decoder.decode(frame)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
@@ -273,7 +277,7 @@ class Channel:
         if envelope.id in self._requests.by_id:
             raise BadFrame(f"request {envelope.id} is already in progress")
         if len(self._requests.by_id) >= self.calls_max:
-            refusal = Unavailable(f"{self.calls_max} calls from this peer are outstanding (limits.calls_max)")
+            refusal = Unavailable(f"{self.calls_max} calls from this peer are outstanding")
             if not self._fail(envelope.id, refusal):
                 raise BadFrame("sends requests without reading replies")
             return False

@@ -18,7 +18,19 @@ from typing import Protocol
 
 import msgspec
 
-from jobrunner.protocol.rpc.channel import BadFrame, Channel, Envelope, Failure, Push, Reply, Request, remote_error
+from jobrunner.protocol.rpc.channel import (
+    CALLS_MAX,
+    FRAME_BYTES_MAX,
+    QUEUE_BYTES_MAX,
+    BadFrame,
+    Channel,
+    Envelope,
+    Failure,
+    Push,
+    Reply,
+    Request,
+    remote_error,
+)
 from jobrunner.protocol.rpc.turns import TurnQuota
 from jobrunner.protocol.rpc.wire import Wire
 from jobrunner.support.errors import JobrunnerError, Refused, SpecError, Unavailable, Unknown
@@ -136,12 +148,7 @@ class Connection:
         self._outbox = outbox or Outbox()
         self._quota = quota
         self._clock = clock or SystemClock()
-        self._channel = Channel(
-            frame_bytes_max=settings.limits.frame_bytes_max,
-            queue_bytes_max=settings.raft.queue_bytes_max,
-            calls_max=settings.limits.calls_max,
-        )
-        self._frame_bytes_max = settings.limits.frame_bytes_max
+        self._channel = Channel(frame_bytes_max=FRAME_BYTES_MAX, queue_bytes_max=QUEUE_BYTES_MAX, calls_max=CALLS_MAX)
         self._stall_s = settings.session.ttl_ms / 1000
         self._loop = asyncio.get_running_loop()
         self._futures: dict[int, asyncio.Future[msgspec.Struct]] = {}
@@ -243,9 +250,9 @@ class Connection:
     async def _read(self) -> None:
         while self._open:
             try:
-                frame = await self._wire.receive(self._frame_bytes_max)
+                frame = await self._wire.receive(FRAME_BYTES_MAX)
             except BadFrame:
-                reason = "a frame exceeds limits.frame_bytes_max"
+                reason = "a frame is too large"
                 logger.warning("closing the connection to %s: %s", self.peer, reason)
                 self._end(reason)
                 return

@@ -15,6 +15,7 @@ import msgspec
 
 from jobrunner.protocol.rpc.address import split_address
 from jobrunner.protocol.rpc.channel import (
+    FRAME_BYTES_MAX,
     OPENING_BYTES_MAX,
     PROTOCOL,
     BadFrame,
@@ -151,7 +152,7 @@ async def connect(
             wire, _ = await open_wire(session, address)
             with _closed_on_error(wire, address):
                 wire.send(msgspec.msgpack.encode(hello))
-                welcome = _checked_welcome(await wire.receive(settings.limits.frame_bytes_max), hello, address)
+                welcome = _checked_welcome(await wire.receive(FRAME_BYTES_MAX), hello, address)
     except TimeoutError:
         raise Unavailable(f"{address} did not answer within {timeout_s:g} s", address=address) from None
     peer = Peer(welcome.role, welcome.identity, welcome.name, address)

@@ -19,6 +19,7 @@ import msgspec
 
 from jobrunner.protocol.rpc.address import canonical_host, join_address, split_address
 from jobrunner.protocol.rpc.channel import (
+    FRAME_BYTES_MAX,
     OPENING_BYTES_MAX,
     PROTOCOL,
     ROLES,
@@ -253,7 +254,7 @@ class RpcServer:
 
     async def _handshake(self, wire: Wire, address: str) -> Peer | None:
         try:
-            hello = msgspec.msgpack.decode(await wire.receive(self._settings.limits.frame_bytes_max), type=Hello)
+            hello = msgspec.msgpack.decode(await wire.receive(FRAME_BYTES_MAX), type=Hello)
         except (BadFrame, msgspec.MsgspecError, ValueError, RecursionError) as error:
             logger.warning("%s sent no handshake: %s", address, error)
             return None

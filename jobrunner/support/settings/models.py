@@ -80,32 +80,13 @@ class RaftSection(Section):
         description="election timeout, randomized between this and twice this; a daemon counts as down if it does not "
         "answer within 6 times this, or a quarter of limits.call_timeout_ms if that is longer",
     )
-    append_bytes_max: int = Field(
-        default=65_536, ge=1024, description="size of the entries per message on the control connection"
-    )
-    bulk_bytes_max: int = Field(
-        default=786_432, ge=65_536, description="size of the entries per message on the bulk connection"
-    )
-    inflight_max: int = Field(default=64, ge=1, description="unacknowledged append messages per follower")
-    inflight_bytes_max: int = Field(
-        default=4_194_304, ge=1024, description="size of the unacknowledged append messages per follower"
-    )
     replace_after_ms: int = Field(
         default=0,
         ge=0,
         description="how long a master must be unreachable before a new one with the same id may replace it; 0: only "
         "an operator replaces masters",
     )
-    proposals_bytes_max: int = Field(
-        default=67_108_864, ge=65_536, description="uncommitted bytes before proposals are refused"
-    )
     segment_bytes_max: int = Field(default=16_777_216, ge=4096, description="size at which a log segment is closed")
-    cache_bytes_max: int = Field(
-        default=33_554_432, ge=65_536, description="recent entries cached in memory; older ones are read from disk"
-    )
-    queue_bytes_max: int = Field(
-        default=8_388_608, ge=1_048_576, description="unsent bytes per peer connection before messages are dropped"
-    )
     sync_hang_ms: int = Field(
         default=5_000, ge=100, description="a disk sync longer than this makes a leader step down"
     )
@@ -116,9 +97,6 @@ class RaftSection(Section):
         "last snapshot's size if that is larger",
     )
     snapshot_entries: int = Field(default=100_000, ge=10, description="entries applied between snapshots")
-    snapshot_chunk_bytes: int = Field(
-        default=262_144, ge=4096, le=786_432, description="chunk size for sending a snapshot to a follower"
-    )
     trailing_entries: int = Field(
         default=10_000, ge=0, description="entries retained after compaction, so that slow followers need no snapshot"
     )
@@ -162,9 +140,6 @@ class AttemptSection(Section):
     log_bytes_max: int = Field(
         default=1_048_576, ge=4096, description="limit for each of stdout and stderr; the excess is counted and dropped"
     )
-    tail_bytes_max: int = Field(
-        default=16_384, ge=256, description="tail of a failed attempt's log that the masters store"
-    )
     show_record: bool = Field(
         default=True, description="store the first 500 characters of a failing record on the masters"
     )
@@ -188,7 +163,6 @@ class ShuffleSection(Section):
         description="map output or reduce input buffered per slot before spilling; reduced if attempt.memory_bytes is "
         "small",
     )
-    merge_runs_max: int = Field(default=64, ge=2, description="sorted runs merged at once")
     batch_rows_max: int = Field(default=16_384, ge=16, description="rows in one record batch")
     record_bytes_max: int = Field(
         default=268_435_456,
@@ -389,10 +363,8 @@ class LocksSection(Section):
     ttl_ms_max: int = Field(default=3_600_000, ge=1_000, description="maximum TTL that a client may request")
     delay_ms_max: int = Field(default=60_000, ge=0, description="maximum lock delay that a client may request")
     sessions_max: int = Field(default=10_000, ge=1, description="open client sessions")
-    unacknowledged_max: int = Field(default=1_024, ge=1, description="unacknowledged responses per session")
     locks_max: int = Field(default=100_000, ge=1, description="locks that are held, awaited or in their lock delay")
     waiters_max: int = Field(default=1_000, ge=1, description="length of one lock's wait queue")
-    name_bytes_max: int = Field(default=1_024, ge=16, le=4096, description="length of a lock's name, a key or an owner")
     value_bytes_max: int = Field(
         default=65_536, ge=16, le=262_144, description="size of one value in the key-value store"
     )
@@ -400,7 +372,6 @@ class LocksSection(Section):
     history_bytes_max: int = Field(
         default=8_388_608, ge=4096, description="size of the change history retained for watches"
     )
-    steps_max: int = Field(default=64, ge=1, le=1024, description="steps in one transaction")
 
 
 class RaySection(Section):
@@ -467,8 +438,6 @@ class WebSection(Section):
 
 
 class LimitsSection(Section):
-    frame_bytes_max: int = Field(default=1_048_576, ge=65_536, description="largest message between processes")
-    chunk_bytes: int = Field(default=262_144, ge=4096, description="size of a blob chunk in one log entry")
     job_bytes_max: int = Field(
         default=4_194_304, ge=65_536, description="size of one job's code and other small data in the masters' log"
     )
@@ -487,10 +456,6 @@ class LimitsSection(Section):
         ge=0,
         description="input files plus splits that every worker receives; with more, each task fetches its own split",
     )
-    attempts_kept_max: int = Field(
-        default=1_000, ge=10, description="finished attempts retained per job, for `logs` and `status`"
-    )
-    calls_max: int = Field(default=4_096, ge=16, description="outstanding calls per connection")
     connect_timeout_ms: int = Field(default=60_000, ge=100, description="how long a client tries to reach the cluster")
     call_timeout_ms: int = Field(
         default=10_000, ge=100, description="timeout of one RPC, and of authenticating a new connection"

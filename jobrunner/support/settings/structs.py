@@ -31,19 +31,11 @@ class ClusterSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 class RaftSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     heartbeat_ms: int = 50
     election_ms: int = 500
-    append_bytes_max: int = 65_536
-    bulk_bytes_max: int = 786_432
-    inflight_max: int = 64
-    inflight_bytes_max: int = 4_194_304
     replace_after_ms: int = 0
-    proposals_bytes_max: int = 67_108_864
     segment_bytes_max: int = 16_777_216
-    cache_bytes_max: int = 33_554_432
-    queue_bytes_max: int = 8_388_608
     sync_hang_ms: int = 5_000
     snapshot_bytes: int = 4_194_304
     snapshot_entries: int = 100_000
-    snapshot_chunk_bytes: int = 262_144
     trailing_entries: int = 10_000
     check_ms: int = 1_000
 
@@ -61,7 +53,6 @@ class AttemptSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     access_timeout_ms: int = 300_000
     timeout_ms: int = 600_000
     log_bytes_max: int = 1_048_576
-    tail_bytes_max: int = 16_384
     show_record: bool = True
     memory_bytes: int = 0
     slot_attempts_max: int = 1_000
@@ -70,7 +61,6 @@ class AttemptSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 
 class ShuffleSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     buffer_bytes_max: int = 67_108_864
-    merge_runs_max: int = 64
     batch_rows_max: int = 16_384
     record_bytes_max: int = 268_435_456
     fetch_bytes_max: int = 50_331_648
@@ -140,14 +130,11 @@ class LocksSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     ttl_ms_max: int = 3_600_000
     delay_ms_max: int = 60_000
     sessions_max: int = 10_000
-    unacknowledged_max: int = 1_024
     locks_max: int = 100_000
     waiters_max: int = 1_000
-    name_bytes_max: int = 1_024
     value_bytes_max: int = 65_536
     kv_bytes_max: int = 67_108_864
     history_bytes_max: int = 8_388_608
-    steps_max: int = 64
 
 
 class RaySection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -178,16 +165,12 @@ class WebSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
 
 class LimitsSection(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    frame_bytes_max: int = 1_048_576
-    chunk_bytes: int = 262_144
     job_bytes_max: int = 4_194_304
     job_data_bytes_max: int = 17_179_869_184
     jobs_running_max: int = 1_000
     jobs_kept_max: int = 1_000
     tasks_max: int = 1_000_000
     plan_entries_max: int = 30_000
-    attempts_kept_max: int = 1_000
-    calls_max: int = 4_096
     connect_timeout_ms: int = 60_000
     call_timeout_ms: int = 10_000
 
@@ -259,19 +242,11 @@ DESCRIPTIONS = {  # The comments in cluster.toml.
     "cluster.start_timeout_ms": "startup timeout: an integer, at least 100 (ms)",
     "raft.heartbeat_ms": "interval of the leader's heartbeats: an integer, at least 5 (ms)",
     "raft.election_ms": "election timeout, randomized between this and twice this; a daemon counts as down if it does not answer within 6 times this, or a quarter of limits.call_timeout_ms if that is longer: an integer, at least 50 (ms)",
-    "raft.append_bytes_max": "size of the entries per message on the control connection: an integer, at least 1024 (bytes)",
-    "raft.bulk_bytes_max": "size of the entries per message on the bulk connection: an integer, at least 65536 (bytes)",
-    "raft.inflight_max": "unacknowledged append messages per follower: an integer, at least 1",
-    "raft.inflight_bytes_max": "size of the unacknowledged append messages per follower: an integer, at least 1024 (bytes)",
     "raft.replace_after_ms": "how long a master must be unreachable before a new one with the same id may replace it; 0: only an operator replaces masters: an integer, at least 0 (ms)",
-    "raft.proposals_bytes_max": "uncommitted bytes before proposals are refused: an integer, at least 65536 (bytes)",
     "raft.segment_bytes_max": "size at which a log segment is closed: an integer, at least 4096 (bytes)",
-    "raft.cache_bytes_max": "recent entries cached in memory; older ones are read from disk: an integer, at least 65536 (bytes)",
-    "raft.queue_bytes_max": "unsent bytes per peer connection before messages are dropped: an integer, at least 1048576 (bytes)",
     "raft.sync_hang_ms": "a disk sync longer than this makes a leader step down: an integer, at least 100 (ms)",
     "raft.snapshot_bytes": "size of the log applied between snapshots, which bounds replay on restart; raised to half the last snapshot's size if that is larger: an integer, at least 4096 (bytes)",
     "raft.snapshot_entries": "entries applied between snapshots: an integer, at least 10",
-    "raft.snapshot_chunk_bytes": "chunk size for sending a snapshot to a follower: an integer from 4096 to 786432 (bytes)",
     "raft.trailing_entries": "entries retained after compaction, so that slow followers need no snapshot: an integer, at least 0",
     "raft.check_ms": "interval of the incremental corruption check; a master whose state differs from the majority's stops; 0: disabled: an integer, at least 0 (ms)",
     "session.ttl_ms": "time without a heartbeat after which a worker is lost: an integer, at least 200 (ms)",
@@ -283,13 +258,11 @@ DESCRIPTIONS = {  # The comments in cluster.toml.
     "attempt.access_timeout_ms": "how long a job waits for a lost worker or mount if no other worker can access its paths: an integer, at least 0 (ms)",
     "attempt.timeout_ms": "an attempt is killed after this long without reading or writing a record or calling progress(): an integer, at least 100 (ms)",
     "attempt.log_bytes_max": "limit for each of stdout and stderr; the excess is counted and dropped: an integer, at least 4096 (bytes)",
-    "attempt.tail_bytes_max": "tail of a failed attempt's log that the masters store: an integer, at least 256 (bytes)",
     "attempt.show_record": "store the first 500 characters of a failing record on the masters: true or false",
     "attempt.memory_bytes": "private memory limit for an attempt's processes; 0: worker.memory_bytes / slots: an integer, at least 0 (bytes)",
     "attempt.slot_attempts_max": "attempts after which a slot process is replaced: an integer, at least 1",
     "attempt.speculation_percent": "share of a job's tasks (at least 10 tasks) that may get a speculative attempt on another worker; 0: disabled, for functions that must not run twice concurrently: an integer from 0 to 100 (%)",
     "shuffle.buffer_bytes_max": "map output or reduce input buffered per slot before spilling; reduced if attempt.memory_bytes is small: an integer, at least 65536 (bytes)",
-    "shuffle.merge_runs_max": "sorted runs merged at once: an integer, at least 2",
     "shuffle.batch_rows_max": "rows in one record batch: an integer, at least 16",
     "shuffle.record_bytes_max": "largest encoded pair; a larger one fails the attempt with an error that names its key: an integer from 65536 to 1073741824 (bytes)",
     "shuffle.fetch_bytes_max": "bytes of map output in flight per reducer: an integer, at least 65536 (bytes)",
@@ -338,14 +311,11 @@ DESCRIPTIONS = {  # The comments in cluster.toml.
     "locks.ttl_ms_max": "maximum TTL that a client may request: an integer, at least 1000 (ms)",
     "locks.delay_ms_max": "maximum lock delay that a client may request: an integer, at least 0 (ms)",
     "locks.sessions_max": "open client sessions: an integer, at least 1",
-    "locks.unacknowledged_max": "unacknowledged responses per session: an integer, at least 1",
     "locks.locks_max": "locks that are held, awaited or in their lock delay: an integer, at least 1",
     "locks.waiters_max": "length of one lock's wait queue: an integer, at least 1",
-    "locks.name_bytes_max": "length of a lock's name, a key or an owner: an integer from 16 to 4096 (bytes)",
     "locks.value_bytes_max": "size of one value in the key-value store: an integer from 16 to 262144 (bytes)",
     "locks.kv_bytes_max": "total size of the key-value store: an integer, at least 4096 (bytes)",
     "locks.history_bytes_max": "size of the change history retained for watches: an integer, at least 4096 (bytes)",
-    "locks.steps_max": "steps in one transaction: an integer from 1 to 1024",
     "ray.namespace": "Ray namespace of the daemons' actors: text",
     "ray.directory": "data directory of the daemons on each node, which other users must not be able to change; {node} is the Ray node id, and {uid} the user's id: text",
     "ray.master_milli_cpus": "CPU reserved for a master: an integer, at least 0 (1/1000)",
@@ -367,16 +337,12 @@ DESCRIPTIONS = {  # The comments in cluster.toml.
     "web.tls_key": "private key file for tls_cert: text",
     "web.metric_names_max": "job names in metrics; all others count as `other`: an integer, at least 0",
     "web.stalled_ms": "a running job counts as stalled if no task finishes for this long: an integer, at least 1000 (ms)",
-    "limits.frame_bytes_max": "largest message between processes: an integer, at least 65536 (bytes)",
-    "limits.chunk_bytes": "size of a blob chunk in one log entry: an integer, at least 4096 (bytes)",
     "limits.job_bytes_max": "size of one job's code and other small data in the masters' log: an integer, at least 65536 (bytes)",
     "limits.job_data_bytes_max": "total size of one job's items, standard input, large files and file list, on each master's disk: an integer, at least 0 (bytes)",
     "limits.jobs_running_max": "unfinished jobs before submissions are rejected: an integer, at least 1",
     "limits.jobs_kept_max": "finished jobs retained; resubmitting an evicted job runs it again: an integer, at least 1",
     "limits.tasks_max": "tasks in one stage: an integer, at least 1",
     "limits.plan_entries_max": "input files plus splits that every worker receives; with more, each task fetches its own split: an integer, at least 0",
-    "limits.attempts_kept_max": "finished attempts retained per job, for `logs` and `status`: an integer, at least 10",
-    "limits.calls_max": "outstanding calls per connection: an integer, at least 16",
     "limits.connect_timeout_ms": "how long a client tries to reach the cluster: an integer, at least 100 (ms)",
     "limits.call_timeout_ms": "timeout of one RPC, and of authenticating a new connection: an integer, at least 100 (ms)",
 }

@@ -215,6 +215,7 @@ class ShufflePlan(ShuffleSection, frozen=True, kw_only=True):
     compression: Literal["lz4", "zstd", "none"]  # The planner has resolved "auto".
     sort_values: bool = False
     cuts: list[bytes] | None = None  # Encoded first keys of reducers 1, 2 ... None: hash partitioning.
+    merge_runs_max: int = 64  # Sorted runs merged at once.
 
     @property
     def buffer_bytes(self) -> int:

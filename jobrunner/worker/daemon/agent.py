@@ -490,7 +490,6 @@ class Agent:
             self.config.cluster_dir,
             os.path.join(self.config.cluster_dir, "jobs", job, "logs", "import", f"worker-{self.config.name}"),
             bytes_max=plan.attempt.log_bytes_max,
-            tail_bytes_max=plan.attempt.tail_bytes_max,
         )
         request = ipc.ImportModules(code, blob_file(self._directory, start.plan), plan.attempt.import_timeout_ms)
         await self._pool.import_modules(owner, request, log, tiny=is_tiny(plan))
@@ -549,7 +548,6 @@ class Agent:
             self.config.cluster_dir,
             log_directory(self.config.cluster_dir, start.attempt),
             bytes_max=limits.log_bytes_max,
-            tail_bytes_max=limits.tail_bytes_max,
         )
 
     def on_attempt_event(self, slot: int, message: ipc.AttemptEvent) -> None:

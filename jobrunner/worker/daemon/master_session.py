@@ -67,7 +67,7 @@ _CLEAN_UP_POLL_S = 1.0
 _DRAIN_POLL_S = 0.05  # Doubles up to the heartbeat interval.
 _REPORT_COUNT_MAX = 2_000
 _OFFER_COUNT_MAX = 2_000
-_CHAR_BYTES_MAX = 4
+_REPORT_BYTES_MAX = 786_432  # A report becomes one log entry, so this is ConsensusSettings.bulk_bytes_max.
 _ENVELOPE_BYTES = 2_048  # Overhead for a single report in a frame or log entry.
 _Reply = TypeVar("_Reply", bound=msgspec.Struct)
 _Row = TypeVar("_Row", Ended, BlockOffer, AttemptId)
@@ -123,7 +123,6 @@ class MasterSession:
         self._masters = masters
         self._hello = hello
         # A report must fit in a frame and a log entry. A larger one would be rejected and retried forever.
-        self._bytes_max = min(settings.limits.frame_bytes_max, settings.raft.bulk_bytes_max) // 2
         self._leave_s = settings.probe_timeout_s / 3  # Two round trips, since the connection is open.
         self._ttl_s = settings.session.ttl_ms / 1000
         self._is_drained = False
@@ -268,7 +267,7 @@ class MasterSession:
             self._lost.popleft()
         reports = self._prefix_that_fits([self._masked(one) for one in self._core.reports(_REPORT_COUNT_MAX)])
         if len(reports) == 1:  # A single report may exceed the limit.
-            reports = [self._fail_if_too_large(self._shorten_tail(reports[0]))]
+            reports = [self._fail_if_too_large(reports[0])]
         if reports:
             if any(isinstance(report, AttemptFailure) for report in reports):
                 self._check_directory()
@@ -330,22 +329,14 @@ class MasterSession:
             return self._owner.without_secrets(report)
         return report
 
-    def _shorten_tail(self, report: Ended) -> Ended:
-        """Truncate a failed attempt's log tail so that the report fits, regardless of attempt.tail_bytes_max."""
-        chars_max = self._bytes_max // _CHAR_BYTES_MAX
-        if not isinstance(report, AttemptFailure) or len(report.tail) <= chars_max:
-            return report
-        return msgspec.structs.replace(report, tail=report.tail[-chars_max:])
-
     def _fail_if_too_large(self, report: Ended) -> Ended:
         """Replace an oversized result with a fatal failure. Otherwise it would be retried forever."""
         size = len(msgspec.msgpack.encode(report))
-        size_max = 2 * self._bytes_max - _ENVELOPE_BYTES
+        size_max = _REPORT_BYTES_MAX - _ENVELOPE_BYTES
         if size <= size_max:
             return report
         message = (
-            f"the report of the attempt, with its counters and column names, has {size} bytes; allowed: {size_max} "
-            "(limits.frame_bytes_max, raft.bulk_bytes_max)"
+            f"the report of the attempt, with its counters and column names, has {size} bytes; allowed: {size_max}"
         )
         return AttemptFailure(report.attempt, report.token, EndCause.FATAL, message)
 
@@ -354,7 +345,7 @@ class MasterSession:
         size = 0
         for count, row in enumerate(rows):
             size += len(msgspec.msgpack.encode(row))
-            if size > self._bytes_max and count:
+            if size > _REPORT_BYTES_MAX // 2 and count:
                 return rows[:count]
         return rows
 

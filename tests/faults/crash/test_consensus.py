@@ -20,6 +20,7 @@ import pytest
 
 from jobrunner import Client, Compacted, JobrunnerError, Unavailable, Unknown
 from jobrunner.client.remote.kv import Delete, Put
+from jobrunner.protocol.rpc.channel import FRAME_BYTES_MAX
 from jobrunner.testing.local import wait_until
 from tests.faults.crash import hostile
 from tests.faults.linearizability import faults
@@ -33,7 +34,7 @@ FEW_S = 30.0  # Generous for a busy machine; an election takes two or three seco
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory: pytest.TempPathFactory, protocol: dict[str, object]) -> Iterator[World]:
     settings = {"locks.history_bytes_max": 16_384, "raft.segment_bytes_max": 1_048_576,
-                "raft.snapshot_chunk_bytes": 65_536, "raft.election_ms": int(1000 * ELECTION_S)}  # fmt: skip
+                "raft.election_ms": int(1000 * ELECTION_S)}  # fmt: skip
     with world(tmp_path_factory.mktemp("consensus"), seed="consensus", workers=0, settings=settings | protocol) as made:
         yield made
 
@@ -301,7 +302,7 @@ def test_malformed_frames_close_only_their_connection(running: World, tmp_path: 
             assert hostile.send_raw(daemon.listen, data)[:12] in (b"", b"HTTP/1.0 400", b"HTTP/1.1 401")
         assert not logged_since(log, before), "an unauthenticated client could fill the disk with log messages"
         other = running.cluster.masters[(leader + 1) % 3].member
-        limit = running.cluster.cluster.settings().limits.frame_bytes_max
+        limit = FRAME_BYTES_MAX
         frames = hostile.authenticated_frames(running.cluster.cluster.file, other, bomb, limit)
         for each in frames:
             asyncio.run(hostile.send_frames(daemon.listen, token, each))

@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 
+from jobrunner.consensus.core.interfaces import ConsensusSettings
 from jobrunner.master.apply.state_machine import apply_entry
 from jobrunner.master.group.corruption_check import START, encode_part
 from jobrunner.master.leader.controller import Controller, LeaderLimits, Proposal
@@ -18,7 +19,7 @@ from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.views import jobs
 from jobrunner.protocol.cluster import MasterList
 from jobrunner.protocol.messages import message_decoder
-from jobrunner.protocol.rpc.channel import Channel
+from jobrunner.protocol.rpc.channel import FRAME_BYTES_MAX, Channel
 from jobrunner.protocol.status import ClusterInfo, ConsensusInfo, MasterInfo, MemberInfo
 from jobrunner.protocol.worker import Instruct
 from jobrunner.support.encoding import big_integers
@@ -27,7 +28,7 @@ from jobrunner.support.ids import Epoch, SessionId
 from jobrunner.support.settings.structs import LimitsSection, Settings, SharingSection
 
 SETTINGS = Settings(limits=LimitsSection(tasks_max=1_000, jobs_kept_max=3), sharing=SharingSection(preempt_ms=500))
-FRAME_BYTES = SETTINGS.limits.frame_bytes_max
+FRAME_BYTES = FRAME_BYTES_MAX
 
 
 def state_hash(state: MasterState) -> bytes:
@@ -76,7 +77,7 @@ class FuzzedMaster:
     def apply(self, command: AnyCommand) -> object:
         """Apply a command to both replicas. Return its result or error."""
         data = encode_entry(CommandEntry(self.state.level, self.wall_ms(), Epoch(self.epoch), command))
-        if len(data) > self.settings.raft.bulk_bytes_max:
+        if len(data) > ConsensusSettings().bulk_bytes_max:
             return Refused("the proposal is too large")
         result = apply_entry(self.state, decode_entry(data))
         assert repr(apply_entry(self.replica, decode_entry(data))) == repr(result)

@@ -33,7 +33,6 @@ SETTINGS: dict[str, object] = {
     "session.ttl_ms": 2000, "session.heartbeat_ms": 200, "input.split_files_max": 1,
     "cluster.start_timeout_ms": 120_000,
     "raft.snapshot_entries": 100, "raft.trailing_entries": 20, "raft.segment_bytes_max": 65_536,
-    "raft.snapshot_chunk_bytes": 4096,
 }  # fmt: skip
 
 

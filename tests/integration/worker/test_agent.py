@@ -32,6 +32,7 @@ from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.ids import SessionId
 from jobrunner.worker.core import slots
 from jobrunner.worker.daemon import agent
+from jobrunner.worker.logs import TAIL_BYTES
 from jobrunner.worker.process import pool
 from jobrunner.worker.process.forkserver import ForkServerHandle
 from tests.support.fakes.scripted_master import Cluster, alive, failed, sealed_text, until
@@ -181,9 +182,9 @@ def test_large_output_is_truncated_and_tail_is_reported(tmp_path: Path, fork_ser
 
     async def main() -> None:
         async with Cluster(tmp_path, fork_server) as cluster:
-            job = cluster.job(StageFunctions(shouts, Sum()), ["a\n"], log_bytes_max=5_000, tail_bytes_max=2_000)
+            job = cluster.job(StageFunctions(shouts, Sum()), ["a\n"], log_bytes_max=5_000)
             report = failed(await cluster.master.do(job, TaskKind.MAP))
-            assert report.tail.endswith("xxx\nthe end\n") and len(report.tail) == 2_000
+            assert report.tail.endswith("xxx\nthe end\n") and len(report.tail) == TAIL_BYTES
             await until(lambda: b"more bytes dropped" in cluster.log(report), "the last line of the log")
             log = cluster.log(report)
             assert log.startswith(b"x" * 5_000) and b"[9995009 more bytes dropped" in log and len(log) < 5_100

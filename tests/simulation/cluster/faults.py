@@ -143,6 +143,12 @@ def draw_consensus(rng: Random) -> ConsensusSettings:
 QUEUES = {"etl": QueueSection(share=0.5), "web": QueueSection(share=0.2, share_max=0.5)}
 
 
+class TightLocksSection(LocksSection, frozen=True, kw_only=True):
+    """Also sets a field of LockLimits that users cannot."""
+
+    unacknowledged_max: int
+
+
 def draw_settings(rng: Random) -> Settings:
     """Draw settings with limits small enough to be reached."""
     ttl_ms = rng.choice((400, 800))
@@ -150,7 +156,7 @@ def draw_settings(rng: Random) -> Settings:
         session=SessionSection(ttl_ms=ttl_ms, heartbeat_ms=rng.choice((50, 100))),
         worker=WorkerSection(queue_max=rng.choice((0, 1, 4))),
         limits=LimitsSection(jobs_kept_max=rng.choice((1, 3, 1000)), jobs_running_max=rng.choice((2, 1000))),
-        locks=LocksSection(
+        locks=TightLocksSection(
             ttl_ms=rng.choice((400, 700)), ttl_ms_min=100, sessions_max=rng.choice((3, 1000)),
             waiters_max=rng.choice((1, 2, 1000)), unacknowledged_max=rng.choice((1, 2, 1024)),
             history_bytes_max=rng.choice((200, 1_000, 1_000_000)), kv_bytes_max=rng.choice((60, 1_000_000)),

@@ -14,7 +14,7 @@ from jobrunner.protocol.rpc.dialer import ClusterSession, connect, open_wire
 from jobrunner.protocol.rpc.server import RpcServer
 from jobrunner.protocol.rpc.wire import Wire
 from jobrunner.support.errors import JobrunnerError
-from jobrunner.support.settings.structs import LimitsSection, RaftSection, SessionSection, Settings
+from jobrunner.support.settings.structs import LimitsSection, SessionSection, Settings
 
 CLUSTER = "c" * 32
 TOKEN = "the-token"
@@ -40,8 +40,7 @@ _decoder = msgspec.msgpack.Decoder(EchoRequest | EchoResponse | LeaderPush)
 decode: Callable[[bytes], msgspec.Struct] = _decoder.decode
 
 SETTINGS = Settings(
-    limits=LimitsSection(frame_bytes_max=65_536, calls_max=64, call_timeout_ms=3_000, connect_timeout_ms=5_000),
-    raft=RaftSection(queue_bytes_max=1_048_576),
+    limits=LimitsSection(call_timeout_ms=3_000, connect_timeout_ms=5_000),
     session=SessionSection(beacon_ms=20),
 )
 

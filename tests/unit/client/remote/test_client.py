@@ -49,7 +49,7 @@ def masters() -> FakeMasters:
 
 @pytest.fixture
 def client(masters: FakeMasters) -> Iterator[Client]:
-    with Client.over(masters, settings=Settings(limits=LimitsSection(chunk_bytes=4096))) as client:
+    with Client.over(masters) as client:
         yield client
 
 
@@ -107,14 +107,14 @@ def test_code_deleted_with_another_job_is_uploaded_again(
 
 def test_large_blobs_are_uploaded_in_chunks(client: Client, masters: FakeMasters, text: Path, tmp_path: Path) -> None:
     """Each log entry holds one chunk; a whole blob in one message would stall the masters' heartbeats."""
-    ballast = random.Random(1).randbytes(1 << 14)  # Incompressible.
+    ballast = random.Random(1).randbytes(1 << 20)  # Incompressible.
 
     def heavy(line: str) -> Iterator[tuple[str, int]]:
         yield line, len(ballast)
 
     client.submit(Job(map=heavy), input=text, output=tmp_path / "out")
     chunks = [message for message in masters.received if isinstance(message, PutBlob)]
-    assert len(chunks) > 4 and all(len(chunk.data) <= 4096 for chunk in chunks)
+    assert len(chunks) > 4 and all(len(chunk.data) <= 1 << 18 for chunk in chunks)
 
 
 def test_reducers_default_to_slots_of_live_workers(
@@ -325,6 +325,6 @@ def test_token_lookup_matches_cli(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 
 
 def test_settings_object_is_validated() -> None:
-    """Otherwise a chunk size of 0 would fail only in the middle of an upload."""
-    with pytest.raises(SpecError, match=r"limits\.chunk_bytes"):
-        Client("localhost:1", token="t", settings=Settings(limits=LimitsSection(chunk_bytes=0)))
+    """Otherwise a timeout of 0 would fail only in the middle of an upload."""
+    with pytest.raises(SpecError, match=r"limits\.call_timeout_ms"):
+        Client("localhost:1", token="t", settings=Settings(limits=LimitsSection(call_timeout_ms=0)))

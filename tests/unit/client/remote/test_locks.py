@@ -136,7 +136,7 @@ def test_release_is_retried_after_transient_refusal(masters: FakeMasters) -> Non
             nonlocal refused
             if isinstance(getattr(message, "operation", None), Release) and not refused:
                 refused += 1
-                raise Refused("client 1 has 1024 unacknowledged requests: locks.unacknowledged_max")
+                raise Refused("client 1 has 1024 unacknowledged requests")
             return await FakeMasters.call(masters, message, **times)
 
         masters.call = call  # type: ignore[method-assign]

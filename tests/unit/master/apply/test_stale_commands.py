@@ -28,7 +28,7 @@ from jobrunner.master.service.server import pass_failpoints
 from jobrunner.master.state.commands import EndAttempts, EndSession, Offer, PutChunk
 from jobrunner.protocol.client import JobState, WaitJob
 from jobrunner.protocol.messages import Ack
-from jobrunner.protocol.rpc.channel import Channel
+from jobrunner.protocol.rpc.channel import FRAME_BYTES_MAX, Channel
 from jobrunner.protocol.status import JobStatus
 from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import (
@@ -43,7 +43,7 @@ from jobrunner.protocol.worker import (
 )
 from jobrunner.support.errors import NotLeader, SessionEnded, UnknownJob
 from jobrunner.support.ids import AttemptId, Epoch, MemberId, SessionId, Token
-from jobrunner.support.settings.structs import LimitsSection, RaftSection, Settings
+from jobrunner.support.settings.structs import RaftSection, Settings
 from jobrunner.support.system.files import FileHandle, RealFileSystem
 from tests.support.masters.fake_cluster import JOB, MAP, FakeCluster, cluster, finish_maps, start_job  # noqa: F401 - a fixture
 from tests.support.masters.lock_cluster import LockCluster, MasterStub, run
@@ -123,14 +123,13 @@ def test_single_unreachable_report_does_not_rerun_maps() -> None:
     "settings",
     [
         Settings(),
-        Settings(limits=LimitsSection(frame_bytes_max=65_536)),
-        Settings(raft=RaftSection(append_bytes_max=1 << 22, bulk_bytes_max=1 << 23)),
+        Settings(raft=RaftSection(segment_bytes_max=1 << 30)),
     ],
 )
 def test_peer_messages_fit_in_frame_under_any_settings(settings: Settings) -> None:
     """An oversized snapshot chunk or entry batch would crash each leader in turn."""
     raft, high = consensus_settings(settings), (1 << 53) - 1
-    channel = Channel(frame_bytes_max=settings.limits.frame_bytes_max, queue_bytes_max=1 << 30, calls_max=1)
+    channel = Channel(frame_bytes_max=FRAME_BYTES_MAX, queue_bytes_max=1 << 30, calls_max=1)
     assert channel.push(encode_message(SnapshotChunk(*[high] * 6, bytes(raft.snapshot_chunk_bytes))))
     for size in (raft.append_bytes_max, raft.bulk_bytes_max):
         for count in (1, 3, size // ENTRY_OVERHEAD_BYTES):

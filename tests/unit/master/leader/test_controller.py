@@ -12,6 +12,7 @@ from jobrunner.master.scheduling.scheduler import JOBS_AHEAD, FailureTracker
 from jobrunner.master.state.tasks import StageRecord, TaskState
 from jobrunner.master.views.jobs import job_status, waiting_for, worker_page
 from jobrunner.protocol.client import StageSpec
+from jobrunner.protocol.rpc.channel import FRAME_BYTES_MAX
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
     AttemptFailure,
@@ -21,7 +22,7 @@ from jobrunner.protocol.worker import (
     WorkerHeartbeat,
 )
 from jobrunner.support.ids import AttemptId, Epoch, JobId, SessionId, StageName, Token, job_id_from_number
-from jobrunner.support.settings.structs import LimitsSection, SessionSection
+from jobrunner.support.settings.structs import SessionSection
 from tests.support.masters.fake_cluster import JOB, MAP, REDUCE, FakeCluster, cluster, finish_maps, start_job  # noqa: F401 - a fixture
 
 
@@ -139,7 +140,7 @@ def test_prefetch_at_large_worker_fits_in_heartbeat(cluster: FakeCluster) -> Non
     held = [HeldAttempt(Token(TOKEN_MAX - number), True) for number in range(len(cluster.state.attempts[session]))]
     heartbeat = WorkerHeartbeat(session, Epoch(cluster.epoch), 1, held)
     assert len(held) > 5_000
-    assert len(msgspec.msgpack.encode(heartbeat)) < LimitsSection().frame_bytes_max // 2
+    assert len(msgspec.msgpack.encode(heartbeat)) < FRAME_BYTES_MAX // 2
 
 
 def test_long_attempts_are_not_prefetched(cluster: FakeCluster) -> None:  # noqa: F811

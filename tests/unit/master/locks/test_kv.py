@@ -135,7 +135,7 @@ def test_exceeding_limit_rejects_whole_transaction(bench: LockHarness) -> None:
     assert "value_bytes_max" in refused(bench, a, Put("x", b""), Put("k", b"v" * 101))
     assert "key" in refused(bench, a, Put("", b""))
     assert "key" in refused(bench, a, Get("k" * 21))
-    assert "steps_max" in refused(bench, a, *[Get("k")] * 5)
+    assert "at most 4 steps" in refused(bench, a, *[Get("k")] * 5)
     for number in range(3):
         transact(bench, a, Put(f"k{number}", b"v" * 100))
     assert "kv_bytes_max" in refused(bench, a, Put("k3", b"v" * 100))

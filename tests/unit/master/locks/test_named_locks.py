@@ -237,7 +237,7 @@ def test_request_beyond_unacknowledged_limit_is_not_applied(bench: LockHarness) 
     a = bench.client("a")
     for _ in range(8):
         bench.send(a, Release("x", 1))
-    with pytest.raises(Refused, match="unacknowledged_max"):
+    with pytest.raises(Refused, match="8 unacknowledged"):
         bench.lock(a)
     assert not bench.service.names.locks
     assert isinstance(bench.send(a, Acquire("x", False, True, 0), lowest=9), LockGrant)

@@ -34,10 +34,11 @@ from jobrunner.protocol.locks import (
     Transact,
     WatchKeys,
 )
+from jobrunner.protocol.rpc.channel import FRAME_BYTES_MAX
 from jobrunner.protocol.worker import CommitOutcome, CommitTaskResult
 from jobrunner.support.errors import JobrunnerError, NotLeader, OutputBusy, Refused, SessionEnded, Unavailable
 from jobrunner.support.ids import Epoch, Token
-from jobrunner.support.settings.structs import LimitsSection, LocksSection, Settings
+from jobrunner.support.settings.structs import LocksSection
 from tests.support.masters.fake_cluster import JOB
 from tests.support.masters.lock_cluster import LockCluster, MasterStub, run
 
@@ -295,7 +296,7 @@ def test_lock_with_many_shared_holders_is_listed(cluster: LockCluster, front: Ma
         request = Acquire("x", True, False, 0)
         service.names.acquire(a, ticket, request, owner=service.clients.live[a].owner, at_ms=0, limits=service.limits)
     found = run(front.send(ListLocks()))
-    assert len(msgspec.msgpack.encode(found)) < Settings().limits.frame_bytes_max
+    assert len(msgspec.msgpack.encode(found)) < FRAME_BYTES_MAX
     assert len(found.locks[0].holders) == OWNERS_SHOWN_MAX
 
 
@@ -323,9 +324,11 @@ def test_watch_returns_next_change_under_its_prefix(cluster: LockCluster, front:
     run(scenario())
 
 
-def test_expiry_of_session_with_many_keys_reaches_watchers(cluster: LockCluster, front: MasterStub) -> None:
+def test_expiry_of_session_with_many_keys_reaches_watchers(
+    cluster: LockCluster, front: MasterStub, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The deletions share one revision, which is too large for a single response."""
-    front.settings = Settings(limits=LimitsSection(frame_bytes_max=65_536))
+    monkeypatch.setattr("jobrunner.master.service.lock_handlers._PAGE_BYTES_MAX", 32_768)
     a, keys = cluster.open(), [f"{number:0100}" for number in range(640)]
     for first in range(0, 640, 64):
         puts: list[KeyStep] = [Put(key, b"", ephemeral=True) for key in keys[first : first + 64]]
@@ -367,7 +370,7 @@ def test_transaction_with_oversized_response_is_rejected_before_applying(front: 
         send(100, *(Delete(key) for key in keys))
     assert list(front.state.service.keys.items) == keys
     found = send(101, *(Delete(key) for key in keys[:16]))
-    assert len(msgspec.msgpack.encode(found)) < Settings().limits.frame_bytes_max
+    assert len(msgspec.msgpack.encode(found)) < FRAME_BYTES_MAX
     assert list(front.state.service.keys.items) == keys[16:]
     assert not begin(
         OperationRequest(client, 102, 102, Transact([], [Get("a"), Get("b")], [])), pytest.fail, pytest.fail

@@ -32,6 +32,7 @@ from jobrunner.protocol.client import (
     WorkRetention,
 )
 from jobrunner.protocol.cluster import DrainWorker, GetSlots
+from jobrunner.protocol.rpc.channel import FRAME_BYTES_MAX
 from jobrunner.protocol.status import ClusterInfo, ConsensusInfo, whole_cluster
 from jobrunner.protocol.worker import GetMapOutputs, GetWinners
 from jobrunner.support.errors import Refused, Unavailable
@@ -244,7 +245,7 @@ def test_columns_include_duration_and_worker_of_each_task(state: MasterState) ->
         4 * COLUMN_ROWS_MAX
     }
     assert len(first.columns.worker) == 2 * COLUMN_ROWS_MAX
-    assert len(msgspec.msgpack.encode(first)) < Settings().limits.frame_bytes_max
+    assert len(msgspec.msgpack.encode(first)) < FRAME_BYTES_MAX
     assert task_columns(state, GetColumns(LARGE_JOB, MAPS, 10 * TASKS)).columns.state == b""
     with pytest.raises(Refused, match="allowed: map, reduce"):
         task_columns(state, GetColumns(LARGE_JOB, StageName("x")))

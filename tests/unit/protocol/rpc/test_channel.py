@@ -130,7 +130,7 @@ def test_largest_accepted_message_fits_in_frame() -> None:
 
 def test_oversized_frame_is_rejected_before_decoding() -> None:
     """Decoding first would let the peer control memory usage."""
-    with pytest.raises(BadFrame, match="frame_bytes_max"):
+    with pytest.raises(BadFrame, match=f"limit is {FRAME}"):
         channel().receive(b"\x91" * (FRAME + 1), now=0)
 
 
@@ -141,7 +141,7 @@ def test_full_queue_rejects_new_messages_and_keeps_queued_ones() -> None:
     while here.push(Word("", bytes(1000))):
         sent += 1
     assert 5 < sent < 10 and here.queue_bytes <= 10_000
-    with pytest.raises(Unavailable, match="queue_bytes_max"):
+    with pytest.raises(Unavailable, match="bytes are queued"):
         here.call(Word("", bytes(1000)), now=0, timeout_s=1)
     assert len(carry(here, channel())) == sent
     assert here.push(Word("again")) and here.close() == {}
@@ -158,7 +158,7 @@ def test_calls_over_limit_are_rejected_locally() -> None:
     here = channel(calls_max=3)
     for _ in range(3):
         here.call(Word("x"), now=0, timeout_s=1)
-    with pytest.raises(Unavailable, match="calls_max"):
+    with pytest.raises(Unavailable, match="3 calls"):
         here.call(Word("x"), now=0, timeout_s=1)
 
 

@@ -176,9 +176,9 @@ def test_only_calls_over_limit_are_rejected() -> None:
 
     async def main() -> None:
         handler = Recorder()
-        roomy = msgspec.structs.replace(SETTINGS, limits=msgspec.structs.replace(SETTINGS.limits, calls_max=200))
         async with serving(handler) as server:
-            connection = await dial(server.address, settings=roomy)
+            connection = await dial(server.address)
+            connection._channel.calls_max = 200
             calls = [asyncio.ensure_future(connection.call(EchoRequest("wait"), 10)) for _ in range(100)]
             await until(lambda: len(handler.asked) == 64 and sum(call.done() for call in calls) == 36)
             assert all(type(call.exception()) is Unavailable for call in calls if call.done())

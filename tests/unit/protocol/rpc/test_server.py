@@ -305,7 +305,7 @@ def test_oversized_frame_is_rejected_by_its_header(caplog: pytest.LogCaptureFixt
             await until(lambda: handler.closed and connection.closed.is_set())
 
     run(main)
-    assert "a frame exceeds limits.frame_bytes_max" in caplog.text
+    assert "a frame is too large" in caplog.text
 
 
 def test_fetch_distinguishes_refusals_from_transient_errors() -> None:

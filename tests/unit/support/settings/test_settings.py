@@ -28,10 +28,10 @@ def refusal(*sets: str, file: Path | None = None, environ: dict[str, str] | None
 
 
 def test_precedence_is_flag_environment_file_default(tmp_path: Path) -> None:
-    file = written(tmp_path, "[raft]\nheartbeat_ms = 20\nelection_ms = 200\ninflight_max = 2\n")
-    environ = {"JOBRUNNER_RAFT__ELECTION_MS": "300", "JOBRUNNER_RAFT__INFLIGHT_MAX": "3"}
-    raft = load_settings(file, ["raft.inflight_max=4"], environ).raft
-    assert (raft.heartbeat_ms, raft.election_ms, raft.inflight_max) == (20, 300, 4)
+    file = written(tmp_path, "[raft]\nheartbeat_ms = 20\nelection_ms = 200\ncheck_ms = 2\n")
+    environ = {"JOBRUNNER_RAFT__ELECTION_MS": "300", "JOBRUNNER_RAFT__CHECK_MS": "3"}
+    raft = load_settings(file, ["raft.check_ms=4"], environ).raft
+    assert (raft.heartbeat_ms, raft.election_ms, raft.check_ms) == (20, 300, 4)
     assert raft.segment_bytes_max == RaftSection().segment_bytes_max
 
 
@@ -41,7 +41,7 @@ def test_later_flag_overrides_earlier_one() -> None:
 
 def test_error_names_source_of_each_invalid_key(tmp_path: Path) -> None:
     file = written(tmp_path, "[raft]\nheartbeat_ms = 1\nelection_ms = 200\n")
-    line = refusal("raft.inflight_max=2", file=file, environ={"JOBRUNNER_RAFT__ELECTION_MS": "3"})
+    line = refusal("raft.check_ms=2", file=file, environ={"JOBRUNNER_RAFT__ELECTION_MS": "3"})
     first, second = line.split("; ")
     assert first.startswith(f"raft.heartbeat_ms ({file}): found 1,")
     assert second.startswith("raft.election_ms (environment JOBRUNNER_RAFT__ELECTION_MS): found '3',")
@@ -63,7 +63,7 @@ def test_unknown_key_is_rejected_with_suggestion() -> None:
     assert refusal("raft.electon_ms=1") == (
         "raft.electon_ms (--set raft.electon_ms): no such key; did you mean raft.election_ms?"
     )
-    assert "did you mean shuffle?" in refusal("shufle.merge_runs_max=1")
+    assert "did you mean shuffle?" in refusal("shufle.coalesce_bytes=1")
     line = refusal(environ={"JOBRUNNER_RAFT__HARTBEAT_MS": "1"})
     assert "environment JOBRUNNER_RAFT__HARTBEAT_MS" in line and "raft.heartbeat_ms" in line
 

@@ -7,15 +7,17 @@ from typing import Any
 import msgspec
 import pytest
 
+from jobrunner.consensus.core.interfaces import ConsensusSettings
 from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import AttemptFailure, LossKind, ReportResponse, Verdict, WorkerHeartbeatAck
 from jobrunner.support.ids import AttemptId, Epoch, StageName, Token, job_id_from_number
-from jobrunner.support.settings.structs import LimitsSection, RaftSection, Settings
+from jobrunner.support.settings.structs import Settings
 from jobrunner.worker.core.attempts import AttemptTable
 from jobrunner.worker.daemon.master_session import MasterSession
+from jobrunner.worker.logs import TAIL_BYTES
 
-FRAME = 65_536
+ENTRY_BYTES_MAX = ConsensusSettings().bulk_bytes_max
 JOB = job_id_from_number(1)
 
 
@@ -27,49 +29,42 @@ class Masters:
         self._answer = answer or Ack()
 
     async def call(self, message: Any, **times: float) -> msgspec.Struct:
-        assert len(msgspec.msgpack.encode(message)) < FRAME
+        assert len(msgspec.msgpack.encode(message)) < ENTRY_BYTES_MAX
         self.received.append(message)
         return self._answer
 
 
-@pytest.mark.parametrize(
-    "settings",
-    [
-        Settings(limits=LimitsSection(frame_bytes_max=FRAME)),
-        Settings(limits=LimitsSection(frame_bytes_max=1 << 24), raft=RaftSection(bulk_bytes_max=FRAME)),
-    ],
-)
-def test_lost_output_report_is_truncated_to_fit(settings: Settings) -> None:
+def test_lost_output_report_is_truncated_to_fit() -> None:
     """An oversized message would crash the agent or be retried forever. The next reader detects the remaining maps."""
-    lost = [AttemptId(JOB, StageName("map"), number, 0) for number in range(5_000)]
+    lost = [AttemptId(JOB, StageName("map"), number, 0) for number in range(50_000)]
 
     async def main() -> None:
         masters: Any = Masters()
         nobody: Any = None
-        session = MasterSession(nobody, AttemptTable(1), masters, nobody, settings)
+        session = MasterSession(nobody, AttemptTable(1), masters, nobody, Settings())
         session.report_lost(AttemptId(JOB, StageName("reduce"), 0, 0), lost, LossKind.MISSING)
         await session._report()
         (report,) = masters.received
-        assert 500 < len(report.lost) < 5_000 and report.lost == lost[: len(report.lost)]
+        assert 5_000 < len(report.lost) < 50_000 and report.lost == lost[: len(report.lost)]
 
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("letter", "xé€😀")
-def test_long_log_tail_is_truncated_in_report(letter: str) -> None:
-    """With a large attempt.tail_bytes_max, the first failed attempt would otherwise crash the agent."""
+@pytest.mark.parametrize(
+    ("tail", "cause"),
+    [("x" * ENTRY_BYTES_MAX, EndCause.FATAL), ("😀" * TAIL_BYTES, EndCause.EXCEPTION)],
+    ids=["too large", "longest tail"],
+)
+def test_every_report_fits_in_log_entry(tail: str, cause: EndCause) -> None:
     attempt = AttemptId(JOB, StageName("map"), 0, 0)
     core: Any = AttemptTable(1)
-    core.reports = lambda count: [
-        AttemptFailure(attempt, Token(1), EndCause.EXCEPTION, "boom", tail=letter * 100_000 + "end")
-    ]
+    core.reports = lambda count: [AttemptFailure(attempt, Token(1), EndCause.EXCEPTION, "boom", tail=tail)]
 
     async def main() -> None:
         masters: Any = Masters(ReportResponse([Verdict.ACCEPTED]))
         nobody: Any = SimpleNamespace(perform=lambda actions: None, without_secrets=lambda failed: failed)
-        settings = Settings(limits=LimitsSection(frame_bytes_max=FRAME))
-        await MasterSession(nobody, core, masters, nobody, settings)._report()
-        assert masters.received[0].items[0].tail.endswith(letter * 5_000 + "end")
+        await MasterSession(nobody, core, masters, nobody, Settings())._report()
+        assert masters.received[0].items[0].cause is cause
 
     asyncio.run(main())
 
