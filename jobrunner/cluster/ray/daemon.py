@@ -49,6 +49,7 @@ from jobrunner.consensus.storage.store import MEMBER_FILE
 from jobrunner.protocol.host import is_loopback
 from jobrunner.protocol.rpc.address import join_address
 from jobrunner.protocol.rpc.tls import certificates_of
+from jobrunner.support.backoff import Backoff
 from jobrunner.support.errors import CorruptData, JobrunnerError, LogTooNew, SpecError, StorageFailed
 from jobrunner.support.settings.cluster_file import dump_toml
 from jobrunner.support.settings.loader import read_settings
@@ -142,8 +143,7 @@ logger = logging.getLogger(__name__)
 
 # Exit statuses that a restart would only repeat.
 FINAL_STATUSES = frozenset({CorruptData.exit_status, StorageFailed.exit_status, LogTooNew.exit_status})
-_BACKOFF_S = 0.1  # The pause before a restart doubles from this.
-_BACKOFF_S_MAX = 5.0
+_BACKOFF = Backoff(first_s=0.1, max_s=5.0)
 _STOP_S = 15.0  # Grace period between SIGTERM and SIGKILL.
 _CALL_TIMEOUT_S = 5.0  # Timeout for calls to other actors.
 _CHECK_S = 1.0  # Interval for polling for the cluster's files.
@@ -361,7 +361,7 @@ class DaemonActor:
             self._wanted.wait(_CHECK_S)
         if self._spec.role == "master":
             self._replace_lost_master()
-        pause_s = _BACKOFF_S
+        quick_exits = 0
         while not self._stopping.is_set():
             if not self.files() and not self._recover_files():
                 return
@@ -379,11 +379,11 @@ class DaemonActor:
             if self._status in FINAL_STATUSES:
                 logger.critical("%s exited with status %d: see %s", self._label, self._status, self._log_path())
                 return
-            if time.monotonic() - began > _BACKOFF_S_MAX:
-                pause_s = _BACKOFF_S
+            if time.monotonic() - began > _BACKOFF.max_s:
+                quick_exits = 0
             else:
-                pause_s = min(2 * pause_s, _BACKOFF_S_MAX)
-            self._stopping.wait(pause_s)
+                quick_exits += 1
+            self._stopping.wait(_BACKOFF.pause_s(quick_exits))
 
     def _find_masters(self, process: "subprocess.Popen[bytes]", known: list[str]) -> None:
         """Update the seeds, and restart a worker that knows none of them.
@@ -477,7 +477,7 @@ class DaemonActor:
                 return
             except JobrunnerError as error:
                 logger.warning("master %d is not a voter yet: %s", self._spec.number, error)
-                self._stopping.wait(_BACKOFF_S_MAX)
+                self._stopping.wait(_BACKOFF.max_s)
                 cluster = msgspec.structs.replace(cluster, seeds=tuple(record_masters(self._spec, self._home)))
 
     def _was_restarted(self) -> bool:

@@ -24,6 +24,7 @@ from jobrunner.data.formats.database.writing.parts import DatabaseTarget, RowBlo
 from jobrunner.data.storage.filesystem import exists
 from jobrunner.protocol.run_report import Commit
 from jobrunner.protocol.worker import Winner
+from jobrunner.support.backoff import Backoff
 from jobrunner.support.encoding.checksum import crc32
 from jobrunner.support.errors import CommitRefused, SpecError, StageGone
 from jobrunner.support.failpoints import failpoint
@@ -131,17 +132,16 @@ class DatabaseJob:
     def retrying(self, action: str, run: Callable[[float], T]) -> T:
         """Call `run` with the seconds that it may wait for a lock, and repeat it after transient errors."""
         pause_s = self._settings.retry_ms / 1000
-        wait_s = pause_s
-        for _ in range(self._settings.publish_attempts_max - 1):
-            # The limit doubles, so that two slow but live publishers cannot keep ending each other's transactions.
-            wait_s = min(2 * wait_s, WAIT_S)
+        # The limit doubles, so that two slow but live publishers cannot keep ending each other's transactions.
+        waits = Backoff(first_s=pause_s, max_s=WAIT_S)
+        for attempt in range(1, self._settings.publish_attempts_max):
             try:
-                return self._try(action, run, wait_s)
+                return self._try(action, run, waits.pause_s(attempt))
             except DatabaseError as error:
                 if not error.fields["is_transient"]:
                     raise
             time.sleep(pause_s)
-        return self._try(action, run, min(2 * wait_s, WAIT_S))
+        return self._try(action, run, waits.pause_s(self._settings.publish_attempts_max))
 
     def _try(self, action: str, run: Callable[[float], T], wait_s: float) -> T:
         with database_errors(self.address, f"{action} {self.table}"):

@@ -63,6 +63,7 @@ from jobrunner.data.storage.filesystem import REQUESTS_MAX
 from jobrunner.data.storage.urls import is_local, shown_url
 from jobrunner.protocol.run_report import Commit
 from jobrunner.protocol.values import BAD_RECORDS, FOOTPRINT
+from jobrunner.support.backoff import Backoff
 from jobrunner.support.errors import CommitRefused, CorruptData, JobrunnerError, SpecError, StageGone, StorageFailed
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId
@@ -76,8 +77,7 @@ COMMITS = f"{ROOT}/table/commits"
 KEPT = f"{ROOT}/table/bad_records"  # Vacuuming and the removal of orphan files leave hidden directories alone.
 
 _CONFLICTS_MAX = 200  # Commits that other writers may win before a job gives up.
-_BACKOFF_S = 0.02
-_BACKOFF_MAX_S = 2.0
+_BACKOFF = Backoff(first_s=0.02, max_s=2.0)
 _STATE_FILE = re.compile(r"/(?P<transaction>[0-9a-f-]{36})\.(?P<state>open|rejected|ended)$")
 
 
@@ -400,8 +400,7 @@ class TableJob:
         """Return the pause before the next try. A first failure may be a lost race, after which writers spread out."""
         if failures > 1:
             return self._settings.retry_ms / 1000
-        backoff_s = min(_BACKOFF_MAX_S, _BACKOFF_S * 2 ** min(conflicts, 8))
-        return random.SystemRandom().uniform(0, backoff_s)
+        return random.SystemRandom().uniform(0, _BACKOFF.pause_s(conflicts))
 
     # --- aborting and cleaning up ---
 

@@ -19,6 +19,7 @@ from jobrunner.data.formats.values.object_reuse import own_copy
 from jobrunner.engine.functions.context import PROGRESS_S, AsyncCall, current_call, task
 from jobrunner.engine.functions.rate_limit import RETRY_DELAY_MAX_S, CallLimits
 from jobrunner.engine.runtime.user_code import RecordCursor, original_error, summary
+from jobrunner.support.backoff import Backoff
 from jobrunner.support.errors import JobrunnerError
 from jobrunner.support.spec.error_policy import ErrorPolicy
 
@@ -34,7 +35,7 @@ class ErrorGuard:
 
     def __init__(self, policy: ErrorPolicy, limits: CallLimits, *, dropped: tuple[object, ...] = ()) -> None:
         self.policy = policy
-        self._first_pause_s = limits.retry_delay_s
+        self._backoff = Backoff(first_s=limits.retry_delay_s, max_s=RETRY_DELAY_MAX_S)
         self._dropped = dropped
         self._task = task()
         self._bad: BadRecords = self._task.bad_records
@@ -54,7 +55,7 @@ class ErrorGuard:
 
     def pauses(self, tries: int) -> Iterator[float]:
         """Yield the seconds to sleep after `tries` have failed, in pieces, and report progress after each."""
-        left_s = min(RETRY_DELAY_MAX_S, self._first_pause_s * 2 ** (tries - 1)) * _jitter.uniform(1 - _JITTER, 1)
+        left_s = self._backoff.pause_s(tries - 1) * _jitter.uniform(1 - _JITTER, 1)
         while left_s > 0:
             yield min(left_s, PROGRESS_S)
             left_s -= PROGRESS_S

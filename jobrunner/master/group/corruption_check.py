@@ -28,6 +28,7 @@ from jobrunner.master.state.commands import AnyCommand, HashState, StopMaster
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import StageRecord
+from jobrunner.support.backoff import Backoff
 from jobrunner.support.encoding.big_integers import BigIntegerEncoder
 from jobrunner.support.errors import CorruptData
 from jobrunner.support.ids import JobId, MemberId
@@ -259,7 +260,8 @@ class CorruptionCheck:
         self._due = 0.0
         self._inconclusive = False  # In this round, a master did not respond or there was no majority.
         self._again_at = 0.0
-        self._pause_s = check_s
+        self._backoff = Backoff(first_s=check_s, max_s=RETRIES_MAX * check_s)
+        self._idle_rounds = 0
         self.newest: StateHash | None = None
 
     def applied(self, index: int, command: AnyCommand, state: MasterState) -> None:
@@ -316,10 +318,10 @@ class CorruptionCheck:
     def _begins(self, now: float) -> bool:
         """Decide whether to start another round."""
         if self._changed:
-            self._pause_s = self._check_s
+            self._idle_rounds = 0
         elif not self._inconclusive or now < self._again_at:
             return False
         self._inconclusive = False
-        self._again_at = now + self._pause_s
-        self._pause_s = min(2 * self._pause_s, RETRIES_MAX * self._check_s)
+        self._again_at = now + self._backoff.pause_s(self._idle_rounds)
+        self._idle_rounds += 1
         return True

@@ -13,12 +13,12 @@ from jobrunner.master.scheduling.worker_health import WorkerHealth
 from jobrunner.master.state.commands import AnyCommand, GiveUp, Recheck
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState
+from jobrunner.support.backoff import Backoff
 from jobrunner.support.ids import JobId, SessionId
 
 _SCAN_S = 0.1  # Interval between scans of all jobs.
-_RECHECK_S_MIN = 1.0
-_RECHECK_S_MAX = 60.0
-_BACKOFF = 0.25  # A stranded job's recheck interval, as a fraction of the time it has waited.
+_RECHECK = Backoff(first_s=1.0, max_s=60.0)
+_WAITED_SHARE = 0.25  # A stranded job's recheck interval, as a fraction of the time it has waited.
 
 
 class _Timer(msgspec.Struct):
@@ -65,15 +65,15 @@ def _next_command(state: MasterState, job: JobRecord, timer: _Timer, now: float)
     should_recheck = any(not worker.may_retry for worker in denied.values())
     if needed is None:
         timer.stranded_at = None
-        pause_s = _RECHECK_S_MAX
+        pause_s = _RECHECK.max_s
     else:
         if timer.stranded_at is None:
             timer.stranded_at = timer.checked_at = now
         waited_s = now - timer.stranded_at
-        pause_s = min(_RECHECK_S_MAX, max(_RECHECK_S_MIN, waited_s * _BACKOFF))
+        pause_s = min(_RECHECK.max_s, max(_RECHECK.first_s, waited_s * _WAITED_SHARE))
         if access.has_network_retries(job, needed):
             should_recheck = True
-            pause_s = min(_RECHECK_S_MAX, _RECHECK_S_MIN * 2 ** min(job.exclusions.network_retries, 6))
+            pause_s = _RECHECK.pause_s(job.exclusions.network_retries)
         elif waited_s * 1000 >= access.stranded_timeout_ms(state, job, needed):
             # Stop rechecking: on a hung mount the checks would overlap, so one would always be running.
             if _is_retrying(job):

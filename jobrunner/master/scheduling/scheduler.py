@@ -40,14 +40,14 @@ from jobrunner.master.state.model import MasterState, setup_queue_of
 from jobrunner.master.state.resources import fits_any, needs_extra_resources
 from jobrunner.master.state.tasks import StageRecord
 from jobrunner.protocol.values import TaskKind
+from jobrunner.support.backoff import Backoff
 from jobrunner.support.ids import AttemptId, JobId, SessionId, StageName
 
 if TYPE_CHECKING:
     from jobrunner.master.scheduling.locality import DataLocalMaps
 
 TASKS_MAX = 10_000  # Failed tasks tracked per job. A job with more will fail anyway.
-_BACKOFF_S = 0.1
-_BACKOFF_S_MAX = 5.0
+_BACKOFF = Backoff(first_s=0.1, max_s=5.0)
 
 
 class TaskFailures(msgspec.Struct):
@@ -69,7 +69,7 @@ class FailureTracker:
         failed.sessions.add(session)
         failed.count += 1
         if failed.count > 1:
-            failed.pause_until = now + min(_BACKOFF_S_MAX, _BACKOFF_S * 2.0 ** min(failed.count - 2, 10))
+            failed.pause_until = now + _BACKOFF.pause_s(failed.count - 2)
 
     def __len__(self) -> int:
         return len(self._jobs)

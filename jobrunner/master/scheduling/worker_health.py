@@ -16,13 +16,14 @@ from collections.abc import Collection, Iterable
 
 import msgspec
 
+from jobrunner.support.backoff import Backoff
 from jobrunner.support.ids import SessionId
 from jobrunner.support.system.clock import update_median
 
 SLOWDOWN_MAX = 3.0
 FAILURES_MAX = 3.0
 _FAILURE_DECAY = 0.2  # The fraction by which each finished task reduces the fault score.
-_DOUBLED_MAX = 4
+_AVOID_FACTOR_MAX = 16
 
 
 class WorkerRecord(msgspec.Struct):
@@ -118,8 +119,9 @@ class WorkerHealth:
         if was_good:
             record.doubled = 0
         else:
-            record.doubled = min(record.doubled + 1, _DOUBLED_MAX)
-        record.avoided_s = self._avoid_s * 2**record.doubled
+            record.doubled += 1
+        backoff = Backoff(first_s=self._avoid_s, max_s=_AVOID_FACTOR_MAX * self._avoid_s)
+        record.avoided_s = backoff.pause_s(record.doubled)
         record.until = now + record.avoided_s
         record.faults = 0.0
         self._reasons[session] = reason

@@ -50,6 +50,7 @@ from jobrunner.protocol.rpc.transfer import (
 )
 from jobrunner.protocol.rpc.wire import Wire
 from jobrunner.protocol.worker import BlobRecord, GetBlobRecord
+from jobrunner.support.backoff import Backoff
 from jobrunner.support.errors import CorruptData, JobrunnerError, Refused, Unavailable
 from jobrunner.support.ids import Hash, JobId, parse_job_id
 from jobrunner.support.system.files import TEMPORARY, RealFileSystem, make_directories, remove_tree
@@ -59,7 +60,7 @@ logger = logging.getLogger(__name__)
 ORPHAN_S = 600.0  # The blobs of a job that is not submitted are deleted after this long without a request.
 
 _SWEEP_S = 1.0
-_RETRY_MAX_S = 60.0  # The delay after a failed copy starts at 1 s, and doubles up to this limit.
+_BACKOFF = Backoff(first_s=1.0, max_s=60.0)  # After a failed copy.
 _POLL_S = 2.0  # A request for a copy waits this long before it is answered with 202.
 _TRANSFERS_MAX = 32  # Concurrent uploads and downloads that this master serves.
 _COPIES_MAX = 4  # Concurrent downloads from other masters.
@@ -296,7 +297,7 @@ class LargeBlobs:
 
     def _is_backing_off(self, blob: BlobId, now: float) -> bool:
         failed = self._failures.get(blob)
-        return failed is not None and now < failed.at + min(_RETRY_MAX_S, 2 ** min(failed.count - 1, 16))
+        return failed is not None and now < failed.at + _BACKOFF.pause_s(failed.count - 1)
 
     def _start_copy(self, blob: BlobId, size: int) -> "asyncio.Task[None]":
         def finished(task: "asyncio.Task[None]") -> None:

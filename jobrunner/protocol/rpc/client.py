@@ -20,6 +20,7 @@ A master is unresponsive if no frame has arrived for several beacon intervals. T
 import asyncio
 import math
 import random
+import time
 from collections.abc import Callable, Sequence
 from typing import BinaryIO, NamedTuple
 
@@ -28,7 +29,6 @@ import msgspec
 from jobrunner.protocol.rpc.channel import Role
 from jobrunner.protocol.rpc.connection import Connection
 from jobrunner.protocol.rpc.dialer import (
-    Backoff,
     ClusterSession,
     Decode,
     Dialer,
@@ -37,20 +37,19 @@ from jobrunner.protocol.rpc.dialer import (
     OnRequest,
     connect,
     fetch,
+    jittered,
 )
 from jobrunner.protocol.rpc.tls import certificates_of
 from jobrunner.protocol.rpc.transfer import BlobId, BlobRequest, download, post
+from jobrunner.support.backoff import Backoff
 from jobrunner.support.errors import Denied, NotLeader, Refused, Unavailable, Unknown
 from jobrunner.support.settings.structs import Settings
-from jobrunner.support.system.clock import Clock, SystemClock
 
 _BEACONS_MISSED = 3  # Intervals without a frame after which a master is unresponsive.
 _LAST_ATTEMPT_S = 0.25
 _QUICK_ATTEMPTS = 3  # Attempts without backoff: one hint, a newer hint, and a wrong one.
-_PAUSE_START_S = 0.005
-_PAUSE_MAX_S = 0.2
-_REDIAL_START_S = 0.02
-_REDIAL_MAX_S = 1.0
+_RETRY = Backoff(first_s=0.005, max_s=0.2)
+_REDIAL = Backoff(first_s=0.02, max_s=1.0)
 _HINTED_MAX = 16  # Limit on addresses learned only from leader hints.
 
 
@@ -66,14 +65,14 @@ class _CallAttempt(NamedTuple):
 class _LeaderSearch:
     """The retry state of one call."""
 
-    def __init__(self, deadline: float, rng: random.Random) -> None:
+    def __init__(self, deadline: float) -> None:
         self.deadline = deadline
         self.hint = ""  # The leader's address according to the last response.
         self.last = ""  # Address of the master that was called last.
         self.attempts = 0
         self.sent = False  # An attempt was sent and not rejected, so it may have been executed.
         self.failure: Exception | None = None
-        self.backoff = Backoff(_PAUSE_START_S, _PAUSE_MAX_S, rng)
+        self.pauses = 0
 
 
 class MasterClient:
@@ -99,8 +98,6 @@ class MasterClient:
         on_connected: OnConnection | None = None,
         on_disconnected: OnConnection | None = None,
         settings: Settings,
-        rng: random.Random | None = None,
-        clock: Clock | None = None,
     ) -> None:
         self.addresses = tuple(addresses)
         self.leader_address = ""
@@ -116,8 +113,7 @@ class MasterClient:
         self._on_connected = on_connected
         self._on_disconnected = on_disconnected
         self._settings = settings
-        self._rng = rng or random.Random()
-        self._clock = clock or SystemClock()
+        self._rng = random.Random()
         self._loop = asyncio.get_running_loop()
         self._closed = False
         self._changed: asyncio.Future[None] = self._loop.create_future()
@@ -156,8 +152,8 @@ class MasterClient:
             deadline_s = limits.connect_timeout_ms / 1000
         if timeout_s is None:
             timeout_s = limits.call_timeout_ms / 1000
-        search = _LeaderSearch(self._clock.now() + deadline_s, self._rng)
-        while (left_s := search.deadline - self._clock.now()) > 0:
+        search = _LeaderSearch(time.monotonic() + deadline_s)
+        while (left_s := search.deadline - time.monotonic()) > 0:
             if self._closed:
                 search.failure = Unavailable("the client was closed")
                 break
@@ -222,8 +218,10 @@ class MasterClient:
         search.attempts += 1
         if search.attempts <= _QUICK_ATTEMPTS and (search.hint or self.leader_address != tried.address):
             return
-        left_s = search.deadline - self._clock.now()
-        await self._wait_for_change(min(search.backoff.pause_s(), max(left_s, 0)))
+        left_s = search.deadline - time.monotonic()
+        pause_s = jittered(_RETRY.pause_s(search.pauses))
+        search.pauses += 1
+        await self._wait_for_change(min(pause_s, max(left_s, 0)))
 
     def _make_failure(self, search: _LeaderSearch, deadline_s: float) -> Unavailable:
         failures = [dialer.failure for dialer in self._dialers.values() if dialer.failure]
@@ -361,8 +359,8 @@ class MasterClient:
 
     async def wait_connected(self, timeout_s: float) -> bool:
         """Wait until a master is connected. Return False on timeout. Raises Denied if all masters deny access."""
-        deadline = self._clock.now() + timeout_s
-        while not self.connected and (left_s := deadline - self._clock.now()) > 0 and not self._closed:
+        deadline = time.monotonic() + timeout_s
+        while not self.connected and (left_s := deadline - time.monotonic()) > 0 and not self._closed:
             self._raise_if_denied()
             await self._wait_for_change(left_s)
         return bool(self.connected)
@@ -422,10 +420,10 @@ class MasterClient:
                     return await self._upload_to(address, blob, file, size)
                 except (Refused, Unavailable) as error:
                     errors.append(error)
-            deadline = min(deadline, self._clock.now() + timeout_s)
-            if self._clock.now() >= deadline or all(isinstance(error, Refused) for error in errors):
+            deadline = min(deadline, time.monotonic() + timeout_s)
+            if time.monotonic() >= deadline or all(isinstance(error, Refused) for error in errors):
                 raise errors[0]
-            await asyncio.sleep(_REDIAL_MAX_S)
+            await asyncio.sleep(_REDIAL.max_s)
         raise Unavailable(f"no master of {', '.join(self._dialers)} could be reached for {timeout_s:g} s")
 
     async def _upload_to(self, address: str, blob: BlobId, file: BinaryIO, size: int) -> None:
@@ -478,7 +476,6 @@ class MasterClient:
                 on_request=self._on_request,
                 settings=self._settings,
                 timeout_s=self._settings.limits.call_timeout_ms / 1000,
-                clock=self._clock,
             )
 
         self._dialers[address] = Dialer(
@@ -486,8 +483,7 @@ class MasterClient:
             on_up=self._connection_opened,
             on_down=self._connection_lost,
             on_failure=self._notify,
-            backoff=Backoff(_REDIAL_START_S, _REDIAL_MAX_S, self._rng),
-            stable_s=_REDIAL_MAX_S,
+            backoff=_REDIAL,
         )
 
     def _connection_opened(self, connection: Connection) -> None:

@@ -30,9 +30,9 @@ from jobrunner.protocol.rpc.connection import Connection, Peer
 from jobrunner.protocol.rpc.hosts import open_stream
 from jobrunner.protocol.rpc.tls import Certificates, certificates_of, client_context
 from jobrunner.protocol.rpc.wire import Wire
+from jobrunner.support.backoff import Backoff
 from jobrunner.support.errors import Denied, JobrunnerError, Refused, Unavailable
 from jobrunner.support.settings.structs import Settings
-from jobrunner.support.system.clock import Clock
 
 if TYPE_CHECKING:
     import aiohttp
@@ -126,7 +126,6 @@ async def connect(
     on_close: OnConnection | None = None,
     settings: Settings,
     timeout_s: float,
-    clock: Clock | None = None,
 ) -> Connection:
     """Connect to the server at `address`. A background task serves the connection until it closes.
 
@@ -157,7 +156,7 @@ async def connect(
         raise Unavailable(f"{address} did not answer within {timeout_s:g} s", address=address) from None
     peer = Peer(welcome.role, welcome.identity, welcome.name, address)
     handler = _Callbacks(decode, on_push, on_request, on_close)
-    connection = Connection(wire, peer, handler=handler, settings=settings, clock=clock)
+    connection = Connection(wire, peer, handler=handler, settings=settings)
     connection.start()
     return connection
 
@@ -246,22 +245,9 @@ def _reason(error: Exception) -> str:
     return str(error) or type(error).__name__
 
 
-class Backoff:
-    """Exponential backoff from `start_s` to `max_s`. Jitter shortens each delay by up to half."""
-
-    def __init__(self, start_s: float, max_s: float, rng: random.Random) -> None:
-        self._start_s = start_s
-        self._max_s = max_s
-        self._rng = rng
-        self._next_s = start_s
-
-    def pause_s(self) -> float:
-        pause = self._next_s * self._rng.uniform(0.5, 1.0)
-        self._next_s = min(self._next_s * 2, self._max_s)
-        return pause
-
-    def reset(self) -> None:
-        self._next_s = self._start_s
+def jittered(pause_s: float) -> float:
+    """Shorten a pause by up to half, so that peers that failed together do not return together."""
+    return pause_s * random.SystemRandom().uniform(0.5, 1.0)
 
 
 class Dialer:
@@ -278,7 +264,6 @@ class Dialer:
         on_down: OnConnection,
         on_failure: Callable[[], object],
         backoff: Backoff,
-        stable_s: float,
     ) -> None:
         self.connection: Connection | None = None
         self.failure: JobrunnerError | None = None
@@ -287,7 +272,7 @@ class Dialer:
         self._on_down = on_down
         self._on_failure = on_failure
         self._backoff = backoff
-        self._stable_s = stable_s  # A connection that lasts this long resets the backoff.
+        self._redials = 0  # Since a connection outlasted the longest pause.
         self._loop = asyncio.get_running_loop()
         self._task = self._loop.create_task(self._keep_connected())
 
@@ -316,7 +301,8 @@ class Dialer:
                 self._call_owner(self._on_failure)
             else:
                 await self._serve_until_lost(connection)
-            await asyncio.sleep(self._backoff.pause_s())
+            await asyncio.sleep(jittered(self._backoff.pause_s(self._redials)))
+            self._redials += 1
 
     async def _serve_until_lost(self, connection: Connection) -> None:
         since = self._loop.time()
@@ -327,8 +313,8 @@ class Dialer:
         self.connection = None
         self.failure = Unavailable(f"the connection to {connection.peer} was lost")
         self._call_owner(self._on_down, connection)
-        if self._loop.time() - since >= self._stable_s:
-            self._backoff.reset()
+        if self._loop.time() - since >= self._backoff.max_s:
+            self._redials = 0
 
     def _call_owner(self, callback: Callable[..., object], *arguments: Connection) -> None:
         try:

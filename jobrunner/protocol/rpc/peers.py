@@ -7,22 +7,20 @@ process's server, over connections that the peers opened.
 
 import asyncio
 import logging
-import random
 from collections.abc import Callable, Mapping
 
 import msgspec
 
 from jobrunner.protocol.rpc.channel import Role
 from jobrunner.protocol.rpc.connection import Connection
-from jobrunner.protocol.rpc.dialer import Backoff, Dialer, connect
+from jobrunner.protocol.rpc.dialer import Dialer, connect
+from jobrunner.support.backoff import Backoff
 from jobrunner.support.ids import MemberId
 from jobrunner.support.settings.structs import Settings
-from jobrunner.support.system.clock import Clock
 
 logger = logging.getLogger(__name__)
 
-_REDIAL_START_S = 0.02
-_REDIAL_MAX_S = 0.5
+_REDIAL = Backoff(first_s=0.02, max_s=0.5)
 
 OnMember = Callable[[MemberId], None]
 
@@ -63,8 +61,6 @@ class PeerLinks:
         on_unreachable: OnMember,
         on_lost: OnMember,
         on_up: OnMember | None = None,
-        rng: random.Random | None = None,
-        clock: Clock | None = None,
     ) -> None:
         self._member = member
         self._name = name
@@ -74,8 +70,6 @@ class PeerLinks:
         self._on_unreachable = on_unreachable
         self._on_lost = on_lost
         self._on_up = on_up
-        self._rng = rng or random.Random()
-        self._clock = clock
         self._loop = asyncio.get_running_loop()
         self._cluster_token = cluster_token
         self._links: dict[MemberId, _PeerLink] = {}
@@ -138,7 +132,6 @@ class PeerLinks:
                 decode=_refuse,
                 settings=self._settings,
                 timeout_s=self._settings.probe_timeout_s,  # The kernel accepts connections for a suspended process.
-                clock=self._clock,
             )
 
         def down(connection: Connection) -> None:
@@ -156,8 +149,7 @@ class PeerLinks:
             on_up=up,
             on_down=down,
             on_failure=lambda: None,
-            backoff=Backoff(_REDIAL_START_S, _REDIAL_MAX_S, self._rng),
-            stable_s=_REDIAL_MAX_S,
+            backoff=_REDIAL,
         )
 
     def _report_unreachable(self) -> None:

@@ -19,6 +19,7 @@ from jobrunner.engine.runtime import ipc
 from jobrunner.protocol.map_outputs import is_worth_fetching, moved_outputs
 from jobrunner.protocol.values import EndCause
 from jobrunner.protocol.worker import AttemptFailure
+from jobrunner.support.backoff import Backoff
 from jobrunner.support.errors import JobrunnerError, Unavailable
 from jobrunner.support.ids import AttemptId, JobId, StageName, Token
 from jobrunner.worker.core.actions import Action
@@ -27,8 +28,7 @@ from jobrunner.worker.daemon.artifact_cache import ArtifactCache
 
 logger = logging.getLogger(__name__)
 
-_PAUSE_S_MIN = 0.05
-_PAUSE_S_MAX = 1.0
+_BACKOFF = Backoff(first_s=0.05, max_s=1.0)
 
 
 class _InputWait(msgspec.Struct):
@@ -56,7 +56,7 @@ class InputWaits:
         self._waits: dict[Token, _InputWait] = {}
         self._stalled: set[tuple[JobId, StageName]] = set()  # The stages to poll once more for stalled attempts.
         self._has_waits = asyncio.Event()
-        self._pause_s = _PAUSE_S_MIN
+        self._polls = 0
 
     def add(self, attempt: AttemptId, wanted: ipc.InputWanted) -> None:
         """Let an attempt wait, and lend its slot."""
@@ -85,10 +85,10 @@ class InputWaits:
         while True:
             idle_since = loop.time()
             await self._has_waits.wait()
-            if loop.time() - idle_since > _PAUSE_S_MAX:
-                self._pause_s = _PAUSE_S_MIN
-            await asyncio.sleep(self._pause_s)
-            self._pause_s = min(2 * self._pause_s, _PAUSE_S_MAX)
+            if loop.time() - idle_since > _BACKOFF.max_s:
+                self._polls = 0
+            await asyncio.sleep(_BACKOFF.pause_s(self._polls))
+            self._polls += 1
             stages = {(wait.attempt.job, wait.wanted.stage) for wait in self._asleep()}
             stages |= {(job, stage) for job, stage in self._stalled if job in self._core.jobs()}
             # Clear before the first await, so that an attempt that stalls during a poll is served in the next round.

@@ -7,6 +7,7 @@ worker registers again.
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import os
 import shutil
@@ -43,6 +44,7 @@ from jobrunner.protocol.worker import (
     WorkerHeartbeat,
     WorkerHeartbeatAck,
 )
+from jobrunner.support.backoff import Backoff
 from jobrunner.support.errors import (
     Denied,
     DirectoryCopied,
@@ -281,8 +283,8 @@ class MasterSession:
         Give up if the session ends, or if no leader responds for session.ttl_ms.
         """
         request = DrainSession(self._core.session)
-        pause_s = _DRAIN_POLL_S
-        while True:
+        backoff = Backoff(first_s=_DRAIN_POLL_S, max_s=self._heartbeat_s)
+        for polls in itertools.count():
             try:
                 left = await self._masters.call(request, deadline_s=self._ttl_s)
             except JobrunnerError as error:
@@ -293,8 +295,7 @@ class MasterSession:
                 logger.info("drained")
                 self._is_drained = True
                 return
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, self._heartbeat_s)
+            await asyncio.sleep(backoff.pause_s(polls))
 
     async def leave(self) -> None:
         """Notify the leader of a graceful shutdown, so that the lost attempts do not count as task failures."""

@@ -10,6 +10,8 @@ from pyiceberg.exceptions import BadRequestError, ForbiddenError, OAuthError, RE
 from requests.exceptions import RequestException, SSLError
 from sqlalchemy.exc import OperationalError
 
+from jobrunner.support.backoff import Backoff
+
 T = TypeVar("T")
 
 REJECTIONS = (BadRequestError, UnauthorizedError, ForbiddenError, OAuthError)
@@ -17,8 +19,7 @@ TIMEOUT_S = 60.0
 
 _READS_MAX = 10
 _READING_MAX_S = 150.0  # No retry starts later than this.
-_BACKOFF_S = 0.02
-_BACKOFF_MAX_S = 0.5
+_BACKOFF = Backoff(first_s=0.02, max_s=0.5)
 
 
 def send_once(request: Callable[[], T]) -> T:
@@ -51,7 +52,7 @@ def send_with_retries(request: Callable[[], T]) -> T:
         except Exception as error:
             if not _is_transient(error) or time.monotonic() > deadline:
                 raise
-        time.sleep(min(_BACKOFF_MAX_S, _BACKOFF_S * 2**failures))
+        time.sleep(_BACKOFF.pause_s(failures))
     return send_once(request)
 
 

@@ -47,6 +47,7 @@ from jobrunner.engine.shuffle.reduce_side.connections import BlockServerAddress,
 from jobrunner.protocol.map_outputs import ExpectedOwners, replaced_outputs
 from jobrunner.protocol.rpc.tls import Certificates
 from jobrunner.protocol.worker import LossKind, MapOutputs, OutputPlace
+from jobrunner.support.backoff import Backoff
 from jobrunner.support.encoding.checksum import crc32
 from jobrunner.support.errors import CorruptData, Denied, JobrunnerError, StorageFailed
 from jobrunner.support.ids import AttemptId, JobId, SessionId, StageName, Token
@@ -351,8 +352,7 @@ def local_runs(path: Path | str, partitions: range, digest: int, budget: _Memory
 
 T = TypeVar("T")
 _STREAMS_MAX = 4  # Workers fetched from concurrently.
-_BACKOFF_S = 0.05
-_BACKOFF_S_MAX = 1.0
+_BACKOFF = Backoff(first_s=0.05, max_s=1.0)
 _SILENT_S = 0.5  # After this long without data from a worker, a reducer asks whether it still has its outputs.
 _CONNECT_SHARE = 0.4  # Of shuffle.fetch_timeout_ms. A firewall that drops packets is detected only by this timeout.
 _DAMAGED_MAX = 2  # Checksum mismatches per map. One may be a network error; two indicate a corrupt file.
@@ -450,7 +450,7 @@ class _WorkerFetcher:
                     self._fetch.lost[number] = LossReason(LossKind.UNREACHABLE, f"{self._address}: {reason}")
                 return
             if tries:
-                time.sleep(min(_BACKOFF_S * 2 ** (tries - 1), _BACKOFF_S_MAX))
+                time.sleep(_BACKOFF.pause_s(tries - 1))
             tries += 1
             try:
                 self._request(self.todo[:maps_max])

@@ -1,0 +1,16 @@
+"""Exponential backoff. It has no state, clock or randomness, so pure cores can use it. Callers add any jitter."""
+
+from typing import NamedTuple
+
+_DOUBLINGS_MAX = 64  # More could overflow a float.
+
+
+class Backoff(NamedTuple):
+    """Pauses that double from `first_s` up to `max_s`."""
+
+    first_s: float
+    max_s: float
+
+    def pause_s(self, earlier: int) -> float:
+        """Return the length of the pause that follows this many earlier ones."""
+        return min(self.first_s * 2.0 ** min(earlier, _DOUBLINGS_MAX), self.max_s)
