@@ -7,12 +7,12 @@ int64  string  decimal128(10, 2)
 """
 
 import shutil
-import unicodedata
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from decimal import Decimal
 
 import pyarrow as pa
+from rich.cells import cell_len, set_cell_size
 
 from jobrunner.support.encoding.arrow import NoPythonValue, python_values
 
@@ -45,20 +45,18 @@ def _column_lines(field: pa.Field, column: pa.ChunkedArray, *, width: int, value
     """Return the lines of one column, which are equally wide."""
     heading = [_fitted(field.name, width), _fitted(str(field.type), width)]
     cells = [_fitted(text, value_width) for text in _texts(column)]
-    own_width = max(map(_width, [*heading, *cells]))
-    lines = [text + _padding(text, own_width) for text in heading]
-    lines.append("-" * own_width)
+    own_width = max(map(cell_len, [*heading, *cells]))
     kind = field.type
     if pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_decimal(kind):
-        return lines + [_padding(text, own_width) + text for text in cells]
-    return lines + [text + _padding(text, own_width) for text in cells]
+        cells = [text.rjust(own_width) for text in cells]
+    return [set_cell_size(text, own_width) for text in (*heading, "-" * own_width, *cells)]
 
 
 def _blocks(columns: Sequence[list[str]], width: int) -> Iterator[list[list[str]]]:
     block: list[list[str]] = []
     used = 0
     for lines in columns:
-        own_width = _width(lines[0])
+        own_width = cell_len(lines[0])
         if block and used + own_width > width:
             yield block
             block = []
@@ -92,24 +90,8 @@ def _text(value: object) -> str:
 
 def _fitted(text: str, width: int) -> str:
     """Escape a text, and cut it to a width."""
-    characters = [one if one.isprintable() else ascii(one)[1:-1] for one in text[: 2 * width + 1]]
-    if len(characters) == len(text) and _width("".join(characters)) <= width:
-        return "".join(characters)
-    kept = ""
-    for character in characters:
-        if _width(kept + character) > width - len(_CUT):
-            break
-        kept += character
-    return kept + _CUT
-
-
-def _padding(text: str, width: int) -> str:
-    return " " * (width - _width(text))
-
-
-def _width(text: str) -> int:
-    """Return the number of a terminal's cells that printable text takes."""
-    if text.isascii():
-        return len(text)
-    wide = sum(unicodedata.east_asian_width(one) in ("W", "F") for one in text)
-    return len(text) + wide - sum(bool(unicodedata.combining(one)) for one in text)
+    start = text[: 2 * width + 1]  # A value may have many megabytes.
+    escaped = "".join(one if one.isprintable() else ascii(one)[1:-1] for one in start)
+    if start == text and cell_len(escaped) <= width:
+        return escaped
+    return set_cell_size(escaped, width - len(_CUT)) + _CUT
