@@ -6,6 +6,8 @@ Unlike text, it is exact and depends on no setting of the session. All integers 
     value   int32 length, which is -1 for NULL, then that many bytes
     array   int32 dimensions, int32 flags, int32 type, for each dimension int32 length and int32 first index, the values
 
+psycopg's loaders make an object of each value, which takes about twice as long, and far longer for embeddings.
+
 Source: the section "Binary Format" of COPY in PostgreSQL's manual, and the function array_send.
 """
 
