@@ -80,11 +80,6 @@ class Daemon(msgspec.Struct):
         return split_address(self.listen or self.address)
 
     @property
-    def port(self) -> int:
-        """The port that the daemon binds."""
-        return self.bound[1]
-
-    @property
     def alive(self) -> bool:
         return bool(self.pid) and process_alive(self.pid) and process_started(self.pid) == self.started
 

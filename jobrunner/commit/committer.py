@@ -19,7 +19,7 @@ from jobrunner.commit.directory.attempt import OutputWriter
 from jobrunner.commit.manifest import Manifest, commit_of
 from jobrunner.protocol.run_report import Commit, RunReport
 from jobrunner.protocol.values import OutputFile
-from jobrunner.protocol.worker import CommitOutcome, Winner, Winners
+from jobrunner.protocol.worker import CommitOutcome, Winners
 from jobrunner.support.errors import CommitRefused, CorruptData, StorageFailed
 from jobrunner.support.ids import JobId
 from jobrunner.support.spec.job_key import is_same_key, text_of
@@ -36,7 +36,6 @@ class OutputRequest(msgspec.Struct, frozen=True):
     url: str
     if_exists: IfExists
     inputs: tuple[str, ...] = ()
-    job: JobId = JobId("")
     format: PlannedFormat = None
     sources: tuple[tuple[str, PlannedFormat], ...] = ()  # The inputs that are not files, with their formats.
     is_trial: bool = False  # The job has a limit.
@@ -152,13 +151,6 @@ class OutputCommitter(ABC):
     @abstractmethod
     def discard_attempt(self, partition: int, attempt: int, token: int) -> None:
         """Delete the files of a losing or crashed attempt. Must not be called for a winner."""
-
-    def list_files(self, winners: Winners) -> list[Winner]:
-        """Return the winners with all their files instead of summaries. Raises CorruptData or OSError.
-
-        For committers that are built on this one. Raises FileNotFoundError after `clean_up`.
-        """
-        return winners.winners
 
     @abstractmethod
     def publish(self, winners: Winners) -> RunReport:

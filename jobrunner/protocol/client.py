@@ -426,10 +426,6 @@ class GetCluster(Message, frozen=True):
     after: int | None = None  # List the workers with a higher id.
 
 
-class GetMember(Message, frozen=True):
-    """Request the receiving master's own status."""
-
-
 class TransferLeadership(Message, frozen=True):
     """Transfer leadership to the master with this id. The response is sent once it is the leader."""
 
@@ -491,6 +487,6 @@ class GetClusterEvents(Message, frozen=True):
 
 ClientMessage = (
     HaveBlobs | MissingBlobs | PutBlob | SubmitJob | SubmitWithBlobs | SubmitResponse | KillJob | PrioritizeJob | GetJob
-    | WaitJob | ListJobs | FindJobs | JobMatches | GetAttempts | AttemptList | GetColumns | GetCluster | GetMember
+    | WaitJob | ListJobs | FindJobs | JobMatches | GetAttempts | AttemptList | GetColumns | GetCluster
     | TransferLeadership | TransferResponse | GetHistory | GetClusterEvents
 )  # fmt: skip

@@ -89,10 +89,6 @@ class MapOutputsReader:
         self._received = bytearray()
         self._checksum = 0
 
-    def has(self, version: int) -> bool:
-        """Return whether `outputs` has this version or a later one."""
-        return self.outputs is not None and self.outputs.version >= version
-
     def request(self, version: int) -> GetMapOutputs:
         """Return the next request of an update to at least `version`."""
         known = None

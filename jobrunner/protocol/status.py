@@ -492,12 +492,6 @@ class MasterInfo(Value, frozen=True):
     has_backlog: bool = False
 
 
-class MemberInfo(Message, frozen=True):
-    """The response to GetMember."""
-
-    info: MasterInfo
-
-
 class WorkerState(StrEnum):
     LIVE = "live"
     SUSPECT = "suspect"  # Its heartbeats are late.
@@ -622,6 +616,4 @@ class Changes(Message, frozen=True):
     reset: bool = False
 
 
-StatusMessage = (
-    JobStatus | JobList | TaskColumns | JobHistory | ClusterHistory | MemberInfo | ClusterInfo | GetChanges | Changes
-)
+StatusMessage = JobStatus | JobList | TaskColumns | JobHistory | ClusterHistory | ClusterInfo | GetChanges | Changes

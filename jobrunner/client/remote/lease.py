@@ -56,11 +56,3 @@ class Lease:
     def ended(self) -> None:
         """Record that the masters have ended the session."""
         self._ended = True
-
-    def left_s(self, now: float) -> float:
-        """Return the seconds until the state changes without a renewal, or 0 if it is LOST."""
-        if self.state(now) is LeaseState.LOST:
-            return 0.0
-        if now < self._until:
-            return self._until - now
-        return self._until + self._grace_s - now

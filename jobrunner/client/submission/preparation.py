@@ -296,7 +296,6 @@ def choose_output(request: JobRequest, settings: Settings) -> "tuple[type[Output
         url=request.output,
         if_exists=request.options["if_exists"],
         inputs=files,
-        job=request.job,
         format=graph.output_format,
         sources=tuple(others),
         is_trial=bool(request.limit),

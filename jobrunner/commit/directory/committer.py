@@ -19,12 +19,11 @@ from jobrunner.commit.directory import staging
 from jobrunner.commit.directory.attempt import AttemptOutput, open_attempt
 from jobrunner.commit.directory.disk import Disk, PosixDisk, RetryPolicy
 from jobrunner.commit.directory.paths import staging_paths, staging_paths_at
-from jobrunner.commit.directory.publish import Publisher, inspect_output, read_listing, retract
-from jobrunner.commit.listing import expand
+from jobrunner.commit.directory.publish import Publisher, inspect_output, retract
 from jobrunner.commit.manifest import record_of, report_of
 from jobrunner.data.storage.urls import canonical_url, is_local
 from jobrunner.protocol.run_report import Commit, RunReport
-from jobrunner.protocol.worker import CommitOutcome, Winner, Winners
+from jobrunner.protocol.worker import CommitOutcome, Winners
 from jobrunner.support.errors import StageGone
 from jobrunner.support.spec.plan_values import CommitPlan, OutputTarget
 
@@ -140,9 +139,6 @@ class DirectoryCommitter(OutputCommitter):
     def discard_attempt(self, partition: int, attempt: int, token: int) -> None:
         path = self.paths.attempt(partition=partition, attempt=attempt, token=token)
         self._disk.remove_tree(path)
-
-    def list_files(self, winners: Winners) -> list[Winner]:
-        return expand(winners.winners, lambda winner: read_listing(self.paths, self._disk, winner))
 
     def publish(self, winners: Winners) -> RunReport:
         record = record_of(self._plan, winners)

@@ -14,9 +14,8 @@ from jobrunner.commit.committer import (
     set_up_with_proof,
 )
 from jobrunner.commit.directory.disk import RetryPolicy
-from jobrunner.commit.listing import expand
 from jobrunner.commit.manifest import record_of, report_of
-from jobrunner.commit.object_store.attempt import StoreAttempt, discard_attempt, open_store_attempt, read_store_listing
+from jobrunner.commit.object_store.attempt import StoreAttempt, discard_attempt, open_store_attempt
 from jobrunner.commit.object_store.paths import StorePaths, check_store_url
 from jobrunner.commit.object_store.publish import StorePublisher, clean_up_store, retract_store
 from jobrunner.commit.object_store.staging import inspect_store_output, set_up_store
@@ -24,7 +23,7 @@ from jobrunner.data.storage.capabilities import open_store
 from jobrunner.data.storage.object_store import ManifestStore, ObjectStore
 from jobrunner.data.storage.urls import canonical_url, is_local, shown_url
 from jobrunner.protocol.run_report import Commit, RunReport
-from jobrunner.protocol.worker import CommitOutcome, Winner, Winners
+from jobrunner.protocol.worker import CommitOutcome, Winners
 from jobrunner.support.errors import StageGone
 from jobrunner.support.spec.job_key import text_of
 from jobrunner.support.spec.plan_values import CommitPlan, OutputTarget
@@ -114,9 +113,6 @@ class ObjectStoreCommitter(OutputCommitter):
 
     def discard_attempt(self, partition: int, attempt: int, token: int) -> None:
         discard_attempt(self.paths, self.store, partition=partition, attempt=attempt, token=token)
-
-    def list_files(self, winners: Winners) -> list[Winner]:
-        return expand(winners.winners, lambda winner: read_store_listing(self.paths, self.store, winner))
 
     def publish(self, winners: Winners) -> RunReport:
         record = record_of(self._plan, winners)

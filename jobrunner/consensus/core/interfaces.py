@@ -73,9 +73,6 @@ class MemberList(msgspec.Struct, frozen=True):
         """All members that this member may need to send to."""
         return (*self.voters, *self.learners, *self.leaving)
 
-    def find(self, member: MemberId) -> Member | None:
-        return next((one for one in self.reachable if one.id == member), None)
-
 
 class FollowerStatus(msgspec.Struct, frozen=True):
     """The leader's view of a follower."""

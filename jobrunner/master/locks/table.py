@@ -116,9 +116,6 @@ def _map_head(count: int) -> bytes:
     return struct.pack(">BI", 0xDF, count)
 
 
-PartitionKey = tuple[JobId, StageName, int]
-
-
 class LockTable:
     """Tokens, output paths and write-once winners. Neither a lost worker nor a timeout removes a winner.
 

@@ -129,7 +129,6 @@ class HostDirectory:
         self._keys: dict[SessionId, list[str]] = {}
         self._workers: dict[str, list[SessionId]] = {}  # By host key.
         self._windows: dict[tuple[JobId, StageName], MapWindow] = {}
-        self.has_several = False  # The workers span more than one host.
 
     def follow(self, state: MasterState) -> None:
         """Refresh the index if sessions have started or ended."""
@@ -141,7 +140,6 @@ class HostDirectory:
         for id, keys in self._keys.items():
             for key in keys:
                 self._workers.setdefault(key, []).append(id)
-        self.has_several = len({session.host.hostname for session in state.sessions.live.values()}) > 1
         for window in self._windows.values():
             window.by_worker = None
 

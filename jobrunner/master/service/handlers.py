@@ -45,7 +45,6 @@ from jobrunner.protocol.client import (
     GetColumns,
     GetHistory,
     GetJob,
-    GetMember,
     HaveBlobs,
     JobMatches,
     KillJob,
@@ -83,7 +82,7 @@ from jobrunner.protocol.status import (
     JobHistory,
     JobList,
     JobStatus,
-    MemberInfo,
+    MasterInfo,
     TaskColumns,
 )
 from jobrunner.protocol.values import DEFAULT_QUEUE
@@ -129,7 +128,7 @@ class Master(StateAccess, Protocol):
         ...
 
     def wall_ms(self) -> int: ...
-    async def member_info(self) -> MemberInfo: ...
+    def own_info(self) -> MasterInfo: ...
     async def cluster_info(self, after: int | None) -> msgspec.Struct: ...
 
 
@@ -148,7 +147,7 @@ class RequestDispatcher:
         self._waiters: set[_Waiter] = set()
         self._locks = LockRequests(master)
         self._changes = ChangeLog()
-        self._map_outputs_cache = MapOutputsCache(min(PART_BYTES, PAGE_BYTES))
+        self._map_outputs_cache = MapOutputsCache(PART_BYTES)
         self._handlers: dict[type, Callable[[Any], Awaitable[msgspec.Struct]]] = {
             RegisterWorker: self._register,
             WorkerHeartbeat: self._heartbeat,
@@ -179,7 +178,6 @@ class RequestDispatcher:
             DrainWorker: self._drain_worker,
             ForgetWorker: self._forget_worker,
             GetCluster: self._get_cluster,
-            GetMember: self._get_member,
             TransferLeadership: self._transfer,
             **dict.fromkeys((GetMasters, AddMaster, PromoteMaster, RemoveMaster), self._group),
             **self._locks.handlers,
@@ -479,7 +477,7 @@ class RequestDispatcher:
         return views.jobs_found(self._master.state, message.prefix)
 
     async def _get_changes(self, message: GetChanges) -> Changes:
-        index = (await self._master.member_info()).info.applied_index
+        index = self._master.own_info().applied_index
         return self._changes.since(self._master.state, index, message.after)
 
     async def _get_attempts(self, message: GetAttempts) -> AttemptList:
@@ -506,9 +504,6 @@ class RequestDispatcher:
         if not message.stale:
             await self._master.barrier()
         return await self._master.cluster_info(message.after)
-
-    async def _get_member(self, message: GetMember) -> MemberInfo:
-        return await self._master.member_info()
 
     async def _group(self, message: GetMasters | AddMaster | PromoteMaster | RemoveMaster) -> MasterList:
         return await self._master.membership.handle(message)

@@ -69,7 +69,7 @@ from jobrunner.protocol.rpc.server import LazyHandler, RpcServer, WebLoader
 from jobrunner.protocol.rpc.tls import certificates_of
 from jobrunner.protocol.rpc.transfer import PATH as LARGE_BLOBS_PATH
 from jobrunner.protocol.rpc.turns import RoundRobin, TurnQuota
-from jobrunner.protocol.status import ClusterInfo, MasterInfo, MemberInfo
+from jobrunner.protocol.status import ClusterInfo, MasterInfo
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import (
     AttemptFailure,
@@ -220,7 +220,7 @@ class MasterServer:
             leading=self.leading,
             on_fatal=self._fatal,
             addresses=self._roster.other_addresses,
-            info_of=lambda member: self._roster.info_of(member, self._own_info()),
+            info_of=lambda member: self._roster.info_of(member, self.own_info()),
         )
         parts = MasterParts(
             master=self,
@@ -419,7 +419,7 @@ class MasterServer:
         """
         fresh = self.state.epoch == 0
         while not fresh and self._controller is controller:
-            infos = await self._roster.infos(self._own_info())
+            infos = await self._roster.infos(self.own_info())
             if all(info.role != "down" and info.level >= LEVEL for info in infos):
                 break
             await asyncio.sleep(_LEVEL_S)
@@ -657,7 +657,7 @@ class MasterServer:
         return self.state.blobs.get(Hash(name))
 
     async def _get_member(self, name: str) -> bytes:
-        return msgspec.json.encode(self._own_info())
+        return msgspec.json.encode(self.own_info())
 
     async def _get_backup(self, name: str) -> bytes:
         """Return a backup that includes every write acknowledged before the request. Leader only."""
@@ -678,7 +678,7 @@ class MasterServer:
         backup = Backup(about, self._snapshots.encode(self.state))
         return await self._loop.run_in_executor(None, encode_backup, backup)
 
-    def _own_info(self) -> MasterInfo:
+    def own_info(self) -> MasterInfo:
         status = self._driver.status()
         roster = self._roster
         return MasterInfo(
@@ -696,9 +696,6 @@ class MasterServer:
             has_backlog=self.has_backlog(),
         )
 
-    async def member_info(self) -> MemberInfo:
-        return MemberInfo(self._own_info())
-
     def suspects(self) -> set[SessionId]:
         """Return the workers with overdue heartbeats. Only the leader tracks them."""
         if self._controller is None:
@@ -713,7 +710,7 @@ class MasterServer:
     async def cluster_info(self, after: int | None) -> ClusterInfo:
         infos = []
         if after is None:  # Asking a master that is down takes long.
-            infos = await self._roster.infos(self._own_info())
+            infos = await self._roster.infos(self.own_info())
         jobs: dict[str, int] = dict(self.state.ended_counts)
         for job in self.state.active.values():
             if not job.ended:

@@ -1,6 +1,8 @@
 """Column types, which describe the Python values in an output column. They are plain JSON, for masters and manifests.
 
-    "int" "str" "decimal 2" ...          one of SCALARS, a decimal or a datetime with its zone
+    "null" "bool" "float" "str" "bytes"  a scalar; so are "date", "datetime", "time" and "timedelta"
+    "int" "uint" "bigint"                signed 64 bits, unsigned 64 bits, or up to 38 digits
+    "decimal 2" ...                      a decimal, or a datetime with its zone
     ["list", item]                       a homogeneous list
     ["tuple", first, second, ...]        a fixed-length tuple
     {"name": type, ...}                  a dict with these keys, all optional
@@ -24,9 +26,6 @@ from typing import Any
 
 ColumnType = Any  # A JSON value, as above.
 
-SCALARS = frozenset(
-    {"null", "bool", "int", "uint", "bigint", "float", "str", "bytes", "date", "datetime", "time", "timedelta"}
-)  # "uint" is an unsigned 64-bit integer; "bigint" has up to 38 digits.
 
 SCALE = 18  # Default decimal scale, as in Spark. It leaves 20 digits before the point.
 

@@ -20,7 +20,7 @@ from jobrunner.master.views import jobs
 from jobrunner.protocol.cluster import MasterList
 from jobrunner.protocol.messages import message_decoder
 from jobrunner.protocol.rpc.channel import FRAME_BYTES_MAX, Channel
-from jobrunner.protocol.status import ClusterInfo, ConsensusInfo, MasterInfo, MemberInfo
+from jobrunner.protocol.status import ClusterInfo, ConsensusInfo, MasterInfo
 from jobrunner.protocol.worker import Instruct
 from jobrunner.support.encoding import big_integers
 from jobrunner.support.errors import JobrunnerError, Refused
@@ -140,8 +140,8 @@ class FuzzedMaster:
     async def _group(self, message: object) -> MasterList:
         return MasterList(0, [])
 
-    async def member_info(self) -> MemberInfo:
-        return MemberInfo(MasterInfo(0, "m", "127.0.0.1:1", 1, "leader", self.epoch, self.index, self.index))
+    def own_info(self) -> MasterInfo:
+        return MasterInfo(0, "m", "127.0.0.1:1", 1, "leader", self.epoch, self.index, self.index)
 
     def suspects(self) -> set[SessionId]:
         return set()
@@ -153,7 +153,7 @@ class FuzzedMaster:
             "c",
             0,
             self.epoch,
-            [(await self.member_info()).info],
+            [self.own_info()],
             workers,
             {},
             ConsensusInfo.of("raft", voters=1, commit=1, election=1),

@@ -35,7 +35,7 @@ from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.snapshot import SnapshotEncoder, decode_state
 from jobrunner.protocol.locks import KeepAlive
 from jobrunner.protocol.messages import LeaderChanged
-from jobrunner.protocol.status import MemberInfo
+from jobrunner.protocol.status import MasterInfo
 from jobrunner.protocol.worker import Instruct, WorkerHeartbeat
 from jobrunner.support.errors import CorruptData, JobrunnerError, NotLeader, StorageFailed, Unknown
 from jobrunner.support.ids import Epoch, MemberId
@@ -122,11 +122,11 @@ class MasterStub:
     async def transfer(self, slot: int) -> int:
         raise AssertionError("not used in the simulation")
 
-    async def member_info(self) -> MemberInfo:
+    def own_info(self) -> MasterInfo:
         raise AssertionError("not used in the simulation")
 
-    async def cluster_info(self, after: int | None) -> MemberInfo:
-        return await self.member_info()
+    async def cluster_info(self, after: int | None) -> MasterInfo:
+        return self.own_info()
 
 
 class Master(Node):

@@ -58,7 +58,7 @@ class Lake:
     ) -> "TableWrite":
         self._jobs += 1
         job, sources = job_id_from_number(number or self._jobs), ((self.name, self.format()),) if reads else ()
-        request = OutputRequest(self.name, "error", (), job, self.format(mode=mode, **options), sources)
+        request = OutputRequest(self.name, "error", (), self.format(mode=mode, **options), sources)
         target = committer_named("table").validate(request)
         output = OutputPlan(
             target.url, "error", describe_format(target.format), ".parquet", "table", key=key_named(key)

@@ -34,7 +34,6 @@ class ApiBackend(Protocol):
     """The interface that routes require from their host process: a master or `jobrunner ui`."""
 
     settings: Settings
-    cluster_id: str
     http: ClusterSession  # For requests to workers, with the cluster's credentials.
 
     async def call(self, message: Message) -> Message:

@@ -19,7 +19,6 @@ class ClientBackend:
 
     def __init__(self, addresses: Sequence[str], cluster_token: str, cluster_id: str, settings: Settings) -> None:
         self.settings = settings
-        self.cluster_id = cluster_id
         self.masters = connect_masters(addresses, cluster_id=cluster_id, cluster_token=cluster_token, settings=settings)
         self.http = self.masters.session
 

@@ -25,7 +25,6 @@ class MasterBackend:
 
     def __init__(self, parts: MasterParts) -> None:
         self.settings = parts.config.settings
-        self.cluster_id = parts.config.cluster_id
         self.http = parts.http
         self._parts = parts
         self._leader: MasterClient | None = None
