@@ -23,7 +23,7 @@ from jobrunner.consensus.driver import Driver
 from jobrunner.consensus.storage.store import BOOTSTRAP_FILE, LogStore
 from jobrunner.master.config import MasterConfig
 from jobrunner.protocol.rpc.address import split_address
-from jobrunner.protocol.rpc.connection import Connection
+from jobrunner.protocol.rpc.connection import RejectingHandler
 from jobrunner.protocol.rpc.dialer import ClusterSession, fetch
 from jobrunner.protocol.rpc.server import RpcServer
 from jobrunner.protocol.rpc.tls import certificates_of
@@ -115,22 +115,6 @@ class PeerStatusHandler:
         return msgspec.json.encode(peers)
 
 
-class _NullHandler:
-    """The handler for a server that rejects all connections."""
-
-    def decode(self, role: str, body: bytes) -> msgspec.Struct:
-        raise AssertionError
-
-    async def on_request(self, peer: Connection, message: msgspec.Struct) -> msgspec.Struct:
-        raise AssertionError
-
-    def on_push(self, peer: Connection, message: msgspec.Struct) -> None: ...
-
-    def on_open(self, peer: Connection) -> None: ...
-
-    def on_close(self, peer: Connection) -> None: ...
-
-
 async def wait_admission(config: MasterConfig, sock: socket | None, host: str, port: int) -> Admission:
     """Wait until a new directory may participate in a group. Return WAIT if the process is terminated first.
 
@@ -167,7 +151,7 @@ async def wait_admission(config: MasterConfig, sock: socket | None, host: str, p
         cluster_id=config.cluster_id,
         cluster_token=config.cluster_token,
         settings=config.settings,
-        handler=_NullHandler(),
+        handler=RejectingHandler(),
         identity=config.member,
         name=f"master-{config.master_id}",
         host_names=[split_address(config.address)[0]],

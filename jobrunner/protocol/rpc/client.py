@@ -32,7 +32,6 @@ from jobrunner.protocol.rpc.dialer import (
     ClusterSession,
     Decode,
     Dialer,
-    OnConnection,
     OnPush,
     OnRequest,
     connect,
@@ -79,8 +78,7 @@ class MasterClient:
     """Connections to all masters of a cluster. Must be created inside a running event loop.
 
     `on_push(connection, message)` receives every pushed message. It must forward leader announcements to `set_leader`
-    and membership announcements to `set_masters`. `on_connected(connection)` is called before anything is received on a
-    new connection. `on_request(message)` handles requests from masters.
+    and membership announcements to `set_masters`. `on_request(message)` handles requests from masters.
     """
 
     def __init__(
@@ -95,8 +93,6 @@ class MasterClient:
         decode: Decode,
         on_push: OnPush | None = None,
         on_request: OnRequest | None = None,
-        on_connected: OnConnection | None = None,
-        on_disconnected: OnConnection | None = None,
         settings: Settings,
     ) -> None:
         self.addresses = tuple(addresses)
@@ -110,8 +106,6 @@ class MasterClient:
         self._decode = decode
         self._on_push = on_push
         self._on_request = on_request
-        self._on_connected = on_connected
-        self._on_disconnected = on_disconnected
         self._settings = settings
         self._rng = random.Random()
         self._loop = asyncio.get_running_loop()
@@ -489,15 +483,11 @@ class MasterClient:
     def _connection_opened(self, connection: Connection) -> None:
         self._silent_ticks[connection.address] = 0
         self._notify()
-        if self._on_connected:
-            self._on_connected(connection)
 
     def _connection_lost(self, connection: Connection) -> None:
         if self.leader_address == connection.address:
             self.leader_address = ""  # If it is still the leader, it will announce that on reconnect.
         self._notify()
-        if self._on_disconnected:
-            self._on_disconnected(connection)
 
     def _notify(self) -> None:
         self._changed.set_result(None)

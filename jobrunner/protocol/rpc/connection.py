@@ -68,6 +68,25 @@ class Handler(Protocol):
         ...
 
 
+class RejectingHandler:
+    """An RPC handler that rejects every request."""
+
+    def decode(self, role: str, body: bytes) -> msgspec.Struct:
+        raise Refused("this peer does not accept requests")
+
+    async def on_request(self, peer: "Connection", message: msgspec.Struct) -> msgspec.Struct:
+        raise Refused("this peer does not accept requests")
+
+    def on_push(self, peer: "Connection", message: msgspec.Struct) -> None:
+        pass
+
+    def on_open(self, peer: "Connection") -> None:
+        pass
+
+    def on_close(self, peer: "Connection") -> None:
+        pass
+
+
 Respond = Callable[[msgspec.Struct | JobrunnerError], None]
 FastPath = Callable[["Connection", msgspec.Struct, Respond], bool]
 

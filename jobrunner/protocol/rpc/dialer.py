@@ -26,7 +26,7 @@ from jobrunner.protocol.rpc.channel import (
     Role,
     Welcome,
 )
-from jobrunner.protocol.rpc.connection import Connection, Peer
+from jobrunner.protocol.rpc.connection import Connection, Peer, RejectingHandler
 from jobrunner.protocol.rpc.hosts import open_stream
 from jobrunner.protocol.rpc.tls import Certificates, certificates_of, client_context
 from jobrunner.protocol.rpc.wire import Wire
@@ -79,16 +79,13 @@ class ClusterSession:
             await self._client.close()
 
 
-class _Callbacks:
+class _Callbacks(RejectingHandler):
     """Handler for an outgoing connection. It rejects incoming requests unless `on_request` is set."""
 
-    def __init__(
-        self, decode: Decode, on_push: OnPush | None, on_request: OnRequest | None, on_close: OnConnection | None
-    ) -> None:
+    def __init__(self, decode: Decode, on_push: OnPush | None, on_request: OnRequest | None) -> None:
         self._decode = decode
         self._on_push = on_push
         self._on_request = on_request
-        self._on_close = on_close
 
     def decode(self, role: str, body: bytes) -> msgspec.Struct:
         return self._decode(body)
@@ -101,13 +98,6 @@ class _Callbacks:
     def on_push(self, peer: Connection, message: msgspec.Struct) -> None:
         if self._on_push:
             self._on_push(peer, message)
-
-    def on_open(self, peer: Connection) -> None:
-        pass
-
-    def on_close(self, peer: Connection) -> None:
-        if self._on_close:
-            self._on_close(peer)
 
 
 async def connect(
@@ -123,7 +113,6 @@ async def connect(
     decode: Decode,
     on_push: OnPush | None = None,
     on_request: OnRequest | None = None,
-    on_close: OnConnection | None = None,
     settings: Settings,
     timeout_s: float,
 ) -> Connection:
@@ -155,7 +144,7 @@ async def connect(
     except TimeoutError:
         raise Unavailable(f"{address} did not answer within {timeout_s:g} s", address=address) from None
     peer = Peer(welcome.role, welcome.identity, welcome.name, address)
-    handler = _Callbacks(decode, on_push, on_request, on_close)
+    handler = _Callbacks(decode, on_push, on_request)
     connection = Connection(wire, peer, handler=handler, settings=settings)
     connection.start()
     return connection

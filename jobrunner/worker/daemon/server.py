@@ -11,11 +11,10 @@ import msgspec
 
 from jobrunner.engine.runtime import ipc
 from jobrunner.protocol.rpc.client import MasterClient
-from jobrunner.protocol.rpc.connection import Connection
+from jobrunner.protocol.rpc.connection import RejectingHandler
 from jobrunner.protocol.rpc.server import RpcServer
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import MapResult, OutputResult
-from jobrunner.support.errors import Refused
 from jobrunner.support.spec.notes import add_counts
 from jobrunner.worker.core.attempts import AttemptTable
 from jobrunner.worker.directory import AgentConfig
@@ -61,25 +60,6 @@ class WorkerParts(msgspec.Struct, frozen=True):
     totals: WorkerTotals
 
 
-class _RejectingHandler:
-    """An RPC handler that rejects every request."""
-
-    def decode(self, role: str, body: bytes) -> msgspec.Struct:
-        raise Refused("workers do not accept requests")
-
-    async def on_request(self, peer: Connection, message: msgspec.Struct) -> msgspec.Struct:
-        raise Refused("workers do not accept requests")
-
-    def on_push(self, peer: Connection, message: msgspec.Struct) -> None:
-        pass
-
-    def on_open(self, peer: Connection) -> None:
-        pass
-
-    def on_close(self, peer: Connection) -> None:
-        pass
-
-
 def make_server(
     config: AgentConfig, totals: WorkerTotals, store: LogArchive, *, identity: str, blocks: Path, finished: str
 ) -> RpcServer:
@@ -88,7 +68,7 @@ def make_server(
         cluster_id=config.cluster_id,
         cluster_token=config.cluster_token,
         settings=config.settings,
-        handler=_RejectingHandler(),
+        handler=RejectingHandler(),
         role="worker",
         identity=identity,
         name=f"worker-{config.name}",

@@ -473,35 +473,6 @@ def test_client_connects_to_hinted_master() -> None:
     run(main)
 
 
-def test_on_connected_runs_before_first_message() -> None:
-    """An agent registers in on_connected, so an earlier instruction would find no session."""
-
-    async def main() -> None:
-        events = list[str]()
-
-        class Greeting(FakeMaster):
-            def on_open(self, peer: Connection) -> None:
-                super().on_open(peer)
-                peer.push(LeaderPush(1, self.address))
-
-        def push(connection: Connection, message: msgspec.Struct) -> None:
-            events.append("pushed")
-
-        greeting = Greeting(Group(), 0)
-        await greeting.start()
-        options: dict[str, Any] = {
-            "on_push": push,
-            "on_connected": lambda connection: events.append("up"),
-            "on_disconnected": lambda connection: events.append("down"),
-        }
-        async with client([greeting.address], **options):
-            await until(lambda: events == ["up", "pushed"])
-            await greeting.stop()
-            await until(lambda: events == ["up", "pushed", "down"])
-
-    run(main)
-
-
 def test_fetch_falls_back_to_master_that_has_blob() -> None:
     """A follower may not have applied the latest blob yet."""
 

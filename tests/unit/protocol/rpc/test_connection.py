@@ -291,14 +291,12 @@ def test_abort_closes_remote_end_immediately() -> None:
         async with serving(handler) as server:
             connection = await dial(server.address)
             await until(lambda: handler.opened)
-            closed = list[Connection]()
-            other = await dial(server.address, on_close=closed.append)
+            other = await dial(server.address)
             start = time.monotonic()
             connection.abort()
             await until(lambda: handler.closed == handler.opened[:1])
             handler.opened[1].abort()
             await other.closed.wait()
-            await until(lambda: closed == [other])
             assert time.monotonic() - start < 8  # A closing handshake with a dead peer takes 10 s.
 
     run(main)
