@@ -130,18 +130,6 @@ class Client:
         client.connection.options = f"--dir {quote(str(directory))}"
         return client
 
-    @classmethod
-    def over(cls, calls: MasterCalls, *, settings: Settings | None = None) -> "Client":
-        """Return a client that sends its requests to `calls`, for tests with a fake cluster."""
-
-        async def connect() -> MasterCalls:
-            return calls
-
-        client = cls("fake:1", token="", settings=settings or Settings(), _is_validated=True)
-        client.connection = ClusterConnection(connect, client.settings.limits)
-        client.lock_sessions = Sessions(client.connection)
-        return client
-
     def __enter__(self) -> Self:
         return self
 

@@ -13,6 +13,8 @@ from jobrunner import Client
 from jobrunner.cli.app import make_app
 from jobrunner.cli.commands import clusters, jobs, logs, run
 from jobrunner.cli.discovery import ClusterAddress
+from jobrunner.client.remote.cluster_connection import ClusterConnection, MasterCalls
+from jobrunner.client.remote.sessions import Sessions
 from jobrunner.protocol.client import (
     AttemptInfo,
     AttemptList,
@@ -50,6 +52,7 @@ from jobrunner.protocol.status import (
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.support.errors import UnknownJob
 from jobrunner.support.ids import AttemptId, JobId, RecordPosition, StageName, Token, job_id_from_number
+from jobrunner.support.settings.structs import Settings
 
 JOB = job_id_from_number(77)
 ENDED = (JobState.COMMITTED, JobState.FAILED, JobState.KILLED)
@@ -177,6 +180,18 @@ class FakeMasters:
         return self._job(job)
 
 
+def client_over(calls: MasterCalls, *, settings: Settings | None = None) -> Client:
+    """Return a client that sends its requests to `calls`."""
+
+    async def connect() -> MasterCalls:
+        return calls
+
+    client = Client("fake:1", token="", settings=settings or Settings(), _is_validated=True)
+    client.connection = ClusterConnection(connect, client.settings.limits)
+    client.lock_sessions = Sessions(client.connection)
+    return client
+
+
 def cluster_info(slots: int = 3) -> ClusterInfo:
     return ClusterInfo(
         cluster_id="c" * 32,
@@ -204,7 +219,7 @@ WORDCOUNT = (
 def masters(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> FakeMasters:
     fake = FakeMasters()
     for module in (clusters, jobs, logs, run):
-        monkeypatch.setattr(module, "open_client", lambda *_, **__: Client.over(fake))
+        monkeypatch.setattr(module, "open_client", lambda *_, **__: client_over(fake))
     monkeypatch.setattr(logs, "locate", lambda *_: ClusterAddress(("a:1",), "", "token", tmp_path))
     monkeypatch.setenv("JOBRUNNER_CLUSTER", "a:1")
     monkeypatch.chdir(tmp_path)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from jobrunner import Client, Job
+from jobrunner import Job
 from jobrunner.master.service.handlers import RequestDispatcher
 from jobrunner.protocol.client import SubmitJob
 from jobrunner.protocol.values import Priority
@@ -15,7 +15,7 @@ from jobrunner.support.errors import Refused, SpecError
 from jobrunner.support.settings.cluster_file import dump_toml
 from jobrunner.support.settings.loader import load_settings, parse_settings, read_settings
 from jobrunner.support.settings.structs import QueueSection, Settings
-from tests.support.fakes.cli import FakeMasters, invoke, masters  # noqa: F401 - a fixture
+from tests.support.fakes.cli import FakeMasters, client_over, invoke, masters  # noqa: F401 - a fixture
 
 SHARING = ("--queue", "etl", "--priority", "very-high", "--slots-max", "3", "--user", "ann")
 
@@ -35,7 +35,7 @@ def test_sharing_options_reach_masters(masters: FakeMasters, command: str) -> No
 
 def test_python_api_accepts_same_sharing_options(masters: FakeMasters, tmp_path: Path) -> None:  # noqa: F811
     """The defaults also match the CLI's."""
-    with Client.over(masters) as client:
+    with client_over(masters) as client:
         client.submit(
             Job(map=str.split), input="in.txt", output=tmp_path / "a", queue="etl", priority="low", slots_max=2
         )

@@ -28,7 +28,7 @@ from jobrunner.protocol.run_options import (
 )
 from jobrunner.protocol.values import Priority
 from jobrunner.support.errors import SpecError
-from tests.support.fakes.cli import FakeMasters, invoke, masters  # noqa: F401 - a fixture
+from tests.support.fakes.cli import FakeMasters, client_over, invoke, masters  # noqa: F401 - a fixture
 
 JOB = Job(map=str.split)
 UUID = "00000000-0000-0000-0000-00000000004d"
@@ -131,7 +131,7 @@ def test_unknown_or_missing_option_is_type_error() -> None:
         JOB.run(output="out", reducer=2)  # type: ignore[call-arg]
     with pytest.raises(TypeError, match="missing required option 'output'"):
         JOB.run(input="in.txt")  # type: ignore[call-arg]
-    with Client.over(FakeMasters()) as client, pytest.raises(TypeError, match="unknown option 'workers'"):
+    with client_over(FakeMasters()) as client, pytest.raises(TypeError, match="unknown option 'workers'"):
         client.submit(JOB, output="out", workers=2)  # type: ignore[call-arg]
 
 

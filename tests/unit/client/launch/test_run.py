@@ -23,7 +23,7 @@ from jobrunner.support.errors import JobKilled, SpecError, TaskError, Unavailabl
 from jobrunner.support.ids import job_id_from_number
 from jobrunner.support.settings.structs import Settings
 from tests.support.commits import commit_fixtures
-from tests.support.fakes.cli import WORDCOUNT, FakeMasters, invoke
+from tests.support.fakes.cli import WORDCOUNT, FakeMasters, client_over, invoke
 
 
 def words(line: str) -> Iterator[tuple[str, int]]:
@@ -87,7 +87,7 @@ class FakePreforked:
 @pytest.fixture
 def masters(monkeypatch: pytest.MonkeyPatch) -> FakeMasters:
     fake = FakeMasters()
-    monkeypatch.setattr(module, "Client", lambda *_, **__: Client.over(fake))
+    monkeypatch.setattr(module, "Client", lambda *_, **__: client_over(fake))
     return fake
 
 
@@ -257,8 +257,8 @@ def launch(
 ) -> Callable[..., str]:
     """A function that runs a job through one front end, and returns its error message if `status` expects one."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(Client, "from_dir", lambda *_, **__: Client.over(masters))
-    monkeypatch.setattr(command, "open_client", lambda *_, **__: Client.over(masters))
+    monkeypatch.setattr(Client, "from_dir", lambda *_, **__: client_over(masters))
+    monkeypatch.setattr(command, "open_client", lambda *_, **__: client_over(masters))
     monkeypatch.setattr(command, "_show_link", lambda *_: None)
     Path("in.txt").write_text("a\n")
     Path("wordcount.py").write_text(WORDCOUNT)

@@ -14,6 +14,7 @@ from jobrunner import AsyncClient, Client, LockBusy, LockInDoubt, LockLost, Spec
 from jobrunner.client.remote.kv import Compare, Put
 from jobrunner.client.remote.lease import LeaseState
 from jobrunner.protocol.locks import KeepAlive, Release
+from tests.support.fakes.cli import client_over
 from tests.support.fakes.lock_api import TTL, FakeMasters, LeaseClock, wait_for
 
 
@@ -27,7 +28,7 @@ def run(masters: FakeMasters, body: Any) -> None:
     """Run `body(client)` with an AsyncClient and a one-minute timeout."""
 
     async def main() -> None:
-        async with asyncio.timeout(60), AsyncClient.of(Client.over(masters)) as client:
+        async with asyncio.timeout(60), AsyncClient.of(client_over(masters)) as client:
             await body(client)
 
     asyncio.run(main())
@@ -246,7 +247,7 @@ def test_async_kv_operations(masters: FakeMasters) -> None:
 
 @pytest.fixture
 def client(masters: FakeMasters) -> Iterator[Client]:
-    with Client.over(masters) as made:
+    with client_over(masters) as made:
         yield made
 
 

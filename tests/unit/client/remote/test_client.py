@@ -31,7 +31,7 @@ from jobrunner.support.errors import (
 )
 from jobrunner.support.ids import JobId, job_id_from_number
 from jobrunner.support.settings.structs import LimitsSection, Settings, WorkerSection
-from tests.support.fakes.cli import JOB, FakeMasters, status_of
+from tests.support.fakes.cli import JOB, FakeMasters, client_over, status_of
 
 
 def words(line: str) -> Iterator[tuple[str, int]]:
@@ -49,7 +49,7 @@ def masters() -> FakeMasters:
 
 @pytest.fixture
 def client(masters: FakeMasters) -> Iterator[Client]:
-    with Client.over(masters) as client:
+    with client_over(masters) as client:
         yield client
 
 
@@ -78,7 +78,7 @@ def test_submit_uploads_blobs_before_job(client: Client, masters: FakeMasters, t
 
 def test_tiny_job_is_submitted_in_one_request(masters: FakeMasters, text: Path, tmp_path: Path) -> None:
     """Each request costs a round trip, and each separate blob a round of replication."""
-    with Client.over(masters, settings=Settings()) as client:
+    with client_over(masters, settings=Settings()) as client:
         client.submit(Job(map=str.split, reduce=Sum()), input=text, output=tmp_path / "out", reducers=4)
     call, job = masters.received  # The fake forwards the job to itself.
     assert isinstance(call, SubmitWithBlobs) and set(call.blobs) == set(job.blobs)
@@ -277,7 +277,7 @@ def test_results_yield_lines_in_part_order(client: Client, masters: FakeMasters,
 
 def test_closed_client_raises(masters: FakeMasters) -> None:
     """A call that waited on the stopped event loop would hang forever."""
-    client = Client.over(masters)
+    client = client_over(masters)
     client.cluster()
     client.close()
     client.close()

@@ -31,6 +31,7 @@ from jobrunner.protocol.locks import (
     Transact,
 )
 from jobrunner.support.ids import ClientId, Token
+from tests.support.fakes.cli import client_over
 from tests.support.fakes.lock_api import TTL, FakeMasters, LeaseClock, wait_for
 
 
@@ -42,7 +43,7 @@ def masters(monkeypatch: pytest.MonkeyPatch) -> FakeMasters:
 
 @pytest.fixture
 def client(masters: FakeMasters) -> Iterator[Client]:
-    with Client.over(masters) as made:
+    with client_over(masters) as made:
         yield made
 
 
@@ -103,7 +104,7 @@ class Delayed:
 
 def test_acquire_arriving_after_its_release_has_no_effect(masters: FakeMasters) -> None:
     """Otherwise the orphaned lock would be held for the lifetime of the session."""
-    with Client.over(masters) as client:
+    with client_over(masters) as client:
         delayed = Delayed(masters, client, Acquire)
         with pytest.raises(Unknown):
             client.lock("x").acquire()
@@ -115,7 +116,7 @@ def test_acquire_arriving_after_its_release_has_no_effect(masters: FakeMasters) 
 
 def test_abandoned_write_cannot_overtake_later_write(masters: FakeMasters) -> None:
     """The caller expects its last write to win."""
-    with Client.over(masters) as client:
+    with client_over(masters) as client:
         delayed = Delayed(masters, client, Transact)
         with pytest.raises(Unknown):
             client.kv.put("k", "old")
@@ -127,7 +128,7 @@ def test_abandoned_write_cannot_overtake_later_write(masters: FakeMasters) -> No
 
 def test_release_is_retried_after_transient_refusal(masters: FakeMasters) -> None:
     """Otherwise the session would keep the orphaned lock alive."""
-    with Client.over(masters) as client:
+    with client_over(masters) as client:
         lock = client.lock("x", ttl=TTL)
         lock.acquire()
         refused = 0
@@ -311,7 +312,7 @@ def test_slow_response_is_followed_by_immediate_keepalive(
 
 def test_closing_client_releases_everything(masters: FakeMasters) -> None:
     """The lock delay does not apply to a clean shutdown."""
-    with Client.over(masters) as client:
+    with client_over(masters) as client:
         client.lock("x", delay=5).acquire()
         client.kv.put("k", b"", ephemeral=True)
     assert not masters.state.service.clients.live
@@ -384,7 +385,7 @@ def test_lock_listing_shows_owner_age_and_queue() -> None:
 
 
 def kv(masters: FakeMasters, monkeypatch: pytest.MonkeyPatch, *words: str, status: int = 0, stdin: bytes = b"") -> str:
-    monkeypatch.setattr("jobrunner.cli.commands.kv.open_client", lambda *_: Client.over(masters))
+    monkeypatch.setattr("jobrunner.cli.commands.kv.open_client", lambda *_: client_over(masters))
     result = CliRunner().invoke(make_app(), ["kv", *words], input=stdin)
     assert result.exit_code == status, result.output
     return result.stdout
