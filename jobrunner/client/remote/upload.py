@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _CHUNK_BYTES = 1 << 18  # The part of a blob in one log entry.
-_SMALL_BLOB_BYTES = _CHUNK_BYTES // 16  # Blobs up to this size are sent with the submission.
+_SMALL_BLOB_BYTES = _CHUNK_BYTES // 16  # Blobs up to this size are sent with the job, which saves a round trip.
 _SUBMIT_TRIES = 3
 
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import random
 import socket
 from collections.abc import AsyncIterator
 from typing import Any
@@ -143,7 +142,7 @@ async def client(addresses: list[str], **options: Any) -> AsyncIterator[MasterCl
 
     given: dict[str, Any] = {
         "cluster_id": CLUSTER, "cluster_token": TOKEN, "role": "client", "decode": decode, "on_push": on_push,
-        "settings": SETTINGS, "rng": random.Random(7),
+        "settings": SETTINGS,
     }  # fmt: skip
     masters = MasterClient(addresses, **(given | options))
     try:
