@@ -61,9 +61,11 @@ class LockHolder:
         self,
         lock_service: str,
         report: Callable[[ExternalLockReport], None],
+        open_session: Callable[[ExternalLockAddress, str], ExternalSession] = open_session,
     ) -> None:
         self._address = parse_external_lock(lock_service)
         self._report = report
+        self._open = open_session
         self._session: ExternalSession | None = None
         self._wanted: tuple[str, Mapping[JobId, ExternalLock]] = ("", {})
         self._changed = threading.Event()
@@ -98,7 +100,7 @@ class LockHolder:
         try:
             if self._session is None or (id and self._session.id != id):
                 self._leave()
-                self._session = open_session(self._address, id)
+                self._session = self._open(self._address, id)
             if self._session.id != id:
                 return ExternalLockReport(self._session.id)  # A session must be in the log before it holds a lock.
             self._session.renew()
