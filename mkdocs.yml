@@ -10,6 +10,7 @@ theme:
     - { media: "(prefers-color-scheme: dark)", scheme: slate }
 hooks: [docs/_site.py]
 exclude_docs: |
+  _failover.py
   _site.py
   __pycache__/
 not_in_nav: /source/

@@ -19,7 +19,7 @@ _SIMULATION = Path(__file__).parent / "simulation"
 # These run before other tests have started threads: one forks pytest, and one observes the reads of all threads.
 _BEFORE_THREADS = ("test_committer_failpoints.py", "test_reuse.py")
 _WORKER = Path(__file__).parent / "integration" / "worker"  # These fork it too, in another process.
-_DOWNLOADS = ("jobrunner-tests", "huggingface", "pip", "uv")  # In the user's cache directory.
+_DOWNLOADS = ("jobrunner-tests", "jobrunner-benchmarks", "huggingface", "pip", "uv")  # In the user's cache directory.
 _KEPT_MS = 3 * 3_600_000  # Longer than a session, because several may run at once.
 _REASON_LINES, _REASON_CHARS = 15, 2_000  # Per failure in the summary.
 

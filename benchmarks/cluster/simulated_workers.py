@@ -1,21 +1,14 @@
-"""One run of many_workers.py, against whichever version of jobrunner is importable.
+"""Thousands of workers in one process, connected to three real masters.
 
-    python -P benchmarks/simulated_workers.py run DIRECTORY LOAD_AS_JSON
-
-Three real masters run in processes of their own, and all workers in this one. A worker has jobrunner's connections,
-session and attempt core, but its slots are timers, and no data moves. The last line of output holds the figures.
-
-This file imports nothing from benchmarks/, because it also runs against commit e70c36e1.
+A worker has jobrunner's connections, session and attempt core, but its slots are timers, and no data moves.
 """
 
 import asyncio
 import gc
-import json
 import logging
 import random
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Coroutine, Sequence
 from pathlib import Path
@@ -23,11 +16,12 @@ from typing import Any
 
 import msgspec
 
-from jobrunner.cluster.daemons import run_loop, run_master
-from jobrunner.cluster.directory import ClusterDir, free_ports
+from benchmarks.cluster.probed_masters import Reading, start_masters
+from benchmarks.runner.definition import Figures
+from jobrunner.cluster.daemons import run_loop
+from jobrunner.cluster.directory import ClusterDir
 from jobrunner.cluster.local import masters_of
 from jobrunner.engine.planner.plan import blob_hash
-from jobrunner.master.service.server import MasterServer
 from jobrunner.protocol import client, worker
 from jobrunner.protocol.messages import LeaderChanged, message_decoder
 from jobrunner.protocol.rpc.client import MasterClient
@@ -36,34 +30,24 @@ from jobrunner.protocol.rpc.listener import raise_descriptor_limit
 from jobrunner.protocol.values import PARTITIONS_MAX, EndCause, HostInfo, OutputFile, PartitionWeight, TaskKind, Weights
 from jobrunner.support.errors import JobrunnerError
 from jobrunner.support.ids import job_id_from_number
-from jobrunner.support.settings.structs import Settings
 from jobrunner.worker.core import actions
 from jobrunner.worker.core.attempts import AttemptTable
 from jobrunner.worker.core.slots import PrefetchPolicy
 from jobrunner.worker.daemon import artifact_cache
 from jobrunner.worker.daemon.master_session import MasterSession
 
-IS_OLD = not hasattr(worker, "MapOutputsPart")  # The messages of commit e70c36e1.
-if not IS_OLD:
-    from jobrunner.protocol import map_outputs
-
 JOB = job_id_from_number(1)
 MAP = "map"
 OUTPUT_BYTES = 32 << 20
 COUNTERS = {"input.records": 300_000, "input.bytes": OUTPUT_BYTES, "map.output_records": 300_000}
-STRETCHED = {
-    "raft": ("heartbeat_ms", "election_ms", "sync_hang_ms", "check_ms"),
-    "session": ("ttl_ms", "heartbeat_ms", "beacon_ms"),
-    "limits": ("call_timeout_ms", "connect_timeout_ms"),
-}
-PROBE_S = 0.01
 NO_TIMEOUT_S = 1e9
+JOINING_MAX = 40
 
 
 class Load(msgspec.Struct, frozen=True):
     """The parameters of a run. A task takes between half and one and a half times its usual time."""
 
-    mode: str
+    has_job: bool
     workers: int
     slots: int
     maps: int
@@ -72,80 +56,6 @@ class Load(msgspec.Struct, frozen=True):
     reduce_s: float
     stretch: int  # The factor by which all intervals and timeouts are longer than their defaults.
     idle_s: float  # How long idle load is measured.
-    lose_every_s: float  # 0: no worker is lost.
-    limit_s: float  # The longest time that the locations, and then the reduce stage, may take.
-    seed: int
-
-
-# --- masters ----------------------------------------------------------------------------------------------------------
-
-
-class Reading(msgspec.Struct, frozen=True):
-    """A master's figures since its previous reading."""
-
-    leads: bool
-    cpu_s: float
-    stall_ms: float  # The most CPU time between two runs of a timer that is due every PROBE_S.
-
-
-class Probe:
-    """Measures the event loop of a master, and prints a Reading on SIGUSR1.
-
-    The timer that finds stalls is optional, because its wake-ups would count as load of an idle master.
-    """
-
-    def __init__(self, server: MasterServer, *, finds_stalls: bool) -> None:
-        self._server = server
-        self._loop = asyncio.get_running_loop()
-        self._stall_s = 0.0
-        self._cpu_s = time.process_time()
-        self._loop.add_signal_handler(signal.SIGUSR1, self._print)
-        if finds_stalls:
-            self._on_timer(time.thread_time())
-        self._print()
-
-    def _on_timer(self, before_s: float) -> None:
-        now_s = time.thread_time()
-        self._stall_s = max(self._stall_s, now_s - before_s)
-        self._loop.call_later(PROBE_S, self._on_timer, now_s)
-
-    def _print(self) -> None:
-        cpu_s = time.process_time()
-        leads = self._server._controller is not None
-        reading = Reading(leads=leads, cpu_s=cpu_s - self._cpu_s, stall_ms=1000 * self._stall_s)
-        print(msgspec.json.encode(reading).decode(), flush=True)
-        self._cpu_s = cpu_s
-        self._stall_s = 0.0
-
-
-def run_probed_master(directory: Path, number: int, *, mode: str) -> int:
-    start = MasterServer.start
-
-    async def start_with_probe(server: MasterServer, *arguments: Any) -> str:
-        address = await start(server, *arguments)
-        Probe(server, finds_stalls=mode == "job")
-        return address
-
-    MasterServer.start = start_with_probe
-    return run_master(directory / "cluster.toml", number, init=True, join=False)
-
-
-def start_masters(directory: Path, load: Load) -> list[subprocess.Popen[bytes]]:
-    stretch = load.stretch
-    defaults = Settings()
-    options = [f"--set=session.heartbeats_per_s_max={defaults.session.heartbeats_per_s_max // stretch}"]
-    for section, names in STRETCHED.items():
-        for name in names:
-            options.append(f"--set={section}.{name}={getattr(getattr(defaults, section), name) * stretch}")
-    options += [f"--address=127.0.0.1:{port}" for port in free_ports("127.0.0.1", 3)]
-    command = [sys.executable, "-P", "-m", "jobrunner", "cluster", "init", str(directory), *options]
-    subprocess.run(command, check=True, capture_output=True)
-    masters = []
-    for number in range(3):
-        with open(directory / f"master-{number}.log", "w") as log:
-            command = [sys.executable, "-P", sys.argv[0], "master", str(directory), str(number), load.mode]
-            masters.append(subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log))
-    return masters
 
 
 # --- workers ----------------------------------------------------------------------------------------------------------
@@ -176,7 +86,7 @@ class DiscardingReader:
     def request(self, version: int) -> worker.GetMapOutputs:
         return worker.GetMapOutputs(JOB, MAP, version, offset=self._offset)
 
-    def add(self, part: "worker.MapOutputsPart") -> bool:
+    def add(self, part: worker.MapOutputsPart) -> bool:
         self._offset += len(part.data)
         return self._offset >= part.total
 
@@ -184,14 +94,13 @@ class DiscardingReader:
 class SimulatedWorker:
     """The agent of one worker. It is the SessionOwner of its session."""
 
-    def __init__(self, run: "Run", number: int) -> None:
+    def __init__(self, run: "Simulation", number: int) -> None:
         self.core = ClockedAttempts(run.load.slots, prefetch=PrefetchPolicy(0))
         self._run = run
         self._early: list[worker.Instruct] = []  # Instructions that arrived before the response to the registration.
         self._tasks: set[asyncio.Task[None]] = set()
         self._slots: dict[int, asyncio.Task[None]] = {}
         self._locations: dict[int, asyncio.Task[None]] = {}  # By version.
-        self._resumed: dict[int, asyncio.Event] = {}  # By the token of an attempt that waits for input.
         identity = f"{random.Random(number).getrandbits(128):032x}"
         self._masters = MasterClient(
             run.cluster.addresses,
@@ -213,14 +122,10 @@ class SimulatedWorker:
             host=HostInfo(f"node-{number}", identity, identity),
             slots=run.load.slots,
         )
-        self._address = hello.address
-        run.addresses.add(self._address)
         self._session = MasterSession(self, self.core, self._masters, hello, run.settings)
         self._spawn(self._session.run())
 
     async def stop(self) -> None:
-        """Vanish, without telling the masters."""
-        self._run.addresses.discard(self._address)
         for task in self._tasks:
             task.cancel()
         await self._masters.close()
@@ -274,8 +179,6 @@ class SimulatedWorker:
                 if action.slot in self._slots:
                     self._slots.pop(action.slot).cancel()
                 self._spawn(self._exit(action.slot))
-            elif not IS_OLD and isinstance(action, actions.ResumeAttempt):
-                self._resumed.pop(action.token).set()
         if self.core.has_reports:
             self._session.send_reports()
 
@@ -288,32 +191,17 @@ class SimulatedWorker:
             if version not in self._locations:
                 self._locations[version] = self._spawn(self._fetch_locations(version))
             await asyncio.shield(self._locations[version])
-            self._run.located.add(start.attempt.partition)
         self.perform(self.core.prepared(start.token, NO_TIMEOUT_S))
 
     async def _fetch_locations(self, version: int) -> None:
         """Download the whole table, and discard it: this process could not decode thousands of them."""
+        timeout_s = self._run.settings.limits.call_timeout_ms / 1000
         while True:
             try:
-                if IS_OLD:
-                    await self._fetch_old_locations(version)
-                else:
-                    await self._update(DiscardingReader(), version)
+                await artifact_cache.update_locations(self._masters, DiscardingReader(), version, timeout_s=timeout_s)
             except JobrunnerError:
                 await asyncio.sleep(0.5)
             else:
-                return
-
-    async def _update(self, reader: "map_outputs.MapOutputsReader | DiscardingReader", version: int) -> None:
-        timeout_s = self._run.settings.limits.call_timeout_ms / 1000
-        await artifact_cache.update_locations(self._masters, reader, version, timeout_s=timeout_s)
-
-    async def _fetch_old_locations(self, version: int) -> None:
-        offset = 0
-        while True:
-            page = await self._masters.call(worker.GetMapOutputs(JOB, MAP, version, offset))
-            offset += len(page.owner)
-            if not page.more:
                 return
 
     async def _attempt(self, start: worker.Start) -> None:
@@ -321,77 +209,27 @@ class SimulatedWorker:
         began = time.monotonic()
         if start.kind is TaskKind.MAP:
             await asyncio.sleep(run.duration_s(start, run.load.map_s))
-            if start.attempt.partition == run.load.maps - 1:
-                await run.may_finish_maps.wait()
         elif start.kind is TaskKind.REDUCE:
-            await self._reduce(start, run.duration_s(start, run.load.reduce_s))
+            await asyncio.sleep(run.duration_s(start, run.load.reduce_s))
         ran_s = time.monotonic() - began
         self.perform(self.core.ended(run.result_of(start, ran_ms=int(1000 * ran_s)), int(1e6 * ran_s)))
-
-    async def _reduce(self, start: worker.Start, duration_s: float) -> None:
-        """Fetch for half of the time. The old leader stops a reduce whose input is lost before it has fetched all."""
-        await self._run.may_reduce.wait()
-        if self._run.load.mode == "losses" and not IS_OLD:
-            await self._fetch(start, duration_s / 2)
-        else:
-            await asyncio.sleep(duration_s / 2)
-        if IS_OLD:
-            self.core.fetched(start.token)
-        await asyncio.sleep(duration_s / 2)
-
-    async def _fetch(self, start: worker.Start, duration_s: float) -> None:
-        """Visit the workers in random order, and wait for the outputs of those that vanish before they are read."""
-        run = self._run
-        reader = map_outputs.MapOutputsReader(JOB, MAP)
-        await self._update(reader, start.inputs[0].version)
-        missing = set(range(run.load.maps))
-        while True:
-            by_address: dict[str, list[int]] = {}
-            for number in missing:
-                by_address.setdefault(reader.outputs.owners[reader.outputs.owner[number]].address, []).append(number)
-            for address in random.sample(list(by_address), len(by_address)):
-                if address in run.addresses:
-                    await asyncio.sleep(duration_s * len(by_address[address]) / run.load.maps)
-                if address in run.addresses:
-                    missing.difference_update(by_address[address])
-            if not missing:
-                return
-            await self._wait(start, reader, missing)
-
-    async def _wait(self, start: worker.Start, reader: "map_outputs.MapOutputsReader", missing: set[int]) -> None:
-        """Lend the slot and poll the locations, as an agent does once its pauses have reached their longest."""
-        resumed = self._resumed[start.token] = asyncio.Event()
-        self.perform(self.core.wait(start.token))
-        self._session.send_heartbeat()
-        while True:
-            await asyncio.sleep(1.0)
-            await self._update(reader, 0)
-            if map_outputs.is_worth_fetching(reader.outputs, missing):
-                break
-        self.perform(self.core.wake(start.token))
-        await resumed.wait()
 
 
 # --- runs -------------------------------------------------------------------------------------------------------------
 
 
-class Run:
+class Simulation:
     def __init__(self, directory: Path, load: Load, masters: list[subprocess.Popen[bytes]]) -> None:
         self.load = load
         self.cluster = ClusterDir.read(directory)
         self.settings = self.cluster.settings()
         self.token = self.cluster.token
-        self.addresses: set[str] = set()  # Of the workers that have not vanished.
         self.sessions = 0  # Registrations.
-        self.located: set[int] = set()  # The reduces whose workers have downloaded the locations.
-        self.may_finish_maps = asyncio.Event()  # These two separate the start of the reduces from other load.
-        self.may_reduce = asyncio.Event()
-        self.figures: dict[str, float] = {}
+        self._stall_ms = 0.0
         self._masters = masters
         self._client = masters_of(self.cluster)
         self._workers: list[SimulatedWorker] = []
-        self._created = 0
-        self._rng = random.Random(load.seed)
+        self._rng = random.Random(0)
         self._main = asyncio.current_task()
         self._input_digest = sum(map(digest_of, range(load.maps))) % 2**64
         self._weights = [self._random_weights() for _ in range(1000)]
@@ -408,8 +246,8 @@ class Run:
         return Weights(tuple(PartitionWeight(partition, OUTPUT_BYTES // reduces, 100) for partition in largest))
 
     def duration_s(self, start: worker.Start, usual_s: float) -> float:
-        """Return a task's run time, which is the same for all its attempts and in all versions."""
-        rng = random.Random(f"{self.load.seed} {start.kind} {start.attempt.partition}")
+        """Return a task's run time, which is the same for all its attempts."""
+        rng = random.Random(f"{start.kind} {start.attempt.partition}")
         return usual_s * rng.uniform(0.5, 1.5)
 
     def result_of(self, start: worker.Start, *, ran_ms: int) -> worker.Ended:
@@ -430,48 +268,36 @@ class Run:
         lines = [await asyncio.to_thread(master.stdout.readline) for master in self._masters]
         return [msgspec.json.decode(line, type=Reading) for line in lines]
 
-    async def _measure(self, phase: str = "") -> list[float]:
-        """Return the masters' CPU seconds since the last call, the leader's first. Record the longest stall of any."""
+    async def _leader_cpu_s(self) -> float:
+        """Return the leader's CPU time since the last call, and note the longest stall of any master."""
         for master in self._masters:
             master.send_signal(signal.SIGUSR1)
         readings = await self._read_masters()
-        if phase:
-            self.figures[f"longest stall, {phase}, ms"] = max(reading.stall_ms for reading in readings)
-        return [reading.cpu_s for reading in sorted(readings, key=lambda reading: not reading.leads)]
+        self._stall_ms = max(self._stall_ms, *(reading.stall_ms for reading in readings))
+        return max(readings, key=lambda reading: reading.leads).cpu_s
 
-    async def _cores(self, seconds: float) -> list[float]:
-        """Return the masters' loads over the next seconds, the leader's first."""
-        await self._measure()
+    async def _leader_cores(self, seconds: float) -> float:
+        await self._leader_cpu_s()
         began = time.monotonic()
         await asyncio.sleep(seconds)
-        return [cpu_s / (time.monotonic() - began) for cpu_s in await self._measure()]
+        return await self._leader_cpu_s() / (time.monotonic() - began)
 
-    async def _until(self, is_true: Callable[[], bool], limit_s: float = NO_TIMEOUT_S) -> None:
-        deadline = time.monotonic() + limit_s
-        while not is_true() and time.monotonic() < deadline:
+    async def _until(self, is_true: Callable[[], bool]) -> None:
+        while not is_true():
             await asyncio.sleep(0.05)
 
-    async def _until_done(self, stage: int, tasks: int, limit_s: float = NO_TIMEOUT_S) -> int:
-        """Wait until so many tasks of a stage are done, or for `limit_s`. Return the number that is done."""
-        deadline = time.monotonic() + limit_s
+    async def _until_done(self, *, stage: int, tasks: int) -> None:
         while True:
             status = await self._client.call(client.GetJob(JOB))
-            if status.error is not None:
-                raise SystemExit(f"the job failed: {status.error}")
-            done = status.stages[stage].done
-            if done >= tasks or time.monotonic() > deadline:
-                return done
+            assert status.error is None, status.error
+            if status.stages[stage].done == tasks:
+                return
             await asyncio.sleep(0.25)
 
-    def _add_worker(self) -> None:
-        self._workers.append(SimulatedWorker(self, self._created))
-        self._created += 1
-
     async def _join(self) -> None:
-        while len(self._workers) < self.load.workers:
-            for _ in range(min(20, self.load.workers - len(self._workers))):
-                self._add_worker()
-            await self._until(lambda: self.sessions >= len(self._workers) - 20)
+        for number in range(self.load.workers):
+            self._workers.append(SimulatedWorker(self, number))
+            await self._until(lambda: len(self._workers) - self.sessions < JOINING_MAX)
         await self._until(lambda: all(one.core.session for one in self._workers))
 
     async def _submit(self) -> None:
@@ -493,114 +319,54 @@ class Run:
         )
         await self._client.call(client.SubmitWithBlobs(job, {plan: b"plan"}))
 
-    async def _count_listed_workers(self) -> int:
-        """Return the number of workers that `cluster status` would show, or 0 if it fails."""
-        try:
-            page = await self._client.call(client.GetCluster())
-            listed = len(page.workers)
-            while getattr(page, "next", None) is not None:
-                page = await self._client.call(client.GetCluster(after=page.next))
-                listed += len(page.workers)
-        except JobrunnerError:
-            return 0
-        return listed
-
-    async def idle(self) -> None:
+    async def _measure_idle(self) -> Figures:
         """Measure the load of liveness. Only the part that workers cause is slowed down by stretched timers."""
-        empty, *_ = await self._cores(self.load.idle_s / 4)
+        empty = await self._leader_cores(self.load.idle_s / 4)
         await self._join()
         await asyncio.sleep(self.load.idle_s / 2)  # The workers learn the intervals for a cluster of this size.
-        cores, *_ = await self._cores(self.load.idle_s)
-        self.figures["idle leader at default timers, cores"] = empty + (cores - empty) * self.load.stretch
+        cores = await self._leader_cores(self.load.idle_s)
+        return {"The leader without a job, cores": empty + (cores - empty) * self.load.stretch}
 
-    async def job(self) -> None:
+    async def _measure_job(self) -> Figures:
         load = self.load
         epoch = self._client.leader_epoch
         await self._join()
-        await self._measure("registration")
-        idle_cores = await self._cores(load.idle_s)
+        await self._leader_cpu_s()
         await self._submit()
-        await self._until_done(0, load.maps // 3)
-        first_cpu_s, *_ = await self._measure("first third of the maps")
-        self.figures["workers in cluster status"] = await self._count_listed_workers()
-        await self._until_done(0, load.maps - 1)
-        other_cpu_s, *_ = await self._measure("other maps and cluster status")
-        self.figures["leader's CPU per map, ms"] = 1000 * (first_cpu_s + other_cpu_s) / load.maps
-        began = time.monotonic()
-        self.may_finish_maps.set()
-        await self._until(lambda: len(self.located) >= min(load.reduces, load.workers * load.slots), load.limit_s)
-        self.figures["reduces with locations"] = len(self.located)
-        cpu_s = await self._measure("start of the reduces")
-        elapsed_s = time.monotonic() - began
-        self.figures["leader's CPU for locations, s"] = cpu_s[0] - idle_cores[0] * elapsed_s
-        self.figures["all masters' CPU for locations, s"] = sum(cpu_s) - sum(idle_cores) * elapsed_s
-        self.may_reduce.set()
-        self.figures["reduces done"] = await self._until_done(1, load.reduces, load.limit_s)
-        await asyncio.sleep(load.idle_s)
-        await self._measure("reduces and commit")
-        self.figures["changes of leader"] = self._client.leader_epoch - epoch
-        self.figures["expired sessions"] = self.sessions - load.workers
+        await self._until_done(stage=0, tasks=load.maps)
+        await self._until_done(stage=1, tasks=load.reduces)
+        cpu_s = await self._leader_cpu_s()
+        return {
+            "The leader's CPU time for a task, ms": 1000 * cpu_s / (load.maps + load.reduces),
+            "The longest stall of a master, ms of CPU time": self._stall_ms,
+            "Changes of leader": self._client.leader_epoch - epoch,
+            "Expired sessions": self.sessions - load.workers,
+        }
 
-    async def losses(self) -> None:
-        load = self.load
-        self.may_finish_maps.set()
-        self.may_reduce.set()
-        await self._join()
-        await self._submit()
-        await self._until_done(0, load.maps)
-        began = time.monotonic()
-        lost = 0
-        while True:
-            until_s = load.limit_s
-            if load.lose_every_s:
-                until_s = min(until_s, (lost + 1) * load.lose_every_s)
-            done = await self._until_done(1, load.reduces, began + until_s - time.monotonic())
-            if done == load.reduces or until_s == load.limit_s:
-                break
-            await self._workers.pop(self._rng.randrange(len(self._workers))).stop()
-            self._add_worker()
-            lost += 1
-        self.figures["reduce stage, s"] = time.monotonic() - began
-        self.figures["reduces done"] = done
-        self.figures["workers lost"] = lost
-
-    async def main(self) -> None:
+    async def measure(self) -> Figures:
         try:
             await self._read_masters()
             await self._client.call(client.GetCluster())
             await self._until(lambda: self._client.leader_epoch > 0)
-            await self._measure()
-            await getattr(self, self.load.mode)()
+            if self.load.has_job:
+                return await self._measure_job()
+            return await self._measure_idle()
         finally:
             await asyncio.gather(self._client.close(), *(one.stop() for one in self._workers))
 
 
-def run_load(directory: Path, load: Load) -> None:
+def run_load(directory: Path, load: Load) -> Figures:
     raise_descriptor_limit()
     gc.set_threshold(200_000, 100, 100)  # Otherwise collections take most of this process's time.
     logging.disable(logging.WARNING)
-    masters = start_masters(directory, load)
+    masters = start_masters(directory, stretch=load.stretch, finds_stalls=load.has_job)
 
-    async def run() -> None:
-        one = Run(directory, load, masters)
-        await one.main()
-        print(json.dumps(one.figures))
+    async def measure() -> Figures:
+        return await Simulation(directory, load, masters).measure()
 
     try:
-        run_loop(run())
+        return run_loop(measure())
     finally:
         for master in masters:
             master.kill()
             master.wait()
-
-
-def main() -> None:
-    role, directory, *arguments = sys.argv[1:]
-    if role == "master":
-        number, mode = arguments
-        sys.exit(run_probed_master(Path(directory), int(number), mode=mode))
-    run_load(Path(directory), msgspec.json.decode(arguments[0], type=Load))
-
-
-if __name__ == "__main__":
-    main()

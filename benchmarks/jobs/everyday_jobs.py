@@ -1,20 +1,14 @@
-"""Ordinary jobs for everyday.py, and their input. The functions are plain Python, so every side can call them."""
+"""Ordinary jobs for everyday.py. The functions are plain Python, so every side can call them."""
 
-import csv
-import gzip
 import itertools
-import json
-import random
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
-from pathlib import Path
 from typing import Any
 from zoneinfo import ZoneInfo
 
-FILES = 8
 _BERLIN = ZoneInfo("Europe/Berlin")
 
 Pairs = Iterator[tuple[Any, Any]]
@@ -32,43 +26,6 @@ class Workload:
     @property
     def format(self) -> str:
         return "jsonl" if self.input == "gzip" else self.input
-
-
-def generate(directory: Path, count: int) -> None:
-    """Write `count` shop events in each table format, and a fifth as many lines of 20 words."""
-    import pyarrow as pa
-    import pyarrow.parquet as pq
-
-    rng = random.Random(1)
-    vocabulary = [f"{rng.getrandbits(40):x}"[: rng.randint(3, 10)] for _ in range(50_000)]
-    zipf = list(itertools.accumulate(1 / rank for rank in range(1, len(vocabulary) + 1)))
-    for name in ("jsonl", "csv", "parquet", "text", "gzip"):
-        (directory / name).mkdir(parents=True, exist_ok=True)
-    with gzip.open(directory / "gzip/all.jsonl.gz", "wt", compresslevel=3) as compressed:
-        for part in range(FILES):
-            events = [_event(rng, count) for _ in range(count // FILES)]
-            lines = "".join(json.dumps(event) + "\n" for event in events)
-            (directory / f"jsonl/{part}.jsonl").write_text(lines)
-            compressed.write(lines)
-            pq.write_table(pa.Table.from_pylist(events), directory / f"parquet/{part}.parquet")
-            with open(directory / f"csv/{part}.csv", "w", newline="") as file:
-                writer = csv.DictWriter(file, events[0])
-                writer.writeheader()
-                writer.writerows(events)
-            with open(directory / f"text/{part}.txt", "w") as file:
-                for line in range(count // FILES // 5):
-                    print(part * count + line, *rng.choices(vocabulary, cum_weights=zipf, k=20), file=file)
-
-
-def _event(rng: random.Random, count: int) -> Row:
-    return {
-        "id": f"e{rng.randrange(count * 4):09d}",
-        "user": f"u{rng.randrange(count // 20)}",
-        "time": 1_790_000_000 + rng.randrange(30 * 86_400),
-        "page": f"/p/{int(rng.paretovariate(0.7)) % 500}",
-        "country": f"c{rng.randrange(20)}",
-        "cents": rng.randrange(10_000),
-    }
 
 
 def visit(event: Row) -> Pairs:
@@ -222,7 +179,7 @@ def largest_order(user: str, orders: Iterator[Order]) -> Pairs:
     yield user, max(orders, key=lambda order: (order.cents, order.time, order.page)).page
 
 
-BASIC = {
+WORKLOADS = {
     "bigrams": Workload("text", bigrams, frequent, total),
     "deduplicate": Workload("parquet", page_by_id, smallest),
     "daily-sales": Workload("csv", daily_sale, mean_sale, add_sales),
@@ -231,8 +188,8 @@ BASIC = {
     "textbook-count": Workload("text", words, total, total),
     "latest-event": Workload("jsonl", whole_event, latest_page),
     "one-gzip": Workload("gzip", large_sale),
-}
-RICH_TYPES = {
+    "next-words": Workload("text", next_words, likeliest_word),
+    # These shuffle richer types: zoned times, decimals, bytes, sets, lists and dataclasses.
     "hourly-revenue": Workload("jsonl", hourly_amount, revenue, total),
     "price-points": Workload("csv", price_point, first_id, sort_values=True),
     "balances": Workload("jsonl", payment, highest_balance, sort_values=True),
@@ -240,5 +197,3 @@ RICH_TYPES = {
     "user-tags": Workload("csv", tags, count_tags),
     "largest-order": Workload("parquet", order, largest_order),
 }
-TINY_PAIRS = {"next-words": Workload("text", next_words, likeliest_word)}
-WORKLOADS = BASIC | RICH_TYPES | TINY_PAIRS

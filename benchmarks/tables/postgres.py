@@ -1,27 +1,14 @@
-"""Benchmark of loading rows from Parquet into an empty PostgreSQL table without indexes.
+"""Loading rows into an empty PostgreSQL table without indexes.
 
-    python -m benchmarks.database DATA_DIR [--rows 5000000] [--rounds 3] [--spark PYTHON]
-
-It starts its own server with the default settings, including fsync. psql copies the same rows from a CSV file, and
-PySpark's JDBC sink has its default options. Runs alternate, are timed from process start to exit, and must leave the
-same rows. jobrunner's time includes a cold start of three masters. The input is generated in DATA_DIR on first use.
+jobrunner reads Parquet, and psql copies the same rows from CSV. Each gets a new server with the default settings.
 """
 
-import argparse
-import os
-import statistics
-import subprocess
-import sys
-import time
-from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
-import duckdb
-import psycopg
-
-from tests.support.programs import hadoop
-from tests.support.stores.catalogs import POSTGRES_DRIVER
-from tests.support.stores.postgres import Postgres, postgres
+from benchmarks.runner import peers
+from benchmarks.runner.definition import Benchmark, Side, Trial
 
 _FILES = 8
 _COLUMNS = (
@@ -36,25 +23,11 @@ SELECT id, (hash(id, 1) % 1000000)::integer AS customer,
     ['us', 'de', 'in', 'br', 'jp', 'fr'][1 + (hash(id, 6) % 6)::integer] AS country,
     CASE WHEN hash(id, 7) % 5 > 0 THEN 'order ' || hex(hash(id, 8)) END AS note
 FROM range({start}, {end}) AS numbers(id)"""
-_JOBRUNNER = """
-import sys
-import jobrunner as jr
-
-jr.read_parquet(sys.argv[1]).write_database(sys.argv[2], "orders", mode="append")
-"""
-_SPARK = """
-import sys
-from pyspark.sql import SparkSession
-
-settings = {"spark.ui.enabled": "false", "spark.driver.extraClassPath": sys.argv[3]}
-spark = SparkSession.builder.master("local[*]").config(map=settings).getOrCreate()
-spark.read.parquet(sys.argv[1]).write.jdbc(sys.argv[2], "orders", mode="append")
-spark.stop()
-"""
-_DIGEST = "SELECT count(*), sum(hashtextextended(orders::text, 0)) FROM orders"
 
 
 def generate(directory: Path, rows: int) -> None:
+    import duckdb
+
     (directory / "parquet").mkdir(parents=True, exist_ok=True)
     for number in range(_FILES):
         query = _ROWS.format(start=rows * number // _FILES, end=rows * (number + 1) // _FILES)
@@ -62,66 +35,46 @@ def generate(directory: Path, rows: int) -> None:
     duckdb.read_parquet(str(directory / "parquet" / "*")).write_csv(str(directory / "rows.csv"), header=False)
 
 
-def commands(server: Postgres, directory: Path, spark_python: str | None) -> dict[str, list[str]]:
-    parquet = str(directory / "parquet")
-    copy = f"\\copy orders FROM '{directory / 'rows.csv'}' (FORMAT csv)"
-    sides = {
-        "jobrunner": [sys.executable, "-c", _JOBRUNNER, parquet, server.url],
-        "psql": [str(server.programs / "psql"), "--no-psqlrc", "--command", copy, server.url],
-    }
-    if spark_python:
-        url = f"jdbc:postgresql://127.0.0.1:{server.port}/postgres?user=postgres"
-        driver = hadoop.class_path((), alone=(POSTGRES_DRIVER,))
-        sides["spark"] = [spark_python, "-c", _SPARK, parquet, url, driver]
-    return sides
+@contextmanager
+def empty_table(trial: Trial) -> Iterator[None]:
+    """Run a server, and write its URL to the file `trial.output`."""
+    import psycopg
 
+    from tests.support.stores.postgres import postgres
 
-def measure(server: Postgres, side: str, command: list[str]) -> tuple[float, tuple[int, int]]:
-    """Load a new table. Return the seconds, and the number of rows with an order-independent hash of them."""
-    with psycopg.connect(server.url, autocommit=True) as connection:
-        connection.execute(f"CREATE TABLE orders ({_COLUMNS})")
-        connection.execute("CHECKPOINT")  # Otherwise a side would pay for the dirty pages of the previous one.
-        os.sync()
-        started = time.perf_counter()
-        result = subprocess.run(command, capture_output=True, text=True, check=False)
-        seconds = time.perf_counter() - started
-        if result.returncode:
-            sys.exit(f"{side} failed: {result.stderr[-3_000:]}")
-        [digest] = connection.execute(_DIGEST).fetchall()
-        connection.execute("DROP TABLE orders")
-    return seconds, digest
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("data", type=Path)
-    parser.add_argument("--rows", type=int, default=5_000_000)
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--spark", metavar="PYTHON", help="also compare with PySpark, using this interpreter")
-    options = parser.parse_args()
-    directory = options.data.resolve() / f"database-{options.rows}"
-    if not (directory / "complete").exists():
-        generate(directory, options.rows)
-        (directory / "complete").touch()
-    os.environ.setdefault("SPARK_LOCAL_IP", "127.0.0.1")
-    times = defaultdict(list)
-    digests = defaultdict(set)
     with postgres(fsync=True) as server:
-        sides = commands(server, directory, options.spark)
-        for number in range(options.rounds):
-            for side, command in sides.items():
-                seconds, digest = measure(server, side, command)
-                times[side].append(seconds)
-                digests[digest].add(side)
-                print(f"round {number + 1}: {side} {seconds:.1f} s", file=sys.stderr, flush=True)
-    if [rows for rows, _ in digests] != [options.rows]:
-        sys.exit(f"the tables differ: {dict(digests)}")
-    print(f"{options.rows:,} rows, equal on all sides\n")
-    print("| Side | Median time | jobrunner's time relative to it | Rounds |\n|---|---|---|---|")
-    for side, some in times.items():
-        ratio = statistics.median(ours / theirs for ours, theirs in zip(times["jobrunner"], some, strict=True))
-        print(f"| {side} | {statistics.median(some):.1f} s | {ratio:.2f} | {len(some)} |")
+        with psycopg.connect(server.url) as connection:
+            connection.execute(f"CREATE TABLE orders ({_COLUMNS})")
+        trial.output.write_text(server.url)
+        yield
 
 
-if __name__ == "__main__":
-    main()
+def with_jobrunner(trial: Trial) -> None:
+    import jobrunner as jr
+
+    url = trial.output.read_text()
+    jr.read_parquet(trial.data / "parquet").write_database(url, "orders", mode="append")
+
+
+def with_psql(trial: Trial) -> None:
+    url = trial.output.read_text()
+    peers.become("psql", "--no-psqlrc", "--command", f"\\copy orders FROM '{trial.data}/rows.csv' (FORMAT csv)", url)
+
+
+def answer(trial: Trial) -> object:
+    import psycopg
+
+    with psycopg.connect(trial.output.read_text()) as connection:
+        return connection.execute("SELECT count(*), sum(hashtextextended(orders::text, 0)) FROM orders").fetchone()
+
+
+BENCHMARK = Benchmark(
+    workloads=["append"],
+    sides=[Side("jobrunner", with_jobrunner), Side("psql", with_psql, peers.PSQL)],
+    unit="rows",
+    size=2_000_000,
+    tiny_size=1_000,
+    generate=generate,
+    fixture=empty_table,
+    answer=answer,
+)

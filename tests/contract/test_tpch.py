@@ -1,13 +1,14 @@
-"""The workloads of benchmarks/tpch on small tables, in this process, against DuckDB."""
+"""The workloads of benchmarks/tables/tpch on small tables, in this process, against DuckDB."""
 
 from pathlib import Path
 
 import pytest
 
-from benchmarks.tpch.answers import is_same, read_answer
-from benchmarks.tpch.data import generator_path, prepare
-from benchmarks.tpch.timed import connect_duckdb, dataset_of, run_duckdb
-from benchmarks.tpch.workloads import SQL, TPCH, WORKLOADS, split_workload
+from benchmarks.runner.definition import Trial
+from benchmarks.tables.tpch.answers import is_same, read_answer
+from benchmarks.tables.tpch.data import generator_path, prepare
+from benchmarks.tables.tpch.sides import connect_duckdb, dataset_of, with_duckdb
+from benchmarks.tables.tpch.workloads import SQL, TPCH, WORKLOADS, split_workload
 
 SCALE = 0.01
 
@@ -22,8 +23,8 @@ def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.mark.parametrize("query", TPCH)
 def test_query_gives_the_rows_of_duckdb_in_their_order(query: str, data: Path) -> None:
     prepare(data, [query], SCALE)
-    expected = connect_duckdb(query, str(data)).sql(SQL[query])
-    dataset = dataset_of("jobrunner", query, str(data))
+    expected = connect_duckdb(query, data).sql(SQL[query])
+    dataset = dataset_of(query, data)
     assert dataset.schema.names == expected.columns
     found = [tuple(row.values()) for row in dataset.collect(inline=True, slots=2)]
     assert is_same(found, expected.fetchall()), dataset.explain()
@@ -33,6 +34,6 @@ def test_query_gives_the_rows_of_duckdb_in_their_order(query: str, data: Path) -
 def test_workload_writes_the_rows_of_duckdb(workload: str, data: Path, tmp_path: Path) -> None:
     query, _ = split_workload(workload)
     prepare(data, [workload], SCALE)
-    run_duckdb(query, data=str(data), output=str(tmp_path / "expected"))
-    dataset_of("jobrunner", workload, str(data)).write_parquet(tmp_path / "found", inline=True, slots=2)
+    with_duckdb(Trial(workload=workload, size=0, data=data, output=tmp_path / "expected"))
+    dataset_of(workload, data).write_parquet(tmp_path / "found", inline=True, slots=2)
     assert is_same(read_answer(query, tmp_path / "found"), read_answer(query, tmp_path / "expected"))

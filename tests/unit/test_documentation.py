@@ -20,6 +20,7 @@ from jobrunner.cli.app import make_app
 from tests.support.docs.documentation import NOT_RUN, PAGES, RECIPES, ROOT, blocks, commands, is_run
 
 ALL_PAGES = [*PAGES, ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "tests").glob("**/README.md"))]
+ALL_PAGES.append(ROOT / "benchmarks/README.md")
 
 
 @pytest.mark.parametrize("page", ALL_PAGES, ids=lambda page: str(page.relative_to(ROOT)))

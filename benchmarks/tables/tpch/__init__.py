@@ -1,9 +1,10 @@
-"""TPC-H, pipelines that mix tables with Python, and selective reads: datasets compared with DuckDB, Polars and Daft.
+"""TPC-H, pipelines that mix tables with Python, and selective reads.
 
-    __main__.py ──starts──► timed.py ──runs──► queries.py         datasets with expressions
-       │                                       row_queries.py     datasets with row functions
-       ├─► data.py      writes the tables      polars_queries.py  Polars
-       └─► answers.py   compares outputs       workloads.py       SQL, for DuckDB and Daft
+    sides.py ──runs──► queries.py         datasets
+       │               polars_queries.py  Polars
+       │               workloads.py       SQL, for DuckDB
+       ├─► data.py     writes the tables
+       └─► answers.py  compares the outputs
 
 Each side has its own module, so that a timed process imports only what its side needs.
 

@@ -3,7 +3,7 @@
 import math
 from pathlib import Path
 
-from benchmarks.tpch.workloads import LARGE_RESULTS, SORTED_BY
+from benchmarks.tables.tpch.workloads import LARGE_RESULTS, SORTED_BY
 
 Answer = list[tuple[object, ...]]
 

@@ -15,7 +15,7 @@ import duckdb
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from benchmarks.tpch.workloads import TPCH_TABLES, split_workload, tables_of
+from benchmarks.tables.tpch.workloads import TPCH_TABLES, split_workload, tables_of
 
 _PARTS = 4  # Files of each large table.
 _ROW_GROUP_ROWS = 122_880  # DuckDB's default, so that all formats can skip about as much.
@@ -26,21 +26,15 @@ def generator_path() -> str | None:
     return shutil.which("tpchgen-cli", path=os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]))
 
 
-def prepare(data: Path, workloads: Iterable[str], scale: float | None) -> None:
-    """Write the missing tables of these workloads. The default scale is that of the existing tables, or else 1."""
+def prepare(data: Path, workloads: Iterable[str], scale: float) -> None:
+    """Write the missing tables of these workloads."""
     (data / "complete").mkdir(parents=True, exist_ok=True)
-    scale_file = data / "scale"
-    if not scale_file.exists():
-        scale_file.write_text(str(scale or 1))
-    stored_scale = float(scale_file.read_text())
-    if scale not in (None, stored_scale):
-        sys.exit(f"{data} has tables of scale {stored_scale:g}; use another directory for scale {scale:g}")
     for workload in workloads:
         query, table_format = split_workload(workload)
         for table in tables_of(query):
-            _ensure(data, table, stored_scale)
+            _ensure(data, table, scale)
             if table_format != "parquet":
-                _ensure(data, f"{table}-{table_format}", stored_scale)
+                _ensure(data, f"{table}-{table_format}", scale)
 
 
 def _ensure(data: Path, name: str, scale: float) -> None:
@@ -79,7 +73,7 @@ def _generate(data: Path, table: str, scale: float) -> None:
 
 
 def _hide_arrow_schema(file: Path) -> None:
-    """Rename the footer's Arrow schema, because it declares string views, which Daft refuses."""
+    """Rename the footer's Arrow schema, which declares string views, so that the file is like most writers' files."""
     with file.open("r+b") as stream:
         stream.seek(-8, os.SEEK_END)
         footer_bytes = int.from_bytes(stream.read(4), "little")

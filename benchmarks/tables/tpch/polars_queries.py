@@ -7,7 +7,7 @@ from decimal import Decimal
 import polars as pl
 from polars import LazyFrame, col
 
-from benchmarks.tpch.keywords import keyword
+from benchmarks.tables.tpch.keywords import keyword
 
 Scan = Callable[[str], LazyFrame]  # Takes the name of a table.
 

@@ -5,7 +5,7 @@ from datetime import date
 from decimal import Decimal
 
 import jobrunner as jr
-from benchmarks.tpch.keywords import keyword
+from benchmarks.tables.tpch.keywords import keyword
 from jobrunner import Dataset, col
 
 Read = Callable[[str], Dataset]  # Takes the name of a table.

@@ -185,8 +185,7 @@ SQL = TPCH | {
 
 # In "month-delta" and the like, datasets read a table of that format. DuckDB reads the same rows from Parquet files.
 WORKLOADS = (*SQL, "month-delta", "month-iceberg", "range-delta", "range-iceberg")
-SIX_QUERIES = ("q1", "q3", "q5", "q6", "q13", "q18")
-WITH_EVERY_SIDE = (*SIX_QUERIES, "comments", "dedup", "sort", "month", "range")
+POLARS_WORKLOADS = ("q1", "q3", "q5", "q6", "q13", "q18", "comments", "dedup", "sort", "month", "range")
 
 PARTITION_BY = {"comments": ["c_mktsegment"]}
 SORTED_BY = {"sort": "l_partkey"}

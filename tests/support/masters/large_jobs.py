@@ -1,4 +1,4 @@
-"""Fast construction of master states with a very large job, for tests and benchmarks of queries."""
+"""Fast construction of master states with a very large job, for tests of queries."""
 
 from array import array
 

@@ -1,0 +1,1 @@
+"""Single costs from which docs/reference/scale.md extrapolates."""

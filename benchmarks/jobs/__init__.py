@@ -1,0 +1,1 @@
+"""Jobs with map and reduce functions."""

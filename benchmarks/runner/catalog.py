@@ -1,0 +1,31 @@
+"""The list of all benchmarks."""
+
+from importlib import import_module
+
+from benchmarks.runner.definition import Benchmark
+
+MODULES = {
+    "wordcount": "benchmarks.jobs.wordcount",
+    "sort": "benchmarks.jobs.sort",
+    "everyday": "benchmarks.jobs.everyday",
+    "streaming": "benchmarks.jobs.streaming",
+    "mrjob": "benchmarks.jobs.mrjob_script",
+    "tiny": "benchmarks.jobs.tiny",
+    "tpch": "benchmarks.tables.tpch.sides",
+    "json": "benchmarks.tables.json_lines",
+    "merge": "benchmarks.tables.merge",
+    "postgres": "benchmarks.tables.postgres",
+    "latency": "benchmarks.cluster.latency",
+    "locks": "benchmarks.cluster.locks",
+    "many-workers": "benchmarks.cluster.many_workers",
+    "planning": "benchmarks.components.planning",
+    "blocks": "benchmarks.components.blocks",
+}
+
+
+def benchmark_named(name: str) -> Benchmark:
+    return import_module(MODULES[name]).BENCHMARK
+
+
+def summary_of(name: str) -> str:
+    return import_module(MODULES[name]).__doc__.splitlines()[0]

@@ -1,0 +1,89 @@
+"""Tables of records, for the terminal and for the pages that publish them."""
+
+import re
+from pathlib import Path
+from statistics import geometric_mean, median
+
+from benchmarks.runner.chart import draw_chart
+from benchmarks.runner.definition import ROOT
+from benchmarks.runner.records import Record, load_records
+
+PAGES = (ROOT / "benchmarks/README.md", ROOT / "docs/reference/scale.md")
+CHART = ROOT / "docs/_images/speed.svg"
+TABLE = re.compile(r"<!-- record: (?P<name>[\w-]+) -->\n.*?<!-- end -->", re.DOTALL)
+
+_MEAN_ROWS_MIN = 6  # A shorter table needs no summary.
+
+
+def generated_files() -> dict[Path, str]:
+    """Return the text that the pages and the chart must have, according to the records."""
+    records = load_records()
+
+    def table(match: re.Match[str]) -> str:
+        name = match["name"]
+        text = report(name, records[name]) if name in records else "Not recorded yet."
+        return f"<!-- record: {name} -->\n\n{text}\n\n<!-- end -->"
+
+    files = {page: TABLE.sub(table, page.read_text()) for page in PAGES}
+    files[CHART] = draw_chart(records)
+    return files
+
+
+def report(name: str, record: Record) -> str:
+    """Return a Markdown table of medians and ratios, with a caption."""
+    rows = [[f"{record.size:,} {record.unit}", *record.sides]]
+    for label in record.samples:
+        rows.append([label, *(_cell(record, label=label, side=side) for side in record.sides)])
+    _, *others = record.sides
+    if others and len(record.samples) >= _MEAN_ROWS_MIN:
+        rows.append(["Geometric mean", "", *(_mean_ratio(record, side) for side in others)])
+    return f"{_aligned(rows)}\n\n{_caption(name, record)}"
+
+
+def _ratio(record: Record, *, label: str, side: str) -> float | None:
+    """Return the first side's median divided by that of another side, if that side has one."""
+    ours = next(iter(record.sides))
+    row = record.samples[label]
+    if side == ours or side not in row or median(row[side]) <= 0:
+        return None
+    return median(row[ours]) / median(row[side])
+
+
+def _cell(record: Record, *, label: str, side: str) -> str:
+    row = record.samples[label]
+    if side not in row:
+        return ""
+    value = median(row[side])
+    text = f"{value:,.0f}" if value >= 99.95 or value == 0 else f"{value:#.3g}"
+    if len(row) > 1 and value == min(map(median, row.values())):
+        text = f"**{text}**"
+    if len(row[side]) < record.rounds:
+        text += "†"
+    if ratio := _ratio(record, label=label, side=side):
+        text += f" ({ratio:.2f}×)"
+    return text
+
+
+def _mean_ratio(record: Record, side: str) -> str:
+    ratios = [_ratio(record, label=label, side=side) for label in record.samples]
+    known = [ratio for ratio in ratios if ratio and ratio > 0]
+    return f"({geometric_mean(known):.2f}×)" if known else ""
+
+
+def _aligned(rows: list[list[str]]) -> str:
+    label_width, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
+    rule = ["-" * label_width, *(":".rjust(width, "-") for width in widths)]
+    lines = []
+    for label, *cells in (rows[0], rule, *rows[1:]):
+        padded = [label.ljust(label_width), *map(str.rjust, cells, widths)]
+        lines.append(f"| {' | '.join(padded)} |")
+    return "\n".join(lines)
+
+
+def _caption(name: str, record: Record) -> str:
+    machine = record.machine
+    rounds = "one round" if record.rounds == 1 else f"medians of {record.rounds} rounds"
+    return (
+        f"`python -m benchmarks run {name}`: {rounds} at commit {record.commit}, on {record.date}, "
+        f"with {machine.cpus} CPUs ({machine.processor}) and {machine.memory_gib} GiB."
+    )

@@ -1,0 +1,126 @@
+"""The pinned versions of the other systems, and their settings for one machine."""
+
+import os
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+
+from benchmarks.runner.definition import CPUS, ROOT, Peer
+
+_ARROW = ("pyarrow==27.0.0", "numpy==2.4.6")
+_PANDAS = (*_ARROW, "pandas==3.1.2")
+_MAVEN = ("java", "javac", "mvn")
+
+PLAIN_PYTHON = Peer(packages=_ARROW)
+DUCKDB = Peer(packages=("duckdb==2.0.1", *_ARROW))
+POLARS = Peer(packages=("polars==2.2.0",))
+DELTALAKE = Peer(packages=("deltalake==1.7.0", *_ARROW))
+DASK = Peer(packages=("dask==2026.11.0", "distributed==2026.11.0", *_PANDAS))
+RAY = Peer(packages=("ray[data]==2.61.0", *_PANDAS))
+SPARK = Peer(packages=("pyspark==4.3.0", "psutil==7.2.2", *_ARROW), programs=("java",))
+SPARK_WITH_DELTA = Peer(
+    packages=("pyspark==4.1.4",),  # Delta publishes its jars for an older Spark than the newest.
+    lone_jars=(
+        "io.delta:delta-spark_4.1_2.13:4.4.1",
+        "io.delta:delta-storage:4.4.1",
+        "io.delta:delta-kernel-api:4.4.1",
+    ),
+    programs=_MAVEN,
+)
+HADOOP = Peer(
+    jars=("org.apache.hadoop:hadoop-client-minicluster:3.5.0",),
+    java_sources=(ROOT / "benchmarks/jobs/HadoopJobs.java",),
+    programs=_MAVEN,
+)
+HADOOP_STREAMING = Peer(
+    jars=HADOOP.jars,
+    lone_jars=("org.apache.hadoop:hadoop-streaming:2.10.2", "commons-cli:commons-cli:1.2"),
+    programs=_MAVEN,
+)
+MRJOB = Peer(packages=("mrjob==0.7.4", "standard-distutils==3.11.9", "standard-pipes==3.13.0"))
+ETCD = Peer(packages=("grpcio==1.86.1", "grpcio-tools==1.86.1"), programs=("etcd",))
+PSQL = Peer(programs=("psql",))
+
+_HEAP = f"{2 * CPUS}g"
+
+
+def become(*command: object) -> None:
+    """Replace the timed process with a command."""
+    words = list(map(str, command))
+    os.execvp(words[0], words)
+
+
+def become_jobrunner(*arguments: object) -> None:
+    become(sys.executable, "-m", "jobrunner", *arguments)
+
+
+def become_hadoop(main_class: str, *arguments: object) -> None:
+    """Run a job in Hadoop's local runner, which is cheaper than a cluster: one JVM, without HDFS or YARN."""
+    properties = {
+        "hadoop.tmp.dir": os.path.abspath("hadoop"),
+        "mapreduce.local.map.tasks.maximum": CPUS,
+        "mapreduce.local.reduce.tasks.maximum": CPUS,
+        "mapreduce.job.reduces": CPUS,
+        "mapreduce.task.io.sort.mb": 400,  # A map spills only once.
+        "fs.local.block.size": 128 << 20,
+        "mapreduce.client.completion.pollinterval": 50,  # The default would add up to 5 s.
+        "mapreduce.client.progressmonitor.pollinterval": 50,
+    }
+    options = [f"-D{name}={value}" for name, value in properties.items()]
+    become("java", f"-Xmx{_HEAP}", "-XX:+UseParallelGC", main_class, *options, *arguments)
+
+
+def spark_session(more_settings: Mapping[str, str] | None = None):
+    from pyspark.sql import SparkSession
+
+    os.environ.update(PYSPARK_PYTHON=sys.executable, SPARK_LOCAL_IP="127.0.0.1")
+    settings = {
+        "spark.master": f"local[{CPUS}]",
+        "spark.driver.memory": _HEAP,
+        "spark.python.worker.memory": "2g",  # Python's groups stay in memory.
+        "spark.sql.shuffle.partitions": CPUS,  # The default of 200 is for clusters.
+        "spark.local.dir": os.path.abspath("spark"),
+        "spark.ui.enabled": "false",
+        "spark.ui.showConsoleProgress": "false",
+    }
+    settings.update(more_settings or {})
+    return SparkSession.builder.config(map=settings).getOrCreate()
+
+
+def dask_client():
+    """Start a process for each CPU, because Python functions hold the GIL."""
+    from distributed import Client
+
+    return Client(n_workers=CPUS, threads_per_worker=1, dashboard_address=None)
+
+
+@contextmanager
+def ray_cluster() -> Iterator[None]:
+    os.environ["RAY_USAGE_STATS_ENABLED"] = "0"
+    import ray
+
+    with ray.init(address="local", num_cpus=CPUS, include_dashboard=False):
+        yield
+
+
+@contextmanager
+def ray_data():
+    """Start Ray, and yield the module `ray.data`."""
+    with ray_cluster():
+        import ray.data
+
+        context = ray.data.DataContext.get_current()
+        context.enable_progress_bars = False
+        context.default_hash_shuffle_parallelism = CPUS  # The default of 200 is for clusters.
+        yield ray.data
+
+
+def write_ray_lines(dataset, output: Path) -> None:
+    """Write a dataset of Ray Data as tab-separated lines."""
+    from pyarrow import csv
+
+    def options() -> dict[str, object]:  # A function, because they cannot be pickled.
+        return {"write_options": csv.WriteOptions(include_header=False, delimiter="\t", quoting_style="none")}
+
+    dataset.write_csv(str(output), arrow_csv_args_fn=options)

@@ -1,0 +1,143 @@
+"""Running the sides of a benchmark in turns, and comparing their answers."""
+
+import compileall
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from benchmarks.runner import timed
+from benchmarks.runner.definition import ROOT, Benchmark, BenchmarkError, Figures, Side, Trial
+from benchmarks.runner.installation import CACHE, Installation, install_jobrunner, install_peer
+from benchmarks.runner.records import Record, Samples, new_record
+
+# A peer that takes this long, and this many times as long as jobrunner, runs once: no noise would change the winner.
+_SLOW_S = 15
+_SLOW_RATIO = 2
+_TRIAL_S_MAX = 3_600
+_STOP_S_MAX = 10
+
+
+class InstalledSide(NamedTuple):
+    side: Side
+    installation: Installation
+
+
+def install_sides(benchmark: Benchmark, base: Path | None) -> list[InstalledSide]:
+    """Install all sides. With `base`, the second side is jobrunner from that tree."""
+    installed = []
+    for side in benchmark.sides:
+        installation = install_peer(side.peer) if side.peer else install_jobrunner(ROOT)
+        installed.append(InstalledSide(side, installation))
+    if base is not None:
+        installed.insert(1, InstalledSide(benchmark.sides[0]._replace(name="base"), install_jobrunner(base)))
+    return installed
+
+
+def measure(benchmark: Benchmark, sides: Sequence[InstalledSide], data: Path) -> Record:
+    versions = {side.name: installation.versions for side, installation in sides}
+    record = new_record(benchmark, versions)
+    with _workspace() as workspace:
+        for workload in benchmark.workloads:
+            trial = Trial(workload=workload, size=benchmark.size, data=data, output=workspace / "trial/output")
+            able = [one for one in sides if one.side.workloads is None or workload in one.side.workloads]
+            record.samples.update(_run_rounds(benchmark, able, trial, workspace))
+    return record
+
+
+@contextmanager
+def _workspace() -> Iterator[Path]:
+    """Yield a directory with a copy of the benchmarks. Beside the original, a side would import this tree's package."""
+    CACHE.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix="run-", dir=CACHE) as directory:
+        shutil.copytree(ROOT / "benchmarks", Path(directory, "benchmarks"), ignore=shutil.ignore_patterns("*.pyc"))
+        compileall.compile_dir(directory, quiet=1)
+        yield Path(directory)
+
+
+def _run_rounds(benchmark: Benchmark, sides: Sequence[InstalledSide], trial: Trial, workspace: Path) -> Samples:
+    samples: Samples = {}
+    first_name = sides[0].side.name
+    expected = None
+    for number in range(benchmark.rounds):
+        for installed in sides:
+            name = installed.side.name
+            try:
+                figures, answer = _run_trial(benchmark, installed, trial, workspace)
+            except BenchmarkError as error:
+                raise BenchmarkError(f"{name} failed on {trial.workload}: {error}") from None
+            if expected is None:
+                expected = answer
+            if not benchmark.is_same(answer, expected):
+                answers = f"{name} gave {answer!r:.300}, but {first_name} gave {expected!r:.300}"
+                raise BenchmarkError(f"the answers to {trial.workload} differ: {answers}")
+            for label, value in figures.items():
+                print(f"round {number + 1}  {name:16}{value:10.3f}  {label}", file=sys.stderr)
+                samples.setdefault(label, {}).setdefault(name, []).append(round(value, 4))
+        if number == 0 and trial.workload in samples:
+            seconds = samples[trial.workload]
+            limit_s = max(_SLOW_S, _SLOW_RATIO * seconds[first_name][0])
+            sides = [one for one in sides if one.side.peer is None or seconds[one.side.name][0] < limit_s]
+        sides = sides[::-1]  # No side always follows the same other side.
+    return samples
+
+
+def _run_trial(benchmark: Benchmark, installed: InstalledSide, trial: Trial, workspace: Path) -> tuple[Figures, object]:
+    """Run one side once. Return its figures and its answer."""
+    side, installation = installed
+    directory = trial.output.parent
+    shutil.rmtree(directory, ignore_errors=True)
+    directory.mkdir()
+    command = [installation.python, "-m", timed.__name__, side.run.__module__, side.run.__name__, *map(str, trial)]
+    # Variables such as PYTHONUNBUFFERED and JOBRUNNER_CLUSTER would change what is measured.
+    variables = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "JOBRUNNER_"))}
+    variables["PYTHONPATH"] = str(workspace)
+    variables["CLASSPATH"] = installation.class_path
+    variables["XDG_CACHE_HOME"] = str(workspace / "cache" / side.name)
+    answer = None
+    with benchmark.fixture(trial):
+        os.sync()  # Otherwise this side would wait for the dirty pages of the previous one.
+        figures = {trial.workload: _time_process(command, variables, directory)}
+        if benchmark.answer is not None:
+            answer = benchmark.answer(trial)
+    if (directory / timed.FIGURES_FILE).exists():
+        figures = json.loads((directory / timed.FIGURES_FILE).read_text())
+    return figures, answer
+
+
+def _time_process(command: Sequence[str | Path], variables: dict[str, str], directory: Path) -> float:
+    log_path = directory / "log"
+    with open(log_path, "w") as log:
+        started = time.perf_counter()
+        process = subprocess.Popen(
+            command, cwd=directory, env=variables, stdin=subprocess.DEVNULL, stdout=log, stderr=log, process_group=0
+        )
+    deadline = threading.Timer(_TRIAL_S_MAX, _stop, [process])  # A wait with a timeout would poll, and round times up.
+    deadline.start()
+    try:
+        status = process.wait()
+        seconds = time.perf_counter() - started
+    finally:
+        deadline.cancel()
+        _stop(process)
+    if status:
+        raise BenchmarkError(f"status {status}\n{log_path.read_text(errors='replace')[-3_000:]}")
+    return seconds
+
+
+def _stop(process: subprocess.Popen[bytes]) -> None:
+    """Let a side stop its servers, and then kill what is left, which would slow down the next side."""
+    process.send_signal(signal.SIGINT)
+    with suppress(subprocess.TimeoutExpired):
+        process.wait(_STOP_S_MAX)
+    with suppress(ProcessLookupError):
+        os.killpg(process.pid, signal.SIGKILL)

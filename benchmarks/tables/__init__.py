@@ -1,0 +1,1 @@
+"""Datasets: queries, and loads into tables and databases."""

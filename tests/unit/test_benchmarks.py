@@ -1,0 +1,60 @@
+"""The runner of benchmarks/, and the figures that it publishes."""
+
+import sys
+from datetime import date
+from pathlib import Path
+
+import pytest
+
+from benchmarks.jobs import wordcount
+from benchmarks.runner import rounds
+from benchmarks.runner.catalog import MODULES, benchmark_named
+from benchmarks.runner.definition import ROOT, BenchmarkError, Side, Trial
+from benchmarks.runner.installation import Installation
+from benchmarks.runner.pages import PAGES, TABLE, generated_files, report
+from benchmarks.runner.records import Machine, Record, load_records
+
+
+def test_tables_and_chart_match_the_records() -> None:
+    for path, text in generated_files().items():
+        assert path.read_text() == text, "run `python -m benchmarks pages`"
+
+
+def test_every_benchmark_has_a_table() -> None:
+    assert {name for page in PAGES for name in TABLE.findall(page.read_text())} == set(MODULES)
+
+
+def test_command_below_a_table_repeats_its_record() -> None:
+    for name, record in load_records().items():
+        benchmark = benchmark_named(name)
+        assert record.size == benchmark.size, name
+        assert list(record.sides) == [side.name for side in benchmark.sides], name
+
+
+def test_table_shows_medians_ratios_and_the_winner() -> None:
+    samples = {"sort": {"jobrunner": [2, 9, 3], "fast": [1, 1.5, 2], "slow": [300]}}
+    record = Record(
+        commit="abc",
+        date=date(2026, 1, 2),
+        machine=Machine(processor="Z80", cpus=1, memory_gib=1, linux="6", python="3"),
+        size=1,
+        unit="MiB",
+        rounds=3,
+        sides={"jobrunner": {}, "fast": {}, "slow": {}, "absent": {}},
+        samples=samples,
+    )
+    row = report("sort", record).splitlines()[2]
+    assert [cell.strip() for cell in row.split("|")[1:-1]] == ["sort", "3.00", "**1.50** (2.00×)", "300† (0.01×)", ""]
+
+
+@pytest.mark.extended
+def test_side_with_another_answer_fails_the_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("os.sync", lambda: None)  # It would wait for the files of all other tests.
+    (tmp_path / "data").mkdir()
+    installation = Installation(python=Path(sys.executable), versions={})
+    sides = [rounds.InstalledSide(Side(name, wordcount.with_pool), installation) for name in ("right", "wrong")]
+    answers = iter([1, 2])
+    benchmark = wordcount.BENCHMARK._replace(answer=lambda trial: next(answers))
+    trial = Trial(workload="python", size=0, data=tmp_path / "data", output=tmp_path / "trial/output")
+    with pytest.raises(BenchmarkError, match="wrong gave 2, but right gave 1"):
+        rounds._run_rounds(benchmark, sides, trial, ROOT)
