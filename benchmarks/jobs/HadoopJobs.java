@@ -1,18 +1,19 @@
+import java.io.IOException;
 import org.apache.hadoop.fs.Path;
 import org.apache.hadoop.io.IntWritable;
 import org.apache.hadoop.io.Text;
 import org.apache.hadoop.mapreduce.Job;
+import org.apache.hadoop.mapreduce.Reducer;
 import org.apache.hadoop.mapreduce.lib.input.FileInputFormat;
 import org.apache.hadoop.mapreduce.lib.input.KeyValueTextInputFormat;
 import org.apache.hadoop.mapreduce.lib.map.TokenCounterMapper;
 import org.apache.hadoop.mapreduce.lib.output.FileOutputFormat;
-import org.apache.hadoop.mapreduce.lib.output.TextOutputFormat;
 import org.apache.hadoop.mapreduce.lib.partition.InputSampler;
 import org.apache.hadoop.mapreduce.lib.partition.TotalOrderPartitioner;
 import org.apache.hadoop.mapreduce.lib.reduce.IntSumReducer;
 import org.apache.hadoop.util.GenericOptionsParser;
 
-/** Hadoop's sides, from its own library classes. Usage: HadoopJobs [-DNAME=VALUE ...] wordcount|sort INPUT OUTPUT */
+/** Hadoop's sides. Usage: HadoopJobs [-DNAME=VALUE ...] wordcount|sort INPUT OUTPUT */
 public class HadoopJobs {
   static void countWords(Job job) {
     job.setMapperClass(TokenCounterMapper.class);
@@ -21,11 +22,20 @@ public class HadoopJobs {
     job.setOutputValueClass(IntWritable.class);
   }
 
+  public static class KeyReducer extends Reducer<Text, Text, Text, Text> {
+    @Override
+    protected void reduce(Text line, Iterable<Text> copies, Context context) throws IOException, InterruptedException {
+      for (Text copy : copies) {
+        context.write(line, null);
+      }
+    }
+  }
+
   /** A line without a tab is a key with an empty value, so the shuffle does all the work. */
   static void sortLines(Job job) throws Exception {
     job.setInputFormatClass(KeyValueTextInputFormat.class);
     job.setOutputValueClass(Text.class);
-    job.getConfiguration().set(TextOutputFormat.SEPARATOR, "");
+    job.setReducerClass(KeyReducer.class);
     job.setPartitionerClass(TotalOrderPartitioner.class);
     TotalOrderPartitioner.setPartitionFile(job.getConfiguration(), new Path("partitions"));
     InputSampler.writePartitionFile(job, new InputSampler.SplitSampler<Text, Text>(10_000));

@@ -45,7 +45,7 @@ def with_ray_data(trial: Trial) -> None:
 
         rows = data.read_json(str(trial.data / "jsonl"))
         rows = rows.filter(expr=col("cents") >= _CENTS_MIN).with_column("total", col("cents") + _POSTAGE)
-        rows.groupby("country").sum("total").write_parquet(str(trial.output))
+        rows.select_columns(["country", "total"]).groupby("country").sum("total").write_parquet(str(trial.output))
 
 
 def with_dask(trial: Trial) -> None:

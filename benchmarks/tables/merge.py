@@ -111,7 +111,7 @@ def answer(trial: Trial) -> object:
 
     rows = duckdb.read_parquet(DeltaTable(trial.output).file_uris(), union_by_name=True)
     columns = "id, epoch_us(updated), customer, product, country, quantity, price, is_paid"
-    return rows.aggregate(f"count(*), sum(hash({columns}))").fetchone()
+    return rows.aggregate(f"count(*), sum(hash({columns}))").fetchall()
 
 
 BENCHMARK = Benchmark(
