@@ -262,7 +262,7 @@ class Simulation:
         if start.kind is TaskKind.REDUCE:
             file = OutputFile("main", f"part-{attempt.partition:05}.txt", 1, 1, "crc32:00000000")
             return worker.OutputResult(attempt, start.token, [file], self._input_digest, COUNTERS, ran_ms=ran_ms)
-        return worker.CommitTaskResult(attempt, start.token, "done")
+        return worker.CommitTaskResult(attempt, start.token, worker.CommitOutcome.DONE)
 
     async def _read_masters(self) -> list[Reading]:
         lines = [await asyncio.to_thread(master.stdout.readline) for master in self._masters]

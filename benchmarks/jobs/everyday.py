@@ -126,7 +126,7 @@ BENCHMARK = Benchmark(
         Side("Spark", with_spark, peers.SPARK, workloads=["daily-sales", "sessions", "inverted-index"]),
     ],
     unit="events",
-    size=2_000_000,
+    size=1_000_000,
     tiny_size=4_000,
     generate=events.generate,
     answer=lines_in_any_order,

@@ -21,7 +21,7 @@ from benchmarks.runner.installation import CACHE, Installation, install_jobrunne
 from benchmarks.runner.records import Record, Samples, new_record
 
 # A peer that takes this long, and this many times as long as jobrunner, runs once: no noise would change the winner.
-_SLOW_S = 15
+_SLOW_S = 8
 _SLOW_RATIO = 2
 _TRIAL_S_MAX = 3_600
 _STOP_S_MAX = 10
