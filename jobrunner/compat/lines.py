@@ -26,6 +26,10 @@ INTERNAL_SEPARATOR = b"\r"
 _RUN_LINES = 256  # `runs_of` cuts longer groups, so that a slow consumer can report progress in between.
 
 
+class CombinedBlock(bytes):
+    """A block of map output that has passed through the combiner already."""
+
+
 def whole_lines(pieces: Iterable[bytes], line_bytes_max: int) -> Iterator[bytes]:
     """Regroup arbitrary bytes into blocks, terminating the last line if necessary. Raises TaskError."""
     held: list[bytes] = []

@@ -7,6 +7,7 @@ so the extra pins mrjob's last release.
 import contextlib
 import logging
 import os
+import re
 import shlex
 import sys
 import traceback
@@ -47,6 +48,7 @@ _SEPARATORS = (
     "stream.reduce.output.field.separator",
     "mapreduce.output.textoutputformat.separator",
 )
+_KEY_PROPERTY = re.compile(r"^stream\.|comparator")  # These can redefine the key or its order.
 _ALL_FIELDS = str(1 << 30)
 
 
@@ -213,7 +215,11 @@ class _Translation:
         has_reducer = "reducer" in description
         variables = {name.replace(".", "_"): str(value) for name, value in jobconf.items()}
         combiner = self._filters(number, "combiner")
-        mapper = StepPhase(self._filters(number, "mapper"))
+        has_plain_keys = has_reducer and not any(map(_KEY_PROPERTY.search, properties.values))
+        combine_function = None
+        if len(combiner) == 1 and isinstance(combiner[0], StepFunction):
+            combine_function = combiner[0]
+        mapper = StepPhase(self._filters(number, "mapper", is_shuffled=has_plain_keys, combiner=combine_function))
         reducer = None
         reducers = 0
         if has_reducer:
@@ -232,7 +238,9 @@ class _Translation:
             file_scheme="file://",
         )
 
-    def _filters(self, number: int, role: str) -> tuple[Filter, ...]:
+    def _filters(
+        self, number: int, role: str, *, is_shuffled: bool = False, combiner: StepFunction | None = None
+    ) -> tuple[Filter, ...]:
         description = self._runner._get_step(number)
         if role not in description:
             return ()
@@ -246,6 +254,8 @@ class _Translation:
             imports=self._imports,
             is_raw=role == "mapper" and "input_manifest" in description,
             decompresses=self._runner.alias != "inline",
+            is_shuffled=is_shuffled,
+            combiner=combiner,
         )
         if command := description[role].get("pre_filter"):  # grep exits with status 1 if nothing matches.
             pre_filter = Program(f"{role}_pre_filter", ("/bin/sh", "-c", command), statuses=(0, 1), splits_at_cr=False)

@@ -13,7 +13,7 @@ import linecache
 import os
 import re
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from importlib.util import decode_source
 from itertools import chain, islice, repeat
 from operator import itemgetter
@@ -24,7 +24,7 @@ import msgspec
 from mrjob import protocol as protocols
 from mrjob.job import MRJob
 
-from jobrunner.compat.lines import BLOCK_BYTES, FieldSplit, groups_of, resized, runs_of, whole_lines
+from jobrunner.compat.lines import BLOCK_BYTES, CombinedBlock, FieldSplit, groups_of, resized, runs_of, whole_lines
 from jobrunner.compat.workspace import Workspace
 from jobrunner.data.storage.filesystem import open_input
 from jobrunner.support.errors import Fatal, SpecError
@@ -119,6 +119,8 @@ class StepFunction(msgspec.Struct, frozen=True):
     imports:      Shipped archives to put on sys.path.
     is_raw:       True for `mapper_raw`, which gets the path of the task's file.
     decompresses: True if `mapper_raw` gets a decompressed copy of a .gz or .bz2 file.
+    is_shuffled:  True for a mapper whose output is sorted, so that only the order within each key matters.
+    combiner:     The function of the Combiner that follows a mapper, if it needs no more than groups of values.
     """
 
     script: Script
@@ -128,13 +130,40 @@ class StepFunction(msgspec.Struct, frozen=True):
     imports: tuple[str, ...] = ()
     is_raw: bool = False
     decompresses: bool = False
+    is_shuffled: bool = False
+    combiner: "StepFunction | None" = None
 
     def __call__(self, blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
         run = _FunctionRun(self, workspace)
         pairs = run.results(blocks)
+        if self.is_shuffled and run.keeps_plain_pairs:
+            pairs = yield from self._grouped(run, pairs, workspace)
         yield from run.encoded(pairs)
         for _ in blocks:  # Reading the input to its end also checks that it has not changed.
             pass
+
+    def _grouped(
+        self, run: "_FunctionRun", pairs: Iterator[Pair], workspace: Workspace
+    ) -> Generator[bytes, None, Iterator[Pair]]:
+        """Yield the output for the leading pairs of a str and an int, as counting jobs emit, and return the rest."""
+        from jobrunner.compat.mrjob_groups import Grouper  # Submitters do not import pyarrow.
+
+        limits = workspace.task.plan.stage(workspace.task.stage).shuffle
+        grouper = Grouper(pairs, 2 * limits.buffer_bytes, run.printed)
+        while not grouper.is_done:
+            with run.redirected():
+                groups = grouper.take()
+            if groups is None:
+                continue
+            combiner = None
+            if self.combiner is not None:
+                combiner = _FunctionRun(self.combiner, workspace)
+            if combiner is not None and combiner.groups_by_first_field:
+                results = combiner.call(combiner.watch((key, iter(values)) for key, values in groups))
+                yield from map(CombinedBlock, combiner.encoded(results))
+            else:
+                yield from run.encoded_groups(groups)
+        return grouper.rest
 
     def new_job(self, workspace: Workspace) -> MRJob:
         """Return a new instance of the job. The first call of an attempt enters the workspace and runs the script."""
@@ -185,9 +214,10 @@ class _FunctionRun:
         self._task = workspace.task
         self._stdout = _CapturedStdout()
         self._stderr = workspace.reporter()
+        self.printed = self._stdout.pieces
         self._text_stdout = _text_stream(self._stdout, "strict")
         self._text_stderr = _text_stream(self._stderr, "backslashreplace")
-        with self._redirected():
+        with self.redirected():
             self._job = function.new_job(workspace)
             self._job.sandbox(_UnreadableStdin(), self._stdout, self._stderr)
             read, write = self._job.pick_protocols(self._step, self._role)
@@ -199,13 +229,14 @@ class _FunctionRun:
         self._calls_mapper = self._role == "mapper" and is_own and not function.is_raw
         read_function = getattr(read, "__func__", None)
         self._reads_text = read_function is protocols.TextValueProtocol.read
-        self._groups_by_first_field = self._role != "mapper" and is_own and read_function in _KEYED
+        self.groups_by_first_field = self._role != "mapper" and is_own and read_function in _KEYED
+        self.keeps_plain_pairs = _is_pure(write) and isinstance(write.__self__, protocols._KeyCachingProtocol)
 
-    def _redirected(self) -> contextlib.AbstractContextManager[None]:
+    def redirected(self) -> contextlib.AbstractContextManager[None]:
         """Capture what the job prints. Use it only while the job's code runs, because filters take turns."""
         return _replaced(sys, stdout=self._text_stdout, stderr=self._text_stderr)
 
-    def _watch(self, items: Iterable[Item]) -> Iterator[Item]:
+    def watch(self, items: Iterable[Item]) -> Iterator[Item]:
         from jobrunner.engine.runtime.user_code import ProgressMeter  # Submitters do not import the runtime.
 
         return ProgressMeter(self._task.progress).watch(items)
@@ -213,14 +244,14 @@ class _FunctionRun:
     def results(self, blocks: Iterator[bytes]) -> Iterator[Pair]:
         """Return the lazy results of the job's functions."""
         blocks = map(_without_final_cr, blocks)
-        if self._groups_by_first_field:  # mrjob would also merge adjacent keys that are equal, such as 1 and 1.0.
-            groups = groups_of(self._watch(runs_of(blocks, FieldSplit())))
-            return self._call(self._decoded(groups))
-        pairs = self._watch(chain.from_iterable(map(self._pairs_of, resized(blocks, _DECODED_BYTES))))
+        if self.groups_by_first_field:  # mrjob would also merge adjacent keys that are equal, such as 1 and 1.0.
+            groups = groups_of(self.watch(runs_of(blocks, FieldSplit())))
+            return self.call(self._decoded(groups))
+        pairs = self.watch(chain.from_iterable(map(self._pairs_of, resized(blocks, _DECODED_BYTES))))
         if self._calls_mapper:
-            return self._call(pairs)
-        with self._redirected():
-            return self._watch(getattr(self._job, self._method)(pairs, self._step))
+            return self.call(pairs)
+        with self.redirected():
+            return self.watch(getattr(self._job, self._method)(pairs, self._step))
 
     def _pairs_of(self, block: bytes) -> Iterator[Pair]:
         if self._reads_text:
@@ -238,7 +269,7 @@ class _FunctionRun:
             key, first = decode(next(lines))
             yield key, chain((first,), map(value_of, map(decode, lines)))
 
-    def _call(self, arguments: Iterable[Pair]) -> Iterator[Pair]:
+    def call(self, arguments: Iterable[Pair]) -> Iterator[Pair]:
         """Return the lazy results of the function for each key and its value or values, as mrjob's own loop would."""
 
         def results() -> Iterator[Iterable[Pair]]:
@@ -253,20 +284,35 @@ class _FunctionRun:
             if final:
                 yield final() or ()
 
-        return self._watch(chain.from_iterable(results()))
+        return self.watch(chain.from_iterable(results()))
+
+    def encoded_groups(self, groups: Iterable[tuple[str, list[int]]]) -> Iterator[bytes]:
+        """Yield the lines of grouped pairs as blocks."""
+
+        def lines() -> Iterator[bytes]:
+            for key, values in self.watch(groups):
+                if values.count(values[0]) < len(values):
+                    yield from (self._write(key, value) + b"\n" for value in values)
+                    continue
+                line = self._write(key, values[0]) + b"\n"
+                step = BLOCK_BYTES // len(line) + 1
+                for left in range(len(values), 0, -step):
+                    yield line * min(left, step)
+
+        return resized(lines(), BLOCK_BYTES)
 
     def encoded(self, pairs: Iterator[Pair]) -> Iterator[bytes]:
         """Yield the lines of pairs, and those that the job prints in between, as blocks."""
         return whole_lines(self._pieces(pairs), self._task.plan.input.line_bytes_max)
 
     def _pieces(self, pairs: Iterator[Pair]) -> Iterator[bytes]:
-        pieces = self._stdout.pieces
+        pieces = self.printed
         write = self._write
         count = 1
         key: object = None
         while key is not _NO_KEY:  # It stays _NO_KEY if there are no more pairs.
             key = _NO_KEY
-            with self._redirected():
+            with self.redirected():
                 for key, value in islice(pairs, count):
                     pieces.append(write(key, value) + b"\n")
             block = b"".join(pieces)

@@ -10,7 +10,7 @@ Between steps, a value is just a block.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import chain, pairwise
+from itertools import chain, groupby, pairwise
 from typing import Any
 
 import msgspec
@@ -18,6 +18,7 @@ import msgspec
 from jobrunner.compat.key_fields import KeyPartitioner
 from jobrunner.compat.lines import (
     BLOCK_BYTES,
+    CombinedBlock,
     FieldSplit,
     block_of,
     cells,
@@ -98,6 +99,13 @@ class CombinerFilter(msgspec.Struct, frozen=True):
     filters: tuple[Filter, ...]
 
     def __call__(self, blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
+        for is_combined, some in groupby(blocks, lambda block: isinstance(block, CombinedBlock)):
+            if is_combined:
+                yield from some
+            else:
+                yield from self._combine(some, workspace)
+
+    def _combine(self, blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
         from jobrunner.engine.shuffle.kernels.sorting import sort_order  # Submitters do not import pyarrow.
 
         for chunk in _chunks(blocks, workspace):
