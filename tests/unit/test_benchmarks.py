@@ -20,7 +20,8 @@ def test_tables_and_chart_match_the_records() -> None:
         assert path.read_text() == text, "run `python -m benchmarks pages`"
 
 
-def test_every_benchmark_has_a_table() -> None:
+def test_every_benchmark_has_a_record_and_a_table() -> None:
+    assert set(load_records()) == set(MODULES)
     assert {name for page in PAGES for name in TABLE.findall(page.read_text())} == set(MODULES)
 
 
