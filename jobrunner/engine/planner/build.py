@@ -51,7 +51,6 @@ from jobrunner.support.spec.plan_values import (
 if TYPE_CHECKING:
     from jobrunner.data.storage.blobs import BlobSpools
 
-HASH_VERSION = 1  # Duplicates shuffle.partition to avoid importing numpy. A test keeps the two in sync.
 _IN_MEMORY_FACTOR = 4  # With this much memory per input byte, map output stays in the page cache.
 _BUFFERS = 8  # Peak memory as a multiple of the buffer size, reached by Count() over unique keys.
 _PROCESS_BYTES = 64 << 20  # Baseline memory of an attempt, excluding buffers.
@@ -395,14 +394,16 @@ class _StagePlanner:
         return self._shuffle(partitions, sort_values=stage.sort_values)
 
     def _shuffle(self, reducers: int, *, sort_values: bool = False, cuts: list[bytes] | None = None) -> ShufflePlan:
-        return plan_shuffle(
-            self._settings,
-            reducers=reducers,
-            hash_version=HASH_VERSION,
-            sort_values=sort_values,
-            cuts=cuts,
-            is_in_memory=self._is_in_memory,
-        )
+        section = self._settings.shuffle
+        compression = section.compression
+        if compression == "auto":  # It does not pay off for rows that reach neither a disk nor a network.
+            compression = "none" if self._is_in_memory else "lz4"
+        resolved: dict[str, Any] = asdict(section) | {
+            "buffer_bytes_max": self._buffer_bytes,
+            "fetch_bytes_max": _fitting(section.fetch_bytes_max, self._settings.attempt.memory_bytes),
+            "compression": compression,
+        }
+        return ShufflePlan(reducers=reducers, sort_values=sort_values, cuts=cuts, **resolved)
 
 
 def _side_spec(parent: Stage, position: int, suffix: str, *, tasks: int, output: str) -> StageSpec:
@@ -434,31 +435,6 @@ class _PartNumbering:
         first_part = 0 if stage.is_side else self._parts[stage.output]
         self._parts[stage.output] += tasks
         return first_partition, first_part
-
-
-def plan_shuffle(
-    settings: Settings,
-    *,
-    reducers: int,
-    hash_version: int,
-    sort_values: bool = False,
-    cuts: list[bytes] | None = None,
-    is_in_memory: bool = False,
-) -> ShufflePlan:
-    """Plan one shuffle. `cuts` are the encoded range boundaries, or None for hash partitioning.
-
-    If the shuffle `is_in_memory`, its rows reach neither a disk nor a network, so compressing them would not pay off.
-    """
-    shuffle = settings.shuffle
-    compression = shuffle.compression
-    if compression == "auto":
-        compression = "none" if is_in_memory else "lz4"
-    resolved: dict[str, Any] = asdict(shuffle) | {
-        "buffer_bytes_max": _fitting(shuffle.buffer_bytes_max, settings.attempt.memory_bytes),
-        "fetch_bytes_max": _fitting(shuffle.fetch_bytes_max, settings.attempt.memory_bytes),
-        "compression": compression,
-    }
-    return ShufflePlan(reducers=reducers, hash_version=hash_version, sort_values=sort_values, cuts=cuts, **resolved)
 
 
 def _fitting(buffer_bytes: int, attempt_bytes: int) -> int:

@@ -35,7 +35,7 @@ from jobrunner.engine.resume.stores import WORKER, WorkStore, checkpoint_store, 
 from jobrunner.engine.resume.task import opened_files
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.inputs import TaskStorage
-from jobrunner.engine.shuffle.files.blocks import adopt_block, block_file
+from jobrunner.engine.shuffle.files.blocks import ROWS_VERSION, adopt_block, block_file
 from jobrunner.engine.shuffle.reduce_side.fetch import LostOutput
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import EarlierAttempt, LossKind, MapOutputs, MapResult, OutputResult, Start
@@ -534,6 +534,7 @@ def environment_of(variables: tuple[str, ...]) -> Environment:
     """Describe this process's interpreter, hash seed, packages and given variables, once the job's code is loaded."""
     values = {"the version of Python": sys.version.partition(" ")[0], "package jobrunner": jobrunner.__version__}
     values[_HASH_SEED] = digest(hash("jobrunner"))  # A random seed has no number, but it has an effect.
+    values["the format of the shuffle"] = str(ROWS_VERSION)
     for directory in sys.path:
         with contextlib.suppress(OSError):
             for name in sorted(name for name in os.listdir(directory or ".") if name.endswith("-info")):

@@ -211,7 +211,6 @@ class ShufflePlan(ShuffleSection, frozen=True, kw_only=True):
     """The job's `shuffle` settings, with buffers that fit an attempt's memory, and the partitioning of one step."""
 
     reducers: int  # Number of partitions that maps write; 0 if maps write the job's output.
-    hash_version: int
     compression: Literal["lz4", "zstd", "none"]  # The planner has resolved "auto".
     sort_values: bool = False
     cuts: list[bytes] | None = None  # Encoded first keys of reducers 1, 2 ... None: hash partitioning.

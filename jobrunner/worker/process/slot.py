@@ -324,7 +324,7 @@ def warm_up(directory: str) -> None:
     A forked process shares its parent's memory copy-on-write, and this triggers the page copies early. Files are
     written to `directory`, which the agent empties if this process is killed.
     """
-    plan = ShufflePlan(reducers=1, hash_version=1, compression="none")
+    plan = ShufflePlan(reducers=1, compression="none")
     with contextlib.suppress(OSError), TemporaryDirectory(dir=directory) as name:  # A full disk is harmless here.
         attempt = AttemptId(JobId("warm-up"), StageName("map"), 0, 0)
         token = Token(1)

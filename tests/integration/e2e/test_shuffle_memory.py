@@ -24,7 +24,7 @@ directory, what, count, buffer = Path(sys.argv[1]), sys.argv[2], int(sys.argv[3]
 
 
 def limits(buffer):
-    return ShufflePlan(reducers=1, hash_version=1, buffer_bytes_max=buffer, compression="lz4")
+    return ShufflePlan(reducers=1, buffer_bytes_max=buffer, compression="lz4")
 
 
 def total(key, values):

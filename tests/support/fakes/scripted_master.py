@@ -125,7 +125,6 @@ class FakeJob:
             )
         shuffle = ShufflePlan(
             reducers=reducers,
-            hash_version=1,
             buffer_bytes_max=1 << 20,
             merge_runs_max=16,
             batch_rows_max=1024,

@@ -26,7 +26,7 @@ from jobrunner.support.ids import AttemptId, JobId, StageName, Token
 from jobrunner.support.spec.plan_values import ShufflePlan
 
 PLAN = ShufflePlan(
-    reducers=1, hash_version=1, buffer_bytes_max=65_536, merge_runs_max=2, batch_rows_max=16,
+    reducers=1, buffer_bytes_max=65_536, merge_runs_max=2, batch_rows_max=16,
     fetch_bytes_max=65_536, fetch_retries_max=2, fetch_timeout_ms=1_000, compression="lz4",
 )  # fmt: skip
 MAP_PLAN = PLAN

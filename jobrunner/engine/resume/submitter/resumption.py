@@ -420,7 +420,7 @@ def _settings_parts(plan: JobPlan, stage: StagePlan, source: int) -> dict[str, s
     parts = {
         "the place of the stage in the job": digest(own),
         "the number of reducers": digest(shuffle.reducers),
-        "the partitioning": digest(shuffle.hash_version, shuffle.cuts, shuffle.sort_values),
+        "the partitioning": digest(shuffle.cuts, shuffle.sort_values),
     }
     if stage.reads_splits:
         given = plan.sources[source]

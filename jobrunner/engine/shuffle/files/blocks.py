@@ -36,7 +36,7 @@ from jobrunner.support.system.files import open_named
 SUFFIX = ".jrb"
 CHUNK_BYTES = 1 << 18  # Read size.
 
-ROWS_VERSION: Final = 3  # Version of the key and value encoding. Workers must not exchange rows of different versions.
+ROWS_VERSION: Final = 3  # Of the encoding of rows and the hash of keys. Rows of different versions must never mix.
 
 _MAGIC = b"JRBLOCK%d" % ROWS_VERSION
 _ENTRY = struct.Struct("<QI")  # The offset of a block's end, and the crc32 of its bytes.

@@ -1,7 +1,7 @@
 """Hash partitioning, map output digests and heavy hitter detection.
 
 jrhash1 is a 64-bit hash of an encoded key: partition = (hash >> 32) * reducers >> 32. It must never change, because all
-machines and versions have to agree; tests pin its values. A different hash would need a new HASH_VERSION.
+machines and versions have to agree; tests pin its values. A different hash would need a new `blocks.ROWS_VERSION`.
 
 The digest of a map output is the sum of its row hashes modulo 2^64, each weighted by its partition. It is independent
 of row order, so it shows whether a rerun map sent the same rows to the same reducers. All output is digested, so this
@@ -26,8 +26,6 @@ from jobrunner.engine.shuffle.kernels.columns import KeyColumns, column_offsets,
 from jobrunner.protocol.values import KEYS_MAX, KeyWeight
 from jobrunner.support.encoding.arrow import Bytes, Integers, Words, number_column, numbers_of
 from jobrunner.support.errors import TaskError
-
-HASH_VERSION = 1
 
 ReducerNumbers = np.ndarray[Any, np.dtype[np.uint32]]
 

@@ -11,9 +11,7 @@ import pytest
 from jobrunner import Client, Job, Sum
 from jobrunner.client.remote.client import parse_addresses
 from jobrunner.client.remote.cluster_connection import default_token
-from jobrunner.engine.planner.build import HASH_VERSION
 from jobrunner.engine.planner.plan import decode_plan
-from jobrunner.engine.shuffle.kernels.partition import HASH_VERSION as SHUFFLE_HASH_VERSION
 from jobrunner.protocol.client import JobState, PutBlob, SubmitJob, SubmitWithBlobs
 from jobrunner.protocol.host import default_slots
 from jobrunner.protocol.status import JobStatus
@@ -301,11 +299,6 @@ def test_slots_are_explicit_or_default_to_cpu_count() -> None:
     assert default_slots(Settings(), workers=2, slots=5) == 5
     assert default_slots(Settings(worker=WorkerSection(slots=4)), workers=2) == 4
     assert default_slots(Settings(), workers=10_000) == 1
-
-
-def test_plan_hash_version_matches_shuffle() -> None:
-    """`prepare` duplicates the constant to avoid importing numpy, so the two could diverge."""
-    assert HASH_VERSION == SHUFFLE_HASH_VERSION
 
 
 def test_token_lookup_matches_cli(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -102,7 +102,7 @@ class Case:
             cut = self.chance.randint(0, found.st_size)
             splits.append([FileRange(number, 0, cut), FileRange(number, cut, found.st_size - cut)])
         shuffle = ShufflePlan(
-            reducers=self.reducers, hash_version=1, buffer_bytes_max=self.chance.choice([200, 2_000, 1 << 20]),
+            reducers=self.reducers, buffer_bytes_max=self.chance.choice([200, 2_000, 1 << 20]),
             merge_runs_max=2, batch_rows_max=self.chance.choice([1, 5, 100]), fetch_bytes_max=100, fetch_retries_max=1,
             fetch_timeout_ms=1_000, compression="lz4", cuts=self.cuts,
         )  # fmt: skip

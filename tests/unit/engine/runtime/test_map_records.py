@@ -9,11 +9,10 @@ from typing import Any
 import pytest
 
 from jobrunner.engine.functions.reducers import Sum
-from jobrunner.engine.planner.build import plan_shuffle
 from jobrunner.engine.runtime.user_code import UserCodeError
 from jobrunner.engine.shuffle.map_side.writer import MapOutputWriter
 from jobrunner.support.ids import AttemptId, JobId, StageName, Token
-from jobrunner.support.settings.structs import Settings
+from jobrunner.support.spec.plan_values import ShufflePlan
 from tests.support.inline.map_fakes import mapped
 
 
@@ -29,7 +28,7 @@ def listed(line: str) -> list[tuple[str, int]] | None:
 def add(source: Any, directory: Path, progress: Any = lambda: None) -> int:
     """Write map results to a writer, as an attempt does."""
     attempt = AttemptId(JobId("j-x"), StageName("map"), 0, 0)
-    plan = plan_shuffle(Settings(), reducers=1, hash_version=1)
+    plan = ShufflePlan(reducers=1, compression="lz4")
     writer = MapOutputWriter(directory / "scratch", directory / "block", attempt, Token(1), 1, plan, Sum())
     with source.locate_errors():
         return writer.add(source.results(), progress)

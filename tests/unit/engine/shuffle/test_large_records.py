@@ -20,7 +20,6 @@ from jobrunner.support.spec.plan_values import ShufflePlan
 
 PLAN = ShufflePlan(
     reducers=1,
-    hash_version=1,
     buffer_bytes_max=65_536,
     merge_runs_max=8,
     batch_rows_max=64,

@@ -16,7 +16,7 @@ from jobrunner.engine.shuffle.reduce_side.reduce import pairs_of
 from jobrunner.support.ids import AttemptId, JobId, StageName, Token
 from jobrunner.support.spec.plan_values import ShufflePlan
 
-PLAN = ShufflePlan(reducers=1, hash_version=1, compression="none")
+PLAN = ShufflePlan(reducers=1, compression="none")
 
 
 def write(path: Path, pairs: list[Any], reducers: int, combine: Any = None, **limits: Any) -> BlockSummary:

@@ -25,7 +25,7 @@ from jobrunner.support.spec.plan_values import ShufflePlan
 from jobrunner.testing import run_inline
 from tests.support.jobs.batch_jobs import FACTOR, NUMBERS, batch_job, expected_rows, parse, scale
 
-PLAN = ShufflePlan(reducers=1, hash_version=1, compression="none", buffer_bytes_max=1 << 20)
+PLAN = ShufflePlan(reducers=1, compression="none", buffer_bytes_max=1 << 20)
 
 
 def write(

@@ -13,7 +13,7 @@ import pytest
 from jobrunner.engine.functions.keys import encode_keys
 from jobrunner.engine.functions.reducers import Mean, Sum
 from jobrunner.engine.shuffle.files.blocks import ROWS_VERSION
-from jobrunner.engine.shuffle.kernels.partition import HASH_VERSION, OutputDigest, hash_column, partition_of, row_hashes
+from jobrunner.engine.shuffle.kernels.partition import OutputDigest, hash_column, partition_of, row_hashes
 
 KEYS = ["", "a", "hello world", "x" * 300, None, True, -1, 1 << 70, 1.5, b"\x00", ("a", 1)]
 GOLDEN = [
@@ -41,7 +41,7 @@ print(hash_column(encode_keys({KEYS!r})).tolist())
 
 def test_hash_matches_pinned_values() -> None:
     """Otherwise a map rerun by another version would send a key to a different reducer."""
-    assert (HASH_VERSION, ROWS_VERSION) == (1, 3)
+    assert ROWS_VERSION == 3
     assert [hex(value) for value in hash_column(encode_keys(KEYS)).tolist()] == GOLDEN
 
 

@@ -22,7 +22,7 @@ def test_partitioner_that_fails_in_close_leaves_no_block_to_offer(tmp_path: Path
     """A restarted worker would offer the block, and the masters would finish the task with it."""
     attempt = AttemptId(JobId("j-x"), StageName("map"), 0, 0)
     path = block_path(tmp_path, attempt, Token(1))
-    plan = ShufflePlan(reducers=2, hash_version=1, compression="none")
+    plan = ShufflePlan(reducers=2, compression="none")
     writer = MapOutputWriter(tmp_path, path, attempt, Token(1), 2, plan, partition_fn=FailingPartitioner())
     writer.add([(1, 1), (2, 2)])
     with pytest.raises(ValueError, match="in close"):

@@ -43,7 +43,7 @@ from jobrunner.support.spec.plan_values import ShufflePlan
 
 JOB, STAGE = JobId("j-" + "0" * 26), StageName("2-sort.ranges")
 PLAN = ShufflePlan(
-    reducers=2, hash_version=1, buffer_bytes_max=1 << 20, merge_runs_max=8, batch_rows_max=64,
+    reducers=2, buffer_bytes_max=1 << 20, merge_runs_max=8, batch_rows_max=64,
     fetch_bytes_max=1 << 20, fetch_retries_max=2, fetch_timeout_ms=2_000, compression="none",
 )  # fmt: skip
 MAPS = 4
