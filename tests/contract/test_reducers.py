@@ -23,12 +23,12 @@ from hypothesis import strategies as st
 from jobrunner import Collect, Count, Distinct, Each, First, Job, Max, Mean, Min, Sum, TopK
 from jobrunner.engine.functions.keys import encode_keys
 from jobrunner.engine.functions.reducers import BadValue, BuiltinReducer
-from jobrunner.engine.shuffle.files.blocks import read_partition_bytes
 from jobrunner.engine.shuffle.files.runs import BytesRun
 from jobrunner.engine.shuffle.kernels.columns import compose, key_prefixes
 from jobrunner.engine.shuffle.reduce_side.reduce import pairs_of, reduce_rows
 from jobrunner.support.errors import SpecError
 from jobrunner.testing import run_inline
+from tests.support.inline.block_files import read_partition_bytes
 from tests.support.inline.shuffle_pipeline import (
     PLAN,
     Pairs,

@@ -188,7 +188,7 @@ class Task:
     clock: Callable[[], float] = time.monotonic
     plan: Any = None  # The JobPlan, for jobrunner's own functions.
     parameters: TaskParams = field(init=False)
-    # For each broadcast edge of the task's stage, a function that reads the pairs of the edge's source.
+    # For each broadcast edge of the task's stage, a function that reads its pairs, by source task and then by key.
     broadcasts: dict[str, Callable[[], Iterator[tuple[Any, Any]]]] = field(default_factory=dict, init=False)
     stored_broadcasts: dict[str, StoredBatches] = field(default_factory=dict, init=False)  # Those that carry batches.
     _split: SplitInfo | SharedSplit | None = field(default=None, init=False)
@@ -353,17 +353,6 @@ def task() -> Task:
     if _current is None:
         raise OutsideTask("no task is running in this process: call task() inside a map or reduce function")
     return _current
-
-
-def broadcast(stage: str) -> Iterator[tuple[Any, Any]]:
-    """Return all pairs of a stage from which the current stage has a broadcast edge. Each call starts over.
-
-    Pairs are ordered by the task that emitted them, then by key. Raise Fatal if there is no such edge.
-    """
-    known = task().broadcasts
-    if stage not in known:
-        raise Fatal(f"broadcast: found {stage!r}, allowed: {', '.join(known) or 'none, the stage has no such edge'}")
-    return known[stage]()
 
 
 def suspect(message: str, detail: str = "") -> None:

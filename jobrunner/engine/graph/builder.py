@@ -44,9 +44,9 @@ class GraphBuilder:
     """A stage graph under construction. Methods that add a stage return its name, by which later stages refer to it.
 
     Stages exchange (key, value) pairs, or record batches if the parent gives "partitioned" and its consumer takes
-    "stored" (see functions/decorators.py). A function reads each stage in its `broadcasts` with
-    `jobrunner.engine.functions.context.broadcast(name)`. `status` shows a stage's `label`, which defaults to the name
-    of its function. All methods raise SpecError for invalid arguments.
+    "stored" (see functions/decorators.py). A function finds the stages of its `broadcasts` in `Task.broadcasts`.
+    `status` shows a stage's `label`, which defaults to the name of its function. All methods raise SpecError for
+    invalid arguments.
     """
 
     def __init__(self) -> None:

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO, NoReturn, Protocol, cast
+from typing import Any, BinaryIO, Protocol, cast
 
 import msgspec
 import pyarrow as pa
@@ -31,7 +31,7 @@ from jobrunner.engine.shuffle.reduce_side.fetch import FetchedRuns, OpenCopy, Ou
 from jobrunner.engine.shuffle.reduce_side.reduce import pairs_of
 from jobrunner.engine.shuffle.timing import stopwatch
 from jobrunner.protocol.worker import EdgeInput, MapOutputs, Start, combine_digests
-from jobrunner.support.errors import Fatal, TaskError
+from jobrunner.support.errors import TaskError
 from jobrunner.support.spec.file_counts import UNDECODABLE, count_file
 from jobrunner.support.spec.plan_values import (
     FileRange,
@@ -229,11 +229,10 @@ def fetch_input(
         digests.append(fetched.input_digest)
         size += fetched.bytes
         has_batches = plan.stage(edge.stage).batch_partitions > 0 and not is_side
-        if edge.is_broadcast and has_batches:
-            task.broadcasts[edge.stage] = partial(_refuse_pairs, edge.stage)
-            task.stored_broadcasts[edge.stage] = StoredRuns(fetched.runs, task.progress)
-        elif edge.is_broadcast:
+        if edge.is_broadcast:
             task.broadcasts[edge.stage] = partial(_read_pairs, fetched.runs, task.progress)
+            if has_batches:
+                task.stored_broadcasts[edge.stage] = StoredRuns(fetched.runs, task.progress)
         elif has_batches:
             stored.append(StoredRuns(fetched.runs, task.progress))
         else:
@@ -275,10 +274,6 @@ def _fetch_edge(
         tracker=tracker,
         open_copy=open_copy,
     )
-
-
-def _refuse_pairs(stage: str) -> NoReturn:
-    raise Fatal(f"broadcast: found {stage!r}, which stores batches, allowed: a stage that stores pairs")
 
 
 def _read_pairs(runs: Sequence[SortedRun], progress: Callable[[], None]) -> Iterator[tuple[Any, Any]]:

@@ -63,6 +63,7 @@ from jobrunner.worker.core.slots import (
 
 BATCH_DELAY_S = 0.025  # Batching delay for reports while the slots are busy.
 GAP_S = 1.0  # A longer gap between ticks means that this process was suspended. It does not count toward timeouts.
+_COMMIT_SLOTS_MAX = 2
 USER_KINDS = frozenset({TaskKind.MAP, TaskKind.REDUCE})
 
 
@@ -79,13 +80,11 @@ class AttemptTable:
     def __init__(
         self,
         slots_max: int,
-        commit_slots_max: int = 2,
         slot_attempts_max: int = 1000,
         prefetch: PrefetchPolicy | None = None,
         gpus: tuple[str, ...] = (),
     ) -> None:
         self.slots_max = slots_max
-        self.commit_slots_max = commit_slots_max
         self.slot_attempts_max = slot_attempts_max
         self.gpus = gpus  # Device names, as in CUDA_VISIBLE_DEVICES.
         self.epoch = Epoch(0)
@@ -381,10 +380,7 @@ class AttemptTable:
         slot = self._slots.get(number)
         if slot is None or not slot.queue:
             return None
-        attempt = self._attempts.get(slot.queue[0])
-        if attempt is None:
-            return None
-        return attempt.start
+        return self._attempts[slot.queue[0]].start
 
     def running(self) -> list[tuple[int, Start]]:
         """Return the slots that are running user code, with their attempts."""
@@ -602,7 +598,7 @@ class AttemptTable:
             slots_max = self.slots_max
         else:
             owner = None
-            slots_max = self.commit_slots_max
+            slots_max = _COMMIT_SLOTS_MAX
         choice = choose_slot(self._slots, owner, size, slots_max=slots_max, gpus=self.gpus)
         if not choice.idle and attempt.start.inputs and (queued := self._queue(attempt)):
             return queued  # Queueing is faster than forking a new slot.

@@ -30,7 +30,7 @@ from jobrunner.engine.planner.plan import JobPlan, with_own_split
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.job_code import JobCode, load_code, load_plan, load_whole_plan
 from jobrunner.engine.runtime.user_code import describe_failure, original_error
-from jobrunner.engine.shuffle.files.blocks import block_path, read_index
+from jobrunner.engine.shuffle.files.blocks import BlockReader, block_path
 from jobrunner.engine.shuffle.files.runs import FileRun
 from jobrunner.engine.shuffle.kernels.columns import plain_columns
 from jobrunner.engine.shuffle.map_side.writer import MapOutputWriter
@@ -334,7 +334,8 @@ def warm_up(directory: str) -> None:
         )
         writer.add((f"word{number % 700}", 1) for number in range(2_000))
         writer.finish()
-        index = read_index(path)
+        with BlockReader(path) as file:
+            index = file.index()
         for rows in reduce_rows([FileRun(path, index.offsets[0], index.lengths[0])], Sum(), plan, Path(name)):
             columns = plain_columns(rows)
             assert columns is not None

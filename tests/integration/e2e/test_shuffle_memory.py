@@ -13,7 +13,7 @@ from pathlib import Path
 
 from jobrunner.support.ids import AttemptId, JobId, StageName, Token
 from jobrunner.engine.planner.plan import ShufflePlan
-from jobrunner.engine.shuffle.files.blocks import read_index
+from tests.support.inline.block_files import read_index
 from jobrunner.engine.shuffle.reduce_side.reduce import reduce_partition
 import msgspec
 from jobrunner.engine.functions.reducers import Sum

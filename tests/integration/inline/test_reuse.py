@@ -697,7 +697,7 @@ def test_total_order_keeps_its_cut_points(project: Project) -> None:
 GRAPH = """
 from jobrunner import Job
 from jobrunner.engine.graph.builder import GraphBuilder
-from jobrunner.engine.functions.context import broadcast
+from jobrunner.engine.functions.context import task
 
 
 def left(line):
@@ -709,7 +709,7 @@ def right(line):
 
 
 def join(key, values):
-    yield key, [*values, len(list(broadcast("small")))]
+    yield key, [*values, len(list(task().broadcasts["small"]()))]
 
 
 def last(pair):

@@ -36,7 +36,6 @@ from jobrunner.engine.functions.reducers import (
     Min,
     Sum,
 )
-from jobrunner.engine.shuffle.files.blocks import read_index, read_partition_bytes
 from jobrunner.engine.shuffle.files.runs import BytesRun
 from jobrunner.engine.shuffle.kernels.partition import hash_column, partition_of
 from jobrunner.engine.shuffle.map_side.buffer import BadPair, GroupBuffer, PairBuffer
@@ -44,6 +43,7 @@ from jobrunner.engine.shuffle.map_side.writer import BlockSummary
 from jobrunner.protocol.values import KeyWeight, Weights, heaviest_partitions
 from jobrunner.support.errors import TaskError
 from jobrunner.testing import run_inline
+from tests.support.inline.block_files import read_index, read_partition_bytes
 from tests.support.inline.shuffle_pipeline import (
     EQUAL_KEYS,
     Pairs,

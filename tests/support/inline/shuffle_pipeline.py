@@ -18,12 +18,13 @@ import msgspec
 from hypothesis import strategies as st
 
 from jobrunner.engine.functions.reducers import Count
-from jobrunner.engine.shuffle.files.blocks import block_path, read_partition_bytes
+from jobrunner.engine.shuffle.files.blocks import block_path
 from jobrunner.engine.shuffle.files.runs import BytesRun, join_small_runs
 from jobrunner.engine.shuffle.map_side.writer import MapOutputWriter
 from jobrunner.engine.shuffle.reduce_side.reduce import reduce_partition
 from jobrunner.support.ids import AttemptId, JobId, StageName, Token
 from jobrunner.support.spec.plan_values import ShufflePlan
+from tests.support.inline.block_files import read_partition_bytes
 
 PLAN = ShufflePlan(
     reducers=1, buffer_bytes_max=65_536, merge_runs_max=2, batch_rows_max=16,

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from jobrunner import Job, Sum, open_output, param
-from jobrunner.engine.functions.context import broadcast
+from jobrunner.engine.functions.context import task
 from jobrunner.engine.graph.builder import GraphBuilder
 
 RATES = {"eur": 3, "gbp": 5, "usd": 2}
@@ -42,7 +42,7 @@ def join(shop: str, values: Iterator[int]) -> Iterator[tuple[str, list[int]]]:
 
 class Convert:
     def setup(self) -> None:
-        self.rates = dict(broadcast("rates"))
+        self.rates = dict(task().broadcasts["rates"]())
 
     def __call__(self, pair: Any) -> Iterator[tuple[str, int]]:
         cents, (shop, currency) = pair

@@ -326,12 +326,6 @@ class BlockReader:
             raise CorruptData(f"{self.name}: the block at byte {index.offsets[number]} is damaged", path=self.name)
 
 
-def read_index(path: Path) -> BlockIndex:
-    """Read the whole index of a block file. Raises CorruptData (naming the file) or FileNotFoundError."""
-    with BlockReader(path) as file:
-        return file.index()
-
-
 def read_range(path: Path | str, offset: int, length: int) -> Iterator[bytes]:
     """Yield a file range in chunks. Raises CorruptData if the file is truncated."""
     if not length:
@@ -344,12 +338,6 @@ def read_range(path: Path | str, offset: int, length: int) -> Iterator[bytes]:
                 raise CorruptData(f"{path}: ends {length} bytes early", path=str(path))
             length -= len(data)
             yield data
-
-
-def read_partition_bytes(path: Path, partition: int) -> bytes:
-    """Read and verify one block. Raises CorruptData, FileNotFoundError."""
-    with BlockReader(path) as file:
-        return file.block(file.index(range(partition, partition + 1)), 0)
 
 
 def scan_blocks(root: Path) -> list[BlockOffer]:

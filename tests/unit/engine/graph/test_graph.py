@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from jobrunner import Count, Fatal, Job, SpecError, Sum, counter
+from jobrunner import Count, Job, SpecError, Sum, counter
 from jobrunner.client.submission.preparation import make_request, prepare
-from jobrunner.engine.functions.context import broadcast
+from jobrunner.engine.functions.context import task
 from jobrunner.engine.graph.builder import GraphBuilder
 from jobrunner.engine.planner.build import BuiltJob
 from jobrunner.engine.planner.locations import with_locations
@@ -63,20 +63,15 @@ def test_shared_stage_runs_once_and_reduces_can_follow_each_other() -> None:
 def test_broadcast_gives_whole_parent_to_map_and_reduce() -> None:
     graph = GraphBuilder()
     small = graph.reduce("small", Sum(), graph.read("words", "a", words))
-    large = graph.read("large", "b", lambda line: [(line, dict(broadcast("small"))[line])], broadcasts=[small])
+    large = graph.read(
+        "large", "b", lambda line: [(line, dict(task().broadcasts["small"]())[line])], broadcasts=[small]
+    )
 
     def share(key: str, values: Iterator[int]) -> Iterator[tuple[str, float]]:
-        yield key, sum(values) / sum(count for _, count in broadcast("small"))
+        yield key, sum(values) / sum(count for _, count in task().broadcasts["small"]())
 
     graph.write(graph.reduce("share", share, large, broadcasts=[small]))
     assert run_inline(Job.from_graph(graph.build()), [["a b c", "b"], ["b", "c"]]) == [("b", 0.5), ("c", 0.25)]
-
-
-def test_reading_undeclared_broadcast_fails() -> None:
-    graph = GraphBuilder()
-    graph.write(graph.read("large", "a", lambda line: broadcast("small")))
-    with pytest.raises(Fatal, match="broadcast: found 'small'"):
-        run_inline(Job.from_graph(graph.build()), ["a"])
 
 
 def test_stages_that_write_one_output_number_its_parts_consecutively(tmp_path: Path) -> None:

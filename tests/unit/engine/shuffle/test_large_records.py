@@ -10,13 +10,13 @@ import pytest
 
 from jobrunner.engine.functions.reducers import Count
 from jobrunner.engine.shuffle.files import merge as shuffle_merge
-from jobrunner.engine.shuffle.files.blocks import read_index
 from jobrunner.engine.shuffle.files.merge import merge_all, merge_batches
 from jobrunner.engine.shuffle.files.runs import FileRun, SortedRun
 from jobrunner.engine.shuffle.map_side.buffer import CHUNK, BadPair, chunks, take_some
 from jobrunner.engine.shuffle.map_side.writer import MapOutputWriter
 from jobrunner.support.ids import AttemptId, JobId, StageName, Token
 from jobrunner.support.spec.plan_values import ShufflePlan
+from tests.support.inline.block_files import read_index
 
 PLAN = ShufflePlan(
     reducers=1,

@@ -8,13 +8,13 @@ import msgspec
 import pytest
 
 from jobrunner.engine.functions.reducers import Mean, Sum
-from jobrunner.engine.shuffle.files.blocks import read_index, read_partition_bytes
 from jobrunner.engine.shuffle.files.merge import merge_all
 from jobrunner.engine.shuffle.files.runs import BytesRun, FileRun, JoinedRun, StoredRun, join_small_runs
 from jobrunner.engine.shuffle.map_side.writer import BlockSummary, MapOutputWriter
 from jobrunner.engine.shuffle.reduce_side.reduce import pairs_of
 from jobrunner.support.ids import AttemptId, JobId, StageName, Token
 from jobrunner.support.spec.plan_values import ShufflePlan
+from tests.support.inline.block_files import read_index, read_partition_bytes
 
 PLAN = ShufflePlan(reducers=1, compression="none")
 

@@ -14,7 +14,6 @@ from jobrunner import Job, SpecError, Sum
 from jobrunner.engine.functions.decorators import stage_function
 from jobrunner.engine.graph.builder import GraphBuilder
 from jobrunner.engine.shuffle.files.batch_blocks import StoredRuns
-from jobrunner.engine.shuffle.files.blocks import read_index, read_partition_bytes
 from jobrunner.engine.shuffle.files.frames import is_flat
 from jobrunner.engine.shuffle.files.runs import BytesRun, FileRun, StoredRun
 from jobrunner.engine.shuffle.kernels.batches import BatchDigest
@@ -23,6 +22,7 @@ from jobrunner.engine.shuffle.map_side.writer import BlockSummary
 from jobrunner.support.ids import AttemptId, JobId, StageName, Token
 from jobrunner.support.spec.plan_values import ShufflePlan
 from jobrunner.testing import run_inline
+from tests.support.inline.block_files import read_index, read_partition_bytes
 from tests.support.jobs.batch_jobs import FACTOR, NUMBERS, batch_job, expected_rows, parse, scale
 
 PLAN = ShufflePlan(reducers=1, compression="none", buffer_bytes_max=1 << 20)

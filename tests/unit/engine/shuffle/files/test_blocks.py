@@ -7,20 +7,14 @@ from unittest.mock import patch
 
 import pytest
 
-from jobrunner.engine.shuffle.files.blocks import (
-    BlockReader,
-    PartitionFile,
-    block_path,
-    locate_blocks,
-    read_index,
-    read_partition_bytes,
-)
+from jobrunner.engine.shuffle.files.blocks import BlockReader, PartitionFile, block_path, locate_blocks
 from jobrunner.engine.shuffle.files.blocks import scan_blocks as scan
 from jobrunner.protocol.values import PartitionWeight, Weights
 from jobrunner.protocol.worker import BlockOffer
 from jobrunner.support.errors import CorruptData, StorageFailed
 from jobrunner.support.ids import AttemptId, JobId, StageName, Token
 from jobrunner.support.spec.notes import AttemptNotes
+from tests.support.inline.block_files import read_index, read_partition_bytes
 
 ATTEMPT = AttemptId(JobId("j-x"), StageName("map"), 3, 1)
 TOKEN = Token(99)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from jobrunner import Distinct, First, Max, Mean, Sum, TopK
-from jobrunner.engine.shuffle.files.blocks import BlockReader, read_partition_bytes
+from jobrunner.engine.shuffle.files.blocks import BlockReader
 from jobrunner.engine.shuffle.files.merge import merge_all
 from jobrunner.engine.shuffle.files.runs import BytesRun
 from jobrunner.engine.shuffle.kernels.columns import key_columns
@@ -17,6 +17,7 @@ from jobrunner.engine.shuffle.map_side.writer import write_block
 from jobrunner.engine.shuffle.reduce_side.reduce import reduce_partition
 from jobrunner.protocol.values import KEYS_MAX, PARTITIONS_MAX, heaviest_partitions
 from jobrunner.support.ids import AttemptId, JobId, StageName, Token
+from tests.support.inline.block_files import read_partition_bytes
 from tests.support.inline.shuffle_pipeline import PLAN, write
 
 
