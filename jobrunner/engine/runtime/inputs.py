@@ -27,7 +27,7 @@ from jobrunner.engine.runtime import ipc
 from jobrunner.engine.shuffle.files.batch_blocks import StoredRuns
 from jobrunner.engine.shuffle.files.runs import SortedRun, StoredRun
 from jobrunner.engine.shuffle.kernels.columns import plain_columns
-from jobrunner.engine.shuffle.reduce_side.fetch import FetchedRuns, OpenCopy, OutputTracker, fetch_runs
+from jobrunner.engine.shuffle.reduce_side.fetch import OutputTracker, PartitionFetch, fetch_runs
 from jobrunner.engine.shuffle.reduce_side.reduce import pairs_of
 from jobrunner.engine.shuffle.timing import stopwatch
 from jobrunner.protocol.worker import EdgeInput, MapOutputs, Start, combine_digests
@@ -223,9 +223,23 @@ def fetch_input(
     digests = []
     size = 0
     for edge, outputs in zip(edges, run.outputs, strict=True):
-        fetched = _fetch_edge(
-            run, edge, outputs, limits, task.progress, first_partition, tracker=tracker, open_copy=open_copy
+        partitions, maps = _share_of(edge, first_partition + run.start.attempt.partition)
+        fetch = PartitionFetch(
+            outputs=msgspec.msgpack.decode(outputs.read(), type=MapOutputs),
+            partitions=partitions,
+            job=run.start.attempt.job,
+            stage=edge.stage,
+            limits=limits,
+            own_directory=run.directory_id,
+            blocks_root=Path(run.directory, "blocks"),
+            scratch=Path(run.scratch),
+            cluster_token=run.cluster_token,
+            certificates=run.certificates,
+            progress=task.progress,
+            tracker=tracker,
+            open_copy=open_copy,
         )
+        fetched = fetch_runs(fetch, maps)
         digests.append(fetched.input_digest)
         size += fetched.bytes
         has_batches = plan.stage(edge.stage).batch_partitions > 0 and not is_side
@@ -241,39 +255,11 @@ def fetch_input(
     return FetchedInput(runs, stored, combine_digests(digests))
 
 
-def _fetch_edge(
-    run: ipc.ExecuteAttempt,
-    edge: EdgeInput,
-    outputs: ipc.EncodedOutputs,
-    limits: ShufflePlan,
-    progress: Callable[[], None],
-    first_partition: int,
-    *,
-    tracker: OutputTracker | None,
-    open_copy: OpenCopy | None,
-) -> FetchedRuns:
-    own = first_partition + run.start.attempt.partition
-    partitions = range(own, own + 1)
-    maps = None
-    if edge.share:
-        partitions = range(edge.share.reducer, edge.share.reducer + edge.share.partitions)
-        maps = range(edge.share.first, edge.share.last)
-    return fetch_runs(
-        msgspec.msgpack.decode(outputs.read(), type=MapOutputs),
-        partitions,
-        maps,
-        own_directory=run.directory_id,
-        blocks_root=Path(run.directory, "blocks"),
-        job=run.start.attempt.job,
-        stage=edge.stage,
-        cluster_token=run.cluster_token,
-        certificates=run.certificates,
-        plan=limits,
-        scratch=Path(run.scratch),
-        progress=progress,
-        tracker=tracker,
-        open_copy=open_copy,
-    )
+def _share_of(edge: EdgeInput, own_partition: int) -> tuple[range, range | None]:
+    """Return the partitions that an attempt reads over an edge, and the maps unless it reads all."""
+    if share := edge.share:
+        return range(share.reducer, share.reducer + share.partitions), range(share.first, share.last)
+    return range(own_partition, own_partition + 1), None
 
 
 def _read_pairs(runs: Sequence[SortedRun], progress: Callable[[], None]) -> Iterator[tuple[Any, Any]]:

@@ -41,7 +41,7 @@ from jobrunner.engine.runtime.user_code import name_function_in_errors
 from jobrunner.engine.shuffle.files.blocks import block_path
 from jobrunner.engine.shuffle.kernels.columns import make_rows, plain_cells, plain_columns, value_column
 from jobrunner.engine.shuffle.map_side.batch_rows import table_pairs
-from jobrunner.engine.shuffle.map_side.writer import write_partitions
+from jobrunner.engine.shuffle.map_side.writer import BlockSummary, write_partitions
 from jobrunner.engine.shuffle.reduce_side.reduce import pairs_of
 from jobrunner.engine.shuffle.timing import phase, stopwatch
 from jobrunner.protocol.values import FOOTPRINT, MAIN_OUTPUT, RESERVED_OUTPUTS
@@ -418,17 +418,25 @@ class _RegroupedOutputs(FinalOutputs):
         path = block_path(self._blocks, attempt, token)
         partitions = (next_partition() for _ in range(stage.tasks))
         summary = write_partitions(path, partitions, stage.shuffle, attempt, token, input_digest, tally)
-        counters, notes = tally()
-        return MapResult(
-            attempt=attempt,
-            token=token,
-            digest=summary.digest,
-            rows=summary.rows,
-            bytes=summary.bytes,
-            counters=counters,
-            notes=notes,
-            input_digest=input_digest,
-        )
+        return block_report(self._start, summary, input_digest, tally, has_weights=False)
+
+
+def block_report(
+    start: Start, summary: BlockSummary, input_digest: int, tally: TallyFunction, *, has_weights: bool
+) -> MapResult:
+    """Return the report of an attempt that has written a block file, or NO_ROWS."""
+    counters, notes = tally()
+    return MapResult(
+        attempt=start.attempt,
+        token=start.token,
+        digest=summary.digest,
+        rows=summary.rows,
+        bytes=summary.bytes,
+        counters=counters,
+        notes=notes,
+        input_digest=input_digest,
+        weights=summary.weights if has_weights else None,
+    )
 
 
 @contextmanager

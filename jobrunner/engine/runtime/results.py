@@ -10,7 +10,7 @@ What the function declares that it gives selects the method that writes them.
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack
 from functools import partial
-from itertools import starmap
+from itertools import chain, starmap
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -24,17 +24,17 @@ from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.engine.planner.plan import JobPlan, StagePlan
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.inputs import TaskStorage
-from jobrunner.engine.runtime.outputs import FinalOutputs, SidePartitions, open_outputs
+from jobrunner.engine.runtime.outputs import FinalOutputs, SidePartitions, block_report, open_outputs
 from jobrunner.engine.runtime.user_code import ProgressMeter, StepTimer
 from jobrunner.engine.shuffle.files.blocks import block_file
 from jobrunner.engine.shuffle.kernels.groups import GroupIterator
 from jobrunner.engine.shuffle.map_side.batch_writer import BatchWriter
-from jobrunner.engine.shuffle.map_side.writer import NO_ROWS, BlockSummary, MapOutputWriter, write_block
+from jobrunner.engine.shuffle.map_side.writer import NO_ROWS, BlockSummary, MapOutputWriter, write_partitions
 from jobrunner.engine.shuffle.repartition import RowForwarder, sampled_cuts
 from jobrunner.engine.shuffle.timing import stopwatch
 from jobrunner.protocol.values import BAD_RECORDS, TaskKind
 from jobrunner.protocol.worker import MapResult, OutputResult
-from jobrunner.support.spec.notes import AttemptNotes, TallyFunction
+from jobrunner.support.spec.notes import AttemptNotes
 
 _OUTPUT_METHODS: dict[Gives, Callable[[FinalOutputs, Iterable[Any]], int]] = {
     "records": FinalOutputs.write,
@@ -89,30 +89,7 @@ def write_results(
         summary = _store(run, plan, code, runner, input_digest)
     stopwatch.moved("reduce" if is_reduce else "write", summary.bytes)
     has_weights = summary is not NO_ROWS and (not is_reduce or stage.batch_partitions > 0)
-    return _block_report(run, summary, input_digest, runner.tally, has_weights=has_weights)
-
-
-def _block_report(
-    run: ipc.ExecuteAttempt,
-    summary: BlockSummary,
-    input_digest: int,
-    tally: TallyFunction,
-    *,
-    has_weights: bool,
-) -> MapResult:
-    """Return the report of an attempt that has written a block file, or NO_ROWS."""
-    counters, notes = tally()
-    return MapResult(
-        attempt=run.start.attempt,
-        token=run.start.token,
-        digest=summary.digest,
-        rows=summary.rows,
-        bytes=summary.bytes,
-        counters=counters,
-        notes=notes,
-        input_digest=input_digest,
-        weights=summary.weights if has_weights else None,
-    )
+    return block_report(run.start, summary, input_digest, runner.tally, has_weights=has_weights)
 
 
 def _block_of(run: ipc.ExecuteAttempt) -> str:
@@ -214,7 +191,11 @@ def _store_sorted(run: ipc.ExecuteAttempt, stage: StagePlan, runner: TaskRunner,
             yield rows
 
     path = Path(_block_of(run))
+    start = run.start
+    batches = counted()
     with runner.locate_errors():
-        return write_block(
-            path, counted(), stage.shuffle, run.start.attempt, run.start.token, input_digest, runner.tally
-        )
+        first = next(batches, None)
+        if first is None:
+            return NO_ROWS
+        partitions = [chain((first,), batches)]
+        return write_partitions(path, partitions, stage.shuffle, start.attempt, start.token, input_digest, runner.tally)

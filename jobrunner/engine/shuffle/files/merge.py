@@ -74,8 +74,8 @@ class _RunCursor:
             return start - self._row
         stop = start + int(self._words[start:].searchsorted(word, "right"))
         if equal:
-            return bisect_right(_KeySequence(self._keys), bound, start, stop) - self._row
-        return bisect_left(_KeySequence(self._keys), bound, start, stop) - self._row
+            return bisect_right(self._keys, bound, start, stop, key=pa.BinaryScalar.as_py) - self._row
+        return bisect_left(self._keys, bound, start, stop, key=pa.BinaryScalar.as_py) - self._row
 
     def take(self, count: int) -> pa.RecordBatch:
         """Return the next `count` rows."""
@@ -94,20 +94,6 @@ class _RunCursor:
             self.ahead = next(self.source, None)
             self._open()
         return self.batch is not None
-
-
-class _KeySequence:
-    """A key column as a sequence for bisect. Only the rows that bisect accesses become Python objects."""
-
-    def __init__(self, column: pa.Array) -> None:
-        self.column = column
-
-    def __len__(self) -> int:
-        return len(self.column)
-
-    def __getitem__(self, row: int) -> bytes:
-        key: bytes = self.column[row].as_py()
-        return key
 
 
 def _take_safe(heads: list[_RunCursor]) -> list[pa.RecordBatch]:

@@ -112,7 +112,7 @@ class StoredRun(msgspec.Struct, frozen=True, kw_only=True):
         return max((header.size for header in self.headers()), default=0)
 
     def batches(self) -> Iterator[pa.RecordBatch]:
-        return map(_decode_frame, self.frames())
+        return map(_decode_frames, self.frames())
 
 
 class BytesRun(StoredRun, frozen=True):
@@ -120,9 +120,6 @@ class BytesRun(StoredRun, frozen=True):
 
     data: bytes | memoryview
     source: str
-
-    def __repr__(self) -> str:
-        return f"BytesRun({self.length} bytes from {self.source})"
 
     @property
     def length(self) -> int:
@@ -210,14 +207,10 @@ def read_rows(runs: Iterable[StoredRun]) -> pa.RecordBatch:
     """Return the pairs of all runs as one batch, in their stored order. There must be at least one."""
     frames = (frame for run in runs for frame in run.frames())
     alike = groupby(frames, key=lambda frame: frame.header.layout)
-    return concat_rows([_decode_frames(list(some)) for _, some in alike])
+    return concat_rows([_decode_frames(*some) for _, some in alike])
 
 
-def _decode_frame(frame: Frame) -> pa.RecordBatch:
-    return _decode_frames([frame])
-
-
-def _decode_frames(frames: list[Frame]) -> pa.RecordBatch:
+def _decode_frames(*frames: Frame) -> pa.RecordBatch:
     layout = _LAYOUTS[frames[0].header.layout]
     keys, *others = decode_columns(frames, [ENCODED, *layout.values, *layout.originals])
     originals = None

@@ -38,6 +38,7 @@ from jobrunner.engine.shuffle.map_side.batch_rows import (
     rows_of,
 )
 from jobrunner.engine.shuffle.map_side.buffer import ROWS_MAX, DistinctBuffer, GroupBuffer, KeyOnlyBuffer, PairBuffer
+from jobrunner.engine.shuffle.timing import phase
 from jobrunner.support.encoding.arrow import binary_scalar, number_column
 from jobrunner.support.errors import TaskError
 
@@ -102,16 +103,8 @@ class NullCombiner:
         """Return the combined rows of two unencoded table columns. Raises UnsupportedKey, BadValue."""
         return [bare_rows(keys, values) or rows_of(keys, values, None)]
 
-    @property
-    def has_delayed_rows(self) -> bool:
-        return False
-
-    def take_delayed_rows(self) -> Iterable[pa.RecordBatch]:
-        """Return rows that combine() has held back."""
-        return ()
-
     def closing(self) -> Iterable[pa.RecordBatch]:
-        """Call the combine function's close() and yield the rows that it emits."""
+        """Return the last rows: those that were held back, or that the combine function's close() emits."""
         return ()
 
 
@@ -181,7 +174,7 @@ class CountCombiner(FoldCombiner):
     def _count(self, columns: KeyColumns) -> Iterable[pa.RecordBatch]:
         keys = columns.encoded
         if columns.originals is not None:  # Rows that were held back come first, because they have the earlier keys.
-            return [*self.take_delayed_rows(), with_first_originals(count_rows(keys), columns)]
+            return [*self._take_delayed_rows(), with_first_originals(count_rows(keys), columns)]
         if self._counted is None and not self._keys_repeat:
             rows = count_rows(keys)
             self._keys_repeat = len(keys) >= ROWS_MAX and len(rows) * 4 < len(keys)
@@ -194,11 +187,11 @@ class CountCombiner(FoldCombiner):
             self._keys_repeat = False
         return rows_given
 
-    @property
-    def has_delayed_rows(self) -> bool:
-        return self._counted is not None
+    def closing(self) -> Iterable[pa.RecordBatch]:
+        with phase("combine"):
+            return list(self._take_delayed_rows())
 
-    def take_delayed_rows(self) -> Iterable[pa.RecordBatch]:
+    def _take_delayed_rows(self) -> Iterable[pa.RecordBatch]:
         if self._counted is None:
             return ()
         return self._counted.take()
@@ -211,7 +204,7 @@ class SumCombiner(CountCombiner):
         if constant(values) == 1:
             return self._count(keys)
         if keys.originals is not None:
-            earlier = self.take_delayed_rows()
+            earlier = self._take_delayed_rows()
         else:
             earlier = ()
         return [*earlier, fold_rows(keys.with_values(values), self.reducer)]

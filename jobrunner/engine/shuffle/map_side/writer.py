@@ -68,10 +68,6 @@ from jobrunner.support.spec.plan_values import ShufflePlan
 from jobrunner.support.system.files import make_directories
 
 
-def _ignore_progress() -> None:
-    pass
-
-
 class BlockSummary(msgspec.Struct, frozen=True):
     """A summary of a finished block file, as reported in `protocol.worker.MapResult`."""
 
@@ -178,12 +174,12 @@ class MapOutputWriter:
         self._is_ended = False
         self._held: list[pa.RecordBatch | BareRows] = []  # Combined but unsorted.
         self._held_bytes = 0
-        self._headers: list[pa.RecordBatch] = []  # Rows that start every partition.
+        self.headers: list[pa.RecordBatch] = []  # Rows that start every partition. Complete after `end`.
         self._spills: list[_Spill] = []
         self._heavy_hitters = HeavyHitters()
         self._hold_all(self._combiner.opening())
 
-    def add(self, pairs: Iterable[object], progress: Callable[[], None] = _ignore_progress) -> int:
+    def add(self, pairs: Iterable[object], progress: Callable[[], None] = lambda: None) -> int:
         """Add (key, value) pairs, as tuples or lists, and return their count. Calls `progress` after every chunk.
 
         For Count(), the items are bare keys and (key, 1) pairs.
@@ -260,7 +256,7 @@ class MapOutputWriter:
             assert not isinstance(rows, BareRows)
             is_header = pc.equal(rows.column("key"), binary_scalar(encode_key(None)))
             if is_header.true_count:
-                self._headers.append(rows.filter(is_header))
+                self.headers.append(rows.filter(is_header))
                 rows = rows.filter(pc.invert(is_header))
             if not len(rows):
                 return
@@ -299,14 +295,9 @@ class MapOutputWriter:
         return Path(self._scratch_dir)
 
     @property
-    def headers(self) -> list[pa.RecordBatch]:
-        """The rows that start every partition. Valid after `end`."""
-        return self._headers
-
-    @property
     def empty(self) -> bool:
         """True if there are no rows, and hence no file to write. Valid after `end`."""
-        return not (self._buffer.rows or self._held or self._headers or self._spills or self._combiner.has_delayed_rows)
+        return not (self._held or self.headers or self._spills)
 
     def _spill(self) -> None:
         """Spill the held rows to the scratch directory, as one sorted run per reducer."""
@@ -399,9 +390,6 @@ class MapOutputWriter:
         `side_partitions`, each given as sorted batches, follow the reducers' partitions and are not in the digest.
         """
         self.end()
-        if self._combiner.has_delayed_rows:
-            with phase("combine"):
-                self._hold_all(self._combiner.take_delayed_rows())
         reducer = self._combiner.reducer
         if reducer is not None and len(self._held) > 1:
             with phase("combine"):
@@ -438,12 +426,12 @@ class MapOutputWriter:
         )
         for spill in self._spills:
             spill.path.unlink(missing_ok=True)
-        rows = summary.rows - self._reducers * sum(map(len, self._headers))
+        rows = summary.rows - self._reducers * sum(map(len, self.headers))
         return msgspec.structs.replace(summary, rows=rows, spills=len(self._spills))
 
     def _final_partitions(self, held: _PartitionedRows) -> Iterator[PartitionSpan | Iterable[pa.RecordBatch]]:
         """Yield the sorted batches of each reducer, or of several at once."""
-        if not (self._spills or self._headers):
+        if not (self._spills or self.headers):
             yield held.span(range(self._reducers), self._plan)
             return
         for reducers in self._merged_ranges(held):
@@ -457,11 +445,11 @@ class MapOutputWriter:
             if self._spills:
                 runs = join_small_runs([spill.run(reducers) for spill in self._spills], self._plan)
                 batches = phased("merge", merge_all([*runs, last], self._plan, self._scratch, self._combiner.reducer))
-            yield chain(self._headers, batches)
+            yield chain(self.headers, batches)
 
     def _merged_ranges(self, held: _PartitionedRows) -> Iterator[range]:
         """Divide the reducers into ranges that have about a batch of rows at most, or a single reducer."""
-        if self._headers:
+        if self.headers:
             yield from (range(reducer, reducer + 1) for reducer in range(self._reducers))
             return
         row_bytes = rows_bytes(held.rows) // max(len(held.rows), 1)
@@ -504,25 +492,6 @@ def _bounds_of(counts: Integers) -> Integers:
     bounds = np.zeros(len(counts) + 1, np.int64)
     np.cumsum(counts, out=bounds[1:])
     return bounds
-
-
-def write_block(
-    path: Path,
-    batches: Iterator[pa.RecordBatch],
-    plan: ShufflePlan,
-    attempt: AttemptId,
-    token: Token,
-    input_digest: int,
-    tally: TallyFunction = empty_tally,
-) -> BlockSummary:
-    """Write sorted batches as a single-partition block file. If there are no rows, write nothing and return NO_ROWS.
-
-    `tally` is called after the last batch.
-    """
-    first = next(batches, None)
-    if first is None:
-        return NO_ROWS
-    return write_partitions(path, [chain((first,), batches)], plan, attempt, token, input_digest, tally)
 
 
 def write_partitions(

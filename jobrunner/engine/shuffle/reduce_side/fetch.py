@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from contextlib import ExitStack, suppress
+from dataclasses import dataclass
 from functools import partial
 from operator import itemgetter
 from pathlib import Path
@@ -129,74 +130,49 @@ class _MemoryBudget:
             return True
 
 
-class PartitionFetch(msgspec.Struct):
-    """The state of one `fetch_runs` call, shared by its threads."""
+@dataclass(kw_only=True)
+class PartitionFetch:
+    """The arguments and the state of one `fetch_runs` call, shared by its threads."""
 
     outputs: MapOutputs
     partitions: range
     job: JobId
     stage: StageName
     limits: ShufflePlan
-    scratch: Path
+    own_directory: str
+    blocks_root: Path
+    scratch: Path  # Runs may be stored here, so keep it until they have been read.
     cluster_token: str
-    certificates: Certificates | None
-    progress: Callable[[], None]
-    tracker: OutputTracker | None
-    budget: _MemoryBudget
-    runs: list[MapRuns | None]  # None until a map has been fetched.
-    lost: dict[int, LossReason] = msgspec.field(default_factory=dict)
+    certificates: Certificates | None = None
+    progress: Callable[[], None] = lambda: None  # Called, possibly from other threads, whenever data arrives.
+    tracker: OutputTracker | None = None
+    open_copy: OpenCopy | None = None
+
+    def __post_init__(self) -> None:
+        self.budget = _MemoryBudget(self.limits.fetch_bytes_max)
+        self.runs: list[MapRuns | None] = [None] * len(self.outputs.owner)  # None until a map has been fetched.
+        self.lost: dict[int, LossReason] = {}
 
     def attempt(self, number: int) -> AttemptId:
         return AttemptId(self.job, self.stage, number, self.outputs.attempt[number])
 
 
-def fetch_runs(
-    outputs: MapOutputs,
-    partitions: range,
-    numbers: range | None = None,
-    *,
-    own_directory: str,
-    blocks_root: Path,
-    job: JobId,
-    stage: StageName,
-    cluster_token: str,
-    certificates: Certificates | None = None,
-    plan: ShufflePlan,
-    scratch: Path,
-    progress: Callable[[], None] = lambda: None,
-    tracker: OutputTracker | None = None,
-    open_copy: OpenCopy | None = None,
-) -> FetchedRuns:
-    """Fetch consecutive `partitions` from all map outputs of `stage`, or only from the maps in `numbers`.
+def fetch_runs(fetch: PartitionFetch, numbers: range | None = None) -> FetchedRuns:
+    """Fetch consecutive partitions from all map outputs of a stage, or only from the maps in `numbers`.
 
-    Empty map outputs have no file and produce no run. Runs may be stored in `scratch`, so keep it until they have been
-    read. `progress` is called, possibly from other threads, whenever data arrives.
+    Empty map outputs have no file and produce no run.
 
     Raises Denied, StorageFailed, OSError from the local disk, and LostOutput: if a rerun has replaced an output with a
     different one, or if one is missing and there is no `tracker`.
     """
-    count = len(outputs.owner)
+    outputs = fetch.outputs
     if numbers is None:
-        numbers = range(count)
-    fetch = PartitionFetch(
-        outputs=outputs,
-        partitions=partitions,
-        job=job,
-        stage=stage,
-        limits=plan,
-        scratch=scratch,
-        cluster_token=cluster_token,
-        certificates=certificates,
-        progress=progress,
-        tracker=tracker,
-        budget=_MemoryBudget(plan.fetch_bytes_max),
-        runs=[None] * count,
-    )
+        numbers = range(len(outputs.owner))
     missing = list(numbers)
     while True:
-        _fetch_from_workers(fetch, missing, own_directory, blocks_root)
-        if open_copy is not None:
-            _fetch_from_checkpoint(fetch, missing, open_copy)
+        _fetch_from_workers(fetch, missing)
+        if fetch.open_copy is not None:
+            _fetch_from_checkpoint(fetch, missing, fetch.open_copy)
         missing = [number for number in missing if fetch.runs[number] is None]
         if not missing:
             break
@@ -220,7 +196,7 @@ def ordered_runs(by_map: Sequence[MapRuns | None]) -> list[BytesRun | FileRun]:
     return [run for _, run in blocks]
 
 
-def _fetch_from_workers(fetch: PartitionFetch, numbers: list[int], own_directory: str, blocks_root: Path) -> None:
+def _fetch_from_workers(fetch: PartitionFetch, numbers: list[int]) -> None:
     """Fetch those of the outputs that are on a worker, into `fetch.runs` and `fetch.lost`."""
     outputs = fetch.outputs
     remote: dict[int, list[int]] = {}
@@ -228,8 +204,8 @@ def _fetch_from_workers(fetch: PartitionFetch, numbers: list[int], own_directory
         owner = outputs.owner[number]
         if not outputs.bytes[number]:
             fetch.runs[number] = {}
-        elif outputs.owners[owner].directory == own_directory:
-            _fetch_local(fetch, number, blocks_root)
+        elif outputs.owners[owner].directory == fetch.own_directory:
+            _fetch_local(fetch, number)
         elif outputs.owners[owner].address:
             remote.setdefault(owner, []).append(number)
     if remote:
@@ -321,9 +297,9 @@ def _verified_pieces(
         raise CorruptData(f"{copy.name}: a block is damaged", path=copy.name)
 
 
-def _fetch_local(fetch: PartitionFetch, number: int, root: Path) -> None:
+def _fetch_local(fetch: PartitionFetch, number: int) -> None:
     token = Token(fetch.outputs.token[number])
-    path = block_file(str(root), fetch.attempt(number), token)
+    path = block_file(str(fetch.blocks_root), fetch.attempt(number), token)
     try:
         fetch.runs[number] = local_runs(path, fetch.partitions, fetch.outputs.digest[number], fetch.budget)
         fetch.progress()

@@ -13,10 +13,11 @@ from jobrunner.engine.shuffle.files.merge import merge_all
 from jobrunner.engine.shuffle.files.runs import BytesRun
 from jobrunner.engine.shuffle.kernels.columns import key_columns
 from jobrunner.engine.shuffle.kernels.partition import HeavyHitters
-from jobrunner.engine.shuffle.map_side.writer import write_block
+from jobrunner.engine.shuffle.map_side.writer import write_partitions
 from jobrunner.engine.shuffle.reduce_side.reduce import reduce_partition
 from jobrunner.protocol.values import KEYS_MAX, PARTITIONS_MAX, heaviest_partitions
 from jobrunner.support.ids import AttemptId, JobId, StageName, Token
+from jobrunner.support.spec.notes import empty_tally
 from tests.support.inline.block_files import read_partition_bytes
 from tests.support.inline.shuffle_pipeline import PLAN, write
 
@@ -92,7 +93,7 @@ def test_partition_reduced_in_parts_matches_whole(reducer: Any, tmp_path: Path) 
         attempt = AttemptId(JobId("j-x"), StageName("reduce"), number, 0)
         for path in (tmp_path / f"{number}.jrb", tmp_path / f"{number}-again.jrb"):
             batches = merge_all([runs[m] for m in share], PLAN, tmp_path, reducer)
-            summary = write_block(path, batches, PLAN, attempt, Token(3), 77)
+            summary = write_partitions(path, [batches], PLAN, attempt, Token(3), 77, empty_tally)
             with BlockReader(path) as file:
                 stored = file.description()
                 assert (file.index().digest, stored.rows, stored.input_digest) == (summary.digest, summary.rows, 77)
@@ -100,14 +101,6 @@ def test_partition_reduced_in_parts_matches_whole(reducer: Any, tmp_path: Path) 
     assert parts[0][1] == parts[1][1] and parts[2][1] == parts[3][1]
     merged = [BytesRun(read_partition_bytes(path, 0), str(path)) for path, _ in (parts[0], parts[2])]
     assert list(reduce_partition(merged, reducer, PLAN, tmp_path)) == whole
-
-
-def test_empty_part_writes_no_file(tmp_path: Path) -> None:
-    """As with maps, readers skip outputs of 0 bytes."""
-    attempt = AttemptId(JobId("j-x"), StageName("reduce"), 0, 0)
-    summary = write_block(tmp_path / "none.jrb", iter(()), PLAN, attempt, Token(3), 5)
-    assert (summary.bytes, summary.digest) == (0, 0)
-    assert list(tmp_path.iterdir()) == []
 
 
 def test_heavy_hitter_in_last_rows_is_found() -> None:

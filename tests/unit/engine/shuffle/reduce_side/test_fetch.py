@@ -31,6 +31,7 @@ from jobrunner.engine.shuffle.reduce_side.fetch import (
     LostOutput,
     MissingOutputs,
     OutputTracker,
+    PartitionFetch,
     fetch_runs,
 )
 from jobrunner.engine.shuffle.reduce_side.reduce import reduce_partition
@@ -109,10 +110,20 @@ def at(outputs: MapOutputs, address: str) -> MapOutputs:
 def fetch(
     outputs: MapOutputs, directory: Path, reducer: int = 0, plan: ShufflePlan = PLAN, count: int = 1, **more: Any
 ) -> FetchedRuns:
-    return fetch_runs(
-        outputs, range(reducer, reducer + count), own_directory="d0", blocks_root=directory / "blocks-0", job=JOB,
-        stage=STAGE, cluster_token="secret", plan=plan, scratch=directory / "job" / "slot", **more,
-    )  # fmt: skip
+    numbers = more.pop("numbers", None)
+    wanted = PartitionFetch(
+        outputs=outputs,
+        partitions=range(reducer, reducer + count),
+        own_directory="d0",
+        blocks_root=directory / "blocks-0",
+        job=JOB,
+        stage=STAGE,
+        cluster_token="secret",
+        limits=plan,
+        scratch=directory / "job" / "slot",
+        **more,
+    )
+    return fetch_runs(wanted, numbers)
 
 
 @pytest.mark.parametrize("bytes_max", [1 << 20, 0])
