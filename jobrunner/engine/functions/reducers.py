@@ -12,8 +12,7 @@ name or an expression, and there is also Quantile.
 kernels/fold.py implements the same folds on whole columns. Values that columns cannot represent, such as ints beyond 64
 bits or Decimals, are folded here.
 
-Clients import this module early, so it must not import pyarrow or numpy. Pickled jobs refer to it, so it must not be
-moved.
+Clients import this module early, so it must not import pyarrow or numpy.
 """
 
 from collections import deque
@@ -84,10 +83,11 @@ class BuiltinReducer(msgspec.Struct, frozen=True):
         total = None
         seen = False
         for value in values:
-            if seen:
-                total = self.take(key, total, value)
-            else:
-                total = self.start(key, value)
+            partial = self.start(key, value)
+            try:
+                total = self.merge(total, partial) if seen else partial
+            except TypeError as error:
+                raise self.refuse(key, value, error) from error
             seen = True
         if seen:
             yield key, self.finish(total)
@@ -96,13 +96,6 @@ class BuiltinReducer(msgspec.Struct, frozen=True):
         """Return `first(value)`. Raises BadValue naming key and value."""
         try:
             return self.first(value)
-        except TypeError as error:
-            raise self.refuse(key, value, error) from error
-
-    def take(self, key: object, total: object, value: object) -> Any:
-        """Return `total` merged with one more mapped value. Raises BadValue naming key and value."""
-        try:
-            return self.merge(total, self.first(value))
         except TypeError as error:
             raise self.refuse(key, value, error) from error
 
@@ -385,6 +378,8 @@ def _exact(value: Any) -> Any:
 
 def _extreme(choose: Callable[..., object], values: list[object]) -> object:
     """Apply `min` or `max`."""
+    if len(values) == 1:
+        return values[0]
     others, key = _comparable(values)
     return choose(others, key=key, default=values[0])
 
@@ -396,8 +391,6 @@ class Min(FieldReducer, frozen=True):
     """
 
     def fold(self, partials: list[object]) -> object:
-        if len(partials) == 1:
-            return partials[0]
         return _extreme(min, partials)
 
     def merge(self, left: object, right: object) -> object:
@@ -411,8 +404,6 @@ class Max(FieldReducer, frozen=True):
     """
 
     def fold(self, partials: list[object]) -> object:
-        if len(partials) == 1:
-            return partials[0]
         return _extreme(max, partials)
 
     def merge(self, left: object, right: object) -> object:

@@ -204,17 +204,10 @@ def items_of(result: Any, part: str = "", *, counted: bool = False) -> Iterable[
     raise BadResult(f"expected an iterable of {wanted}, or None; {_got(result, part)}: {remedy}")
 
 
-def returned_items(result: object, part: str = "", *, counted: bool = False) -> Iterable[Any]:
-    """Return the pairs in a generator's return value. True and False are treated as a status and ignored."""
-    if isinstance(result, bool):
-        return ()
-    return items_of(result, f"a return statement of {part or 'the generator'}", counted=counted)
-
-
 def _with_returned(generator: Generator[object, None, object], part: str, counted: bool) -> Iterator[object]:
     result = yield from generator
-    if result is not None:
-        yield from returned_items(result, part, counted=counted)
+    if result is not None and not isinstance(result, bool):  # True and False are treated as a status.
+        yield from items_of(result, f"a return statement of {part or 'the generator'}", counted=counted)
 
 
 @lru_cache(maxsize=64)

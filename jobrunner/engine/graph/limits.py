@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Sequence
-from decimal import Decimal, InvalidOperation
+from decimal import Decimal
 
 from jobrunner.engine.functions.decorators import is_async, takes_split
 from jobrunner.engine.functions.rate_limit import CONCURRENCY_MAX, RATE_MAX, RATE_MIN, RETRY_DELAY_MAX_S, RETRY_DELAY_S
@@ -60,10 +60,7 @@ def _parse_size(size: object) -> int:
     if match is None:
         return 0
     unit = _UNITS.get(match["unit"].lower(), 0)
-    try:
-        return int(Decimal(match["number"]) * unit)
-    except InvalidOperation:
-        return 0
+    return int(Decimal(match["number"]) * unit)
 
 
 def check_call_limits(concurrency: object, rate_limit: object, functions: Sequence[object]) -> None:

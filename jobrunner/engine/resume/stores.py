@@ -21,7 +21,7 @@ import msgspec
 from jobrunner.data.storage.filesystem import open_filesystem, stat_info
 from jobrunner.data.storage.urls import is_local, local_path, scheme_of, shown_url
 from jobrunner.engine.resume.records import JOURNAL, FinishedTask, digest, find_task
-from jobrunner.protocol.rpc.tls import Certificates, client_context
+from jobrunner.protocol.rpc.tls import Certificates
 from jobrunner.support.errors import CorruptData
 from jobrunner.support.system.files import TEMPORARY, RealFileSystem, name_in_errors, remove_tree
 from jobrunner.support.system.ownership import other_writers
@@ -279,14 +279,9 @@ class WorkerStore(WorkStore):
     def _request(self, method: str, path: str) -> Iterator[bytes]:
         import http.client  # Slow to import.
 
-        host, _, port = self._address.rpartition(":")
-        where = host.strip("[]"), int(port)
-        if self._certificates is None:
-            connection = http.client.HTTPConnection(*where, timeout=_WORKER_TIMEOUT_S)
-        else:
-            connection = http.client.HTTPSConnection(
-                *where, timeout=_WORKER_TIMEOUT_S, context=client_context(self._certificates)
-            )
+        from jobrunner.engine.shuffle.reduce_side.connections import BlockServerAddress
+
+        connection = BlockServerAddress(self._address, self._certificates).connect(timeout_s=_WORKER_TIMEOUT_S)
         try:
             connection.request(method, ROUTE + path, headers={"Authorization": f"Bearer {self._token}"})
             response = connection.getresponse()

@@ -371,7 +371,7 @@ class _RecordedAttempt(TaskStorage):
         """Return the local path of an output file or of its complete copy, or ""."""
         file = self._files.get(writer.name, "")
         if isinstance(file, _LocalCopy):
-            return file.finish()
+            return file.path
         return file
 
     def _root_for(self, paths: list[str]) -> str:
@@ -476,7 +476,7 @@ class _LocalCopy:
     """A local copy of a file that is written to an object store. With `bytes_max`, it is dropped if it does not fit."""
 
     def __init__(self, path: str, bytes_max: int | None) -> None:
-        self._path = path
+        self.path = path  # "" once the copy is dropped.
         self._bytes_max = bytes_max
         self._bytes = 0
         self.write(b"")
@@ -486,22 +486,18 @@ class _LocalCopy:
         try:
             if self._bytes_max is not None and self._bytes > self._bytes_max:
                 self.delete()
-            if self._path:
-                with open_named(self._path, "a") as file:  # An attempt may have more files than descriptors.
+            if self.path:
+                with open_named(self.path, "a") as file:  # An attempt may have more files than descriptors.
                     file.write(data)
         except OSError:
             self.delete()
             if self._bytes_max is None:
                 raise
 
-    def finish(self) -> str:
-        """Return the path of the complete copy, or ""."""
-        return self._path
-
     def delete(self) -> None:
-        if self._path:
-            remove_tree(self._path)
-        self._path = ""
+        if self.path:
+            remove_tree(self.path)
+        self.path = ""
 
 
 def _is_narrow(schema: str, files: list[OutputFile]) -> bool:

@@ -135,9 +135,7 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
         raise RuntimeError(f"the job was submitted with Python {bundle.python}, this worker runs {here}")
     worker_directory = os.path.dirname(os.path.dirname(code_file))
     if bundle.requirements is not None:
-        from jobrunner.engine.shipping.loading.environment import (
-            enter_environment,  # Lazy: most jobs have no requirements.
-        )
+        from jobrunner.engine.shipping.loading.environment import enter_environment  # Lazy: rarely needed.
 
         enter_environment(bundle.requirements, worker_directory)
     sys.path[:0] = [path for path in bundle.sys_path if path not in sys.path]

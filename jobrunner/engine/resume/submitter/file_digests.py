@@ -5,7 +5,6 @@ ones, which are edited in place, and those installed from a directory or a repos
 """
 
 import contextlib
-import hashlib
 import importlib.util
 import os
 import re
@@ -14,6 +13,8 @@ from itertools import islice
 from pathlib import Path
 
 import msgspec
+
+from jobrunner.engine.resume.records import digest
 
 # The limits of a small package. The second also applies to a single file.
 _FILES_MAX = 200
@@ -34,7 +35,7 @@ def file_digest(path: str) -> str:
         status = os.stat(path)
         if status.st_size > _BYTES_MAX:
             return f"{status.st_size} {status.st_mtime_ns}"
-        return _hash(Path(path).read_bytes())
+        return digest(Path(path).read_bytes())
     return ""
 
 
@@ -58,7 +59,7 @@ def package_digest(name: str) -> PackageDigest:
     imports = {found.decode() for source in sources for found in _IMPORT.findall(source)}
     site = os.path.dirname((roots or files)[0])
     installed = (one for one in sorted(imports) if os.path.isdir(f"{site}/{one}") or os.path.isfile(f"{site}/{one}.py"))
-    return PackageDigest(_hash(*contents.values()), tuple(installed))
+    return PackageDigest(digest(*contents.values()), tuple(installed))
 
 
 def _recorded_digest(name: str, roots: list[str]) -> str:
@@ -70,11 +71,7 @@ def _recorded_digest(name: str, roots: list[str]) -> str:
             lines += own.findall(record)
     if not lines:
         return ""
-    return _hash(*sorted(lines))
-
-
-def _hash(*contents: bytes) -> str:
-    return hashlib.sha256(b"\0".join(contents)).hexdigest()[:24]
+    return digest(*sorted(lines))
 
 
 def _files(roots: list[str]) -> Iterator[str]:

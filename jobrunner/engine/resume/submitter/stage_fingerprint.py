@@ -9,7 +9,6 @@ numbers are in none of them.
 """
 
 import ast
-import contextlib
 import decimal
 import dis
 import os
@@ -42,7 +41,7 @@ from jobrunner.engine.shipping.loading.importing import is_main_guard, parse_mod
 from jobrunner.engine.shipping.loading.process_settings import LOOKUPS, looked_up, read_settings
 from jobrunner.engine.shipping.loading.restore import Place
 from jobrunner.engine.shipping.packing.local_modules import code_of_unimported, imported_names
-from jobrunner.engine.shipping.packing.snapshot import READS_ANY_ATTRIBUTE, JobSnapshot, ReachedValue
+from jobrunner.engine.shipping.packing.snapshot import READS_ANY_ATTRIBUTE, JobSnapshot, ReachedValue, annotations_of
 from jobrunner.support.spec.params import Params
 
 _LARGE_BYTES = 1 << 16  # Larger values are not hashed again for each stage.
@@ -477,9 +476,7 @@ class _StageSnapshot(JobSnapshot):
         result = super()._of_function(function)
         if self.is_named(function):
             return result
-        annotations = {}
-        with contextlib.suppress(Exception):  # Python 3.14 evaluates them here.
-            annotations = function.__annotations__
+        annotations = annotations_of(function)
         code = function.__code__
         return self._hash(
             "function", [result, function.__qualname__, code.co_flags, code.co_posonlyargcount, annotations]

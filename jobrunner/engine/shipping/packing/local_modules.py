@@ -211,8 +211,7 @@ def _is_installed_here(name: str) -> bool:
 
 def _loaded() -> list[str]:
     """Return the names of the local modules that this process has imported."""
-    specs = ((name, _loaded_spec(name)) for name in list(sys.modules))
-    return [name for name, spec in specs if spec is not None and _is_local(spec)]
+    return [name for name in list(sys.modules) if is_local_module(name)]
 
 
 def _loaded_spec(name: str) -> ModuleSpec | None:

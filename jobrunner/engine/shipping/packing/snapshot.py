@@ -15,6 +15,7 @@ import logging
 import os
 import re
 import sys
+import traceback
 import zlib
 from collections.abc import Iterable, Iterator, Mapping
 from enum import Enum, EnumType
@@ -235,7 +236,7 @@ class JobSnapshot(Fingerprinter):
             return
         codes = nested_code(code)
         self.codes += codes
-        self._annotations.append(_annotations(function))
+        self._annotations.append(annotations_of(function))
         names = [name for _, name in operations(code)]
         self.names |= dict.fromkeys(names)
         self._assigned |= {name for operation, name in operations(code) if operation == "STORE_GLOBAL"}
@@ -495,7 +496,7 @@ class _SnapshotPickler(CodePickler):
             if module is None or module.__name__ not in snapshot.modules:
                 return self._dynamic_function_reduce(value)
             attributes = {name: getattr(value, name) for name in (*_FUNCTION_ATTRIBUTES, "__dict__")}
-            attributes["__annotations__"] = _annotations(value)
+            attributes["__annotations__"] = annotations_of(value)
             arguments = value.__code__, module, value.__closure__
             return restore.make_function, arguments, attributes, None, None, restore.set_attributes
         if kind is CellType:  # Filled after creation, to support shared and recursive closures.
@@ -546,7 +547,7 @@ def _reduce_class(kind: type) -> Any:
     return cloudpickle.cloudpickle._dynamic_class_reduce(kind)
 
 
-def _annotations(function: FunctionType) -> dict[str, object]:
+def annotations_of(function: FunctionType) -> dict[str, object]:
     try:
         return function.__annotations__
     except Exception:  # Python 3.14 evaluates annotations here, and they may use TYPE_CHECKING-only names.
@@ -594,10 +595,8 @@ def _is_importable(name: str) -> bool:
 def _running_frames() -> Iterator[FrameType]:
     """Yield the frames of all threads."""
     for innermost in sys._current_frames().values():
-        frame: FrameType | None = innermost
-        while frame is not None:
+        for frame, _ in traceback.walk_stack(innermost):
             yield frame
-            frame = frame.f_back
 
 
 @lru_cache(maxsize=8)
