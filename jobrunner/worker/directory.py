@@ -144,20 +144,6 @@ def blob_file(directory: Directory, blob: Hash) -> str:
     return directory.below("blobs", blob)
 
 
-def load_blob(directory: Directory, blob: Hash) -> bytes | None:
-    """Return a blob, or None if it is missing or corrupt. Raises OSError."""
-    path = blob_file(directory, blob)
-    try:
-        with open(path, "rb") as file:
-            data = file.read()
-    except FileNotFoundError:
-        return None
-    if blob_hash(data) != blob:
-        os.unlink(path)
-        return None
-    return data
-
-
 def keep_blob(directory: Directory, blob: Hash, data: bytes) -> str:
     """Store a blob and return its path. Raises CorruptData if the data does not match the hash."""
     if blob_hash(data) != blob:

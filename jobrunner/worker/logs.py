@@ -14,7 +14,6 @@ import os
 import re
 import shutil
 import threading
-from collections import deque
 from collections.abc import Container, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -30,8 +29,8 @@ from jobrunner.support.system.files import make_directories, start_of, write_ato
 logger = logging.getLogger(__name__)
 
 STREAMS = ("stdout", "stderr", "traceback")
-# A disk is nearly full if less than a tenth of it and less than 1 GiB is free.
 TAIL_BYTES = 16_384  # The end of a failed attempt's log, which the masters store.
+# A disk is nearly full if less than a tenth of it and less than 1 GiB is free.
 _LOW_SHARE = 10
 _LOW_BYTES = 1 << 30
 
@@ -41,17 +40,14 @@ class Tail:
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
-        self._chunks: deque[bytes] = deque()
-        self._bytes = 0
+        self._data = bytearray()
 
     def add(self, data: bytes) -> None:
-        self._chunks.append(data[-self.bytes_max :])
-        self._bytes += len(self._chunks[-1])
-        while self._bytes - len(self._chunks[0]) >= self.bytes_max:
-            self._bytes -= len(self._chunks.popleft())
+        self._data += data[-self.bytes_max :]
+        del self._data[: -self.bytes_max]
 
     def text(self) -> str:
-        return b"".join(self._chunks)[-self.bytes_max :].decode(errors="replace")
+        return self._data.decode(errors="replace")
 
 
 class StreamLog:

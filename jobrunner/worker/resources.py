@@ -21,13 +21,12 @@ _NAME = re.compile(r"[\w./-]+")
 _DEVICE = re.compile(r"nvidia(\d+)")
 
 
-def find_gpus(setting: str, environ: Mapping[str, str] | None = None, devices: str = "/dev") -> tuple[str, ...]:
+def find_gpus(setting: str, environ: Mapping[str, str] = os.environ, devices: str = "/dev") -> tuple[str, ...]:
     """Return this host's GPUs. `setting` is a list of names, "none", or "" to detect them.
 
     Detection uses CUDA_VISIBLE_DEVICES if set, and otherwise the NVIDIA driver's device files. Raises SpecError for an
     invalid setting.
     """
-    environ = os.environ if environ is None else environ
     if setting == NO_GPUS:
         return ()
     if setting or VISIBLE_GPUS in environ:
@@ -45,13 +44,6 @@ def find_gpus(setting: str, environ: Mapping[str, str] | None = None, devices: s
     except OSError:
         return ()
     return tuple(map(str, sorted(numbers)))
-
-
-def gpus_of_worker(gpus: tuple[str, ...], number: int, workers: int) -> tuple[str, ...]:
-    """Return the share of this host's GPUs for worker `number` of `workers`."""
-    if workers > 1:
-        return gpus[number % workers :: workers]
-    return gpus
 
 
 # Enforcement of per-attempt memory limits.
@@ -130,7 +122,7 @@ def worker_capacity(
 
     `has_reservation` means that an external scheduler, such as Ray, has reserved one CPU per slot. Raises SpecError.
     """
-    gpus = gpus_of_worker(find_gpus(settings.worker.gpus), number, workers)
+    gpus = find_gpus(settings.worker.gpus)[number % workers :: workers]
     if has_reservation:
         milli_cpus = 1_000 * slots
     else:

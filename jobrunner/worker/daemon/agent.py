@@ -117,7 +117,7 @@ class Agent:
         self._blocks = Path(self._directory.below("blocks"))
         self._finished = config.finished or (self._directory.below(FINISHED),)
         self._pool = Pool(fork_server, self, self._directory.below("trash"))
-        self._owners = SlotOwners(can_share=not fork_server.one_job, is_stale=self._is_import_stale)
+        self._owners = SlotOwners(can_share=not fork_server.one_job, is_stale=self._pool.is_import_stale)
         self._decoder = message_decoder()
         self._early: deque[Instruct] = deque(maxlen=_EARLY_MAX)
         self._stopping: asyncio.Future[int] = asyncio.get_running_loop().create_future()
@@ -341,7 +341,7 @@ class Agent:
             self._session.send_heartbeat()
 
     def on_session_begun(self) -> None:
-        self._totals.begin_session()
+        self._totals.session_began = time.time()
         early = list(self._early)
         self._early.clear()
         for message in early:
@@ -494,9 +494,6 @@ class Agent:
         request = ipc.ImportModules(code, blob_file(self._directory, start.plan), plan.attempt.import_timeout_ms)
         await self._pool.import_modules(owner, request, log, tiny=is_tiny(plan))
 
-    def _is_import_stale(self, owner: SlotOwner) -> bool:
-        return self._pool.is_import_stale(owner)
-
     def _busy_owners(self) -> set[SlotOwner]:
         """Return the owners with unfinished attempts."""
         plans = map(self._artifacts.cached_plan, self._core.plans_to_run())
@@ -556,11 +553,8 @@ class Agent:
         if isinstance(message, ipc.ProgressMade):
             self._core.progress(message.token)
             return
-        if isinstance(message, ipc.InputStalled):
-            self._locate_input(slot, message)
-            return
-        if isinstance(message, ipc.InputWanted):
-            self._wait_for_input(slot, message)
+        if isinstance(message, ipc.InputStalled | ipc.InputWanted):
+            self._on_input_missing(slot, message)
             return
         if isinstance(message, ipc.CallsWanted):
             self._spawn(self._reserve_calls(slot, message.request))
@@ -573,16 +567,13 @@ class Agent:
             self._keep_for_replay(start)
         self.perform(self._core.ended(ended, message.run_us, spent=message.spent))
 
-    def _locate_input(self, slot: int, stalled: ipc.InputStalled) -> None:
-        start = self._core.running_on(slot)
-        if start is None or start.token != stalled.token:
-            return  # It has been stopped.
-        self._pool.respond(slot, self._input_waits.moved(start.attempt.job, stalled))
-
-    def _wait_for_input(self, slot: int, wanted: ipc.InputWanted) -> None:
+    def _on_input_missing(self, slot: int, wanted: ipc.InputStalled | ipc.InputWanted) -> None:
         start = self._core.running_on(slot)
         if start is None or start.token != wanted.token:
             return  # It has been stopped.
+        if isinstance(wanted, ipc.InputStalled):
+            self._pool.respond(slot, self._input_waits.moved(start.attempt.job, wanted))
+            return
         if wanted.lost:
             self._session.report_lost(start.attempt, wanted.lost, wanted.kind)
         self._input_waits.add(start.attempt, wanted)
@@ -614,9 +605,6 @@ class Agent:
     def on_fork_server_lost(self) -> None:
         logger.error("the fork server exited; the worker cannot continue")
         self.stop(1)
-
-    def warn(self, text: str) -> None:
-        logger.warning("%s", text)
 
     def without_secrets(self, failed: AttemptFailure) -> AttemptFailure:
         """Mask the job's secret parameters, this worker's secret variables and the cluster token in a failure.

@@ -37,10 +37,10 @@ from jobrunner.support.ids import Hash, JobId, StageName
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.files import make_directories, write_atomically
 from jobrunner.worker.core.attempts import requests_of
-from jobrunner.worker.directory import Directory, blob_file, keep_blob, keep_outputs, load_blob, split_file
+from jobrunner.worker.directory import Directory, blob_file, keep_blob, keep_outputs, split_file
 
 T = TypeVar("T")
-Key = tuple[str, ...]  # Kind and name.
+Key = TypeVar("Key")
 
 _FETCHES_MAX = 8  # Maximum concurrent fetches. Each uses its own connection.
 _DOWNLOADS_MAX = 4  # The same for large blobs, which must not delay the plans of other jobs.
@@ -76,13 +76,13 @@ class ArtifactCache:
         self._bytes_max = settings.limits.job_bytes_max
         self._timeout_s = settings.limits.call_timeout_ms / 1000
         self._plans: dict[Hash, JobPlan] = {}
-        self._files: dict[Key, str] = {}  # Blob paths.
+        self._files: dict[tuple[str, Hash], str] = {}  # Blob paths, by kind and name.
         self._large: dict[JobId, set[Hash]] = {}  # The large blobs that each job has requested.
-        self._outputs: dict[Key, EncodedOutputs] = {}
+        self._outputs: dict[GetMapOutputs | GetWinners, EncodedOutputs] = {}
         self._tables: dict[tuple[JobId, StageName], _OutputLocations] = {}
         self._may_fetch = asyncio.Semaphore(_FETCHES_MAX)
         self._may_download = asyncio.Semaphore(_DOWNLOADS_MAX)
-        self._fetching: dict[Key, asyncio.Task[Any]] = {}
+        self._fetching: dict[object, asyncio.Task[Any]] = {}
 
     def cached_plan(self, plan: Hash) -> JobPlan | None:
         return self._plans.get(plan)
@@ -145,7 +145,7 @@ class ArtifactCache:
     def cached_outputs(self, start: Start) -> tuple[EncodedOutputs, ...] | None:
         """Return the result of `outputs` if it is cached, else None."""
         try:
-            return tuple(self._outputs[_key_of(request)] for request in requests_of(start))
+            return tuple(self._outputs[request] for request in requests_of(start))
         except KeyError:
             return None
 
@@ -153,8 +153,7 @@ class ArtifactCache:
         """Return the MapOutputs of each edge of an attempt, or the Winners that it publishes."""
         found = []
         for request in requests_of(start):
-            key = _key_of(request)
-            found.append(await self._once(self._outputs, key, partial(self._fetch_outputs, key, request)))
+            found.append(await self._once(self._outputs, request, partial(self._fetch_outputs, request)))
         return tuple(found)
 
     async def map_outputs(self, job: JobId, stage: StageName, version: int = 0) -> MapOutputs:
@@ -187,7 +186,7 @@ class ArtifactCache:
         for plan in [plan for plan, kept in self._plans.items() if kept.job == job]:
             dropped |= {plan, self._plans.pop(plan).code}
         if running <= self.jobs():  # All needed blobs are known, so the rest were fetched for withdrawn attempts.
-            dropped |= {Hash(name) for _, name in self._files}
+            dropped |= {name for _, name in self._files}
         used = set(self._plans) | {kept.code for kept in self._plans.values()}
         used.update(*self._large.values())
         for blob in dropped - used:
@@ -195,14 +194,12 @@ class ArtifactCache:
             self._files.pop(("large", blob), None)
             if fetching := self._fetching.pop(("large", blob), None):
                 fetching.cancel()
-        for key in [key for key in self._outputs if key[1] == job]:
+        for key in [key for key in self._outputs if key.job == job]:
             del self._outputs[key]
         self._tables = {key: table for key, table in self._tables.items() if key[0] != job}
         return sorted(dropped - used)
 
     async def _fetch_blob(self, blob: Hash) -> str:
-        if load_blob(self._directory, blob) is not None:
-            return blob_file(self._directory, blob)
         async with self._may_fetch:
             data = await self._masters.fetch(f"/blobs/{blob}", bytes_max=self._bytes_max)
         return keep_blob(self._directory, blob, data)
@@ -218,15 +215,16 @@ class ArtifactCache:
             if not await asyncio.to_thread(link_copy, self._cluster_dir, blob, path, verifies=True):
                 await self._masters.download_blob(blob, path)
 
-    async def _fetch_outputs(self, key: Key, request: GetMapOutputs | GetWinners) -> EncodedOutputs:
+    async def _fetch_outputs(self, request: GetMapOutputs | GetWinners) -> EncodedOutputs:
         if isinstance(request, GetWinners):
-            return self._keep_outputs(key, await self._fetch_winners(request))
+            return keep_outputs(self._directory, request.job, "winners", await self._fetch_winners(request))
         table = self._table_of(request.job, request.stage)
         async with table.lock:
             outputs = table.reader.outputs
             if outputs is None or outputs.version < request.version:
                 outputs = await self._update(table.reader, request.version)
-        return self._keep_outputs(key, outputs)
+        self._evict_older(request)
+        return keep_outputs(self._directory, request.job, f"outputs-{request.stage}-{request.version}", outputs)
 
     def _table_of(self, job: JobId, stage: StageName) -> _OutputLocations:
         if (job, stage) not in self._tables:
@@ -247,18 +245,13 @@ class ArtifactCache:
             whole = Winners(whole.winners + page.winners, whole.counters, page.more)
         return whole
 
-    def _keep_outputs(self, key: Key, outputs: msgspec.Struct) -> EncodedOutputs:
-        kind, job, *rest = key
-        if kind == "outputs":
-            self._evict_older(key)
-        return keep_outputs(self._directory, JobId(job), "-".join((kind, *rest)), outputs)
-
-    def _evict_older(self, key: Key) -> None:
+    def _evict_older(self, new: GetMapOutputs) -> None:
         """Drop the older versions of a stage's locations that no attempt needs. Each loss makes new versions."""
-        older = {other for other in self._outputs if other[:-1] == key[:-1] and int(other[-1]) < int(key[-1])}
+        of_job = (old for old in self._outputs if isinstance(old, GetMapOutputs) and old.job == new.job)
+        older = {old for old in of_job if old.stage == new.stage and old.version < new.version}
         if not older:
             return
-        for other in older.difference(map(_key_of, self._in_use())):
+        for other in older.difference(self._in_use()):
             evicted = self._outputs.pop(other)
             if evicted.file:
                 with contextlib.suppress(OSError):  # It is deleted with the job at the latest.
@@ -308,9 +301,3 @@ async def update_locations(masters: MasterClient, reader: MapOutputsReader, vers
         assert isinstance(part, MapOutputsPart), part
         if reader.add(part):
             return
-
-
-def _key_of(request: GetMapOutputs | GetWinners) -> Key:
-    if isinstance(request, GetWinners):
-        return ("winners", request.job)
-    return ("outputs", request.job, request.stage, str(request.version))

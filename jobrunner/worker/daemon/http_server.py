@@ -11,6 +11,7 @@ import asyncio
 import logging
 import re
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from aiohttp import web
@@ -34,12 +35,8 @@ def worker_routes(
 ) -> list[web.RouteDef]:
     """Return the routes. `on_sent` receives the size of each response with map output."""
 
-    async def logs(request: web.Request) -> web.StreamResponse:
-        return await _serve_log(request, config.cluster_dir, store)
-
-    async def replay_files(request: web.Request) -> web.StreamResponse:
-        return await _serve_replay_file(request, config.cluster_dir)
-
+    logs = partial(_serve_log, cluster_dir=config.cluster_dir, store=store)
+    replay_files = partial(_serve_replay_file, cluster_dir=config.cluster_dir)
     return [
         web.post(PATH, blocks_handler(blocks, on_sent)),
         web.get("/logs/{job}/{stage}/{partition}/{attempt}", logs),

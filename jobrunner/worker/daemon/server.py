@@ -3,7 +3,6 @@
 The agent accepts no RPC requests on its port. Instructions arrive on its outgoing connections to the masters.
 """
 
-import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -33,9 +32,6 @@ class WorkerTotals:
         self.phase_us: dict[TaskKind, dict[str, int]] = {}  # By kind and phase, as in AttemptNotes.
         self.phase_bytes: dict[TaskKind, dict[str, int]] = {}
         self.lost_inputs: dict[str, int] = {}  # Times that an attempt could not read map output, by LossKind.
-
-    def begin_session(self) -> None:
-        self.session_began = time.time()
 
     def serve(self, count: int) -> None:
         self.served_bytes += count

@@ -12,6 +12,7 @@ the base fork server.
 
 import contextlib
 import faulthandler
+import gc
 import io
 import os
 import selectors
@@ -65,13 +66,13 @@ class ForkServerHandle(msgspec.Struct, frozen=True):
 def start_fork_server(*, one_job: bool = False, may_fork: bool = False) -> ForkServerHandle:
     """Start the base fork server, which imports its modules in parallel with the caller.
 
-    Call this before the process has an event loop or threads. With `one_job`, rarely needed modules are not preloaded.
+    Call this before the process has an event loop or threads. With `one_job`, the agent prepares for no later job.
     It is a fresh interpreter unless `may_fork`. A fork starts sooner, but has this process's hash seed and modules.
     Raises SpecError if the installed pyarrow and numpy are incompatible.
     """
     _check_numpy()
     ours, theirs = socket.socketpair()
-    main = partial(processes.run_child, partial(_base_main, theirs, one_job=one_job))
+    main = partial(processes.run_child, partial(_base_main, theirs))
     pid = portability.start_process(main, may_fork=may_fork)
     theirs.close()
     return ForkServerHandle(ours, pid, one_job)
@@ -247,7 +248,7 @@ def _kill(pids: Iterable[int]) -> None:
 # --- the base fork server ---------------------------------------------------------------------------------------------
 
 
-def _base_main(sock: socket.socket, *, one_job: bool) -> None:
+def _base_main(sock: socket.socket) -> None:
     processes.begin_child([sock.fileno()])
     portability.adopt_orphans()
     processes.keep_freed_memory()
@@ -256,8 +257,6 @@ def _base_main(sock: socket.socket, *, one_job: bool) -> None:
     agent: ipc.MessageSocket[ipc.ToForkServer] = ipc.MessageSocket(sock, ipc.ToForkServer)
     with gc_paused():
         _import_numpy()
-        if not one_job:
-            import jobrunner.engine.shuffle.reduce_side.fetch  # noqa: F401 - for slots that fetch from other workers
         _import_modules()
     hello = agent.receive_one()
     if hello is not None:
@@ -287,9 +286,6 @@ def _import_numpy() -> None:
 
 def _import_modules() -> None:
     """Preload the modules that slots and jobs need, and warm up functions whose first call is slow."""
-    import gc
-
-    import msgspec
     import numpy
     import pyarrow
     import pyarrow.compute

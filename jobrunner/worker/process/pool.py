@@ -10,6 +10,7 @@ before the exit is not lost. When a fork server dies, its slots are killed.
 """
 
 import asyncio
+import logging
 import os
 import signal
 import socket
@@ -28,6 +29,8 @@ from jobrunner.worker.process import processes
 from jobrunner.worker.process.child_io import AttemptQueue, ChildLink, ChildOutput, MakeLog
 from jobrunner.worker.process.forkserver import ForkServerHandle
 
+logger = logging.getLogger(__name__)
+
 _SPARE_SERVER_S = 0.05  # Delay before replacing the spare fork server, to leave the CPU to the job that just started.
 _SPARE_SLOT_S = 0.15  # Delay before replacing the spare slot. Forking it earlier slows down back-to-back jobs.
 _IMPORT_ALONE_S = 0.5  # If a slot's import takes longer, a fork server also imports the modules, for later slots.
@@ -42,8 +45,6 @@ class PoolEvents(Protocol):
     def on_slot_exited(self, slot: int, cause: EndCause, message: str, not_begun: list[Token]) -> None: ...
 
     def on_fork_server_lost(self) -> None: ...
-
-    def warn(self, text: str) -> None: ...
 
 
 class ImportFailure(Exception):
@@ -233,7 +234,7 @@ class Pool:
                 what = "leave files or connections open at import"
                 if message.threads > 1:
                     what = f"start threads at import ({message.threads} run)"
-                self._events.warn(f"{server.job.owner}: its modules {what}: each slot imports them separately")
+                logger.warning("%s: its modules %s: each slot imports them separately", server.job.owner, what)
         server.output.drain()
         self._end_import(server.job, message)
 
@@ -358,20 +359,14 @@ class Pool:
 
     def log(self, number: int) -> AttemptLog | None:
         """Return the log of the slot's current attempt."""
-        slot = self._slots.get(number)
-        if slot is None:
-            return None
-        return slot.output.log()
+        return self._slots[number].output.log()
 
     def tail(self, number: int) -> str:
         """Return the log tail of the slot's current attempt."""
         return self._slots[number].output.tail()
 
     def pid(self, number: int) -> int | None:
-        slot = self._slots.get(number)
-        if slot is None:
-            return None
-        return slot.pid
+        return self._slots[number].pid
 
     def kill_slot(self, number: int) -> None:
         slot = self._slots.get(number)

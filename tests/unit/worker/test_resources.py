@@ -12,7 +12,7 @@ from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import JobId
 from jobrunner.support.settings.structs import Settings, WorkerSection
 from jobrunner.worker.core import actions as todo
-from jobrunner.worker.resources import find_gpus, gpus_of_worker, worker_capacity
+from jobrunner.worker.resources import find_gpus, worker_capacity
 from tests.support.fakes.worker_core import JOB, OTHER, Worker, kinds, map_done, start
 
 
@@ -69,7 +69,6 @@ def test_gpu_detection_matches_cuda(tmp_path: Path) -> None:
 
 def test_workers_on_one_host_divide_resources() -> None:
     """Otherwise each worker would offer the whole host."""
-    assert [gpus_of_worker(("0", "1", "2"), number, 2) for number in (0, 1)] == [("0", "2"), ("1",)]
     settings = Settings(worker=WorkerSection(gpus="0,1", memory_bytes=1000))
     capacity, gpus = worker_capacity(settings, slots=3, number=1, workers=2, has_reservation=True)
     assert (capacity.milli_cpus, capacity.memory_bytes, capacity.gpus, gpus) == (3_000, 999, 1, ("1",))
