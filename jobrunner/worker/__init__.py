@@ -2,7 +2,7 @@
 
     masters ──Instruct──► agent ──ExecuteAttempt──► slot: a map, a reduce or a commit task
        ▲                    │  ▲                      │   writes block files and staged output
-       └─Report, heartbeat──┘  └──────Finished────────┘
+       └─Report, heartbeat──┘  └───AttemptFinished────┘
                             │
                             └─► base fork server ─fork─► a job's fork server (preloads its modules) ─fork─► slots
 

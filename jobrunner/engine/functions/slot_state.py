@@ -101,9 +101,8 @@ class JobSlotState:
     def __init__(self, job: str, reserve: Reserve | None) -> None:
         self.job = job
         self._reserve = reserve or self._reserve_here
-        self._attributes: dict[
-            int, tuple[object, dict[str, object]]
-        ] = {}  # By id of the function, which is kept alive.
+        # By id of the function, which is kept alive.
+        self._attributes: dict[int, tuple[object, dict[str, object]]] = {}
         self._limiters: dict[int, RateLimiter] = {}
         self._schedules: dict[int, CallSchedule] = {}
         self._loop: LoopThread | None = None

@@ -13,9 +13,8 @@ from collections.abc import Iterable
 import msgspec
 
 CUT_BYTES_MAX = 1_024  # Longer keys are truncated, since a prefix is an equally valid cut point.
-PART_KEYS = (
-    64  # Sampled keys for each part, at least. The largest of thousands of parts then has about 1.5 times the mean.
-)
+# Sampled keys for each part, at least. The largest of thousands of parts then has about 1.5 times the mean.
+PART_KEYS = 64
 CUT_KEYS = 4  # For each part, in a sample that is sorted and then thinned evenly.
 
 _TASK_KEYS_MIN = 16

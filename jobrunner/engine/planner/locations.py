@@ -9,12 +9,7 @@ from msgspec.structs import replace
 from jobrunner.engine.planner.build import BuiltJob
 from jobrunner.engine.planner.plan import blob_hash
 from jobrunner.protocol.locations import encode_locations
-from jobrunner.support.spec.plan_values import (
-    DataHost,
-    Extent,
-    FileRange,
-    file_bytes,
-)
+from jobrunner.support.spec.plan_values import DataHost, Extent, FileRange, file_bytes
 
 Extents = Mapping[int, Sequence[Extent]]  # By file index, sorted by offset.
 _TINY_BYTES = 1 << 20  # Below this size, running the whole job on any one worker beats data locality.

@@ -13,11 +13,7 @@ from jobrunner.data.storage.urls import shown_url
 from jobrunner.engine.planner.plan import Fingerprint, JobPlan, Splits, StagePlan
 from jobrunner.protocol.worker import MapResult, OutputResult
 from jobrunner.support.encoding.checksum import crc32
-from jobrunner.support.spec.plan_values import (
-    EarlierCode,
-    OpaqueSplit,
-    PlannedInput,
-)
+from jobrunner.support.spec.plan_values import EarlierCode, OpaqueSplit, PlannedInput
 
 JOURNAL = ".jsonl"
 
@@ -70,9 +66,7 @@ class FinishedTask(JournalRecord, frozen=True):
     block_bytes: int = 0  # The size of that file. In `report`, it may be that of a copy.
     parts: tuple[str, ...] = ()  # The names of its output files, in the order of the report.
     input: str = ""  # A hash of the ordered digests of the map output that it read.
-    reads: tuple[
-        str, ...
-    ] = ()  # The keys of `RunRecord.values` that it depends on, and possibly POSITION and TASK_COUNT.
+    reads: tuple[str, ...] = ()  # The keys of `RunRecord.values` that it depends on, or POSITION or TASK_COUNT.
     schemas: dict[str, str] = {}  # The schemas that it was given, by output.
     opened: tuple[tuple[str, str], ...] = ()  # The path and version of each file that its functions have opened.
     doubt: str = ""  # Why `opened` is not known, in which case no other run may reuse it.

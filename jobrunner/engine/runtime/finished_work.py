@@ -44,9 +44,7 @@ from jobrunner.support.settings.structs import ResumeSection
 from jobrunner.support.spec import params
 from jobrunner.support.spec.column_types import is_row_schema, merge_schemas
 from jobrunner.support.spec.notes import TEXT_CHARS_MAX
-from jobrunner.support.spec.plan_values import (
-    files_among,
-)
+from jobrunner.support.spec.plan_values import files_among
 from jobrunner.support.system.files import make_directories, open_named, remove_tree
 
 Done = MapResult | OutputResult

@@ -33,13 +33,7 @@ from jobrunner.engine.shuffle.timing import stopwatch
 from jobrunner.protocol.worker import EdgeInput, MapOutputs, Start, combine_digests
 from jobrunner.support.errors import TaskError
 from jobrunner.support.spec.file_counts import UNDECODABLE, count_file
-from jobrunner.support.spec.plan_values import (
-    FileRange,
-    InputFile,
-    OpaqueSplit,
-    PlannedInput,
-    ShufflePlan,
-)
+from jobrunner.support.spec.plan_values import FileRange, InputFile, OpaqueSplit, PlannedInput, ShufflePlan
 
 
 class MapInput(Protocol):

@@ -35,9 +35,7 @@ from jobrunner.engine.shuffle.reduce_side.fetch import OutputTracker
 from jobrunner.engine.shuffle.timing import stopwatch
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import MapResult, OutputResult
-from jobrunner.support.spec.plan_values import (
-    files_among,
-)
+from jobrunner.support.spec.plan_values import files_among
 from jobrunner.support.system import portability
 
 _INHERITED = "their process shared the modules of a program that was started without PYTHONHASHSEED=0"

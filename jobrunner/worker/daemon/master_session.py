@@ -124,7 +124,6 @@ class MasterSession:
         self._core = core
         self._masters = masters
         self._hello = hello
-        # A report must fit in a frame and a log entry. A larger one would be rejected and retried forever.
         self._leave_s = settings.probe_timeout_s / 3  # Two round trips, since the connection is open.
         self._ttl_s = settings.session.ttl_ms / 1000
         self._is_drained = False

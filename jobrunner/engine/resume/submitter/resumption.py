@@ -44,11 +44,7 @@ from jobrunner.protocol.values import MAIN_OUTPUT, TaskKind
 from jobrunner.support.errors import CorruptData, SpecError
 from jobrunner.support.ids import JobId, StageName
 from jobrunner.support.settings.structs import ResumeSection
-from jobrunner.support.spec.plan_values import (
-    EarlierCode,
-    PlannedInput,
-    is_external,
-)
+from jobrunner.support.spec.plan_values import EarlierCode, PlannedInput, is_external
 
 if TYPE_CHECKING:  # Only a resumed run needs the module.
     from jobrunner.engine.resume.matching import History, KeptTask, StageMatch

@@ -56,9 +56,7 @@ _OWN_IO_PATHS = (
     "engine/shipping/loading/side_files.py",
 )
 _OWN_IO = tuple(OWN_DIRECTORY + path for path in _OWN_IO_PATHS)
-_OPEN_OUTPUT = tuple(
-    OWN_DIRECTORY + name for name in ("commit/open_output.py", "commit/reader.py")
-)  # The job calls it.
+_OPEN_OUTPUT = (OWN_DIRECTORY + "commit/open_output.py", OWN_DIRECTORY + "commit/reader.py")  # The job calls it.
 _STORE_THREAD = "fsspecIO"  # It reads the credentials and certificates of object stores.
 # These search the directories in sys.path, whose entries change with every output that is written beside the job.
 _MODULE_SEARCH = re.compile(r"importlib|pkg_resources")

@@ -444,11 +444,8 @@ class GroupBuffer:
         self._nan_groups: dict[bytes, list[object]] = {}  # The groups whose key may hold a NaN, by encoded key.
         self._originals: list[tuple[list[object], object]] = []  # Groups that are under a normal form, and their keys.
         self._pickler = RowPickler()
-        self._layouts = {
-            **layouts(),
-            set: ObjectLayout(set.copy),
-            frozenset: ObjectLayout(frozenset),
-        }  # Copied in one step.
+        # Sets are copied in one step.
+        self._layouts = {**layouts(), set: ObjectLayout(set.copy), frozenset: ObjectLayout(frozenset)}
         self._pickles: list[bytes] = []  # Values of the current chunk that are copied by loading them again.
         self._places: list[tuple[list[object], int]] = []  # The list and index for each of those values.
 
