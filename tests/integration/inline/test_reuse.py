@@ -18,6 +18,7 @@ import pytest
 
 from jobrunner import Job, read_text
 from jobrunner.data.storage.urls import canonical_url
+from jobrunner.engine.resume import records
 from jobrunner.engine.resume.stores import DirectoryStore, checkpoint_store, scope_of
 from jobrunner.engine.resume.submitter.stage_fingerprint import JobFingerprinter
 from jobrunner.engine.resume.task import opened_files
@@ -995,3 +996,19 @@ def test_items_are_compared_by_value_and_setup_slot_counts_as_code(project: Proj
     assert project.resume(items=[1, 5, 3], mappers=3).reused == {"map": 2}
     project.edit('"factor", 1', '"factor", 2')
     assert project.resume(items=[1, 5, 3], mappers=3).reused == {"map": 0}
+
+
+@pytest.mark.parametrize("checkpoint", [None, "memory://other-version"])
+def test_work_with_a_run_record_of_another_version_is_not_reused(
+    project: Project, checkpoint: str | None, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    encode = records._encode
+    with monkeypatch.context() as patch:
+        patch.setattr(records, "_encode", lambda record: encode(record).replace(b'"type":0,', b""))
+        fail_in_reduce(project, checkpoint=checkpoint)
+    if checkpoint:
+        with pytest.raises(CorruptData, match="unreadable; run without --resume"):
+            project.plan(resume=True, checkpoint=checkpoint)
+    else:
+        assert project.resume().reused == NO_MAPS
+        assert "from another version" in caplog.text

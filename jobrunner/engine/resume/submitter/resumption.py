@@ -133,7 +133,7 @@ def find_history(scope: str, kept: KeptWork, checkpoint: str = "", key: str = ""
         for store in holders[lineage]:
             read(store, history.add)
         if shared in holders[lineage] and history.damaged and not any(history.known_tasks()):
-            if key:
+            if key and not history.tasks:  # A readable record proves the key, so the others are of another version.
                 raise SpecError(
                     f"checkpoint: the work in {shared}/{lineage} is not signed with your key, so it may contain "
                     "another user's code; set resume.key_file to the key of the first run, or run without --resume"
