@@ -1012,3 +1012,60 @@ def test_work_with_a_run_record_of_another_version_is_not_reused(
     else:
         assert project.resume().reused == NO_MAPS
         assert "from another version" in caplog.text
+
+
+def test_no_task_is_reused_with_another_hash_or_encoding(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+    fail_in_reduce(project)
+    project.resume()
+    monkeypatch.setattr("jobrunner.engine.runtime.finished_work.ROWS_VERSION", 0)
+    outcome = project.resume()
+    assert outcome.reused == NO_MAPS
+    assert "the format of the shuffle changed" in rejections(outcome)
+
+
+def test_gap_before_a_finished_split_is_read_once(project: Project) -> None:
+    project.write("in/0.txt", "".join(f"a {number}\n" for number in range(10, 40)))
+    fail_in_reduce(project, settings={"input.split_bytes": 50})
+    [first_block] = Path("finished").glob("*/*.1.0")
+    first_block.unlink()
+    assert project.resume().reused == {"map": 5, "reduce": 0}
+
+
+def test_empty_file_that_is_a_record_is_reused_once(project: Project) -> None:
+    project.write("in/1.txt", "")
+    fail_in_reduce(project, "line.split()", "'a', 1", "reduce=total", "reduce=total, input_format=jr.Files()")
+    assert project.resume().reused == ALL_MAPS
+
+
+def test_input_without_a_version_is_read_again(project: Project, caplog: pytest.LogCaptureFixture) -> None:
+    os.utime("in/1.txt", (0, 0))
+    fail_in_reduce(project)
+    assert project.resume().reused["map"] == 3
+    assert "neither a modification time nor an ETag" in caplog.text
+
+
+def test_dependency_without_a_version_never_matches(project: Project) -> None:
+    Path("tables").mkdir()
+    os.symlink("nowhere", "tables/broken")
+    fail_in_reduce(project, "reduce=total", "reduce=total, depends_on=['tables']")
+    assert project.resume().reused == NO_MAPS
+
+
+def test_change_beyond_the_named_parts_of_a_fingerprint_counts(
+    project: Project, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("jobrunner.engine.resume.submitter.resumption._PARTS_MAX", 0)
+    fail_in_reduce(project)
+    assert project.resume().reused == ALL_MAPS
+    project.edit("int(number)", "-int(number)")
+    assert project.resume().reused == NO_MAPS
+    assert "4 must run because the code changed" in caplog.text
+
+
+def test_native_library_that_is_loaded_by_its_path_is_compared(project: Project) -> None:
+    project.write("own.so", "1")
+    load = "    with contextlib.suppress(OSError):\n        ctypes.CDLL('./own.so')\n    key, number ="
+    fail_in_reduce(project, "    key, number =", load, "import random", "import contextlib, ctypes")
+    assert project.resume().reused == ALL_MAPS
+    project.write("own.so", "2")
+    assert "own.so' changed" in rejections(project.resume())

@@ -1,5 +1,6 @@
 """Small worker components: logs, files, frames, the task context and the interface to user code."""
 
+import asyncio
 import errno
 import io
 import itertools
@@ -7,6 +8,7 @@ import os
 import socket
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -18,8 +20,8 @@ from jobrunner.engine.functions.context import COUNTERS_MAX, OutsideTask, Task, 
 from jobrunner.engine.functions.reducers import BadValue
 from jobrunner.engine.functions.user_function import prepare_function
 from jobrunner.engine.planner.plan import blob_hash
+from jobrunner.engine.runtime import ipc, user_code
 from jobrunner.engine.runtime import ipc as wire
-from jobrunner.engine.runtime import user_code
 from jobrunner.engine.shuffle.map_side.buffer import take_some
 from jobrunner.protocol.values import EndCause
 from jobrunner.support.errors import BadInput, CorruptData, Fatal, SpecError, StorageFailed
@@ -28,6 +30,7 @@ from jobrunner.support.system.files import write_atomically
 from jobrunner.worker import directory as files
 from jobrunner.worker.logs import AttemptLog, log_directory, prune_logs, read_log
 from jobrunner.worker.process import slot
+from jobrunner.worker.process.child_io import ChildLink
 
 JOB = JobId("j-" + "0" * 26)
 ATTEMPT = AttemptId(JOB, StageName("map"), 3, 1)
@@ -388,3 +391,34 @@ def test_result_error_names_function() -> None:
     ):
         raise BadValue("cannot", reducer="Sum", key="1")
     assert caught.value.fields == {"reducer": "Sum", "key": "1"}
+
+
+@pytest.mark.parametrize(
+    ("free", "kept"), [({"f_favail": 2}, "ad"), ({"f_favail": 9}, "abcd"), ({"f_bavail": 0}, "ad")]
+)
+def test_full_disk_costs_the_oldest_logs_of_finished_jobs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free: dict[str, int], kept: str
+) -> None:
+    for job in "abcd":
+        (tmp_path / "jobs" / job).mkdir(parents=True)
+        for stream in ("stdout", "stderr"):
+            (tmp_path / "jobs" / job / stream).write_bytes(os.urandom(8_192))
+    disk = {"f_frsize": 4_096, "f_blocks": 100, "f_bavail": 100, "f_files": 100, "f_favail": 100} | free
+    monkeypatch.setattr(os, "statvfs", lambda path: SimpleNamespace(**disk))
+    prune_logs(str(tmp_path), 10, running={"a"})
+    assert sorted(os.listdir(tmp_path / "jobs")) == list(kept)
+
+
+def test_message_larger_than_the_socket_buffer_arrives_whole() -> None:
+    message = ipc.InputLocated(ipc.EncodedOutputs(data=os.urandom(2 << 20)))
+
+    async def exchange() -> object:
+        ours, theirs = socket.socketpair()
+        with theirs:
+            link = ChildLink(ours, ipc.FromSlot, lambda message: None, lambda: None)
+            link.send(message)
+            received = await asyncio.to_thread(ipc.MessageSocket(theirs, ipc.SlotResponse).receive_one)
+            link.close()
+        return received
+
+    assert asyncio.run(exchange()) == message

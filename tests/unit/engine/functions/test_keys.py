@@ -144,3 +144,10 @@ def test_error_names_unsupported_key_type(key: Any) -> None:
     for some in (["a", key], [key] * 40):
         with pytest.raises(UnsupportedKey, match="of type"):
             encode_keys(some)
+
+
+@pytest.mark.parametrize(
+    "keys", [[Decimal("1." + "3" * 70), Decimal(1)], [datetime(2020, 1, 1), datetime(2020, 1, 1, tzinfo=UTC)]]
+)
+def test_list_that_its_fast_encoder_declines_is_encoded_key_by_key(keys: list[object]) -> None:
+    assert encode_keys(keys * 20).to_pylist() == list(map(encode_key, keys * 20))

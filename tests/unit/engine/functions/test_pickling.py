@@ -1,5 +1,6 @@
 """Rows that must not depend on what a cache has kept from earlier tasks."""
 
+import dataclasses
 import pickle
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -10,7 +11,8 @@ from uuid import UUID
 import numpy as np
 import pytest
 
-from jobrunner.engine.functions.pickling import RowPickler, load_rows, pickle_by_value
+from jobrunner.engine.functions.pickling import RowPickler, load_rows, order_classes, pickle_by_value, register_classes
+from jobrunner.engine.functions.reducers import BadValue
 
 
 @dataclass(frozen=True)
@@ -51,3 +53,16 @@ def test_value_may_hold_many_frozensets() -> None:
     row = RowPickler().dump(equal)
     assert row == RowPickler().dump([frozenset("a")] * 100)
     assert load_rows(row) == [equal]
+
+
+def test_row_of_a_removed_class_is_refused() -> None:
+    kind = dataclasses.make_dataclass("Gone", ["x", "y"])
+    register_classes([kind])
+    try:
+        rows = [RowPickler().dump(kind(1, [])), *RowPickler().dump_snapshots([(1, 2)], [kind])]
+        order_classes((-1,), 1)
+        for row in rows:
+            with pytest.raises(BadValue, match="changed or removed"):
+                load_rows(row)
+    finally:
+        register_classes([])

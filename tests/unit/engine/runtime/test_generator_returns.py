@@ -78,3 +78,17 @@ def test_generator_that_only_yields_is_not_wrapped() -> None:
     assert prepare_function(plain, "map").always_iterable
     for generator in (plain("a"), ((word, 1) for word in "ab")):
         assert items_of(generator) is generator
+
+
+def test_generators_that_one_function_returns_are_checked_separately() -> None:
+    def with_return(number: int) -> Iterator[tuple[int, str]]:
+        yield number, "yielded"
+        return [(number, "returned")]
+
+    def choose(number: int) -> Iterator[tuple[int, str]]:
+        if number == 2:
+            return with_return(number)
+        return ((number, "plain") for _ in range(1))
+
+    results = prepare_function(choose, "map").results(choose, range(3))
+    assert [how for pairs in results for _, how in pairs] == ["plain", "plain", "yielded", "returned"]

@@ -213,3 +213,8 @@ def test_sum_of_timedeltas_that_overflows_is_refused(values: list[Any]) -> None:
 def test_sum_of_timedeltas_keeps_nat_and_mixes_units() -> None:
     [(_, total)] = Sum()("key", [np.array([1, -1, "NaT"], "m8[s]"), np.array([5, -5, 5], "m8[ms]")])
     assert total.tolist() == [timedelta(milliseconds=1005), timedelta(milliseconds=-1005), None]
+
+
+def test_duration_that_overflows_in_the_finer_unit_is_refused() -> None:
+    with pytest.raises(BadValue, match="use a coarser unit"):
+        list(Sum()("k", [np.timedelta64(250_000, "D"), np.timedelta64(1, "ns")]))

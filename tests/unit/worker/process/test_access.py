@@ -18,7 +18,7 @@ from jobrunner.data.formats.inputs import changed
 from jobrunner.data.storage import mounts
 from jobrunner.engine.planner.plan import JobPlan, Splits, group_inputs, path_of_file
 from jobrunner.protocol.values import INPUT_PATHS_MAX, DenialKind, TaskKind
-from jobrunner.protocol.worker import Start
+from jobrunner.protocol.worker import Denial, Start
 from jobrunner.support.ids import AttemptId, Hash, StageName, Token
 from jobrunner.support.settings.loader import resolve_settings
 from jobrunner.support.spec.plan_values import InputFile
@@ -122,3 +122,21 @@ def test_many_directories_are_grouped_by_parent_input() -> None:
     files = [InputFile(f"{root}/day={day}/part", 1, 0) for root in ("/mnt/a", "s3://b/logs") for day in range(500)]
     paths = group_inputs(files, Splits.pack(sized_splits([1] * len(files), split_bytes=1, files_max=1)))
     assert [(path.url, path.first, path.last) for path in paths] == [("/mnt/a", 0, 500), ("s3://b/logs", 500, 1000)]
+
+
+@pytest.mark.parametrize(
+    ("number", "tries", "kind"),
+    [(errno.ENOSPC, 1, None), (errno.EROFS, 1, DenialKind.DEFINITE), (errno.EIO, 3, DenialKind.TEMPORARY)],
+)
+def test_only_a_transient_error_is_retried_and_a_full_disk_is_no_denial(
+    number: int, tries: int, kind: DenialKind | None
+) -> None:
+    calls = []
+
+    def check() -> None:
+        calls.append(number)
+        raise OSError(number, "no", "/out")
+
+    denial = commit_task._try(0, check, tries=3, pause_s=0)
+    assert len(calls) == tries
+    assert denial == (kind and Denial(0, kind, "/out: no"))

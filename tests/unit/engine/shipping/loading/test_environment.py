@@ -1,5 +1,6 @@
 """Job requirements: parsing in the client, and shared environments on workers."""
 
+import fcntl
 import os
 import sys
 from importlib.metadata import distributions
@@ -77,3 +78,15 @@ def test_environment_is_created_once_and_shared(tmp_path: Path, monkeypatch: pyt
         environment.enter_environment(Requirements(text), "")
     assert made == ["a", "b"]
     assert str(tmp_path) in sys.path[0]
+
+
+def test_oldest_environments_are_evicted_unless_in_use(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(environment, "_KEPT", 1)
+    for used_at, name in enumerate(("busy", "old", "new")):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "ready").touch()
+        os.utime(tmp_path / name / "ready", (used_at, used_at))
+    with open(tmp_path / "busy.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_SH)
+        environment._prune(tmp_path)
+    assert {file.parent.name for file in tmp_path.glob("*/ready")} == {"busy", "new"}

@@ -11,6 +11,7 @@ from random import random
 from types import ModuleType, SimpleNamespace
 from typing import Any, ClassVar
 
+import numpy as np
 import pyarrow.compute
 import pytest
 
@@ -168,3 +169,8 @@ def test_stateless_functions_may_share_process(function: Any) -> None:
 def test_stateful_functions_are_detected(function: Any) -> None:
     """Otherwise a task's output would include data from earlier tasks."""
     assert may_leave_state([clean, function])
+
+
+def test_built_in_method_has_the_state_of_its_object() -> None:
+    assert may_leave_state([LISTS["a"].append])
+    assert not may_leave_state([", ".join, np.add])

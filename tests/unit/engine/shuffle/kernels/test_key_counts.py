@@ -14,7 +14,7 @@ from jobrunner.engine.functions.reducers import Count, Sum
 from jobrunner.engine.shuffle.kernels import key_counts
 from jobrunner.engine.shuffle.kernels.columns import make_rows, value_column, values_list
 from jobrunner.engine.shuffle.kernels.fold import fold_rows
-from jobrunner.engine.shuffle.kernels.key_counts import count_rows
+from jobrunner.engine.shuffle.kernels.key_counts import TextCounter, count_rows
 from jobrunner.engine.shuffle.map_side.batch_rows import CountedKeys
 
 texts = (
@@ -101,3 +101,10 @@ def test_non_int_values_are_added_as_in_python(values: list[Any]) -> None:
     """Multiplying a float by the count can differ from repeated addition."""
     (total,) = counted(fold_rows(make_rows(encode_keys(["k"] * len(values)), value_column(values)), Sum())).values()
     assert total == sum(values) and type(total) is type(sum(values))
+
+
+def test_counts_of_long_strings_add_up_across_columns() -> None:
+    counter = TextCounter(100)
+    for _ in range(3):
+        counter.add(pa.array([b"x" * 30] * 2))
+    assert counter.take().to_pylist() == [{"key": b"x" * 30, "value": 6}]

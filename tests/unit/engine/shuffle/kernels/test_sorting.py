@@ -4,14 +4,16 @@ import random
 from collections.abc import Iterator
 from unittest.mock import patch
 
+import numpy as np
 import pyarrow as pa
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from jobrunner.engine.functions.keys import encode_ints
 from jobrunner.engine.shuffle.kernels import sorting
 from jobrunner.engine.shuffle.kernels.columns import make_rows
-from jobrunner.engine.shuffle.kernels.sorting import sort_order, sort_rows, sorted_chunks
+from jobrunner.engine.shuffle.kernels.sorting import sort_groups, sort_order, sort_rows, sorted_chunks
 
 # Keys that share a prefix, end in zeros, or are prefixes of each other.
 parts = st.sampled_from([b"", b"\x00", b"\x06", b"a", b"ab\x00", b"abcdefgh", b"\xff", b"\x06abcdefg"])
@@ -97,3 +99,10 @@ def test_neighbors_at_packing_limit_are_ordered(bits: int) -> None:
     numbers = [3, *(chance.randrange(1 << bits - 1, (1 << bits - 1) + 9_000) for _ in range(5_000))]
     column = [number.to_bytes(8, "big") + b"z" for number in numbers]
     assert sort_order(pa.array(column, pa.binary())).tolist() == expected(column)
+
+
+def test_groups_with_ranks_beyond_16_bits_are_sorted_stably() -> None:
+    numbers = np.arange(140_000) * 7_919 % 70_000
+    order, sizes = sort_groups(encode_ints(numbers))
+    assert np.array_equal(order, np.argsort(numbers, kind="stable"))
+    assert sizes.tolist() == [2] * 70_000

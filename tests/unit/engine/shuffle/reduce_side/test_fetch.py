@@ -493,3 +493,14 @@ def test_checkpoint_stands_in_for_a_worker(outputs: MapOutputs, tmp_path: Path, 
         fetch(outputs, tmp_path, plan=plan, open_copy=open_copy)
     assert raised.value.lost == (attempt_of(3),)
     assert raised.value.kind is (LossKind.CORRUPT if is_lost else LossKind.UNREACHABLE)
+
+
+def test_blocks_that_are_not_read_with_their_index_arrive_in_chunks(
+    outputs: MapOutputs, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with served(blocks_handler(tmp_path / "blocks-1")) as address:
+        expected = fetch(at(outputs, address), tmp_path)
+        monkeypatch.setattr("jobrunner.engine.shuffle.map_side.block_server._EARLY_BYTES_MAX", 0)
+        for chunk_bytes in (50, 1 << 20):
+            monkeypatch.setattr("jobrunner.engine.shuffle.map_side.block_server.CHUNK_BYTES", chunk_bytes)
+            assert fetch(at(outputs, address), tmp_path) == expected
