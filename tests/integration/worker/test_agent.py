@@ -3,12 +3,14 @@
 import asyncio
 import os
 import pkgutil
+import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 import jobrunner.worker.process.slot  # noqa: F401 - imported before the fork, so that fork servers start quickly
 from jobrunner.commit.directory.paths import staging_paths
@@ -35,7 +37,7 @@ from jobrunner.worker.daemon import agent
 from jobrunner.worker.logs import TAIL_BYTES
 from jobrunner.worker.process import pool
 from jobrunner.worker.process.forkserver import ForkServerHandle
-from tests.support.fakes.scripted_master import Cluster, alive, failed, sealed_text, until
+from tests.support.fakes.scripted_master import Cluster, FakeJob, alive, failed, sealed_text, until
 
 
 @pytest.fixture(params=[3600.0, 0.0], ids=["", "a slot waits"], autouse=True)
@@ -821,5 +823,43 @@ def test_setup_that_is_killed_late_leaves_no_staging_directory(
             cluster.master.instruct(start)
             await until(lambda: killed and not staging.exists(), "the cleanup")
             monkeypatch.undo()
+
+    asyncio.run(main())
+
+
+def test_failure_omits_the_record_on_request(tmp_path: Path, fork_server: ForkServerHandle) -> None:
+    async def main() -> None:
+        async with Cluster(tmp_path, fork_server) as cluster:
+            for show_record, shown in ((True, "bad"), (False, "")):
+                job = cluster.job(StageFunctions(raises, Sum()), ["bad\n"], show_record=show_record)
+                assert failed(await cluster.master.do(job, TaskKind.MAP)).record == shown
+
+    asyncio.run(main())
+
+
+def test_map_is_refused_without_access_to_the_output(tmp_path: Path, fork_server: ForkServerHandle) -> None:
+    async def main() -> None:
+        async with Cluster(tmp_path, fork_server) as cluster:
+            shared = tmp_path / "shared"
+            shared.mkdir()
+            job = cluster.master.add(FakeJob(shared, StageFunctions(words, Sum()), ["a\n"]))
+            shutil.rmtree(shared)
+            start = replace(job.start(cluster.master.token(), TaskKind.MAP), check=1)
+            cluster.master.instruct(start)
+            assert failed(await cluster.master.end_of(start)).cause is EndCause.NO_ACCESS
+
+    asyncio.run(main())
+
+
+def test_instruction_that_overtakes_the_registration_is_applied(tmp_path: Path, fork_server: ForkServerHandle) -> None:
+    async def main() -> None:
+        async with Cluster(tmp_path, fork_server) as cluster:
+            master = cluster.master
+            start = cluster.job(StageFunctions(words, Sum()), ["a\n"]).start(master.token(), TaskKind.MAP)
+            master.session += 1  # That of the next registration.
+            master.instruct(start)
+            master.session -= 1
+            master.session_over = True
+            assert isinstance(await master.end_of(start), MapResult)
 
     asyncio.run(main())

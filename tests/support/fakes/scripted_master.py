@@ -105,6 +105,7 @@ class FakeJob:
         params: dict[str, str] | None = None,
         brings_files: bool = False,
         reuse_processes: bool = False,
+        show_record: bool = True,
     ) -> None:
         self.id: JobId = job_id_from_number(next(_jobs))
         self.output = root / f"out-{self.id}"
@@ -148,6 +149,7 @@ class FakeJob:
                 timeout_ms=timeout_ms,
                 log_bytes_max=log_bytes_max,
                 memory_bytes=memory_bytes,
+                show_record=show_record,
             ),
             output_settings=OutputSection(publish_attempts_max=2, retry_ms=10),
             brings_files=brings_files,

@@ -1,5 +1,6 @@
 """`jobrunner doctor` attributes problems to the right hosts, concisely. tests/faults/hosts tests it on real hosts."""
 
+import os
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -100,3 +101,15 @@ def test_sample_of_large_input_is_bounded(tmp_path: Path) -> None:
     sample = sample_url(str(tmp_path))
     assert (len(sample.files), sample.is_complete) == (FILES_MAX, False)
     assert compare_url(CompareUrl(sample, "", "", 1)) == UrlComparison()
+
+
+def test_worker_reports_stale_copies_a_missing_marker_and_a_failed_write(tmp_path: Path) -> None:
+    for name in "ab":
+        (tmp_path / name).write_text("old")
+    sample = sample_url(f"{tmp_path}/*")
+    (tmp_path / "a").write_text("new")
+    os.utime(tmp_path / "b", (1, 1))
+    found = compare_url(CompareUrl(sample, marker="", write_to=f"{tmp_path}/a/below", timeout_ms=1))
+    assert list(found.differences.values()) == ["has different content", "has a different modification time"]
+    assert found.write_error == "Not a directory"
+    assert not compare_url(CompareUrl(sample, marker=f"{tmp_path}/.marker", write_to="", timeout_ms=1)).sees_marker
