@@ -104,7 +104,7 @@ def test_new_pyarrow_with_numpy_1_is_rejected_before_forking(tmp_path: Path) -> 
 
 IMPORTS_NUMPY = """
 import os, sys
-from jobrunner.support.system import portable
+from jobrunner.support.system import portability
 from jobrunner.worker.process import forkserver
 
 portability._CPUS = sys.argv[1]
