@@ -18,7 +18,6 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
 from functools import partial
 from operator import itemgetter
 from pathlib import Path
@@ -130,8 +129,7 @@ class _MemoryBudget:
             return True
 
 
-@dataclass(kw_only=True)
-class PartitionFetch:
+class PartitionFetch(msgspec.Struct, kw_only=True, dict=True):
     """The arguments and the state of one `fetch_runs` call, shared by its threads."""
 
     outputs: MapOutputs
