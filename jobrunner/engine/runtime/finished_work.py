@@ -35,7 +35,7 @@ from jobrunner.engine.resume.stores import WORKER, WorkStore, checkpoint_store, 
 from jobrunner.engine.resume.task import opened_files
 from jobrunner.engine.runtime import ipc
 from jobrunner.engine.runtime.inputs import TaskStorage
-from jobrunner.engine.shuffle.files.blocks import adopt_block, block_file
+from jobrunner.engine.shuffle.files.blocks import ROWS_VERSION, adopt_block, block_file
 from jobrunner.engine.shuffle.reduce_side.fetch import LostOutput
 from jobrunner.protocol.values import OutputFile
 from jobrunner.protocol.worker import EarlierAttempt, LossKind, MapOutputs, MapResult, OutputResult, Start
@@ -44,9 +44,7 @@ from jobrunner.support.settings.structs import ResumeSection
 from jobrunner.support.spec import params
 from jobrunner.support.spec.column_types import is_row_schema, merge_schemas
 from jobrunner.support.spec.notes import TEXT_CHARS_MAX
-from jobrunner.support.spec.plan_values import (
-    files_among,
-)
+from jobrunner.support.spec.plan_values import files_among
 from jobrunner.support.system.files import make_directories, open_named, remove_tree
 
 Done = MapResult | OutputResult
@@ -371,7 +369,7 @@ class _RecordedAttempt(TaskStorage):
         """Return the local path of an output file or of its complete copy, or ""."""
         file = self._files.get(writer.name, "")
         if isinstance(file, _LocalCopy):
-            return file.finish()
+            return file.path
         return file
 
     def _root_for(self, paths: list[str]) -> str:
@@ -476,7 +474,7 @@ class _LocalCopy:
     """A local copy of a file that is written to an object store. With `bytes_max`, it is dropped if it does not fit."""
 
     def __init__(self, path: str, bytes_max: int | None) -> None:
-        self._path = path
+        self.path = path  # "" once the copy is dropped.
         self._bytes_max = bytes_max
         self._bytes = 0
         self.write(b"")
@@ -486,22 +484,18 @@ class _LocalCopy:
         try:
             if self._bytes_max is not None and self._bytes > self._bytes_max:
                 self.delete()
-            if self._path:
-                with open_named(self._path, "a") as file:  # An attempt may have more files than descriptors.
+            if self.path:
+                with open_named(self.path, "a") as file:  # An attempt may have more files than descriptors.
                     file.write(data)
         except OSError:
             self.delete()
             if self._bytes_max is None:
                 raise
 
-    def finish(self) -> str:
-        """Return the path of the complete copy, or ""."""
-        return self._path
-
     def delete(self) -> None:
-        if self._path:
-            remove_tree(self._path)
-        self._path = ""
+        if self.path:
+            remove_tree(self.path)
+        self.path = ""
 
 
 def _is_narrow(schema: str, files: list[OutputFile]) -> bool:
@@ -534,6 +528,7 @@ def environment_of(variables: tuple[str, ...]) -> Environment:
     """Describe this process's interpreter, hash seed, packages and given variables, once the job's code is loaded."""
     values = {"the version of Python": sys.version.partition(" ")[0], "package jobrunner": jobrunner.__version__}
     values[_HASH_SEED] = digest(hash("jobrunner"))  # A random seed has no number, but it has an effect.
+    values["the format of the shuffle"] = str(ROWS_VERSION)
     for directory in sys.path:
         with contextlib.suppress(OSError):
             for name in sorted(name for name in os.listdir(directory or ".") if name.endswith("-info")):

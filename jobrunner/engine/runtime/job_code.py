@@ -35,9 +35,7 @@ from jobrunner.engine.shuffle.reduce_side.fetch import OutputTracker
 from jobrunner.engine.shuffle.timing import stopwatch
 from jobrunner.protocol.values import TaskKind
 from jobrunner.protocol.worker import MapResult, OutputResult
-from jobrunner.support.spec.plan_values import (
-    files_among,
-)
+from jobrunner.support.spec.plan_values import files_among
 from jobrunner.support.system import portability
 
 _INHERITED = "their process shared the modules of a program that was started without PYTHONHASHSEED=0"
@@ -135,9 +133,7 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
         raise RuntimeError(f"the job was submitted with Python {bundle.python}, this worker runs {here}")
     worker_directory = os.path.dirname(os.path.dirname(code_file))
     if bundle.requirements is not None:
-        from jobrunner.engine.shipping.loading.environment import (
-            enter_environment,  # Lazy: most jobs have no requirements.
-        )
+        from jobrunner.engine.shipping.loading.environment import enter_environment  # Lazy: rarely needed.
 
         enter_environment(bundle.requirements, worker_directory)
     sys.path[:0] = [path for path in bundle.sys_path if path not in sys.path]

@@ -18,6 +18,7 @@ import pytest
 
 from jobrunner import Job, read_text
 from jobrunner.data.storage.urls import canonical_url
+from jobrunner.engine.resume import records
 from jobrunner.engine.resume.stores import DirectoryStore, checkpoint_store, scope_of
 from jobrunner.engine.resume.submitter.stage_fingerprint import JobFingerprinter
 from jobrunner.engine.resume.task import opened_files
@@ -697,7 +698,7 @@ def test_total_order_keeps_its_cut_points(project: Project) -> None:
 GRAPH = """
 from jobrunner import Job
 from jobrunner.engine.graph.builder import GraphBuilder
-from jobrunner.engine.functions.context import broadcast
+from jobrunner.engine.functions.context import task
 
 
 def left(line):
@@ -709,7 +710,7 @@ def right(line):
 
 
 def join(key, values):
-    yield key, [*values, len(list(broadcast("small")))]
+    yield key, [*values, len(list(task().broadcasts["small"]()))]
 
 
 def last(pair):
@@ -995,3 +996,76 @@ def test_items_are_compared_by_value_and_setup_slot_counts_as_code(project: Proj
     assert project.resume(items=[1, 5, 3], mappers=3).reused == {"map": 2}
     project.edit('"factor", 1', '"factor", 2')
     assert project.resume(items=[1, 5, 3], mappers=3).reused == {"map": 0}
+
+
+@pytest.mark.parametrize("checkpoint", [None, "memory://other-version"])
+def test_work_with_a_run_record_of_another_version_is_not_reused(
+    project: Project, checkpoint: str | None, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    encode = records._encode
+    with monkeypatch.context() as patch:
+        patch.setattr(records, "_encode", lambda record: encode(record).replace(b'"type":0,', b""))
+        fail_in_reduce(project, checkpoint=checkpoint)
+    if checkpoint:
+        with pytest.raises(CorruptData, match="unreadable; run without --resume"):
+            project.plan(resume=True, checkpoint=checkpoint)
+    else:
+        assert project.resume().reused == NO_MAPS
+        assert "from another version" in caplog.text
+
+
+def test_no_task_is_reused_with_another_hash_or_encoding(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
+    fail_in_reduce(project)
+    project.resume()
+    monkeypatch.setattr("jobrunner.engine.runtime.finished_work.ROWS_VERSION", 0)
+    outcome = project.resume()
+    assert outcome.reused == NO_MAPS
+    assert "the format of the shuffle changed" in rejections(outcome)
+
+
+def test_gap_before_a_finished_split_is_read_once(project: Project) -> None:
+    project.write("in/0.txt", "".join(f"a {number}\n" for number in range(10, 40)))
+    fail_in_reduce(project, settings={"input.split_bytes": 50})
+    [first_block] = Path("finished").glob("*/*.1.0")
+    first_block.unlink()
+    assert project.resume().reused == {"map": 5, "reduce": 0}
+
+
+def test_empty_file_that_is_a_record_is_reused_once(project: Project) -> None:
+    project.write("in/1.txt", "")
+    fail_in_reduce(project, "line.split()", "'a', 1", "reduce=total", "reduce=total, input_format=jr.Files()")
+    assert project.resume().reused == ALL_MAPS
+
+
+def test_input_without_a_version_is_read_again(project: Project, caplog: pytest.LogCaptureFixture) -> None:
+    os.utime("in/1.txt", (0, 0))
+    fail_in_reduce(project)
+    assert project.resume().reused["map"] == 3
+    assert "neither a modification time nor an ETag" in caplog.text
+
+
+def test_dependency_without_a_version_never_matches(project: Project) -> None:
+    Path("tables").mkdir()
+    os.symlink("nowhere", "tables/broken")
+    fail_in_reduce(project, "reduce=total", "reduce=total, depends_on=['tables']")
+    assert project.resume().reused == NO_MAPS
+
+
+def test_change_beyond_the_named_parts_of_a_fingerprint_counts(
+    project: Project, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("jobrunner.engine.resume.submitter.resumption._PARTS_MAX", 0)
+    fail_in_reduce(project)
+    assert project.resume().reused == ALL_MAPS
+    project.edit("int(number)", "-int(number)")
+    assert project.resume().reused == NO_MAPS
+    assert "4 must run because the code changed" in caplog.text
+
+
+def test_native_library_that_is_loaded_by_its_path_is_compared(project: Project) -> None:
+    project.write("own.so", "1")
+    load = "    with contextlib.suppress(OSError):\n        ctypes.CDLL('./own.so')\n    key, number ="
+    fail_in_reduce(project, "    key, number =", load, "import random", "import contextlib, ctypes")
+    assert project.resume().reused == ALL_MAPS
+    project.write("own.so", "2")
+    assert "own.so' changed" in rejections(project.resume())

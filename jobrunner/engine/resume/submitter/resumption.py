@@ -44,11 +44,7 @@ from jobrunner.protocol.values import MAIN_OUTPUT, TaskKind
 from jobrunner.support.errors import CorruptData, SpecError
 from jobrunner.support.ids import JobId, StageName
 from jobrunner.support.settings.structs import ResumeSection
-from jobrunner.support.spec.plan_values import (
-    EarlierCode,
-    PlannedInput,
-    is_external,
-)
+from jobrunner.support.spec.plan_values import EarlierCode, PlannedInput, is_external
 
 if TYPE_CHECKING:  # Only a resumed run needs the module.
     from jobrunner.engine.resume.matching import History, KeptTask, StageMatch
@@ -137,7 +133,7 @@ def find_history(scope: str, kept: KeptWork, checkpoint: str = "", key: str = ""
         for store in holders[lineage]:
             read(store, history.add)
         if shared in holders[lineage] and history.damaged and not any(history.known_tasks()):
-            if key:
+            if key and not history.tasks:  # A readable record proves the key, so the others are of another version.
                 raise SpecError(
                     f"checkpoint: the work in {shared}/{lineage} is not signed with your key, so it may contain "
                     "another user's code; set resume.key_file to the key of the first run, or run without --resume"
@@ -420,7 +416,7 @@ def _settings_parts(plan: JobPlan, stage: StagePlan, source: int) -> dict[str, s
     parts = {
         "the place of the stage in the job": digest(own),
         "the number of reducers": digest(shuffle.reducers),
-        "the partitioning": digest(shuffle.hash_version, shuffle.cuts, shuffle.sort_values),
+        "the partitioning": digest(shuffle.cuts, shuffle.sort_values),
     }
     if stage.reads_splits:
         given = plan.sources[source]

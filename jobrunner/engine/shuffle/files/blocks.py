@@ -36,7 +36,7 @@ from jobrunner.support.system.files import open_named
 SUFFIX = ".jrb"
 CHUNK_BYTES = 1 << 18  # Read size.
 
-ROWS_VERSION: Final = 3  # Version of the key and value encoding. Workers must not exchange rows of different versions.
+ROWS_VERSION: Final = 3  # Of the encoding of rows and the hash of keys. Rows of different versions must never mix.
 
 _MAGIC = b"JRBLOCK%d" % ROWS_VERSION
 _ENTRY = struct.Struct("<QI")  # The offset of a block's end, and the crc32 of its bytes.
@@ -326,12 +326,6 @@ class BlockReader:
             raise CorruptData(f"{self.name}: the block at byte {index.offsets[number]} is damaged", path=self.name)
 
 
-def read_index(path: Path) -> BlockIndex:
-    """Read the whole index of a block file. Raises CorruptData (naming the file) or FileNotFoundError."""
-    with BlockReader(path) as file:
-        return file.index()
-
-
 def read_range(path: Path | str, offset: int, length: int) -> Iterator[bytes]:
     """Yield a file range in chunks. Raises CorruptData if the file is truncated."""
     if not length:
@@ -344,12 +338,6 @@ def read_range(path: Path | str, offset: int, length: int) -> Iterator[bytes]:
                 raise CorruptData(f"{path}: ends {length} bytes early", path=str(path))
             length -= len(data)
             yield data
-
-
-def read_partition_bytes(path: Path, partition: int) -> bytes:
-    """Read and verify one block. Raises CorruptData, FileNotFoundError."""
-    with BlockReader(path) as file:
-        return file.block(file.index(range(partition, partition + 1)), 0)
 
 
 def scan_blocks(root: Path) -> list[BlockOffer]:

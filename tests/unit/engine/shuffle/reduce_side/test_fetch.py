@@ -31,6 +31,7 @@ from jobrunner.engine.shuffle.reduce_side.fetch import (
     LostOutput,
     MissingOutputs,
     OutputTracker,
+    PartitionFetch,
     fetch_runs,
 )
 from jobrunner.engine.shuffle.reduce_side.reduce import reduce_partition
@@ -43,7 +44,7 @@ from jobrunner.support.spec.plan_values import ShufflePlan
 
 JOB, STAGE = JobId("j-" + "0" * 26), StageName("2-sort.ranges")
 PLAN = ShufflePlan(
-    reducers=2, hash_version=1, buffer_bytes_max=1 << 20, merge_runs_max=8, batch_rows_max=64,
+    reducers=2, buffer_bytes_max=1 << 20, merge_runs_max=8, batch_rows_max=64,
     fetch_bytes_max=1 << 20, fetch_retries_max=2, fetch_timeout_ms=2_000, compression="none",
 )  # fmt: skip
 MAPS = 4
@@ -109,10 +110,20 @@ def at(outputs: MapOutputs, address: str) -> MapOutputs:
 def fetch(
     outputs: MapOutputs, directory: Path, reducer: int = 0, plan: ShufflePlan = PLAN, count: int = 1, **more: Any
 ) -> FetchedRuns:
-    return fetch_runs(
-        outputs, range(reducer, reducer + count), own_directory="d0", blocks_root=directory / "blocks-0", job=JOB,
-        stage=STAGE, cluster_token="secret", plan=plan, scratch=directory / "job" / "slot", **more,
-    )  # fmt: skip
+    numbers = more.pop("numbers", None)
+    wanted = PartitionFetch(
+        outputs=outputs,
+        partitions=range(reducer, reducer + count),
+        own_directory="d0",
+        blocks_root=directory / "blocks-0",
+        job=JOB,
+        stage=STAGE,
+        cluster_token="secret",
+        limits=plan,
+        scratch=directory / "job" / "slot",
+        **more,
+    )
+    return fetch_runs(wanted, numbers)
 
 
 @pytest.mark.parametrize("bytes_max", [1 << 20, 0])
@@ -482,3 +493,14 @@ def test_checkpoint_stands_in_for_a_worker(outputs: MapOutputs, tmp_path: Path, 
         fetch(outputs, tmp_path, plan=plan, open_copy=open_copy)
     assert raised.value.lost == (attempt_of(3),)
     assert raised.value.kind is (LossKind.CORRUPT if is_lost else LossKind.UNREACHABLE)
+
+
+def test_blocks_that_are_not_read_with_their_index_arrive_in_chunks(
+    outputs: MapOutputs, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with served(blocks_handler(tmp_path / "blocks-1")) as address:
+        expected = fetch(at(outputs, address), tmp_path)
+        monkeypatch.setattr("jobrunner.engine.shuffle.map_side.block_server._EARLY_BYTES_MAX", 0)
+        for chunk_bytes in (50, 1 << 20):
+            monkeypatch.setattr("jobrunner.engine.shuffle.map_side.block_server.CHUNK_BYTES", chunk_bytes)
+            assert fetch(at(outputs, address), tmp_path) == expected
