@@ -21,7 +21,7 @@ import uuid
 
 from jobrunner.commit.directory.disk import WritableFile, fill
 from jobrunner.data.storage.hdfs import FileStatus, FileTree, RenameResult, rename_and_check
-from jobrunner.data.storage.object_store import to_os_error
+from jobrunner.data.storage.object_store import os_errors
 from jobrunner.support.errors import CommitRefused
 
 _TRIES = 3  # For renames that report success but have no effect.
@@ -154,19 +154,15 @@ class TreeSink:
         self._file = tree.write(path)
 
     def write(self, data: memoryview) -> None:
-        try:
+        with os_errors(self._path):
             self._file.write(bytes(data))
-        except Exception as error:
-            raise to_os_error(error, self._path) from error
 
     def sync(self) -> None:
         self.close()
 
     def close(self) -> None:
-        try:
+        with os_errors(self._path):
             self._file.close()
-        except Exception as error:
-            raise to_os_error(error, self._path) from error
 
 
 def _stat_result(entry: FileStatus) -> os.stat_result:

@@ -15,12 +15,12 @@ import stat
 import sys
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, BinaryIO, cast
 
 from jobrunner.data.storage.blobs import hash_of_blob, is_blob_name, open_blob
-from jobrunner.data.storage.object_store import to_os_error
+from jobrunner.data.storage.object_store import os_errors, to_os_error
 from jobrunner.data.storage.urls import is_http, is_local, local_path, plain_url, scheme_of, server_of, shown_url
 from jobrunner.support.errors import SpecError
 from jobrunner.support.extras import install_command
@@ -155,10 +155,8 @@ def preload(urls: Iterable[str]) -> None:
     """
     for scheme in {scheme_of(url) for url in urls} - {"file"}:
         for module in ("fsspec.core", _LIBRARIES.get(scheme, "fsspec")):
-            try:
+            with suppress(ImportError):
                 importlib.import_module(module)
-            except ImportError:
-                pass
 
 
 def open_input(url: str, *, range_bytes: int = RANGE_BYTES) -> BinaryIO:
@@ -231,10 +229,8 @@ def read_head(url: str, size: int) -> bytes:
         with open_input(url) as file:
             return read_exactly(file, size)
     filesystem, path = open_filesystem(url)
-    try:
+    with os_errors(shown_url(path)):
         return read_range(filesystem, path, start=0, end=size)[:size]
-    except Exception as error:  # Each library has its own exception types.
-        raise to_os_error(error, shown_url(path)) from error
 
 
 def read_range(filesystem: AbstractFileSystem, path: str, *, start: int, end: int) -> bytes:
@@ -390,9 +386,6 @@ class RangedFile(io.RawIOBase):
     def seekable(self) -> bool:
         return True
 
-    def tell(self) -> int:
-        return self._position
-
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
         origin = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self._size}[whence]
         self._position = max(0, origin + offset)
@@ -449,9 +442,7 @@ class RangedFile(io.RawIOBase):
 
     def _range(self, start: int) -> bytes:
         end = min(start + self._range_bytes, self._size)
-        try:
+        with os_errors(shown_url(self._path)):
             if self._file_server:
                 self._filesystem, _ = open_filesystem(self._file_server)
             return read_range(self._filesystem, self._path, start=start, end=end)
-        except Exception as error:  # Each library has its own exception types.
-            raise to_os_error(error, shown_url(self._path)) from error

@@ -11,6 +11,7 @@ import asyncio
 import errno
 import json
 import uuid
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
@@ -86,10 +87,8 @@ class GcsStore(GenericStore):
 
     def delete(self, path: str) -> None:
         bucket, key, _ = self.filesystem.split_path(path)
-        try:
+        with suppress(FileNotFoundError):
             self.call("DELETE", "b/{}/o/{}", bucket, key, path=path)
-        except FileNotFoundError:
-            pass
 
     def reserve(self, target: str, source: str, metadata: dict[str, str]) -> str:
         """Create an empty placeholder. `fill` only replaces it, so deleting it prevents any later write."""

@@ -10,6 +10,7 @@ result.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import posixpath
 import uuid
@@ -19,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import msgspec
 
 from jobrunner.data.storage.filesystem import open_filesystem
-from jobrunner.data.storage.object_store import to_os_error
+from jobrunner.data.storage.object_store import os_errors, to_os_error
 from jobrunner.data.storage.urls import scheme_of
 
 if TYPE_CHECKING:
@@ -105,58 +106,42 @@ class FsspecTree:
             raise FileNotFoundError(errno.ENOENT, "no such directory", path)
         if not entry.is_directory:
             raise NotADirectoryError(errno.ENOTDIR, "not a directory", path)
-        try:
+        with os_errors(path):
             return sorted(posixpath.basename(name.rstrip("/")) for name in self._filesystem.ls(path, detail=False))
-        except Exception as error:
-            raise to_os_error(error, path) from error
 
     def read(self, path: str) -> bytes:
-        try:
+        with os_errors(path):
             with self._filesystem.open(path, "rb") as file:
                 return bytes(file.read())
-        except Exception as error:
-            raise to_os_error(error, path) from error
 
     def write(self, path: str) -> Any:
-        try:
+        with os_errors(path):
             return self._filesystem.open(path, "wb")
-        except Exception as error:
-            raise to_os_error(error, path) from error
 
     def make(self, path: str) -> None:
-        try:
+        with os_errors(path):
             self._filesystem.makedirs(path, exist_ok=True)
-        except Exception as error:
-            raise to_os_error(error, path) from error
 
     def rename(self, source: str, target: str) -> None:
-        try:
+        with os_errors(target):
             if self._is_web:
                 arguments = {"destination": target, "renameoptions": "NONE"}
                 call_webhdfs(self._filesystem, "RENAME", source, method="put", **arguments)
             else:
                 self._filesystem.mv(source, target)
-        except Exception as error:
-            raise to_os_error(error, target) from error
 
     def delete(self, path: str) -> None:
         if self.info(path) is None:
             return
-        try:
+        with os_errors(path), contextlib.suppress(FileNotFoundError):
             self._filesystem.rm(path, recursive=True)
-        except FileNotFoundError:
-            pass
-        except Exception as error:
-            raise to_os_error(error, path) from error
 
     def delete_empty(self, path: str) -> None:
-        try:
+        with os_errors(path):
             if self._is_web:
                 call_webhdfs(self._filesystem, "DELETE", path, method="delete", recursive="false")
             else:
                 self._filesystem.rmdir(path)
-        except Exception as error:
-            raise to_os_error(error, path) from error
 
 
 def open_tree(url: str) -> tuple[FileTree, str]:

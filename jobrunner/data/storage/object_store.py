@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 import msgspec
@@ -165,6 +166,15 @@ def to_os_error(error: BaseException, path: str) -> Exception:
     return OSError(REMOTE_IO_ERROR, f"{type(error).__name__}: {text}", path)
 
 
+@contextlib.contextmanager
+def os_errors(path: str) -> Iterator[None]:
+    """Apply `to_os_error` to any error, because each client library has its own exception types."""
+    try:
+        yield
+    except Exception as error:
+        raise to_os_error(error, path) from error
+
+
 def find_files(filesystem: AbstractFileSystem, path: str) -> list[str]:
     """Return the paths of all files below a directory. Propagates the client library's errors."""
     if filesystem.async_impl:  # An object store, which lists all keys with a prefix at once.
@@ -199,33 +209,28 @@ class FsspecSink:
             self._write()
 
     def sync(self) -> None:
-        try:
+        with os_errors(self.staged.source):
             self._write()
             self._file.close()
             self._file = None
-        except Exception as error:
-            raise to_os_error(error, self.staged.source) from error
 
     def close(self) -> None:
         self._data.clear()
         file = self._file
         self._file = None
         if file is not None:
-            try:  # Some filesystems cannot discard a partial file. It then appears, and cleanup deletes it.
+            # Some filesystems cannot discard a partial file. It then appears, and cleanup deletes it.
+            with os_errors(self.staged.source):
                 if hasattr(file, "discard"):
                     file.discard()
                 else:
                     file.close()
-            except Exception as error:
-                raise to_os_error(error, self.staged.source) from error
 
     def _write(self) -> None:
-        try:
+        with os_errors(self.staged.source):
             if self._file is None:
                 self._file = self._filesystem.open(self.staged.source, "wb", **self._options)
             self._file.write(bytes(self._data))
-        except Exception as error:
-            raise to_os_error(error, self.staged.source) from error
         self._data.clear()
 
 
@@ -243,10 +248,8 @@ class GenericStore:
         head = self.head(path)
         if head is None:
             raise FileNotFoundError(errno.ENOENT, "no such object", path)
-        try:
+        with os_errors(path):
             return bytes(self.filesystem.cat_file(path)), head.version
-        except Exception as error:
-            raise to_os_error(error, path) from error
 
     def head(self, path: str) -> ObjectStatus | None:
         try:
@@ -262,10 +265,8 @@ class GenericStore:
         return ObjectStatus(int(info.get("size") or 0), str(version), dict(info.get("metadata") or {}))
 
     def put(self, path: str, data: bytes) -> None:
-        try:
+        with os_errors(path):
             self.filesystem.pipe_file(path, data)
-        except Exception as error:
-            raise to_os_error(error, path) from error
 
     def create(self, path: str, data: bytes) -> bool:
         try:
@@ -280,12 +281,8 @@ class GenericStore:
         raise CommitRefused(f"{path}: this kind of store cannot replace one version of a file", url=path)
 
     def delete(self, path: str) -> None:
-        try:
+        with os_errors(path), contextlib.suppress(FileNotFoundError):
             self.filesystem.rm_file(path)
-        except FileNotFoundError:
-            pass
-        except Exception as error:
-            raise to_os_error(error, path) from error
 
     def delete_version(self, path: str, version: str) -> bool:
         raise CommitRefused(f"{path}: this kind of store cannot delete one version of a file", url=path)
@@ -334,6 +331,7 @@ class ManifestStore:
 
     def __init__(self, store: ObjectStore) -> None:
         self._store = store
+        self.honours_create = store.honours_create
         self.can_withdraw = store.can_withdraw
         self.reserve = store.reserve
         self.fill = store.fill
@@ -346,10 +344,6 @@ class ManifestStore:
         self.delete_version = store.delete_version
         self.list_files = store.list_files
         self.uploads = store.uploads
-
-    @property
-    def honours_create(self) -> bool:
-        return self._store.honours_create
 
     def stage(self, target: str, source: str, metadata: dict[str, str]) -> ObjectSink:
         return _ManifestSink(self._store, StagedObject(source, source), self._store.stage(source, source, metadata))

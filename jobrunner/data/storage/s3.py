@@ -14,7 +14,8 @@ import errno
 from collections import deque
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
-from typing import TYPE_CHECKING, Any, cast
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from jobrunner.data.storage.object_store import (
     UNKNOWN_REQUEST,
@@ -22,12 +23,15 @@ from jobrunner.data.storage.object_store import (
     ObjectSink,
     ObjectStatus,
     StagedObject,
+    os_errors,
     to_os_error,
 )
 from jobrunner.support.system.portability import REMOTE_IO_ERROR
 
 if TYPE_CHECKING:
     from s3fs import S3FileSystem
+
+T = TypeVar("T")
 
 _PART_BYTES = 8 << 20
 _PARTS_IN_FLIGHT = 3  # Per file. Each part is held in memory.
@@ -75,10 +79,7 @@ class S3Store:
             async with response["Body"] as body:
                 return await body.read(), response["ETag"]
 
-        try:
-            return asyncio.run_coroutine_threadsafe(whole(), self._filesystem.loop).result()
-        except Exception as error:
-            raise to_os_error(error, path) from error
+        return self._run(whole(), path)
 
     def head(self, path: str) -> ObjectStatus | None:
         try:
@@ -101,10 +102,8 @@ class S3Store:
         return self._conditional("put_object", path, Body=data, IfMatch=version)
 
     def delete(self, path: str) -> None:
-        try:
+        with suppress(FileNotFoundError):
             self.call("delete_object", path)
-        except FileNotFoundError:
-            pass
 
     def delete_version(self, path: str, version: str) -> bool:
         return self._conditional("delete_object", path, IfMatch=version)
@@ -114,7 +113,7 @@ class S3Store:
         paths: list[str] = []
         more: dict[str, str] = {}
         while True:
-            page = self._page(bucket, f"{key}/", more)
+            page = self._run(self._request("list_objects_v2", Bucket=bucket, Prefix=f"{key}/", **more), prefix)
             paths += [f"{bucket}/{item['Key']}" for item in page.get("Contents", ())]
             if not page.get("IsTruncated"):
                 return sorted(paths)
@@ -146,10 +145,8 @@ class S3Store:
         return complete()
 
     def withdraw(self, staged: StagedObject) -> None:
-        try:
+        with suppress(FileNotFoundError):
             self.call("abort_multipart_upload", staged.target, UploadId=staged.source)
-        except FileNotFoundError:
-            pass
 
     def uploads(self, prefix: str) -> list[StagedObject]:
         bucket, key, _ = self._filesystem.split_path(prefix)
@@ -157,10 +154,7 @@ class S3Store:
         more: dict[str, str] = {}
         while True:
             call = self._request("list_multipart_uploads", Bucket=bucket, Prefix=f"{key}/", **more)
-            try:
-                page = asyncio.run_coroutine_threadsafe(call, self._filesystem.loop).result()
-            except Exception as error:
-                raise to_os_error(error, prefix) from error
+            page = self._run(call, prefix)
             uploads += [StagedObject(f"{bucket}/{one['Key']}", one["UploadId"]) for one in page.get("Uploads") or ()]
             if not page.get("IsTruncated"):  # Filtering protects unrelated uploads if the server ignores the prefix.
                 return [upload for upload in uploads if upload.target.startswith(f"{bucket}/{key}/")]
@@ -170,12 +164,9 @@ class S3Store:
                 raise OSError(errno.EPROTO, "the server repeats a page of its uploads", prefix)
             more = markers
 
-    def _page(self, bucket: str, prefix: str, more: dict[str, str]) -> dict[str, Any]:
-        call = self._request("list_objects_v2", Bucket=bucket, Prefix=prefix, **more)
-        try:
-            return cast("dict[str, Any]", asyncio.run_coroutine_threadsafe(call, self._filesystem.loop).result())
-        except Exception as error:
-            raise to_os_error(error, f"{bucket}/{prefix}") from error
+    def _run(self, request: Coroutine[Any, Any, T], path: str) -> T:
+        with os_errors(path):
+            return asyncio.run_coroutine_threadsafe(request, self._filesystem.loop).result()
 
     def _if_absent(self, path: str, conditional: Callable[[], bool], plain: Callable[[], bool]) -> bool:
         """Write only if the file does not exist. Falls back to check-then-write if conditions are unsupported."""
@@ -238,10 +229,8 @@ class Upload:
         self._sent.append(self._store.start("upload_part", self._target, **arguments))
 
     def _await_one(self) -> None:
-        try:
+        with os_errors(self._target):
             self._etags.append(self._sent.popleft().result()["ETag"])
-        except Exception as error:
-            raise to_os_error(error, self._target) from error
 
 
 def status_of(error: BaseException) -> int:

@@ -15,7 +15,7 @@ import re
 from pyiceberg.io import FileIO, InputFile, OutputFile
 
 from jobrunner.data.storage.capabilities import open_store
-from jobrunner.data.storage.filesystem import open_input, stat_input
+from jobrunner.data.storage.filesystem import exists, open_input, stat_input
 from jobrunner.data.storage.urls import is_local
 from jobrunner.support.system.files import RealFileSystem, write_atomically
 
@@ -51,11 +51,7 @@ class _StorageFile(InputFile, OutputFile):
         return stat_input(url_of(self.location)).bytes
 
     def exists(self) -> bool:
-        try:
-            len(self)
-        except FileNotFoundError:
-            return False
-        return True
+        return exists(url_of(self.location))
 
     def open(self, seekable: bool = True) -> io.BytesIO:
         with open_input(url_of(self.location)) as file:
