@@ -10,13 +10,15 @@ are transcoded to UTF-8 on the fly. Undecodable bytes are preserved as lone surr
 import codecs
 import re
 import zlib
+from collections.abc import Iterator
 from functools import lru_cache, partial
+from itertools import chain
 from typing import Any, BinaryIO, cast
 
 import msgspec
 
 from jobrunner.data.formats.lazy_imports import compression
-from jobrunner.data.storage.filesystem import read_exactly
+from jobrunner.data.storage.filesystem import BlockStream, read_exactly
 from jobrunner.data.storage.urls import compression_of
 from jobrunner.support.errors import SpecError
 
@@ -257,10 +259,6 @@ class TextFile(msgspec.Struct, frozen=True):
     foreign: str = ""  # For a file that is not readable as text: its format and a hint.
     recoded: bool = False  # `file` yields UTF-8 with lone surrogates, regardless of the original encoding.
 
-    def decode(self, data: bytes) -> str:
-        """Decode complete lines. Raises UnicodeDecodeError for undecodable bytes."""
-        return data.decode(self.encoding)
-
     def keep(self, data: bytes) -> tuple[str, int]:
         """Decode complete lines, mapping undecodable bytes to lone surrogates. Also count the affected lines."""
         text = data.decode(self.encoding, "surrogatepass" if self.recoded else _KEEP)
@@ -281,47 +279,29 @@ def open_text(file: BinaryIO, url: str, *, encoding: str = "", ahead_bytes: int 
     """
     head = read_exactly(file, ahead_bytes)
     content = recognise(head[:HEAD_BYTES], url, encoding=encoding)
+    is_compressed = bool(content.compression)
+    if is_compressed:
+        file.seek(0)
+        file = cast(BinaryIO, compression.DecompressedFile(file, url, content.compression))
+        head = read_exactly(file, HEAD_BYTES)
+        content = recognise_text(head, encoding=encoding)
     if content.foreign:
         return TextFile(file, foreign=content.foreign)
-    if content.compression:
-        file.seek(0)
-        decompressed = cast(BinaryIO, compression.DecompressedFile(file, url, content.compression))
-        head = read_exactly(decompressed, HEAD_BYTES)
-        content = recognise_text(head, encoding=encoding)
-        if content.foreign:
-            return TextFile(file, foreign=content.foreign)
-        return _text_file(decompressed, head, content, whole=True)
-    return _text_file(file, head, content, whole=False)
-
-
-def _text_file(file: BinaryIO, head: bytes, content: DetectedContent, *, whole: bool) -> TextFile:
     ahead = head[content.mark :]
     encoding = "utf-8"
     if content.encoding:
         encoding = codecs.lookup(content.encoding).name.replace("utf-8-sig", "utf-8")
     if encoding == "utf-8" or is_splittable(encoding):
-        return TextFile(file=file, ahead=ahead, encoding=encoding, first=content.mark, whole=whole)
-    recoded = cast(BinaryIO, _TranscodingStream(ahead, file, encoding))
+        return TextFile(file=file, ahead=ahead, encoding=encoding, first=content.mark, whole=is_compressed)
+    recoded = cast(BinaryIO, BlockStream(_transcoded(ahead, file, encoding)))
     return TextFile(recoded, first=content.mark, whole=True, recoded=True)
 
 
-class _TranscodingStream:
-    """A stream that transcodes `ahead`, then `file`, to UTF-8. Undecodable bytes become lone surrogates."""
-
-    def __init__(self, ahead: bytes, file: BinaryIO, encoding: str) -> None:
-        self._file = file
-        self._decoder = codecs.getincrementaldecoder(encoding)(_KEEP)
-        self._data = self._decoder.decode(ahead).encode("utf-8", "surrogatepass")
-        self._ended = False
-
-    def read(self, size: int) -> bytes:
-        while not self._data and not self._ended:
-            data = read_exactly(self._file, _BLOCK_BYTES)
-            self._ended = not data
-            self._data = self._decoder.decode(data, self._ended).encode("utf-8", "surrogatepass")
-        some = self._data[:size]
-        self._data = self._data[size:]
-        return some
+def _transcoded(ahead: bytes, file: BinaryIO, encoding: str) -> Iterator[bytes]:
+    """Transcode `ahead`, then `file`, to UTF-8. Undecodable bytes become lone surrogates."""
+    blocks = chain([ahead], iter(partial(read_exactly, file, _BLOCK_BYTES), b""))
+    for text in codecs.iterdecode(blocks, encoding, _KEEP):
+        yield text.encode("utf-8", "surrogatepass")
 
 
 def _keep(error: UnicodeError) -> tuple[str | bytes, int]:

@@ -22,7 +22,7 @@ from typing import Any, BinaryIO, TypeVar, cast
 
 import pyarrow as pa
 
-from jobrunner.data.storage.filesystem import read_exactly
+from jobrunner.data.storage.filesystem import BlockStream, read_exactly
 from jobrunner.data.storage.urls import compression_of, shown_url
 from jobrunner.support.errors import TaskError
 
@@ -39,20 +39,20 @@ except ImportError:  # No wheel is available for this platform.
 
 DAMAGED = (EOFError, ValueError, lzma.LZMAError, zlib.error, _zlib.error)  # Raised for corrupt or truncated data.
 MEMBER_BYTES = 1 << 20
-_READ_ALL_BYTES = 1 << 16  # Small, because some codecs allocate this much for each value of a SequenceFile.
+_STEP_BYTES = 1 << 16  # Small, because some codecs allocate this much for each value of a SequenceFile.
 _HADOOP_BLOCK_BYTES = 1 << 17  # Hadoop's default buffer of 256 KiB must also hold a chunk that has grown.
 _LENGTH = struct.Struct(">I")
 _PADDING = b"\0\r\n"  # xz allows null bytes after each stream, and some tools append a trailing newline.
 
 _OPEN: dict[str, Callable[[BinaryIO], Any]] = {
     "gzip": _igzip.open,
-    "bz2": lambda file: _PaddedStreams(file, bz2.BZ2Decompressor),
-    "xz": lambda file: _PaddedStreams(file, lzma.LZMADecompressor),
+    "bz2": lambda file: BlockStream(_padded_blocks(file, bz2.BZ2Decompressor)),
+    "xz": lambda file: BlockStream(_padded_blocks(file, lzma.LZMADecompressor)),
     "zstd": lambda file: pa.CompressedInputStream(pa.PythonFile(file, "r"), "zstd"),
     "lz4": lambda file: pa.CompressedInputStream(pa.PythonFile(file, "r"), "lz4"),
-    "lz4_hadoop": lambda file: _HadoopBlocks(file, decompress_lz4),
-    "snappy": lambda file: _HadoopBlocks(file, decompress_snappy),
-    "deflate": lambda file: _ZlibStreams(file),  # noqa: PLW0108 - defined below
+    "lz4_hadoop": lambda file: BlockStream(_hadoop_blocks(file, decompress_lz4)),
+    "snappy": lambda file: BlockStream(_hadoop_blocks(file, decompress_snappy)),
+    "deflate": lambda file: BlockStream(_zlib_blocks(file)),
     "zip": lambda file: _open_zip(file),  # noqa: PLW0108 - defined below
 }
 
@@ -74,7 +74,7 @@ class DecompressedFile:
     def read(self, size: int = -1) -> bytes:
         """Read up to `size` bytes, or everything if `size` is negative. Short reads are possible."""
         if size < 0:  # Arrow streams reject a negative size.
-            return b"".join(iter(lambda: self.read(_READ_ALL_BYTES), b""))
+            return b"".join(iter(lambda: self.read(_STEP_BYTES), b""))
         return bytes(self._call(lambda: self._file.read(size)))
 
     def _call(self, action: Callable[[], T]) -> T:
@@ -98,31 +98,24 @@ def gzip_decompressor() -> Any:
     return _zlib.decompressobj(16 + zlib.MAX_WBITS)
 
 
-class _PaddedStreams:
-    """A reader for concatenated xz or bzip2 streams. Raises EOFError and decompressor errors.
+def _padded_blocks(file: BinaryIO, decompressor: Callable[[], Any]) -> Iterator[bytes]:
+    """Decompress concatenated xz or bzip2 streams. Raises EOFError and decompressor errors.
 
     LZMAFile and BZ2File do not skip padding, and they mistake a corrupt later stream for the end of the file.
     """
-
-    def __init__(self, file: BinaryIO, decompressor: Callable[[], Any]) -> None:
-        self._file = file
-        self._decompressor = decompressor
-        self._stream = decompressor()
-
-    def read(self, size: int) -> bytes:
-        while size:
+    data = b""
+    while True:
+        stream = decompressor()
+        yield stream.decompress(data, _STEP_BYTES)
+        while not stream.eof:
             data = b""
-            if self._stream.eof:
-                data = self._stream.unused_data
-                while not (data := data.lstrip(_PADDING)):
-                    if not (data := self._file.read(MEMBER_BYTES)):
-                        return b""
-                self._stream = self._decompressor()
-            elif self._stream.needs_input and not (data := self._file.read(MEMBER_BYTES)):
+            if stream.needs_input and not (data := file.read(MEMBER_BYTES)):
                 raise EOFError("unexpected end of file in a stream")
-            if text := self._stream.decompress(data, size):
-                return cast(bytes, text)
-        return b""
+            yield stream.decompress(data, _STEP_BYTES)
+        data = stream.unused_data
+        while not (data := data.lstrip(_PADDING)):
+            if not (data := file.read(MEMBER_BYTES)):
+                return
 
 
 def decompressed_blocks(blocks: Iterable[bytes], url: str) -> Iterator[bytes]:
@@ -130,32 +123,10 @@ def decompressed_blocks(blocks: Iterable[bytes], url: str) -> Iterator[bytes]:
     if not compression_of(url):
         yield from blocks
         return
-    stream = cast(BinaryIO, io.BufferedReader(_BlockFile(blocks)))
+    stream = cast(BinaryIO, io.BufferedReader(BlockStream(blocks)))
     file = DecompressedFile(stream, url, compression_of(url))
     while data := file.read(MEMBER_BYTES):
         yield data
-
-
-class _BlockFile(io.RawIOBase):
-    """A read-only file backed by an iterable of byte blocks."""
-
-    def __init__(self, blocks: Iterable[bytes]) -> None:
-        self._blocks = iter(blocks)
-        self._left = memoryview(b"")
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        while not self._left:
-            block = next(self._blocks, None)
-            if block is None:
-                return 0
-            self._left = memoryview(block)
-        count = min(len(buffer), len(self._left))
-        buffer[:count] = self._left[:count]
-        self._left = self._left[count:]
-        return count
 
 
 def _compress_snappy(data: bytes) -> bytes:
@@ -207,73 +178,43 @@ class CompressingWriter:
             self._has_member = True
 
 
-class _HadoopBlocks:
-    """A reader for Hadoop's block format. Raises EOFError or ValueError for corrupt data."""
+def _hadoop_blocks(file: BinaryIO, decompress: Callable[[bytes, int], bytes]) -> Iterator[bytes]:
+    """Decompress Hadoop's block format. Raises EOFError or ValueError for corrupt data.
 
-    def __init__(self, file: BinaryIO, decompress: Callable[[bytes, int], bytes]) -> None:
-        """`decompress` takes the compressed bytes and an upper bound on the size of the result."""
-        self._file = file
-        self._decompress = decompress
-        self._missing = 0  # Uncompressed bytes remaining in the current block.
-        self._data = memoryview(b"")
-
-    def read(self, size: int) -> bytes:
-        """Read up to `size` bytes, stopping at the end of a chunk."""
-        while not self._data:
-            if not self._missing:
-                length = read_exactly(self._file, _LENGTH.size)
-                if not length:
-                    return b""
-                self._missing = self._decode_length(length)
-                continue
-            compressed_bytes = self._decode_length(read_exactly(self._file, _LENGTH.size))
-            data = read_exactly(self._file, compressed_bytes)
+    `decompress` takes the compressed bytes and an upper bound on the size of the result.
+    """
+    while length := read_exactly(file, _LENGTH.size):
+        missing = _decode_length(length)  # Uncompressed bytes remaining in the block.
+        while missing:
+            compressed_bytes = _decode_length(read_exactly(file, _LENGTH.size))
+            data = read_exactly(file, compressed_bytes)
             if len(data) < compressed_bytes:
                 raise EOFError(f"unexpected end of file in a block of {compressed_bytes} bytes")
-            self._data = memoryview(self._decompress(data, self._missing))
-            self._missing -= len(self._data)
-        some = self._data[:size]
-        self._data = self._data[size:]
-        return bytes(some)
-
-    @staticmethod
-    def _decode_length(data: bytes) -> int:
-        if len(data) < _LENGTH.size:
-            raise EOFError("unexpected end of file in a block length")
-        length = int(_LENGTH.unpack(data)[0])
-        if length >= 1 << 31:
-            raise ValueError(f"invalid block length {length}")
-        return length
+            text = decompress(data, missing)
+            missing -= len(text)
+            yield text
 
 
-class _ZlibStreams:
-    """A reader for concatenated zlib streams. Raises EOFError, zlib.error."""
+def _decode_length(data: bytes) -> int:
+    if len(data) < _LENGTH.size:
+        raise EOFError("unexpected end of file in a block length")
+    length = int(_LENGTH.unpack(data)[0])
+    if length >= 1 << 31:
+        raise ValueError(f"invalid block length {length}")
+    return length
 
-    def __init__(self, file: BinaryIO) -> None:
-        self._file = file
-        self._stream = zlib.decompressobj()
-        self._data = b""
 
-    def read(self, size: int) -> bytes:
-        """Read up to `size` bytes. Short reads are possible."""
-        while True:
-            self._data = self._data or self._file.read(MEMBER_BYTES)
-            if self._stream.eof:
-                if not self._data:
-                    return b""
-                self._stream = zlib.decompressobj()
-            elif not self._data:
-                rest = self._stream.flush(size)
-                if not rest:
-                    raise EOFError("unexpected end of file in a stream")
-                return rest
-            text = self._stream.decompress(self._data, size)
-            if self._stream.eof:
-                self._data = self._stream.unused_data
-            else:
-                self._data = self._stream.unconsumed_tail
-            if text:
-                return text
+def _zlib_blocks(file: BinaryIO) -> Iterator[bytes]:
+    """Decompress concatenated zlib streams. Raises EOFError, zlib.error."""
+    stream = zlib.decompressobj()
+    data = b""
+    while data or (data := file.read(_STEP_BYTES)):
+        if stream.eof:
+            stream = zlib.decompressobj()
+        yield stream.decompress(data, MEMBER_BYTES)
+        data = stream.unused_data or stream.unconsumed_tail
+    if not stream.eof:  # The checksum follows all text, so no text can be pending in a complete stream.
+        raise EOFError("unexpected end of file in a stream")
 
 
 def decompress_snappy(data: bytes, size_max: int) -> bytes:

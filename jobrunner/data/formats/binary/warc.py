@@ -25,6 +25,7 @@ from jobrunner.data.formats.detection import ENDLESS, HEAD_BYTES, decompress_hea
 from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, RecordReader
 from jobrunner.data.formats.lazy_imports import compression, pa
 from jobrunner.data.formats.markers import find_marker
+from jobrunner.data.storage.filesystem import BlockStream
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import BadInput, SpecError
 from jobrunner.support.extras import Extra
@@ -354,7 +355,7 @@ def _find_member(file: BinaryIO, *, start: int, end: int) -> int | None:
     return None
 
 
-class _DecompressedText(io.RawIOBase):
+class _DecompressedText(BlockStream):
     """Decompressed text as a file.
 
     `member` is the file offset of the current gzip member, whose text starts at `member_position`. One read returns the
@@ -364,25 +365,11 @@ class _DecompressedText(io.RawIOBase):
     def __init__(self, blocks: Iterator[tuple[int, bytes]]) -> None:
         self.member = -1
         self.member_position = 0
-        self._blocks = blocks
-        self._left = memoryview(b"")
-        self._position = 0
+        super().__init__(self._texts(blocks))
 
-    def readable(self) -> bool:
-        return True
-
-    def tell(self) -> int:
-        return self._position
-
-    def readinto(self, buffer: Any) -> int:
-        if not self._left:
-            member, data = next(self._blocks, (self.member, b""))
+    def _texts(self, blocks: Iterator[tuple[int, bytes]]) -> Iterator[bytes]:
+        for member, data in blocks:
             if member != self.member:
                 self.member = member
-                self.member_position = self._position
-            self._left = memoryview(data)
-        count = min(len(buffer), len(self._left))
-        buffer[:count] = self._left[:count]
-        self._left = self._left[count:]
-        self._position += count
-        return count
+                self.member_position = self.tell()
+            yield data

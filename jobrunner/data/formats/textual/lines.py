@@ -377,7 +377,7 @@ class LineReader(RecordReader):
     def _decode_text(self, data: bytes) -> str:
         """Decode complete lines, handling undecodable bytes according to `input.errors`. Raises BadInput."""
         try:
-            return self._text.decode(data)
+            return data.decode(self._text.encoding)
         except UnicodeDecodeError as error:
             return self._decode_undecodable(data, error)
 
