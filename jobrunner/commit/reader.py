@@ -269,7 +269,7 @@ class Output(msgspec.Struct, frozen=True):
         if columns:
             found = self._format().row_dataset_format(columns)
         else:
-            found = self._format().dataset_format(part.types)
+            found = self._format().dataset_format()
         if found is None:
             raise SpecError(f"{shown_url(self.url)}: Arrow cannot read {part.name}; pass format=, or use open(part)")
         return found

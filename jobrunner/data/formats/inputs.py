@@ -290,18 +290,12 @@ class FileInputFormat(InputFormat):
         """
         raise NotImplementedError
 
-    def open_unread(self, file: InputFile) -> RecordReader:
-        """Return the record of a file without opening it. Internal, and replaces `read` if `one_record_per_file`."""
-        raise NotImplementedError
-
     def choose_files(self, files: Sequence[InputFile], context: ReadContext) -> Sequence[InputFile]:
         """Return those of the listed files that the job must read. Internal."""
         return files
 
     def range_reader(self, byte_range: ByteRange) -> RecordReader:
         """Implement the function `open_range`. Internal."""
-        if self.one_record_per_file:
-            return self.open_unread(byte_range.file)
         is_whole = byte_range.end - byte_range.start >= byte_range.file.bytes
         if isinstance(byte_range.file.cut, RecordShares) and not is_whole:
             return _RecordShare(self, byte_range)
@@ -450,8 +444,6 @@ def open_file_range(
 ) -> RecordReader:
     """Open one file range of a planned split. `skip_record` receives bad records unless the policy is "fail"."""
     file = files[file_range.file]
-    if plan.format.one_record_per_file and isinstance(file, InputFile):
-        return cast(FileInputFormat, plan.format).open_unread(file)
     if plan.bad_records == "fail":
         skip_record = None
     context = ReadContext(

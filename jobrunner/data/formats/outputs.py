@@ -10,22 +10,24 @@ from __future__ import annotations
 import gc
 import inspect
 import io
+import json
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from itertools import islice
-from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, Protocol, cast
+from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, cast
 
 import msgspec
 
 from jobrunner.data.formats.inputs import FileInputFormat, read_whole, rows_of
-from jobrunner.data.formats.lazy_imports import compression, object_reuse, pa
+from jobrunner.data.formats.lazy_imports import compression, object_reuse, pa, row_values, value_types
 from jobrunner.data.formats.values.spool import WriterContext
 from jobrunner.data.storage.partition_columns import check_partition_names
 from jobrunner.data.storage.urls import compression_of, shown_url
 from jobrunner.support.error_text import DURATION_FIX
 from jobrunner.support.errors import SpecError, TaskError
 from jobrunner.support.extras import Extra
+from jobrunner.support.spec.column_types import ColumnType, encode_schema, merge_text_types
 from jobrunner.support.spec.plan_values import InputFile, OutputPlan
 
 if TYPE_CHECKING:
@@ -109,28 +111,44 @@ class RowWriter:
         """Write any buffered data and the footer, and close wrappers of the stream. Not called if the task fails."""
 
 
-class RowTexts(Protocol):
+class RowTexts:
     """A converter of one attempt's rows to text, for the built-in formats whose columns need no common type."""
+
+    def __init__(self) -> None:
+        self._types: dict[str, ColumnType] = {}
 
     def encode(self, rows: list[dict[str, Any]], omitted: Sequence[str]) -> dict[str, pa.Array]:
         """Return the string columns that the format's RowWriter receives, without the fields `omitted`."""
-        ...
+        raise NotImplementedError
 
     def encode_batch(self, batch: pa.RecordBatch, omitted: Sequence[str]) -> dict[str, pa.Array]:
         """Like `encode`, for the rows of a non-empty record batch. Raises RowConversionError."""
-        ...
+        raise NotImplementedError
 
     def declare(self, schema: pa.Schema) -> None:
         """Include the types of fields that may never have a value."""
-        ...
+        self._merge({field.name: row_values.scalar_type(field.type) for field in schema})
 
     def encoded_types(self) -> str:
         """Return the original types of all fields so far, as JSON."""
-        ...
+        return encode_schema(self._types)
 
     def add_types(self, encoded: str) -> None:
         """Include the `encoded_types` of another converter."""
-        ...
+        self._merge(json.loads(encoded))
+
+    def _note(self, columns: dict[str, list[Any]]) -> None:
+        self._merge({name: value_types.noted_type(values) for name, values in columns.items()})
+
+    def _merge(self, kinds: dict[str, ColumnType]) -> None:
+        self._types = merge_text_types(self._types, kinds)
+        row_values.check_widths(self._types)
+
+    def _captured_rows(self, batch: pa.RecordBatch) -> list[dict[str, Any]]:
+        rows = rows_of(batch)
+        if "extension<" in str(batch.schema.types):  # Its values may be objects, such as UUIDs.
+            return row_values.capture_rows(rows)
+        return rows
 
 
 class StoredPart(msgspec.Struct, frozen=True):
@@ -268,7 +286,7 @@ class OutputFormat:
     def check_output_options(self) -> None:
         """Raise SpecError if an option cannot be used for output."""
 
-    def dataset_format(self, types: list[Any]) -> Any:
+    def dataset_format(self) -> Any:
         """Return the `format` argument with which `pyarrow.dataset` reads the parts, or None if there is none."""
         return None
 
@@ -278,7 +296,7 @@ class OutputFormat:
 
     def row_dataset_format(self, columns: dict[str, Any]) -> Any:
         """Like `dataset_format`, for rows. `columns` is as in StoredPart."""
-        return self.dataset_format([])
+        return self.dataset_format()
 
     def row_reading_hint(self, parts: str) -> str:
         """Like `reading_hint`, for rows. `parts` may be in partition directories."""
@@ -515,18 +533,3 @@ class _WriterStream(io.BufferedIOBase):
 
     def close(self) -> None:
         pass
-
-
-class DescribedFile(Protocol):
-    """A file that carries metadata about its content, such as `commit.directory.attempt.OutputWriter`."""
-
-    records: int
-    types: str
-    schema: str
-
-
-def describe(file: DescribedFile, writer: PartWriter) -> None:
-    """Copy the record count, types and schema from a closed writer to its file."""
-    file.records = writer.records
-    file.types = writer.stats.types
-    file.schema = writer.stats.schema

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from copy import copy
-from typing import Any, BinaryIO
+from typing import Any
 
 import msgspec
 import pyarrow as pa
@@ -69,9 +69,6 @@ class NarrowedFiles(FileInputFormat):
     def choose_files(self, files: Sequence[InputFile], context: ReadContext) -> Sequence[InputFile]:
         assert self._choose is not None
         return self._choose(files, context)
-
-    def read(self, stream: BinaryIO, byte_range: ByteRange) -> Iterable[Any]:
-        raise AssertionError("range_reader reads through the other format")
 
     def range_reader(self, byte_range: ByteRange) -> RecordReader:
         context = msgspec.structs.replace(byte_range.context, batches=True, partitioned=False)

@@ -21,6 +21,7 @@ import msgspec
 from jobrunner.data.formats.inputs import FileInputFormat, InputFormat
 from jobrunner.data.formats.lazy_imports import row_values
 from jobrunner.data.formats.outputs import BadOutput, OutputFormat
+from jobrunner.data.formats.schemas import describe_schema
 from jobrunner.data.storage.partition_columns import check_partition_names
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import SpecError
@@ -60,10 +61,10 @@ _EXTENSION = re.compile(r"(\.[A-Za-z0-9]{1,16}){0,3}")
 def input_format(value: object) -> InputFormat:
     """Resolve a name or format object to an input format. Raises SpecError."""
     format: InputFormat = _resolve("input_format", value, InputFormat)
-    if isinstance(format, FileInputFormat):
-        _require("input_format", format, FileInputFormat, "read")
-    else:
+    if not isinstance(format, FileInputFormat):
         _require("input_format", format, InputFormat, "splits", "read_split")
+    elif format.underlying is format:
+        _require("input_format", format, FileInputFormat, "read")
     return format
 
 
@@ -257,8 +258,7 @@ def describe_format(format: Any) -> dict[str, Any]:
         return format
     if is_built_in(format):
         options = msgspec.structs.asdict(format)
-        if hasattr(format, "described_schema"):
-            options["schema"] = format.described_schema()
+        options["schema"] = describe_schema(options.get("schema"))
         for name in ("schema", "partition_by", "max_file_bytes"):  # Most outputs use none of them.
             if not options.get(name):
                 options.pop(name, None)

@@ -25,7 +25,7 @@ from jobrunner.commit.committer import AttemptFiles
 from jobrunner.commit.directory.attempt import OutputWriter
 from jobrunner.commit.directory.paths import part_name
 from jobrunner.data.formats.bad_records import KeptRecordFormat
-from jobrunner.data.formats.outputs import BadOutput, PartWriter, describe, writing_rows
+from jobrunner.data.formats.outputs import BadOutput, PartWriter, writing_rows
 from jobrunner.data.formats.registry import row_output
 from jobrunner.data.formats.values.file_sizes import FileDivision
 from jobrunner.data.formats.values.object_reuse import MIXED_RESULTS, is_pair, is_row
@@ -278,7 +278,9 @@ class FinalOutputs:
         file = self._create(self._stage.output, "", self._output.extension)
         with self._storage.write_part(self._plan, self._start, file, _workspace(self._task)) as writer:
             yield file, writer
-        describe(file, writer)
+        file.records = writer.records
+        file.types = writer.stats.types
+        file.schema = writer.stats.schema
 
     def _write_nothing(self) -> int:
         if self._expects_rows:

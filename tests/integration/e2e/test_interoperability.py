@@ -22,7 +22,7 @@ import pytest
 from jobrunner.commit.directory.paths import part_name
 from jobrunner.commit.reader import open_output
 from jobrunner.data.formats.inputs import InputFormat
-from jobrunner.data.formats.outputs import BadOutput, describe, writing
+from jobrunner.data.formats.outputs import BadOutput, writing
 from jobrunner.data.formats.tabular.arrow_ipc import Arrow
 from jobrunner.data.formats.tabular.parquet import Parquet
 from jobrunner.data.formats.textual.csv import Csv
@@ -76,7 +76,9 @@ def write_output(directory: Path, shape: Any, parts: list[list[Any]]) -> Path:
                 file = attempt.create(part_name(partition, plan.extension))
                 with writing(plan, file, schema) as writer:  # type: ignore[arg-type]
                     writer.write_pairs([(value, value) for value in values])
-                describe(file, writer)
+                file.records = writer.records
+                file.types = writer.stats.types
+                file.schema = writer.stats.schema
                 schema = merge_schemas(schema, file.schema) or ""
                 winners.append(Winner(partition, token, Token(token), attempt.seal()))
     commit.publish(Winners(winners, {}))

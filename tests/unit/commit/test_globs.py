@@ -19,7 +19,7 @@ from jobrunner.commit.object_store.committer import ObjectStoreCommitter
 from jobrunner.commit.object_store.maintenance import StoreOutput
 from jobrunner.commit.reader import open_output
 from jobrunner.commit.recovery import RecoveryOutcome
-from jobrunner.data.formats.outputs import describe, writing
+from jobrunner.data.formats.outputs import writing
 from jobrunner.data.formats.textual.text import Text
 from jobrunner.data.storage.listing import list_sources
 from jobrunner.data.storage.object_store import Kind
@@ -177,7 +177,9 @@ def test_kept_parts_are_read_without_their_extension(extension: str) -> None:
             file: Any = attempt.create(part_name(0, extension))
             with writing(OutputPlan("", "error", Text(), extension), file) as writer:
                 writer.write_pairs([("a", "b")])
-            describe(file, writer)
+            file.records = writer.records
+            file.types = writer.stats.types
+            file.schema = writer.stats.schema
             commit.publish(Winners([Winner(0, 0, Token(1), attempt.seal())], {}))
         commit.clean_up()
         output = open_output(url)

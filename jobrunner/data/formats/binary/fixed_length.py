@@ -62,9 +62,6 @@ class Records(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True):
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         return RecordsWriter(stream, self.length)
 
-    def reader(self) -> None:
-        return None
-
     def read_back(self, part: StoredPart) -> Iterator[Any]:
         raise part.unreadable("fixed-length records do not mark the end of the key; read them with open(part)")
 
@@ -186,8 +183,5 @@ def _cells(column: pa.Array) -> npt.NDArray[np.uint8] | None:
     width = int(offsets[1] - offsets[0])
     if not (np.diff(offsets) == width).all():
         return None
-    if width:
-        raw = np.frombuffer(column.buffers()[2], np.uint8)
-    else:
-        raw = np.empty(0, np.uint8)
+    raw = np.frombuffer(column.buffers()[2] or b"", np.uint8)
     return raw[offsets[0] : offsets[0] + width * len(column)].reshape(len(column), width)

@@ -48,6 +48,8 @@ CODECS = {
     "ZStandardCodec": "zstd",
 }
 
+_Segments = Iterator[tuple[list[bytes], list[bytes]]]
+
 
 class SequenceFile(msgspec.Struct, SeekingFormat, OutputFormat, frozen=True, kw_only=True, omit_defaults=True):
     """Pairs of Hadoop's Text, numbers, BytesWritable and NullWritable. Output is compressed in blocks, with zlib.
@@ -141,8 +143,8 @@ class SequenceReader(RecordReader):
         if self._range.start > 0 and not self._find_segment(file, header):
             return
         unpack = self._unpacker(header)
-        segments = _blocks if header.blocks else _records
-        for keys, values in segments(file, header, self._range.end, self, unpack):
+        segments = self._blocks if header.blocks else self._records
+        for keys, values in segments(file, header, unpack):
             yield list(zip(map(read_key, keys), map(read_value, values), strict=True))
 
     def _find_segment(self, file: BinaryIO, header: SequenceHeader) -> bool:
@@ -165,16 +167,15 @@ class SequenceReader(RecordReader):
         if header.codec not in CODECS:
             raise self._bad(f"is compressed by {header.codec}, allowed: {', '.join(CODECS)}")
         kind = CODECS[header.codec]
-        url = self.url
 
         def unpack(data: bytes) -> bytes:
             if not data:
                 return b""
-            return compression.DecompressedFile(io.BytesIO(data), url, kind).read()
+            return compression.DecompressedFile(io.BytesIO(data), self.url, kind).read()
 
         return unpack
 
-    def take(self, file: BinaryIO, size: int) -> bytes:
+    def _take(self, file: BinaryIO, size: int) -> bytes:
         """Read the bytes of a record or compressed block. Raises EOFError, ValueError, BadInput."""
         if size < 0:
             raise ValueError(f"invalid length {size}")
@@ -185,8 +186,47 @@ class SequenceReader(RecordReader):
             raise EOFError(f"unexpected end of file in a record of {size} bytes")
         return data
 
-    def begins(self, segment: int) -> None:
-        self._segment = segment
+    def _records(self, file: BinaryIO, header: SequenceHeader, unpack: Callable[[bytes], bytes]) -> _Segments:
+        """Yield keys and values up to the first segment that starts after the byte range."""
+        keys: list[bytes] = []
+        values: list[bytes] = []
+        while head := file.read(_INT.size):
+            length = _INT.unpack(head)[0]
+            if length == -1:
+                segment = file.tell() - _INT.size
+                _check_mark(file, header)
+                if segment >= self._range.end:
+                    break
+                if keys:
+                    yield keys, values
+                    keys = []
+                    values = []
+                self._segment = segment
+                continue
+            key_length = _INT.unpack(self._take(file, _INT.size))[0]
+            keys.append(self._take(file, key_length))
+            values.append(unpack(self._take(file, length - key_length)))
+            if len(keys) >= _RECORDS:
+                yield keys, values
+                keys = []
+                values = []
+        if keys:
+            yield keys, values
+
+    def _blocks(self, file: BinaryIO, header: SequenceHeader, unpack: Callable[[bytes], bytes]) -> _Segments:
+        """Like `_records`, for blocks: a record count, then key lengths, keys, value lengths and values."""
+        while head := file.read(_INT.size):
+            segment = file.tell() - _INT.size
+            if head != _ESCAPE:
+                raise ValueError("missing sync marker before a block")
+            _check_mark(file, header)
+            if segment >= self._range.end:
+                return
+            self._segment = segment
+            count = _read_vint(file)
+            key_lengths, keys, value_lengths, values = [unpack(self._take(file, _read_vint(file))) for _ in range(4)]
+            if count:
+                yield _cut(keys, key_lengths, count), _cut(values, value_lengths, count)
 
     def _bad(self, why: str) -> BadInput:
         text = f"{shown_url(self.url)}: SequenceFile, from byte {self._segment}: {why}"
@@ -198,57 +238,6 @@ def _column(values: list[Any]) -> pa.Array:
     if type(values[0]) is str:
         return arrow.text_column(values)
     return pa.array(values)
-
-
-_Segments = Iterator[tuple[list[bytes], list[bytes]]]
-
-
-def _records(
-    file: BinaryIO, header: SequenceHeader, end: int, reader: SequenceReader, unpack: Callable[[bytes], bytes]
-) -> _Segments:
-    """Yield keys and values up to the first segment that starts at or after `end`."""
-    keys: list[bytes] = []
-    values: list[bytes] = []
-    while head := file.read(_INT.size):
-        length = _INT.unpack(head)[0]
-        if length == -1:
-            segment = file.tell() - _INT.size
-            _check_mark(file, header)
-            if segment >= end:
-                break
-            if keys:
-                yield keys, values
-                keys = []
-                values = []
-            reader.begins(segment)
-            continue
-        key_length = _INT.unpack(reader.take(file, _INT.size))[0]
-        keys.append(reader.take(file, key_length))
-        values.append(unpack(reader.take(file, length - key_length)))
-        if len(keys) >= _RECORDS:
-            yield keys, values
-            keys = []
-            values = []
-    if keys:
-        yield keys, values
-
-
-def _blocks(
-    file: BinaryIO, header: SequenceHeader, end: int, reader: SequenceReader, unpack: Callable[[bytes], bytes]
-) -> _Segments:
-    """Like `_records`, for blocks: a record count, then key lengths, keys, value lengths and values."""
-    while head := file.read(_INT.size):
-        segment = file.tell() - _INT.size
-        if head != _ESCAPE:
-            raise ValueError("missing sync marker before a block")
-        _check_mark(file, header)
-        if segment >= end:
-            return
-        reader.begins(segment)
-        count = _read_vint(file)
-        key_lengths, keys, value_lengths, values = [unpack(reader.take(file, _read_vint(file))) for _ in range(4)]
-        if count:
-            yield _cut(keys, key_lengths, count), _cut(values, value_lengths, count)
 
 
 def _check_mark(file: BinaryIO, header: SequenceHeader) -> None:

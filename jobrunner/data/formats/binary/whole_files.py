@@ -174,10 +174,10 @@ class Files(msgspec.Struct, FileInputFormat, frozen=True):
         return set(range(len(files)))
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
-        return self.open_unread(byte_range.file)
+        return self.range_reader(byte_range)
 
-    def open_unread(self, file: InputFile) -> RecordReader:
-        return _WholeFileReader(File(file))
+    def range_reader(self, byte_range: ByteRange) -> RecordReader:
+        return _WholeFileReader(File(byte_range.file))
 
 
 class _WholeFileReader(RecordReader):

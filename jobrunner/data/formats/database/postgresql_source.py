@@ -6,7 +6,7 @@ from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing, contextmanager
 from datetime import date, datetime, time
 from decimal import Decimal
-from functools import partial
+from functools import cache, partial
 
 import pyarrow as pa
 from psycopg.pq import TransactionStatus
@@ -84,7 +84,7 @@ class _PostgresqlSource(DatabaseSource):
     def __init__(self, relation: Relation, connection: Connection) -> None:
         super().__init__(relation)
         self._connection = connection
-        self._type_names: dict[tuple[int, int], str] = {}
+        self._type_name = cache(self._find_type_name)
 
     def declared_types(self) -> list[tuple[str, str]]:
         # Binary results need the extended protocol, which refuses a query that hides a second statement. All other
@@ -97,13 +97,8 @@ class _PostgresqlSource(DatabaseSource):
             declared.append((name.decode(), self._type_name(result.ftype(number), result.fmod(number))))
         return declared
 
-    def _type_name(self, oid: int, modifier: int) -> str:
-        """Return a name such as int4, numeric(10,2) or text[]. A domain has the name of its base type."""
-        if (oid, modifier) not in self._type_names:
-            self._type_names[oid, modifier] = self._find_type_name(oid, modifier)
-        return self._type_names[oid, modifier]
-
     def _find_type_name(self, oid: int, modifier: int) -> str:
+        """Return a name such as int4, numeric(10,2) or text[]. A domain has the name of its base type."""
         (row,) = self._connection.execute(_FIND_TYPE, [oid]).fetchall()
         name, schema, sort, category, item, base, base_modifier = row
         if sort == "d":

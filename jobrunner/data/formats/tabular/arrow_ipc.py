@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import Any, BinaryIO, Literal
 
 from jobrunner.data.formats.detection import require_magic
-from jobrunner.data.formats.inputs import ByteRange, ReadContext, RecordReader
+from jobrunner.data.formats.inputs import ByteRange
 from jobrunner.data.formats.lazy_imports import pa, row_values
 from jobrunner.data.formats.outputs import (
     ReadBatches,
@@ -53,11 +53,8 @@ class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=
     def is_splittable(self, file: InputFile, head: bytes) -> bool:
         return not head.startswith(_STREAM_MAGIC)
 
-    def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> RecordReader:
+    def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:
         return ArrowReader(stream, byte_range, self, wanted)
-
-    def file_schema(self, stream: BinaryIO, file: InputFile) -> pa.Schema:
-        return ArrowReader(stream, ByteRange(file, 0, file.bytes, ReadContext()), self).schema()
 
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         return open_pairs(stream, schema, self.open_rows)
@@ -85,16 +82,13 @@ class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=
             allowed = "its value type, because an Arrow file cannot change a dictionary between batches"
             raise SpecError(f"Arrow: found a schema with a dictionary type, allowed: {allowed}")
 
-    def row_reading_hint(self, parts: str) -> str:
+    def reading_hint(self, parts: str) -> str:
         if self.partition_by:
             return f"polars.scan_ipc('{parts}', hive_partitioning=True)"
-        return self.reading_hint(parts)
-
-    def dataset_format(self, types: list[Any]) -> str:
-        return "ipc"
-
-    def reading_hint(self, parts: str) -> str:
         return f"polars.read_ipc('{parts}')"
+
+    def dataset_format(self) -> str:
+        return "ipc"
 
 
 class ArrowStream(Arrow, frozen=True):

@@ -33,13 +33,11 @@ from jobrunner.data.formats.outputs import (
 )
 from jobrunner.data.formats.tabular.avro_writer import AvroRowWriter, avro_schema, logical_type
 from jobrunner.data.formats.tabular.calendars import DAY_US, UTC_NAMES, ZONE_RULES_START_US, from_julian
-from jobrunner.data.formats.tabular.columnar import VARIANT, ColumnFormat
+from jobrunner.data.formats.tabular.columnar import VARIANT, ColumnarReader, ColumnFormat
 from jobrunner.data.formats.tabular.tables import TableFormat, open_pairs
-from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.encoding.checksum import crc32
 from jobrunner.support.errors import BadInput, SpecError
 from jobrunner.support.extras import Extra
-from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.plan_values import InputFile
 
 MAGIC = b"Obj\x01"
@@ -77,7 +75,7 @@ class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
     def validate(self, file: InputFile, head: bytes) -> None:
         require_magic(head, MAGIC, what="an Avro file")
 
-    def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> RecordReader:
+    def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:
         return AvroReader(stream, byte_range, self, wanted)
 
     def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
@@ -89,9 +87,6 @@ class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
             if isinstance(error.__cause__, NoArrowType):  # Python values can hold such records.
                 return None
             raise
-
-    def file_schema(self, stream: BinaryIO, file: InputFile) -> pa.Schema:
-        return AvroReader(stream, ByteRange(file, 0, file.bytes, ReadContext()), self).schema()
 
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         return open_pairs(stream, schema, self.open_rows)
@@ -127,47 +122,32 @@ class Avro(TableFormat, ColumnFormat, frozen=True, kw_only=True):
         except BadOutput as error:
             raise SpecError(f"output_format: {error}") from None
 
-    def row_reading_hint(self, parts: str) -> str:
+    def reading_hint(self, parts: str) -> str:
         if self.partition_by:
             return ""
-        return self.reading_hint(parts)
-
-    def reading_hint(self, parts: str) -> str:
         return f"spark.read.format('avro').load('{parts}')"
 
 
-class AvroReader(RecordReader):
+class AvroReader(ColumnarReader):
     """A reader of one list of records per block. `position` refers to the current block."""
 
-    def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: Avro, wanted: pa.Schema | None = None) -> None:
-        self._wanted = wanted
-        self._stream = stream
-        self._range = byte_range
-        self._options = options
-        self._offset = 0
-
-    def position(self, record: int) -> RecordPosition:
-        return RecordPosition(self._range.file.url, self._offset)
+    _options: Avro
 
     def __iter__(self) -> Iterator[list[Any]]:
         """Yield non-empty lists of records. Raises InputChanged, BadInput, BadCompression, OSError."""
         with self._data_errors():
-            yield from filter(None, self._read(self._stream))
+            yield from filter(None, self._blocks(self._stream))
 
     def batches(self) -> Iterator[pa.RecordBatch]:
         """Yield a batch for each block. The columns that are `wanted` have the types that the file declares."""
         if self._wanted is None:
-            return super().batches()
-        return self._declared_batches(self._wanted.names)
+            return RecordReader.batches(self)
+        return self._declared_batches()
 
-    def schema(self) -> pa.Schema:
-        """Return the result of `ColumnFormat.file_schema`."""
-        return self._options.selected_schema(self._range.file, *self._stored_columns(self._options.columns or None))
-
-    def _declared_batches(self, names: Sequence[str]) -> Iterator[pa.RecordBatch]:
+    def _declared_batches(self) -> Iterator[pa.RecordBatch]:
         from jobrunner.data.formats.tabular.avro_types import batch_of_records
 
-        schema, _ = self._stored_columns(names)
+        schema, _ = self._stored_columns()
         self._stream.seek(0)
         for records in self:
             try:
@@ -176,10 +156,13 @@ class AvroReader(RecordReader):
                 raise self._bad(str(error)) from error
             yield batch
 
-    def _stored_columns(self, names: Sequence[str] | None) -> tuple[pa.Schema, dict[str, str]]:
-        """Return those of the named columns that the file has, or all for None, and the undecoded ones."""
+    def _stored_columns(self) -> tuple[pa.Schema, dict[str, str]]:
+        """Return only the columns to read, because the others may have no Arrow type."""
         from jobrunner.data.formats.tabular.avro_types import NoArrowType, arrow_schema
 
+        names = self._options.columns or None
+        if self._wanted is not None:
+            names = self._wanted.names
         with self._data_errors():
             declared = json.loads(self._read_metadata(self._stream)["avro.schema"])
             try:
@@ -205,22 +188,22 @@ class AvroReader(RecordReader):
             raise self._bad("not an Avro file")
         return cast(dict[str, bytes], schemaless_reader(file, {"type": "map", "values": "bytes"}))
 
-    def _read(self, file: BinaryIO) -> Iterator[list[Any]]:
+    def _blocks(self, file: BinaryIO) -> Iterator[list[Any]]:
         metadata = self._read_metadata(file)
         marker = _read_bytes(file, _MARKER_BYTES)
         codec = metadata.get("avro.codec", b"null").decode()
         if codec not in _CODECS:
             raise self._bad(f"is compressed by {codec}, allowed: {', '.join(_CODECS)}")
-        decoder = _Decoder(metadata, self._range, self._options, self._wanted)
+        decoder = _AvroBlockDecoder(metadata, self._range, self._options, self._wanted)
         end = self._range.end
         first = find_marker(file, marker, start=max(self._range.start, file.tell() - _MARKER_BYTES), end=end)
         if first is None:
             return
         self._offset = file.seek(first + _MARKER_BYTES)
-        while self._offset - _MARKER_BYTES < end and self._offset < self._range.file.bytes:
+        while self._offset - _MARKER_BYTES < end and self._offset < self.file.bytes:
             count = _read_long(file)
             size = _read_long(file)
-            if count < 0 or not 0 <= size <= self._range.file.bytes - file.tell():
+            if count < 0 or not 0 <= size <= self.file.bytes - file.tell():
                 raise EOFError(f"a block of {count} records and {size} bytes does not fit in the file")
             data = file.read(size)
             if _read_bytes(file, _MARKER_BYTES) != marker:
@@ -234,7 +217,7 @@ class AvroReader(RecordReader):
 
     def _decompress(self, data: bytes, codec: str) -> bytes:
         if codec in _STREAM_CODECS:
-            return compression.DecompressedFile(io.BytesIO(data), self._range.file.url, _STREAM_CODECS[codec]).read()
+            return compression.DecompressedFile(io.BytesIO(data), self.url, _STREAM_CODECS[codec]).read()
         if codec == "snappy":
             records = compression.decompress_snappy(data[:-4], self._range.context.line_bytes_max)
             if crc32(records, 0) != int.from_bytes(data[-4:], "big"):
@@ -245,11 +228,10 @@ class AvroReader(RecordReader):
         return data
 
     def _bad(self, why: str) -> BadInput:
-        url = self._range.file.url
-        return BadInput(f"{shown_url(url)}: Avro, from byte {self._offset}: {why}", url=url, offset=self._offset)
+        return super()._bad(f"Avro, from byte {self._offset}: {why}")
 
 
-class _Decoder:
+class _AvroBlockDecoder:
     """The decoder of one file's blocks."""
 
     def __init__(

@@ -64,12 +64,8 @@ class ColumnFormat(SeekingFormat):
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
         return self.read_columns(stream, byte_range, None)
 
-    def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> RecordReader:
+    def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:
         """Like `read`, but if `wanted` is given, for those of its columns that the file has."""
-        raise NotImplementedError
-
-    def file_schema(self, stream: BinaryIO, file: InputFile) -> pa.Schema:
-        """Return the `selected_schema` of a file. Raises BadInput."""
         raise NotImplementedError
 
     def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
@@ -77,7 +73,8 @@ class ColumnFormat(SeekingFormat):
 
         def schema_of(file: InputFile) -> tuple[str, pa.Schema]:
             with io.BufferedReader(cast(io.RawIOBase, open_input(file.url))) as stream:
-                return file.url, self.file_schema(stream, file)
+                reader = self.read_columns(stream, ByteRange(file, 0, file.bytes, context), None)
+                return file.url, reader.schema()
 
         return united_schema(map_files(schema_of, [file for file in files if file.bytes]))
 
@@ -204,11 +201,12 @@ class ColumnarReader(RecordReader):
     """Base class for readers of record batches, which become dicts for functions that are not marked `@batch`.
 
     A subclass implements `_read`, and keeps `_offset` at the part of the file that it is reading. At the start of each
-    part, it sets `_rows_before` to the number of rows that precede the part, if that is known.
+    part, it sets `_rows_before` to the number of rows that precede the part, if that is known. Avro decodes to dicts,
+    so its reader replaces `__iter__` and `batches` instead.
     """
 
     def __init__(
-        self, stream: BinaryIO, byte_range: ByteRange, options: ColumnFormat, wanted: pa.Schema | None = None
+        self, stream: BinaryIO, byte_range: ByteRange, options: ColumnFormat, wanted: pa.Schema | None
     ) -> None:
         self._wanted = wanted
         self.file = byte_range.file
@@ -237,7 +235,7 @@ class ColumnarReader(RecordReader):
         raise NotImplementedError
 
     def schema(self) -> pa.Schema:
-        """Return the result of `ColumnFormat.file_schema`."""
+        """Return the `selected_schema` of the file. Raises BadInput."""
         with self._data_errors():
             return self._options.selected_schema(self.file, *self._stored_columns())
 

@@ -19,7 +19,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 
 from jobrunner.data.formats.detection import require_magic
-from jobrunner.data.formats.inputs import ByteRange, ReadContext, RecordReader
+from jobrunner.data.formats.inputs import ByteRange
 from jobrunner.data.formats.lazy_imports import arrow, np, pa, pc
 from jobrunner.data.formats.tabular.calendars import DAY_US, UTC_NAMES, ZONE_RULES_START_US, from_julian
 from jobrunner.data.formats.tabular.columnar import VARIANT, ColumnarReader, ColumnFormat, stored_numbers, with_numbers
@@ -61,11 +61,8 @@ class Orc(msgspec.Struct, ColumnFormat, frozen=True, kw_only=True):
     def validate(self, file: InputFile, head: bytes) -> None:
         require_magic(head, b"ORC", what="an ORC file")
 
-    def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> RecordReader:
+    def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:
         return OrcReader(stream, byte_range, self, wanted)
-
-    def file_schema(self, stream: BinaryIO, file: InputFile) -> pa.Schema:
-        return OrcReader(stream, ByteRange(file, 0, file.bytes, ReadContext()), self).schema()
 
 
 class _UnreadableValueError(Exception):

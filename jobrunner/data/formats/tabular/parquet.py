@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, BinaryIO, Literal, get_args
 
 from jobrunner.data.formats.detection import require_magic
-from jobrunner.data.formats.inputs import ByteRange, ReadContext, RecordReader
+from jobrunner.data.formats.inputs import ByteRange, ReadContext
 from jobrunner.data.formats.lazy_imports import arrow, pa, pq
 from jobrunner.data.formats.outputs import (
     BadOutput,
@@ -81,13 +81,8 @@ class Parquet(TableFormat, ColumnFormat, frozen=True):
     def validate(self, file: InputFile, head: bytes) -> None:
         require_magic(head, (b"PAR1", b"PARE"), what="a Parquet file")  # The reader names encryption as the problem.
 
-    def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> RecordReader:
+    def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:
         return ParquetReader(stream, byte_range, self, wanted)
-
-    def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
-        from jobrunner.data.formats.tabular.parquet_footers import Footers
-
-        return Footers(self, [file for file in files if file.bytes]).united_schema()
 
     def open_rows(self, stream: BinaryIO, schema: pa.Schema) -> RowWriter:
         return ParquetRowWriter(stream, schema, self.compression)
@@ -106,7 +101,7 @@ class Parquet(TableFormat, ColumnFormat, frozen=True):
     def read_rows(self, part: StoredPart) -> Iterator[Any]:
         return read_table_rows(part, _read_batches)
 
-    def row_reading_hint(self, parts: str) -> str:
+    def reading_hint(self, parts: str) -> str:
         options = ", hive_partitioning=True" if self.partition_by else ""
         polars = f"polars.read_parquet('{parts}'{options})"
         return f"""duckdb.sql("from read_parquet('{parts}')") or {polars}"""
@@ -121,11 +116,8 @@ class Parquet(TableFormat, ColumnFormat, frozen=True):
     def check_output_options(self) -> None:
         refuse_input_options(self, "schema", "compression", "max_file_bytes")
 
-    def dataset_format(self, types: list[Any]) -> str:
+    def dataset_format(self) -> str:
         return "parquet"
-
-    def reading_hint(self, parts: str) -> str:
-        return f"""duckdb.sql("from read_parquet('{parts}')") or polars.read_parquet('{parts}')"""
 
 
 class ParquetRowWriter(RowWriter):
@@ -217,6 +209,10 @@ def _filled(column: pa.Array) -> pa.Array:
 
 class ParquetReader(ColumnarReader):
     """A reader of lists of dicts or record batches."""
+
+    def _stored_columns(self) -> tuple[pa.Schema, dict[str, str]]:
+        types = ParquetTypes(open_parquet(self._stream))
+        return types.schema, types.undecoded
 
     def _read(self, rows: int) -> Iterator[pa.RecordBatch]:
         source = open_parquet(self._stream)

@@ -18,7 +18,7 @@ from jobrunner.data.formats.outputs import (
     RowWriter,
     StoredPart,
 )
-from jobrunner.data.formats.schemas import describe_schema, is_described_schema, load_schema
+from jobrunner.data.formats.schemas import is_described_schema, load_schema
 from jobrunner.data.storage.partition_columns import PARTITION_TYPES, describe_hidden_field
 from jobrunner.support.errors import SpecError
 
@@ -51,9 +51,6 @@ class TableFormat(PartitionedFormat, frozen=True, kw_only=True):
 
     def row_schema(self) -> pa.Schema | None:
         return load_schema(self.schema)
-
-    def described_schema(self) -> object:
-        return describe_schema(self.schema)
 
 
 def read_table_rows(part: StoredPart, read_batches: ReadBatches) -> Iterator[dict[str, Any]]:

@@ -42,7 +42,6 @@ from jobrunner.data.formats.textual.lines import (
 )
 from jobrunner.data.formats.textual.sizes import text_table_size
 from jobrunner.data.formats.textual.text import (
-    NotingTexts,
     NotingWriter,
     encode_text,
     format_text,
@@ -119,7 +118,7 @@ class Csv(CsvOptions, frozen=True):
         return Csv(delimiter=self.delimiter, header=False)
 
     def read_back(self, part: StoredPart) -> Iterator[Any]:
-        return _csv_pairs(part.blocks(), recorded_types(part))
+        return _csv_pairs(part.blocks(), recorded_types(part), self._delimiter)
 
     def check_output_options(self) -> None:
         refuse_input_options(self, "delimiter", "header")
@@ -164,10 +163,10 @@ class Csv(CsvOptions, frozen=True):
     def row_reading_hint(self, parts: str) -> str:
         return f"""duckdb.sql("from read_csv('{parts}', header={str(self.header is not False).lower()})")"""
 
-    def dataset_format(self, types: list[Any]) -> Any:
+    def dataset_format(self) -> Any:
         import pyarrow.dataset
 
-        parse = pa_csv.ParseOptions(delimiter=_recorded_delimiter(types), newlines_in_values=True)
+        parse = pa_csv.ParseOptions(delimiter=self._delimiter, newlines_in_values=True)
         return pyarrow.dataset.CsvFileFormat(parse, read_options=pa_csv.ReadOptions(autogenerate_column_names=True))
 
     def reading_hint(self, parts: str) -> str:
@@ -186,7 +185,7 @@ class CsvWriter(NotingWriter):
 
     def __init__(self, file: BinaryIO, delimiter: str) -> None:
         self._width = 0
-        super().__init__(file, value_types.PairTypes(cells=True, delimiter=delimiter))
+        super().__init__(file, value_types.PairTypes(cells=True))
         self._delimiter = delimiter
 
     def _form(self, key: Any, value: Any) -> list[str | None]:
@@ -215,7 +214,7 @@ class CsvWriter(NotingWriter):
         return '"' + text.replace('"', '""') + '"'
 
 
-class CsvTexts(NotingTexts):
+class CsvTexts(RowTexts):
     """A converter of rows to one column of unquoted text for each field."""
 
     def encode(self, rows: list[dict[str, Any]], omitted: Sequence[str]) -> dict[str, Any]:
@@ -325,22 +324,14 @@ def _field(value: object) -> str:
     return format_text(value)
 
 
-def _csv_pairs(blocks: Iterable[bytes], types: Sequence[ColumnType]) -> Iterator[tuple[Any, Any]]:
+def _csv_pairs(blocks: Iterable[bytes], types: Sequence[ColumnType], delimiter: str) -> Iterator[tuple[Any, Any]]:
     """Yield the pairs of CSV data. The leading fields of a row are the key; a row may span lines."""
     make_key, width = _field_reader(types[0])
     make_value, _ = _field_reader(types[1])
-    delimiter = _recorded_delimiter(types)
     lines = (line.decode("utf-8", "surrogateescape") + "\n" for line in split_lines(blocks))
     csv.field_size_limit(sys.maxsize)
     for row in csv.reader(lines, delimiter=delimiter, strict=True):
         yield make_key(row[:width]), make_value(row[width:])
-
-
-def _recorded_delimiter(types: Sequence[Any]) -> str:
-    """Return the delimiter of a part of pairs. Unless it is a comma, it follows the types of keys and values."""
-    if len(types) > 2:
-        return str(types[2])
-    return ","
 
 
 def _field_reader(kind: ColumnType) -> tuple[Callable[[list[str]], Any], int]:

@@ -44,12 +44,11 @@ from jobrunner.data.formats.outputs import (
     refuse_durations,
     refuse_input_options,
 )
-from jobrunner.data.formats.schemas import describe_schema, is_described_schema, load_schema
+from jobrunner.data.formats.schemas import is_described_schema, load_schema
 from jobrunner.data.formats.textual.json_documents import DocumentLines, is_document
 from jobrunner.data.formats.textual.lines import BLOCK_BYTES, BatchReader, LineFormat, LineReader, split_lines
 from jobrunner.data.formats.textual.sizes import text_table_size
 from jobrunner.data.formats.textual.text import (
-    NotingTexts,
     NotingWriter,
     json_encoder,
     recorded_types,
@@ -106,9 +105,6 @@ class JsonLines(_JsonKeywords, LineFormat, frozen=True):
         if self.types:
             raise SpecError("JsonLines: found both schema and types, allowed: one of them")
 
-    def described_schema(self) -> object:
-        return describe_schema(self.schema)
-
     def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
         return load_schema(self.schema)
 
@@ -154,21 +150,18 @@ class JsonLines(_JsonKeywords, LineFormat, frozen=True):
     def read_rows(self, part: StoredPart) -> Iterator[Any]:
         types = {name: kind for name, kind in part.columns.items() if name not in self.partition_by}
         rows = map(json.loads, split_lines(part.blocks()))
-        return map(value_types.restorer(types, value_types.FROM_JSON) or _same, rows)
+        return map(value_types.restorer(types, value_types.FROM_JSON) or value_types.unchanged, rows)
 
-    def row_reading_hint(self, parts: str) -> str:
+    def reading_hint(self, parts: str) -> str:
         if self.partition_by:
             return f"""duckdb.sql("from read_json('{parts}')")"""
-        return self.reading_hint(parts)
+        return f"""duckdb.sql("from read_json('{parts}')") or polars.read_ndjson('{parts}')"""
 
     def check_output_options(self) -> None:
         refuse_input_options(self)
 
-    def dataset_format(self, types: list[Any]) -> Any:
+    def dataset_format(self) -> Any:
         return "json"
-
-    def reading_hint(self, parts: str) -> str:
-        return f"""duckdb.sql("from read_json('{parts}')") or polars.read_ndjson('{parts}')"""
 
 
 class JsonReader(LineReader):
@@ -368,7 +361,7 @@ def _line(value: object, shown: object) -> bytes:
         raise BadOutput(f"{shown!r:.200} cannot be written as JSON: {reason}") from error
 
 
-class JsonTexts(NotingTexts):
+class JsonTexts(RowTexts):
     """A converter of rows to the single column WHOLE_ROW, which has their lines."""
 
     def encode(self, rows: list[dict[str, Any]], omitted: Sequence[str]) -> dict[str, Any]:
@@ -398,10 +391,8 @@ class JsonRowWriter(RowWriter):
 
 
 def _json_pairs(lines: Iterable[bytes], types: Sequence[ColumnType]) -> Iterator[tuple[Any, Any]]:
-    make_key, make_value = (value_types.restorer(kind, value_types.FROM_JSON) or _same for kind in types)
+    make_key, make_value = (
+        value_types.restorer(kind, value_types.FROM_JSON) or value_types.unchanged for kind in types
+    )
     for pair in map(json.loads, lines):
         yield make_key(pair["key"]), make_value(pair["value"])
-
-
-def _same(value: Any) -> Any:
-    return value

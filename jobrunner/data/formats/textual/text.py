@@ -30,9 +30,8 @@ import msgspec
 from jobrunner.data.formats.inputs import (
     ByteRange,
     RecordReader,
-    rows_of,
 )
-from jobrunner.data.formats.lazy_imports import arrow, np, object_reuse, pa, pa_csv, pc, row_values, value_types
+from jobrunner.data.formats.lazy_imports import arrow, np, object_reuse, pa, pa_csv, pc, value_types
 from jobrunner.data.formats.outputs import (
     CHUNK_PAIRS,
     BadOutput,
@@ -45,7 +44,7 @@ from jobrunner.data.formats.outputs import (
     refuse_input_options,
 )
 from jobrunner.data.formats.textual.lines import BatchReader, LineFormat, LineReader, split_lines
-from jobrunner.support.spec.column_types import ColumnType, encode_schema, merge_text_types
+from jobrunner.support.spec.column_types import ColumnType
 
 _SPECIAL = re.compile(r"[\t\n\r\\]")
 _ESCAPES = {"\t": "\\t", "\n": "\\n", "\r": "\\r", "\\": "\\\\"}
@@ -92,7 +91,7 @@ class Text(msgspec.Struct, LineFormat, OutputFormat, frozen=True):
     def check_output_options(self) -> None:
         refuse_input_options(self)
 
-    def dataset_format(self, types: list[Any]) -> Any:
+    def dataset_format(self) -> Any:
         import pyarrow.dataset
 
         parse = pa_csv.ParseOptions(delimiter="\t", quote_char=False)
@@ -111,8 +110,8 @@ class Lines(msgspec.Struct, OutputFormat, frozen=True):
     def read_back(self, part: StoredPart) -> Iterator[Any]:
         raise part.unreadable("its lines do not mark the end of the key; read lines()")
 
-    def dataset_format(self, types: list[Any]) -> Any:
-        return Text().dataset_format(types)
+    def dataset_format(self) -> Any:
+        return Text().dataset_format()
 
 
 class HadoopText(msgspec.Struct, OutputFormat, frozen=True):
@@ -130,8 +129,8 @@ class HadoopText(msgspec.Struct, OutputFormat, frozen=True):
     def read_back(self, part: StoredPart) -> Iterator[Any]:
         return (line.decode("utf-8", "surrogateescape").partition("\t")[::2] for line in split_lines(part.blocks()))
 
-    def dataset_format(self, types: list[Any]) -> Any:
-        return Text().dataset_format(types)
+    def dataset_format(self) -> Any:
+        return Text().dataset_format()
 
 
 class NotingWriter(ChunkedWriter):
@@ -157,35 +156,6 @@ class NotingWriter(ChunkedWriter):
         return FileStats(types=self._notes.encoded())
 
 
-class NotingTexts:
-    """Base class of RowTexts, which records the types of the fields."""
-
-    def __init__(self) -> None:
-        self._types: dict[str, ColumnType] = {}
-
-    def _note(self, columns: dict[str, list[Any]]) -> None:
-        self._merge({name: value_types.noted_type(values) for name, values in columns.items()})
-
-    def _captured_rows(self, batch: pa.RecordBatch) -> list[dict[str, Any]]:
-        rows = rows_of(batch)
-        if "extension<" in str(batch.schema.types):  # Its values may be objects, such as UUIDs.
-            return row_values.capture_rows(rows)
-        return rows
-
-    def declare(self, schema: pa.Schema) -> None:
-        self._merge({field.name: row_values.scalar_type(field.type) for field in schema})
-
-    def add_types(self, encoded: str) -> None:
-        self._merge(json.loads(encoded))
-
-    def _merge(self, kinds: dict[str, ColumnType]) -> None:
-        self._types = merge_text_types(self._types, kinds)
-        row_values.check_widths(self._types)
-
-    def encoded_types(self) -> str:
-        return encode_schema(self._types)
-
-
 def write_lines(stream: BinaryIO, lines: pa.Array) -> None:
     """Write the concatenated values of a string column without nulls. Undecodable input bytes are restored."""
     _, offset_buffer, data_buffer = lines.buffers()
@@ -200,7 +170,7 @@ def recorded_types(part: StoredPart) -> list[Any]:
     """Return the types that a NotingWriter recorded for a part. Raises SpecError if they are missing or ambiguous."""
     if not part.types:
         raise part.unreadable("its manifest records no types; read it with arrow()")
-    if value_types.MIXED in part.types[:2]:
+    if value_types.MIXED in part.types:
         column = "values"
         if part.types[0] == value_types.MIXED:
             column = "keys"

@@ -70,11 +70,6 @@ def is_row(item: object) -> bool:
     return isinstance(item, Mapping) or hasattr(kind, "__dataclass_fields__") or hasattr(kind, "model_dump")
 
 
-def is_immutable_pair(pair: Any) -> bool:
-    """Return True for a pair with an immutable value."""
-    return is_pair(pair) and is_immutable(pair[1])
-
-
 def is_immutable(value: object) -> bool:
     """Return True if a value is immutable. Tuples are checked recursively."""
     if type(value) is tuple:
@@ -111,7 +106,7 @@ def own_copy(record: Any) -> Any:
 
 def copy_pair_if_mutable(pair: Any) -> Any:
     """Return a pair (or any other yielded item), copied if user code could still modify it."""
-    if is_immutable_pair(pair):
+    if is_pair(pair) and is_immutable(pair[1]):
         return pair
     return copy_if_mutable(pair)
 

@@ -125,9 +125,8 @@ class _PairRowBuffer(RowBuffer):
     def _conform(self, column: pa.StructArray, target: pa.StructType) -> pa.StructArray:
         try:
             return conform(column, target)
-        except (
-            ColumnTypeError
-        ):  # A tuple has changed between list and struct, or a value does not fit and must be named.
+        except ColumnTypeError:
+            # A tuple has changed between list and struct, or a value does not fit and must be named.
             keys = [_with_tuples(key, self._types["key"]) for key in column.field("key").to_pylist()]
             values = [_with_tuples(value, self._types["value"]) for value in column.field("value").to_pylist()]
             return pa.concat_arrays(list(self._convert(keys, values)))

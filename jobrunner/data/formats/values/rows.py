@@ -19,7 +19,6 @@ from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import lru_cache
 from itertools import chain, repeat
 from operator import floordiv, is_not, itemgetter, sub
 from typing import TYPE_CHECKING, Any
@@ -50,6 +49,7 @@ FIELDS_MAX = 4_000  # Per struct, because the masters store the schema.
 
 _NONE = type(None)
 _SIZED = ("int8", "int16", "int32", "uint8", "uint16", "uint32", "float16", "float32")
+_SIZED_NAMES = {pa.type_for_alias(name): name for name in _SIZED}
 _NUMPY_SCALARS = frozenset(np.dtype(code).type for code in "?bBhHiIlLqQefd")
 _SCALARS = IMMUTABLE | _NUMPY_SCALARS
 _EPOCH = datetime(1970, 1, 1)
@@ -171,7 +171,7 @@ def row_type(kind: pa.DataType) -> ColumnType:
     if pa.types.is_decimal128(kind) and kind.precision == 38 and kind.scale:
         return f"decimal {kind.scale}"
     if not isinstance(kind, pa.BaseExtensionType):
-        known = _sized_types().get(kind) or types.type_of_arrow(kind)
+        known = _SIZED_NAMES.get(kind) or types.type_of_arrow(kind)
         if known:
             return known
     kind = _without_metadata(kind)
@@ -220,11 +220,6 @@ def _with_fields(kind: pa.DataType, change: Callable[[pa.Field, str], pa.Field])
     if pa.types.is_large_list(kind):
         return pa.large_list(change(kind.value_field, "item"))
     return kind
-
-
-@lru_cache(maxsize=1)
-def _sized_types() -> dict[pa.DataType, str]:
-    return {pa.type_for_alias(name): name for name in _SIZED}
 
 
 def arrow_type(kind: ColumnType) -> pa.DataType:

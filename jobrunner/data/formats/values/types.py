@@ -101,11 +101,9 @@ def _type_of_kind(kind: type, values: Sequence[Any]) -> ColumnType | None:
         return _decimal_type(some)
     if kind is datetime:
         return merge_types(sorted({_zoned(zone) for zone in set(map(attrgetter("tzinfo"), some))}))
-    if kind is tuple:
-        if len(set(map(len, some))) == 1 and some[0]:
-            return _whole(["tuple", *map(type_of, zip(*some, strict=True))])
-        return _whole(["list", type_of(list(chain.from_iterable(some)))])
-    if kind is list:
+    if kind is tuple and len(set(map(len, some))) == 1 and some[0]:
+        return _whole(["tuple", *map(type_of, zip(*some, strict=True))])
+    if kind in (list, tuple):
         return _whole(["list", type_of(list(chain.from_iterable(some)))])
     if kind is dict:
         return _dict_type(some)
@@ -241,9 +239,8 @@ class PairTypes:
     `blank`: the format writes None as an empty string. `cells`: it writes each item of a tuple or list as a field.
     """
 
-    def __init__(self, *, blank: bool = True, cells: bool = False, delimiter: str = ",") -> None:
+    def __init__(self, *, blank: bool = True, cells: bool = False) -> None:
         make = _MultiFieldColumn if cells else _ColumnObserver
-        self._delimiter = delimiter
         self.columns: tuple[_ColumnObserver, _ColumnObserver] = make(blank), make(blank)
 
     def add(self, keys: Sequence[object], values: Sequence[object]) -> None:
@@ -256,15 +253,13 @@ class PairTypes:
         self.columns[1].add_type(value)
 
     def encoded(self) -> str:
-        """Return the key and value types as JSON, followed by the delimiter unless it is a comma."""
+        """Return the key and value types as JSON."""
         encoded = []
         for column in self.columns:
             kind = column.type()
             if len(json.dumps(kind)) >= _TYPE_BYTES_MAX:
                 kind = MIXED
             encoded.append(kind)
-        if self._delimiter != ",":
-            encoded.append(self._delimiter)
         return json.dumps(encoded)
 
 
@@ -411,9 +406,9 @@ def restorer(kind: ColumnType, leaves: Mapping[str, Callable[[Any], Any]]) -> Ca
             return None
         return _unless_none(lambda given: given | {name: make(given.get(name)) for name, make in fields.items()})
     if isinstance(kind, list):
-        items = [restorer(item, leaves) or _same for item in kind[1:]]
+        items = [restorer(item, leaves) or unchanged for item in kind[1:]]
         if kind[0] == "list":
-            if items == [_same]:
+            if items == [unchanged]:
                 return None
             return _unless_none(lambda given: list(map(items[0], given)))
         return _unless_none(lambda given: tuple([make(one) for make, one in zip(items, _items(given), strict=True)]))
@@ -423,7 +418,7 @@ def restorer(kind: ColumnType, leaves: Mapping[str, Callable[[Any], Any]]) -> Ca
     return _unless_none(leaf)
 
 
-def _same(value: Any) -> Any:
+def unchanged(value: Any) -> Any:
     return value
 
 
@@ -472,16 +467,16 @@ def text_restorer(kind: ColumnType, *, unescape: Callable[[str], str] | None = N
     """
     make: Callable[[str], Any]
     if isinstance(kind, list | dict):
-        nested = restorer(kind, FROM_JSON) or _same
+        nested = restorer(kind, FROM_JSON) or unchanged
         return lambda text: nested(json.loads(text)) if text else None
     name = kind.partition(" ")[0]
     if name in ("str", "str?"):
-        make = unescape or _same
+        make = unescape or unchanged
     elif unescape and name in ("date", "datetime", "time"):
         quoted = FROM_JSON[name]
         make = lambda text: quoted(text[1:-1])  # noqa: E731
     else:
-        make = _FROM_TEXT.get(name.removesuffix("?"), _same)
+        make = _FROM_TEXT.get(name.removesuffix("?"), unchanged)
     if name in ("str", "bytes"):
         return make
     return lambda text: make(text) if text else None

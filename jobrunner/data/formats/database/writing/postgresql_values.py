@@ -148,10 +148,6 @@ def _hexadecimal(data: bytes) -> str:
     return f"\\x{data.hex()}"
 
 
-def _times(values: pa.Array, name: str, digits: int = 6) -> pa.Array:
-    return texts.time_texts(values, name, digits=digits)
-
-
 def _zoned_times(values: pa.Array, name: str, digits: int = 6) -> pa.Array:
     """Arrow has no type for a time of day with an offset, so it is a string."""
     strings = conform(values, pa.string(), name)
@@ -161,10 +157,6 @@ def _zoned_times(values: pa.Array, name: str, digits: int = 6) -> pa.Array:
         if (fraction := _FRACTION.search(text)) and len(fraction[1]) > digits:
             raise misfit(name, f"{text} would be rounded to {digits} decimal places of a second")
     return strings
-
-
-def _timestamps(values: pa.Array, name: str, digits: int = 6) -> pa.Array:
-    return texts.timestamp_texts(values, name, has_zone=False, digits=digits)
 
 
 def _instants(values: pa.Array, name: str, digits: int = 6) -> pa.Array:
@@ -226,9 +218,9 @@ _CONVERTERS: dict[str, Callable[..., pa.Array]] = {
     "json": texts.json_texts,
     "jsonb": texts.json_texts,
     "date": texts.date_texts,
-    "time without time zone": _times,
+    "time without time zone": texts.time_texts,
     "time with time zone": _zoned_times,
-    "timestamp without time zone": _timestamps,
+    "timestamp without time zone": texts.timestamp_texts,
     "timestamp with time zone": _instants,
     "interval": _intervals,
 }

@@ -121,13 +121,13 @@ def date_texts(values: pa.Array, name: str) -> pa.Array:
     return dates.cast(pa.string())
 
 
-def time_texts(values: pa.Array, name: str, *, digits: int = 6) -> pa.Array:
+def time_texts(values: pa.Array, name: str, digits: int = 6) -> pa.Array:
     times = conform(values, pa.time64("us"), name)
     _check_digits(times.view(pa.int64()), name, digits=digits)
     return times.cast(pa.string())
 
 
-def timestamp_texts(values: pa.Array, name: str, *, has_zone: bool, digits: int = 6) -> pa.Array:
+def timestamp_texts(values: pa.Array, name: str, digits: int = 6, *, has_zone: bool = False) -> pa.Array:
     """Convert timestamps to text without an offset. Those with a time zone are given in UTC."""
     kind = pa.timestamp("us")
     if has_zone:
