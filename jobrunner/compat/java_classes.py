@@ -9,7 +9,6 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from decimal import Decimal
 from functools import reduce
-from itertools import islice
 from operator import add
 
 import msgspec
@@ -18,7 +17,6 @@ from jobrunner.compat.lines import INTERNAL_FIELDS, INTERNAL_SEPARATOR, groups_o
 from jobrunner.compat.workspace import Workspace
 from jobrunner.support.errors import Fatal, SpecError
 
-_BLOCK_LINES = 1_024
 _FIELD_RANGE = re.compile(r"(\d{1,4})|(\d{0,4})-(\d{0,4})", re.ASCII)
 
 
@@ -76,27 +74,18 @@ _BY_LOWER_CASE = {name.lower().encode(): function for name, function in _AGGREGA
 
 def aggregate(blocks: Iterator[bytes], workspace: Workspace) -> Iterator[bytes]:
     """Reduce the values of each key `Type:id` with the aggregator `Type`, like `-reducer aggregate`. Raises Fatal."""
-
-    def lines() -> Iterator[bytes]:
-        for key, values in groups_of(runs_of(blocks, INTERNAL_FIELDS, values=True)):
-            kind, colon, name = key.partition(b":")
-            aggregator = None
-            if colon:
-                aggregator = _BY_LOWER_CASE.get(kind.lower())
-            if aggregator is None:
-                allowed = f"TYPE:NAME, where TYPE is one of {', '.join(_AGGREGATORS)}"
-                raise Fatal(f"reducer aggregate: found the key {key!r:.200}, allowed: {allowed}")
-            try:
-                yield name + INTERNAL_SEPARATOR + aggregator(values) + b"\n"
-            except ValueError as error:
-                raise Fatal(f"reducer aggregate: a value of the key {key!r:.200} is not a number: {error}") from None
-
-    return _in_blocks(lines())
-
-
-def _in_blocks(lines: Iterator[bytes]) -> Iterator[bytes]:
-    while block := b"".join(islice(lines, _BLOCK_LINES)):
-        yield block
+    for key, values in groups_of(runs_of(blocks, INTERNAL_FIELDS, values=True)):
+        kind, colon, name = key.partition(b":")
+        aggregator = None
+        if colon:
+            aggregator = _BY_LOWER_CASE.get(kind.lower())
+        if aggregator is None:
+            allowed = f"TYPE:NAME, where TYPE is one of {', '.join(_AGGREGATORS)}"
+            raise Fatal(f"reducer aggregate: found the key {key!r:.200}, allowed: {allowed}")
+        try:
+            yield name + INTERNAL_SEPARATOR + aggregator(values) + b"\n"
+        except ValueError as error:
+            raise Fatal(f"reducer aggregate: a value of the key {key!r:.200} is not a number: {error}") from None
 
 
 class FieldSelection(msgspec.Struct, frozen=True):

@@ -47,7 +47,7 @@ class KeyPart(msgspec.Struct, frozen=True):
         def field_start(number: int) -> Integers:
             if number == 1:
                 return starts
-            before, _ = find_separator(data, separator, starts, ends, number - 1)
+            before = find_separator(data, separator, starts, ends, number - 1)
             return before + len(separator)
 
         first = np.minimum(field_start(self.first_field) + self.first_byte - 1, ends)
@@ -56,7 +56,7 @@ class KeyPart(msgspec.Struct, frozen=True):
         elif self.last_byte:
             last = field_start(self.last_field) + self.last_byte
         else:
-            last, _ = find_separator(data, separator, starts, ends, self.last_field)
+            last = find_separator(data, separator, starts, ends, self.last_field)
         return first, np.clip(last, first, ends), first < ends
 
 

@@ -137,13 +137,8 @@ def joined(*parts: pa.Array | bytes) -> pa.Array:
     return pc.binary_join_element_wise(*columns)
 
 
-def find_separator(
-    data: Bytes, separator: bytes, starts: Integers, ends: Integers, count: int
-) -> tuple[Integers, np.ndarray]:
-    """Return the offset of the `count`th separator in each span of `data`, and whether the span has that many.
-
-    The offset is the end of the span if it has fewer.
-    """
+def find_separator(data: Bytes, separator: bytes, starts: Integers, ends: Integers, count: int) -> Integers:
+    """Return the offset of the `count`th separator in each span of `data`, or its end if it has fewer."""
     room = max(0, len(data) - len(separator) + 1)
     matches = data[:room] == separator[0]
     for shift, byte in enumerate(separator[1:], 1):
@@ -155,7 +150,7 @@ def find_separator(
         is_inside = starts <= ends
         if not is_inside.any():
             break
-    return np.where(is_inside, found, ends), is_inside
+    return np.where(is_inside, found, ends)
 
 
 class FieldSplit(msgspec.Struct, frozen=True):
@@ -172,7 +167,7 @@ class FieldSplit(msgspec.Struct, frozen=True):
         data, offsets = contents(lines)
         starts = offsets[:-1]
         ends = offsets[1:] - 1
-        cuts, _ = find_separator(data, self.separator, starts, ends, self.count)
+        cuts = find_separator(data, self.separator, starts, ends, self.count)
         value_starts = np.minimum(cuts + len(self.separator), ends)
         return spans(data, starts, cuts), spans(data, value_starts, ends)
 

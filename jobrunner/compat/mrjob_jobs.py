@@ -84,12 +84,12 @@ def mrjob_job(target: str, arguments: Sequence[str], files: SideFiles, *, output
     ):
         _check(job, output)
         runner = _OptionsRunner(job)
-        translation = _Translation(script, job, runner, files)
-        hadoop_steps = [translation.step(number) for number in range(runner._num_steps())]
-        format = translation.input_format(hadoop_steps[0])
+        translator = _StepTranslator(script, job, runner, files)
+        hadoop_steps = [translator.step(number) for number in range(runner._num_steps())]
+        format = translator.input_format(hadoop_steps[0])
         name = runner._opts["label"] or hadoop_steps[0].properties.text("mapreduce.job.name")
     built, unused = steps.build_job(hadoop_steps, job.options.args or ["-"], format, files, name=name)
-    warn_ignored([*translation.ignored, *unused])
+    warn_ignored([*translator.ignored, *unused])
     return built
 
 
@@ -147,7 +147,7 @@ def _check(job: MRJob, output: str | None) -> None:
         raise SpecError(f"{name} has no steps: define a mapper, a reducer or steps()")
 
 
-class _Translation:
+class _StepTranslator:
     """Converts the steps of a job to Hadoop steps, as mrjob's `hadoop` runner does."""
 
     def __init__(self, script: Script, job: MRJob, runner: _OptionsRunner, files: SideFiles) -> None:

@@ -123,23 +123,23 @@ class HadoopStep(msgspec.Struct, frozen=True, kw_only=True):
         filters = self.mapper.filters
         fields = self._fields("map", self.mapper)
         if self.combiner or self.reducer:
-            shuffling = self._shuffling()
+            partitioner = self._key_partitioner()
         else:
-            shuffling = KeyPartitioner()
+            partitioner = KeyPartitioner()
         if self.combiner:
             filters += (
-                CombinerFilter(ShuffleSink(fields, self._reducer_separator(StepPhase()), shuffling), self.combiner),
+                CombinerFilter(ShuffleSink(fields, self._reducer_separator(StepPhase()), partitioner), self.combiner),
             )
             fields = self._combined_fields(fields)
         if self.reducer is None:
             return Pipeline(setup, filters, self._sink(fields, is_last=is_last)), None
-        mapper = Pipeline(setup, filters, ShuffleSink(fields, self._reducer_separator(self.reducer), shuffling))
+        mapper = Pipeline(setup, filters, ShuffleSink(fields, self._reducer_separator(self.reducer), partitioner))
         sink = self._sink(self._fields("reduce", self.reducer), is_last=is_last)
         return mapper, Pipeline(setup, self.reducer.filters, sink, is_reduce=True)
 
-    def _fields(self, side: str, stage: StepPhase) -> FieldSplit:
+    def _fields(self, side: str, phase: StepPhase) -> FieldSplit:
         """Return the rule that divides the lines that the mapper or the reducer prints."""
-        if not stage.is_text:
+        if not phase.is_text:
             return INTERNAL_FIELDS
         count = self.properties.integer(f"stream.num.{side}.output.key.fields", 1)
         return FieldSplit(self.properties.separator(f"stream.{side}.output.field.separator"), count)
@@ -169,7 +169,7 @@ class HadoopStep(msgspec.Struct, frozen=True, kw_only=True):
             return OutputSink()
         return OutputSink(fields, self.properties.separator("mapreduce.output.textoutputformat.separator"))
 
-    def _shuffling(self) -> KeyPartitioner:
+    def _key_partitioner(self) -> KeyPartitioner:
         properties = self.properties
 
         def parts(name: str) -> tuple[KeyPart, ...]:
@@ -222,12 +222,6 @@ class SideFiles(contextlib.ExitStack):
         if not os.path.samefile(known.setdefault(name, path), path):
             raise SpecError(f"{option}: found two files named {name!r}, allowed: one; rename one with PATH#NAME")
 
-    def write(self, name: str, data: bytes) -> None:
-        """Add a file with the given content."""
-        self.files[name] = os.path.join(self.enter_context(tempfile.TemporaryDirectory()), "file")
-        with open(self.files[name], "wb") as file:
-            file.write(data)
-
     @property
     def top_names(self) -> tuple[str, ...]:
         """The entries of a task's working directory."""
@@ -250,7 +244,7 @@ def build_job(
         else:
             last = builder.read(f"{prefix}map", urls, mapper, format=format, label=label)
         if reducer is not None:
-            partition = mapper.sink.shuffling
+            partition = mapper.sink.partitioner
             last = builder.reduce(reduces, reducer, last, tasks=step.reducers, partition=partition, label="the reducer")
     settings = _settings([step.properties for step in steps])
     if steps[-1].output_format == "SequenceFileOutputFormat":  # Readers detect its compression, so any will do.

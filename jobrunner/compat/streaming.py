@@ -40,11 +40,11 @@ def streaming_job(line: CommandLine, files: SideFiles, *, runs_here: bool = Fals
     reducers = properties.integer("mapreduce.job.reduces", 1, least=0)
     reducer = None
     if reducers and line.one("reducer") != "NONE":
-        reducer = commands.stage("reducer")
-    mapper = commands.stage("mapper")
+        reducer = commands.phase("reducer")
+    mapper = commands.phase("mapper")
     combiner = StepPhase()
     if reducer is not None and aggregate not in reducer.filters:
-        combiner = commands.stage("combiner")
+        combiner = commands.phase("combiner")
     elif line.one("combiner"):
         ignored.append("-combiner")
     step = HadoopStep(
@@ -121,8 +121,8 @@ class _CommandParser:
         self._files = files
         self._runs_here = runs_here
 
-    def stage(self, role: str) -> StepPhase:
-        """Return the stage for "mapper", "combiner" or "reducer". Raises SpecError."""
+    def phase(self, role: str) -> StepPhase:
+        """Return the phase for "mapper", "combiner" or "reducer". Raises SpecError."""
         command = self._line.one(role)
         properties = self._properties
         identity = "IdentityReducer"
@@ -133,8 +133,8 @@ class _CommandParser:
         if role == "reducer" and (command.lower() == "aggregate" or class_name(command) == "ValueAggregatorReducer"):
             return StepPhase((aggregate,), is_text=False)
         if role != "combiner" and class_name(command) == "FieldSelectionMapReduce":
-            phase = "map" if role == "mapper" else "reduce"
-            name = f"mapreduce.fieldsel.{phase}.output.key.value.fields.spec"
+            side = "map" if role == "mapper" else "reduce"
+            name = f"mapreduce.fieldsel.{side}.output.key.value.fields.spec"
             separator = properties.separator("mapreduce.fieldsel.data.field.separator")
             selection = FieldSelection.parse(name, properties.text(name, "0-:"), separator, is_mapper=role == "mapper")
             return StepPhase((selection,), is_text=False)

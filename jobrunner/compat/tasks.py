@@ -51,7 +51,7 @@ class ShuffleSink(msgspec.Struct, frozen=True):
 
     fields: FieldSplit
     separator: bytes | None
-    shuffling: KeyPartitioner
+    partitioner: KeyPartitioner
 
     def __call__(self, blocks: Iterator[bytes], workspace: Workspace) -> Iterator[pa.RecordBatch]:
         return (_pairs(*self.group(chunk)) for chunk in _chunks(blocks, workspace))
@@ -77,7 +77,7 @@ class ShuffleSink(msgspec.Struct, frozen=True):
             bounds = np.append(0, np.cumsum(np.bincount(key_numbers)))
             blocks = column_of(data, offsets[bounds])
             repeats = np.ones(len(blocks), np.int64)
-        return self.shuffling.shuffle_keys(keys.dictionary), joined(blocks, cells(repeats.astype(">u4")))
+        return self.partitioner.shuffle_keys(keys.dictionary), joined(blocks, cells(repeats.astype(">u4")))
 
 
 def _expanded(values: pa.Array) -> Iterator[bytes]:

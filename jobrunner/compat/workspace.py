@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from jobrunner.compat.properties import environment_of
-from jobrunner.data.storage.urls import is_local, local_path, shown_url
+from jobrunner.data.storage.urls import shown_url
 from jobrunner.engine.functions.context import NAME_CHARS_MAX, SplitInfo, Task, task
 from jobrunner.protocol.values import TaskKind
 from jobrunner.support.errors import Fatal
@@ -67,8 +67,6 @@ class Workspace(contextlib.ExitStack):
         plan = self.task.plan
         file = plan.split(plan.split_of(self.task.attempt_id)).files[0]
         url: str = file.link or file.url
-        if is_local(url):
-            return local_path(url)
         return url
 
     def make_executable(self, path: str) -> None:

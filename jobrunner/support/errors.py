@@ -177,15 +177,7 @@ class LogTooNew(JobrunnerError):
 
 INTERRUPTED = 130  # Exit status after Ctrl-C.
 
-_BY_NAME: dict[str, type[JobrunnerError]] = {
-    kind.__name__: kind
-    for kind in (
-        JobrunnerError, SpecError, TaskError, Fatal, JobKilled, Refused, NotLeader, SessionEnded, UnknownJob,
-        UnknownTask, OutputBusy, JobEnded, CommitRefused, LockBusy, LockLost, LockInDoubt, Compacted, MemberRefused,
-        MemberBehind, QuorumAtRisk, Denied, Unavailable, Unknown, ChangePending, CorruptData, StorageFailed, StageGone,
-        LogTooNew, DirectoryCopied,
-    )
-}  # fmt: skip
+_BY_NAME = {name: kind for name, kind in vars().items() if isinstance(kind, type) and issubclass(kind, JobrunnerError)}
 
 
 def error_from_wire(name: str, message: str, fields: dict[str, Any]) -> JobrunnerError:

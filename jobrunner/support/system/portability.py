@@ -496,8 +496,6 @@ def _cgroups(controller: str) -> list[Path]:
 
     A container may see its own cgroup at the root, so some of the directories may not exist.
     """
-    if not LINUX:
-        return []
     groups = [_CGROUPS, _CGROUPS / controller]
     with contextlib.suppress(OSError):
         for line in _OWN_CGROUPS.read_text().splitlines():
