@@ -12,7 +12,6 @@ import re
 import zlib
 from collections.abc import Iterator
 from functools import lru_cache, partial
-from itertools import chain
 from typing import Any, BinaryIO, cast
 
 import msgspec
@@ -299,9 +298,11 @@ def open_text(file: BinaryIO, url: str, *, encoding: str = "", ahead_bytes: int 
 
 def _transcoded(ahead: bytes, file: BinaryIO, encoding: str) -> Iterator[bytes]:
     """Transcode `ahead`, then `file`, to UTF-8. Undecodable bytes become lone surrogates."""
-    blocks = chain([ahead], iter(partial(read_exactly, file, _BLOCK_BYTES), b""))
-    for text in codecs.iterdecode(blocks, encoding, _KEEP):
-        yield text.encode("utf-8", "surrogatepass")
+    decoder = codecs.getincrementaldecoder(encoding)(_KEEP)
+    yield decoder.decode(ahead).encode("utf-8", "surrogatepass")
+    while data := read_exactly(file, _BLOCK_BYTES):
+        yield decoder.decode(data).encode("utf-8", "surrogatepass")
+    yield decoder.decode(b"", final=True).encode("utf-8", "surrogatepass")
 
 
 def _keep(error: UnicodeError) -> tuple[str | bytes, int]:

@@ -821,9 +821,7 @@ def rows_of(batch: pa.RecordBatch) -> list[dict[str, Any]]:
 
 
 def dicts_of(names: Sequence[str], columns: Sequence[Iterable[object]]) -> list[dict[str, Any]]:
-    """Return one dict per row, given a column of values for each name."""
-    if not columns:
-        return []
+    """Return one dict per row, given a column of values for each name. There must be at least one."""
     return _dict_builder(len(names))(zip(*columns, strict=True), *names)
 
 

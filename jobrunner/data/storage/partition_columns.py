@@ -104,12 +104,13 @@ def partition_types(name: str, columns: Mapping[str, ColumnType]) -> dict[str, s
 
 def typed_values(texts: Mapping[str, str | None], types: Mapping[str, str]) -> dict[str, Any]:
     """Convert the partition columns of a jobrunner output to their types."""
+    return {name: typed_value(text, types.get(name, "string")) for name, text in texts.items()}
 
-    def typed(text: str | None, kind: str) -> str | int | date | None:
-        if text is None or kind == "string":
-            return text
-        if kind == "date32":
-            return date.fromisoformat(text)
-        return int(text)
 
-    return {name: typed(text, types.get(name, "string")) for name, text in texts.items()}
+def typed_value(text: str | None, kind: str) -> str | int | date | None:
+    """Convert the value of a partition column, given the name of its Arrow type."""
+    if text is None or kind == "string":
+        return text
+    if kind.startswith("date32"):
+        return date.fromisoformat(text)
+    return int(text)

@@ -24,6 +24,7 @@ from jobrunner.data.formats.database.source import (
     SourceColumn,
     text_constant,
 )
+from jobrunner.data.formats.tabular.widening import decimal_with
 
 # The candidates of each type, by its name in pg_type.
 _TYPES = {
@@ -49,8 +50,6 @@ _SENT_AS_TEXT = ("numeric", "jsonb", "char", "name", "citext", "enum", "timetz")
 _NUMERIC = re.compile(r"numeric\((?P<precision>\d+),(?P<scale>-?\d+)\)")
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _DIMENSIONS_MAX = 6  # PostgreSQL's limit.
-_DECIMAL128_DIGITS = 38
-_DECIMAL256_DIGITS = 76
 _FLOAT_INTEGER_MAX = 1 << 53
 _OFFSET_S_MAX = 15 * 3_600  # PostgreSQL refuses zones that are much further from UTC.
 
@@ -217,10 +216,8 @@ def _item_candidates(declared: str) -> list[pa.DataType]:
     declared_scale = int(numeric["scale"])  # It may be negative, or exceed the precision.
     scale = max(declared_scale, 0)
     precision = scale + max(int(numeric["precision"]) - declared_scale, 0)
-    if precision <= _DECIMAL128_DIGITS:
-        return [pa.decimal128(precision, scale)]
-    if precision <= _DECIMAL256_DIGITS:
-        return [pa.decimal256(precision, scale)]
+    if decimal := decimal_with(precision, scale):
+        return [decimal]
     return _TYPES["numeric"]
 
 

@@ -28,6 +28,7 @@ from jobrunner.data.formats.database.source import (
     text_constant,
 )
 from jobrunner.data.formats.database.sqlite import connect
+from jobrunner.data.formats.tabular.widening import decimal_with
 from jobrunner.data.formats.values import text_types
 from jobrunner.data.formats.values.rows import column_of
 from jobrunner.data.formats.values.types import ColumnTypeError
@@ -57,8 +58,6 @@ _AFFINITIES = (
 )
 _DECIMAL = re.compile(r"(DECIMAL|NUMERIC)[A-Z_ ]*\(\s*(?P<precision>\d+)\s*(,\s*(?P<scale>\d+)\s*)?\)")
 _RENAMED = re.compile(r"(?P<name>.*):\d+", re.DOTALL)  # How a view tells columns of one name apart.
-_DECIMAL128_DIGITS = 38
-_DECIMAL256_DIGITS = 76
 _INTEGERS = range(-(1 << 63), 1 << 63)
 _VALUE_BYTES = 32  # What Python needs for a value, besides its text or bytes.
 _NUMBER = "CAST({} AS NUMERIC)"  # SQLite would compare a bare number with a TEXT column as text.
@@ -188,11 +187,9 @@ def _decimal_type(declared: str) -> list[pa.DataType]:
         return []
     precision = int(match["precision"])
     scale = int(match["scale"] or 0)
-    if not max(scale, 1) <= precision <= _DECIMAL256_DIGITS:
-        return []
-    if precision <= _DECIMAL128_DIGITS:
-        return [pa.decimal128(precision, scale)]
-    return [pa.decimal256(precision, scale)]
+    if precision >= max(scale, 1) and (decimal := decimal_with(precision, scale)):
+        return [decimal]
+    return []
 
 
 def _fetched(rows: list[tuple[object, ...]], count: int) -> FetchedRows:

@@ -8,7 +8,6 @@ import io
 import json
 import re
 from collections.abc import Iterable, Sequence
-from datetime import date
 from typing import BinaryIO
 
 import pyarrow as pa
@@ -32,7 +31,7 @@ from jobrunner.data.formats.values.known_columns import NEW_COLUMN_FIX
 from jobrunner.data.formats.values.row_buffer import as_bad_output
 from jobrunner.data.formats.values.rows import arrow_type, conform
 from jobrunner.data.storage.filesystem import open_input
-from jobrunner.data.storage.partition_columns import check_partition_names, path_columns
+from jobrunner.data.storage.partition_columns import check_partition_names, path_columns, typed_value
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import CorruptData, SpecError
 
@@ -267,15 +266,7 @@ def inspect_file(location: str, path: str, kind: Kind, layout: TableLayout, *, s
     if reason := mismatch(list(footer.schema.to_arrow_schema()), expected):
         raise CorruptData(f"{shown_url(url)} does not fit the table: {reason}", url=url)
     values = [
-        _parsed(text, _result_type(schema.field(field.column).type, field.transform))
+        typed_value(text, str(_result_type(schema.field(field.column).type, field.transform)))
         for text, field in zip(path_columns(path).values(), layout.partition, strict=True)
     ]
     return DataFile(path, size, tuple(values), footer)
-
-
-def _parsed(text: str | None, kind: pa.DataType) -> str | int | date | None:
-    if text is None or pa.types.is_string(kind):
-        return text
-    if pa.types.is_date32(kind):
-        return date.fromisoformat(text)
-    return int(text)

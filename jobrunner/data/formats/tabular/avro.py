@@ -397,14 +397,9 @@ def _read_bytes(file: BinaryIO, size: int) -> bytes:
 
 
 def _read_long(file: BinaryIO) -> int:
-    """Read a variable-length zigzag integer. Raises EOFError, ValueError."""
-    value = 0
-    for shift in range(0, 70, 7):
-        (byte,) = _read_bytes(file, 1)
-        value |= (byte & 0x7F) << shift
-        if byte < 0x80:
-            return value >> 1 ^ -(value & 1)
-    raise ValueError("an integer has more than 64 bits")
+    from fastavro import schemaless_reader
+
+    return cast(int, schemaless_reader(file, "long"))
 
 
 def _encode_long(value: int) -> bytes:

@@ -6,7 +6,7 @@ from typing import Any
 import pyarrow as pa
 
 from jobrunner.data.formats.tabular.avro_writer import logical_type
-from jobrunner.data.formats.tabular.widening import batch_of
+from jobrunner.data.formats.tabular.widening import batch_of, decimal_with
 from jobrunner.data.formats.values.rows import column_of
 
 _PRIMITIVES = {
@@ -34,8 +34,6 @@ _LOGICAL = {
     ("fixed", "duration"): pa.struct(dict.fromkeys(("months", "days", "milliseconds"), pa.int64())),
 }
 _NAMED = ("record", "error", "enum", "fixed")
-_DECIMAL128_DIGITS = 38
-_DECIMAL256_DIGITS = 76
 
 
 class NoArrowType(Exception):
@@ -117,13 +115,10 @@ class _ArrowTypeMapper:
 
 
 def _decimal_type(declared: dict[str, Any]) -> pa.DataType:
-    precision = declared["precision"]
-    scale = declared.get("scale", 0)
-    if precision <= _DECIMAL128_DIGITS:
-        return pa.decimal128(precision, scale)
-    if precision <= _DECIMAL256_DIGITS:
-        return pa.decimal256(precision, scale)
-    raise NoArrowType(f"Arrow has no decimals of {precision} digits")
+    decimal = decimal_with(declared["precision"], declared.get("scale", 0))
+    if decimal is None:
+        raise NoArrowType(f"Arrow has no decimals of {declared['precision']} digits")
+    return decimal
 
 
 def _only(types: set[pa.DataType], reason: str) -> pa.DataType:

@@ -134,11 +134,19 @@ def _wider_number(one: pa.DataType, other: pa.DataType) -> pa.DataType:
         return pa.from_numpy_dtype(common)
     scale = max(getattr(kind, "scale", 0) for kind in both)
     precision = scale + max(map(_whole_digits, both))
+    decimal = decimal_with(precision, scale)
+    if decimal is None:
+        raise NoCommonType
+    return decimal
+
+
+def decimal_with(precision: int, scale: int) -> pa.DataType | None:
+    """Return a decimal type of 128 bits, or else of 256, or None if Arrow has none with so many digits."""
     if precision <= _DECIMAL128_DIGITS:
         return pa.decimal128(precision, scale)
     if precision <= _DECIMAL256_DIGITS:
         return pa.decimal256(precision, scale)
-    raise NoCommonType
+    return None
 
 
 def _whole_digits(kind: pa.DataType) -> int:

@@ -16,6 +16,7 @@ import re
 import zlib
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from copy import copy
 from itertools import chain, pairwise
 from typing import Any, BinaryIO, ClassVar, TypeVar, cast
@@ -463,15 +464,11 @@ class BatchReader(LineReader):
         The shuffle encodes strings from record functions the same way.
         """
         if self._text.encoding == "utf-8":
-            try:
+            with suppress(UnicodeDecodeError):
                 if not data.isascii():
                     data.decode("utf-8")
                 return data
-            except UnicodeDecodeError as error:
-                text = self._decode_undecodable(data, error)
-        else:
-            text = self._decode_text(data)
-        return text.encode("utf-8", "surrogatepass")
+        return self._decode_text(data).encode("utf-8", "surrogatepass")
 
     def _batches(self, data: bytes) -> Iterable[pa.RecordBatch]:
         """Convert a block of complete lines to record batches."""

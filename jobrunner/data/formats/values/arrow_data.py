@@ -44,9 +44,6 @@ class ArrowData(InputFormat):
             raise SpecError(f"from_arrow: cannot read the {type(data).__name__} as a table: {reason}") from error
         return cls(pa.Table.from_batches(batches, schema))
 
-    def __repr__(self) -> str:
-        return "Arrow data"
-
     def __reduce__(self) -> tuple[object, ...]:
         return ArrowData, ()  # Tasks get the rows through their splits.
 

@@ -50,9 +50,6 @@ class Items(InputFormat):
         self.items = check_items(items)
         self._shared = list(shared)  # Append-only, so that earlier splits stay valid.
 
-    def __repr__(self) -> str:
-        return "items"
-
     def __reduce__(self) -> tuple[object, ...]:
         return Items, ((), self._shared)  # Tasks get the items through their splits.
 

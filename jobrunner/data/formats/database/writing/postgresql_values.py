@@ -119,12 +119,11 @@ def _numerics(values: pa.Array, name: str, precision: int | None = None, scale: 
         has_room = scale is None
     else:
         raise misfit(name, f"found {kind}, allowed: numbers")
-    if has_room:
-        return values.cast(pa.string())
-    assert scale is not None
     digits = values.cast(pa.string())
-    for text in python_values(digits.drop_null().unique()):
-        texts.check_places(text, name, scale=scale)
+    if not has_room:
+        assert scale is not None
+        for text in python_values(digits.drop_null().unique()):
+            texts.check_places(text, name, scale=scale)
     return digits
 
 
