@@ -1,6 +1,6 @@
 """Tracking of skipped records: those that cannot be parsed, and those for which a function raised.
 
-reader, Guard ──► BadRecords ──► counters and notes, the attempt's log, and rows if the job keeps them
+reader, ErrorGuard ──► BadRecords ──► counters and notes, the attempt's log, and rows if the job keeps them
 """
 
 import sys

@@ -54,7 +54,7 @@ def as_pair(pair: object) -> tuple[Any, Any]:
 
 
 class FileStats(msgspec.Struct, frozen=True):
-    """The column types of a part, for the manifest. Both fields are JSON lists of `spec.column_types.ColumnType`."""
+    """The column types of a part, for the manifest. Both fields are JSON lists of `ColumnType`."""
 
     types: str = ""  # The types of this part's keys and values, if the format loses them.
     schema: str = ""  # The types that all parts must share. Tasks whose schema is too narrow are rerun.

@@ -1,6 +1,6 @@
 """Large blobs as their producers and consumers see them: job data that is too large for the masters' log.
 
-    submitter: Spool, a temporary file ──► the masters' disks ──► worker-N/blobs/<hash> ──► open_blob()
+    submitter: BlobSpool, a temporary file ──► the masters' disks ──► worker-N/blobs/<hash> ──► open_blob()
 
 The same code reads a blob in the submitter and in a task, so each process has a table of the blobs that it can open.
 A blob that is an input file, such as standard input, also has a name, which is that file's URL.

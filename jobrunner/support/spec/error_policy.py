@@ -1,4 +1,4 @@
-"""The handling of an exception that a user's function raises for one record. See `runtime/record_errors.py`."""
+"""The handling of an exception that a user's function raises for one record. See `engine/runtime/record_errors.py`."""
 
 from typing import get_args
 

@@ -28,7 +28,7 @@ class FunctionLabel(msgspec.Struct, frozen=True, array_like=True):
 
 
 class FunctionTime(msgspec.Struct, frozen=True, array_like=True):
-    """The time in one of the user's functions. See functions/timing.py."""
+    """The time in one of the user's functions. See engine/functions/timing.py."""
 
     label: FunctionLabel
     us: int
@@ -58,7 +58,7 @@ class CallCounts(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True)
 class AttemptNotes(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """The notes of a finished attempt."""
 
-    phase_us: dict[str, int] = {}  # See shuffle/timing.py.
+    phase_us: dict[str, int] = {}  # See engine/shuffle/timing.py.
     phase_bytes: dict[str, int] = {}
     functions: tuple[FunctionTime, ...] = ()
     warnings: tuple[str, ...] = ()  # For the submitter.

@@ -1,6 +1,6 @@
 """The parts of a job plan that the storage, shuffle and commit packages read.
 
-`planner.plan.JobPlan` contains them. They are defined here so that those packages need not import the planner.
+`engine.planner.plan.JobPlan` contains them. They are defined here so that those packages need not import the planner.
 """
 
 from collections.abc import Iterable
@@ -83,7 +83,7 @@ class OpaqueSplit(PlanValue, frozen=True, omit_defaults=True, gc=False, tag=1):
     data: bytes
     source: int = 0
     data_bytes: int = 0  # The size of the records that it stands for, or 0 if that is unknown.
-    is_stored: bool = False  # `data` only refers to the split's data. See `storage.blobs.read_stored`.
+    is_stored: bool = False  # `data` only refers to the split's data. See `data.storage.blobs.read_stored`.
     is_pinned: bool = True  # `data` determines the records, so a later run may reuse the split's task.
 
 
@@ -169,7 +169,7 @@ class OutputTarget(PlanValue, frozen=True):
 
     url: str  # Canonical.
     commit: str = "directory"  # The name of the committer (see commit/registry.py).
-    can_create: bool = True  # This field and the next two mirror `storage.capabilities.StoreCapabilities`.
+    can_create: bool = True  # This field and the next two mirror `data.storage.capabilities.StoreCapabilities`.
     can_swap: bool = True
     can_withdraw: bool = True
     not_promised: list[str] = []  # User-facing descriptions of the guarantees that the store lacks.
@@ -197,7 +197,7 @@ class OutputPlan(PlanValue, frozen=True):
     can_swap: bool = True
     can_withdraw: bool = True
     not_promised: list[str] = []
-    is_on_overlay: bool = False  # The submitter sees the output on an overlay file system (see storage/mounts.py).
+    is_on_overlay: bool = False  # The submitter sees the output on an overlay file system (data/storage/mounts.py).
     formats: tuple[FormatEntry, ...] = ()  # Of all the job's outputs, for the manifest.
     is_printed: bool = False  # Nobody reads the files, so rows are written as JSON lines if the format has no rows.
     limit: int = 0  # The job is a trial, which reads only this many records of each input.

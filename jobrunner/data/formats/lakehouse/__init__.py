@@ -1,8 +1,8 @@
 """Delta Lake and Iceberg tables. Their libraries read and write the metadata, and jobrunner the Parquet files.
 
-    submitter    Delta, Iceberg ─► Table.load() ─► Snapshot ─► scan(): splits, or layout(): what tasks must write
+    submitter    LakehouseTable.load() ─► TableSnapshot ─► scan(): splits, or layout(): what tasks must write
     tasks        scan.py reads the splits, and writer.py writes files that fit the layout. Neither needs the libraries
-    publisher    commit/lakehouse/ ─► Snapshot.commit()
+    publisher    commit/lakehouse/ ─► TableSnapshot.commit()
 
     formats.py          the public classes Delta and Iceberg
     table.py            the interface to a table, and the values that plans store

@@ -60,13 +60,13 @@ class _StorageFile(InputFile, OutputFile):
     def create(self, overwrite: bool = False) -> io.BytesIO:
         if not overwrite and self.exists():
             raise FileExistsError(self.location)
-        return _Buffer(url_of(self.location))
+        return _MetadataBuffer(url_of(self.location))
 
     def to_input_file(self) -> InputFile:
         return self
 
 
-class _Buffer(io.BytesIO):
+class _MetadataBuffer(io.BytesIO):
     """A stream that stores its content when it is closed."""
 
     def __init__(self, url: str) -> None:

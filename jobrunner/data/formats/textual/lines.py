@@ -1,10 +1,10 @@
 """Line readers for input splits: lists of lines, or record batches.
 
 A line ends at \\n or \\r\\n; the last line of a file may be unterminated. A line belongs to the byte range in which it
-starts, so ranges that cover a file yield each line exactly once. `encoding.py` handles compression, byte order marks
+starts, so ranges that cover a file yield each line exactly once. `detection.py` handles compression, byte order marks
 and encodings.
 
-A compressed file can only be read from its start. If it is split (`InputFile.ranges`), each reader decompresses and
+A compressed file can only be read from its start. If it is split (`InputFile.cut`), each reader decompresses and
 discards the text before its range, as Hadoop's SplittableGzip codec does.
 
 The same bytes and ranges always produce the same lists, even if the store returns short reads.

@@ -3,8 +3,8 @@
     values ──► type_of ──► (merged with the types of other parts) ──► rows.column_of ──► Parquet, Arrow
     pairs ──► PairTypes ──► types in the manifest ──► restorer ──► pairs
 
-`spec.column_types` defines the types. Arrow's own inference is not used: it truncates datetimes to dates, treats naive
-times as UTC, and has no type for a tuple of a string and a number.
+`support.spec.column_types` defines the types. Arrow's own inference is not used: it truncates datetimes to dates,
+treats naive times as UTC, and has no type for a tuple of a string and a number.
 """
 
 import json

@@ -1,6 +1,6 @@
 """The conversion of rows for a database table, in tasks. `commit/database/` stages and publishes the results.
 
-    record batch ──► postgresql_values or sqlite_values ──► Block ──► part ──► (staged) ──► read_blocks ──► the table
+    record batch ──► postgresql_values or sqlite_values ──► RowBlock ──► staged part ──► read_blocks ──► the table
 
 A value is converted exactly or refused, because a server would round or truncate many of them without an error.
 
