@@ -8,8 +8,10 @@ from typing import Any
 from uuid import UUID
 
 import fastavro
+import pyarrow as pa
 import pytest
 
+import jobrunner as jr
 from jobrunner import Avro
 from jobrunner.data.formats.inputs import BadRecord
 from jobrunner.support.errors import BadInput, SpecError
@@ -134,3 +136,15 @@ def test_sync_marker_in_record_is_no_boundary(tmp_path: Path) -> None:
 def test_other_format_is_named() -> None:
     with pytest.raises(SpecError, match='is an ORC file: input_format = "orc"'):
         read_file("avro", SPARK / "types.orc")
+
+
+def test_dataset_has_the_declared_complex_types(tmp_path: Path) -> None:
+    types = {
+        "e": {"type": "enum", "name": "E", "symbols": ["A"]},
+        "f": {"type": "fixed", "name": "F", "size": 2},
+        "a": {"type": "array", "items": {"type": "int"}},
+    }
+    rows = [{"e": "A", "f": b"ab", "a": [1]}]
+    table = jr.read(write(tmp_path / "a.avro", types, rows), format="avro").to_arrow(inline=True)
+    assert table.schema.types == [pa.string(), pa.binary(2), pa.list_(pa.int32())]
+    assert table.to_pylist() == rows

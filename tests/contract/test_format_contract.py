@@ -9,11 +9,15 @@ from datetime import date
 from pathlib import Path
 from typing import Any
 
+import duckdb
+import polars
 import pyarrow as pa
 import pyarrow.parquet
 import pytest
 
+import jobrunner as jr
 from jobrunner import Csv, FileInputFormat, OutputFormat, Records, RecordWriter, Text
+from jobrunner.cli.output.display import reading_hint
 from jobrunner.data.formats.registry import BUILT_IN, TABLES
 from jobrunner.testing import check_input_format, check_output_format, check_row_format
 
@@ -171,3 +175,16 @@ def test_correct_format_passes() -> None:
 def test_defective_format_fails(bug: str, message: str) -> None:
     with pytest.raises(AssertionError, match=message):
         check_output_format(Numbers(bug), NUMBERS)
+
+
+@pytest.mark.parametrize("partition_by", [[], ["shop"]])
+@pytest.mark.parametrize("kind", [jr.Parquet, jr.Arrow, jr.JsonLines])
+def test_reading_hints_work(kind: Any, partition_by: list[str], tmp_path: Path) -> None:
+    rows = [{"n": 1, "shop": "a"}]
+    format = kind(partition_by=partition_by)
+    jr.Job(map=lambda row: [row], output_format=format).run(items=rows, output=tmp_path / "out", inline=True)
+    for hint in reading_hint(str(tmp_path / "out"), format).split(" or "):
+        found = eval(hint, {"duckdb": duckdb, "polars": polars})
+        if isinstance(found, polars.LazyFrame):
+            found = found.collect()
+        assert pa.table(found).to_pylist() == rows

@@ -10,7 +10,9 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
+from uuid import UUID
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pyroaring
@@ -24,6 +26,7 @@ from pyiceberg.types import LongType, StringType
 from jobrunner import Delta, ReadContext, SpecError, open_output
 from jobrunner.commit.registry import committer_at
 from jobrunner.data.formats.inputs import open_split
+from jobrunner.data.formats.lakehouse.scan import ScanFile, make_scan, pack_deletions, read_scan, stored_as
 from jobrunner.support.errors import BadInput
 from tests.support.formats.tables import KINDS, Lake, in_order
 
@@ -318,3 +321,13 @@ def test_dates_in_sparks_legacy_calendar_are_converted(tmp_path: Path) -> None:
     fields = [{"name": name, "type": kind, "nullable": True, "metadata": {}} for name, kind in types.items()]
     delta_by_hand(lake, fields, {"a.parquet": {}}, [])
     assert {"day": date(1, 1, 1), "at": datetime(1, 1, 1, 20, 17, 40, 500_000, UTC)} in lake.read()
+
+
+def test_deleted_rows_do_not_count_if_no_stored_column_is_read(tmp_path: Path) -> None:
+    pq.write_table(pa.table({"n": [1, 2, 3]}), tmp_path / "a")
+    deletions = pack_deletions(np.array([True, False]))
+    key = UUID(int=7)
+    file = ScanFile(str(tmp_path / "a"), bytes=0, records=3, deletion_vector=deletions, defaults={"key": key.bytes})
+    assert sum(map(len, read_scan(make_scan([], [file])))) == 2
+    (batch,) = read_scan(make_scan([stored_as(pa.field("key", pa.uuid()), ["key"])], [file]))
+    assert batch.to_pydict() == {"key": [key, key]}

@@ -535,3 +535,15 @@ def test_iceberg_table_with_only_its_metadata_elsewhere_is_written(tmp_path: Pat
     catalog.create_table(lake.name, pa.schema({"n": pa.int64()}), properties=properties)
     lake.write([{"n": 1}])
     assert lake.rows() == [{"n": 1}] and list(tmp_path.glob("elsewhere/snap-*.avro"))
+
+
+@pytest.mark.parametrize(("partition", "message"), [("day(n)", "needs dates"), ("day(m)", "no column 'm'")])
+def test_partition_transform_needs_a_fitting_column(iceberg: Lake, partition: str, message: str) -> None:
+    with pytest.raises(SpecError, match=message):
+        iceberg.submit(schema=pa.schema({"n": "int64"}), partition_by=[partition])
+
+
+def test_dictionaries_and_fixed_bytes_are_stored(lake: Lake) -> None:
+    rows = [{"a": "x", "b": b"yz"}]
+    lake.write(rows, schema=pa.schema({"a": pa.dictionary(pa.int32(), pa.string()), "b": pa.binary(2)}))
+    assert lake.rows() == lake.read() == rows

@@ -10,8 +10,10 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
+import jobrunner as jr
 from jobrunner import Text, Warc
-from jobrunner.data.formats.inputs import BadRecord
+from jobrunner.data.formats.inputs import BadRecord, open_range
+from jobrunner.data.storage.filesystem import stat_input
 from jobrunner.support.errors import BadInput, SpecError
 from jobrunner.testing import check_input_format
 from tests.support.formats.format_io import read_file, records_by_range
@@ -215,3 +217,14 @@ def test_text_format_reads_lines_only_on_request() -> None:
     with pytest.raises(SpecError, match='input_format = "warc"'):
         read_file("text", WGET)
     assert read_file(Text(encoding="latin-1"), WGET)[0] == "WARC/1.0"
+
+
+def test_positions_account_for_blank_lines_and_padding(tmp_path: Path) -> None:
+    large = record(b"x" * (1 << 21))  # It fills a list.
+    for first, second in (
+        (large + b"\r\n", record(b"y")),
+        (members([large]) + bytes(1 << 17), members([record(b"y")])),
+    ):
+        file = stat_input(str(stored(tmp_path, first + second)))
+        reader = open_range(jr.Warc(), jr.ByteRange(file, 0, file.bytes, jr.ReadContext()))
+        assert [reader.position(0).offset for _ in reader] == [0, len(first)]

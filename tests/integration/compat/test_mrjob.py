@@ -299,3 +299,22 @@ def test_unsupported_job_is_refused(body: str, options: list[str], named: str, t
     with SideFiles() as files, contextlib.chdir(tmp_path), pytest.raises(SpecError, match=named):
         mrjob_job(str(write_script(tmp_path, body)), ["in.txt", "--no-conf", *options], files, output=None)
     assert sys.modules["__main__"] is main
+
+
+def test_script_that_makes_its_own_runner_needs_the_name_of_its_job(cluster: LocalCluster, tmp_path: Path) -> None:
+    script = write_script(
+        tmp_path, "def mapper_raw(self, path, uri):\n    yield os.path.basename(path), open(path).read()"
+    )
+    script.write_text(script.read_text().replace("MRTest.run()", "MRTest().make_runner()"))
+    (tmp_path / "a.txt.gz").write_bytes(gzip.compress(b"text"))
+    arguments = ["-r", "local", str(tmp_path / "a.txt.gz")]
+    with pytest.raises(SpecError, match=r"job\.py:MRTest"):
+        run(cluster, script, arguments, tmp_path / "out")
+    lines, _ = run(cluster, f"{script}:MRTest", arguments, tmp_path / "out")
+    assert lines == [b"", b'"a.txt"\t"text"']
+
+
+def test_stdin_does_not_seem_to_be_empty(cluster: LocalCluster, tmp_path: Path) -> None:
+    script = write_script(tmp_path, "def mapper_init(self):\n    yield 'size', len(self.stdin.read())")
+    with pytest.raises(TaskError, match=r"reads self\.stdin"):
+        run(cluster, script, [str(tmp_path / "in.txt")], tmp_path / "out")

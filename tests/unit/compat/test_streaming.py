@@ -1,15 +1,19 @@
 """Streaming command lines, run in this process. The long tests compare with real Hadoop."""
 
+import gzip
 import logging
 import shlex
 import subprocess
 import sys
 from pathlib import Path
 
+import fsspec
 import pytest
 
+import jobrunner as jr
 from jobrunner import Job
 from jobrunner.compat.command_line import CommandLine
+from jobrunner.compat.java_classes import java_double
 from jobrunner.compat.steps import SideFiles
 from jobrunner.compat.streaming import streaming_job
 from jobrunner.support.errors import SpecError, TaskError
@@ -142,3 +146,54 @@ def test_front_ends_are_imported_only_when_used() -> None:
         "import jobrunner.compat.streaming; assert not {'pyarrow', 'numpy'} & sys.modules.keys()"
     )
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+def parts_of(options: str, source: Path, output: Path) -> bytes:
+    with SideFiles() as files:
+        job = streaming_job(CommandLine.parse(["-input", str(source), *shlex.split(options)]), files)
+        job.run(output=output, inline=True)
+    return b"".join(map(Path.read_bytes, sorted(output.glob("part-*"))))
+
+
+@pytest.mark.parametrize(
+    ("name", "lines"),
+    [
+        ("bools", b"true\t0.5\nfalse\t-2.0\n"),
+        ("doubles", b"(null)\t1.5\n(null)\t-0.25\n"),
+        ("longs", b"-5\t00 01 ff\n4611686018427387904\t\n"),
+    ],
+)
+def test_writables_have_their_java_text(name: str, lines: bytes, tmp_path: Path) -> None:
+    source = Path(__file__).parents[2] / f"data/hadoop_files/{name}.seq"
+    assert parts_of("-inputformat SequenceFileAsTextInputFormat -reducer NONE", source, tmp_path / "out") == lines
+
+
+def test_doubles_that_are_not_finite_have_their_java_text() -> None:
+    assert [java_double(float(text)) for text in ("nan", "inf", "-inf")] == ["NaN", "Infinity", "-Infinity"]
+
+
+def test_selected_fields_are_written_as_a_sequence_file(tmp_path: Path) -> None:
+    (tmp_path / "in").write_text("a\tb\tc\td\te\nf\n")
+    options = "-mapper FieldSelectionMapReduce -jobconf map.output.key.value.fields.spec=2,0-1:3-"
+    parts_of(f"{options} -outputformat SequenceFileOutputFormat", tmp_path / "in", tmp_path / "out")
+    assert list(jr.open_output(tmp_path / "out", format="sequence")) == [("\tf\t", ""), ("c\ta\tb", "d\te")]
+
+
+def test_remote_side_file_is_shipped_and_output_is_compressed(tmp_path: Path) -> None:
+    (tmp_path / "in").write_text("a\n")
+    fsspec.filesystem("memory").pipe(f"{tmp_path}/side", b"b\t1\n")
+    options = f"-files memory://{tmp_path}/side -mapper 'cat side' -D mapred.output.compress=true"
+    part = parts_of(f"{options} -D mapred.output.compression.codec=GzipCodec", tmp_path / "in", tmp_path / "out")
+    assert gzip.decompress(part) == b"b\t1\n"
+
+
+def test_timeout_and_speculation_can_be_disabled() -> None:
+    settings = job_of("-mapper cat -D mapred.task.timeout=0 -D mapreduce.map.speculative=false").graph.settings
+    assert settings == {"attempt.timeout_ms": 1 << 40, "attempt.speculation_percent": 0}
+
+
+def test_script_with_windows_line_ends_is_explained(tmp_path: Path) -> None:
+    script = tmp_path / "map.sh"
+    script.write_bytes(b"#!/bin/sh\r\ncat\r\n")
+    with pytest.raises(TaskError, match=r"interpreter is missing.*sh\\r"):
+        run(f"-file {script} -mapper {script}", ["a"])

@@ -11,8 +11,9 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
+import jobrunner as jr
 from jobrunner import Csv
-from jobrunner.data.formats.inputs import BadRecord, ReadContext, ignore_record
+from jobrunner.data.formats.inputs import BadRecord, ReadContext, ignore_record, open_range
 from jobrunner.data.formats.registry import describe_format, load_format
 from jobrunner.data.formats.textual import csv_schema
 from jobrunner.data.storage.filesystem import stat_input
@@ -200,3 +201,17 @@ def test_size_of_small_file_is_bounded(tmp_path: Path, monkeypatch: pytest.Monke
     assert batch.nbytes <= size < 3 * batch.nbytes
     monkeypatch.setattr("jobrunner.data.formats.textual.sizes.TEXT_BYTES_MAX", 1_000)
     assert format.table_size(files, schema, ReadContext()) is None
+
+
+def test_size_bounds_a_file_in_utf_16(tmp_path: Path) -> None:
+    path = write(tmp_path / "a.csv", ("n\n" + "1\n" * 1_000).encode("utf-16"))
+    rows, _ = Csv().table_size([stat_input(str(path))], schema_of(Csv(), path), ReadContext())
+    assert rows >= 1_000
+
+
+def test_selected_column_that_one_file_lacks_is_none(tmp_path: Path) -> None:
+    file = stat_input(str(write(tmp_path / "a.csv", "\na,b\n1,2\n")))
+    format = Csv(columns=["a", "c"])
+    (rows,) = open_range(format, jr.ByteRange(file, 0, file.bytes, ReadContext()))
+    (batch,) = open_range(format, jr.ByteRange(file, 0, file.bytes, ReadContext(batches=True))).batches()
+    assert rows == batch.to_pylist() == [{"a": "1", "c": None}]

@@ -24,7 +24,7 @@ from jobrunner.data.storage.filesystem import stat_input
 from jobrunner.engine.runtime.user_code import describe_failure
 from jobrunner.engine.shipping.packing.pickling import _custom_formats
 from jobrunner.protocol.values import EndCause
-from jobrunner.support.errors import BadInput
+from jobrunner.support.errors import BadInput, SpecError
 from jobrunner.support.settings.loader import resolve_settings
 from jobrunner.support.spec.plan_values import FileRange, FormatEntry, InputPlan, OutputPlan
 from jobrunner.testing import run_inline
@@ -329,3 +329,43 @@ def test_format_modules_import_no_pyarrow_and_change_no_settings() -> None:
     modules = ", ".join(path.partition(":")[0] for path in BUILT_IN.values())
     code = f"import csv, sys, {modules}; print({{'pyarrow', 'numpy'}} & {{*sys.modules}}, csv.field_size_limit())"
     assert subprocess.check_output([sys.executable, "-c", code], text=True) == "set() 131072\n"
+
+
+class Numbers(jr.InputFormat):
+    def splits(self, urls: Any, context: Any) -> Any:
+        return [jr.InputSplit("all")]
+
+    def read_split(self, split: Any, context: Any) -> Any:
+        return [{"a": 1, "b": 2}]
+
+    def table_schema(self, files: Any, context: Any) -> Any:
+        return pa.schema({"a": "int64", "b": "int64"})
+
+
+def test_format_with_a_schema_need_not_select_columns() -> None:
+    assert jr.read("numbers", format=Numbers()).select("b").collect(inline=True) == [{"b": 2}]
+
+
+class Offsets(jr.OutputFormat, jr.RecordWriter):
+    """Writes each key with its offset, through a built-in writer."""
+
+    extension = ".txt"
+
+    def open(self, stream: Any, schema: str) -> jr.RecordWriter:
+        writer = Offsets()
+        writer.stream = stream
+        return writer
+
+    def write(self, key: Any, value: Any) -> None:
+        jr.Text().open(self.stream, "").write(key, self.stream.tell())
+
+
+def test_writer_can_use_offsets_and_a_built_in_writer(path: Path, tmp_path: Path) -> None:
+    job = jr.Job(map=lambda line: [(line, 0)], output_format=Offsets())
+    job.run(input=path, output=tmp_path / "out", inline=True, mappers=1)
+    output = jr.open_output(tmp_path / "out", format=Offsets())
+    assert list(output.lines()) == ["a\t0", "b\t4"]
+    with pytest.raises(SpecError, match="has no reader"):
+        list(output)
+    with pytest.raises(SpecError, match="Arrow cannot read"):
+        output.arrow()

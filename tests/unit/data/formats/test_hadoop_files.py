@@ -98,3 +98,25 @@ def test_unsupported_writable_is_rejected_before_job_starts(tmp_path: Path) -> N
     (tmp_path / "x.seq").write_bytes(data)
     with pytest.raises(SpecError, match=r"x\.seq is a SequenceFile with MapWritable; supported: Text, "):
         SequenceFile().check_files(list_inputs([str(tmp_path)]).files, ReadContext())
+
+
+def test_records_between_sync_markers_are_read_once(tmp_path: Path) -> None:
+    data = (FILES / "texts.seq").read_bytes()
+    header = read_header(io.BytesIO(data))
+    path = tmp_path / "many.seq"
+    path.write_bytes(data + (b"\xff" * 4 + header.mark + data[header.end :]) * 5)
+    for chunk_bytes in (50, len(data), 1 << 20):
+        assert read(path, SequenceFile(), chunk_bytes) == PAIRS * 6
+    path.write_bytes(data + data[header.end :] * 1_500)
+    assert read(path, SequenceFile()) == PAIRS * 1_501
+
+
+def test_deflate_streams_may_be_concatenated_but_not_cut(tmp_path: Path) -> None:
+    data = (FILES / "text.deflate").read_bytes()
+    path = tmp_path / "x.deflate"
+    path.write_bytes(data * 2)
+    assert read(path, Text()) == LINES * 2
+    for end in range(1, len(data)):
+        path.write_bytes(data + data[:end])
+        with pytest.raises(BadCompression):
+            read(path, Text())

@@ -146,3 +146,13 @@ def test_values_are_those_of_converted_rows(tmp_path: Path) -> None:
     rows = [{"i": 2**64 - 1, "f": 0.1, "s": "é", "l": [{"b": True}, {}, None]}, {"i": 1.0, "f": float("-inf")}, {}]
     path = write(tmp_path / "a.jsonl", "\n".join(map(json.dumps, rows)) + "\n")
     assert read_file(JsonLines(schema=schema), path, batches=True) == [batch_of_rows(rows, schema)]
+
+
+def test_array_in_utf_16_has_one_record_for_each_item(tmp_path: Path) -> None:
+    (tmp_path / "a.json").write_text('[{"n": 1}, {"n": 2}]', "utf-16")
+    assert read_file("jsonl", tmp_path / "a.json") == [{"n": 1}, {"n": 2}]
+
+
+def test_declared_number_type_applies_inside_objects(tmp_path: Path) -> None:
+    path = write(tmp_path / "a.jsonl", '{"a": {"b": 2.0}}\n')
+    assert repr(read_file(JsonLines(types={"a": "int64"}), path)) == "[{'a': {'b': 2}}]"

@@ -1,10 +1,13 @@
 """Outputs whose schema is known before the job starts, and the conversion of rows to a declared schema."""
 
 import dataclasses
+import io
 from collections.abc import Iterator
+from datetime import date, datetime, timedelta, timezone
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import numpy as np
 import pyarrow as pa
@@ -14,11 +17,15 @@ import pytest
 import jobrunner as jr
 from jobrunner.commit.reader import verify_output
 from jobrunner.data.formats.inputs import rows_of
-from jobrunner.data.formats.values.batches import batch_of_rows
+from jobrunner.data.formats.tabular.parquet_footers import Footer
+from jobrunner.data.formats.tabular.widening import conform, wider_type
+from jobrunner.data.formats.values.batches import batch_of_rows, batches_of
 from jobrunner.data.formats.values.row_buffer import RowBuffer
 from jobrunner.data.formats.values.rows import encode_arrow_schema
 from jobrunner.data.formats.values.spool import TableSpool
 from jobrunner.data.formats.values.types import ColumnTypeError
+from jobrunner.data.storage.blobs import BlobSpools
+from jobrunner.data.storage.filesystem import stat_input
 from jobrunner.support.encoding.arrow import text_column
 from jobrunner.support.errors import SpecError, TaskError
 from tests.support.formats.arrow_columns import COLUMNS, batch_of
@@ -200,3 +207,40 @@ def test_a_new_delta_table_gets_the_schema_without_rows(tmp_path: Path) -> None:
         write_batches(tmp_path, [[]], batch_of("duration").schema, jr.Delta(), "other")
     with pytest.raises(SpecError, match="field 'date': the schema has no such field"):
         write_batches(tmp_path, [[]], batch_of("date").schema, jr.Delta(mode="append"))
+
+
+def test_batches_of_records_keep_each_time_zone() -> None:
+    zones = {"Europe/Oslo": ZoneInfo("Europe/Oslo"), "-03:30": timezone(timedelta(hours=-3.5))}
+    rows = [{"at": datetime(2026, 1, 2, tzinfo=zone)} for zone in zones.values()]
+    batches = list(batches_of(rows))
+    assert [batch["at"].type.tz for batch in batches] == list(zones)
+    assert [row for batch in batches for row in rows_of(batch)] == rows
+
+
+@pytest.mark.parametrize(
+    ("narrow", "wide", "value"),
+    [
+        (pa.binary(1), pa.binary(), b"a"),
+        (pa.binary(), pa.large_binary(), b"a"),
+        (pa.dictionary(pa.int32(), pa.string()), pa.string(), "a"),
+        (pa.date32(), pa.date64(), date(2026, 1, 2)),
+        (pa.duration("s"), pa.duration("ms"), 1),
+        (pa.list_(pa.int8()), pa.list_(pa.int64()), [1]),
+        (pa.map_(pa.string(), pa.int8()), pa.map_(pa.string(), pa.int64()), [("a", 1)]),
+    ],
+)
+def test_widening_keeps_the_values(narrow: Any, wide: Any, value: Any) -> None:
+    assert wider_type(narrow, wide) == wider_type(wide, narrow) == wide
+    column = pa.array([value, None, value], narrow)[1:]
+    assert conform(column, wide).to_pylist() == column.to_pylist()
+
+
+def test_long_footer_is_read_from_a_blob() -> None:
+    data = io.BytesIO()
+    pq.write_table(pa.table({"n": range(2_000)}), data, row_group_size=1)
+    spools = BlobSpools(1 << 30)
+    spool = spools.create("<parquet>")
+    spool.append([data.getvalue()])
+    file = stat_input(spool.finish().name)
+    assert len(Footer(file.url, file.bytes).groups) == 2_000
+    assert jr.Parquet().table_schema([file], jr.ReadContext()) == pa.schema({"n": "int64"})

@@ -1,18 +1,32 @@
 """The bulk conversions of the record readers agree with conversions of one record at a time."""
 
+import gzip
 import io
+import os
 from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
 import pytest
 
+import jobrunner as jr
 from jobrunner import Csv, JsonLines, Text
-from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, ReadContext, dicts_of, open_range, read_whole
+from jobrunner.data.formats.inputs import (
+    ByteRange,
+    FileInputFormat,
+    ReadContext,
+    dicts_of,
+    ignore_record,
+    open_range,
+    read_whole,
+)
+from jobrunner.data.formats.limit import RecordBudget
 from jobrunner.data.formats.textual.lines import LIST_BYTES
 from jobrunner.data.storage.filesystem import stat_input
 from jobrunner.support.encoding.arrow import NoPythonValue, python_values
 from jobrunner.support.errors import BadInput
+from jobrunner.support.spec.plan_values import UNSIZED, FileRange, InputFile, InputPlan
+from tests.support.formats.format_io import read_file
 
 
 def read(path: Path, format: FileInputFormat, data: bytes) -> list[Any]:
@@ -64,3 +78,31 @@ def test_dates_outside_python_range_are_rejected() -> None:
     for number, kind in [(-719_163, pa.date32()), (2_932_897, pa.date32()), (-(1 << 63), pa.timestamp("us"))]:
         with pytest.raises(NoPythonValue):
             python_values(pa.array([0, number], kind))
+
+
+def test_limited_reader_reports_positions(tmp_path: Path) -> None:
+    (tmp_path / "in").write_bytes(b"aabbcc")
+    files = [stat_input(str(tmp_path / "in"))]
+    plan = InputPlan(jr.Records(2), bad_records="skip")
+    reader = RecordBudget(2).open_file_range(plan, files, FileRange(0, 0, 6), {}, ignore_record)
+    assert list(reader) == [[b"aa", b"bb"]]
+    assert reader.position(1).offset == reader.positions(2).position(1).offset == 2
+
+
+def test_part_of_a_compressed_file_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "in").write_bytes(gzip.compress(b"a\n"))
+    with pytest.raises(BadInput, match="was split"):
+        list(open_range(jr.Text(), ByteRange(stat_input(str(tmp_path / "in")), 0, 5, ReadContext())))
+
+
+def test_whole_file_is_hashable_and_has_a_descriptor(tmp_path: Path) -> None:
+    (file,) = read(tmp_path / "in", jr.Files(), b"abc")
+    assert set(read_file("files", tmp_path / "in")) == {file}
+    with file.open() as stream:
+        assert os.read(stream.fileno(), 9) == b"abc"
+
+
+def test_whole_file_of_unknown_size_is_read_to_its_end(tmp_path: Path) -> None:
+    (tmp_path / "in").write_bytes(b"abc")
+    file = jr.File(InputFile(str(tmp_path / "in"), UNSIZED, -1))
+    assert (file.size, file.read()) == (3, b"abc")

@@ -7,6 +7,7 @@ from datetime import date
 from decimal import Decimal
 from enum import IntEnum, StrEnum
 from fractions import Fraction
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -14,8 +15,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+import jobrunner as jr
 from jobrunner.data.formats.outputs import BadOutput
 from jobrunner.data.formats.textual.text import TextWriter, format_text, json_default
+from jobrunner.support.errors import SpecError
 
 
 def text(*pairs: Any) -> bytes:
@@ -101,3 +104,27 @@ def test_error_names_unserializable_value(value: Any) -> None:
 def test_non_pair_is_rejected(pair: Any) -> None:
     with pytest.raises(BadOutput, match="pairs"):
         text(("a", 1), pair)
+
+
+def written(format: Any, pairs: list[Any], directory: Path) -> Any:
+    job = jr.Job(map=lambda pair: [pair], output_format=format)
+    job.run(items=pairs, output=directory / "out", inline=True, mappers=1)
+    return jr.open_output(directory / "out")
+
+
+@pytest.mark.parametrize(("format", "key"), [("hadoop", "a"), ("lines", "a\t"), (jr.Csv(delimiter=";"), "a")])
+def test_arrow_reads_delimited_pairs(format: Any, key: str, tmp_path: Path) -> None:
+    table = written(format, [(key, 1)], tmp_path).arrow().to_table()
+    assert list(table.to_pydict().values()) == [["a"], ["1"]]
+
+
+@pytest.mark.parametrize("format", ["lines", jr.Records(2)])
+def test_pairs_without_a_separator_are_not_guessed(format: Any, tmp_path: Path) -> None:
+    with pytest.raises(SpecError, match="end of the key"):
+        list(written(format, [("a", "b")], tmp_path))
+
+
+@pytest.mark.parametrize("format", ["text", jr.Csv(delimiter=";")])
+def test_none_among_strings_is_read_back(format: Any, tmp_path: Path) -> None:
+    pairs = [("", None), ("a", "b,c")]
+    assert list(written(format, pairs, tmp_path)) == pairs
