@@ -293,7 +293,7 @@ def open_text(file: BinaryIO, url: str, *, encoding: str = "", ahead_bytes: int 
     if encoding == "utf-8" or is_splittable(encoding):
         return TextFile(file=file, ahead=ahead, encoding=encoding, first=content.mark, whole=is_compressed)
     recoded = cast(BinaryIO, BlockStream(_transcoded(ahead, file, encoding)))
-    return TextFile(recoded, first=content.mark, whole=True, recoded=True)
+    return TextFile(recoded, ahead=read_exactly(recoded, HEAD_BYTES), first=content.mark, whole=True, recoded=True)
 
 
 def _transcoded(ahead: bytes, file: BinaryIO, encoding: str) -> Iterator[bytes]:
