@@ -73,7 +73,7 @@ class DecompressedFile:
 
     def read(self, size: int = -1) -> bytes:
         """Read up to `size` bytes, or everything if `size` is negative. Short reads are possible."""
-        if size < 0:  # Arrow streams reject a negative size.
+        if size < 0 and not isinstance(self._file, BlockStream):  # Arrow streams reject a negative size.
             return b"".join(iter(lambda: self.read(_STEP_BYTES), b""))
         return bytes(self._call(lambda: self._file.read(size)))
 

@@ -371,6 +371,13 @@ class BlockStream(io.RawIOBase):
         self._position += count
         return count
 
+    def readall(self) -> bytes:
+        """Join the blocks. A SequenceFile may need this for each value, and the inherited loop is much slower."""
+        data = b"".join([self._left, *self._blocks])
+        self._left = memoryview(b"")
+        self._position += len(data)
+        return data
+
 
 # Remote files are read in byte ranges while a thread prefetches the next range.
 #
