@@ -6,7 +6,7 @@ from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing, contextmanager
 from datetime import date, datetime, time
 from decimal import Decimal
-from functools import partial
+from functools import cache, partial
 
 import pyarrow as pa
 from psycopg.pq import TransactionStatus
@@ -24,6 +24,7 @@ from jobrunner.data.formats.database.source import (
     SourceColumn,
     text_constant,
 )
+from jobrunner.data.formats.tabular.widening import decimal_with
 
 # The candidates of each type, by its name in pg_type.
 _TYPES = {
@@ -49,8 +50,6 @@ _SENT_AS_TEXT = ("numeric", "jsonb", "char", "name", "citext", "enum", "timetz")
 _NUMERIC = re.compile(r"numeric\((?P<precision>\d+),(?P<scale>-?\d+)\)")
 _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _DIMENSIONS_MAX = 6  # PostgreSQL's limit.
-_DECIMAL128_DIGITS = 38
-_DECIMAL256_DIGITS = 76
 _FLOAT_INTEGER_MAX = 1 << 53
 _OFFSET_S_MAX = 15 * 3_600  # PostgreSQL refuses zones that are much further from UTC.
 
@@ -84,7 +83,7 @@ class _PostgresqlSource(DatabaseSource):
     def __init__(self, relation: Relation, connection: Connection) -> None:
         super().__init__(relation)
         self._connection = connection
-        self._type_names: dict[tuple[int, int], str] = {}
+        self._type_name = cache(self._find_type_name)
 
     def declared_types(self) -> list[tuple[str, str]]:
         # Binary results need the extended protocol, which refuses a query that hides a second statement. All other
@@ -97,13 +96,8 @@ class _PostgresqlSource(DatabaseSource):
             declared.append((name.decode(), self._type_name(result.ftype(number), result.fmod(number))))
         return declared
 
-    def _type_name(self, oid: int, modifier: int) -> str:
-        """Return a name such as int4, numeric(10,2) or text[]. A domain has the name of its base type."""
-        if (oid, modifier) not in self._type_names:
-            self._type_names[oid, modifier] = self._find_type_name(oid, modifier)
-        return self._type_names[oid, modifier]
-
     def _find_type_name(self, oid: int, modifier: int) -> str:
+        """Return a name such as int4, numeric(10,2) or text[]. A domain has the name of its base type."""
         (row,) = self._connection.execute(_FIND_TYPE, [oid]).fetchall()
         name, schema, sort, category, item, base, base_modifier = row
         if sort == "d":
@@ -222,10 +216,8 @@ def _item_candidates(declared: str) -> list[pa.DataType]:
     declared_scale = int(numeric["scale"])  # It may be negative, or exceed the precision.
     scale = max(declared_scale, 0)
     precision = scale + max(int(numeric["precision"]) - declared_scale, 0)
-    if precision <= _DECIMAL128_DIGITS:
-        return [pa.decimal128(precision, scale)]
-    if precision <= _DECIMAL256_DIGITS:
-        return [pa.decimal256(precision, scale)]
+    if decimal := decimal_with(precision, scale):
+        return [decimal]
     return _TYPES["numeric"]
 
 

@@ -1,10 +1,10 @@
 """Line readers for input splits: lists of lines, or record batches.
 
 A line ends at \\n or \\r\\n; the last line of a file may be unterminated. A line belongs to the byte range in which it
-starts, so ranges that cover a file yield each line exactly once. `encoding.py` handles compression, byte order marks
+starts, so ranges that cover a file yield each line exactly once. `detection.py` handles compression, byte order marks
 and encodings.
 
-A compressed file can only be read from its start. If it is split (`InputFile.ranges`), each reader decompresses and
+A compressed file can only be read from its start. If it is split (`InputFile.cut`), each reader decompresses and
 discards the text before its range, as Hadoop's SplittableGzip codec does.
 
 The same bytes and ranges always produce the same lists, even if the store returns short reads.
@@ -16,6 +16,7 @@ import re
 import zlib
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from copy import copy
 from itertools import chain, pairwise
 from typing import Any, BinaryIO, ClassVar, TypeVar, cast
@@ -377,7 +378,7 @@ class LineReader(RecordReader):
     def _decode_text(self, data: bytes) -> str:
         """Decode complete lines, handling undecodable bytes according to `input.errors`. Raises BadInput."""
         try:
-            return self._text.decode(data)
+            return data.decode(self._text.encoding)
         except UnicodeDecodeError as error:
             return self._decode_undecodable(data, error)
 
@@ -463,15 +464,11 @@ class BatchReader(LineReader):
         The shuffle encodes strings from record functions the same way.
         """
         if self._text.encoding == "utf-8":
-            try:
+            with suppress(UnicodeDecodeError):
                 if not data.isascii():
                     data.decode("utf-8")
                 return data
-            except UnicodeDecodeError as error:
-                text = self._decode_undecodable(data, error)
-        else:
-            text = self._decode_text(data)
-        return text.encode("utf-8", "surrogatepass")
+        return self._decode_text(data).encode("utf-8", "surrogatepass")
 
     def _batches(self, data: bytes) -> Iterable[pa.RecordBatch]:
         """Convert a block of complete lines to record batches."""
