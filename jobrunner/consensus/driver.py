@@ -613,14 +613,14 @@ class Driver:
                 self._leading_term = engine.term
                 self._reported_leader = None
                 logger.info("leading epoch %d", engine.term)
-                self._machine.leading(engine.term)
+                self._machine.on_leading(engine.term)
             return
         now = (engine.term, engine.leader)
         if self._leading_term or now != self._reported_leader:
             self._leading_term = 0
             self._reported_leader = now
             logger.info("epoch %d, leader %s", engine.term, engine.leader)
-            self._machine.following(engine.term, engine.leader)
+            self._machine.on_following(engine.term, engine.leader)
 
     def _report_members(self) -> None:
         if self._on_members is None:

@@ -589,7 +589,6 @@ class GetChanges(Message, frozen=True):
     """Request the changes after log index `after`. Any master responds immediately; indexes agree across masters."""
 
     after: int
-    stale: bool = True
 
 
 class StageChange(Value, frozen=True, array_like=True):

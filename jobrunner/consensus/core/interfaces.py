@@ -32,11 +32,11 @@ class StateMachine(Protocol):
         """Replace the state with a snapshot taken by any member. Raises CorruptData or LogTooNew."""
         ...
 
-    def leading(self, epoch: int) -> None:
+    def on_leading(self, epoch: int) -> None:
         """Handle becoming the leader of `epoch`. All entries from earlier epochs have been applied."""
         ...
 
-    def following(self, epoch: int, leader: MemberId | None) -> None:
+    def on_following(self, epoch: int, leader: MemberId | None) -> None:
         """Handle a change of epoch or leader while not leading. `leader` is None if unknown."""
         ...
 

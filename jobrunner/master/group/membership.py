@@ -9,8 +9,6 @@ import math
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-import msgspec
-
 from jobrunner.consensus.core.interfaces import ConsensusStatus, FollowerStatus
 from jobrunner.consensus.core.messages import Member
 from jobrunner.consensus.core.quorums import quorums_of, voters_needed_for_change
@@ -19,7 +17,7 @@ from jobrunner.master.config import MasterConfig
 from jobrunner.master.group.peers import master_list
 from jobrunner.master.state.commands import RecordEvent
 from jobrunner.protocol.cluster import AddMaster, GetMasters, MasterList, MasterMember, PromoteMaster, RemoveMaster
-from jobrunner.protocol.messages import message_decoder
+from jobrunner.protocol.discovery import connect_masters
 from jobrunner.protocol.rpc.client import MasterClient
 from jobrunner.protocol.status import MasterInfo
 from jobrunner.support.errors import (
@@ -352,21 +350,12 @@ class GroupMembership:
 
     def _others(self) -> MasterClient:
         config = self._config
-
-        def pushed(connection: object, message: msgspec.Struct) -> None:
-            if isinstance(message, MasterList):
-                masters.set_masters(message.index, [one.address for one in message.masters])
-
-        masters = MasterClient(
+        return connect_masters(
             self._addresses(),
             cluster_id=config.cluster_id,
             cluster_token=config.cluster_token,
-            role="client",
-            decode=message_decoder().decode,
-            on_push=pushed,
             settings=config.settings,
         )
-        return masters
 
 
 def replaceable(driver: Driver, section: RaftSection, *, led_s: float) -> tuple[Member, Member] | None:

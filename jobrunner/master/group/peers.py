@@ -6,7 +6,6 @@ supply them.
 """
 
 import asyncio
-import json
 import logging
 from collections.abc import Callable
 
@@ -180,7 +179,7 @@ class Roster:
             found = msgspec.json.decode(body, type=MasterInfo)
             if found.member == member:  # Otherwise a new master listens at the address of a lost one.
                 info = found
-        except (JobrunnerError, msgspec.MsgspecError, json.JSONDecodeError) as error:
+        except (JobrunnerError, msgspec.MsgspecError) as error:
             logger.debug("master %d: %s", peer.master_id, error)
         finally:
             del self._probes[member]

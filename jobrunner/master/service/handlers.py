@@ -7,6 +7,7 @@ quorum confirms its leadership. Reads with `stale` skip the barrier, and any mas
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from typing import Any, Protocol
 
 import msgspec
@@ -31,13 +32,13 @@ from jobrunner.master.state.commands import (
     RegisterSession,
     Submit,
 )
+from jobrunner.master.state.model import MasterState
 from jobrunner.master.views import jobs as views
 from jobrunner.master.views import tasks
 from jobrunner.master.views.jobs import ChangeLog
 from jobrunner.master.views.map_outputs import PART_BYTES, MapOutputsCache
 from jobrunner.master.views.wait_reasons import with_throttling, without_quorum
 from jobrunner.protocol.client import (
-    AttemptList,
     FindJobs,
     GetAttempts,
     GetCluster,
@@ -46,7 +47,6 @@ from jobrunner.protocol.client import (
     GetHistory,
     GetJob,
     HaveBlobs,
-    JobMatches,
     KillJob,
     ListJobs,
     MissingBlobs,
@@ -72,18 +72,16 @@ from jobrunner.protocol.cluster import (
     SlotCount,
 )
 from jobrunner.protocol.doctor import CheckFailed, CheckOutcome, RelayCheck, RelayedCheck
+from jobrunner.protocol.locations import check_locations
 from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.rpc.channel import FRAME_BYTES_MAX, PAGE_BYTES
 from jobrunner.protocol.rpc.connection import Connection
 from jobrunner.protocol.status import (
     Changes,
-    ClusterHistory,
     GetChanges,
-    JobHistory,
     JobList,
     JobStatus,
     MasterInfo,
-    TaskColumns,
 )
 from jobrunner.protocol.values import DEFAULT_QUEUE
 from jobrunner.protocol.worker import (
@@ -93,7 +91,6 @@ from jobrunner.protocol.worker import (
     GetWinners,
     LeaveCluster,
     LossKind,
-    MapOutputsPart,
     OfferBlocks,
     OfferResponse,
     RegisterWorker,
@@ -102,7 +99,6 @@ from jobrunner.protocol.worker import (
     ReportLostOutput,
     ReportResponse,
     ReserveCalls,
-    Winners,
     WorkerHeartbeat,
     WorkerHeartbeatAck,
 )
@@ -119,7 +115,7 @@ class Master(StateAccess, Protocol):
     @property
     def membership(self) -> GroupMembership: ...
 
-    async def transfer(self, slot: int) -> int:
+    async def transfer(self, master_id: int) -> int:
         """Transfer leadership to this master id and return the leader's id. Raises NotLeader, Refused, Unavailable."""
         ...
 
@@ -127,7 +123,6 @@ class Master(StateAccess, Protocol):
         """Schedule a controller tick."""
         ...
 
-    def wall_ms(self) -> int: ...
     def own_info(self) -> MasterInfo: ...
     async def cluster_info(self, after: int | None) -> msgspec.Struct: ...
 
@@ -148,7 +143,20 @@ class RequestDispatcher:
         self._locks = LockRequests(master)
         self._changes = ChangeLog()
         self._map_outputs_cache = MapOutputsCache(PART_BYTES)
+        # The requests that only read the state. Each has the field `stale`.
+        self._reads: dict[type, Callable[[MasterState, Any], msgspec.Struct]] = {
+            GetMapOutputs: self._map_outputs_cache.part,
+            GetWinners: lambda state, message: views.winners(state, message.job, message.offset),
+            GetJob: lambda state, message: self._status(message.job),
+            ListJobs: self._list_jobs,
+            FindJobs: lambda state, message: views.jobs_found(state, message.prefix),
+            GetAttempts: partial(tasks.attempt_list, bytes_max=PAGE_BYTES),
+            GetHistory: views.job_history,
+            GetColumns: tasks.task_columns,
+            GetClusterEvents: views.cluster_events,
+        }
         self._handlers: dict[type, Callable[[Any], Awaitable[msgspec.Struct]]] = {
+            **dict.fromkeys(self._reads, self._read),
             RegisterWorker: self._register,
             WorkerHeartbeat: self._heartbeat,
             DrainSession: self._drain_session,
@@ -156,8 +164,6 @@ class RequestDispatcher:
             Report: self._report,
             OfferBlocks: self._offer,
             ReportLostOutput: self._lost_output,
-            GetMapOutputs: self._map_outputs,
-            GetWinners: self._winners,
             ReserveCalls: self._reserve_calls,
             HaveBlobs: self._have_blobs,
             PutBlob: self._put_blob,
@@ -165,15 +171,8 @@ class RequestDispatcher:
             SubmitWithBlobs: lambda message: self._submit(message.job, message.blobs),
             KillJob: self._kill,
             PrioritizeJob: self._prioritize,
-            GetJob: self._get_job,
             WaitJob: self._wait_job,
-            ListJobs: self._list_jobs,
-            FindJobs: self._find_jobs,
             GetChanges: self._get_changes,
-            GetAttempts: self._get_attempts,
-            GetHistory: self._get_history,
-            GetColumns: self._get_columns,
-            GetClusterEvents: self._get_cluster_events,
             GetSlots: self._get_slots,
             DrainWorker: self._drain_worker,
             ForgetWorker: self._forget_worker,
@@ -188,6 +187,11 @@ class RequestDispatcher:
         if handler is None:
             raise Refused(f"{type(message).__name__} is not a request to a master")
         return await handler(validate(message))
+
+    async def _read(self, message: Any) -> msgspec.Struct:
+        if not message.stale:
+            await self._master.barrier()
+        return self._reads[type(message)](self._master.state, message)
 
     # --- workers -----------------------------------------------------------------------------------------------------
 
@@ -232,7 +236,6 @@ class RequestDispatcher:
         return WorkerHeartbeatAck(controller.epoch, heartbeat_ms)
 
     async def _drain_session(self, message: DrainSession) -> DrainStatus:
-        self._master.leading()
         await self._master.barrier()
         await self._check_session(message.session)
         sessions = self._master.state.sessions
@@ -242,7 +245,6 @@ class RequestDispatcher:
         return views.stopping(self._master.state, message.session)
 
     async def _leave(self, message: LeaveCluster) -> Ack:
-        self._master.leading()
         await self._master.propose(LeaveSession(message.session, "it was shut down"))
         return Ack()
 
@@ -265,7 +267,6 @@ class RequestDispatcher:
         return ReportResponse(verdicts)
 
     async def _offer(self, message: OfferBlocks) -> OfferResponse:
-        self._master.leading()
         jobs = self._master.state.jobs
         blocks = [without_invalid_weights(jobs.get(one.attempt.job), one) for one in message.blocks]
         return OfferResponse(await self._master.propose(Offer(message.session, blocks)))
@@ -280,16 +281,6 @@ class RequestDispatcher:
         await self._master.propose(LoseOutput(message.reader, message.lost, message.kind))
         return Ack()
 
-    async def _map_outputs(self, message: GetMapOutputs) -> MapOutputsPart:
-        if not message.stale:
-            await self._master.barrier()
-        return self._map_outputs_cache.part(self._master.state, message)
-
-    async def _winners(self, message: GetWinners) -> Winners:
-        if not message.stale:
-            await self._master.barrier()
-        return views.winners(self._master.state, message.job, message.offset, bytes_max=PAGE_BYTES)
-
     async def _reserve_calls(self, message: ReserveCalls) -> CallsReserved:
         await self._master.barrier()  # Otherwise a deposed leader would grant the same times as its successor.
         if message.job not in self._master.state.active:
@@ -303,7 +294,6 @@ class RequestDispatcher:
         return SlotCount(sum(one.slots for one in sessions.live.values() if not sessions.is_draining(one)))
 
     async def _drain_worker(self, message: DrainWorker) -> DrainStatus:
-        self._master.leading()
         await self._master.barrier()
         state = self._master.state
         sessions = [session for session in state.sessions.live.values() if session.name == message.worker]
@@ -361,8 +351,6 @@ class RequestDispatcher:
         for spec in message.stages:
             if not spec.locations:
                 continue
-            from jobrunner.protocol.locations import check_locations  # Unused on single-host clusters.
-
             for data in filter(None, (blobs.get(spec.locations), self._master.state.blobs.get(spec.locations))):
                 check_locations(data, splits=spec.tasks)
         if lock_service := message.lock_service or self._master.settings.output.external_lock:
@@ -387,18 +375,11 @@ class RequestDispatcher:
             raise Refused(f"{len(state.active)} jobs are already running: limits.jobs_running_max")
 
     async def _kill(self, message: KillJob) -> JobStatus:
-        self._master.leading()
         await self._master.propose(Kill(message.job, message.reason))
         return self._status(message.job)
 
     async def _prioritize(self, message: PrioritizeJob) -> JobStatus:
-        self._master.leading()
         await self._master.propose(Prioritize(message.job, message.priority))
-        return self._status(message.job)
-
-    async def _get_job(self, message: GetJob) -> JobStatus:
-        if not message.stale:
-            await self._master.barrier()
         return self._status(message.job)
 
     def _status(self, job: JobId) -> JobStatus:
@@ -458,47 +439,20 @@ class RequestDispatcher:
             if not waiter.future.done() and self._is_due(waiter):
                 waiter.future.set_result(None)
 
-    def not_leading(self, leader: str) -> None:
+    def not_leading(self) -> None:
         """Fail all waiting requests with NotLeader, so that clients retry on the new leader."""
-        self._locks.not_leading(leader)
+        self._locks.not_leading()
         for waiter in list(self._waiters):
             if not waiter.future.done():
-                waiter.future.set_exception(NotLeader("this master is no longer the leader", leader=leader))
+                waiter.future.set_exception(NotLeader("this master is no longer the leader", leader=""))
 
-    async def _list_jobs(self, message: ListJobs) -> JobList:
-        if not message.stale:
-            await self._master.barrier()
-        page = views.job_list(self._master.state, message, bytes_max=PAGE_BYTES)
+    def _list_jobs(self, state: MasterState, message: ListJobs) -> JobList:
+        page = views.job_list(state, message)
         return msgspec.structs.replace(page, jobs=[self._status_for_client(status) for status in page.jobs])
-
-    async def _find_jobs(self, message: FindJobs) -> JobMatches:
-        if not message.stale:
-            await self._master.barrier()
-        return views.jobs_found(self._master.state, message.prefix)
 
     async def _get_changes(self, message: GetChanges) -> Changes:
         index = self._master.own_info().applied_index
         return self._changes.since(self._master.state, index, message.after)
-
-    async def _get_attempts(self, message: GetAttempts) -> AttemptList:
-        if not message.stale:
-            await self._master.barrier()
-        return tasks.attempt_list(self._master.state, message, bytes_max=PAGE_BYTES)
-
-    async def _get_columns(self, message: GetColumns) -> TaskColumns:
-        if not message.stale:
-            await self._master.barrier()
-        return tasks.task_columns(self._master.state, message)
-
-    async def _get_history(self, message: GetHistory) -> JobHistory:
-        if not message.stale:
-            await self._master.barrier()
-        return views.job_history(self._master.state, message, bytes_max=PAGE_BYTES)
-
-    async def _get_cluster_events(self, message: GetClusterEvents) -> ClusterHistory:
-        if not message.stale:
-            await self._master.barrier()
-        return views.cluster_events(self._master.state, message, bytes_max=PAGE_BYTES)
 
     async def _get_cluster(self, message: GetCluster) -> msgspec.Struct:
         if not message.stale:

@@ -11,6 +11,7 @@ from typing import Any, Protocol
 import msgspec
 
 from jobrunner.master.leader.controller import Controller
+from jobrunner.master.locks.named_locks import Ticket
 from jobrunner.master.locks.service import LockService
 from jobrunner.master.state.commands import AnyCommand, BeginClient, EndClient, RunOperation, TakeLock
 from jobrunner.master.state.model import MasterState
@@ -40,6 +41,7 @@ from jobrunner.protocol.locks import (
 )
 from jobrunner.protocol.messages import Ack
 from jobrunner.protocol.rpc.channel import FRAME_BYTES_MAX
+from jobrunner.protocol.rpc.connection import Respond
 from jobrunner.support.errors import JobrunnerError, NotLeader, Refused, Unavailable
 from jobrunner.support.ids import ClientId
 from jobrunner.support.settings.structs import Settings
@@ -49,9 +51,7 @@ _OWNERS_SHOWN_MAX = 200  # Holders and waiters per page of the lock listing.
 _FOUND_BYTES = 80  # Maximum size of a response item, excluding its key and value.
 _ENVELOPE_BYTES = 256  # Maximum size of a response, excluding its items.
 
-Ticket = tuple[ClientId, int]
 Handler = Callable[[Any], Awaitable[msgspec.Struct]]
-Respond = Callable[[msgspec.Struct | JobrunnerError], None]
 Submit = Callable[[RunOperation, Callable[[object], None]], None]
 
 
@@ -129,7 +129,6 @@ class LockRequests:
         return KeepAliveResponse([token for token in message.held if token not in held])
 
     async def _close(self, message: CloseClient) -> Ack:
-        self._master.leading()
         await self._master.propose(EndClient(message.client, False, "closed by its client"))
         return Ack()
 
@@ -241,12 +240,12 @@ class LockRequests:
                 if client not in service.clients.live:
                     _wake(futures)
 
-    def not_leading(self, leader: str) -> None:
+    def not_leading(self) -> None:
         """Fail all waiting requests with NotLeader, so that clients retry on the new leader."""
         for futures in [*self._grants.values(), self._watchers]:
             for future in list(futures):
                 if not future.done():
-                    future.set_exception(NotLeader("this master is no longer the leader", leader=leader))
+                    future.set_exception(NotLeader("this master is no longer the leader", leader=""))
 
 
 def begin(message: msgspec.Struct, submit: Submit, respond: Respond) -> bool:

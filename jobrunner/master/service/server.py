@@ -19,7 +19,7 @@ import msgspec
 from jobrunner.consensus.core.engine import Engine
 from jobrunner.consensus.core.interfaces import GroupRules
 from jobrunner.consensus.core.messages import Member
-from jobrunner.consensus.driver import Driver, complete_future
+from jobrunner.consensus.driver import Driver
 from jobrunner.consensus.raft.engine import RaftEngine
 from jobrunner.consensus.storage.store import MEMBER_FILE, LogStore
 from jobrunner.master.apply.state_machine import apply_entry
@@ -61,7 +61,6 @@ from jobrunner.protocol.doctor import RelayCheck
 from jobrunner.protocol.host import same_pid_space
 from jobrunner.protocol.messages import LeaderChanged, message_decoder
 from jobrunner.protocol.rpc.address import split_address
-from jobrunner.protocol.rpc.channel import PAGE_BYTES
 from jobrunner.protocol.rpc.connection import Connection, Respond
 from jobrunner.protocol.rpc.dialer import ClusterSession, fetch
 from jobrunner.protocol.rpc.peers import PeerLinks
@@ -144,17 +143,6 @@ class PeerFrame(msgspec.Struct, frozen=True):
     """A consensus message from another master."""
 
     data: bytes
-
-
-class _StateMachineAdapter:
-    """Adapter from MasterServer to the consensus driver's state machine interface."""
-
-    def __init__(self, server: "MasterServer") -> None:
-        self.apply = server.apply
-        self.snapshot = server.snapshot
-        self.restore = server.restore
-        self.leading = server.leading_from
-        self.following = server.following
 
 
 class MasterParts(msgspec.Struct, frozen=True):
@@ -255,7 +243,7 @@ class MasterServer:
         return Driver(
             protocol=_engine_of(store.identity.rules),
             store=store,
-            machine=_StateMachineAdapter(self),
+            machine=self,
             transport=self._links,
             settings=consensus_settings(self.settings),
             clock=self._clock,
@@ -388,7 +376,7 @@ class MasterServer:
         self._snapshots = SnapshotEncoder()
         self._corruption.restored()
 
-    def leading_from(self, epoch: int) -> None:
+    def on_leading(self, epoch: int) -> None:
         settings = self.settings
         limits = LeaderLimits(
             ttl_s=settings.session.ttl_ms / 1000,
@@ -426,7 +414,7 @@ class MasterServer:
         controller.level = LEVEL
         self.wake()
 
-    def following(self, epoch: int, leader: MemberId | None) -> None:
+    def on_following(self, epoch: int, leader: MemberId | None) -> None:
         self._stop_leading()
         self._announce(epoch, self._roster.address_of(leader))
 
@@ -438,7 +426,7 @@ class MasterServer:
                 self._lock_holders.stop()
                 self._lock_holders = None
             self.membership.on_leadership_lost()
-            self._requests.not_leading("")
+            self._requests.not_leading()
 
     def _announce(self, epoch: int, address: str) -> None:
         """Announce the leader to all workers and clients."""
@@ -554,9 +542,7 @@ class MasterServer:
         self._driver.submit(self._entry(proposal.command), done)
 
     async def propose(self, command: AnyCommand) -> Any:
-        future = self._loop.create_future()
-        self._driver.submit(self._entry(command), complete_future(future))
-        return await future
+        return await self._driver.propose(self._entry(command))
 
     def _entry(self, command: AnyCommand) -> bytes:
         controller = self.leading()
@@ -717,20 +703,16 @@ class MasterServer:
                 jobs[job.state] = jobs.get(job.state, 0) + 1
         avoided = {}
         loads = {}
-        epoch = self._epoch
         if self._controller is not None:
             avoided = self._controller.health.reasons(self.now())
             loads = self._controller.loads
-            epoch = self._controller.epoch
-        workers, next = views.worker_page(
-            self.state, self.suspects(), avoided, loads, after=after, bytes_max=PAGE_BYTES
-        )
+        workers, next = views.worker_page(self.state, self.suspects(), avoided, loads, after=after)
         leads = self._roster.master_id_of(self._leader_address)
         consensus = consensus_info(self.settings.cluster, len(self._voters()))
         return ClusterInfo(
             cluster_id=self._config.cluster_id,
             leader=leads,
-            epoch=epoch,
+            epoch=self._epoch,
             masters=infos,
             workers=workers,
             jobs=jobs,

@@ -40,6 +40,7 @@ from jobrunner.protocol.client import (
     WorkRetention,
 )
 from jobrunner.protocol.cluster import DrainStatus
+from jobrunner.protocol.rpc.channel import PAGE_BYTES
 from jobrunner.protocol.run_report import RunOutcome, make_report
 from jobrunner.protocol.status import (
     Changes,
@@ -107,7 +108,6 @@ def _long_ms(stage: StageRecord) -> int:
 
 # --- pagination ------------------------------------------------------------------------------------------------------
 
-PAGE_BYTES = 524_288
 _SCANNED_MAX = 5_000  # Jobs scanned per list request.
 WORKERS_MAX = 500  # Workers per response.
 _JOBS_MAX = 50  # Statuses per response. The leader builds them on its event loop.

@@ -280,7 +280,7 @@ class Master(Node):
 
     def following(self, epoch: int) -> None:
         self.leader = None
-        self.requests.not_leading("")
+        self.requests.not_leading()
         waiting, self._waiting = self._waiting, {}
         for resume in waiting.values():
             error = Unknown("leadership was lost; the request may or may not be executed")

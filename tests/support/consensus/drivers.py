@@ -44,10 +44,10 @@ class Counter:
     def restore(self, data: bytes) -> None:
         (self.total,) = struct.unpack("<q", data)
 
-    def leading(self, epoch: int) -> None:
+    def on_leading(self, epoch: int) -> None:
         self.heard.append(("leading", epoch))
 
-    def following(self, epoch: int, leader: MemberId | None) -> None:
+    def on_following(self, epoch: int, leader: MemberId | None) -> None:
         self.heard.append(("following", epoch))
 
 

@@ -255,7 +255,7 @@ def test_unsuccessful_waiter_gets_response(cluster: LockCluster, front: MasterSt
         cluster.acquire(c)
         second = asyncio.ensure_future(front.send(AwaitGrant(c, "x", 1, 4_000)))
         await asyncio.sleep(0)
-        front.requests.not_leading("b:1")
+        front.requests.not_leading()
         with pytest.raises(NotLeader):
             await second
 
