@@ -282,6 +282,4 @@ def _pause(status: JobStatus, timeline: Timeline) -> _Finding | None:
 def _lost(losses: Sequence[TimelineLoss]) -> str:
     if not losses:
         return ""
-    if losses[0].cause:
-        return f": {losses[0].worker} was lost ({losses[0].cause})"
-    return f": {losses[0].worker} was lost"
+    return f": {losses[0].worker} was lost ({losses[0].cause})"

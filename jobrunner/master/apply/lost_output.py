@@ -30,7 +30,7 @@ from jobrunner.master.state.job_lifecycle import JobPhase
 from jobrunner.master.state.jobs import JobRecord, WorkerLoss
 from jobrunner.master.state.model import MasterState
 from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, StageRecord, TaskEvent, TaskState
-from jobrunner.protocol.client import EdgeKind, JobError, WorkRetention
+from jobrunner.protocol.client import NO_TASK, EdgeKind, JobError, WorkRetention
 from jobrunner.protocol.values import EndCause, TaskKind
 from jobrunner.protocol.worker import BlockOffer, EarlierAttempt, LossKind, MapResult
 from jobrunner.support.ids import AttemptId, SessionId, Token
@@ -163,9 +163,7 @@ def _count_loss(state: MasterState, session: WorkerSession, attempts: list[Assig
     if len(candidates) != 1:
         return None
     task = candidates[0].attempt
-    job = state.jobs[task.job]
-    stage = job.stage(task.stage)
-    assert stage is not None
+    job, stage = state.records_of(task)
     if len(job.losses_of(stage, task.partition)) >= job.submit.rules.losses_max:
         return task
     return None
@@ -222,9 +220,7 @@ def _excuse(losses: list[WorkerLoss], *, witnesses: int, since_ms: int) -> None:
 
 
 def _fail_culprit(state: MasterState, attempt: AttemptId) -> None:
-    job = state.jobs[attempt.job]
-    stage = job.stage(attempt.stage)
-    assert stage is not None
+    job, stage = state.records_of(attempt)
     losses = job.losses_of(stage, attempt.partition)
     workers = ", ".join(list(dict.fromkeys(loss.worker for loss in losses))[:_NAMED_MAX])
     message = (
@@ -400,8 +396,7 @@ def _reopen(state: MasterState, job: JobRecord, stage: StageRecord, partitions: 
     for partition in partitions:
         stage.move(partition, TaskEvent.OUTPUT_LOST)
         stage.note_change(partition)
-        kept_max = job.submit.attempts_kept_max
-        job.history.add_of_task(stage.spec.name, partition, state.at_ms, what, kept_max=kept_max)
+        job.add_attempt_event(AttemptId(job.submit.job, stage.spec.name, partition, NO_TASK), state.at_ms, what)
     job.version += len(partitions)
 
 

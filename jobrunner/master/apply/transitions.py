@@ -11,6 +11,7 @@ import json
 from collections.abc import Sequence
 
 from jobrunner.master.apply import access, lost_output, retries
+from jobrunner.master.apply.map_locality import count_locality
 from jobrunner.master.locks.table import SealedOutput
 from jobrunner.master.state.commands import Placement
 from jobrunner.master.state.job_lifecycle import JobEvent, JobPhase
@@ -290,8 +291,6 @@ def _count(
     if has_grown and (text := counters_error(job.tally)):
         state.fail_job(job, JobError("counters", text, str(item.attempt.task)))
     if stage.spec.locations and not is_rerun:
-        from jobrunner.master.apply.map_locality import count_locality  # Not needed on single-host clusters.
-
         count_locality(state, job, stage, item.attempt.partition, worker)
 
 
@@ -305,7 +304,7 @@ def _check_tally(
         return
     parents = {str(name): [edge.source for edge in one.spec.edges] for name, one in job.stages.items()}
     complete = {str(name) for name, one in job.stages.items() if one.complete}
-    if all(one.complete for one in job.final_stages()):  # Lost output that no task needs is never recomputed.
+    if job.all_sealed():  # Lost output that no task needs is never recomputed.
         complete = set(parents)
     if text := job.tally.failed_calls_error(parents, complete, job.submit.max_error_rate):
         state.fail_job(job, JobError("bad_records", text))
@@ -399,8 +398,8 @@ def _record_output(
 
 def _is_partitioned(job: JobRecord, stage: StageRecord) -> bool:
     """Return whether the sizes of a stage's partitions matter: it is a map stage, or a reduce stage that shuffles."""
-    if stage.spec.kind != TaskKind.REDUCE:
-        return stage.spec.kind == TaskKind.MAP
+    if stage.spec.kind == TaskKind.MAP:
+        return True
     return any(kind == EdgeKind.SHUFFLE and not one.spec.is_side for one, kind in job.edges_from(stage.spec.name))
 
 
@@ -485,9 +484,7 @@ def _note_run(
     """Record the statistics of the accepted attempt. `running` is None if the attempt was presumed lost."""
     began_ms = estimate_start_ms(running, ended_ms=state.at_ms, ran_ms=ran_ms) - job.submitted_ms
     if running is not None and running.token != stage.last_token[partition]:  # A later attempt started elsewhere.
-        session = state.sessions.live.get(running.session)
-        if session is not None:
-            stage.note_begun(partition, began_ms, session.name)
+        stage.note_begun(partition, began_ms, state.sessions.live[running.session].name)
     stage.note_run(partition, began_ms, ran_ms, read, written)
 
 

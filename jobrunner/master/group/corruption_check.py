@@ -17,10 +17,10 @@ the I/O.
 
 import hashlib
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
@@ -102,29 +102,16 @@ def _blocks(state: MasterState, source: str) -> Iterator[_HashBlock]:
         return
     service = state.service
     yield _HashBlock(1, _REST_COST, lambda first, last: _rest(state))
-    yield _dict_block(service.clients.live, _ITEM_COST)
-    yield _dict_block(service.names.locks, _LOCK_COST)
-    yield _dict_block(service.names.of_client, _LOCK_COST)
-    yield _dict_block(service.keys.items, _ITEM_COST)
-    history = service.keys.history
-    yield _HashBlock(len(history), _ITEM_COST, lambda first, last: list(islice(history, first, last)))
+    yield _block(service.clients.live.items(), _ITEM_COST)
+    yield _block(service.names.locks.items(), _LOCK_COST)
+    yield _block(service.names.of_client.items(), _LOCK_COST)
+    yield _block(service.keys.items.items(), _ITEM_COST)
+    yield _block(service.keys.history, _ITEM_COST)
 
 
-def _dict_block(values: dict[Any, Any], cost: int) -> _HashBlock:
-    """Build a block from a dict's items. Order is significant, because `apply_entry` depends on it for some dicts."""
-    return _HashBlock(
-        len(values), cost, lambda first, last: [_plain(item) for item in islice(values.items(), first, last)]
-    )
-
-
-def _plain(item: tuple[Any, Any]) -> object:
-    """Convert dicts to lists of pairs, because msgpack maps cannot have tuple keys."""
-    key, value = item
-    if isinstance(value, dict):
-        return key, list(value.items())
-    if hasattr(type(value), "holders"):
-        return key, list(value.holders.items()), list(value.waiters.items()), list(value.delays.items()), value.job
-    return key, value
+def _block(rows: Collection[object], cost: int) -> _HashBlock:
+    """Build a block from its rows. Order is significant, because `apply_entry` depends on it for some dicts."""
+    return _HashBlock(len(rows), cost, lambda first, last: list(islice(rows, first, last)))
 
 
 def _rest(state: MasterState) -> object:
@@ -147,17 +134,13 @@ def _rest(state: MasterState) -> object:
 def _blocks_of_job(state: MasterState, job: JobRecord) -> Iterator[_HashBlock]:
     yield _HashBlock(1, _JOB_COST, lambda first, last: _head(job))
     yield _HashBlock(1, _JOB_COST, lambda first, last: (job.exclusions, job.losses))
-    yield _HashBlock(len(job.unsuccessful), _RECORD_COST, lambda first, last: job.unsuccessful[first:last])
-    for events in (job.history.ordinary, job.history.notable):
-        yield _HashBlock(len(events), _EVENT_COST, partial(_slice, events))
+    yield _block(job.unsuccessful, _RECORD_COST)
+    yield _block(job.history.ordinary, _EVENT_COST)
+    yield _block(job.history.notable, _EVENT_COST)
     for stage in job.all_stages():
         if stage.started:
             winners: Mapping[int, object] = state.locks.winners.get((job.submit.job, stage.spec.name), {})
             yield _HashBlock(len(stage.state), 1, partial(_rows, stage, winners))
-
-
-def _slice(items: Sequence[object], first: int, last: int) -> object:
-    return items[first:last]
 
 
 def _head(job: JobRecord) -> object:
@@ -173,7 +156,7 @@ def _head(job: JobRecord) -> object:
             stage.is_balanced,
             stage.slices,
             list(stage.outputs.items()),
-            _sums(stage),
+            stage.sizes,
         )
         for stage in job.all_stages()
     ]
@@ -182,19 +165,6 @@ def _head(job: JobRecord) -> object:
         job.error, job.finished_ms, job.cleanup_error, list(job.workers_used), job.version, counts,
         job.history.count,
     )  # fmt: skip
-
-
-def _sums(stage: StageRecord) -> object:
-    sums = stage.sizes
-    if sums is None:
-        return None
-    return (
-        list(sums.bytes.items()),
-        list(sums.rows.items()),
-        list(sums.keys.items()),
-        sums.total_bytes,
-        sums.usual,
-    )
 
 
 def _rows(stage: StageRecord, winners: Mapping[int, object], first: int, last: int) -> object:

@@ -9,7 +9,7 @@ All masters apply the same operations in log order, with the same result.
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Sequence
-from itertools import islice
+from itertools import islice, takewhile
 
 from jobrunner.master.locks.limits import LockLimits
 from jobrunner.protocol.locks import (
@@ -194,11 +194,7 @@ class KvStore:
 
     def _history_from(self, revision: int) -> Sequence[KeyChange]:
         """Return the retained changes from `revision`. Scan from the end, because watches are rarely far behind."""
-        changes: list[KeyChange] = []
-        for change in reversed(self.history):
-            if change.revision < revision:
-                break
-            changes.append(change)
+        changes = list(takewhile(lambda change: change.revision >= revision, reversed(self.history)))
         changes.reverse()
         return changes
 

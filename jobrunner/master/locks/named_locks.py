@@ -72,16 +72,13 @@ class NamedLock:
         return not owners
 
     def owner(self) -> str:
-        """Describe the holder, else the failed holder, else the first waiter, for display."""
+        """Describe the holder of a lock that is not free, or else its failed holder, for display."""
         if self.job is not None:
             return f"job {self.job}"
         for request in self.holders.values():
             return request.owner
-        for request in self.delays.values():
-            return f"{request.owner} (failed; lock delay of {request.delay_ms} ms)"
-        for request in self.waiters.values():
-            return f"{request.owner} (waiting)"
-        return ""
+        failed = next(iter(self.delays.values()))
+        return f"{failed.owner} (failed; lock delay of {failed.delay_ms} ms)"
 
 
 class NamedLocks:

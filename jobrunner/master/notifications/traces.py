@@ -16,7 +16,7 @@ import jobrunner
 from jobrunner.protocol.client import AttemptInfo
 from jobrunner.protocol.status import JobStatus, TaskColumns
 from jobrunner.support.encoding.integers import from_little_endian
-from jobrunner.support.ids import AttemptId, StageName, job_number, stage_span
+from jobrunner.support.ids import StageName, job_number, stage_span
 from jobrunner.support.system.clock import parse_rfc3339
 
 SLOWEST = 100  # Successful attempts per trace.
@@ -137,7 +137,7 @@ class TraceBuilder:
         ]
         names = {stage.name for stage in status.stages}  # Commit tasks have no stage span.
         spans += [_failed_span(trace, one) for one in failed if one.began_ms and one.attempt.stage in names]
-        spans += [_done_span(trace, status, one, begun_ms) for one in self._slowest]
+        spans += [_done_span(trace, one, begun_ms) for one in self._slowest]
         resource = {"attributes": [_attribute("service.name", "jobrunner")]}
         scope = {"name": "jobrunner", "version": jobrunner.__version__}
         return msgspec.json.encode(
@@ -163,14 +163,15 @@ class TraceBuilder:
 
 
 def _failed_span(trace: str, one: AttemptInfo) -> Span:
-    attributes = _attempt_attributes(one.attempt, one.worker_id)
+    attempt = one.attempt
+    attributes = _attributes({"partition": attempt.partition, "attempt": attempt.attempt, "worker": one.worker_id})
     attributes.append(_attribute("error.type", one.state))
     assert one.began_ms is not None
     return Span(
         trace_id=trace,
         span_id=f"{one.token:016x}",
         parent_span_id=f"{stage_span(one.attempt.stage):016x}",
-        name=_name(one.attempt),
+        name=f"{attempt.stage}/{attempt.partition}/{attempt.attempt}",
         start_time_unix_nano=_nanoseconds(one.began_ms),
         end_time_unix_nano=_nanoseconds(one.ended_ms or one.began_ms),
         attributes=attributes,
@@ -178,7 +179,7 @@ def _failed_span(trace: str, one: AttemptInfo) -> Span:
     )
 
 
-def _done_span(trace: str, status: JobStatus, run: _TracedAttempt, begun_ms: int) -> Span:
+def _done_span(trace: str, run: _TracedAttempt, begun_ms: int) -> Span:
     began = begun_ms + run.began_ms
     stage = stage_span(run.stage)
     span = _DONE_SPAN | run.partition << 32 | stage & 0xFFFF_FFFF
@@ -192,14 +193,6 @@ def _done_span(trace: str, status: JobStatus, run: _TracedAttempt, begun_ms: int
         end_time_unix_nano=_nanoseconds(began + run.ran_ms),
         attributes=attributes,
     )
-
-
-def _name(attempt: AttemptId) -> str:
-    return f"{attempt.stage}/{attempt.partition}/{attempt.attempt}"
-
-
-def _attempt_attributes(attempt: AttemptId, worker: int | None) -> Attributes:
-    return _attributes({"partition": attempt.partition, "attempt": attempt.attempt, "worker": worker})
 
 
 def _attributes(values: dict[str, object]) -> Attributes:

@@ -19,7 +19,6 @@ from jobrunner.master.state.job_lifecycle import (
 from jobrunner.master.state.tasks import COMMIT_KINDS, StageRecord, TaskState
 from jobrunner.protocol.balancing import PartitionSizes, choose_slices, shares_of, tasks_reading
 from jobrunner.protocol.client import (
-    NO_TASK,
     AttemptInfo,
     EdgeKind,
     HistoryEvent,
@@ -127,51 +126,21 @@ ALONE_AFTER_LOSSES = 2
 KILL_ERROR = "killed"  # The JobError kind that carries the reason for a kill.
 
 
-class SavedEventLog(msgspec.Struct, frozen=True, array_like=True):
-    """The snapshot form of a JobEventLog."""
-
-    ordinary: list[HistoryEvent]
-    notable: list[HistoryEvent]
-    count: int
-    erased: int
-
-
-class JobEventLog(msgspec.Struct):
+class JobEventLog(msgspec.Struct, array_like=True):
     ordinary: list[HistoryEvent] = msgspec.field(default_factory=list)
     notable: list[HistoryEvent] = msgspec.field(default_factory=list)
     count: int = 0  # Total number of events added.
     erased: int = 0
 
-    def add(self, at_ms: int, what: str, *, cause: str = "", worker: str = "", kept_max: int) -> None:
-        """Add a job event."""
-        event = HistoryEvent(self._next_number(), at_ms, what, worker=worker, cause=cause[:CAUSE_CHARS_MAX])
-        _append(self.notable, event, kept_max)
-
-    def add_of_attempt(
-        self, attempt: AttemptId, at_ms: int, what: str, *, worker: str = "", cause: str = "", kept_max: int
-    ) -> None:
-        """Add an attempt event. Events with a cause are notable."""
-        event = HistoryEvent(
-            number=self._next_number(),
-            at_ms=at_ms,
-            what=what,
-            stage=attempt.stage,
-            partition=attempt.partition,
-            attempt=attempt.attempt,
-            worker=worker,
-            cause=cause[:CAUSE_CHARS_MAX],
-        )
-        if cause:
-            _append(self.notable, event, kept_max)
-        else:
-            _append(self.ordinary, event, kept_max)
-
-    def add_of_task(self, stage: StageName, partition: int, at_ms: int, what: str, *, kept_max: int) -> None:
-        """Add a task event that was not caused by an attempt."""
-        event = HistoryEvent(
-            number=self._next_number(), at_ms=at_ms, what=what, stage=stage, partition=partition, attempt=NO_TASK
-        )
-        _append(self.ordinary, event, kept_max)
+    def add(self, event: HistoryEvent, *, kept_max: int) -> None:
+        """Add the event with the number `count + 1`. Events of the job itself, and those with a cause, are notable."""
+        self.count += 1
+        events = self.ordinary
+        if event.cause or not event.stage:
+            events = self.notable
+        if len(events) >= kept_max:
+            del events[kept_max // 2]
+        events.append(event)
 
     def erase(self, attempt: AttemptId, assigned_ms: int) -> None:
         """Delete the only event of an attempt that never started, unless it has been evicted."""
@@ -200,22 +169,12 @@ class JobEventLog(msgspec.Struct):
         """The time of the latest event other than a priority change."""
         return max(_latest_ms(self.ordinary), _latest_ms(self.notable))
 
-    def _next_number(self) -> int:
-        self.count += 1
-        return self.count
-
 
 def _latest_ms(events: list[HistoryEvent]) -> int:
     for event in reversed(events):
         if not event.what.startswith("priority"):
             return event.at_ms
     return 0
-
-
-def _append(events: list[HistoryEvent], event: HistoryEvent, kept_max: int) -> None:
-    if len(events) >= kept_max:
-        del events[kept_max // 2]
-    events.append(event)
 
 
 _COMMIT_SPECS = [StageSpec(StageName(kind.value), kind, 1, final=False) for kind in TaskKind if kind in COMMIT_KINDS]
@@ -259,7 +218,7 @@ class TaskInput(msgspec.Struct, frozen=True):
         share = self.share
         if share is not None and self.kind != EdgeKind.BROADCAST:
             return source.digest_of(share.first, share.last)
-        if source.recorded == source.spec.tasks:
+        if source.is_recorded:
             return source.digest_sum
         return None
 
@@ -438,8 +397,6 @@ class JobRecord(msgspec.Struct):
 
     def shuffle_parents(self, stage: StageRecord) -> list[StageRecord]:
         """Return the stages that shuffle into a reduce stage. For any other kind of stage the list is empty."""
-        if stage.spec.kind != TaskKind.REDUCE:
-            return []
         return [self.stages[edge.source] for edge in stage.spec.edges if edge.kind == EdgeKind.SHUFFLE]
 
     def partition_sizes(self, stage: StageRecord) -> PartitionSizes | None:
@@ -549,11 +506,21 @@ class JobRecord(msgspec.Struct):
 
     def add_event(self, at_ms: int, what: str, *, cause: str = "", worker: str = "") -> None:
         """Add a job event to the event history."""
-        self.history.add(at_ms, what, cause=cause, worker=worker, kept_max=self.submit.attempts_kept_max)
+        event = HistoryEvent(self.history.count + 1, at_ms, what, worker=worker, cause=cause[:CAUSE_CHARS_MAX])
+        self.history.add(event, kept_max=self.submit.attempts_kept_max)
 
     def add_attempt_event(
         self, attempt: AttemptId, at_ms: int, what: str, *, worker: str = "", cause: str = ""
     ) -> None:
-        """Add an attempt event to the event history."""
-        kept_max = self.submit.attempts_kept_max
-        self.history.add_of_attempt(attempt, at_ms, what, worker=worker, cause=cause, kept_max=kept_max)
+        """Add an attempt event to the event history. With the attempt number NO_TASK, it is an event of the task."""
+        event = HistoryEvent(
+            number=self.history.count + 1,
+            at_ms=at_ms,
+            what=what,
+            stage=attempt.stage,
+            partition=attempt.partition,
+            attempt=attempt.attempt,
+            worker=worker,
+            cause=cause[:CAUSE_CHARS_MAX],
+        )
+        self.history.add(event, kept_max=self.submit.attempts_kept_max)

@@ -8,7 +8,7 @@ import hashlib
 from collections import OrderedDict
 from collections.abc import Hashable, Iterable, Mapping
 from heapq import nlargest
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 import msgspec
 
@@ -22,13 +22,11 @@ from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.resources import WorkerShape
 from jobrunner.master.state.tasks import COMMIT_KINDS, AssignedAttempt, StageRecord, TaskEvent
 from jobrunner.protocol.client import AttemptInfo, ClusterEvent, JobError, JobState, SubmitJob
+from jobrunner.protocol.locations import SplitLocations, decode_locations
 from jobrunner.protocol.locks import OUTPUT_PREFIX
 from jobrunner.protocol.values import Capacity, EndCause, Priority, TaskKind
 from jobrunner.support.errors import Refused, UnknownJob
 from jobrunner.support.ids import AttemptId, Epoch, Hash, JobId, SessionId
-
-if TYPE_CHECKING:
-    from jobrunner.protocol.locations import SplitLocations
 
 # --- cluster event log ------------------------------------------------------------------------------------------------
 # Worker and master events: joins, losses with their causes, and leader changes. The log is replicated, so any master
@@ -344,11 +342,9 @@ class BlobTable:
         self._whole[hash] = bytes(partial)
         return True
 
-    def locations(self, hash: Hash) -> "SplitLocations":
+    def locations(self, hash: Hash) -> SplitLocations:
         """Decode a complete blob of split locations. Raise Refused if it holds something else."""
         if hash not in self._locations:
-            from jobrunner.protocol.locations import decode_locations  # Not needed on single-host clusters.
-
             self._locations[hash] = decode_locations(self._whole[hash])
         return self._locations[hash]
 
@@ -409,6 +405,13 @@ class MasterState:
         """Assigned attempts of each live session, by token."""
         return self.assigned.by_session
 
+    def records_of(self, attempt: AttemptId) -> tuple[JobRecord, StageRecord]:
+        """Return the job and the stage of an attempt that was assigned."""
+        job = self.jobs[attempt.job]
+        stage = job.stage(attempt.stage)
+        assert stage is not None
+        return job, stage
+
     def find_attempt(self, attempt: AttemptId) -> AssignedAttempt | None:
         """Return an attempt of a stage that runs user functions, if it is assigned."""
         job = self.active.get(attempt.job)
@@ -453,9 +456,7 @@ class MasterState:
         if its session has already ended.
         """
         attempt = running.attempt
-        job = self.jobs[attempt.job]
-        stage = job.stage(attempt.stage)
-        assert stage is not None
+        job, stage = self.records_of(attempt)
         if cause is EndCause.UNSTARTED and stage.last_token[attempt.partition] != running.token:
             cause = EndCause.PREEMPTED
         self.end_running(job, stage, running, cause)

@@ -26,7 +26,7 @@ from jobrunner.master.locks.table import LockTable, PackedWinners
 from jobrunner.master.notifications.outbox import NotificationOutbox
 from jobrunner.master.state.commands import LEVEL
 from jobrunner.master.state.job_lifecycle import JobPhase
-from jobrunner.master.state.jobs import Exclusions, JobEventLog, JobRecord, SavedEventLog, TaskLosses
+from jobrunner.master.state.jobs import Exclusions, JobEventLog, JobRecord, TaskLosses
 from jobrunner.master.state.model import EndedTotals, EventLog, MasterState
 from jobrunner.master.state.tasks import RUN_FIELDS, AssignedAttempt, StageRecord
 from jobrunner.protocol.balancing import PartitionSizes, Slice
@@ -91,7 +91,7 @@ class _JobImage(_Image, frozen=True):
     unsuccessful: list[AttemptInfo]
     workers_used: list[SessionId]
     version: int
-    history: SavedEventLog
+    history: JobEventLog
     schemas: dict[str, str]
     has_mixed_schemas: bool
     is_counted: bool
@@ -233,30 +233,11 @@ def decode_state(data: bytes | bytearray, source: str = "the snapshot") -> Maste
 
 
 def _job(job: JobRecord) -> _JobImage:
-    return _JobImage(
-        submit=job.submit,
-        phase=job.phase,
-        stages=[_stage(stage) for stage in job.stages.values()],
-        commit_stages=[_stage(stage) for stage in job.commit_stages.values()],
-        tally=job.tally,
-        error=job.error,
-        finished_ms=job.finished_ms,
-        cleanup_error=job.cleanup_error,
-        unsuccessful=job.unsuccessful,
-        workers_used=list(job.workers_used),
-        version=job.version,
-        history=SavedEventLog(job.history.ordinary, job.history.notable, job.history.count, job.history.erased),
-        schemas=job.schemas,
-        has_mixed_schemas=job.has_mixed_schemas,
-        is_counted=job.is_counted,
-        submitted_ms=job.submitted_ms,
-        unsuccessful_count=job.unsuccessful_count,
-        written=job.written,
-        lacks_lock=job.lacks_lock,
-        exclusions=job.exclusions,
-        losses=job.losses,
-        report=job.report,
-    )
+    fields = msgspec.structs.asdict(job)
+    fields["stages"] = [_stage(stage) for stage in job.stages.values()]
+    fields["commit_stages"] = [_stage(stage) for stage in job.commit_stages.values()]
+    fields["workers_used"] = list(job.workers_used)
+    return _JobImage(**fields)  # Raises if the image lacks a field of the record.
 
 
 def _stage(stage: StageRecord) -> _StageImage:
@@ -349,30 +330,11 @@ def index_attempts(state: MasterState, attempts: list[tuple[SessionId, list[int]
 
 
 def _restore_job(saved: _JobImage) -> JobRecord:
-    return JobRecord(
-        submit=saved.submit,
-        phase=saved.phase,
-        stages={one.spec.name: _restore_stage(one) for one in saved.stages},
-        commit_stages={one.spec.name: _restore_stage(one) for one in saved.commit_stages},
-        tally=saved.tally,
-        error=saved.error,
-        finished_ms=saved.finished_ms,
-        cleanup_error=saved.cleanup_error,
-        unsuccessful=saved.unsuccessful,
-        workers_used=dict.fromkeys(saved.workers_used),
-        version=saved.version,
-        history=JobEventLog(saved.history.ordinary, saved.history.notable, saved.history.count, saved.history.erased),
-        schemas=saved.schemas,
-        has_mixed_schemas=saved.has_mixed_schemas,
-        is_counted=saved.is_counted,
-        submitted_ms=saved.submitted_ms,
-        unsuccessful_count=saved.unsuccessful_count,
-        written=saved.written,
-        lacks_lock=saved.lacks_lock,
-        exclusions=saved.exclusions,
-        losses=saved.losses,
-        report=saved.report,
-    )
+    fields = msgspec.structs.asdict(saved)
+    fields["stages"] = {one.spec.name: _restore_stage(one) for one in saved.stages}
+    fields["commit_stages"] = {one.spec.name: _restore_stage(one) for one in saved.commit_stages}
+    fields["workers_used"] = dict.fromkeys(saved.workers_used)
+    return JobRecord(**fields)
 
 
 def _restore_stage(saved: _StageImage) -> StageRecord:

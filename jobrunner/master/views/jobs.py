@@ -92,18 +92,14 @@ def time_left(job: JobRecord, slots: int) -> tuple[int, int] | None:
         usual_ms = stage.run_ms / finished
         work_ms = usual_ms * (stage.open_count + len(stage.running) / 2) / slots
         low += work_ms
-        high += _VARIANCE * work_ms + _long_ms(stage)
+        high += _VARIANCE * work_ms + _quantile_ms(stage.run_times, 0.75)  # The last task may run alone.
     return int(low), int(high)
 
 
-def _long_ms(stage: StageRecord) -> int:
-    """Return an upper bound on the 75th percentile of task durations, to allow for a last task that runs alone."""
-    left = 3 * sum(stage.run_times) // 4
-    for power, count in enumerate(stage.run_times):
-        left -= count
-        if left <= 0:
-            return 1 << power
-    return 0
+def _quantile_ms(run_times: Sequence[int], part: float) -> int:
+    """Return an upper bound on a quantile of a histogram whose bucket N covers [2^(N-1), 2^N) ms."""
+    sums = list(accumulate(run_times))
+    return 1 << bisect_left(sums, sums[-1] * part)
 
 
 # --- pagination ------------------------------------------------------------------------------------------------------
@@ -150,7 +146,7 @@ def job_status(
 
     `now_ms` is the Unix time, from which the advice knows how long the running attempts have taken.
     """
-    stages = [_stage_status(state, job, stage) for stage in job.stages.values()]
+    stages = [_stage_status(job, stage) for stage in job.stages.values()]
     status = replace(
         base_job_status(job.submit, job.tally, job.state, stages),
         cleaned_up=job.cleaned_up,
@@ -220,7 +216,7 @@ def fit_status(status: JobStatus, bytes_max: int) -> JobStatus:
     return replace(status, stages=stages, counters=counters, phases={}, notes=JobNotes())
 
 
-def _stage_status(state: MasterState, job: JobRecord, stage: StageRecord) -> StageStatus:
+def _stage_status(job: JobRecord, stage: StageRecord) -> StageStatus:
     attempts = {
         "started": stage.started,
         "failed": sum(stage.faults.values()),
@@ -234,11 +230,9 @@ def _stage_status(state: MasterState, job: JobRecord, stage: StageRecord) -> Sta
 
 
 def _quartiles(run_times: Sequence[int]) -> Quartiles | None:
-    """Compute the quartiles of a histogram whose bucket N covers [2^(N-1), 2^N) ms."""
     if not any(run_times):
         return None
-    sums = list(accumulate(run_times))
-    p25, p50, p75 = (2 ** bisect_left(sums, sums[-1] * part) / 1000 for part in (0.25, 0.5, 0.75))
+    p25, p50, p75 = (_quantile_ms(run_times, part) / 1000 for part in (0.25, 0.5, 0.75))
     return Quartiles(p25, p50, p75)
 
 

@@ -83,7 +83,7 @@ class MapOutputsCache:
     def _whole(self, state: MasterState, job: JobRecord, cache: _StageCache) -> _EncodedLocationTable:
         stage = cache.stage
         if cache.whole is None or self._is_outdated(cache.whole, stage):
-            cache.whole = _encode_whole(state, job, stage)
+            cache.whole = _encode(state, job, stage, None, stage.version)
         return cache.whole
 
     def _is_outdated(self, whole: _EncodedLocationTable, stage: StageRecord) -> bool:
@@ -105,7 +105,7 @@ class MapOutputsCache:
         partitions = stage.changed_between(known, version)
         if partitions is None:
             return None
-        encoded = _encode_changes(state, job, stage, partitions, version)
+        encoded = _encode(state, job, stage, partitions, version)
         if len(cache.changes) >= _CHANGES_KEPT:
             del cache.changes[next(iter(cache.changes))]
         cache.changes[known] = encoded
@@ -126,42 +126,30 @@ def _stage_of(state: MasterState, job: JobRecord, request: GetMapOutputs) -> Sta
     return stage
 
 
-def _encode_whole(state: MasterState, job: JobRecord, stage: StageRecord) -> _EncodedLocationTable:
-    count = stage.spec.tasks
-
-    def padded(column: "array[int]") -> "array[int]":
-        """Add rows for the tasks that were never assigned."""
-        return column + array(column.typecode, [0]) * (count - len(column))
-
-    rows = EncodedRows(
-        version=stage.version,
-        count=count,
-        partition=None,
-        owners=_live_owners(state, stage.outputs),
-        fallback=_fallback(job),
-        is_done=pack_column(padded(array("B", stage.state.translate(_IS_DONE)))),
-        owner=pack_column(padded(stage.owner)),
-        attempt=pack_column(padded(stage.done_attempt)),
-        token=pack_column(padded(stage.done_token)),
-        size_bits=pack_sizes(padded(stage.bytes)),
-        digest=little_endian(padded(stage.digest)),
-    )
-    return _encode(rows)
-
-
-def _encode_changes(
-    state: MasterState, job: JobRecord, stage: StageRecord, partitions: list[int], version: int
+def _encode(
+    state: MasterState, job: JobRecord, stage: StageRecord, partitions: list[int] | None, version: int
 ) -> _EncodedLocationTable:
+    """Encode the rows of some partitions, or with None the whole table."""
+
     def picked(column: "array[int]") -> "array[int]":
+        if partitions is None:
+            return column
         return array(column.typecode, [column[partition] for partition in partitions])
 
     owner = picked(stage.owner)
-    is_done = array("B", [stage.state[partition] == TaskState.DONE for partition in partitions])
+    if partitions is None:
+        numbers = None
+        owners = _live_owners(state, stage.outputs)
+        is_done = array("B", stage.state.translate(_IS_DONE))
+    else:
+        numbers = pack_column(array("I", partitions))
+        owners = _live_owners(state, map(SessionId, dict.fromkeys(owner)))
+        is_done = array("B", [stage.state[partition] == TaskState.DONE for partition in partitions])
     rows = EncodedRows(
         version=version,
-        count=len(partitions),
-        partition=pack_column(array("I", partitions)),
-        owners=_live_owners(state, map(SessionId, dict.fromkeys(owner))),
+        count=len(owner),
+        partition=numbers,
+        owners=owners,
         fallback=_fallback(job),
         is_done=pack_column(is_done),
         owner=pack_column(owner),
@@ -170,12 +158,8 @@ def _encode_changes(
         size_bits=pack_sizes(picked(stage.bytes)),
         digest=little_endian(picked(stage.digest)),
     )
-    return _encode(rows)
-
-
-def _encode(rows: EncodedRows) -> _EncodedLocationTable:
     data = msgspec.msgpack.encode(rows)
-    return _EncodedLocationTable(rows.version, data, zlib.crc32(data))
+    return _EncodedLocationTable(version, data, zlib.crc32(data))
 
 
 def _live_owners(state: MasterState, owners: Iterable[SessionId]) -> list[tuple[SessionId, str, str]]:

@@ -51,7 +51,7 @@ def wait_reason(
 
     `workers` (leader only) distinguishes running attempts from those that import modules or wait for input.
     """
-    if job.cleaned_up or job.ended:
+    if job.ended:
         return None
     since_ms = job.history.latest_ms
     if not state.sessions.live:

@@ -6,7 +6,7 @@ from jobrunner.cli.output.formatting import history_text, lock_history_text, of_
 from jobrunner.master.state.commands import EndSession
 from jobrunner.master.state.jobs import JobEventLog
 from jobrunner.master.views.jobs import job_history
-from jobrunner.protocol.client import GetHistory
+from jobrunner.protocol.client import GetHistory, HistoryEvent
 from jobrunner.protocol.locks import ForcedRelease, LockInfo, LockList, LockOwner
 from jobrunner.protocol.status import JobHistory
 from jobrunner.protocol.values import EndCause
@@ -65,10 +65,9 @@ def test_failures_are_retained_in_history_of_large_job() -> None:
     """Failures are the most useful events, but ordinary events vastly outnumber them."""
     event_log = JobEventLog()
     for number in range(100):
-        attempt = AttemptId(JOB, MAP, number, 0)
-        event_log.add_of_attempt(attempt, number, "assigned", kept_max=10)
+        event_log.add(HistoryEvent(event_log.count + 1, number, "assigned", MAP, number), kept_max=10)
         if number % 25 == 0:
-            event_log.add_of_attempt(attempt, number, "exception", cause="boo", kept_max=10)
+            event_log.add(HistoryEvent(event_log.count + 1, number, "exception", MAP, number, cause="boo"), kept_max=10)
     assert [event.partition for event in event_log.notable] == [0, 25, 50, 75]
     assert [event.partition for event in event_log.ordinary] == [0, 1, 2, 3, 4, 95, 96, 97, 98, 99]
     assert event_log.dropped == 90 and len(event_log.events()) == 14
