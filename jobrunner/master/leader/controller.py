@@ -184,9 +184,8 @@ class Controller:
                 continue
             task = item.attempt
             failed = self._failures.of(task.job, task.stage, task.partition)
-            if failed is not None:
-                for other in sorted(failed.sessions - {session}):
-                    self.health.failed(other, str(task.task), now)
+            for other in sorted(failed - {session}):
+                self.health.failed(other, str(task.task), now)
 
     def is_link_broken(self, state: MasterState, reader: AttemptId, lost: list[AttemptId]) -> bool:
         """Process a report of unreachable outputs. Return whether it shows a fault of the network.
@@ -400,7 +399,7 @@ class Controller:
         task = running.attempt
         if next is None and state.jobs[task.job].exclusions.has_any:
             return False  # The free slots may be on workers that the job cannot use.
-        return self._failures.of(task.job, task.stage, task.partition) is None
+        return not self._failures.of(task.job, task.stage, task.partition)
 
     def _placer(self, state: MasterState, now: float) -> Placer:
         return Placer(

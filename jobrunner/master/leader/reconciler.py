@@ -9,6 +9,7 @@ it: a process keeps its GPUs until it exits, and a draining worker takes no task
 
 from collections.abc import Container
 from itertools import filterfalse, islice
+from operator import attrgetter
 from typing import TypeVar
 
 import msgspec
@@ -147,7 +148,7 @@ class WorkerReconciler(msgspec.Struct):
         self.stopped |= dict.fromkeys(over, sequence)
         items: list[Instruction] = [Stop(token, EndCause.SUPERSEDED) for token in over]
         fresh = [running for token, running in assigned.items() if token not in self.sent and token not in self.held]
-        for running in sorted(fresh, key=_token_of)[: items_max - len(items)]:
+        for running in sorted(fresh, key=attrgetter("token"))[: items_max - len(items)]:
             start = _start(state, running, is_first=running.attempt.job not in self.checked)
             items_max -= len(start.inputs[1:])
             items_max -= start.schema_bytes // _START_BYTES  # A large schema counts as several items.
@@ -195,10 +196,6 @@ def _is_resumable(job: JobRecord | None) -> bool:
     return job is not None and bool(job.submit.keeps) and job.state is not JobState.COMMITTED
 
 
-def _token_of(running: AssignedAttempt) -> Token:
-    return running.token
-
-
 def _must_not_wait(state: MasterState, running: AssignedAttempt) -> bool:
     """Return whether an attempt waits for tasks to which it cannot lend what it holds."""
     # A process cannot lend its GPUs, and a draining worker gets no new tasks. Such a reader would hold its GPUs against
@@ -206,15 +203,12 @@ def _must_not_wait(state: MasterState, running: AssignedAttempt) -> bool:
     is_draining = state.sessions.is_draining(state.sessions.live[running.session])
     if not running.size.gpus and not is_draining:
         return False
-    job = state.jobs[running.attempt.job]
-    stage = job.stage(running.attempt.stage)
-    return stage is not None and job.input_lost(stage, running.attempt.partition)
+    job, stage = state.records_of(running.attempt)
+    return job.input_lost(stage, running.attempt.partition)
 
 
 def _start(state: MasterState, running: AssignedAttempt, *, is_first: bool) -> Start:
-    job = state.jobs[running.attempt.job]
-    stage = job.stage(running.attempt.stage)
-    assert stage is not None
+    job, stage = state.records_of(running.attempt)
     inputs = tuple(
         EdgeInput(one.source.spec.name, one.source.version, one.share, one.kind == EdgeKind.BROADCAST)
         for one in job.inputs_of(stage, running.attempt.partition)

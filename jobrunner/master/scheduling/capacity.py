@@ -285,9 +285,7 @@ class FittingWorkers:
         return heap
 
     def _free_gpus(self, id: SessionId) -> int:
-        session = self._state.sessions.live.get(id)
-        if session is None:
-            return 0
+        session = self._state.sessions.live[id]
         return session.capacity.gpus - self._state.assigned.gpus.get(id, 0) - self._gpus.get(id, 0)
 
     def _give(self, id: SessionId, slots: int, gpus: int) -> None:

@@ -147,7 +147,7 @@ class SlotLending:
             slots = slots_for(resources, state.assigned.shape_of(id))
             if id in barred or not 0 < slots <= room:
                 continue
-            if failed is None or id not in failed.sessions:
+            if id not in failed:
                 return id, slots
             fallback = id, slots
         return fallback

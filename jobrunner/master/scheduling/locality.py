@@ -36,12 +36,10 @@ class InputLocator:
 
     def __init__(self) -> None:
         self._holders: dict[_Sources, tuple[int, SessionId]] = {}  # Tagged with the stage's version.
-        self._hosts: HostDirectory | None = None
+        self._hosts = HostDirectory()
 
     def hosts(self, state: MasterState) -> "HostDirectory":
         """Return the workers and the open maps of each host."""
-        if self._hosts is None:
-            self._hosts = HostDirectory()
         self._hosts.follow(state)
         return self._hosts
 
@@ -66,8 +64,7 @@ class InputLocator:
     def keep_only(self, jobs: Container[JobId]) -> None:
         """Drop the entries of all other jobs."""
         self._holders = {key: known for key, known in self._holders.items() if key[0] in jobs}
-        if self._hosts is not None:
-            self._hosts.keep_only(jobs)
+        self._hosts.keep_only(jobs)
 
 
 def _main_holder(sources: list[StageRecord]) -> SessionId:

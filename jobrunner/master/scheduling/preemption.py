@@ -189,7 +189,7 @@ class VictimSearch:
         (partition,) = job.next_tasks(stage, 1)
         failed = self._failures.of(id, stage.spec.name, partition)
         barred = unfit_workers(self._state, job, stage, partition, self._capacity)
-        avoided = workers_to_avoid(failed.sessions if failed else set(), among=self._capacity.slots_of, barred=barred)
+        avoided = workers_to_avoid(failed, among=self._capacity.slots_of, barred=barred)
         if not needs_extra_resources(job, shapes):
             self._open[id] -= 1
             return self._free_one_slot(job, avoided)

@@ -18,7 +18,6 @@ from collections.abc import Callable, Container
 from heapq import heapify, heapreplace
 from itertools import islice
 from math import inf
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -33,7 +32,7 @@ from jobrunner.master.scheduling.capacity import (
     workers_to_avoid,
 )
 from jobrunner.master.scheduling.fair_share import FairOrder, JobWatch, OpenJob, SlotLimits, UsageHistory, slots_left
-from jobrunner.master.scheduling.locality import InputLocator
+from jobrunner.master.scheduling.locality import DataLocalMaps, InputLocator
 from jobrunner.master.state.commands import Placement
 from jobrunner.master.state.jobs import JobRecord
 from jobrunner.master.state.model import MasterState, setup_queue_of
@@ -42,9 +41,6 @@ from jobrunner.master.state.tasks import StageRecord
 from jobrunner.protocol.values import TaskKind
 from jobrunner.support.backoff import Backoff
 from jobrunner.support.ids import AttemptId, JobId, SessionId, StageName
-
-if TYPE_CHECKING:
-    from jobrunner.master.scheduling.locality import DataLocalMaps
 
 TASKS_MAX = 10_000  # Failed tasks tracked per job. A job with more will fail anyway.
 _BACKOFF = Backoff(first_s=0.1, max_s=5.0)
@@ -74,14 +70,17 @@ class FailureTracker:
     def __len__(self) -> int:
         return len(self._jobs)
 
-    def count_of(self, job: JobId) -> int:
-        return len(self._jobs.get(job, ()))
+    def of(self, job: JobId, stage: StageName, partition: int) -> set[SessionId]:
+        """Return the workers on which a task has failed."""
+        failed = self._jobs.get(job, {}).get((stage, partition))
+        if failed is None:
+            return set()
+        return failed.sessions
 
-    def of(self, job: JobId, stage: StageName, partition: int) -> TaskFailures | None:
-        tasks = self._jobs.get(job)
-        if not tasks:
-            return None
-        return tasks.get((stage, partition))
+    def is_paused(self, job: JobId, stage: StageName, now: float) -> bool:
+        """Return whether a commit task is backing off after repeated failures."""
+        failed = self._jobs.get(job, {}).get((stage, 0))
+        return failed is not None and failed.pause_until > now
 
     def of_stage(self, job: JobId, stage: StageName) -> dict[int, set[SessionId]]:
         """Return the workers on which each task has failed."""
@@ -177,10 +176,9 @@ class Placer:
         self.waiting: JobRecord | None = None  # The job that is next in order but found no free slot.
 
     def place_all(self) -> list[Placement]:
-        if not self._capacity.slots_of:
-            return []
-        for job, stage in self._watch.commit_tasks.values():
-            if len(self.placements) < self._max and not self._is_paused(job, stage.spec.name):
+        """Return the placements of this tick. There must be a schedulable worker."""
+        for id, (job, stage) in self._watch.commit_tasks.items():
+            if len(self.placements) < self._max and not self._failures.is_paused(id, stage.spec.name, self._now):
                 self._place_commit_task(job, stage)
         if self._watch.open:
             self._place_tasks()
@@ -282,7 +280,7 @@ class Placer:
             failed = self._failures.of(id, name, partition)
             barred = unfit_workers(self._state, job, tasks.stage, partition, self._capacity)
             taken = self._fitting.take(resources, most, self._refuses(failed, barred))
-            if taken is None and failed is not None:  # The other workers may all be too small.
+            if taken is None and failed:  # The other workers may all be too small.
                 taken = self._fitting.take(resources, most, barred.__contains__)
             if taken is not None:
                 session, slots = taken
@@ -348,7 +346,6 @@ class Placer:
         id = job.submit.job
         if tasks.stage is not None and tasks.stage.spec.locations:
             return bool(candidates and self._place_map(job, tasks, candidates, inf))
-        failing = self._failures.count_of(id)
         while candidates and (partition := tasks.next(wanted)) is not None:
             assert tasks.stage is not None
             if tasks.stage.spec.locations:  # `next` has advanced to this stage.
@@ -356,11 +353,9 @@ class Placer:
             if partition in tasks.blocked and tasks.passed < _PASSED_MAX:
                 tasks.passed += 1
                 continue
-            failed = None
-            if failing:
-                failed = self._failures.of(id, tasks.stage.spec.name, partition)
+            failed = self._failures.of(id, tasks.stage.spec.name, partition)
             refuses = None
-            if failed is not None or job.exclusions.has_any:
+            if failed or job.exclusions.has_any:
                 refuses = self._refuses(failed, barred_workers(job, tasks.stage, partition))
             nearest = None
             if tasks.stage.spec.edges:
@@ -369,11 +364,11 @@ class Placer:
             if session is not None:
                 self.placements.append(Placement(id, tasks.stage.spec.name, partition, session))
                 return True
-            may_pass = failed is not None or others_may_differ(job, tasks.stage, partition)
+            may_pass = bool(failed) or others_may_differ(job, tasks.stage, partition)
             if not may_pass or not candidates or tasks.passed >= _PASSED_MAX:
                 tasks.put_back()
                 return False
-            if failed is None:
+            if not failed:
                 tasks.blocked = range(partition, same_requirement_until(job, tasks.stage, partition))
             tasks.passed += 1
         return False
@@ -386,8 +381,6 @@ class Placer:
         name = tasks.stage.spec.name
         maps = self._data_local.get((id, name))
         if maps is None:
-            from jobrunner.master.scheduling.locality import DataLocalMaps  # Not needed on single-host clusters.
-
             hosts = self._locator.hosts(self._state)
             failures = self._failures.of_stage(id, name)
             maps = DataLocalMaps(
@@ -403,9 +396,8 @@ class Placer:
         self.placements.append(Placement(id, name, partition, session))
         return slots
 
-    def _refuses(self, failed: TaskFailures | None, barred: set[SessionId]) -> Refuses:
-        sessions = failed.sessions if failed is not None else set()
-        return workers_to_avoid(sessions, among=self._capacity.slots_of, barred=barred).__contains__
+    def _refuses(self, failed: set[SessionId], barred: set[SessionId]) -> Refuses:
+        return workers_to_avoid(failed, among=self._capacity.slots_of, barred=barred).__contains__
 
     # --- commit tasks, which need no slot ----------------------------------------------------------------------------
 
@@ -439,7 +431,7 @@ class Placer:
 
     def _may_set_up(self, job: JobRecord) -> bool:
         is_begun = job.submit.job in self._state.assigned.set_ups
-        if is_begun or job.lacks_lock or self._is_paused(job, _SETUP):
+        if is_begun or job.lacks_lock or self._failures.is_paused(job.submit.job, _SETUP, self._now):
             return False
         return not self._capacity.slots_of.keys() <= barred_workers(job, job.commit_stages[_SETUP], 0)
 
@@ -449,11 +441,6 @@ class Placer:
         set_ups = len(self._state.assigned.set_ups)
         ready = len(self._watch.fresh) + set_ups
         return min(JOBS_AHEAD * workers - ready, JOBS_BEGUN * workers - len(self._state.begun) - set_ups)
-
-    def _is_paused(self, job: JobRecord, stage: StageName) -> bool:
-        """Return whether a commit task is backing off after repeated failures."""
-        failed = self._failures.of(job.submit.job, stage, 0)
-        return failed is not None and failed.pause_until > self._now
 
     def _place_commit_task(self, job: JobRecord, stage: StageRecord) -> None:
         """Place a commit task on the least loaded eligible worker, if there is one."""

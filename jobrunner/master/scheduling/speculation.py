@@ -80,10 +80,8 @@ class StragglerFinder:
 
     def _slowdown(self, state: MasterState, running: AssignedAttempt, run_ms: float) -> float:
         """Return an attempt's run time as a multiple of the typical one, or 0.0 if it cannot be a straggler."""
-        job = state.jobs[running.attempt.job]
+        job, stage = state.records_of(running.attempt)
         partition = running.attempt.partition
-        stage = job.stage(running.attempt.stage)
-        assert stage is not None
         if partition in stage.speculative:
             return 0.0
         if running.kind in COMMIT_KINDS:
@@ -127,17 +125,14 @@ class StragglerFinder:
             if running is None or running.size.gpus:
                 continue
             task = running.attempt
-            job = state.jobs[task.job]
-            stage = job.stage(task.stage)
-            if stage is None or (running.kind not in COMMIT_KINDS and job.runs_alone(stage, task.partition)):
+            job, stage = state.records_of(task)
+            if running.kind not in COMMIT_KINDS and job.runs_alone(stage, task.partition):
                 continue
             if job.lacks_lock and running.kind in NEEDS_LOCK:
                 continue
             budget = budgets.setdefault(task.job, _budget_left(job))
             failed = failures.of(task.job, task.stage, task.partition)
-            excluded = {running.session} | barred_workers(job, stage, task.partition)
-            if failed is not None:
-                excluded |= failed.sessions
+            excluded = {running.session} | failed | barred_workers(job, stage, task.partition)
             chosen = next((id for id in free if id not in excluded and free[id] >= running.size.slots), None)
             if chosen is None or budget <= 0:
                 continue

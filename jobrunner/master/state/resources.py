@@ -10,6 +10,7 @@ All functions are deterministic, because every master must reach the same state.
 """
 
 from collections.abc import Iterable
+from operator import attrgetter
 
 from msgspec.structs import astuple, replace
 
@@ -119,9 +120,6 @@ def grow_memory(
 def describe_workers(shapes: Iterable[WorkerShape]) -> str:
     """Describe the capacity of the largest workers."""
     sizes = {ResourceRequest(one.milli_cpus, one.memory_bytes, one.gpus): None for _, one in shapes}
-    texts = [str(size) for size in sorted(sizes, key=_order_of, reverse=True)[:_NAMED_MAX]]
+    by_size = attrgetter("memory_bytes", "milli_cpus", "gpus")
+    texts = [str(size) for size in sorted(sizes, key=by_size, reverse=True)[:_NAMED_MAX]]
     return f"the workers have {'; '.join(texts)}"
-
-
-def _order_of(resources: ResourceRequest) -> tuple[int, int, int]:
-    return resources.memory_bytes, resources.milli_cpus, resources.gpus
