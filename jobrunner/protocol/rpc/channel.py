@@ -117,7 +117,6 @@ Envelope = Request | Reply | Failure | Push
 
 # Size limit for frames with several envelopes. A larger frame would delay its first envelope.
 _COALESCE_BYTES = 65_536
-_COALESCE_COUNT = 65_535  # The largest array with a two-byte msgpack header.
 _ENVELOPE_BYTES = 32  # Upper bound on the frame and envelope overhead of a body.
 _RESERVED = frozenset(("self", "message", "args", "fields", "with_traceback", "add_note", "exit_status"))
 _FAILURE_TEXT_MAX = 8_192  # Characters of the message to keep if an error does not fit in a frame.
@@ -236,9 +235,9 @@ class Channel:
 
     def next_frame(self) -> bytes | None:
         """Return the next frame to write, or None. Its calls now count as sent."""
-        chunks: list[bytes] = []
+        chunks: list[msgspec.Raw] = []
         size = 0
-        while self._queue and len(chunks) < _COALESCE_COUNT:
+        while self._queue:
             call, data = self._queue[0]
             abandoned = call and call not in self._unsent
             if chunks and not abandoned and size + len(data) > _COALESCE_BYTES:
@@ -248,11 +247,11 @@ class Channel:
             if abandoned:
                 continue
             self._unsent.discard(call)
-            chunks.append(data)
+            chunks.append(msgspec.Raw(data))
             size += len(data)
         if not chunks:
             return None
-        return _array_header(len(chunks)) + b"".join(chunks)
+        return self._encoder.encode(chunks)
 
     # --- receiving ---
 
@@ -340,13 +339,6 @@ class Channel:
         self.queue_bytes += len(data)
         self._queue.append(_QueuedEnvelope(call, data))
         return True
-
-
-def _array_header(count: int) -> bytes:
-    """Return the msgpack header of an array with `count` items."""
-    if count < 16:
-        return bytes((0x90 | count,))
-    return b"\xdc" + count.to_bytes(2, "big")
 
 
 def remote_error(failure: Failure) -> JobrunnerError:

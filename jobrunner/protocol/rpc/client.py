@@ -22,6 +22,7 @@ import math
 import random
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import BinaryIO, NamedTuple
 
 import msgspec
@@ -99,13 +100,19 @@ class MasterClient:
         self.leader_address = ""
         self.leader_epoch = 0
         self.session = ClusterSession(cluster_token, certificates_of(settings.cluster))
-        self._cluster_id = cluster_id
-        self._role: Role = role
-        self._identity = identity
-        self._name = name
-        self._decode = decode
-        self._on_push = on_push
-        self._on_request = on_request
+        self._connect = partial(
+            connect,
+            cluster_id=cluster_id,
+            cluster_token=cluster_token,
+            role=role,
+            identity=identity,
+            name=name,
+            decode=decode,
+            on_push=on_push,
+            on_request=on_request,
+            settings=settings,
+            timeout_s=settings.limits.call_timeout_ms / 1000,
+        )
         self._settings = settings
         self._rng = random.Random()
         self._loop = asyncio.get_running_loop()
@@ -126,18 +133,12 @@ class MasterClient:
     # --- calls ---
 
     async def call(
-        self,
-        message: msgspec.Struct,
-        *,
-        deadline_s: float | None = None,
-        timeout_s: float | None = None,
-        idempotent: bool = True,
+        self, message: msgspec.Struct, *, deadline_s: float | None = None, timeout_s: float | None = None
     ) -> msgspec.Struct:
         """Send `message` to the leader and return the reply.
 
         `timeout_s` limits each attempt (default: limits.call_timeout_ms) and `deadline_s` the whole call (default:
-        limits.connect_timeout_ms). Unavailable is retried. If `idempotent` is False, Unknown is raised instead of
-        resending a request that may have been executed.
+        limits.connect_timeout_ms). Unavailable and Unknown are retried, so the request must be idempotent.
 
         Raises Unavailable, Unknown, SpecError, Denied (by every master), or the error that the leader raised.
         """
@@ -169,8 +170,6 @@ class MasterClient:
                 search.hint = self._process_hint(connection, str(getattr(error, "leader", "")), epoch)
             except (Unavailable, _AttemptAbandoned) as error:
                 search.failure = error
-                if search.sent and not idempotent:
-                    raise Unknown(f"{error}; the request may or may not have been executed") from None
             await self._pause(search, connection)
         raise self._make_failure(search, deadline_s)
 
@@ -457,23 +456,8 @@ class MasterClient:
             self._keep_connected(address)
 
     def _keep_connected(self, address: str) -> None:
-        async def dial() -> Connection:
-            return await connect(
-                address,
-                cluster_id=self._cluster_id,
-                cluster_token=self.session.cluster_token,
-                role=self._role,
-                identity=self._identity,
-                name=self._name,
-                decode=self._decode,
-                on_push=self._on_push,
-                on_request=self._on_request,
-                settings=self._settings,
-                timeout_s=self._settings.limits.call_timeout_ms / 1000,
-            )
-
         self._dialers[address] = Dialer(
-            dial,
+            partial(self._connect, address),
             on_up=self._connection_opened,
             on_down=self._connection_lost,
             on_failure=self._notify,

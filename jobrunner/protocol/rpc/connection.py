@@ -112,20 +112,16 @@ class Outbox:
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._waiting: dict[Connection, None] = {}
-
-    @property
-    def waiting(self) -> int:
-        return len(self._waiting)
+        self.waiting: dict[Connection, None] = {}
 
     def add(self, connection: "Connection") -> None:
-        if not self._waiting:
+        if not self.waiting:
             self._loop.call_soon(self.flush)
-        self._waiting[connection] = None
+        self.waiting[connection] = None
 
     def flush(self) -> None:
-        waiting = self._waiting
-        self._waiting = {}
+        waiting = self.waiting
+        self.waiting = {}
         for connection in waiting:
             connection.flush()
 
@@ -153,8 +149,6 @@ class Connection:
         """
         self.peer = peer
         self.role = peer.role
-        self.identity = peer.identity
-        self.name = peer.name
         self.address = peer.address
         self.closed = asyncio.Event()
         self._open = True
@@ -180,9 +174,6 @@ class Connection:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = inf  # The deadline that `_timer` is set for.
         _limit_unacknowledged(wire.transport, settings.session.ttl_ms * _UNACKNOWLEDGED_TTLS)
-
-    def __repr__(self) -> str:
-        return f"<Connection to {self.peer}{', closed' if self.closed.is_set() else ''}>"
 
     # --- public interface ---
 
@@ -348,11 +339,8 @@ class Connection:
                 await self._wire.drain()
                 self._writing_since = None
         except OSError as error:
-            self._write_failed(error)
-
-    def _write_failed(self, error: Exception) -> None:
-        # Let the reader run first: the peer's last responses may have arrived together with the disconnect.
-        self._loop.call_soon(self._end, f"{type(error).__name__}: {error}")
+            # Let the reader run first: the peer's last responses may have arrived together with the disconnect.
+            self._loop.call_soon(self._end, f"{type(error).__name__}: {error}")
 
     def _flush(self) -> None:
         """Write the first frame of a loop iteration immediately, and coalesce later messages into one more frame.

@@ -8,6 +8,8 @@ process's server, over connections that the peers opened.
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
+from functools import partial
+from typing import NamedTuple
 
 import msgspec
 
@@ -29,13 +31,12 @@ def _refuse(body: bytes) -> msgspec.Struct:
     raise msgspec.ValidationError("unexpected message on an outgoing peer link")
 
 
-class _PeerLink:
+class _PeerLink(NamedTuple):
     """The two connections to one master."""
 
-    def __init__(self, address: str, control: Dialer, bulk: Dialer) -> None:
-        self.address = address
-        self.control = control
-        self.bulk = bulk
+    address: str
+    control: Dialer
+    bulk: Dialer
 
     async def stop(self) -> None:
         await asyncio.gather(self.control.stop(), self.bulk.stop())
@@ -60,18 +61,24 @@ class PeerLinks:
         settings: Settings,
         on_unreachable: OnMember,
         on_lost: OnMember,
-        on_up: OnMember | None = None,
+        on_up: OnMember,
     ) -> None:
         self._member = member
-        self._name = name
-        self._address = address  # This master's listen address.
-        self._cluster_id = cluster_id
-        self._settings = settings
+        self._connect = partial(
+            connect,
+            cluster_id=cluster_id,
+            cluster_token=cluster_token,
+            identity=member,
+            name=name,
+            reached_at=address,
+            decode=_refuse,
+            settings=settings,
+            timeout_s=settings.probe_timeout_s,  # The kernel accepts connections for a suspended process.
+        )
         self._on_unreachable = on_unreachable
         self._on_lost = on_lost
         self._on_up = on_up
         self._loop = asyncio.get_running_loop()
-        self._cluster_token = cluster_token
         self._links: dict[MemberId, _PeerLink] = {}
         self._stopping: set[asyncio.Task[None]] = set()
         self._unreachable: set[MemberId] = set()  # Reported at the end of this loop iteration.
@@ -119,21 +126,6 @@ class PeerLinks:
         await asyncio.gather(*(link.stop() for link in links), *self._stopping)
 
     def _keep_connected(self, member: MemberId, address: str, role: Role) -> Dialer:
-        async def dial() -> Connection:
-            return await connect(
-                address,
-                cluster_id=self._cluster_id,
-                cluster_token=self._cluster_token,
-                role=role,
-                identity=self._member,
-                name=self._name,
-                expects=member,
-                reached_at=self._address,
-                decode=_refuse,
-                settings=self._settings,
-                timeout_s=self._settings.probe_timeout_s,  # The kernel accepts connections for a suspended process.
-            )
-
         def down(connection: Connection) -> None:
             logger.debug("%s link to %s lost", role, connection.peer)
             if role == "master" and member in self._links:
@@ -141,11 +133,11 @@ class PeerLinks:
 
         def up(connection: Connection) -> None:
             logger.debug("%s link to %s open", role, connection.peer)
-            if role == "master" and self._on_up is not None:
+            if role == "master":
                 self._on_up(member)
 
         return Dialer(
-            dial,
+            partial(self._connect, address, role=role, expects=member),
             on_up=up,
             on_down=down,
             on_failure=lambda: None,

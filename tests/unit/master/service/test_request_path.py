@@ -69,7 +69,7 @@ def _watched(server: MasterServer) -> tuple[list[msgspec.Struct], list[int]]:
     def answered() -> None:
         assert isinstance(outbox, Outbox)
         if outbox.waiting:
-            left.append(outbox.waiting)
+            left.append(len(outbox.waiting))
         cycle_end()
         assert not outbox.waiting
 

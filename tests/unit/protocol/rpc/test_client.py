@@ -369,20 +369,7 @@ def test_unavailable_and_unknown_are_retried() -> None:
             masters.leader = 0
             assert await text(asking, "not yet") == "not yet by 0"
             assert await text(asking, "in doubt") == "in doubt by 0"
-            assert type(await outcome(text(asking, "in doubt", idempotent=True, deadline_s=0))) is Unavailable
-
-    run(main)
-
-
-def test_non_idempotent_call_fails_with_unknown() -> None:
-    """Without a request id, resending could execute it twice."""
-
-    async def main() -> None:
-        async with group() as masters, client(masters.addresses) as asking:
-            masters.leader = 0
-            assert type(await outcome(text(asking, "in doubt", idempotent=False))) is Unknown
-            assert masters.masters[0].asked.count("in doubt") == 1
-            assert await text(asking, "not yet", idempotent=False) == "not yet by 0"
+            assert type(await outcome(text(asking, "in doubt", deadline_s=0))) is Unavailable
 
     run(main)
 

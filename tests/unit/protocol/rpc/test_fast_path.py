@@ -62,9 +62,9 @@ def test_outbox_flush_sends_responses_immediately() -> None:
             frames, asked = connection.frames_received, list(taker.taken)
             for text, respond in asked:
                 respond(EchoResponse(text.upper()))
-                assert server.outbox.waiting == 1
+                assert len(server.outbox.waiting) == 1
                 server.outbox.flush()
-                assert server.outbox.waiting == 0
+                assert len(server.outbox.waiting) == 0
             assert [(await call).text for call in calls] == ["LATER1", "LATER2"]  # type: ignore[attr-defined]
             assert connection.frames_received == frames + 2
             await connection.close()

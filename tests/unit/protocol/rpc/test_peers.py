@@ -27,7 +27,7 @@ class Heard:
     def links(self, **options: Any) -> PeerLinks:
         given: dict[str, Any] = {
             "member": A, "name": "master-0", "cluster_id": CLUSTER, "cluster_token": TOKEN, "settings": SETTINGS,
-            "on_unreachable": self.unreachable.append, "on_lost": self.lost.append,
+            "on_unreachable": self.unreachable.append, "on_lost": self.lost.append, "on_up": lambda member: None,
         }  # fmt: skip
         return PeerLinks(**(given | options))
 
@@ -61,7 +61,7 @@ def test_messages_use_requested_link_in_order() -> None:
             for role, rest in (("master", 0), ("bulk", 1)):
                 got = [message.text for peer, message in handler.pushed if peer.role == role]  # type: ignore[attr-defined]
                 assert got == [str(number) for number in range(100) if number % 2 == rest]
-            assert {(peer.identity, peer.name) for peer in handler.opened} == {(A, "master-0")}
+            assert {(one.peer.identity, one.peer.name) for one in handler.opened} == {(A, "master-0")}
             assert not links.connected(A) and not heard.unreachable
             await links.close()
 

@@ -55,11 +55,11 @@ def test_valid_handshake_is_accepted(loop: str) -> None:
         handler = Recorder()
         async with serving(handler, name="master-0") as server:
             connection = await dial(server.address, role="worker", identity="b" * 32, name="worker-1")
-            assert (connection.role, connection.identity, connection.name) == ("master", MEMBER, "master-0")
+            assert (connection.role, connection.peer.identity, connection.peer.name) == ("master", MEMBER, "master-0")
             reply = await connection.call(EchoRequest("hello"), 5)
             assert reply.text == "HELLO"  # type: ignore[attr-defined]
             (peer,) = handler.opened
-            assert (peer.role, peer.identity, peer.name) == ("worker", "b" * 32, "worker-1")
+            assert (peer.role, peer.peer.identity, peer.peer.name) == ("worker", "b" * 32, "worker-1")
             await connection.close()
             await until(lambda: handler.closed == [peer] and not server.connections)
 
