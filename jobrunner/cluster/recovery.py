@@ -20,7 +20,7 @@ from jobrunner.cluster.directory import ClusterDir, create_cluster_dir
 from jobrunner.consensus.core.membership import Membership
 from jobrunner.consensus.core.messages import Configuration
 from jobrunner.consensus.core.snapshot import Snapshot
-from jobrunner.consensus.storage.store import LogSummary, inspect_log, replay
+from jobrunner.consensus.storage.store import LogSummary, replay
 from jobrunner.master.apply.state_machine import apply_entry
 from jobrunner.master.config import consensus_settings
 from jobrunner.master.group.backup import Backup, BackupInfo, reset_for_new_group, state_of
@@ -240,7 +240,7 @@ def _examine(cluster: ClusterDir, master_id: int) -> SurvivingMaster:
             stops.append(command)
 
     try:
-        log = inspect_log(str(path), consensus_settings(cluster.settings()), check)
+        log = replay(str(path), consensus_settings(cluster.settings()), restore=lambda _: None, apply=check)
         member = MemberId(cluster.master(master_id).member)
         if log.identity.member != member:
             raise CorruptData(f"{path} belongs to member {log.identity.member}, not {member}")

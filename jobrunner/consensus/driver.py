@@ -46,14 +46,14 @@ from jobrunner.consensus.storage.snapshot_store import StoredSnapshot
 from jobrunner.consensus.storage.store import LogStore
 from jobrunner.support.errors import JobrunnerError, NotLeader, Unavailable, Unknown
 from jobrunner.support.ids import MemberId
-from jobrunner.support.system.clock import Clock, DurationCounts
+from jobrunner.support.system.clock import Clock
 
 # --- pending proposals, reads and leadership transfers ---------------------------------------------------------------
 
 OnResult = Callable[[object], None]  # Receives a proposal's result or error.
 
 
-def complete_future(future: "asyncio.Future[object]") -> OnResult:
+def _complete_future(future: "asyncio.Future[object]") -> OnResult:
     """Return a callback that resolves `future`, unless it was cancelled."""
 
     def done(result: object) -> None:
@@ -86,8 +86,7 @@ class PendingProposals:
             except JobrunnerError as error:
                 on_result(error)
             else:
-                self.in_log[proposal.index] = on_result
-                self._term = proposal.term
+                self.expect(proposal, on_result)
 
     def expect(self, proposal: ProposalId, on_result: OnResult) -> None:
         """Register a callback for an entry that is already in the log."""
@@ -141,7 +140,7 @@ class PendingReads:
         try:
             number = self._engine.read()
         except NotLeader as error:
-            _fail(queued, NotLeader(str(error), leader=self._engine.leader_address()))
+            _fail(queued, error)
         else:
             self._by_number[number] = queued
             self._term = self._engine.term
@@ -244,8 +243,8 @@ class Driver:
         clock: Clock,
         rng: RandomSource,
         on_fatal: Callable[[BaseException], None],
-        on_members: Callable[[MemberList], None] | None = None,
-        on_completed: Callable[[], None] | None = None,
+        on_members: Callable[[MemberList], None],
+        on_completed: Callable[[], None],
     ) -> None:
         """Create an engine of `protocol`, and restore the machine from the latest snapshot.
 
@@ -289,16 +288,15 @@ class Driver:
         self._reported_leader: tuple[int, MemberId | None] | None = None
         self._applied_bytes = self._applied_entries = 0  # Since the last snapshot.
         self._snapshotting: asyncio.Future[StoredSnapshot] | None = None
-        self._writer: LogWriter | None = None  # Set by `start`.
+        self._loop = asyncio.get_running_loop()
+        self._writer = LogWriter(store, clock, on_saved=self._saved_in_thread, on_failed=self._fatal)
 
     # --- public interface ---
 
     async def start(self, campaign: bool = False) -> None:
         """Start the member. With `campaign`, start an election immediately, as a new group's first master does."""
-        self._loop = asyncio.get_running_loop()
         self._counted_until = self._clock.now()
         self._running = True
-        self._writer = LogWriter(self._store, self._clock, on_saved=self._saved_in_thread, on_failed=self._fatal)
         if campaign:
             self._engine.campaign()
         self._cycle()
@@ -308,7 +306,7 @@ class Driver:
         self._halt(Unavailable("this master is stopping"))
         if self._snapshotting is not None:
             await asyncio.wait([self._snapshotting], timeout=STOP_SECONDS_MAX)
-        if self._writer is None or await self._writer.stop(STOP_SECONDS_MAX):
+        if await self._writer.stop(STOP_SECONDS_MAX):
             self._store.close()
 
     async def propose(self, data: bytes) -> object:
@@ -318,7 +316,7 @@ class Driver:
         An exception returned by the machine is raised.
         """
         future: asyncio.Future[object] = self._loop.create_future()
-        self.submit(data, complete_future(future))
+        self.submit(data, _complete_future(future))
         return await future
 
     def submit(self, data: bytes, on_result: OnResult) -> None:
@@ -377,10 +375,8 @@ class Driver:
         """Remove a member permanently. A leader that removes itself transfers leadership. See `change_members`."""
         return await self.change_members(Remove(member))
 
-    async def change_members(self, change: Change, *, expected: int | None = None) -> MemberList:
+    async def change_members(self, change: Change) -> MemberList:
         """Apply a single-member change and return the new membership once it is committed.
-
-        `expected` is the `MemberList.index` that the change is based on; the change is rejected if that is stale.
 
         ChangePending and Unavailable are retryable. NotLeader, MemberRefused, MemberBehind and QuorumAtRisk mean that
         nothing changed. After Unknown, check the next leader's `status().members` for the outcome. Without a quorum,
@@ -389,9 +385,9 @@ class Driver:
         if not self._running:
             raise Unavailable("this master is stopping")
         self._report_role()
-        proposal = self._engine.change_members(change, expected=expected)
+        proposal = self._engine.change_members(change)
         future: asyncio.Future[object] = self._loop.create_future()
-        self._proposals.expect(proposal, complete_future(future))
+        self._proposals.expect(proposal, _complete_future(future))
         self._schedule()
         await future
         return members_of(self._engine)
@@ -417,11 +413,7 @@ class Driver:
         self._engine.report_unreachable(member)
 
     def usage(self) -> ConsensusUsage:
-        if self._writer is not None:
-            sync_times = self._writer.sync_times
-        else:
-            sync_times = DurationCounts()
-        return ConsensusUsage(self._engine.elections, self._store.log_bytes, sync_times)
+        return ConsensusUsage(self._engine.elections, self._store.log_bytes, self._writer.sync_times)
 
     def status(self) -> ConsensusStatus:
         return status_of(self._engine)
@@ -502,7 +494,7 @@ class Driver:
     def _apply_then_save(self, ready: Ready) -> None:
         """Respond to waiting clients first, then save."""
         completed = self._apply()
-        if completed and self._on_completed is not None:
+        if completed:
             self._on_completed()
         if ready.save is None:
             return
@@ -583,8 +575,7 @@ class Driver:
         snapshot = Snapshot(index, term, engine.log.memberships.at(index), self._machine.snapshot())
         self._snapshotting = self._loop.run_in_executor(None, self._store.save_snapshot, snapshot)
         self._snapshotting.add_done_callback(self._snapshot_saved)
-        if self._writer is not None:
-            self._writer.writing_snapshot = True
+        self._writer.writing_snapshot = True
 
     def _snapshot_saved(self, future: "asyncio.Future[StoredSnapshot]") -> None:
         self._snapshotting = None
@@ -596,9 +587,8 @@ class Driver:
         stored = future.result()
         self._engine.compact(stored, self._settings.trailing_entries)
         logger.info("snapshot of %d bytes after entry %d", stored.size, stored.index)
-        if self._writer is not None:
-            self._writer.writing_snapshot = False
-            self._writer.drop_prefix(self._engine.log.first_index - 1)
+        self._writer.writing_snapshot = False
+        self._writer.drop_prefix(self._engine.log.first_index - 1)
 
     def _report_role(self) -> None:
         """Notify the machine of leader changes, and resolve requests that depend on lost leadership."""
@@ -623,8 +613,6 @@ class Driver:
             self._machine.on_following(engine.term, engine.leader)
 
     def _report_members(self) -> None:
-        if self._on_members is None:
-            return
         engine = self._engine
         if isinstance(engine.role, Leader):
             leaving = tuple(engine.role.leaving)
@@ -678,11 +666,9 @@ class Driver:
         """Make `save` durable, then send `after`. Set `apply_follows` if the caller applies committed entries next."""
         engine = self._engine
         role = self._engine.role
-        writer = self._writer
-        assert writer is not None
 
         def make_durable() -> None:
-            if (done := writer.save(save, after)) is not None:
+            if (done := self._writer.save(save, after)) is not None:
                 self._saved(done)
 
         def is_due() -> bool:  # A redundant cycle after every save would cost as much as the save.

@@ -218,17 +218,16 @@ class Engine(MemberState, ABC):
             return role.transfer.target
         return None
 
-    def change_members(self, change: Change, *, expected: int | None = None) -> ProposalId:
+    def change_members(self, change: Change) -> ProposalId:
         """Append the configuration that results from `change`. It takes effect immediately and is final once committed.
 
-        A leader that removes itself keeps leading until then, but no longer counts toward a quorum. `expected` is the
-        `membership.index` that the change is based on. If this raises, nothing was changed.
+        A leader that removes itself keeps leading until then, but no longer counts toward a quorum. If this raises,
+        nothing was changed.
 
-        Raises the retryable errors ChangePending (the previous change or this leader's first entry is uncommitted, or
-        `expected` does not match) and Unavailable (a transfer is in progress). Also raises NotLeader, MemberRefused,
-        MemberBehind and QuorumAtRisk.
+        Raises the retryable errors ChangePending (the previous change or this leader's first entry is uncommitted) and
+        Unavailable (a transfer is in progress). Also raises NotLeader, MemberRefused, MemberBehind and QuorumAtRisk.
         """
-        entry = leader.change_members(self, self.leader_role(), change, expected)
+        entry = leader.change_members(self, self.leader_role(), change)
         return ProposalId(self.term, entry.index)
 
     # --- messages ---

@@ -62,7 +62,7 @@ class MemberList(msgspec.Struct, frozen=True):
     is absent from a committed configuration was removed permanently, and its process should exit.
     """
 
-    index: int  # Log index of this configuration (0 for the initial one). Pass it as `expected` to change it.
+    index: int  # Log index of this configuration (0 for the initial one).
     committed: bool
     voters: tuple[Member, ...] = ()
     learners: tuple[Member, ...] = ()
@@ -110,9 +110,6 @@ class GroupRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     protocol: str = "raft"
     commit_quorum: int = 0  # As in ConsensusSettings.
-
-
-DEFAULT_RULES = GroupRules()
 
 
 class ConsensusSettings(msgspec.Struct, frozen=True):

@@ -158,11 +158,9 @@ def finish_transfer(me: MemberState, role: Leader) -> None:
 # --- membership ---
 
 
-def change_members(me: MemberState, role: Leader, change: Change, expected: int | None) -> Entry:
+def change_members(me: MemberState, role: Leader, change: Change) -> Entry:
     """Append the configuration that results from `change`. See `Engine.change_members`."""
     before = me.membership
-    if expected is not None and before.index != expected:
-        raise ChangePending(f"the membership was changed concurrently by entry {before.index}")
     if role.transfer is not None:
         raise Unavailable("a leadership transfer is in progress")
     if me.commit_index < role.noop_index:

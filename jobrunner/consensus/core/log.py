@@ -11,11 +11,13 @@ write covers. Otherwise the completed write would make the replacement entry app
 from array import array
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
+from operator import itemgetter
 
 from jobrunner.consensus.core.membership import Memberships
 from jobrunner.consensus.core.messages import Entry, EntryKind
 
 ReadOlder = Callable[[int, int, int], list[Entry]]  # (first, last, bytes_max) -> at least one entry, from `first` on.
+_first_of_run = itemgetter(0)
 
 
 class Log:
@@ -214,7 +216,3 @@ class Log:
             drop += 1
         del self._cached[:drop]
         self._cached_first += drop
-
-
-def _first_of_run(run: tuple[int, int]) -> int:
-    return run[0]

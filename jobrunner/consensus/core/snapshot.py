@@ -30,8 +30,8 @@ class _SnapshotMetadata(msgspec.Struct, frozen=True, array_like=True, forbid_unk
     index: int
     term: int
     voters: tuple[Member, ...]
-    learners: tuple[Member, ...] = ()
-    config_index: int = 0
+    learners: tuple[Member, ...]
+    config_index: int
 
 
 _decoder = msgspec.msgpack.Decoder(_SnapshotMetadata)

@@ -38,7 +38,7 @@ from threading import Lock
 
 import msgspec
 
-from jobrunner.consensus.core.interfaces import DEFAULT_RULES, ConsensusSettings, GroupRules
+from jobrunner.consensus.core.interfaces import ConsensusSettings, GroupRules
 from jobrunner.consensus.core.log import Log
 from jobrunner.consensus.core.messages import Configuration, Entry, EntryKind, Member, first_entry
 from jobrunner.consensus.core.ready import HardState, SaveRequest
@@ -72,13 +72,13 @@ LOCK_FILE = "lock"
 SUFFIX = ".log"
 
 
-class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """The content of member.json. Versions that do not know `rules` can open only a directory with the default ones."""
+class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The content of member.json."""
 
     cluster_id: str
     member: MemberId
     master_id: int
-    rules: GroupRules = DEFAULT_RULES
+    rules: GroupRules = GroupRules()
 
 
 def init_store(
@@ -89,7 +89,7 @@ def init_store(
     master_id: int,
     members: tuple[Member, ...],
     snapshot: Snapshot | None = None,
-    rules: GroupRules = DEFAULT_RULES,
+    rules: GroupRules = GroupRules(),
     files: FileSystem | None = None,
 ) -> None:
     """Durably initialize `directory` for a new member.
@@ -117,8 +117,7 @@ def init_store(
             head, header = encode_header(member, first_index=first_index, seed=0)
             frame, _ = encode_frame(save, header, 0)
             write_atomically(_segment_path(directory, 1), head + frame, files=files)
-            # msgspec omits a default by identity, not by equality.
-            identity = Identity(cluster_id, member, master_id, DEFAULT_RULES if rules == DEFAULT_RULES else rules)
+            identity = Identity(cluster_id, member, master_id, rules)
             write_atomically(os.path.join(directory, MEMBER_FILE), msgspec.json.encode(identity) + b"\n", files=files)
             files.sync_dir(os.path.dirname(os.path.abspath(directory)))
 
@@ -546,13 +545,6 @@ class LogSummary(msgspec.Struct, frozen=True):
         return self.last_term, self.last_index
 
 
-def inspect_log(directory: str, settings: ConsensusSettings, on_proposal: Callable[[bytes], object]) -> LogSummary:
-    """Verify the log and pass each proposal after the snapshot to `on_proposal`. Raises like `LogStore.open`."""
-    with closing(LogStore.open(directory, settings)) as store:
-        _each_proposal(store, on_proposal)
-        return _summarize(store)
-
-
 def is_unused(directory: str, settings: ConsensusSettings) -> bool:
     """Return whether a founding member's directory has never voted or stored an entry. Raises like `LogStore.open`."""
     logs = list(Path(directory).glob("*.log"))
@@ -568,21 +560,16 @@ def replay(
 ) -> LogSummary:
     """Pass the latest snapshot to `restore`, then each later proposal to `apply`. Raises like `LogStore.open`."""
     with closing(LogStore.open(directory, settings)) as store:
+        index = 0
         if store.snapshot is not None:
             restore(store.snapshot.data())
-        _each_proposal(store, apply)
+            index = store.snapshot.index
+        while index < store.log.last_index:
+            for entry in store.read(index + 1, store.log.last_index, _PAGE_BYTES):
+                if entry.kind == EntryKind.DATA:
+                    apply(entry.data)
+                index = entry.index
         return _summarize(store)
-
-
-def _each_proposal(store: LogStore, take: Callable[[bytes], object]) -> None:
-    index = 0
-    if store.snapshot is not None:
-        index = store.snapshot.index
-    while index < store.log.last_index:
-        for entry in store.read(index + 1, store.log.last_index, _PAGE_BYTES):
-            if entry.kind == EntryKind.DATA:
-                take(entry.data)
-            index = entry.index
 
 
 def _summarize(store: LogStore) -> LogSummary:

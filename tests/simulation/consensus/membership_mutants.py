@@ -17,12 +17,12 @@ def two_changes_at_once(patch: pytest.MonkeyPatch) -> None:
     """Start a second change before the first is committed (braft#182, copycat#23)."""
     real = leader.change_members
 
-    def change_members(me: MemberState, role: Leader, wanted: Change, expected: int | None) -> Entry:
+    def change_members(me: MemberState, role: Leader, wanted: Change) -> Entry:
         commit_index = me.commit_index
         if commit_index >= role.noop_index:
             me.commit_index = max(commit_index, me.membership.index)
         try:
-            return real(me, role, wanted, expected)
+            return real(me, role, wanted)
         finally:
             me.commit_index = commit_index
 
@@ -36,10 +36,10 @@ def change_before_own_term(patch: pytest.MonkeyPatch) -> None:
     """
     real = leader.change_members
 
-    def change_members(me: MemberState, role: Leader, wanted: Change, expected: int | None) -> Entry:
+    def change_members(me: MemberState, role: Leader, wanted: Change) -> Entry:
         noop_index, role.noop_index = role.noop_index, 0
         try:
-            return real(me, role, wanted, expected)
+            return real(me, role, wanted)
         finally:
             role.noop_index = noop_index
 

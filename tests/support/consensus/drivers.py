@@ -81,7 +81,7 @@ class Group:
         driver = self.drivers[member] = Driver(
             protocol=self.protocol,
             store=store, machine=machine, transport=Link(self, member), settings=self.settings, clock=SystemClock(),
-            rng=random.Random(member), on_fatal=self.fatal.append,
+            rng=random.Random(member), on_fatal=self.fatal.append, on_members=lambda _: None, on_completed=lambda: None,
         )  # fmt: skip
         await driver.start(campaign=campaign)
         for other in self.drivers:

@@ -215,7 +215,7 @@ def test_follower_acknowledges_before_applying(protocol: type[Engine], tmp_path:
         driver = Driver(
             protocol=protocol,
             store=store, machine=machine, transport=link, settings=SETTINGS, clock=Frozen(), rng=random.Random(1),
-            on_fatal=group.fatal.append,
+            on_fatal=group.fatal.append, on_members=lambda _: None, on_completed=lambda: None,
         )  # fmt: skip
         await driver.start()
         for index in (2, 3):

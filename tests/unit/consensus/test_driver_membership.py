@@ -8,7 +8,6 @@ import pytest
 
 from jobrunner.consensus.core.engine import Engine
 from jobrunner.consensus.core.interfaces import ConsensusSettings, MemberList, RoleName
-from jobrunner.consensus.core.membership import Remove
 from jobrunner.consensus.core.messages import Member
 from jobrunner.consensus.driver import Driver
 from jobrunner.consensus.storage.store import init_store
@@ -133,8 +132,6 @@ def test_invalid_membership_changes_are_rejected(protocol: type[Engine], tmp_pat
         assert refusal.value.fields["index"] == 0
         with pytest.raises(Refused, match="voting"):
             await leader.transfer(NEW)
-        with pytest.raises(ChangePending):
-            await leader.change_members(Remove(NEW), expected=1)
         others = [member for member in group.drivers if member != leader.member]
         group.cut.add(others[0])
         await until(lambda: _silent(leader, others[0]) or None)

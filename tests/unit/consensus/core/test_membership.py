@@ -74,13 +74,11 @@ def test_member_limit_and_last_voter_are_enforced() -> None:
         apply_change(Membership.of(1, configuration(1)), Remove(M1))
 
 
-def test_change_requires_committed_and_expected_configuration() -> None:
+def test_change_requires_committed_configuration() -> None:
     """Two concurrent changes can produce disjoint majorities."""
     group = ManualGroup(3)
     engine = group.elect(M1)
-    with pytest.raises(ChangePending, match="concurrently"):
-        engine.change_members(AddLearner(member(4)), expected=7)
-    engine.change_members(AddLearner(member(4)), expected=1)
+    engine.change_members(AddLearner(member(4)))
     with pytest.raises(ChangePending, match="not yet committed"):
         engine.change_members(Remove(M4))
     group.join(M4)
