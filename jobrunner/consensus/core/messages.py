@@ -86,10 +86,6 @@ class Append(ConsensusMessage, frozen=True, tag=5):
     def append(self) -> "Append":
         return self
 
-    def __str__(self) -> str:
-        entries = ", ".join(str(entry) for entry in self.entries)
-        return f"Append term={self.term} prev={self.prev_term}/{self.prev_index} commit={self.commit} [{entries}]"
-
 
 class AppendReply(ConsensusMessage, frozen=True, tag=6):
     """The follower's response to Append.
@@ -103,11 +99,6 @@ class AppendReply(ConsensusMessage, frozen=True, tag=6):
     hint_index: Count = 0
     hint_term: Count = 0
 
-    def __str__(self) -> str:
-        if self.rejected:
-            return f"AppendReply term={self.term} rejected={self.index} hint={self.hint_term}/{self.hint_index}"
-        return f"AppendReply term={self.term} match={self.index}"
-
 
 class Heartbeat(ConsensusMessage, frozen=True, tag=7):
     """A heartbeat from the leader.
@@ -119,24 +110,15 @@ class Heartbeat(ConsensusMessage, frozen=True, tag=7):
     commit: Count
     round: Count = 0
 
-    def __str__(self) -> str:
-        return f"Heartbeat term={self.term} commit={self.commit}" + (f" round={self.round}" if self.round else "")
-
 
 class HeartbeatReply(ConsensusMessage, frozen=True, tag=8):
     """The response to a heartbeat, or to any message from a stale leader, which the higher term makes step down."""
 
     round: Count = 0
 
-    def __str__(self) -> str:
-        return f"HeartbeatReply term={self.term}" + (f" round={self.round}" if self.round else "")
-
 
 class TimeoutNow(ConsensusMessage, frozen=True, tag=9):
     """A leadership transfer: the receiver is up to date and must start an election immediately."""
-
-    def __str__(self) -> str:
-        return f"TimeoutNow term={self.term}"
 
 
 class SnapshotChunk(ConsensusMessage, frozen=True, tag=10):
@@ -149,16 +131,9 @@ class SnapshotChunk(ConsensusMessage, frozen=True, tag=10):
     crc: Count  # Checksum of `data`.
     data: bytes
 
-    def __str__(self) -> str:
-        end = self.offset + len(self.data)
-        return f"SnapshotChunk term={self.term} {self.snapshot_term}/{self.index} {self.offset}-{end} of {self.size}"
-
 
 class Resignation(ConsensusMessage, frozen=True, tag=12):
     """An announcement that the leader of this term has stepped down, so an election may start immediately."""
-
-    def __str__(self) -> str:
-        return f"Resignation term={self.term}"
 
 
 class SnapshotReply(ConsensusMessage, frozen=True, tag=11):
@@ -166,9 +141,6 @@ class SnapshotReply(ConsensusMessage, frozen=True, tag=11):
 
     index: Count
     offset: Count
-
-    def __str__(self) -> str:
-        return f"SnapshotReply term={self.term} index={self.index} from={self.offset}"
 
 
 LeaderMessage = Append | Heartbeat | SnapshotChunk | TimeoutNow

@@ -14,9 +14,6 @@ class LogReport(ConsensusMessage, frozen=True):
         """A sort key: the greater log is the more up-to-date one."""
         return self.last_term, self.last_index
 
-    def __str__(self) -> str:
-        return f"{type(self).__name__} ballot={self.term} last={self.last_term}/{self.last_index}"
-
 
 class BallotRequest(LogReport, frozen=True, tag=21):
     """The heartbeat of a member that is looking for a leader. It does not change anyone's ballot."""
@@ -29,15 +26,6 @@ class BallotReply(LogReport, frozen=True, tag=22):
     quorum_connected: bool  # Still true while it prepares, because a slow disk delays its Prepare.
     voters: tuple[Member, ...]  # According to the sender's log.
     election_quorum: Count
-
-    def __str__(self) -> str:
-        if self.quorum_connected:
-            state = "quorum-connected"
-        elif self.available:
-            state = "available"
-        else:
-            state = "busy"
-        return f"{LogReport.__str__(self)} {state}"
 
 
 class Prepare(LogReport, frozen=True, tag=23):
@@ -58,9 +46,6 @@ class SuffixRequest(ConsensusMessage, frozen=True, tag=25):
     snapshot_index: Count
     offset: Count
 
-    def __str__(self) -> str:
-        return f"Fetch ballot={self.term} after={self.after_term}/{self.after_index}"
-
 
 class Suffix(ConsensusMessage, frozen=True, tag=26):
     """The response to SuffixRequest."""
@@ -70,9 +55,6 @@ class Suffix(ConsensusMessage, frozen=True, tag=26):
     @property
     def append(self) -> Append | None:
         return self.piece.append
-
-    def __str__(self) -> str:
-        return f"Suffix {self.piece}"
 
 
 ElectionMessage = BallotRequest | BallotReply | Prepare | Promise | SuffixRequest | Suffix

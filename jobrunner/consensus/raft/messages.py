@@ -15,9 +15,6 @@ class PreVoteRequest(ConsensusMessage, frozen=True, tag=1):
     snapshot_index: Count = 0
     offset: Count = 0
 
-    def __str__(self) -> str:
-        return f"PreVoteRequest term={self.term} last={self.last_term}/{self.last_index}"
-
 
 class PreVoteReply(ConsensusMessage, frozen=True, tag=2):
     """The response to a pre-vote. `term` is the requested term if granted, and otherwise the voter's own term.
@@ -37,12 +34,6 @@ class PreVoteReply(ConsensusMessage, frozen=True, tag=2):
             return None
         return self.missing
 
-    def __str__(self) -> str:
-        missing = ""
-        if self.missing is not None:
-            missing = f": lacks {self.missing}"
-        return f"PreVoteReply term={self.term} {'granted' if self.granted else 'refused'}{missing}"
-
 
 class VoteRequest(ConsensusMessage, frozen=True, tag=3):
     """A request for a vote. `transfer` marks an election requested by the leader, which bypasses leader stickiness."""
@@ -51,17 +42,9 @@ class VoteRequest(ConsensusMessage, frozen=True, tag=3):
     last_term: Count
     transfer: bool = False
 
-    def __str__(self) -> str:
-        shown = " transfer" if self.transfer else ""
-        return f"VoteRequest term={self.term} last={self.last_term}/{self.last_index}{shown}"
-
 
 class VoteReply(ConsensusMessage, frozen=True, tag=4):
-    term: Count
     granted: bool
-
-    def __str__(self) -> str:
-        return f"VoteReply term={self.term} {'granted' if self.granted else 'refused'}"
 
 
 ElectionMessage = PreVoteRequest | PreVoteReply | VoteRequest | VoteReply

@@ -34,6 +34,7 @@ from jobrunner.support.ids import MemberId
 from tests.simulation.exhaustive.frozen import Frozen, freeze, thaw
 from tests.simulation.exhaustive.model import Committed, Elected, Fact, Failed, Model
 from tests.simulation.exhaustive.starts import NAMES, Disk, is_linked
+from tests.support.consensus.descriptions import describe
 
 
 class Budget(IntEnum):
@@ -48,7 +49,7 @@ class Delivery(msgspec.Struct, frozen=True):
     message: ConsensusMessage
 
     def __str__(self) -> str:
-        return f"{self.member} receives from {self.sender}: {self.message}"
+        return f"{self.member} receives from {self.sender}: {describe(self.message)}"
 
 
 class Action(msgspec.Struct, frozen=True):

@@ -19,6 +19,7 @@ from jobrunner.consensus.paxos.engine import PaxosEngine
 from jobrunner.consensus.raft.engine import RaftEngine
 from jobrunner.consensus.raft.state import PreCandidate
 from jobrunner.support.ids import MemberId
+from tests.support.consensus.descriptions import describe
 
 SETTINGS = ConsensusSettings(heartbeat_ms=50, election_ms=500, sync_hang_ms=5_000)
 PROTOCOLS: dict[str, type[Engine]] = {"raft": RaftEngine, "paxos": PaxosEngine}
@@ -35,7 +36,7 @@ class InFlight(NamedTuple):
     message: ConsensusMessage
 
     def __str__(self) -> str:
-        return f"{self.sender} -> {self.to} {self.message}"
+        return f"{self.sender} -> {self.to} {describe(self.message)}"
 
 
 class StoredSnapshotStub:

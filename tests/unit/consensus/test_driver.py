@@ -14,6 +14,7 @@ from jobrunner.consensus.storage.store import LogStore
 from jobrunner.support.errors import NotLeader, Refused, StorageFailed, Unavailable, Unknown
 from jobrunner.support.ids import MemberId
 from jobrunner.support.system.clock import SystemClock
+from tests.support.consensus.descriptions import describe
 from tests.support.consensus.drivers import DEADLINE_SECONDS, SETTINGS, Counter, Group, Link, add, play, until
 
 LONG_TIMEOUTS = ConsensusSettings(
@@ -211,7 +212,7 @@ def test_follower_acknowledges_before_applying(protocol: type[Engine], tmp_path:
         machine = Counter()
         machine.applied = said  # type: ignore[assignment]
         link = Link(group, MemberId("m1"))
-        link.send = lambda to, message, bulk: said.append(str(protocol.decode(message)))  # type: ignore[method-assign]
+        link.send = lambda to, message, bulk: said.append(describe(protocol.decode(message)))  # type: ignore[method-assign]
         driver = Driver(
             protocol=protocol,
             store=store, machine=machine, transport=link, settings=SETTINGS, clock=Frozen(), rng=random.Random(1),

@@ -194,9 +194,8 @@ def test_committed_entry_is_never_replaced() -> None:
         Heartbeat(3, 1),
     ],
 )
-def test_message_round_trips_and_prints_on_one_line(message: ConsensusMessage) -> None:
+def test_message_round_trips(message: ConsensusMessage) -> None:
     assert RaftEngine.decode(encode_message(message)) == message
-    assert "\n" not in str(message)
 
 
 def test_decoder_rejects_inconsistent_appends() -> None:

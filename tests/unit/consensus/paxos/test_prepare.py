@@ -348,7 +348,7 @@ def test_change_that_would_leave_no_election_quorum_is_refused() -> None:
     ids=lambda message: type(message).__name__,
 )
 def test_message_round_trips_and_is_refused_by_raft(message: ConsensusMessage) -> None:
-    assert PaxosEngine.decode(encode_message(message)) == message and "\n" not in str(message)
+    assert PaxosEngine.decode(encode_message(message)) == message
     with pytest.raises(Refused):
         RaftEngine.decode(encode_message(message))
 
