@@ -10,7 +10,7 @@ from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import Natural
 
 Positive = Annotated[int, msgspec.Meta(ge=1)]
-Time = Annotated[str, msgspec.Meta(extra_json_schema={"format": "date-time"})]  # See system.clock.rfc3339.
+Time = Annotated[str, msgspec.Meta(extra_json_schema={"format": "date-time"})]  # See support.system.clock.rfc3339.
 
 
 class Value(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -228,7 +228,7 @@ class BalancingRule(Value, frozen=True, omit_defaults=True):
     slots: Natural = 0  # 0: unknown.
     # The sides of a join that may be divided while the other is replicated, each as positions of the stage's edges.
     sides: tuple[tuple[int, ...], ...] = ()
-    has_headers: bool = False  # Each task needs the header rows of all maps. See `functions.decorators.takes_headers`.
+    has_headers: bool = False  # Each task needs the header rows of all maps. See the decorator `takes_headers`.
 
     @property
     def coalesces(self) -> bool:

@@ -71,7 +71,7 @@ class WorkerHeartbeatAck(Message, frozen=True):
 
 
 class DrainSession(Message, frozen=True):
-    """Drain a worker that is about to stop. The response is Draining, and the worker asks again until it is drained.
+    """Drain a worker that is about to stop. The response is DrainStatus. The worker asks again until it is drained.
 
     Unlike an operator's drain, this one ends with the session. Raises SessionEnded.
     """
@@ -317,7 +317,7 @@ RESERVE_TIMEOUT_S = 1.0  # An agent ignores a later response to ReserveCalls.
 
 
 class ReserveCalls(Message, frozen=True):
-    """Reserve up to `wanted` calls under a rate limit of a job (see functions/rate_limit.py). It is not logged."""
+    """Reserve up to `wanted` calls under a rate limit of a job (see engine/functions/rate_limit.py). Not logged."""
 
     job: JobId
     group: Natural
@@ -421,9 +421,7 @@ class Instruct(Message, frozen=True):
 
 
 AgentMessage = (
-    RegisterWorker | Registration | WorkerHeartbeat | WorkerHeartbeatAck | Report | ReportResponse | OfferBlocks |
-    OfferResponse
-    | ReportLostOutput | GetMapOutputs | MapOutputsPart | GetWinners | Winners | Instruct | LeaveCluster
-    | ReserveCalls | CallsReserved | DrainSession
-    | GetBlobRecord | BlobRecord
+    RegisterWorker | Registration | WorkerHeartbeat | WorkerHeartbeatAck | Report | ReportResponse | OfferBlocks
+    | OfferResponse | ReportLostOutput | GetMapOutputs | MapOutputsPart | GetWinners | Winners | Instruct | LeaveCluster
+    | ReserveCalls | CallsReserved | DrainSession | GetBlobRecord | BlobRecord
 )  # fmt: skip

@@ -42,5 +42,5 @@ class PaxosState(MemberState):
 
     @property
     def log_end(self) -> tuple[int, int]:
-        """The local counterpart of `Report.end`."""
+        """The local counterpart of `LogReport.end`."""
         return self.log.last_term, self.log.last_index

@@ -227,7 +227,7 @@ class OpenSegment(msgspec.Struct):
         self.preallocated = preallocated
 
     def drop_preallocated(self) -> None:
-        """Truncate the preallocated space. This is best effort: the next `Store.open` does it too."""
+        """Truncate the preallocated space. This is best effort: the next `LogStore.open` does it too."""
         if self.preallocated:
             with suppress(OSError):
                 self.file.truncate(self.size)

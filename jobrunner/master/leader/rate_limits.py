@@ -1,4 +1,4 @@
-"""The leader's schedules for the rate limits of jobs (see functions/rate_limit.py).
+"""The leader's schedules for the rate limits of jobs (see engine/functions/rate_limit.py).
 
 They are not replicated. Instead, a new leader grants no calls to a running job until all reservations of its
 predecessors must have ended. A job makes no calls while there is no leader.

@@ -44,7 +44,7 @@ def workers_to_avoid(
     return set(barred)
 
 
-class HeldWorker(msgspec.Struct, frozen=True):
+class WideTask(msgspec.Struct, frozen=True):
     """The task for which a worker is reserved. The worker gets no other task until this one fits."""
 
     job: JobId
@@ -63,7 +63,7 @@ class WorkerCapacity:
         self.slots = 0  # Total across these workers.
         self.free: dict[SessionId, int] = {}  # Load of each worker that has a free slot.
         self.full: dict[SessionId, int] = {}  # Load of the other workers.
-        self.held: dict[SessionId, HeldWorker] = {}  # Workers reserved for a wide task.
+        self.held: dict[SessionId, WideTask] = {}  # Workers reserved for a wide task.
 
     def update(self, id: SessionId, slots: int, attempts: int) -> None:
         if id not in self.slots_of:
@@ -97,7 +97,7 @@ class WorkerCapacity:
         return used
 
 
-class LeastLoaded:
+class LeastLoadedWorkers:
     """A selector that picks the least loaded worker with spare capacity for each attempt.
 
     Selectors with different depths can share one WorkerCapacity.
@@ -295,9 +295,7 @@ class FittingWorkers:
 
     # --- reservations -------------------------------------------------------------------------------------------------
 
-    def hold(
-        self, task: HeldWorker, resources: ResourceRequest, slots_max: float, barred: Container[SessionId]
-    ) -> None:
+    def hold(self, task: WideTask, resources: ResourceRequest, slots_max: float, barred: Container[SessionId]) -> None:
         """Reserve the worker on which the task is likely to fit first, within the per-job and cluster limits."""
         held = self._capacity.held
         assigned = self._state.assigned
@@ -336,7 +334,7 @@ class FittingWorkers:
             return False
         return any(one.size.gpus and one.attempt.job == job for one in assigned.by_session[id].values())
 
-    def serve_held(self, limits: SlotLimits) -> list[tuple[HeldWorker, SessionId]]:
+    def serve_held(self, limits: SlotLimits) -> list[tuple[WideTask, SessionId]]:
         """Return the tasks that now fit on their reserved workers. Cancel reservations whose task cannot run."""
         placed = []
         for id, task in list(self._capacity.held.items()):
@@ -356,7 +354,7 @@ class FittingWorkers:
                 self.served.add(task.job)
         return placed
 
-    def _assignable_request(self, task: HeldWorker, id: SessionId) -> ResourceRequest | None:
+    def _assignable_request(self, task: WideTask, id: SessionId) -> ResourceRequest | None:
         """Return a task's resource request, or None if the task cannot be assigned to this worker now."""
         job = self._state.begun.get(task.job)
         if job is None:

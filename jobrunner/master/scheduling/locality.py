@@ -12,8 +12,8 @@ from jobrunner.master.apply.access import allows, others_may_differ, same_requir
 from jobrunner.master.apply.map_locality import worker_keys
 from jobrunner.master.scheduling.capacity import (
     FittingWorkers,
-    HeldWorker,
-    LeastLoaded,
+    LeastLoadedWorkers,
+    WideTask,
     WorkerCapacity,
     unfit_workers,
     workers_to_avoid,
@@ -200,7 +200,7 @@ class DataLocalMaps:
     def is_exhausted(self) -> bool:
         return len(self._placed) >= self._stage.open_count
 
-    def take(self, candidates: LeastLoaded | None, slots_max: float) -> Taken | None:
+    def take(self, candidates: LeastLoadedWorkers | None, slots_max: float) -> Taken | None:
         """Place one more map, using at most `slots_max` slots. Return None if there is no capacity.
 
         `candidates` is None if the job may have wide tasks.
@@ -247,7 +247,7 @@ class DataLocalMaps:
             heappop(self._free)
         return None
 
-    def _take_next(self, candidates: LeastLoaded | None, slots_max: float) -> Taken | None:
+    def _take_next(self, candidates: LeastLoadedWorkers | None, slots_max: float) -> Taken | None:
         """Place the first open map that fits."""
         while (partition := self._next) is not None and self._passed < _PASSED_MAX:
             if partition in self._blocked:
@@ -273,7 +273,7 @@ class DataLocalMaps:
     def _is_ordinary(self, partition: int) -> bool:
         return partition not in self._failures and not self._job.runs_alone(self._stage, partition)
 
-    def _take_task(self, partition: int, candidates: LeastLoaded | None, slots_max: float) -> Taken | None:
+    def _take_task(self, partition: int, candidates: LeastLoadedWorkers | None, slots_max: float) -> Taken | None:
         """Find a worker for this map, preferring its hosts and avoiding workers where it has failed."""
         capacity = self._capacity
         fitting = self._fitting
@@ -293,7 +293,7 @@ class DataLocalMaps:
         if found := fitting.take(resources, slots_max, avoided.__contains__):
             return partition, *found
         if not self._has_held:
-            task = HeldWorker(self._job.submit.job, self._stage.spec.name, partition)
+            task = WideTask(self._job.submit.job, self._stage.spec.name, partition)
             fitting.hold(task, resources, slots_max, barred)
             self._has_held = True
         return None

@@ -16,7 +16,7 @@ from collections.abc import Container, Iterator
 from heapq import heapify, heappop, heapreplace
 from math import inf
 
-from jobrunner.master.scheduling.capacity import HeldWorker, WorkerCapacity, unfit_workers, workers_to_avoid
+from jobrunner.master.scheduling.capacity import WideTask, WorkerCapacity, unfit_workers, workers_to_avoid
 from jobrunner.master.scheduling.fair_share import PRIORITY_WEIGHTS, UsageHistory, slots_left
 from jobrunner.master.scheduling.scheduler import FailureTracker
 from jobrunner.master.state.commands import DropAttempts
@@ -194,7 +194,7 @@ class VictimSearch:
             self._open[id] -= 1
             return self._free_one_slot(job, avoided)
         self._open[id] = 0  # A job can reserve only one worker at a time.
-        task = HeldWorker(id, stage.spec.name, partition)
+        task = WideTask(id, stage.spec.name, partition)
         return self._free_worker(job, task, task_resource_request(job, stage, partition, shapes), avoided)
 
     def _free_one_slot(self, job: JobRecord, avoided: set[SessionId]) -> list[Token] | None:
@@ -210,7 +210,7 @@ class VictimSearch:
         return tokens
 
     def _free_worker(
-        self, job: JobRecord, task: HeldWorker, resources: ResourceRequest, avoided: set[SessionId]
+        self, job: JobRecord, task: WideTask, resources: ResourceRequest, avoided: set[SessionId]
     ) -> list[Token] | None:
         """Free enough capacity on one worker for a wide task, and reserve the worker."""
         victims = self._find_victims(job, resources, avoided)

@@ -24,9 +24,9 @@ import msgspec
 from jobrunner.master.apply.access import barred_workers, others_may_differ, same_requirement_until
 from jobrunner.master.scheduling.capacity import (
     FittingWorkers,
-    HeldWorker,
-    LeastLoaded,
+    LeastLoadedWorkers,
     Refuses,
+    WideTask,
     WorkerCapacity,
     unfit_workers,
     workers_to_avoid,
@@ -164,7 +164,7 @@ class Placer:
         self._prefetch_depth = attempts_ahead
         self._now = now
         self._max = placements_max
-        self._candidates: dict[int, LeastLoaded] = {}  # By depth.
+        self._candidates: dict[int, LeastLoadedWorkers] = {}  # By depth.
         self._fitting = FittingWorkers(state, capacity, lambda job: memory.is_overdue(job, now))
         self._sized: dict[JobId, bool] = {}  # Cached results of `_needs_extra_resources`.
         self._tasks: dict[JobId, OpenTasks] = {}
@@ -287,7 +287,7 @@ class Placer:
                 self.placements.append(Placement(id, name, partition, session))
                 return slots
             if not holds:
-                self._fitting.hold(HeldWorker(id, name, partition), resources, most, barred)
+                self._fitting.hold(WideTask(id, name, partition), resources, most, barred)
                 holds = True
             if resources == job.submit.resources and not others_may_differ(job, tasks.stage, partition):
                 return 0  # No other task has a smaller request.
@@ -314,10 +314,10 @@ class Placer:
             placed += 1
         return placed
 
-    def _candidates_for(self, depth: int) -> LeastLoaded:
+    def _candidates_for(self, depth: int) -> LeastLoadedWorkers:
         candidates = self._candidates.get(depth)
         if candidates is None:
-            candidates = self._candidates[depth] = LeastLoaded(self._capacity, depth, self._has_short_attempt)
+            candidates = self._candidates[depth] = LeastLoadedWorkers(self._capacity, depth, self._has_short_attempt)
         return candidates
 
     def _has_short_attempt(self, id: SessionId) -> bool:
@@ -373,7 +373,7 @@ class Placer:
             tasks.passed += 1
         return False
 
-    def _place_map(self, job: JobRecord, tasks: OpenTasks, candidates: LeastLoaded | None, most: float) -> int:
+    def _place_map(self, job: JobRecord, tasks: OpenTasks, candidates: LeastLoadedWorkers | None, most: float) -> int:
         """Place a map of a stage with locations and return its slots, or 0. See `DataLocalMaps.take`."""
         assert tasks.stage is not None
         id = job.submit.job

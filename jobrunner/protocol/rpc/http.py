@@ -3,7 +3,7 @@
 The internal routes serve other cluster processes and require the cluster token. Requests that a web page may have
 triggered (an `Origin` header or a foreign `Host`) are rejected even with the token.
 
-All other paths go to the HTTP front end, which does its own authorization (see `web/access/authorization.py`). Without
+All other paths go to the HTTP front end, which does its own authorization (see `cluster/web/access/`). Without
 a front end, they require the cluster token too.
 """
 
