@@ -360,8 +360,6 @@ def _forget_jobs(state: MasterState, command: ForgetJobs) -> Result:
 
 
 def _assign(state: MasterState, command: Assign) -> Result:
-    """Start the placed attempts and return how many were started."""
-    started = 0
     open_stages: dict[JobId, list[StageRecord]] = {}  # Cached per job: assigning a task closes no other stage.
     # The leader has counted every placement as load, also those that turn out to be stale.
     state.assigned.mark_changed(placement.session for placement in command.placements)
@@ -375,9 +373,8 @@ def _assign(state: MasterState, command: Assign) -> Result:
         if stage.state_of(placement.partition) != TaskState.OPEN or stage not in open_stages[placement.job]:
             continue
         with JobErrorBoundary(state, placement.job):
-            if transitions.assign(state, job, stage, placement):
-                started += 1
-    return started
+            transitions.assign(state, job, stage, placement)
+    return None
 
 
 def _find_target(state: MasterState, placement: Placement) -> tuple[JobRecord, StageRecord] | None:

@@ -61,8 +61,6 @@ class Leases:
         if now < self._earliest:
             return verdicts
         self._earliest = min(self._deadlines.values(), default=inf)
-        if now < self._earliest:
-            return verdicts
         for id, deadline in self._deadlines.items():
             if deadline <= now and id not in self._gone:
                 verdicts.append((id, f"no heartbeat for {self.ttl_s:g} s"))

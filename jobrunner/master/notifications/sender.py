@@ -90,8 +90,7 @@ class NotificationSender:
         pending = self._outbox().pending
         now = self._now()
         busy = Counter(sink for _, sink in self._sending)
-        if self._due:
-            self._due = {key: due for key, due in self._due.items() if key[0] in pending}
+        self._due = {key: due for key, due in self._due.items() if key[0] in pending}
         for job, notifications in pending.items():
             sinks: set[str] = set()
             for notification in notifications:

@@ -3,7 +3,6 @@
 from typing import Any
 
 import msgspec
-import pytest
 
 from jobrunner.master.group.backup import TOKEN_MAX
 from jobrunner.master.leader.controller import Controller, LeaderLimits
@@ -203,15 +202,12 @@ def test_tick_visits_only_changed_workers(cluster: FakeCluster) -> None:  # noqa
 def test_failing_commit_task_is_retried_with_backoff() -> None:
     """A retraction is retried indefinitely, and would flood the log without backoff."""
     failures, attempt = FailureTracker(), AttemptId(JOB, StageName("retract"), 0, 0)
-    pauses = []
-    for _ in range(12):
+    for pause_s in (0.0, 0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 5.0, 5.0):
         failures.add(SessionId(1), attempt, 100.0)
-        failed = failures.of(JOB, StageName("retract"), 0)
-        assert failed is not None
-        pauses.append(max(0.0, failed.pause_until - 100.0))
-    assert pauses[0] == 0 and pauses[1] == pytest.approx(0.1) and pauses[-1] == 5.0
+        assert failures.is_paused(JOB, attempt.stage, 99.99 + pause_s) == (pause_s > 0)
+        assert not failures.is_paused(JOB, attempt.stage, 100.01 + pause_s)
     failures.keep_only(set[JobId]())
-    assert not failures.count_of(JOB)
+    assert not failures.of(JOB, attempt.stage, 0)
 
 
 def test_open_tasks_are_ordered_without_full_scan() -> None:
