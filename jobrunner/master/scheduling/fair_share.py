@@ -91,7 +91,7 @@ class JobWatch:
 
 PRIORITY_WEIGHTS = {priority: 4.0**level for level, priority in enumerate(reversed(Priority), -2)}
 _HALF_LIFE_S = 300.0  # Half-life of recorded usage.
-_RESCALE_AT = 1e100
+_HALF_LIVES_MAX = 300  # Usage is rescaled after this many, long before its weight would overflow a float.
 
 
 class QueueRule(msgspec.Struct, frozen=True):
@@ -149,16 +149,17 @@ class UsageHistory:
         self.reserved: dict[Hashable, int] = {}
 
     def factor(self, now: float) -> float:
-        """Return the weight in `used` of one second of usage at time `now`."""
-        return float(2.0 ** ((now - self._began) / _HALF_LIFE_S))
+        """Return the weight in `used` of one second of usage at time `now`. This may rescale `used`."""
+        half_lives = (now - self._began) / _HALF_LIFE_S
+        if half_lives <= _HALF_LIVES_MAX:
+            return float(2.0**half_lives)
+        self.used = {key: used * 0.5**half_lives for key, used in self.used.items()}
+        self._began = now
+        return 1.0
 
     def add_run(self, submit: SubmitJob, seconds: float, now: float) -> None:
         """Add run time to the usage of a job, its user and its queue."""
         factor = self.factor(now)
-        if factor > _RESCALE_AT:
-            self.used = {key: used / factor for key, used in self.used.items()}
-            self._began = now
-            factor = 1.0
         for key in (submit.job, (submit.queue, submit.user), submit.queue):
             self.used[key] = self.used.get(key, 0.0) + seconds * factor
 

@@ -5,7 +5,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from jobrunner.master.leader.controller import Controller, LeaderLimits
-from jobrunner.master.scheduling.fair_share import QueueRule, SharingRules, sharing_rules
+from jobrunner.master.scheduling.fair_share import QueueRule, SharingRules, UsageHistory, sharing_rules
 from jobrunner.master.state.commands import Kill, Prioritize
 from jobrunner.protocol.values import Priority
 from jobrunner.protocol.worker import HeldAttempt, WorkerHeartbeat
@@ -233,3 +233,25 @@ def test_full_entry_of_short_tasks_targets_few_workers(maps: int, counts: list[i
     for proposal in proposals:
         cluster.propose(proposal.command)
     assert [cluster.state.assigned.tasks[id] for id in workers] == counts
+
+
+def test_leader_schedules_after_an_idle_week() -> None:
+    """The weight of new usage doubles every five minutes, which overflows a float within four days."""
+    cluster = SharedCluster()
+    cluster.register(0, slots=2)
+    cluster.now += 7 * 86_400
+    job = cluster.add(1, 2)
+    cluster.settle()
+    assert cluster.slots_of(job) == [2]
+
+
+def test_usage_decays_across_a_rescale_and_is_kept_only_for_active_jobs() -> None:
+    cluster = SharedCluster()
+    active, ended = (cluster.state.jobs[cluster.add(number, 1, user=user)] for number, user in ((1, "a"), (2, "b")))
+    history = UsageHistory(RULES, 0.0)
+    for now in range(0, 300_000, 300):  # In half-lives.
+        history.add_run(active.submit, 1.0, now)
+        history.add_run(ended.submit, 1.0, now)
+        assert history.used[active.submit.job] / history.factor(now) == pytest.approx(2 - 0.5 ** (now / 300))
+    history.keep_only({active.submit.job: active})
+    assert history.used.keys() == {active.submit.job, ("default", "a"), "default"}
