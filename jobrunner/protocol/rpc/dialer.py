@@ -92,7 +92,7 @@ class _Callbacks(RejectingHandler):
 
     async def on_request(self, peer: Connection, message: msgspec.Struct) -> msgspec.Struct:
         if self._on_request is None:
-            raise Refused(f"{type(message).__name__}: this peer does not accept requests")
+            return await super().on_request(peer, message)
         return await self._on_request(message)
 
     def on_push(self, peer: Connection, message: msgspec.Struct) -> None:

@@ -10,7 +10,7 @@ from jobrunner.cli.output.display import LiveDisplay, PlainDisplay
 from jobrunner.cli.output.formatting import cluster_object, cluster_text, end_line, jobs_text, progress_line, to_json
 from jobrunner.cli.output.formatting import status_text as text_of
 from jobrunner.protocol.client import JobState
-from jobrunner.protocol.status import ConsensusInfo, JobStatus, MasterInfo
+from jobrunner.protocol.status import ConsensusInfo, JobStatus, MasterInfo, TaskResources
 from jobrunner.support.system.clock import rfc3339
 from tests.support.fakes.cli import JOB, cluster_info, status_of
 
@@ -214,3 +214,9 @@ def test_live_display_renders_every_state() -> None:
     with LiveDisplay() as display:
         for state in (JobState.QUEUED, JobState.RUNNING, JobState.COMMITTING, JobState.COMMITTED):
             display.show(changed(status_of(state), done=3 if state is JobState.COMMITTED else 1))
+
+
+def test_status_shows_requested_resources() -> None:
+    resources = TaskResources(cpus=1.5, memory_bytes=2 << 30, gpus=1)
+    status = msgspec.structs.replace(status_of(JobState.RUNNING), resources=resources)
+    assert "1.5 cpus, 2 GiB and 1 gpu for each task" in text_of(status)

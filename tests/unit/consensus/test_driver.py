@@ -3,6 +3,7 @@
 import asyncio
 import random
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -287,3 +288,16 @@ def test_paused_member_is_stale_until_it_hears_from_the_group(
         await until(lambda: all(driver.stale_s() < 100 for driver in drivers))
 
     play(protocol, tmp_path, 3, body)
+
+
+def test_failed_snapshot_write_is_fatal(
+    protocol: type[Engine], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    failure = StorageFailed("the disk is full")
+    monkeypatch.setattr(LogStore, "save_snapshot", Mock(side_effect=failure))
+
+    async def body(group: Group) -> None:
+        await until(lambda: group.fatal or None)
+        assert group.fatal == [failure]
+
+    play(protocol, tmp_path, 1, body, ConsensusSettings(snapshot_entries=1))

@@ -261,3 +261,15 @@ def test_drivers_take_restore_and_transfer_snapshots(protocol: type[Engine], tmp
                 await driver.stop()
 
     asyncio.run(run())
+
+
+def test_log_opens_if_it_replaces_entries_of_deleted_segments() -> None:
+    disk = FaultyDisk(Random(1))
+    store = new_store(disk, commit=1)
+    replacements = tuple(entry(index, 3) for index in range(3, 7))
+    store.write(SaveRequest(HardState(3, None, 4), replacements))
+    store.sync()
+    store.save_snapshot(Snapshot(4, 3, GROUP, b"state"))
+    store.drop_prefix(4)
+    log = reopen(disk).log
+    assert tuple(log.slice(log.first_index, log.last_index, 1 << 20)) == replacements

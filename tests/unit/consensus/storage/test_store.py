@@ -412,3 +412,14 @@ def test_failed_write_or_sync_is_permanent(fault: str) -> None:
         store.write(save(data(2)))
     simulated.kill()
     disk.open().close()
+
+
+def test_zeroed_sector_before_a_valid_frame_is_corruption(disk: Disk) -> None:
+    """It looks like a torn write, but truncating there would drop entries that were acknowledged."""
+    disk.reopen()
+    start = len(disk.bytes_of(disk.path(1)))
+    disk.write(save(data(2, text=b"x" * 1_000)), save(data(3)))
+    content = disk.bytes_of(disk.path(1))
+    disk.put(disk.path(1), content[:start] + bytes(512 - start) + content[512:])
+    with pytest.raises(CorruptData, match=f"offset {start}"):
+        disk.reopen()

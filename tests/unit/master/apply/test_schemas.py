@@ -106,3 +106,8 @@ def test_merged_type_covers_both_inputs(types: list[Any], merged: Any) -> None:
     assert merge_types(types) == merge_types(types[::-1]) == merged
     assert merge_types([*types, "null"]) == merged
     assert msgspec.json.decode(msgspec.json.encode(merged)) == merged
+
+
+def test_conflict_between_rows_of_two_tasks_names_the_field() -> None:
+    error = run(['{"a":"int","b":"int"}', '{"a":"int","b":"str"}'], slots=4).state.jobs[JOB].error
+    assert error is not None and "field 'b'" in error.message

@@ -4,11 +4,11 @@ import pytest
 from msgspec.structs import replace
 
 from jobrunner.master.apply.access import open_requirements
-from jobrunner.master.state.commands import LoseOutput
+from jobrunner.master.state.commands import LoseOutput, Offer
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.protocol.client import StageSpec
 from jobrunner.protocol.values import PartitionShare, TaskKind
-from jobrunner.protocol.worker import LossKind, Verdict
+from jobrunner.protocol.worker import BlockOffer, LossKind, MapResult, Verdict
 from jobrunner.support.errors import Refused
 from jobrunner.support.ids import AttemptId, SessionId, StageName
 from tests.support.masters.fake_cluster import JOB, FakeCluster, map_outputs
@@ -177,3 +177,24 @@ def test_multi_step_job_continues_after_snapshot_restore(chain: Chain) -> None:
         chain.end(stage)
         chain.end(stage)
     assert chain.state.jobs[JOB].all_sealed()
+
+
+@pytest.mark.parametrize(("before", "stage"), [(["1-map"], "1-reduce"), (["1-map", "1-reduce"], "2-map")])
+def test_intermediate_output_from_replaced_input_is_rejected(chain: Chain, before: list[str], stage: str) -> None:
+    """A slow task may finish after the first step has been rerun with other output."""
+    for name in before:
+        chain.end(name)
+    chain.tick()
+    chain.tick()
+    stale = chain.result(chain.running(stage)[0][1])
+    assert isinstance(stale, MapResult)
+    chain.lose(0)
+    chain.lose(1)
+    chain.tick()
+    chain.tick()
+    session, start = chain.running("1-map")[0]
+    chain.report(session, chain.result(start, other=99))
+    block = BlockOffer(stale.attempt, stale.token, stale.digest, 1, 10, input_digest=stale.input_digest)
+    assert chain.propose(Offer(session, [block])) == [False]
+    assert chain.report(session, stale) == Verdict.LOST
+    assert chain.table(stage).recorded == 0

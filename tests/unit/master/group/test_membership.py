@@ -296,3 +296,12 @@ def test_master_exits_when_removed_but_not_while_joining() -> None:
     made.on_members(MemberList(2, True, (member(B, 1),), (member(A, 0),)))
     made.on_members(MemberList(3, True, (member(B, 1),)))
     assert removed == ["removed"]
+
+
+def test_new_learner_replaces_a_lost_one_at_its_address() -> None:
+    async def scene(changes: GroupMembership, driver: FakeDriver) -> None:
+        await changes.add(AddMaster(3, D, "127.0.0.1:1003"))
+        await changes.add(AddMaster(3, "e" * 32, "127.0.0.1:1003"))
+        assert [one.id for one in driver.members.learners] == ["e" * 32]
+
+    play(scene)

@@ -141,3 +141,18 @@ def test_silent_worker_is_no_broken_link() -> None:
         assert not cluster.leader.is_link_broken(cluster.state, reader, lost)
     cluster.heartbeat(first)
     assert cluster.leader.is_link_broken(cluster.state, reader, lost)
+
+
+def test_borrower_of_the_whole_worker_alone_is_blamed_for_its_loss() -> None:
+    cluster = FakeCluster()
+    first, second = cluster.register(0, slots=1), cluster.register(1, slots=1)
+    cluster.submit(maps=4, reduces=2)
+    cluster.run_stage("setup")
+    cluster.run_stage("map")
+    (waiter,) = cluster.held[second].values()
+    lose(cluster, first)
+    ((_, borrower),) = cluster.running("map")
+    lose(cluster, second)
+    job = cluster.state.jobs[JOB]
+    assert job.losses_of(job.stages[MAP], borrower.attempt.partition)
+    assert not job.losses_of(job.stages[REDUCE], waiter.attempt.partition)

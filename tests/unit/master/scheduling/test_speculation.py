@@ -4,6 +4,7 @@ import pytest
 
 from jobrunner.master.scheduling import speculation
 from jobrunner.master.scheduling.speculation import DONE_MIN
+from jobrunner.master.scheduling.worker_health import WorkerHealth
 from jobrunner.master.state.commands import DrainWorkers, EndSession, Placement, Speculate
 from jobrunner.master.state.snapshot import decode_state, encode_state
 from jobrunner.master.views.jobs import job_status, worker_page
@@ -267,3 +268,14 @@ def test_median_is_computed_once_for_all_heartbeats(monkeypatch: pytest.MonkeyPa
     for session in sessions:
         finder.find_stragglers(masters.state, session, 1.0)
     assert not finder and len(medians) == 2
+
+
+def test_worker_whose_tasks_succeed_elsewhere_is_avoided_for_longer_each_time() -> None:
+    health, faulty = WorkerHealth(avoid_s=10), SessionId(1)
+    health.follow([faulty, SessionId(2), SessionId(3)])
+    for now, avoided_s in ((0, 10), (10, 20), (1_000, 10)):
+        health.changes(now)
+        for _ in range(3):
+            assert not health.is_avoided(faulty)
+            health.failed(faulty, "map/0", now)
+        assert health.reasons(now)[faulty].endswith(f"for {avoided_s} s")

@@ -238,3 +238,11 @@ def test_upload_needs_only_a_commit_quorum(tmp_path: Path) -> None:
             assert [path.read_bytes() for path in masters.copies()] == [DATA] * 2
 
     run(main)
+
+
+@with_masters
+async def test_client_downloads_a_blob_that_only_some_masters_have(masters: Masters) -> None:
+    await masters.upload()
+    masters.copies()[0].unlink()
+    await masters.client.download_blob(BLOB, str(masters.home / "copy"))
+    assert (masters.home / "copy").read_bytes() == DATA

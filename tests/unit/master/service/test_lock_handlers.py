@@ -375,3 +375,13 @@ def test_transaction_with_oversized_response_is_rejected_before_applying(front: 
     assert not begin(
         OperationRequest(client, 102, 102, Transact([], [Get("a"), Get("b")], [])), pytest.fail, pytest.fail
     )
+
+
+def test_lock_listing_is_paginated(cluster: LockCluster, front: MasterStub) -> None:
+    client = cluster.open()
+    names = [f"{number:03}" for number in range(101)]
+    for sequence, name in enumerate(names, 1):
+        cluster.acquire(client, sequence, name)
+    first = run(front.send(ListLocks()))
+    second = run(front.send(ListLocks(after=first.next)))
+    assert [lock.name for lock in first.locks + second.locks] == names and second.next is None

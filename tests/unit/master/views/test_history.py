@@ -3,10 +3,10 @@
 import pytest
 
 from jobrunner.cli.output.formatting import history_text, lock_history_text, of_attempt
-from jobrunner.master.state.commands import EndSession
+from jobrunner.master.state.commands import EndSession, Kill
 from jobrunner.master.state.jobs import JobEventLog
-from jobrunner.master.views.jobs import job_history
-from jobrunner.protocol.client import GetHistory, HistoryEvent
+from jobrunner.master.views.jobs import cluster_events, job_history
+from jobrunner.protocol.client import GetClusterEvents, GetHistory, HistoryEvent
 from jobrunner.protocol.locks import ForcedRelease, LockInfo, LockList, LockOwner
 from jobrunner.protocol.status import JobHistory
 from jobrunner.protocol.values import EndCause
@@ -109,3 +109,24 @@ def test_lock_history_includes_reason_for_forced_release() -> None:
     assert "force-released from old@there (token 7): host is gone" in text
     assert "held (exclusive, token 9) by me@here, for 3.0 s" in text and "now: exclusive" in text
     assert lock_history_text("a", found) == "lock a\nnow: free"
+
+
+def test_task_history_says_why_an_open_task_does_not_run(cluster: FakeCluster) -> None:
+    request = GetHistory(JOB, TaskId(JOB, MAP, 0))
+    cluster.submit()
+    assert job_history(cluster.state, request).now == "not schedulable: the job is queued"
+    (session,) = start_job(cluster, workers=1)
+    cluster.propose(EndSession(session, "gone"))
+    assert job_history(cluster.state, request).now == "waiting for a worker: none is live"
+    cluster.propose(Kill(JOB, ""))
+    assert job_history(cluster.state, request).now == "never finished: the job is killed"
+
+
+def test_cluster_events_are_paginated(cluster: FakeCluster) -> None:
+    cluster.register(0)
+    cluster.register(1)
+    first = cluster_events(cluster.state, GetClusterEvents(), bytes_max=1)
+    assert first.next is not None
+    second = cluster_events(cluster.state, GetClusterEvents(first.next), bytes_max=1)
+    assert [event.who for event in first.events + second.events] == ["worker 0 (w0)", "worker 1 (w1)"]
+    assert second.next is None

@@ -14,6 +14,7 @@ from aiohttp import web
 from jobrunner.protocol.rpc import transfer
 from jobrunner.protocol.rpc.address import join_address, split_address
 from jobrunner.protocol.rpc.channel import PROTOCOL, Hello, OpeningFrame, Push, Rejection, Welcome
+from jobrunner.protocol.rpc.connection import RejectingHandler
 from jobrunner.protocol.rpc.dialer import ClusterSession, fetch, open_wire
 from jobrunner.protocol.rpc.server import RpcServer, bind
 from jobrunner.support.errors import Denied, Refused, SpecError, Unavailable
@@ -407,3 +408,14 @@ def test_caller_that_stops_reading_a_value_is_disconnected(monkeypatch: pytest.M
             wire.close()
 
     run(main, loop=loop)
+
+
+def test_server_without_requests_refuses_a_call() -> None:
+    async def main() -> None:
+        async with serving(RejectingHandler()) as server:
+            connection = await dial(server.address)
+            with pytest.raises(Refused, match="does not accept requests"):
+                await connection.call(EchoRequest("hello"), 60)
+            await connection.close()
+
+    run(main)
