@@ -360,6 +360,8 @@ def _forget_jobs(state: MasterState, command: ForgetJobs) -> Result:
 
 
 def _assign(state: MasterState, command: Assign) -> Result:
+    """Start the placed attempts and return how many were started."""
+    started = 0
     open_stages: dict[JobId, list[StageRecord]] = {}  # Cached per job: assigning a task closes no other stage.
     # The leader has counted every placement as load, also those that turn out to be stale.
     state.assigned.mark_changed(placement.session for placement in command.placements)
@@ -373,8 +375,9 @@ def _assign(state: MasterState, command: Assign) -> Result:
         if stage.state_of(placement.partition) != TaskState.OPEN or stage not in open_stages[placement.job]:
             continue
         with JobErrorBoundary(state, placement.job):
-            transitions.assign(state, job, stage, placement)
-    return None
+            if transitions.assign(state, job, stage, placement):
+                started += 1
+    return started
 
 
 def _find_target(state: MasterState, placement: Placement) -> tuple[JobRecord, StageRecord] | None:
