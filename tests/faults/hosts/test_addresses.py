@@ -126,7 +126,7 @@ def test_clone_gets_new_identity_and_restart_keeps_it(cluster: Deployment) -> No
     for host in (b, c):
         host.kill("worker")
         set_environment(host, 1)
-    cluster.wait_for_workers("a")
+    wait_until(lambda: len(live_workers(cluster)) == 1, what="the killed workers to be lost, not only suspect")
     original, copy = (host.disk / "etc/jobrunner/worker-1" for host in (b, c))
     first = identity(original)
     shutil.copytree(original, copy)
