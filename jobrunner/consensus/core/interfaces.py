@@ -32,11 +32,11 @@ class StateMachine(Protocol):
         """Replace the state with a snapshot taken by any member. Raises CorruptData or LogTooNew."""
         ...
 
-    def leading(self, epoch: int) -> None:
+    def on_leading(self, epoch: int) -> None:
         """Handle becoming the leader of `epoch`. All entries from earlier epochs have been applied."""
         ...
 
-    def following(self, epoch: int, leader: MemberId | None) -> None:
+    def on_following(self, epoch: int, leader: MemberId | None) -> None:
         """Handle a change of epoch or leader while not leading. `leader` is None if unknown."""
         ...
 
@@ -62,7 +62,7 @@ class MemberList(msgspec.Struct, frozen=True):
     is absent from a committed configuration was removed permanently, and its process should exit.
     """
 
-    index: int  # Log index of this configuration (0 for the initial one). Pass it as `expected` to change it.
+    index: int  # Log index of this configuration (0 for the initial one).
     committed: bool
     voters: tuple[Member, ...] = ()
     learners: tuple[Member, ...] = ()
@@ -110,9 +110,6 @@ class GroupRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     protocol: str = "raft"
     commit_quorum: int = 0  # As in ConsensusSettings.
-
-
-DEFAULT_RULES = GroupRules()
 
 
 class ConsensusSettings(msgspec.Struct, frozen=True):

@@ -16,7 +16,7 @@ from collections.abc import Container, Iterator
 from heapq import heapify, heappop, heapreplace
 from math import inf
 
-from jobrunner.master.scheduling.capacity import HeldWorker, WorkerCapacity, unfit_workers, workers_to_avoid
+from jobrunner.master.scheduling.capacity import WideTask, WorkerCapacity, unfit_workers, workers_to_avoid
 from jobrunner.master.scheduling.fair_share import PRIORITY_WEIGHTS, UsageHistory, slots_left
 from jobrunner.master.scheduling.scheduler import FailureTracker
 from jobrunner.master.state.commands import DropAttempts
@@ -189,12 +189,12 @@ class VictimSearch:
         (partition,) = job.next_tasks(stage, 1)
         failed = self._failures.of(id, stage.spec.name, partition)
         barred = unfit_workers(self._state, job, stage, partition, self._capacity)
-        avoided = workers_to_avoid(failed.sessions if failed else set(), among=self._capacity.slots_of, barred=barred)
+        avoided = workers_to_avoid(failed, among=self._capacity.slots_of, barred=barred)
         if not needs_extra_resources(job, shapes):
             self._open[id] -= 1
             return self._free_one_slot(job, avoided)
         self._open[id] = 0  # A job can reserve only one worker at a time.
-        task = HeldWorker(id, stage.spec.name, partition)
+        task = WideTask(id, stage.spec.name, partition)
         return self._free_worker(job, task, task_resource_request(job, stage, partition, shapes), avoided)
 
     def _free_one_slot(self, job: JobRecord, avoided: set[SessionId]) -> list[Token] | None:
@@ -210,7 +210,7 @@ class VictimSearch:
         return tokens
 
     def _free_worker(
-        self, job: JobRecord, task: HeldWorker, resources: ResourceRequest, avoided: set[SessionId]
+        self, job: JobRecord, task: WideTask, resources: ResourceRequest, avoided: set[SessionId]
     ) -> list[Token] | None:
         """Free enough capacity on one worker for a wide task, and reserve the worker."""
         victims = self._find_victims(job, resources, avoided)

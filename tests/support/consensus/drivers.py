@@ -44,10 +44,10 @@ class Counter:
     def restore(self, data: bytes) -> None:
         (self.total,) = struct.unpack("<q", data)
 
-    def leading(self, epoch: int) -> None:
+    def on_leading(self, epoch: int) -> None:
         self.heard.append(("leading", epoch))
 
-    def following(self, epoch: int, leader: MemberId | None) -> None:
+    def on_following(self, epoch: int, leader: MemberId | None) -> None:
         self.heard.append(("following", epoch))
 
 
@@ -81,7 +81,7 @@ class Group:
         driver = self.drivers[member] = Driver(
             protocol=self.protocol,
             store=store, machine=machine, transport=Link(self, member), settings=self.settings, clock=SystemClock(),
-            rng=random.Random(member), on_fatal=self.fatal.append,
+            rng=random.Random(member), on_fatal=self.fatal.append, on_members=lambda _: None, on_completed=lambda: None,
         )  # fmt: skip
         await driver.start(campaign=campaign)
         for other in self.drivers:

@@ -3,6 +3,7 @@
 import asyncio
 import random
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -14,6 +15,7 @@ from jobrunner.consensus.storage.store import LogStore
 from jobrunner.support.errors import NotLeader, Refused, StorageFailed, Unavailable, Unknown
 from jobrunner.support.ids import MemberId
 from jobrunner.support.system.clock import SystemClock
+from tests.support.consensus.descriptions import describe
 from tests.support.consensus.drivers import DEADLINE_SECONDS, SETTINGS, Counter, Group, Link, add, play, until
 
 LONG_TIMEOUTS = ConsensusSettings(
@@ -211,11 +213,11 @@ def test_follower_acknowledges_before_applying(protocol: type[Engine], tmp_path:
         machine = Counter()
         machine.applied = said  # type: ignore[assignment]
         link = Link(group, MemberId("m1"))
-        link.send = lambda to, message, bulk: said.append(str(protocol.decode(message)))  # type: ignore[method-assign]
+        link.send = lambda to, message, bulk: said.append(describe(protocol.decode(message)))  # type: ignore[method-assign]
         driver = Driver(
             protocol=protocol,
             store=store, machine=machine, transport=link, settings=SETTINGS, clock=Frozen(), rng=random.Random(1),
-            on_fatal=group.fatal.append,
+            on_fatal=group.fatal.append, on_members=lambda _: None, on_completed=lambda: None,
         )  # fmt: skip
         await driver.start()
         for index in (2, 3):
@@ -286,3 +288,16 @@ def test_paused_member_is_stale_until_it_hears_from_the_group(
         await until(lambda: all(driver.stale_s() < 100 for driver in drivers))
 
     play(protocol, tmp_path, 3, body)
+
+
+def test_failed_snapshot_write_is_fatal(
+    protocol: type[Engine], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    failure = StorageFailed("the disk is full")
+    monkeypatch.setattr(LogStore, "save_snapshot", Mock(side_effect=failure))
+
+    async def body(group: Group) -> None:
+        await until(lambda: group.fatal or None)
+        assert group.fatal == [failure]
+
+    play(protocol, tmp_path, 1, body, ConsensusSettings(snapshot_entries=1))
