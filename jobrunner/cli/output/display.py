@@ -4,7 +4,6 @@ Results go to stdout. Progress and anything printed by the job's functions go to
 """
 
 import contextlib
-import io
 import os
 import sys
 import time
@@ -12,12 +11,12 @@ from collections.abc import Callable
 from itertools import groupby
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Protocol, Self, TextIO
+from typing import TYPE_CHECKING, Self, TextIO
 
 import msgspec
 
 from jobrunner.cli.output.formatting import progress_line, stage_notes, waiting_text
-from jobrunner.cli.output.stdio import redirect_to_devnull
+from jobrunner.cli.output.stdio import redirect_to_devnull, unescaped_stderr
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.protocol.status import JobStatus
 from jobrunner.support.encoding.terminal import escape_controls
@@ -32,59 +31,12 @@ _BYTES_MAX = 1 << 20  # Output from the job's functions is truncated after this.
 _READ_BYTES = 1 << 16
 
 
-class Display(Protocol):
-    """A job progress display. Use it as a context manager, which restores the terminal on exit."""
-
-    def show(self, status: JobStatus) -> None: ...
-    def write(self, text: str) -> None:
-        """Show text printed by the job's functions."""
-        ...
-
-    def __enter__(self) -> Self: ...
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None: ...
-
-
-def make_display(stream: TextIO | None = None) -> Display:
-    """Return a display for `stream`, which defaults to stderr."""
-    stream = stream or sys.stderr
-    can_draw = stream.isatty() and os.environ.get("TERM") not in ("dumb", "unknown")
+def make_display() -> "contextlib.AbstractContextManager[LiveDisplay | PlainDisplay]":
+    """Return a display of a job's progress on stderr. Leaving the context restores the terminal."""
+    can_draw = sys.stderr.isatty() and os.environ.get("TERM") not in ("dumb", "unknown")
     if can_draw:
-        return SafeDisplay(LiveDisplay(), stream)
-    return SafeDisplay(PlainDisplay(stream), stream)
-
-
-class SafeDisplay:
-    """A wrapper that discards output once the terminal or pipe is closed, instead of failing the job."""
-
-    def __init__(self, display: Display, stream: TextIO) -> None:
-        self._display = display
-        self._stream = stream
-
-    def show(self, status: JobStatus) -> None:
-        try:
-            self._display.show(status)
-        except OSError:
-            redirect_to_devnull(self._stream)
-
-    def write(self, text: str) -> None:
-        try:
-            self._display.write(text)
-        except OSError:
-            redirect_to_devnull(self._stream)
-
-    def __enter__(self) -> Self:
-        self._display.__enter__()
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        try:
-            self._display.__exit__(kind, error, trace)
-        except OSError:
-            redirect_to_devnull(self._stream)
+        return LiveDisplay()
+    return contextlib.nullcontext(PlainDisplay(sys.stderr))
 
 
 class PlainDisplay:
@@ -117,14 +69,6 @@ class PlainDisplay:
     def write(self, text: str) -> None:
         print(text, file=self._stream, flush=True)
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        pass
-
 
 class LiveDisplay:
     """A display with a progress bar per stage and the job's wait reason."""
@@ -138,9 +82,7 @@ class LiveDisplay:
             def write(self, text: str) -> int:
                 return super().write(escape_controls(text))
 
-        # Rich draws with control characters, so it bypasses the escaping of sys.stderr.
-        raw = io.BufferedWriter(io.FileIO(sys.stderr.fileno(), "w", closefd=False))
-        console = Console(file=io.TextIOWrapper(raw, sys.stderr.encoding, errors="backslashreplace"))
+        console = Console(file=unescaped_stderr())  # Rich draws with control characters.
         self._redirected = contextlib.redirect_stderr(ConsoleProxy(console, sys.stderr))
         self._progress = Progress(
             TextColumn("{task.description:<10}", markup=False),

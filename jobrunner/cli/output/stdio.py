@@ -62,6 +62,16 @@ class _ErrorIgnoringFile(_EscapingFile):
             return len(data)
 
 
+class _UnescapedFile(_ErrorIgnoringFile):
+    is_escaping = False
+
+
+def unescaped_stderr() -> TextIO:
+    """Return a stream to stderr that passes control characters, and survives the closing of the terminal."""
+    buffer = io.BufferedWriter(_UnescapedFile(sys.stderr.fileno(), "w", closefd=False))
+    return io.TextIOWrapper(buffer, sys.stderr.encoding, errors="backslashreplace")
+
+
 def guard_streams() -> None:
     """Escape control characters on stderr, and on stdout if it is a terminal. A pipe or file gets the exact result.
 

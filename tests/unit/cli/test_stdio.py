@@ -4,14 +4,16 @@ import json
 import os
 import subprocess
 import sys
+from collections.abc import Callable
+from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path
-from typing import TextIO
+from typing import Any, TextIO
 
 import pytest
 
-from jobrunner.cli.output.display import make_display
+from jobrunner.cli.output.display import LiveDisplay, make_display
 from jobrunner.cli.output.formatting import to_json
-from jobrunner.cli.output.stdio import print_outcome
+from jobrunner.cli.output.stdio import guard_streams, print_outcome
 from jobrunner.protocol.client import JobState
 from tests.support.fakes.cli import status_of
 
@@ -68,7 +70,7 @@ def test_dumb_terminal_gets_plain_progress_lines(monkeypatch: pytest.MonkeyPatch
     ours, theirs = os.openpty()
     with os.fdopen(theirs, "w") as stream:
         monkeypatch.setenv("TERM", "dumb")
-        with make_display(stream) as display:
+        with redirect_stderr(stream), make_display() as display:
             display.show(status_of(JobState.RUNNING))
     shown = b""
     while b"running: map 1/3" not in shown:
@@ -76,12 +78,14 @@ def test_dumb_terminal_gets_plain_progress_lines(monkeypatch: pytest.MonkeyPatch
     os.close(ours)
 
 
-def test_job_survives_broken_progress_pipe(unread: TextIO) -> None:
-    """`jobrunner run ... 2>&1 | head` must not stop the cluster mid-job."""
-    with make_display(unread) as display:
-        for state in (JobState.QUEUED, JobState.RUNNING, JobState.COMMITTED):
-            display.show(status_of(state))
-    unread.close()
+@pytest.mark.parametrize("make", [make_display, LiveDisplay])
+def test_job_survives_broken_progress_pipe(make: Callable[[], Any], unread: TextIO) -> None:
+    """`jobrunner run ... 2>&1 | head` must not stop the cluster mid-job, and neither must a closed terminal."""
+    with unread, redirect_stderr(unread), redirect_stdout(unread):
+        guard_streams()
+        with make() as display:
+            for state in (JobState.QUEUED, JobState.RUNNING, JobState.COMMITTED):
+                display.show(status_of(state))
 
 
 def test_broken_stdout_pipe_is_not_failure(unread: TextIO, monkeypatch: pytest.MonkeyPatch) -> None:
