@@ -88,8 +88,6 @@ def _from_file(path: Path) -> ModuleType:
     try:
         with redirect_stdout(sys.stderr), users_own_output():
             loader.exec_module(module)
-    except SyntaxError as error:
-        raise _syntax_error(path, error) from error
     except KeyboardInterrupt:
         raise
     except BaseException as error:
@@ -114,8 +112,6 @@ def _from_module(name: str) -> ModuleType:
                 hint = f"; did you mean {name}.py?"
             raise SpecError(f"TARGET: no module {name!r}{hint}") from error
         raise _user_error(name, error) from error
-    except SyntaxError as error:
-        raise _syntax_error(name, error) from error
     except KeyboardInterrupt:
         raise
     except BaseException as error:
@@ -141,18 +137,16 @@ def _find_job(module: ModuleType, name: str, source: str) -> Job:
     raise SpecError(f"TARGET: no {name!r} in {source}; {hint}")
 
 
-def _syntax_error(source: Path | str, error: SyntaxError) -> SpecError:
-    where = str(error.filename or source)
-    if error.lineno:
-        where += f", line {error.lineno}"
-    return SpecError(f"TARGET: {where} is not valid Python: {error.msg}")
-
-
 def _user_error(source: str, error: BaseException) -> SpecError:
     """Wrap an error from the user's code in a SpecError whose traceback omits jobrunner's frames.
 
     If jobrunner itself rejected a value, as in `Job(map=3)`, report the user's line instead of a traceback.
     """
+    if isinstance(error, SyntaxError):
+        where = error.filename or source
+        if error.lineno:
+            where += f", line {error.lineno}"
+        return SpecError(f"TARGET: {where} is not valid Python: {error.msg}")
     if isinstance(error, SpecError):
         where = [source, *_user_lines(error)][-1]  # The innermost line.
         return SpecError(f"TARGET: {where}: {error}")

@@ -27,7 +27,7 @@ from jobrunner.support.spec.plan_values import CommitPlan, IfExists, OutputTarge
 
 if TYPE_CHECKING:  # Workers run only a job's steps, so validation and maintenance are imported on demand.
     from jobrunner.commit.reader import VerifyReport
-    from jobrunner.commit.recovery import ManifestLocation, OutputLocation, RecoveryResult
+    from jobrunner.commit.recovery import ManifestLocation, OutputLocation
 
 
 class OutputRequest(msgspec.Struct, frozen=True):
@@ -191,11 +191,6 @@ class OutputCommitter(ABC):
     @abstractmethod
     def open_location(cls, url: str) -> "OutputLocation":
         """Return the files that jobs have left at an output. Raises SpecError if the URL is not a valid output."""
-
-    @classmethod
-    def recover(cls, url: str) -> "list[RecoveryResult]":
-        """Finish every decided commit at an output. Idempotent. Raises CorruptData, StorageFailed or OSError."""
-        return cls.open_location(url).recover()
 
     @classmethod
     def verify(cls, url: str) -> "VerifyReport":

@@ -13,7 +13,6 @@ from jobrunner.support.errors import SpecError
 
 if TYPE_CHECKING:
     from jobrunner.cluster.ray.launch import RayStatus
-    from jobrunner.support.settings.structs import Settings
 
 cluster = typer.Typer(
     help="Start, inspect and stop a cluster.\n\n\b\nExample:\n  jobrunner cluster up;  jobrunner cluster status",
@@ -69,29 +68,24 @@ def up(
     _check_slots(slots)
     settings = settings_of(ClusterOptions(), config=config, sets=sets)
     if ray:
-        _up_on_ray(home, ray_address or "", settings, slots)
-        return
-    started = cluster_up(home, settings, workers=settings.cluster.workers, slots=slots)
-    for line in ignored_options(started, settings, workers=workers, slots=slots):
-        print(f"the existing cluster keeps its settings: {line}", file=sys.stderr)
-    print(f"cluster {started.cluster_id} accepts jobs; its directory is {home}", file=sys.stderr)
+        from jobrunner.cluster.ray.launch import ray_up
+
+        slots = slots or settings.worker.slots or 1
+        started, warnings = ray_up(home, ray_address or "", settings, workers=settings.cluster.workers, slots=slots)
+        for line in warnings:
+            print(f"warning: {line}", file=sys.stderr)
+    else:
+        started = cluster_up(home, settings, workers=settings.cluster.workers, slots=slots)
+        for line in ignored_options(started, settings, workers=workers, slots=slots):
+            print(f"the existing cluster keeps its settings: {line}", file=sys.stderr)
+    place = " on Ray" if ray else ""
+    print(f"cluster {started.cluster_id} accepts jobs{place}; its directory is {home}", file=sys.stderr)
     print(",".join(started.addresses))
 
 
 def _check_slots(slots: int | None) -> None:
     if slots is not None and slots < 1:
         raise SpecError(f"--slots: found {slots}, allowed: an integer, at least 1")
-
-
-def _up_on_ray(home: Path, address: str, settings: "Settings", slots: int | None) -> None:
-    from jobrunner.cluster.ray.launch import ray_up
-
-    workers = settings.cluster.workers
-    started, warnings = ray_up(home, address, settings, workers=workers, slots=slots or settings.worker.slots or 1)
-    for line in warnings:
-        print(f"warning: {line}", file=sys.stderr)
-    print(f"cluster {started.cluster_id} accepts jobs on Ray; its directory is {home}", file=sys.stderr)
-    print(",".join(started.addresses))
 
 
 @cluster.command("status")

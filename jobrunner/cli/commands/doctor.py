@@ -42,7 +42,7 @@ def doctor(
       jobrunner doctor /mnt/shared/books /mnt/shared/counts --dir /etc/jobrunner
       jobrunner doctor 's3://bucket/logs/*.gz' --json | jq -r '.problems[].fix'
     """
-    from jobrunner.cli.output.formatting import to_json
+    from jobrunner.cli.output.formatting import counted, to_json
 
     with open_client(where) as client:
         report = client.doctor(urls or [], timeout=timeout)
@@ -55,14 +55,8 @@ def doctor(
     for url in report.urls:
         if url.access:
             print(f"{url.url}: {_ACCESS[url.access]}", file=sys.stderr)
-    checked = f"checked {_count(report.masters, 'master')} and {_count(report.workers, 'worker')}"
+    checked = f"checked {counted(report.masters, 'master')} and {counted(report.workers, 'worker')}"
     if report.problems:
-        print(f"{checked}: {_count(len(report.problems), 'problem')}", file=sys.stderr)
+        print(f"{checked}: {counted(len(report.problems), 'problem')}", file=sys.stderr)
         raise typer.Exit(1)
     print(f"{checked}: no problems", file=sys.stderr)
-
-
-def _count(number: int, noun: str) -> str:
-    if number == 1:
-        return f"1 {noun}"
-    return f"{number} {noun}s"

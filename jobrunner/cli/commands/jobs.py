@@ -84,14 +84,13 @@ def _states(texts: list[str]) -> "list[JobState]":
 _UNITS = {"m": "minutes", "h": "hours", "d": "days", "w": "weeks"}
 
 
-def time_of(text: str, now: datetime | None = None) -> datetime:
+def time_of(text: str) -> datetime:
     """Parse a relative time such as "2h", or an ISO date or datetime (UTC by default). Raises SpecError."""
-    now = now or datetime.now(UTC)
     amount = text[:-1]
     unit = _UNITS.get(text[-1:])
     try:
         if unit and amount.isdecimal():
-            return now - timedelta(**{unit: int(amount)})
+            return datetime.now(UTC) - timedelta(**{unit: int(amount)})
         moment = datetime.fromisoformat(text)
     except (ValueError, OverflowError):
         raise SpecError(f"--since: found {text!r}, allowed: 30m, 2h, 3d, 1w, 2026-11-22 or 2026-11-22T18:00") from None
@@ -100,9 +99,9 @@ def time_of(text: str, now: datetime | None = None) -> datetime:
     return moment.replace(tzinfo=UTC)
 
 
-def day_of(text: str, now: datetime | None = None) -> tuple[datetime, datetime]:
+def day_of(text: str) -> tuple[datetime, datetime]:
     """Return the start and end of a UTC day, given a date, "today" or "yesterday". Raises SpecError."""
-    today = (now or datetime.now(UTC)).replace(hour=0, minute=0, second=0, microsecond=0)
+    today = datetime.now(UTC).replace(hour=0, minute=0, second=0, microsecond=0)
     days = {"today": today, "yesterday": today - timedelta(days=1)}
     try:
         begin = days.get(text) or datetime.strptime(text, "%Y-%m-%d").replace(tzinfo=UTC)
@@ -203,31 +202,21 @@ def history(
       jobrunner history lock:warehouse/orders
       jobrunner history cluster                  worker and leadership changes
     """
-    from jobrunner.cli.output.formatting import to_json
+    from jobrunner.cli.output import formatting
 
+    value: object
     with open_client(where) as client:
         if what == CLUSTER:
-            value, text = _cluster_history(client)
+            value = client.cluster_history()
+            text = formatting.cluster_history_text(value)
         elif what.startswith(LOCK_PREFIX):
-            value, text = _lock_history(client, what)
+            name = what.removeprefix(LOCK_PREFIX)
+            locks = client.locks(name)
+            value = formatting.lock_history_object(name, locks)
+            text = formatting.lock_history_text(name, locks)
         else:
             value, text = _job_history(client, what)
-    print(to_json(value) if as_json else text)
-
-
-def _cluster_history(client: "Client") -> tuple[object, str]:
-    from jobrunner.cli.output.formatting import cluster_history_text
-
-    found = client.cluster_history()
-    return found, cluster_history_text(found)
-
-
-def _lock_history(client: "Client", what: str) -> tuple[object, str]:
-    from jobrunner.cli.output.formatting import lock_history_object, lock_history_text
-
-    name = what.removeprefix(LOCK_PREFIX)
-    locks = client.locks(name)
-    return lock_history_object(name, locks), lock_history_text(name, locks)
+    print(formatting.to_json(value) if as_json else text)
 
 
 def _job_history(client: "Client", what: str) -> tuple[object, str]:

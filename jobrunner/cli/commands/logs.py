@@ -7,14 +7,12 @@ then the cluster directory. As a last resort, the masters keep the final lines.
 import os
 import sys
 import time
-import urllib.parse
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 import typer
-from msgspec.structs import replace
 
 from jobrunner.cli.discovery import ClusterAddress, ClusterOptions, find_path, from_daemon, locate, open_client
 from jobrunner.cli.options import takes_cluster
@@ -123,7 +121,7 @@ def _print_all(
     printer: LogPrinter,
     *,
     failed: bool,
-    others: Sequence[str] = (),
+    others: Sequence[str],
 ) -> None:
     infos = _attempts(client, wanted, failed=failed)
     alike: dict[str, list[AttemptInfo]] = {}
@@ -179,7 +177,7 @@ def _read(
     """
     for worker in (info.worker, *others[:_OTHERS_MAX]):
         try:
-            while data := _from_worker(located, replace(info, worker=worker), stream, offset):
+            while data := from_daemon(located, worker, f"/logs/{info.attempt}?stream={stream}&offset={offset}"):
                 yield data
                 offset += len(data)
         except OSError:
@@ -189,12 +187,6 @@ def _read(
         data = _from_directory(located.directory, info, stream, offset)
         if data:
             yield data
-
-
-def _from_worker(located: ClusterAddress, info: "AttemptInfo", stream: str, offset: int) -> bytes:
-    """Return the next chunk, or b"" at the end. Raises OSError if the worker or its log is unavailable."""
-    query = urllib.parse.urlencode({"stream": stream, "offset": offset})
-    return from_daemon(located, info.worker, f"/logs/{info.attempt}?{query}")
 
 
 def _from_directory(directory: Path, info: "AttemptInfo", stream: str, offset: int) -> bytes:

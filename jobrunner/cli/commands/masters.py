@@ -12,6 +12,7 @@ from jobrunner.cli.discovery import ClusterOptions, open_client, settings_of
 from jobrunner.cli.options import ConfigOpt, ConnectTimeoutOpt, DirOpt, JsonOpt, SetOpt, StaleOpt, takes_cluster
 from jobrunner.client.remote.cluster_connection import HOME
 from jobrunner.support.errors import SpecError
+from jobrunner.support.system.clock import rfc3339
 
 if TYPE_CHECKING:
     from jobrunner.cluster.recovery import Recovery, SurvivingMaster
@@ -42,11 +43,7 @@ def list_masters(where: ClusterOptions, stale: StaleOpt = False, as_json: JsonOp
     Example:
       jobrunner masters list
     """
-    from jobrunner.cli.output.formatting import masters_text, to_json
-
-    with open_client(where) as client:
-        info = client.cluster(stale=stale)
-    print(to_json({"masters": info.masters}) if as_json else masters_text(info))
+    _show(where, as_json=as_json, stale=stale)
 
 
 @masters.command("transfer")
@@ -99,7 +96,9 @@ def backup(
     from jobrunner.master.group.backup import decode_backup, encode_backup, state_of
 
     if offline:
-        data = encode_backup(_open_recovery(where.directory).backup())
+        from jobrunner.cluster.recovery import Recovery
+
+        data = encode_backup(Recovery(_existing(where.directory)).backup())
     else:
         with open_client(where) as client:
             data = client.backup()
@@ -180,7 +179,7 @@ def restore(
         start = f"copy {directory} to its machines, and start all its daemons there"
     else:
         start = f"start it: jobrunner cluster up --dir {directory}"
-    print(f"a new cluster, from {_age_text(saved)}; {start}", file=sys.stderr)
+    print(f"a new cluster, from the state of {rfc3339(saved.about.made_ms)}; {start}", file=sys.stderr)
     if as_json:
         print(to_json({"cluster_id": cluster.cluster_id, "dir": str(directory), "masters": cluster.addresses}))
     else:
@@ -213,11 +212,11 @@ def recover(
     """
     from jobrunner.cli.output.formatting import to_json
     from jobrunner.cluster.directory import locked
-    from jobrunner.cluster.recovery import wall_ms
+    from jobrunner.cluster.recovery import Recovery, wall_ms
 
-    home = (directory or HOME).absolute()
-    with locked(_existing(home)):
-        recovery = _open_recovery(home)
+    home = _existing(directory)
+    with locked(home):
+        recovery = Recovery(home)
         for line in _recovery_lines(recovery):
             print(line, file=sys.stderr)
         file = recovery.cluster.file
@@ -235,16 +234,11 @@ def recover(
     print(f"done; {start}", file=sys.stderr)
 
 
-def _existing(home: Path) -> Path:
+def _existing(directory: Path | None) -> Path:
+    home = (directory or HOME).absolute()
     if not home.is_dir():
         raise SpecError(f"--dir: no cluster directory {str(home)!r}")
     return home
-
-
-def _open_recovery(directory: Path | None) -> "Recovery":
-    from jobrunner.cluster.recovery import Recovery
-
-    return Recovery(_existing((directory or HOME).absolute()))
 
 
 def _read(file: Path) -> bytes:
@@ -283,14 +277,7 @@ def _print_unfinished_jobs(backup: "Backup", file: Path) -> None:
             print(f"job {submit.job} ({submit.name}) will resume and write {submit.output}", file=sys.stderr)
 
 
-def _age_text(backup: "Backup") -> str:
-    from jobrunner.support.system.clock import rfc3339
-
-    return f"the state of {rfc3339(backup.about.made_ms)}"
-
-
 def _backup_object(file: Path, backup: "Backup", size: int) -> dict[str, object]:
-    from jobrunner.support.system.clock import rfc3339
 
     about = backup.about
     return {
@@ -392,7 +379,7 @@ def add(
         replace_master(home, replace, timeout_s=timeout_s, log=_log)
     else:
         add_master(home, master_id, timeout_s=timeout_s, log=_log)
-    _show(directory, connect_timeout, as_json=as_json)
+    _show(ClusterOptions(directory=directory or HOME, connect_timeout_s=connect_timeout), as_json=as_json)
 
 
 def remove(
@@ -416,7 +403,7 @@ def remove(
     from jobrunner.cluster.members import remove_master
 
     remove_master(directory or HOME, which, timeout_s=_timeout_s(directory, connect_timeout), log=_log)
-    _show(directory, connect_timeout, as_json=as_json)
+    _show(ClusterOptions(directory=directory or HOME, connect_timeout_s=connect_timeout), as_json=as_json)
 
 
 def _log(line: str) -> None:
@@ -432,11 +419,11 @@ def _timeout_s(directory: DirOpt, connect_timeout: ConnectTimeoutOpt) -> float:
     return settings_of(where, config=home / "cluster.toml", sets=()).limits.connect_timeout_ms / 1000
 
 
-def _show(directory: DirOpt, connect_timeout: ConnectTimeoutOpt, *, as_json: bool) -> None:
+def _show(where: ClusterOptions, *, as_json: bool, stale: bool = False) -> None:
     from jobrunner.cli.output.formatting import masters_text, to_json
 
-    with open_client(ClusterOptions(directory=directory or HOME, connect_timeout_s=connect_timeout)) as client:
-        info = client.cluster()
+    with open_client(where) as client:
+        info = client.cluster(stale=stale)
     print(to_json({"masters": info.masters}) if as_json else masters_text(info))
 
 

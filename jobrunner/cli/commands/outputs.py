@@ -37,12 +37,11 @@ def recover(output: OutputArg, config: ConfigOpt = None, sets: SetOpt = None, as
 
     use_stores(output, config, sets)
     try:
-        recovered = committer_at(output).recover(output)
+        recovered = committer_at(output).open_location(output).recover()
     except OSError as error:
         raise unreadable(output, error) from error
     if as_json:
-        rows = [{"job": r.job, "output": r.output, "outcome": str(r.outcome), "detail": r.detail} for r in recovered]
-        print(to_json({"jobs": rows}))
+        print(to_json({"jobs": recovered}))
     else:
         for one in recovered:
             line = f"job {one.job}: {one.outcome}"
@@ -234,12 +233,7 @@ def unreadable(output: str, error: OSError) -> SpecError:
     return SpecError(f"OUTPUT: {shown_url(output)}: {shown_url(error.strerror or str(error))}")
 
 
-def verify(
-    output: Annotated[str, typer.Argument(metavar="OUTPUT", help="Output directory or URL.", show_default=False)],
-    config: ConfigOpt = None,
-    sets: SetOpt = None,
-    as_json: JsonOpt = False,
-) -> None:
+def verify(output: OutputArg, config: ConfigOpt = None, sets: SetOpt = None, as_json: JsonOpt = False) -> None:
     """Check that an output is complete and unmodified.
 
     Compares the files with the sizes and checksums in the _SUCCESS manifest, or with the metadata of a Delta or

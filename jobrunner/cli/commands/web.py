@@ -16,7 +16,16 @@ import typer
 
 from jobrunner.cli.discovery import ClusterAddress, ClusterOptions, find_path, locate, open_client
 from jobrunner.cli.options import takes_cluster
-from jobrunner.cluster.web.access.authorization import Grant, GrantKind, Signer, WebRole, check_user, generation_key
+from jobrunner.cluster.web.access.authorization import (
+    Caller,
+    Grant,
+    GrantKind,
+    Signer,
+    WebRole,
+    check_user,
+    generation_key,
+)
+from jobrunner.cluster.web.access.login import TicketBody
 from jobrunner.protocol.host import is_loopback
 from jobrunner.protocol.rpc.tls import certificates_of
 from jobrunner.support.errors import SpecError, Unavailable
@@ -24,7 +33,6 @@ from jobrunner.support.ids import AttemptId, JobId, TaskId
 from jobrunner.support.system.event_loop import new_event_loop
 
 if TYPE_CHECKING:
-    from jobrunner.protocol.status import ClusterInfo
     from jobrunner.support.settings.structs import Settings
 
 token = typer.Typer(
@@ -35,6 +43,9 @@ token = typer.Typer(
     rich_markup_mode=None,
 )
 RoleName = Literal["view", "submit", "operate"]
+RoleOpt = Annotated[
+    RoleName, typer.Option("--role", help="view: read-only. submit: also submit and kill own jobs. operate: all.")
+]
 NameArg = Annotated[str, typer.Argument(metavar="NAME", help="Name of the user or program.", show_default=False)]
 _SOON_S = 60  # Ticket lifetime if we open the browser.
 _LATER_S = 600  # Ticket lifetime if the user does.
@@ -48,9 +59,7 @@ def ui(
     what: Annotated[
         str | None, typer.Argument(metavar="[JOB|ATTEMPT]", help="Job or attempt to open.  [default: all jobs]")
     ] = None,
-    role: Annotated[
-        RoleName, typer.Option("--role", help="view: read-only. submit: also submit and kill own jobs. operate: all.")
-    ] = "operate",
+    role: RoleOpt = "operate",
     port: Annotated[
         int | None, typer.Option("--port", metavar="N", help="Serve the web UI locally on this port of 127.0.0.1.")
     ] = None,
@@ -80,8 +89,9 @@ def ui(
             query = _query_of(find_path(client, what))
     user = re.sub(r"[^A-Za-z0-9._@-]", "-", getpass.getuser())[:64]
     opens = browser and _has_browser()
-    wanted = _TicketRequest(role=role, user=user, seconds=_SOON_S if opens else _LATER_S)
-    addresses = sorted(located.addresses, key=lambda each: each != leader_address(info))  # The leader first.
+    wanted = TicketBody(role=role, user=user, seconds=_SOON_S if opens else _LATER_S)
+    leaders = [one.address for one in info.masters if one.role == "leader"]
+    addresses = sorted(located.addresses, key=lambda each: each not in leaders)  # The leader first.
 
     def show(address: str, ticket: str) -> None:
         _show(f"http://{address}/{query}#t={ticket}", address, opens=opens)
@@ -96,20 +106,8 @@ def ui(
         print("web UI stopped", file=sys.stderr)
 
 
-class _TicketRequest(msgspec.Struct, frozen=True):
-    """A request for a sign-in ticket."""
-
-    role: str
-    user: str
-    seconds: int
-
-
 def _is_loopback(address: str) -> bool:
     return is_loopback(address.rpartition(":")[0])
-
-
-def leader_address(info: "ClusterInfo") -> str:
-    return next((one.address for one in info.masters if one.role == "leader"), "")
 
 
 def _query_of(path: JobId | TaskId | AttemptId) -> str:
@@ -121,9 +119,7 @@ def _query_of(path: JobId | TaskId | AttemptId) -> str:
     return "?" + urlencode({"job": path.job, "attempt": str(path).partition("/")[2]}, safe="/")
 
 
-def _request_ticket(
-    addresses: Sequence[str], token: str, wanted: _TicketRequest, *, timeout_s: float
-) -> tuple[str, str]:
+def _request_ticket(addresses: Sequence[str], token: str, wanted: TicketBody, *, timeout_s: float) -> tuple[str, str]:
     """Return the address of the first responding master and its ticket. Raises Unavailable."""
     import urllib.request  # Slow to import.
 
@@ -141,10 +137,9 @@ def _request_ticket(
 
 
 async def _serve(
-    located: ClusterAddress, settings: "Settings", wanted: _TicketRequest, port: int, show: Callable[[str, str], None]
+    located: ClusterAddress, settings: "Settings", wanted: TicketBody, port: int, show: Callable[[str, str], None]
 ) -> None:
     """Serve the web UI locally until cancelled."""
-    from jobrunner.cluster.web.access.authorization import Caller
     from jobrunner.cluster.web.servers.local_server import ClientBackend, serve_ui
 
     source = ClientBackend(located.addresses, located.token, located.cluster_id, settings)
@@ -185,9 +180,7 @@ def _show(url: str, address: str, *, opens: bool) -> None:
 def create(
     where: ClusterOptions,
     name: NameArg,
-    role: Annotated[
-        RoleName, typer.Option("--role", help="view: read-only. submit: also submit and kill own jobs. operate: all.")
-    ] = "view",
+    role: RoleOpt = "view",
     days: Annotated[int, typer.Option("--days", metavar="N", help="Days until the token expires.")] = 365,
 ) -> None:
     """Create an access token for a user or program.

@@ -246,8 +246,8 @@ def _moved_lines(status: JobStatus) -> Iterator[str]:
         yield f"reads      {', '.join(status.sources)}"
     written = status.written
     if written.files:
-        records = _count(written.records, "record")
-        yield f"wrote      {records}, {written.bytes} bytes in {_count(written.files, 'file')}"
+        records = counted(written.records, "record")
+        yield f"wrote      {records}, {written.bytes} bytes in {counted(written.files, 'file')}"
     if status.left_s is not None:
         low, high = (_age(round(seconds * 1000)) for seconds in status.left_s)
         yield f"left       {low} to {high}"
@@ -261,7 +261,7 @@ def _resource_lines(status: JobStatus) -> Iterator[str]:
     if status.priority != Priority.NORMAL:
         sharing.append(f"priority {status.priority.value}")
     if status.slots_max:
-        sharing.append(f"at most {_count(status.slots_max, 'slot')}")
+        sharing.append(f"at most {counted(status.slots_max, 'slot')}")
     if sharing:
         yield f"sharing    {', '.join(sharing)}"
     if status.lock:
@@ -298,11 +298,11 @@ def _tally_lines(status: JobStatus) -> Iterator[str]:
     for name, value in status.counters.items():
         yield f"counter    {name} = {value}"
     for file, count in status.notes.bad_records.items():
-        yield f"skipped    {_count(count, 'bad record')} in {file}"
+        yield f"skipped    {counted(count, 'bad record')} in {file}"
     for function, counts in status.notes.failed_calls.items():
         yield f"rejected   {describe_calls(function, counts)}"
     for file, count in status.notes.undecodable_lines.items():
-        yield f"encoding   {_count(count, 'undecodable line')} in {file}"
+        yield f"encoding   {counted(count, 'undecodable line')} in {file}"
 
 
 def _skew_lines(skew: JobSkew) -> list[str]:
@@ -315,7 +315,7 @@ def _skew_lines(skew: JobSkew) -> list[str]:
             if one.parts:
                 text += f"; reduced in {one.parts} parts"
             lines.append(f"skew       {text}")
-    lines += [f"heavy key  {key.key} about {_count(key.rows, 'row')} of map output" for key in skew.keys]
+    lines += [f"heavy key  {key.key} about {counted(key.rows, 'row')} of map output" for key in skew.keys]
     return lines
 
 
@@ -408,10 +408,10 @@ def consensus_text(consensus: ConsensusInfo) -> str:
     return "\n".join(
         [
             f"{head}; commit quorum {commit} and election quorum {election} of {consensus.voters} masters",
-            f"  writes continue while the leader reaches {_count(commit - 1, 'other master')}: "
-            f"{_count(consensus.follower_failures_max, 'follower')} may be down",
+            f"  writes continue while the leader reaches {counted(commit - 1, 'other master')}: "
+            f"{counted(consensus.follower_failures_max, 'follower')} may be down",
             f"  a new leader needs {election} masters: {consensus.failures_max} may be down, counting the old leader",
-            f"  no acknowledged write is lost with {_count(consensus.lost_disks_max, 'lost disk')}",
+            f"  no acknowledged write is lost with {counted(consensus.lost_disks_max, 'lost disk')}",
         ]
     )
 
@@ -426,7 +426,7 @@ def _election_warning(info: ClusterInfo) -> list[str]:
     if info.leader is not None and up >= consensus.commit_quorum:
         remedy = f"do not stop master {info.leader}; start, replace or remove the others"
     verb = "is" if up == 1 else "are"
-    return [f"  warning: only {_count(up, 'master')} {verb} up, too few to elect a leader: {remedy}"]
+    return [f"  warning: only {counted(up, 'master')} {verb} up, too few to elect a leader: {remedy}"]
 
 
 def masters_text(info: ClusterInfo) -> str:
@@ -439,7 +439,7 @@ def masters_text(info: ClusterInfo) -> str:
     lines = [table(rows)]
     for master in info.masters:
         if master.missing_blobs:
-            files = _count(master.missing_blobs, "file")
+            files = counted(master.missing_blobs, "file")
             lines.append(f"  master {master.id} has yet to copy {files} of active jobs' data from the other masters")
     return "\n".join(lines)
 
@@ -470,7 +470,7 @@ def _stage_text(stage: StageStatus, *, named: bool = True) -> str:
     return text
 
 
-def _count(number: int, noun: str) -> str:
+def counted(number: int, noun: str) -> str:
     if number == 1:
         return f"{number} {noun}"
     return f"{number} {noun}s"
