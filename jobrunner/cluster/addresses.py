@@ -27,6 +27,7 @@ from jobrunner.protocol.host import is_loopback
 from jobrunner.protocol.rpc.address import ip_of, parse_host_port, split_address
 from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.settings.structs import Settings
+from jobrunner.support.system.signals import signal_handler
 
 logger = logging.getLogger(__name__)
 
@@ -175,8 +176,7 @@ def _wait_for(look_up: Callable[[], T]) -> T:
     """Retry `look_up` while it raises Unavailable, logging the reason. SIGTERM exits with status 0."""
     deadline = time.monotonic() + _WAIT_S_MAX
     remind_at = 0.0
-    handler = signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
-    try:
+    with signal_handler(lambda *_: sys.exit(0), signal.SIGTERM):
         while True:
             try:
                 return look_up()
@@ -187,5 +187,3 @@ def _wait_for(look_up: Callable[[], T]) -> T:
                     remind_at = time.monotonic() + _REMIND_S
                     logger.warning("%s; retrying", error)
             time.sleep(_RETRY_S)
-    finally:
-        signal.signal(signal.SIGTERM, handler)

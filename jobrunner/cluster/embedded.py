@@ -25,7 +25,7 @@ import socket
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -50,6 +50,7 @@ from jobrunner.support.ids import JobId
 from jobrunner.support.settings.structs import ResumeSection, Settings
 from jobrunner.support.system import portability
 from jobrunner.support.system.gc_pause import gc_paused
+from jobrunner.support.system.signals import signal_handler
 from jobrunner.worker.process.forkserver import ForkServerHandle, open_stdio, start_fork_server
 from jobrunner.worker.process.processes import run_child
 
@@ -122,7 +123,7 @@ class EmbeddedCluster(JobCluster):
         if self._stopped:
             return
         self._stopped = True
-        with _uninterrupted():
+        with signal_handler(signal.SIG_IGN, signal.SIGINT, signal.SIGTERM, signal.SIGHUP):  # Ctrl-C must not end this.
             _end_supervisor(self._supervisor, self._pids)
             self._settle_finished_work()
             if not self._kept:
@@ -243,22 +244,6 @@ def _end_supervisor(supervisor: socket.socket, pids: tuple[int, int]) -> None:
                 if time.monotonic() > deadline:
                     os.kill(pid, signal.SIGKILL)
                 time.sleep(0.001)
-
-
-@contextlib.contextmanager
-def _uninterrupted() -> Iterator[None]:
-    """Ignore signals such as Ctrl-C so that they cannot interrupt the shutdown."""
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    before = {
-        number: signal.signal(number, signal.SIG_IGN) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-    }
-    try:
-        yield
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler or signal.SIG_DFL)
 
 
 class _Child(msgspec.Struct):

@@ -6,7 +6,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from types import FrameType
 from typing import TYPE_CHECKING, Annotated
 
@@ -15,6 +15,7 @@ import typer
 from jobrunner.cli.discovery import ClusterOptions, open_client
 from jobrunner.cli.options import JsonOpt, takes_cluster
 from jobrunner.support.errors import LockLost, SpecError
+from jobrunner.support.system.signals import signal_handler
 
 if TYPE_CHECKING:
     from jobrunner.client.remote.locks import Lock
@@ -93,7 +94,12 @@ def run_under(held: "Lock", command: Sequence[str]) -> int | None:
         )
     except OSError as error:
         raise SpecError(f"{command[0]}: cannot be run: {error.strerror or error}") from error
-    with _forwarding(process.pid), _in_foreground(process.pid):
+
+    def forward(number: int, frame: FrameType | None) -> None:
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(process.pid, number)
+
+    with signal_handler(forward, *_FORWARDED), _in_foreground(process.pid):
         try:
             while held.state is LeaseState.HELD:
                 if dead := reap_child(process.pid):
@@ -108,24 +114,6 @@ def run_under(held: "Lock", command: Sequence[str]) -> int | None:
             if process.returncode is None:
                 kill_group(process.pid)
                 process.wait()
-
-
-@contextmanager
-def _forwarding(group: int) -> Iterator[None]:
-    """Forward signals to the command's process group."""
-
-    def forward(number: int, frame: FrameType | None) -> None:
-        try:
-            os.killpg(group, number)
-        except (ProcessLookupError, PermissionError):
-            pass
-
-    before = {number: signal.signal(number, forward) for number in _FORWARDED}
-    try:
-        yield
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
 
 
 @contextmanager

@@ -33,6 +33,7 @@ from jobrunner.protocol.run_options import (
 from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.hash_seed import has_hash_seed
+from jobrunner.support.system.signals import signal_handler
 
 if TYPE_CHECKING:
     from jobrunner.client.remote.client import Client
@@ -237,10 +238,8 @@ def _signals_as_interrupts(launch: Launch) -> Iterator[None]:
         raise KeyboardInterrupt(f"interrupted by {signal.Signals(number).name}")
 
     handled = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) is not signal.SIG_IGN]
-    before = {number: signal.signal(number, interrupt) for number in handled}
     try:
-        yield
+        with signal_handler(interrupt, *handled):
+            yield
     finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
         sys.stdout.flush()

@@ -1,0 +1,19 @@
+"""Signal handlers that apply to one block."""
+
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+
+@contextmanager
+def signal_handler(handler: Callable[..., object] | signal.Handlers, *numbers: int) -> Iterator[None]:
+    """Handle these signals until the block ends. Does nothing outside the main thread, where Python forbids it."""
+    before = {}
+    if threading.current_thread() is threading.main_thread():
+        before = {number: signal.signal(number, handler) for number in numbers}
+    try:
+        yield
+    finally:
+        for number, previous in before.items():
+            signal.signal(number, previous or signal.SIG_DFL)  # It is None if native code has set it.
