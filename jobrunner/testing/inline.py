@@ -19,7 +19,7 @@ from jobrunner.client.submission.input_sampler import SAMPLE_ROWS_MAX, cuts_of_s
 from jobrunner.client.submission.planning_lock import exclusive
 from jobrunner.client.submission.preparation import make_request
 from jobrunner.commit.committer import AttemptFiles
-from jobrunner.commit.directory.attempt import OutputWriter
+from jobrunner.commit.directory.attempt import AttemptWriters, OutputWriter
 from jobrunner.data.formats.bad_records import BadRecords
 from jobrunner.data.formats.inputs import RecordReader
 from jobrunner.data.formats.outputs import as_pair
@@ -197,7 +197,7 @@ class _ListStorage(TaskStorage):
         return [blank | row for row in rows]
 
 
-class _ListInput:
+class _ListInput(MapInput):
     """A list of records as the input of a map attempt."""
 
     bytes = 0
@@ -214,12 +214,6 @@ class _ListInput:
     def batches(self) -> Iterator[Any]:
         if self._records:
             yield _ListSource(batches_of(self._records))
-
-    def counters(self, records: int) -> dict[str, int]:
-        return {}
-
-    def undecodable_lines(self) -> dict[str, int]:
-        return {}
 
 
 class _ListSource(RecordReader):
@@ -259,28 +253,18 @@ class _KeepingWriter:
         return pair
 
 
-class _DroppedFiles:
+class _DroppedFiles(AttemptWriters):
     """Attempt output files whose metadata is tracked but whose contents are discarded."""
-
-    def __init__(self) -> None:
-        self._writers: list[tuple[str, OutputWriter]] = []
 
     def create(self, file_name: str, output: str = "main") -> OutputWriter:
         writer = OutputWriter(_NullSink(), file_name)
-        self._writers.append((output, writer))
+        self._writers[file_name] = (output, writer)
         return writer
 
     def seal(self) -> list[OutputFile]:
-        return [writer.describe(output) for output, writer in self._writers]
+        return self._finish_files()
 
-    def discard(self) -> None:
-        self._writers.clear()
-
-    def __enter__(self) -> "_DroppedFiles":
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self.discard()
+    def _delete_files(self) -> None: ...
 
 
 class _NullSink:

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from jobrunner.client.launch.progress import OnStatus, Outcome, wait_for_end
+from jobrunner.client.launch.progress import OnStatus, Outcome
 from jobrunner.client.remote.client import Client
-from jobrunner.client.remote.handle import CLEAN_UP_S, ENDED, JobHandle, add_resume_note
+from jobrunner.client.remote.handle import CLEAN_UP_S, JobHandle, add_resume_note, wait_for_end
 from jobrunner.client.remote.upload import send
 from jobrunner.client.submission.preparation import prepare
 from jobrunner.client.submission.repeats import unless_repeated
@@ -225,7 +225,6 @@ def _wait_for_clean_up(handle: JobHandle) -> JobStatus | None:
     except TimeoutError:
         logger.warning("job %s: cleanup did not finish within %g s", handle.id, CLEAN_UP_S)
         return None
-    assert status.state in ENDED
     if status.lock is not None:
         _wait_for_release(handle)
     return status

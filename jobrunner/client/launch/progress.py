@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 import msgspec
 
 if TYPE_CHECKING:
-    from jobrunner.client.remote.handle import JobHandle
     from jobrunner.cluster.job_cluster import JobCluster
     from jobrunner.data.formats.outputs import OutputFormat
     from jobrunner.engine.planner.request import JobRequest
@@ -35,12 +34,3 @@ class Outcome(msgspec.Struct, frozen=True):
 OnStatus = Callable[["JobStatus"], None]
 # The tasks run inside the context. Its value receives each new status, or is None to spare the masters the polling.
 Progress = Callable[[RunStart], AbstractContextManager[OnStatus | None]]
-
-
-def wait_for_end(handle: "JobHandle", on_status: OnStatus | None, timeout_s: float | None = None) -> "JobStatus":
-    """Return the job's final status. Raises TimeoutError after `timeout_s`."""
-    if on_status is None:
-        return handle.ended(timeout_s)
-    for status in handle.watch(timeout_s):
-        on_status(status)
-    return status

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from jobrunner.client.launch.progress import OnStatus, Outcome, Progress, RunStart, wait_for_end
+from jobrunner.client.launch.progress import OnStatus, Outcome, Progress, RunStart
 from jobrunner.client.submission.idle_runs import IdleRun
 from jobrunner.client.submission.planning_lock import exclusive
 from jobrunner.protocol.run_options import (
@@ -127,6 +127,7 @@ def follow_on_cluster(
     handle: "JobHandle", on_status: OnStatus | None, *, cluster_options: str, timeout_s: float | None = None
 ) -> Outcome:
     """Wait for a job on a running cluster. After Ctrl-C, or Unavailable for a timeout, the job goes on."""
+    from jobrunner.client.remote.handle import wait_for_end
     from jobrunner.protocol.status import limit_note_of
 
     job = f"{handle.id} {cluster_options}".strip()

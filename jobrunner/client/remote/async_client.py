@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Mapping, Sequence
 from os import PathLike
-from types import TracebackType
 from typing import Self
 
 from jobrunner.client.remote.client import Client
@@ -52,9 +51,7 @@ class AsyncClient:
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *exc: object) -> None:
         await self.close()
 
     async def close(self) -> None:

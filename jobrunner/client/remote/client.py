@@ -6,7 +6,6 @@ from datetime import datetime
 from os import PathLike
 from pathlib import Path
 from shlex import quote
-from types import TracebackType
 from typing import TYPE_CHECKING, Self, Unpack
 
 import msgspec
@@ -133,9 +132,7 @@ class Client:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exc: object) -> None:
         self.close()
 
     def close(self) -> None:
@@ -384,7 +381,7 @@ class Client:
         """The cluster's key-value store: `client.kv.put("config/rate", "5")`."""
         return Kv(self.lock_sessions, self.settings.locks.ttl_ms)
 
-    async def _connect(self) -> MasterCalls:
+    def _connect(self) -> MasterCalls:
         from jobrunner.protocol.discovery import connect_masters  # Imports aiohttp, which is slow.
 
         return connect_masters(

@@ -10,7 +10,7 @@ import contextlib
 import logging
 import os
 import threading
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Generic, Protocol, TypeVar
 
@@ -45,7 +45,7 @@ class MasterCalls(Protocol):
 class ClusterConnection:
     """A thread-safe, blocking connection to the masters."""
 
-    def __init__(self, connect: Callable[[], Awaitable[MasterCalls]], limits: LimitsSection, options: str = "") -> None:
+    def __init__(self, connect: Callable[[], MasterCalls], limits: LimitsSection, options: str = "") -> None:
         """Create a connection. `options` holds the equivalent CLI options for hints, such as "--dir .jobrunner"."""
         self.options = options
         self._connect = connect
@@ -53,7 +53,7 @@ class ClusterConnection:
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
-        self._calls: asyncio.Task[MasterCalls] | None = None
+        self._calls: MasterCalls | None = None
         self._has_responded = False
         self._closed = False
 
@@ -79,8 +79,7 @@ class ClusterConnection:
         """Store a large blob on a commit quorum of the masters. Raises Unavailable, Refused or Denied."""
 
         async def upload() -> None:
-            calls = await self._connected()
-            await calls.upload_blob(blob, file, size)
+            await self._connected().upload_blob(blob, file, size)
 
         self.run(upload())
 
@@ -150,7 +149,7 @@ class ClusterConnection:
         self, message: msgspec.Struct, reply: type[Reply], *, long_poll_ms: int = 0, deadline_s: float | None = None
     ) -> Reply:
         """Send a request as `call` does, from the loop's thread."""
-        calls = await self._connected()
+        calls = self._connected()
         if deadline_s is None:
             deadline_s = self._limits.connect_timeout_ms / 1000
         warning_timer = None
@@ -173,32 +172,21 @@ class ClusterConnection:
         return response
 
     async def _fetch(self, path: str, bytes_max: int, timeout_s: float) -> bytes:
-        calls = await self._connected()
-        return await calls.fetch(path, bytes_max=bytes_max, timeout_s=timeout_s)
+        return await self._connected().fetch(path, bytes_max=bytes_max, timeout_s=timeout_s)
 
-    async def _connected(self) -> MasterCalls:
+    def _connected(self) -> MasterCalls:
+        """Return the client of the masters. Only the loop's thread may call this."""
         if self._calls is None:
-            self._calls = asyncio.ensure_future(self._open())
-        if self._calls.done():
-            return self._calls.result()
-        # Shielded, so that a cancelled caller does not abort the connection attempt that others share.
-        return await asyncio.shield(self._calls)
-
-    async def _open(self) -> MasterCalls:
-        return await self._connect()
+            self._calls = self._connect()
+        return self._calls
 
     async def _end(self) -> None:
-        opening = self._calls
-        if opening is not None and _has_succeeded(opening):
-            await opening.result().close()
+        if self._calls is not None:
+            await self._calls.close()
         others = [task for task in asyncio.all_tasks() if task is not asyncio.current_task()]
         for task in others:
             task.cancel()
         await asyncio.gather(*others, return_exceptions=True)
-
-
-def _has_succeeded(task: "asyncio.Task[T]") -> bool:
-    return task.done() and not task.cancelled() and task.exception() is None
 
 
 class BackgroundTask(Generic[T]):
@@ -277,16 +265,14 @@ def read_token(path: Path) -> str:
     return token
 
 
-def default_token(environ: Mapping[str, str] | None = None, home: Path = HOME) -> str:
-    """Return the token from the file named by JOBRUNNER_TOKEN_FILE, or else from the cluster directory `home`.
+def default_token() -> str:
+    """Return the token from the file named by JOBRUNNER_TOKEN_FILE, or else from the default cluster directory.
 
     Raises SpecError if there is no readable token.
     """
-    if environ is None:
-        environ = os.environ
-    named = environ.get(TOKEN_FILE)
+    named = os.environ.get(TOKEN_FILE)
     if named:
         return read_token(Path(named))
-    if not (home / "token").is_file():
-        raise SpecError(f"no token: give token=..., or set {TOKEN_FILE} (there is no {home / 'token'})")
-    return read_token(home / "token")
+    if not (HOME / "token").is_file():
+        raise SpecError(f"no token: give token=..., or set {TOKEN_FILE} (there is no {HOME / 'token'})")
+    return read_token(HOME / "token")

@@ -92,9 +92,7 @@ class Doctor:
         self._timeout_ms = round(timeout_s * 1000)
         self._in_flight = asyncio.Semaphore(_CHECKS_MAX)
         self._identities: dict[CheckedHost, str] = {}  # Workers that have responded.
-        self._unresponsive: dict[
-            CheckedHost, str
-        ] = {}  # Unresponsive workers and why. They are excluded from later checks.
+        self._unresponsive: dict[CheckedHost, str] = {}  # With the reasons. Later checks leave them out.
 
     async def run(self, urls: Sequence[str]) -> DoctorReport:
         """Run all checks. Raises SpecError if a URL is invalid here, and Unavailable if there is no leader."""

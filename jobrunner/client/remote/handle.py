@@ -2,9 +2,10 @@
 
 import contextlib
 import logging
+import math
 import shlex
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 
@@ -128,12 +129,7 @@ class JobHandle:
         """
         from jobrunner.client.remote.notebook import notebook_progress  # Imported lazily: the CLI does not need it.
 
-        show = notebook_progress()
-        if show is None:
-            status = self.ended(timeout)
-        else:
-            for status in self.watch(timeout):
-                show(status)
+        status = wait_for_end(self, notebook_progress(), timeout)
         return result_for_python(status, self._connection.options, is_resumable=not limit_note_of(status))
 
     def ended(self, timeout: float | None = None, *, cleanup: bool = False) -> JobStatus:
@@ -142,22 +138,16 @@ class JobHandle:
         With `cleanup`, also wait until its temporary files next to the output are deleted. Raises TimeoutError after
         `timeout` seconds.
         """
-        if timeout is None:
-            deadline = None
-        else:
-            deadline = time.monotonic() + timeout
+        deadline = _deadline(timeout)
         while True:
-            if deadline is None:
-                left_s = _WAIT_MS / 1000
-            else:
-                left_s = max(0.0, deadline - time.monotonic())
-            wait_ms = min(_WAIT_MS, round(left_s * 1000))
+            left_s = max(0.0, deadline - time.monotonic())
+            wait_ms = round(min(_WAIT_MS, left_s * 1000))
             request = WaitJob(self.id, _NO_VERSION, wait_ms, cleanup)
             status = self._connection.call(request, JobStatus, long_poll_ms=wait_ms)
             if status.state in ENDED and (status.cleaned_up or not cleanup):
                 _delete_unseen_sentinel(status)
                 return status
-            if deadline is not None and time.monotonic() >= deadline:
+            if time.monotonic() >= deadline:
                 raise TimeoutError(f"job {self.id} is {status.state} after {timeout:g} s")
 
     def watch(self, timeout: float | None = None) -> Iterator[JobStatus]:
@@ -165,10 +155,7 @@ class JobHandle:
 
         Raises TimeoutError after `timeout` seconds.
         """
-        if timeout is None:
-            deadline = None
-        else:
-            deadline = time.monotonic() + timeout
+        deadline = _deadline(timeout)
         request = WaitJob(self.id, _NO_VERSION, _WAIT_MS)
         end = self._connection.start(request, JobStatus, long_poll_ms=_WAIT_MS)
         seen: object = None
@@ -182,15 +169,12 @@ class JobHandle:
                     yield status
                 if status.state in ENDED:
                     return
-                if deadline is not None and time.monotonic() >= deadline:
+                if time.monotonic() >= deadline:
                     raise TimeoutError(f"job {self.id} is {status.state} after {timeout:g} s")
                 if is_answered:
                     end = self._connection.start(request, JobStatus, long_poll_ms=_WAIT_MS)
-                if deadline is None:
-                    left_s = _POLL_S
-                else:
-                    left_s = min(_POLL_S, max(0.0, deadline - time.monotonic()))
-                end.wait(left_s)
+                left_s = max(0.0, deadline - time.monotonic())
+                end.wait(min(_POLL_S, left_s))
         finally:
             end.cancel()
 
@@ -249,6 +233,23 @@ class JobHandle:
             page = self._connection.call(GetHistory(self.id, task, page.next), JobHistory)
             events += page.events
         return JobHistory(of=page.of, now=page.now, events=events, dropped=page.dropped)
+
+
+def _deadline(timeout_s: float | None) -> float:
+    if timeout_s is None:
+        return math.inf
+    return time.monotonic() + timeout_s
+
+
+def wait_for_end(
+    handle: JobHandle, on_status: Callable[[JobStatus], None] | None, timeout_s: float | None = None
+) -> JobStatus:
+    """Return the job's final status. Raises TimeoutError after `timeout_s`."""
+    if on_status is None:
+        return handle.ended(timeout_s)
+    for status in handle.watch(timeout_s):
+        on_status(status)
+    return status
 
 
 def result_of(status: JobStatus) -> JobResult:

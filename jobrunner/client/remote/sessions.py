@@ -9,7 +9,6 @@ Sessions run in the ClusterConnection's thread, so user code cannot delay keepal
 
 import asyncio
 import contextlib
-import getpass
 import socket
 import uuid
 from collections.abc import Callable
@@ -17,6 +16,7 @@ from os import getpid
 
 from jobrunner.client.remote.cluster_connection import ClusterConnection
 from jobrunner.client.remote.lease import Lease, LeaseState
+from jobrunner.client.submission.preparation import this_user
 from jobrunner.protocol.locks import (
     AnyOperation,
     AnyOutcome,
@@ -52,10 +52,7 @@ def lease_now() -> float:
 
 def owner_name() -> str:
     """Return the owner name that `jobrunner locks` displays for this process."""
-    try:
-        user = getpass.getuser()
-    except (KeyError, OSError):
-        user = "?"
+    user = this_user() or "?"
     return f"{user}@{socket.gethostname()}:{getpid()}"
 
 
@@ -70,7 +67,6 @@ class LockSession:
         self._unacknowledged: set[int] = set()  # Also includes abandoned requests, which may arrive late.
         self._locks: dict[Token, OnChange] = {}
         self._revoked: set[Token] = set()  # Locks force-released by an operator.
-        self._closed = False
         self._lease = Lease(ttl_ms / 1000, sent_at=sent_at, grace_s=ttl_ms / 1000)
         self._tasks = [asyncio.ensure_future(self._send_keepalives(sent_at)), asyncio.ensure_future(self._watch())]
 
@@ -85,8 +81,6 @@ class LockSession:
 
     @property
     def state(self) -> LeaseState:
-        if self._closed:
-            return LeaseState.LOST
         return self._lease.state(lease_now())
 
     @property
@@ -177,14 +171,11 @@ class LockSession:
 
     def _stop(self) -> None:
         self._lease.ended()
-        self._closed = True
         for task in self._tasks:
             task.cancel()
 
     async def close(self) -> None:
         """Close the session and release its locks. If no master responds promptly, they expire with the lease."""
-        if self._closed:
-            return
         was_lost = self.state is LeaseState.LOST
         self._stop()
         if not was_lost:

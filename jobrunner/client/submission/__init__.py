@@ -4,6 +4,8 @@ preparation                   validate, list the input, pack the code and plan
 input_check, input_sampler    check the input files; sample them for TotalOrder()
 pipes, trial                  input that can be read only once; the option `limit`
 repeats, incremental          the options `job_id` and `incremental`, which may leave nothing to run
+job_keys, idle_runs           what identifies a repeat; the result of a run without a job
+stored_listing                moves a long list of files out of the plan
 leftovers                     clean up after killed runs
 planning_lock                 one thread at a time plans a job or runs it inline
 

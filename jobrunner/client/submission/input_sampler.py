@@ -10,7 +10,7 @@ import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from jobrunner.data.formats.bad_records import BadRecords
 from jobrunner.data.formats.inputs import RecordReader, open_file_range
@@ -35,9 +35,6 @@ from jobrunner.support.spec.plan_values import (
     PlannedInput,
     file_bytes,
 )
-
-if TYPE_CHECKING:
-    pass
 
 SAMPLES = 128  # At least. With more reducers, there is one for each.
 SAMPLE_BYTES = 16_384
@@ -140,7 +137,7 @@ def plan_samples(sizes: Sequence[int], *, whole_files: bool, reducers: int = 1) 
     return ranges
 
 
-class _SampledInput:
+class _SampledInput(MapInput):
     """The first records of each sampled range, as the input of a map attempt."""
 
     bytes = 0
@@ -174,12 +171,6 @@ class _SampledInput:
             self._task.split = split_info(self._files, file_range)
             source = open_file_range(self._plan, self._files, file_range, {}, self.bad.unread, batches=batches)
             yield _FirstRecords(source, self._rows_max)
-
-    def counters(self, records: int) -> dict[str, int]:
-        return {}
-
-    def undecodable_lines(self) -> dict[str, int]:
-        return {}
 
 
 class _FirstRecords(RecordReader):

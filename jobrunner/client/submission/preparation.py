@@ -312,8 +312,7 @@ def _check_output(request: JobRequest, settings: Settings) -> "OutputTarget":
 
         parse_external_lock(settings.output.external_lock)
     graph = request.graph
-    _check_table_is_alone(graph)
-    _check_database_is_alone(graph, settings)
+    _check_table_is_alone(graph, settings)
     committer, wanted = choose_output(request, settings)
     target = committer.validate(wanted)
     refuse_ray_working_directory("output", target.url)
@@ -322,18 +321,12 @@ def _check_output(request: JobRequest, settings: Settings) -> "OutputTarget":
     return target
 
 
-def _check_table_is_alone(graph: JobGraph) -> None:
+def _check_table_is_alone(graph: JobGraph, settings: Settings) -> None:
     """Reject other outputs beside a table, since no transaction would cover both."""
     formats = {**graph.outputs, **graph.named_outputs}
-    if not any(map(is_table, formats.values())):
-        return
-    if len(formats) > 1:
+    if len(formats) > 1 and any(map(is_table, formats.values())):
         found = ", ".join(formats)
         raise SpecError(f"outputs: found {found}, allowed: no named outputs together with a Delta or Iceberg table")
-
-
-def _check_database_is_alone(graph: JobGraph, settings: Settings) -> None:
-    formats = {**graph.outputs, **graph.named_outputs}
     if not any(map(is_database, formats.values())):
         return
     if len(formats) > 1:

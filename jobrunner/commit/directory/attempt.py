@@ -10,7 +10,6 @@ import contextlib
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from types import TracebackType
 from typing import Self
 
 from jobrunner.commit.directory.disk import Disk, FileSink, WritableFile
@@ -147,9 +146,7 @@ class AttemptWriters(ABC):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exc: object) -> None:
         if not self._is_sealed:
             with contextlib.suppress(OSError):  # Do not mask the original error; cleanup deletes the rest.
                 self.discard()

@@ -53,11 +53,11 @@ class MapInput(Protocol):
     def batches(self) -> Iterator[RecordReader]: ...
     def counters(self, records: int) -> dict[str, int]:
         """Return the input counters, given the number of records read."""
-        ...
+        return {}
 
     def undecodable_lines(self) -> dict[str, int]:
         """Return the number of lines with undecodable bytes in the first few files that have any."""
-        ...
+        return {}
 
 
 class SplitInput:

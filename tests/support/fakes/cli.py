@@ -183,7 +183,7 @@ class FakeMasters:
 def client_over(calls: MasterCalls, *, settings: Settings | None = None) -> Client:
     """Return a client that sends its requests to `calls`."""
 
-    async def connect() -> MasterCalls:
+    def connect() -> MasterCalls:
         return calls
 
     client = Client("fake:1", token="", settings=settings or Settings(), _is_validated=True)
