@@ -43,7 +43,7 @@ def document(table: RouteTable) -> bytes:
         schemas[name] = _as_response(schema)
     paths: dict[str, dict[str, Any]] = {}
     for route in table.routes:
-        paths.setdefault(route.path, {})[route.method.lower()] = _operation(table, route, inputs[route.parameters])
+        paths.setdefault(route.path, {})[route.method.lower()] = _operation(route, inputs[route.parameters])
     return msgspec.json.encode(
         {
             "openapi": "3.1.0",
@@ -81,7 +81,7 @@ def _problem(text: str) -> dict[str, Any]:
     return {"description": text, "content": {"application/problem+json": {"schema": schema}}}
 
 
-def _operation(table: RouteTable, route: Route, inputs: dict[str, Any]) -> dict[str, Any]:
+def _operation(route: Route, inputs: dict[str, Any]) -> dict[str, Any]:
     title, _, more = _text(route.handler.__doc__).partition("\n")
     operation: dict[str, Any] = {
         "operationId": route.handler.__name__,

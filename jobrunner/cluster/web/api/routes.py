@@ -5,7 +5,7 @@ path under /api/v1 ──► Route ──► parameter struct ──► handler 
 
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 from aiohttp import web
@@ -42,19 +42,27 @@ Handler = Callable[[ApiBackend, Any, Caller], Awaitable[msgspec.Struct | TextRes
 
 
 class Route(msgspec.Struct, frozen=True):
-    """A REST route. `path` is relative to API, with parameters in braces. `response` is a struct or a media type.
+    """A REST route. `path` is relative to API, with parameters in braces.
 
-    The first line of the handler's docstring becomes the OpenAPI summary.
+    The handler's annotations give the structs of the parameters and the response. The first line of its docstring
+    becomes the OpenAPI summary.
     """
 
     method: str
     path: str
-    parameters: type[Parameters]
-    response: type[msgspec.Struct] | str
     handler: Handler
+    media_type: str = ""  # Only for a handler that returns a TextResponse or a StreamResult.
     role: WebRole = WebRole.VIEW
     created: bool = False  # Creates a resource at PATH/ID: respond with 201 and `Location`.
     waits: bool = False  # Mostly waits on other processes, so it is exempt from the concurrency limit.
+
+    @property
+    def parameters(self) -> type[Parameters]:
+        return cast(type[Parameters], self.handler.__annotations__["params"])
+
+    @property
+    def response(self) -> type[msgspec.Struct] | str:
+        return self.media_type or self.handler.__annotations__["return"]
 
     @property
     def path_names(self) -> list[str]:
