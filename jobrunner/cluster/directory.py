@@ -373,11 +373,10 @@ def create_cluster_dir(
     return directory
 
 
-def add_worker(directory: ClusterDir, *, port: int) -> Daemon:
+def add_worker(directory: ClusterDir, *, port: int) -> None:
     number = len(directory.file.workers)
     daemon = Daemon(number, f"{directory.local_host}:{port}", daemon_argv("worker", directory.path, number))
     directory.file.workers.append(daemon)
-    return daemon
 
 
 def add_master_entry(directory: ClusterDir, master_id: int) -> Daemon:

@@ -215,7 +215,6 @@ def prefork_embedded(*, forks_tasks: bool) -> EmbeddedLauncher:
     pid = portability.start_process(main, close=[ours])
     theirs.close()
     fork_server.close()
-    os.set_inheritable(ours.fileno(), False)
     return EmbeddedLauncher(ours, (pid, fork_server.pid))
 
 
@@ -338,12 +337,7 @@ class _Supervisor:
         from jobrunner.cluster.addresses import BindAddress
         from jobrunner.cluster.daemons import run_logged, serve_worker_of
 
-        fork_server = self._fork_server
-        if number != 0 or fork_server is None:
-            if fork_server is not None:
-                fork_server.close()
-            fork_server = start_fork_server(one_job=True, may_fork=self._forks_tasks)
-        ready = fork_server
+        fork_server = self._fork_server or start_fork_server(one_job=True, may_fork=self._forks_tasks)
         address = BindAddress(*directory.file.workers[number].bound)
 
         def serve() -> int:
@@ -351,7 +345,7 @@ class _Supervisor:
             worker = msgspec.structs.replace(settings.worker, grace_ms=0)  # It stops only with the whole cluster.
             settings = msgspec.structs.replace(settings, worker=worker)
             return serve_worker_of(
-                directory, number, settings, address, ready, handle_sigint=False, finished=self._finished
+                directory, number, settings, address, fork_server, handle_sigint=False, finished=self._finished
             )
 
         return run_logged(serve)

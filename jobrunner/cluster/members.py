@@ -68,33 +68,32 @@ async def group_of(cluster: ClusterDir, timeout_s: float) -> AsyncIterator[Maste
         await masters.close()
 
 
-def add_master(directory: Path, master_id: int | None, *, timeout_s: float, log: Log) -> Daemon:
+def add_master(directory: Path, master_id: int | None, *, timeout_s: float, log: Log) -> None:
     """Add a master to the group and return once it is a voter.
 
     If `master_id` is None, resume an interrupted addition, or else use the lowest unused id. Raises SpecError,
     MemberRefused, or Unavailable if the group is unreachable or the master does not catch up.
     """
 
-    async def work(cluster: ClusterDir) -> Daemon:
+    async def work(cluster: ClusterDir) -> None:
         async with group_of(cluster, timeout_s) as group:
             members = await group.members()
             daemon = _master_to_add(cluster, members, master_id)
             if not _is_voter(daemon, members):
                 await _join(cluster, group, daemon, log)
             log(f"master {daemon.id} (member {daemon.member}) is now a voter")
-            return daemon
 
     with locked(directory):
-        return asyncio.run(work(_read_original(directory)))
+        asyncio.run(work(_read_original(directory)))
 
 
-def replace_master(directory: Path, master_id: int, *, timeout_s: float, log: Log) -> Daemon:
+def replace_master(directory: Path, master_id: int, *, timeout_s: float, log: Log) -> None:
     """Replace the lost master `master_id` with a new member and directory. Return once the old member is removed.
 
     Raises SpecError if there is no such master or its process is alive, Unavailable, or MemberRefused.
     """
 
-    async def work(cluster: ClusterDir) -> Daemon:
+    async def work(cluster: ClusterDir) -> None:
         async with group_of(cluster, timeout_s) as group:
             members = [member for member in await group.members() if member.id == master_id]
             daemon = _daemon_of(cluster, master_id, members)
@@ -102,7 +101,7 @@ def replace_master(directory: Path, master_id: int, *, timeout_s: float, log: Lo
             if _is_voter(daemon, members) and not lost:
                 if await group.is_reachable(daemon.member):
                     log(f"master {master_id} (member {daemon.member}) is a running voter: there is nothing to replace")
-                    return daemon
+                    return
                 lost = members
                 renew_master(cluster, daemon)
             for member in lost:
@@ -114,10 +113,9 @@ def replace_master(directory: Path, master_id: int, *, timeout_s: float, log: Lo
             for member in lost:
                 await group.call(RemoveMaster(member.member))
                 log(f"the old member {member.member} is removed")
-            return daemon
 
     with locked(directory):
-        return asyncio.run(work(_read_original(directory)))
+        asyncio.run(work(_read_original(directory)))
 
 
 def remove_master(directory: Path, which: str, *, timeout_s: float, log: Log) -> None:

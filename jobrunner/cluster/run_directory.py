@@ -29,7 +29,7 @@ from jobrunner.protocol.values import HostInfo
 from jobrunner.support.errors import JobrunnerError
 from jobrunner.support.ids import JobId
 from jobrunner.support.settings.structs import ResumeSection
-from jobrunner.support.system.files import write_atomically
+from jobrunner.support.system.files import remove_tree, write_atomically
 from jobrunner.support.system.portability import process_alive
 
 PREFIX = "jobrunner-"
@@ -109,7 +109,7 @@ def save_finished(path: Path, limits: ResumeSection) -> None:
     """Move the finished work of a run that has ended to the user's cache, and apply the cache's limits."""
     move_to_cache(str(path / FINISHED), limits)
     for leftover in (path / FINISHED, *path.glob("worker-*/blocks/*")):  # Their links would hide the work's size.
-        _delete(leftover)
+        remove_tree(leftover)
     prune(cache_store().url, limits)
 
 
@@ -158,7 +158,7 @@ def delete_killed_run(path: Path, *, keep_record: bool = False) -> bool:
             move_to_cache(str(path / FINISHED), ResumeSection())
             for entry in path.iterdir():
                 if entry.name != TEMPORARY:  # Deleted last, so that the next run can finish an interrupted cleanup.
-                    _delete(entry)
+                    remove_tree(entry)
             job = job_of_run(path)
             if job is not None and is_local(job.output):
                 _discard_staged(job)
@@ -175,14 +175,6 @@ def _discard_staged(job: RunJob) -> None:
 
     with contextlib.suppress(JobrunnerError, OSError):  # The next run to this output will report the files.
         committer_at(job.output).open_location(job.output).discard(job.job)
-
-
-def _delete(path: Path) -> None:
-    with contextlib.suppress(OSError):
-        if path.is_dir() and not path.is_symlink():
-            shutil.rmtree(path, ignore_errors=True)
-        else:
-            path.unlink()
 
 
 @contextlib.contextmanager

@@ -47,12 +47,8 @@ from jobrunner.cluster.ray.daemon import (
 from jobrunner.cluster.ray.head import draining_nodes, import_ray
 from jobrunner.cluster.ray.placement import (
     actors_of,
-    common_options,
     daemon_actor,
     finished_calls,
-    keep_actor,
-    master_names,
-    ray_ref,
     worker_bundle,
 )
 from jobrunner.protocol.client import JobState, ListJobs, TransferLeadership
@@ -72,7 +68,7 @@ _PAUSE_S = 1.0
 
 
 class Autoscaler:
-    """The actor class instantiated by `autoscaler_actor`."""
+    """The actor class for the role "scaler" of `daemon_actor`."""
 
     def __init__(self, spec: bytes) -> None:
         self._spec = msgspec.msgpack.decode(spec, type=DaemonSpec)
@@ -130,7 +126,8 @@ class Autoscaler:
         actors = await asyncio.to_thread(actors_of, cluster)
         draining = {}
         if leaving:
-            draining = await asyncio.to_thread(_on_draining_nodes, actors, leaving)
+            statuses = await asyncio.to_thread(daemon_statuses, actors, timeout_s=_CALL_TIMEOUT_S)
+            draining = {name: leaving[one.node] for name, one in statuses.items() if one and one.node in leaving}
         await _transfer_leadership(group, info, _of_role(draining, "master"))
         worker_actors = _of_role(actors, "worker")
         workers = self._workers(worker_actors, info.workers, _of_role(draining, "worker"), time.monotonic())
@@ -245,19 +242,17 @@ def _of_role(by_name: dict[str, T], role: str) -> dict[int, T]:
     return {int(name.rpartition("-")[2]): value for name, value in by_name.items() if f"-{role}-" in name}
 
 
-def _on_draining_nodes(actors: dict[str, Any], leaving: dict[str, float]) -> dict[str, float]:
-    """Return the actors on draining nodes by name, with the seconds until each node is removed."""
+def daemon_statuses(actors: dict[str, Any], *, timeout_s: float) -> dict[str, DaemonStatus | None]:
+    """Return the status of each master's and worker's actor by name, with None for one that is not placed."""
     ray = import_ray()
     calls = {name: actor.status.remote() for name, actor in actors.items() if not name.endswith(AUTOSCALER)}
-    ready = finished_calls(list(calls.values()), timeout_s=_CALL_TIMEOUT_S)
-    seconds: dict[str, float] = {}
+    ready = finished_calls(list(calls.values()), timeout_s=timeout_s)
+    statuses: dict[str, DaemonStatus | None] = dict.fromkeys(calls)
     for name, call in calls.items():
         if call in ready:
             with contextlib.suppress(ray.exceptions.RayError):
-                status: DaemonStatus = ray.get(call)
-                if status.node in leaving:
-                    seconds[name] = leaving[status.node]
-    return seconds
+                statuses[name] = ray.get(call)
+    return statuses
 
 
 async def _transfer_leadership(group: MasterGroup, info: ClusterInfo, draining: Collection[int]) -> None:
@@ -276,19 +271,3 @@ def _end(actor: Any, *, restart: bool = False) -> None:
     with contextlib.suppress(ray.exceptions.RayError, TimeoutError):
         ray.get(actor.stop.remote(), timeout=_STOP_S)
     ray.kill(actor, no_restart=not restart)
-
-
-def autoscaler_actor(cluster: ClusterDir) -> Any:
-    """Return the cluster's autoscaler actor, creating it if necessary."""
-    root = cluster.settings().ray.directory
-    spec = DaemonSpec(
-        cluster_id=cluster.cluster_id,
-        role="scaler",
-        number=0,
-        root=root,
-        siblings=master_names(cluster),
-        namespace=ray_ref(cluster).namespace,
-    )
-    options = common_options(cluster, spec.name_of()) | {"num_cpus": 0}
-    actor_class = import_ray().remote(Autoscaler).options(**options)
-    return keep_actor(cluster, actor_class.remote(msgspec.msgpack.encode(spec)))

@@ -153,7 +153,7 @@ class DaemonSpec(msgspec.Struct, frozen=True):
     """The daemon that an actor runs. Ray passes this to the actor on every start."""
 
     cluster_id: str
-    role: str  # "master" or "worker"
+    role: str  # "master", "worker" or "scaler"
     number: int
     root: str  # Directory on the node. {node} is replaced with the node id.
     siblings: list[str]  # Names of the master actors, which can supply the cluster's files.
@@ -255,10 +255,10 @@ class DaemonActor:
 
     # --- called by the launcher and by other actors ------------------------------------------------------------------
 
-    def reserve(self, host: str) -> tuple[str, str, int]:
-        """Return the node id, host and a free port. An empty `host` selects the node's address in Ray."""
+    def reserve(self, host: str) -> tuple[str, int]:
+        """Return the host and a free port. An empty `host` selects the node's address in Ray."""
         host = host or self._host
-        return self._node, host, free_ports(host, 1)[0]
+        return host, free_ports(host, 1)[0]
 
     def make_first_master(self, files: dict[str, bytes]) -> None:
         """Write a new cluster's files and create the master's directory. Does nothing after `start`."""

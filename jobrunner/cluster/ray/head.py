@@ -135,8 +135,7 @@ def is_connected_elsewhere(address: str) -> bool:
 def find_or_start(directory: Path, address: str, settings: Settings, cpus: int) -> tuple[str, int]:
     """Connect to a running Ray or start one. Return its address and the new head's pid, or 0."""
     running = address or _address_here()
-    if address or (running and connect(running, settings, must=False)):
-        connect(running, settings)
+    if running and connect(running, settings, must=bool(address)):
         return running, 0
     return _start_head(directory, settings, cpus)
 
@@ -265,8 +264,6 @@ def draining_nodes() -> dict[str, float]:
     Nodes are drained by preemption, Ray's autoscaler or `ray drain-node`.
     """
     state = importlib.import_module("ray._private.state").state
-    if not hasattr(state, "get_draining_nodes"):
-        return {}
     deadlines = state.get_draining_nodes()
     now_ms = time.time() * 1000
     seconds = dict.fromkeys(deadlines, math.inf)

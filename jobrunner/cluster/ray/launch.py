@@ -28,7 +28,7 @@ from jobrunner.cluster.directory import (
     write_private,
 )
 from jobrunner.cluster.local import wait_accepting
-from jobrunner.cluster.ray.autoscaler import AUTOSCALER, autoscaler_actor
+from jobrunner.cluster.ray.autoscaler import AUTOSCALER, Autoscaler, daemon_statuses
 from jobrunner.cluster.ray.daemon import DaemonStatus, actor_name, files_to_send, with_certificates_in
 from jobrunner.cluster.ray.head import (
     client_of_ray,
@@ -128,7 +128,7 @@ def start_daemons(cluster: ClusterDir, workers: int, *, is_own_ray: bool, needs_
         if placed < wanted:
             warnings.append(f"{wanted - placed} of {wanted} workers will join when Ray has capacity for them")
         if section.workers_max or not is_own_ray:  # A Ray that we started has one permanent node.
-            autoscaler_actor(cluster)
+            daemon_actor(cluster, "scaler", 0, actor_class=Autoscaler)
     for problem in wait_accepting(cluster, workers=placed):
         raise problem
     return warnings
@@ -284,8 +284,7 @@ def _make_first_masters(cluster: ClusterDir, actors: list[Any]) -> None:
     host = host_of(cluster.settings())
     reserved = results_of([actor.reserve.remote(host) for actor in actors])
     cluster.file.masters = [
-        Daemon(number, f"{bound}:{port}", [], member=uuid.uuid4().hex)
-        for number, (_, bound, port) in enumerate(reserved)
+        Daemon(number, f"{bound}:{port}", [], member=uuid.uuid4().hex) for number, (bound, port) in enumerate(reserved)
     ]
     cluster.write()
     files = files_to_send(cluster)
@@ -323,17 +322,7 @@ def _start_s(cluster: ClusterDir) -> float:
 
 
 def _statuses(cluster: ClusterDir) -> dict[str, DaemonStatus | None]:
-    """Return each actor's status by name, with None for actors that are not placed."""
-    ray = import_ray()
-    actors = {name: actor for name, actor in actors_of(cluster).items() if not name.endswith(AUTOSCALER)}
-    calls = {name: actor.status.remote() for name, actor in actors.items()}
-    finished_calls(list(calls.values()), timeout_s=cluster.settings().limits.call_timeout_ms / 1000)
-    statuses: dict[str, DaemonStatus | None] = {}
-    for name, call in calls.items():
-        statuses[name] = None
-        with contextlib.suppress(ray.exceptions.RayError, TimeoutError):
-            statuses[name] = ray.get(call, timeout=0.1)
-    return statuses
+    return daemon_statuses(actors_of(cluster), timeout_s=cluster.settings().limits.call_timeout_ms / 1000)
 
 
 def _update_masters(cluster: ClusterDir, statuses: dict[str, DaemonStatus | None]) -> None:

@@ -89,10 +89,6 @@ def _json_of(section: RaySection, key: str) -> dict[str, Any] | None:
 # --- actors ----------------------------------------------------------------------------------------------------------
 
 
-def master_names(cluster: ClusterDir) -> list[str]:
-    return [actor_name(cluster.cluster_id, "master", n) for n in range(cluster.settings().cluster.masters)]
-
-
 def _worker_cpus(cluster: ClusterDir) -> float:
     milli_cpus = ray_ref(cluster).worker_milli_cpus
     if milli_cpus:
@@ -104,13 +100,6 @@ def _lifetime(cluster: ClusterDir) -> str | None:
     if ray_ref(cluster).is_detached:
         return "detached"
     return None
-
-
-def keep_actor(cluster: ClusterDir, actor: Any) -> Any:
-    """Return an actor's handle, and keep it until `release_actors`: Ray ends an attached actor with its handle."""
-    if not ray_ref(cluster).is_detached:
-        _handles.setdefault(cluster.cluster_id, []).append(actor)
-    return actor
 
 
 def release_actors(cluster: ClusterDir) -> None:
@@ -126,7 +115,7 @@ def worker_bundle(cluster: ClusterDir) -> dict[str, float]:
     return bundle | (_json_of(section, "worker_resources") or {})
 
 
-def common_options(cluster: ClusterDir, name: str) -> dict[str, Any]:
+def _common_options(cluster: ClusterDir, name: str) -> dict[str, Any]:
     """Return the options common to all of a cluster's actors."""
     return {
         "name": name,
@@ -141,6 +130,8 @@ def common_options(cluster: ClusterDir, name: str) -> dict[str, Any]:
 
 def _options(cluster: ClusterDir, role: str) -> dict[str, Any]:
     section = cluster.settings().ray
+    if role == "scaler":
+        return {"num_cpus": 0}
     if role == "master":
         return {"num_cpus": section.master_milli_cpus / 1000, "memory": section.master_memory_bytes or None}
     resources = _json_of(section, "worker_resources") or {}
@@ -157,10 +148,10 @@ def _options(cluster: ClusterDir, role: str) -> dict[str, Any]:
     return options
 
 
-def daemon_actor(cluster: ClusterDir, role: str, number: int, **more: object) -> Any:
+def daemon_actor(cluster: ClusterDir, role: str, number: int, actor_class: type = DaemonActor, **more: object) -> Any:
     """Return a daemon's actor, creating it if necessary. Raises SpecError if Ray rejects the options."""
     ray = import_ray()
-    names = master_names(cluster)
+    names = [actor_name(cluster.cluster_id, "master", n) for n in range(cluster.settings().cluster.masters)]
     spec = DaemonSpec(
         cluster_id=cluster.cluster_id,
         role=role,
@@ -169,12 +160,15 @@ def daemon_actor(cluster: ClusterDir, role: str, number: int, **more: object) ->
         siblings=names,
         namespace=ray_ref(cluster).namespace,
     )
-    options = common_options(cluster, spec.name_of()) | _options(cluster, role) | more
+    options = _common_options(cluster, spec.name_of()) | _options(cluster, role) | more
     try:
-        made = ray.remote(DaemonActor).options(**options)
+        made = ray.remote(actor_class).options(**options)
     except (TypeError, ValueError) as error:
         raise SpecError(f"[ray]: this version of Ray rejects these settings: {first_line(error)}") from None
-    return keep_actor(cluster, made.remote(msgspec.msgpack.encode(spec)))
+    actor = made.remote(msgspec.msgpack.encode(spec))
+    if not ray_ref(cluster).is_detached:  # Ray ends such an actor with its handle, so keep that until `release_actors`.
+        _handles.setdefault(cluster.cluster_id, []).append(actor)
+    return actor
 
 
 def actors_of(cluster: ClusterDir) -> dict[str, Any]:

@@ -10,7 +10,6 @@ method or path, so a new route cannot omit one.
 """
 
 import hmac
-import ipaddress
 import re
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
@@ -21,9 +20,10 @@ from urllib.parse import urlsplit
 import msgspec
 from aiohttp import web
 
-from jobrunner.protocol.rpc.address import split_address
+from jobrunner.protocol.rpc.address import ip_of, split_address
 from jobrunner.support.errors import Denied, SpecError
 
+# An access token or a cookie:
 #
 #     jr_view_grafana_0_6947c1d0_5b1f…        kind, role, user, generation, expiry (Unix time), signature
 #
@@ -144,7 +144,7 @@ class Authorizer:
     def check_name(self, headers: Mapping[str, str]) -> None:
         """Raise Denied if the Host header is an unknown name. Browsers always send this header."""
         host, _ = split_address(headers.get("Host", ""))
-        if host and host != "localhost" and not _is_ip(host) and host not in self.host_names:
+        if host and host != "localhost" and ip_of(host) is None and host not in self.host_names:
             raise Denied(f"host: found {host}, allowed: an IP address, or a name in web.hosts")
 
     def check_origin(self, method: str, headers: Mapping[str, str]) -> None:
@@ -189,14 +189,6 @@ class Authorizer:
         """Return whether `origin` is one of this server's own addresses."""
         parts = urlsplit(origin)
         return bool(parts.netloc) and (parts.netloc.lower() == host.lower() or parts.hostname in self.host_names)
-
-
-def _is_ip(host: str) -> bool:
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return True
 
 
 def is_secure(request: web.Request) -> bool:

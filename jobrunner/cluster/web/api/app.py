@@ -17,9 +17,9 @@ from jobrunner.cluster.web.access.authorization import Caller, check_again
 from jobrunner.cluster.web.api.rest import TABLE
 from jobrunner.cluster.web.api.routes import API, Route, StreamResult, TextResponse, from_body, from_query
 from jobrunner.cluster.web.api.source import ApiBackend
-from jobrunner.cluster.web.servers.frontend import problem
+from jobrunner.cluster.web.servers.frontend import problem, problem_of
 from jobrunner.protocol.status import JobStatus, public_form
-from jobrunner.support.errors import Denied, JobrunnerError, Refused, SpecError, Unavailable, UnknownJob
+from jobrunner.support.errors import Denied, JobrunnerError, Unavailable
 from jobrunner.support.system.clock import DurationCounts
 
 # Identical requests, such as those from users viewing the same job, share one response.
@@ -68,18 +68,9 @@ def _has_failed(result: asyncio.Task[EncodedResponse]) -> bool:
 
 BUSY_MAX = 8  # Maximum concurrent requests, to leave the master time for its other work.
 _BUSY_S = 2.0  # How long further requests wait before they are rejected.
-_RETRY_S = 1
 _COMPRESS_BYTES_MIN = 4096
 _GZIP_LEVEL = 1  # Fastest. Higher levels barely shrink task columns.
 INDEX = "jobrunner-index"  # The last log entry reflected in a response or seen by a client.
-_STATUSES: dict[type[JobrunnerError], int] = {  # The first matching class wins.
-    SpecError: 400,
-    UnknownJob: 404,
-    Denied: 403,
-    Refused: 409,
-    Unavailable: 503,
-    JobrunnerError: 500,
-}
 
 
 class App:
@@ -195,11 +186,3 @@ def _text_response(kind: str, result: TextResponse) -> web.Response:
     if len(result.body) >= _COMPRESS_BYTES_MIN:
         response.enable_compression()
     return response
-
-
-def problem_of(error: JobrunnerError) -> web.Response:
-    status = next(status for kind, status in _STATUSES.items() if isinstance(error, kind))
-    result = problem(status, type(error).__name__, str(error))
-    if status == 503:
-        result.headers["Retry-After"] = str(_RETRY_S)
-    return result

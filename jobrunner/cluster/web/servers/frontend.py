@@ -25,7 +25,7 @@ from jobrunner.protocol.rpc.address import join_address
 from jobrunner.protocol.rpc.http import http_logger
 from jobrunner.protocol.rpc.listener import Listener, ProtocolSniffer
 from jobrunner.protocol.rpc.server import bind
-from jobrunner.support.errors import Denied, SpecError, Unavailable
+from jobrunner.support.errors import Denied, JobrunnerError, Refused, SpecError, Unavailable, UnknownJob
 from jobrunner.support.settings.structs import WebSection
 
 HEADERS = {
@@ -37,6 +37,16 @@ HEADERS = {
     "Cross-Origin-Resource-Policy": "same-origin",
     "Cross-Origin-Opener-Policy": "same-origin",
     "Server": "jobrunner",  # Hide library versions.
+}
+
+
+_STATUSES: dict[type[JobrunnerError], int] = {  # The first matching class wins.
+    SpecError: 400,
+    UnknownJob: 404,
+    Denied: 403,
+    Refused: 409,
+    Unavailable: 503,
+    JobrunnerError: 500,
 }
 
 
@@ -69,13 +79,8 @@ class HttpFrontEnd:
     async def handle(self, request: web.Request) -> web.StreamResponse:
         try:
             response = await self._dispatch(request)
-        except Denied as error:
-            response = refuse(403, error)
-        except SpecError as error:
-            response = refuse(400, error)
-        except Unavailable as error:
-            response = refuse(503, error)
-            response.headers["Retry-After"] = "1"
+        except (Denied, SpecError, Unavailable) as error:
+            response = problem_of(error)
         if not response.prepared:  # An event stream has already sent its headers.
             for name, value in HEADERS.items():
                 response.headers.setdefault(name, value)
@@ -129,16 +134,20 @@ def problem(status: int, kind: str, detail: str) -> web.Response:
     return web.Response(status=status, body=msgspec.json.encode(body), content_type="application/problem+json")
 
 
-def refuse(status: int, error: Denied | SpecError | Unavailable) -> web.Response:
+def problem_of(error: JobrunnerError) -> web.Response:
+    status = next(status for kind, status in _STATUSES.items() if isinstance(error, kind))
+    result = problem(status, type(error).__name__, str(error))
+    if status == 503:
+        result.headers["Retry-After"] = "1"
+    return result
+
+
+def refuse(status: int, error: Denied | SpecError) -> web.Response:
     response = problem(status, type(error).__name__, str(error))
     if status == 401:
         response.headers["WWW-Authenticate"] = "Bearer"
     return response
 
-
-# Serves a HttpFrontEnd on its own address: a master's `web.listen`, or the user's loopback for `jobrunner ui`.
-#
-# Browsers need no client certificate here, and cluster-internal RPCs are not served.
 
 logger = logging.getLogger(__name__)
 
@@ -149,6 +158,11 @@ _RETRY_S = 10.0
 
 
 class UiServer:
+    """An HttpFrontEnd on its own address: a master's `web.listen`, or the user's loopback for `jobrunner ui`.
+
+    Browsers need no client certificate here, and cluster-internal RPCs are not served.
+    """
+
     def __init__(self, frontend: HttpFrontEnd) -> None:
         self._frontend = frontend
         self._runner: web.AppRunner | None = None

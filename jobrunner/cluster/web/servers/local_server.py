@@ -15,7 +15,7 @@ from jobrunner.support.settings.structs import Settings
 
 
 class ClientBackend:
-    """A Source backed by a client connection (see source.py)."""
+    """An ApiBackend that uses a client connection."""
 
     def __init__(self, addresses: Sequence[str], cluster_token: str, cluster_id: str, settings: Settings) -> None:
         self.settings = settings

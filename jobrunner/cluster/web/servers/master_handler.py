@@ -21,7 +21,7 @@ _STALE_S_MAX = 10.0
 
 
 class MasterBackend:
-    """A Source backed by this master (see source.py)."""
+    """An ApiBackend that uses this master."""
 
     def __init__(self, parts: MasterParts) -> None:
         self.settings = parts.config.settings
@@ -104,7 +104,7 @@ class MasterWebHandler:
         ticket = run_ticket(parts.config.cluster_token, parts.config.master_id)
         self._frontend.login.accept_ticket(ticket, Caller(WebRole.VIEW, RUN_USER))
         self._frontend.on_authenticated.append(parts.server.mark_authenticated)
-        self._team = SharedUiServer(self._frontend, settings.web) if settings.web.listen else None
+        self._ui_server = SharedUiServer(self._frontend, settings.web) if settings.web.listen else None
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
         return await self._frontend.handle(request)
@@ -142,6 +142,6 @@ class MasterWebHandler:
         ]
 
     async def close(self) -> None:
-        if self._team is not None:
-            await self._team.close()
+        if self._ui_server is not None:
+            await self._ui_server.close()
         await self._source.close()
