@@ -82,9 +82,9 @@ class OutputCommitter(ABC):
     # --- before submission ---
 
     @classmethod
-    @abstractmethod
     def supports(cls, url: str) -> bool:
-        """Return whether this committer can write to this kind of URL. Does no I/O."""
+        """Return whether this kind of URL selects the committer, which otherwise a format does. Does no I/O."""
+        return False
 
     @classmethod
     @abstractmethod

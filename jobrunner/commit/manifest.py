@@ -140,42 +140,6 @@ _record_decoder = msgspec.json.Decoder(CommitRecord)
 _manifest_decoder = msgspec.json.Decoder(Manifest)
 
 
-def make_record(
-    job: JobId,
-    *,
-    output: str,
-    if_exists: IfExists,
-    winners: Iterable[Winner],
-    counters: dict[str, int],
-    inputs: Iterable[PlannedInput],
-    commit: str = "directory",
-    not_promised: Sequence[str] = (),
-    formats: Sequence[FormatEntry] = (),
-    limit: int = 0,
-    earlier_code: Sequence[EarlierCode] = (),
-    key: JobKey | None = None,
-    new_files: NewFiles | None = None,
-) -> CommitRecord:
-    """Return the record of a decided commit. Raises CorruptData if the winners conflict."""
-    record = CommitRecord(
-        job=job,
-        output=output,
-        if_exists=if_exists,
-        winners=sorted(winners, key=lambda winner: winner.partition),
-        counters=counters,
-        inputs=list(map(_input_entry, inputs)),
-        commit=commit,
-        not_promised=list(not_promised),
-        formats=list(formats),
-        limit=limit,
-        earlier_code=list(earlier_code),
-        key=key,
-        new_files=new_files,
-    )
-    check_files(record.winners, where=f"the winners of {job}")
-    return record
-
-
 def _input_entry(one: PlannedInput) -> InputEntry:
     if isinstance(one, OpaqueSplit):
         return InputEntry(shown_url(one.url), UNSIZED, -1, "")
@@ -184,18 +148,20 @@ def _input_entry(one: PlannedInput) -> InputEntry:
 
 def record_of(plan: CommitPlan, winners: Winners) -> CommitRecord:
     """Return the commit record for a plan and its winners. Raises CorruptData if the winners conflict."""
-    return make_record(
-        plan.job,
+    kept = _without_columnless_parts(winners.winners, plan.output.formats)
+    check_files(kept, where=f"the winners of {plan.job}")
+    return CommitRecord(
+        job=plan.job,
         output=plan.output.url,
         if_exists=plan.output.if_exists,
-        winners=_without_columnless_parts(winners.winners, plan.output.formats),
+        winners=sorted(kept, key=lambda winner: winner.partition),
         counters=winners.counters,
-        inputs=plan.inputs,
+        inputs=list(map(_input_entry, plan.inputs)),
         commit=plan.output.commit,
-        not_promised=plan.output.not_promised,
-        formats=plan.output.formats,
+        not_promised=list(plan.output.not_promised),
+        formats=list(plan.output.formats),
         limit=plan.output.limit,
-        earlier_code=plan.output.earlier_code,
+        earlier_code=list(plan.output.earlier_code),
         key=plan.output.key,
         new_files=plan.output.new_files,
     )

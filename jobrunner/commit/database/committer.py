@@ -42,10 +42,6 @@ class DatabaseCommitter(OutputCommitter):
         self._job = DatabaseJob(self._target.address, self._target.table, plan.job, plan.output_settings)
 
     @classmethod
-    def supports(cls, url: str) -> bool:
-        return False  # Never by URL alone.
-
-    @classmethod
     def locate(cls, request: OutputRequest) -> str:
         return _format_of(request).output_url(request.url)
 

@@ -125,6 +125,7 @@ class PostgresSession(DatabaseSession):
             yield
 
     def default_schema(self) -> str:
+        """Return the schema in which a table without one is found, or else would be created."""
         [(schema,)] = self.execute(_SCHEMA, self.table.sql)
         if schema is None:
             raise SpecError(f"table: found {self.table}, but the search_path has no schema; name one, as SCHEMA.NAME")
@@ -225,6 +226,7 @@ class PostgresSession(DatabaseSession):
                     failpoint("database.publish.inserting")
 
     def end_stalled(self) -> None:
+        """Roll back the transactions of paused processes that work on this table."""
         self.execute(_END_STALLED, self._name, self._wait_s)
 
 

@@ -14,7 +14,7 @@ import re
 import time
 from collections.abc import Callable, Iterator, Sequence
 from enum import StrEnum
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar, cast
 
 import msgspec
 
@@ -30,6 +30,9 @@ from jobrunner.support.errors import CommitRefused, SpecError, StageGone
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId
 from jobrunner.support.settings.structs import OutputSection
+
+if TYPE_CHECKING:
+    from jobrunner.commit.database.postgresql import PostgresSession
 
 T = TypeVar("T")
 
@@ -88,7 +91,7 @@ def resolve_table(address: DatabaseAddress, table: TableName) -> TableName:
     """Return the table with the schema in which it is, or would be created. Raises SpecError."""
     if address.kind == "postgresql":
         with opened(address, table, f"find {table}") as session:
-            return TableName(table.schema or session.default_schema(), table.name)
+            return TableName(table.schema or cast("PostgresSession", session).default_schema(), table.name)
     if table.schema not in ("", "main"):
         raise SpecError(f"table: found {table}, allowed for SQLite: a name without a schema, or in double quotes")
     if not os.path.isdir(directory := os.path.dirname(address.path)):
@@ -152,7 +155,7 @@ class DatabaseJob:
                     # A paused publisher would hold its locks for ever. Ending its transaction is always safe, because
                     # the table's rows and the job's state roll back together.
                     with self._session(wait_s) as session:
-                        session.end_stalled()
+                        cast("PostgresSession", session).end_stalled()
                 raise
 
     # --- the state ---
@@ -175,10 +178,6 @@ class DatabaseJob:
                 return JobRowState(row[0])
         return None
 
-    def is_committed(self) -> bool:
-        with opened(self.address, self.table, f"read the jobs of {self.table}") as session:
-            return self._state(session) == JobRowState.COMMITTED
-
     def stored_commit(self, key: str | None) -> Commit | None:
         """Return the commit of this job, or else that of the key."""
         with opened(self.address, self.table, f"read the jobs of {self.table}") as session:
@@ -197,7 +196,7 @@ class DatabaseJob:
         # Look for the staging first. In the other order, the job could commit and be cleaned up between the two reads.
         with database_errors(self.address, f"open {self.table}"):
             is_staged = self.staging().exists()
-        if not is_staged and not self.is_committed():
+        if not is_staged and self.stored_commit(None) is None:
             message = f"{self.address} is not the database that the submitter saw, or job {self.job} is over"
             raise StageGone(message, url=self.address.url)
 

@@ -73,10 +73,6 @@ class DatabaseSession(ABC):
         """Return a durable transaction that sees the latest commits, and checks deferrable constraints at its end."""
 
     @abstractmethod
-    def default_schema(self) -> str:
-        """Return the schema in which a table without one is found, or else would be created."""
-
-    @abstractmethod
     def staged_jobs(self) -> set[str]:
         """Return the ids of the jobs that have staging for any table of the schema."""
 
@@ -113,10 +109,6 @@ class DatabaseSession(ABC):
 
     @abstractmethod
     def insert(self, columns: Sequence[TargetColumn], blocks: Iterable[RowBlock]) -> None: ...
-
-    @abstractmethod
-    def end_stalled(self) -> None:
-        """Roll back the transactions of paused processes that work on this table, if the database can do so."""
 
     def has_rows(self) -> bool:
         """Return True if the table has a row that this role can see."""

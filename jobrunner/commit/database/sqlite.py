@@ -49,9 +49,6 @@ class SqliteSession(DatabaseSession):
             self.execute("PRAGMA defer_foreign_keys = ON")
             yield
 
-    def default_schema(self) -> str:
-        return ""
-
     def staged_jobs(self) -> set[str]:
         directory, prefix = os.path.split(self._address.path + _INFIX)
         return {name.removeprefix(prefix) for name in os.listdir(directory) if name.startswith(prefix)}
@@ -94,9 +91,6 @@ class SqliteSession(DatabaseSession):
         for block in blocks:
             self._connection.executemany(statement, zip(*msgspec.msgpack.decode(block.data), strict=True))
             failpoint("database.publish.inserting")
-
-    def end_stalled(self) -> None:
-        pass
 
 
 class DirectoryStaging:

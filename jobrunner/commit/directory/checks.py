@@ -71,12 +71,16 @@ def _check_existing(output: str, if_exists: IfExists) -> None:
     if current.is_free:
         return
     if current.job is not None:
-        exists = f"{output} exists (the output of {current.job})"
-        raise SpecError(f"output: {exists}; name another, or use --if-exists replace (if_exists='replace' in Python)")
+        raise SpecError(describe_existing(output, current))
     hint = ""
     if if_exists != "error":
         hint = "; --if-exists replace replaces only jobrunner outputs"
     raise SpecError(f"output: {output} exists and is not empty; expected a directory that is absent or empty{hint}")
+
+
+def describe_existing(shown: str, current: OutputState) -> str:
+    fix = "name another, or use --if-exists replace (if_exists='replace' in Python)"
+    return f"output: {shown} exists (the output of {current.job}); {fix}"
 
 
 def refuse_foreign_files(names: Sequence[str], output: str) -> None:

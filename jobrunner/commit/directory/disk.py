@@ -69,7 +69,9 @@ class FileSink:
 
     def write(self, data: memoryview) -> None:
         with name_in_errors(self.path):
-            write_all(self._descriptor, data)
+            rest = data
+            while rest:  # A write may be short.
+                rest = rest[os.write(self._descriptor, rest) :]
         self._written += len(data)
         is_due = self._written - self._sync_begun >= AHEAD_BYTES
         if is_due and (self._last_sync is None or self._last_sync.done()):
@@ -207,13 +209,6 @@ class PosixDisk:
                 if error.errno != errno.ENOTEMPTY:
                     raise
         raise OSError(errno.ENOTEMPTY, "another process keeps writing there", path)
-
-
-def write_all(descriptor: int, data: bytes | bytearray | memoryview) -> None:
-    """Write all of `data`, continuing after short writes."""
-    rest = memoryview(data).cast("B")
-    while rest:
-        rest = rest[os.write(descriptor, rest) :]
 
 
 def is_directory(status: os.stat_result | None) -> bool:

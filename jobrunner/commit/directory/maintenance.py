@@ -139,8 +139,7 @@ def recover(output_or_staging: str, *, disk: Disk | None = None, retry: RetryPol
     path = os.path.abspath(local_path(output_or_staging, "output"))
     parsed = parse_staging_path(path)
     if parsed is not None:
-        paths, _ = parsed
-        return [_recover_job(paths, disk, retry)]
+        return [_recover_job(parsed, disk, retry)]
     jobs = _staging_of(path, disk)
     return [_recover_job(paths, disk, retry) for _, paths in sorted(jobs.items())]
 
@@ -149,7 +148,7 @@ def _staging_of(output: str, disk: Disk) -> dict[JobId, StagingPaths]:
     """Return the jobs that have a staging or trash directory next to an output."""
     parent = os.path.dirname(output)
     parsed = (parse_staging_path(os.path.join(parent, name)) for name in disk.list(parent))
-    return {paths.job: paths for paths, _ in filter(None, parsed) if paths.output == output}
+    return {paths.job: paths for paths in filter(None, parsed) if paths.output == output}
 
 
 def _recover_job(paths: StagingPaths, disk: Disk, retry: RetryPolicy) -> RecoveryResult:

@@ -35,7 +35,7 @@ HIDDEN_SUFFIX = ".jr"
 _SEPARATOR = "~"  # Replaces the slash in staged names. Only partitions contain it, so staged names cannot collide.
 NAME_BYTES_MAX = 255  # For one path component, on all common file systems.
 
-_STAGING_NAME = re.compile(rf"\.(?P<name>.+)\.jr-(?P<job>{JOB_ID_PATTERN})(?:(?P<trash>-trash)|-check)?", re.DOTALL)
+_STAGING_NAME = re.compile(rf"\.(?P<name>.+)\.jr-(?P<job>{JOB_ID_PATTERN})(?:-trash|-check)?", re.DOTALL)
 
 
 class InstanceDirectory(msgspec.Struct, frozen=True):
@@ -123,11 +123,8 @@ def staging_paths_at(path: str, job: JobId) -> StagingPaths:
     return paths
 
 
-def parse_staging_path(path: str) -> tuple[StagingPaths, bool] | None:
-    """Parse the path of a staging directory, trash directory or sentinel into (the job's paths, is trash).
-
-    Return None for any other path.
-    """
+def parse_staging_path(path: str) -> StagingPaths | None:
+    """Return the paths of the job that owns a staging directory, trash directory or sentinel, or else None."""
     match = _STAGING_NAME.fullmatch(posixpath.basename(path))
     if match is None:
         return None
@@ -135,7 +132,7 @@ def parse_staging_path(path: str) -> tuple[StagingPaths, bool] | None:
         job = parse_job_id(match["job"])
     except ValueError:
         return None
-    return StagingPaths(posixpath.join(posixpath.dirname(path), match["name"]), job), match["trash"] is not None
+    return StagingPaths(posixpath.join(posixpath.dirname(path), match["name"]), job)
 
 
 def attempt_directory(*, partition: int, attempt: int, token: int) -> str:

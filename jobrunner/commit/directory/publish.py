@@ -88,12 +88,10 @@ def inspect_output(path: str, disk: Disk) -> OutputState:
     for _ in range(2):  # The output may be published between the read and the listing.
         try:
             return OutputState(manifest=decode_manifest(disk.read(success), where=success))
-        except CorruptData:
+        except (CorruptData, IsADirectoryError):
             return OutputState()
         except (FileNotFoundError, NotADirectoryError):
             pass
-        except IsADirectoryError:
-            return OutputState()
         try:
             if not disk.list(path):
                 return OutputState(is_free=True)

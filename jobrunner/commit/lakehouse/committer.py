@@ -47,10 +47,6 @@ class LakehouseCommitter(OutputCommitter):
         self._job = TableJob(self._directory, self._target.address, plan.job, plan.output_settings)
 
     @classmethod
-    def supports(cls, url: str) -> bool:
-        return False  # Never by URL alone.
-
-    @classmethod
     def validate(cls, request: OutputRequest) -> OutputTarget:
         from jobrunner.data.formats.lakehouse.writer import plan_layout, written_layout
 

@@ -431,9 +431,7 @@ class TableJob:
                     f"{self.address} was renamed, dropped or replaced during the commit: give it its name back, or "
                     f"if it is gone, delete {self.data} and {self.staging} in {shown_url(self.directory.url)}"
                 )
-            self._record_state(
-                mark.transaction, TransactionState.ENDED
-            )  # It adds no data files, so it needs no fence itself.
+            self._record_state(mark.transaction, TransactionState.ENDED)  # It adds no files, so it needs no fence.
             failpoint("table.abort.before")
             table = open_table(self.address)
             try:
@@ -481,9 +479,8 @@ class TableJob:
             self._delete(unlisted)
         self.prune()
         failpoint("table.cleanup.deleted")
-        if (
-            outcome == JobOutcome.COMMITTED
-        ):  # The manifest now proves access, and later only the staging files lead here.
+        # The manifest now proves access, and later only the staging files lead here.
+        if outcome == JobOutcome.COMMITTED:
             self._delete_catalog_sentinel()
         self._delete_staging()
         self._delete_catalog_sentinel()

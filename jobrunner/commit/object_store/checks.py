@@ -14,10 +14,10 @@ from contextlib import contextmanager
 
 import msgspec
 
-from jobrunner.commit.directory.checks import refuse_foreign_files
+from jobrunner.commit.directory.checks import describe_existing, refuse_foreign_files
 from jobrunner.commit.directory.hdfs_disk import RenameDisk
 from jobrunner.commit.directory.paths import staging_paths_at
-from jobrunner.commit.directory.publish import OutputState, find_foreign_files, inspect_output
+from jobrunner.commit.directory.publish import find_foreign_files, inspect_output
 from jobrunner.commit.manifest import listed_directories, listed_names
 from jobrunner.commit.nesting import refuse_nested
 from jobrunner.commit.object_store.paths import ROOT, StorePaths, check_store_url
@@ -136,18 +136,13 @@ def _check_tree(tree: FileTree, path: str, shown: str, if_exists: IfExists, *, r
     disk = RenameDisk(tree, refuses=refuses)
     current = inspect_output(path, disk)
     if current.job is not None and if_exists == "error":
-        raise SpecError(_exists(shown, current))
+        raise SpecError(describe_existing(shown, current))
     if current.job is None and not current.is_free:
         raise SpecError(f"output: {shown} exists and is not empty; expected a directory that is absent or empty")
     if current.job is not None:
         refuse_foreign_files(find_foreign_files(path, disk), shown)
     if current.is_free and not refuses and tree.info(path) is not None:
         raise SpecError(f"output: {shown} exists; it must not exist, since this store cannot replace it")
-
-
-def _exists(shown: str, current: OutputState) -> str:
-    fix = "name another, or use --if-exists replace (if_exists='replace' in Python)"
-    return f"output: {shown} exists (the output of {current.job}); {fix}"
 
 
 def _check_existing(paths: StorePaths, store: ObjectStore, if_exists: IfExists, *, can_swap: bool) -> None:
@@ -162,7 +157,7 @@ def _check_existing(paths: StorePaths, store: ObjectStore, if_exists: IfExists, 
             name = foreign.removeprefix(f"{paths.output}/")
             raise SpecError(f"output: {shown} is not empty ({name}); expected a directory that is absent or empty")
     elif if_exists == "error":
-        raise SpecError(_exists(shown, current))
+        raise SpecError(describe_existing(shown, current))
     if if_exists != "error" and not can_swap:
         raise SpecError(
             f"output: {shown}: this store has no conditional overwrite or delete, so --if-exists replace "

@@ -4,7 +4,6 @@ import contextlib
 
 import msgspec
 
-from jobrunner.commit.directory.disk import RetryPolicy
 from jobrunner.commit.manifest import Manifest, decode_record
 from jobrunner.commit.object_store.paths import ROOT, StorePaths, job_of_staging_path
 from jobrunner.commit.object_store.publish import StorePublisher, clean_up_store, find_lock_holder, retract_store
@@ -75,9 +74,9 @@ class StoreOutput(msgspec.Struct, frozen=True):
     def _is_published(self, job: JobId) -> bool:
         return inspect_store_output(self._paths(job), self.store).job == job
 
-    def recover(self, retry: RetryPolicy = RETRY) -> list[RecoveryResult]:
+    def recover(self) -> list[RecoveryResult]:
         """Publish every decided job and return the results by job id. Idempotent. Raises CorruptData or OSError."""
-        return [self._recover_job(leftover, retry) for leftover in self.leftovers() if leftover.job]
+        return [self._recover_job(leftover) for leftover in self.leftovers() if leftover.job]
 
     def finish_key(self, key: str) -> None:
         for leftover in self.leftovers():
@@ -89,7 +88,7 @@ class StoreOutput(msgspec.Struct, frozen=True):
                 continue
             if leftover.is_decided:
                 with contextlib.suppress(FileNotFoundError):  # Its own cluster has finished it.
-                    self._recover_job(leftover, RETRY)
+                    self._recover_job(leftover)
             elif find_lock_holder(self._paths(JobId("")), self.store) == leftover.job:
                 # It has stopped between the lock and COMMIT.json, and would block every repeat. It has released
                 # nothing. Its files stay, because its cluster needs them to end the job if it is only paused.
@@ -103,7 +102,7 @@ class StoreOutput(msgspec.Struct, frozen=True):
         if self.store.list_files(paths.staging) == [paths.sentinel]:
             self.store.delete(paths.sentinel)
 
-    def _recover_job(self, leftover: Leftover, retry: RetryPolicy) -> RecoveryResult:
+    def _recover_job(self, leftover: Leftover) -> RecoveryResult:
         job = leftover.job
         paths = self._paths(job)
         if not leftover.is_decided:
@@ -119,7 +118,7 @@ class StoreOutput(msgspec.Struct, frozen=True):
         else:
             store = ManifestStore(self.store)
         try:
-            retry.run(StorePublisher(paths, record, store).publish, what="publish", url=self.url)
+            RETRY.run(StorePublisher(paths, record, store).publish, what="publish", url=self.url)
         except CommitRefused as error:
             return RecoveryResult(job, self.url, RecoveryOutcome.REFUSED, error.message)
         clean_up_store(paths, store)

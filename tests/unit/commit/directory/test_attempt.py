@@ -39,8 +39,8 @@ def test_staging_directory_is_distinguished_from_other_hidden_names() -> None:
     """`recover` identifies staging directories by name."""
     for output in ("/data/a.jr-b", "/data/a\nb"):
         names = StagingPaths(output, JOB)
-        assert parse_staging_path(names.staging) == (names, False)
-        assert parse_staging_path(names.trash) == (names, True)
+        assert parse_staging_path(names.staging) == names
+        assert parse_staging_path(names.trash) == names
     for name in (".a.jr-", f"a.jr-{JOB}", f".a.jr-{JOB}x", ".a.jr-j-" + "z" * 26, f".jr-{JOB}"):
         assert parse_staging_path(f"/data/{name}") is None
 

@@ -10,7 +10,7 @@ from jobrunner.commit.directory import checks
 from jobrunner.commit.directory.checks import canonical_output, check_output
 from jobrunner.commit.directory.disk import PosixDisk, RetryPolicy
 from jobrunner.commit.directory.maintenance import recover
-from jobrunner.commit.manifest import encode_record, make_record
+from jobrunner.commit.manifest import CommitRecord, encode_record
 from jobrunner.commit.nesting import refuse_nested
 from jobrunner.commit.reader import verify_output
 from jobrunner.commit.recovery import RecoveryOutcome
@@ -168,9 +168,7 @@ def test_recover_keeps_undecided_staging_directory(tmp_path: Path) -> None:
 def decided(output: Path, number: int, winners: Winners, if_exists: IfExists = "error") -> str:
     """Run job `number` until its COMMIT.json is written, and return its staging directory."""
     commit = make_commit(output, number)
-    record = make_record(
-        commit.paths.job, output=str(output), if_exists=if_exists, winners=winners.winners, counters={}, inputs=[]
-    )
+    record = CommitRecord(commit.paths.job, str(output), if_exists, winners.winners, counters={}, inputs=[])
     PosixDisk().write_new(commit.paths.record, encode_record(record))
     return commit.paths.staging
 
