@@ -4,6 +4,7 @@ portability     every Linux-specific operation, with a portable fallback
 files           atomic replacement of files, and directory helpers
 ownership       checks that no other user can change a file that we trust
 directory_watch detects that a daemon's directory was deleted or replaced
+signals         signal handlers for one block
 clock           a replaceable clock
 event_loop, gc_pause, hash_seed: the setup of a process
 """

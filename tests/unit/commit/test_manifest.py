@@ -9,19 +9,21 @@ import pytest
 from jobrunner import open_output
 from jobrunner.commit.manifest import (
     CommitRecord,
-    InputEntry,
     decode_manifest,
     decode_record,
     encode_manifest,
     encode_record,
     make_manifest,
-    make_record,
+    record_of,
 )
 from jobrunner.commit.reader import verify_output
+from jobrunner.data.formats.textual.text import Text
 from jobrunner.protocol.values import OutputFile
-from jobrunner.protocol.worker import Winner
+from jobrunner.protocol.worker import Winner, Winners
 from jobrunner.support.errors import CorruptData
 from jobrunner.support.ids import Token, job_id_from_number
+from jobrunner.support.settings.structs import OutputSection
+from jobrunner.support.spec.plan_values import CommitPlan, InputFile, OutputPlan
 from tests.support.commits.commit_fixtures import make_commit, run_job
 
 JOB = job_id_from_number(7)
@@ -33,8 +35,9 @@ def winner(partition: int, *files: str) -> Winner:
 
 
 def record(winners: list[Winner], counters: dict[str, int] | None = None) -> CommitRecord:
-    inputs = [InputEntry("/a", 1, 2, "e")]
-    return make_record(JOB, output="/out", if_exists="error", winners=winners, counters=counters or {}, inputs=inputs)
+    output = OutputPlan("/out", "error", Text(), ".txt")
+    plan = CommitPlan(JOB, output, [InputFile("/a", 1, 2, etag="e")], OutputSection())
+    return record_of(plan, Winners(winners, counters or {}))
 
 
 def test_encoding_is_deterministic() -> None:
