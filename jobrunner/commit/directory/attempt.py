@@ -152,7 +152,7 @@ class AttemptWriters(ABC):
                 self.discard()
 
 
-class AttemptOutput(AttemptWriters):
+class DirectoryAttempt(AttemptWriters):
     """The output files of one attempt, in its private directory."""
 
     def __init__(self, paths: StagingPaths, path: str, disk: Disk) -> None:
@@ -196,7 +196,7 @@ class AttemptOutput(AttemptWriters):
         self._disk.remove_tree(self.path)
 
 
-def open_attempt(paths: StagingPaths, disk: Disk, *, partition: int, attempt: int, token: int) -> AttemptOutput:
+def open_attempt(paths: StagingPaths, disk: Disk, *, partition: int, attempt: int, token: int) -> DirectoryAttempt:
     """Create the attempt's directory.
 
     Raises Refused if it exists, since the attempt has then already run and no path may be written twice. Raises
@@ -210,4 +210,4 @@ def open_attempt(paths: StagingPaths, disk: Disk, *, partition: int, attempt: in
     except FileNotFoundError as error:
         raise staging_gone(paths, disk) from error
     failpoint("commit.attempt.mkdir")
-    return AttemptOutput(paths, path, disk)
+    return DirectoryAttempt(paths, path, disk)

@@ -16,7 +16,7 @@ from jobrunner.commit.committer import (
     set_up_with_proof,
 )
 from jobrunner.commit.directory import staging
-from jobrunner.commit.directory.attempt import AttemptOutput, open_attempt
+from jobrunner.commit.directory.attempt import DirectoryAttempt, open_attempt
 from jobrunner.commit.directory.disk import Disk, PosixDisk, RetryPolicy
 from jobrunner.commit.directory.paths import staging_paths, staging_paths_at
 from jobrunner.commit.directory.publish import Publisher, inspect_output, retract
@@ -91,9 +91,9 @@ class DirectoryCommitter(OutputCommitter):
 
     @classmethod
     def open_location(cls, url: str) -> "ManifestLocation":
-        from jobrunner.commit.directory.maintenance import DirectoryOutput
+        from jobrunner.commit.directory.maintenance import DirectoryLocation
 
-        return DirectoryOutput(canonical_url(url), PosixDisk())
+        return DirectoryLocation(canonical_url(url), PosixDisk())
 
     def write_sentinel(self) -> None:
         staging.write_sentinel(self.paths, self._disk)
@@ -133,7 +133,7 @@ class DirectoryCommitter(OutputCommitter):
 
         set_up_with_proof(self, lambda: self._retry.run(action, what="set up", url=self.paths.output))
 
-    def open_attempt(self, partition: int, attempt: int, token: int) -> AttemptOutput:
+    def open_attempt(self, partition: int, attempt: int, token: int) -> DirectoryAttempt:
         return open_attempt(self.paths, self._disk, partition=partition, attempt=attempt, token=token)
 
     def discard_attempt(self, partition: int, attempt: int, token: int) -> None:

@@ -45,7 +45,7 @@ class RenameCommitter(DirectoryCommitter):
 
     @classmethod
     def open_location(cls, url: str) -> "ManifestLocation":
-        from jobrunner.commit.directory.maintenance import DirectoryOutput
+        from jobrunner.commit.directory.maintenance import DirectoryLocation
 
         output = canonical_url(url)
         check_store_url(output)
@@ -53,4 +53,4 @@ class RenameCommitter(DirectoryCommitter):
         if store.list_files(f"{path}/{ROOT}"):  # Written with a manifest.
             return ObjectStoreCommitter.open_location(url)
         tree, _ = open_tree(output)
-        return DirectoryOutput(path, RenameDisk(tree, refuses=False))  # False is always safe.
+        return DirectoryLocation(path, RenameDisk(tree, refuses=False))  # False is always safe.

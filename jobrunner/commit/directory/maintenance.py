@@ -24,7 +24,7 @@ from jobrunner.support.spec.job_key import text_of
 from jobrunner.support.system.ownership import other_owner
 
 
-class DirectoryOutput(msgspec.Struct, frozen=True):
+class DirectoryLocation(msgspec.Struct, frozen=True):
     """An output whose staging directories are its siblings."""
 
     path: str

@@ -74,12 +74,12 @@ class ObjectStoreCommitter(OutputCommitter):
 
     @classmethod
     def open_location(cls, url: str) -> "ManifestLocation":
-        from jobrunner.commit.object_store.maintenance import StoreOutput
+        from jobrunner.commit.object_store.maintenance import StoreLocation
 
         output = canonical_url(url)
         check_store_url(output)
         store, path = open_store(output)
-        return StoreOutput(output, path, store)
+        return StoreLocation(output, path, store)
 
     def write_sentinel(self) -> None:
         self.store.put(self.paths.sentinel, self.paths.job.encode())

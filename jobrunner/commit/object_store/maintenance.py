@@ -15,7 +15,7 @@ from jobrunner.support.errors import CommitRefused
 from jobrunner.support.ids import JobId
 
 
-class StoreOutput(msgspec.Struct, frozen=True):
+class StoreLocation(msgspec.Struct, frozen=True):
     """An output whose staging files are stored under it. `path` is the fsspec path."""
 
     url: str

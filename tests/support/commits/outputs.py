@@ -12,9 +12,9 @@ from jobrunner import open_output
 from jobrunner.commit.committer import OutputCommitter, OutputRequest
 from jobrunner.commit.directory.committer import DirectoryCommitter
 from jobrunner.commit.directory.hdfs_disk import RenameDisk
-from jobrunner.commit.directory.maintenance import DirectoryOutput
+from jobrunner.commit.directory.maintenance import DirectoryLocation
 from jobrunner.commit.manifest import Manifest, decode_manifest
-from jobrunner.commit.object_store.maintenance import StoreOutput
+from jobrunner.commit.object_store.maintenance import StoreLocation
 from jobrunner.commit.recovery import OutputLocation
 from jobrunner.commit.registry import committer_at, committer_for, committer_named
 from jobrunner.support.errors import SpecError
@@ -239,7 +239,7 @@ class TreeOutput(FaultyOutput):
         return lines
 
     def location(self) -> OutputLocation:
-        return DirectoryOutput(self._PATH, self._disk)
+        return DirectoryLocation(self._PATH, self._disk)
 
     def leftovers(self) -> list[Any]:
         entries = self._tree.entries
@@ -275,7 +275,7 @@ class BucketOutput(FaultyOutput):
         return {path.removeprefix(f"{jobs.OUTPUT}/"): data for path, (data, _, _) in objects.items()}
 
     def location(self) -> OutputLocation:
-        return StoreOutput(f"s3://{jobs.OUTPUT}", jobs.OUTPUT, self._store)
+        return StoreLocation(f"s3://{jobs.OUTPUT}", jobs.OUTPUT, self._store)
 
     def leftovers(self) -> list[Any]:
         leftovers = sorted(self.files().keys() - self.listed())

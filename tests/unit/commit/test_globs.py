@@ -16,7 +16,7 @@ from jobrunner.commit.directory.committer import DirectoryCommitter
 from jobrunner.commit.directory.maintenance import recover
 from jobrunner.commit.directory.paths import hidden_name, part_name
 from jobrunner.commit.object_store.committer import ObjectStoreCommitter
-from jobrunner.commit.object_store.maintenance import StoreOutput
+from jobrunner.commit.object_store.maintenance import StoreLocation
 from jobrunner.commit.reader import open_output
 from jobrunner.commit.recovery import RecoveryOutcome
 from jobrunner.data.formats.outputs import describe, writing
@@ -163,7 +163,7 @@ def test_objects_with_hidden_names_are_recovered(kind: Kind) -> None:
     with pytest.raises(StorageFailed):
         commit.publish(prepare(commit))
     assert not matching(store.objects)
-    assert [found.outcome for found in StoreOutput(url, jobs.OUTPUT, store).recover()] == [RecoveryOutcome.PUBLISHED]
+    assert [found.outcome for found in StoreLocation(url, jobs.OUTPUT, store).recover()] == [RecoveryOutcome.PUBLISHED]
     assert jobs.seen_by_readers(store) == jobs.expected(commit)
 
 

@@ -12,7 +12,7 @@ from jobrunner.commit.directory.checks import check_output
 from jobrunner.commit.directory.maintenance import recover
 from jobrunner.commit.listing import LISTING
 from jobrunner.commit.manifest import decode_manifest
-from jobrunner.commit.object_store.maintenance import StoreOutput
+from jobrunner.commit.object_store.maintenance import StoreLocation
 from jobrunner.commit.reader import verify_output
 from jobrunner.commit.recovery import RecoveryOutcome
 from jobrunner.data.storage.listing import list_sources
@@ -107,7 +107,7 @@ def test_recover_finishes_interrupted_publication_on_store(kind: Kind, names: tu
     commit = store_jobs.make_commit(store)
     interrupt_publication(commit, names)
     assert store.head(f"{root}/_SUCCESS") is None
-    location = StoreOutput(commit.paths.url, root, store)
+    location = StoreLocation(commit.paths.url, root, store)
     assert [one.outcome for one in location.recover()] == [RecoveryOutcome.PUBLISHED]
     manifest = decode_manifest(store.read(f"{root}/_SUCCESS")[0], where=root)
     assert [part.name for part in manifest.parts] == [name for name in names if name.startswith("main/")]
@@ -120,7 +120,7 @@ def test_gc_deletes_the_partitions_of_an_undecided_job(kind: Kind) -> None:
     store = FakeStore(kind)
     commit = store_jobs.make_commit(store)
     stage_files(commit, PARTITIONS)
-    location = StoreOutput(commit.paths.url, store_jobs.OUTPUT, store)
+    location = StoreLocation(commit.paths.url, store_jobs.OUTPUT, store)
     location.delete(location.leftovers()[0])
     assert location.leftovers() == store.list_files(store_jobs.OUTPUT) == []
 

@@ -13,7 +13,7 @@ from jobrunner.client.submission.leftovers import clean_up_leftovers
 from jobrunner.cluster import run_directory
 from jobrunner.cluster.run_directory import delete_killed_run, hold, killed_runs, mark_kept, record_job
 from jobrunner.commit.directory.disk import PosixDisk
-from jobrunner.commit.directory.maintenance import DirectoryOutput, recover
+from jobrunner.commit.directory.maintenance import DirectoryLocation, recover
 from jobrunner.commit.directory.staging import move_to_trash
 from jobrunner.protocol.host import this_host
 from jobrunner.support.errors import CommitRefused, StorageFailed
@@ -202,7 +202,7 @@ def test_commit_decided_during_deletion_is_kept(output: Path) -> None:
     run_job(make_commit(output, 1))
     commit = make_commit(output, 2, if_exists="replace")
     winners = prepare(commit)
-    DirectoryOutput(str(output), LatePublisher()).discard(KILLED)
+    DirectoryLocation(str(output), LatePublisher()).discard(KILLED)
     assert [(one.job, one.outcome) for one in recover(str(output))] == [(KILLED, "published")]
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from jobrunner.commit.object_store.checks import caveats
-from jobrunner.commit.object_store.maintenance import StoreOutput
+from jobrunner.commit.object_store.maintenance import StoreLocation
 from jobrunner.data.storage.capabilities import probe
 from jobrunner.data.storage.object_store import Kind, StagedObject, to_os_error
 from jobrunner.support.errors import CommitRefused, StageGone, StorageFailed
@@ -120,7 +120,7 @@ def test_gc_keeps_manifest_parts_on_store_that_supports_release(kind: Kind) -> N
     store = FakeStore(kind)
     commit = make_commit(store, commit="manifest")
     commit.publish(prepare(commit))
-    place = StoreOutput(f"s3://{OUTPUT}", OUTPUT, store)
+    place = StoreLocation(f"s3://{OUTPUT}", OUTPUT, store)
     for leftover in place.leftovers():
         place.delete(leftover)
     assert seen_by_readers(store) == expected(commit) and len(files(store)) == 3
@@ -195,7 +195,7 @@ def test_published_job_that_died_in_its_cleanup_is_deleted(store: FakeStore, poi
     arm(f"{point}=error")
     with pytest.raises(StorageFailed):
         commit.clean_up()
-    location = StoreOutput(f"s3://{OUTPUT}", OUTPUT, store)
+    location = StoreLocation(f"s3://{OUTPUT}", OUTPUT, store)
     if point == "commit.cleanup.trash":
         assert not location.delete_if_over(commit.paths.job)
         location.discard(commit.paths.job)
@@ -208,7 +208,7 @@ def test_files_of_a_stale_setup_are_deleted_once_the_sentinel_is_gone(store: Fak
     commit = make_commit(store)
     commit.write_sentinel()
     commit.set_up()
-    location = StoreOutput(f"s3://{OUTPUT}", OUTPUT, store)
+    location = StoreLocation(f"s3://{OUTPUT}", OUTPUT, store)
     assert not location.delete_if_over(commit.paths.job)
     commit.delete_sentinel()
     assert location.delete_if_over(commit.paths.job) and files(store) == []
