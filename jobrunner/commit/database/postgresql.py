@@ -196,10 +196,12 @@ class PostgresSession(DatabaseSession):
                 "and set mode to append or overwrite"
             )
 
-    def lock(self, *, excludes_writers: bool) -> None:
-        if self.exists(self.table):
-            mode = "SHARE ROW EXCLUSIVE" if excludes_writers else "ROW EXCLUSIVE"
-            self.run(f"LOCK TABLE {self.table.sql} IN {mode} MODE")
+    def lock(self, *, excludes_writers: bool) -> tuple[TargetColumn, ...] | None:
+        if not self.exists(self.table):
+            return None
+        mode = "SHARE ROW EXCLUSIVE" if excludes_writers else "ROW EXCLUSIVE"
+        self.run(f"LOCK TABLE {self.table.sql} IN {mode} MODE")
+        return self.columns()
 
     def create(self, columns: Sequence[TargetColumn]) -> None:
         self.check_replication()

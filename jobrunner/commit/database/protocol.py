@@ -247,8 +247,7 @@ class DatabaseJob:
         columns = self._columns_of(staging, with_rows or parts)
         # Lock before reading the columns, so that ALTER TABLE cannot slip in between the check and the insert. An
         # overwrite also excludes writers: its DELETE would miss their uncommitted rows, and the table would keep both.
-        session.lock(excludes_writers=target.mode == "overwrite")
-        found = session.columns()
+        found = session.lock(excludes_writers=target.mode == "overwrite")
         self._record(session, commit, is_new_table=found is None)
         if found is None:
             self._create(session, target, columns)

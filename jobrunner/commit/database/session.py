@@ -101,8 +101,11 @@ class DatabaseSession(ABC):
         """Raise SpecError if the table or the bookkeeping table is missing, and creating it could stop a replica."""
 
     @abstractmethod
-    def lock(self, *, excludes_writers: bool) -> None:
-        """Keep the definition of the table, if it exists, until the transaction ends. Readers are not excluded."""
+    def lock(self, *, excludes_writers: bool) -> tuple[TargetColumn, ...] | None:
+        """Return the table's columns, and keep them until the transaction ends. Readers are not excluded.
+
+        Return None if there was no table to lock. If one has appeared since, `create` raises a transient error.
+        """
 
     @abstractmethod
     def create(self, columns: Sequence[TargetColumn]) -> None: ...

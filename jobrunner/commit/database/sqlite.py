@@ -80,8 +80,8 @@ class SqliteSession(DatabaseSession):
     def check_replication(self) -> None:
         pass
 
-    def lock(self, *, excludes_writers: bool) -> None:
-        pass
+    def lock(self, *, excludes_writers: bool) -> tuple[TargetColumn, ...] | None:
+        return self.columns()  # The transaction has locked the whole file.
 
     def create(self, columns: Sequence[TargetColumn]) -> None:
         self._connection.execute(f"CREATE TABLE {self.table.sql} ({definition(columns)})")

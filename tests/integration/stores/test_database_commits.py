@@ -16,6 +16,7 @@ import pytest
 import jobrunner as jr
 from jobrunner.commit.committer import OutputRequest, retract_job
 from jobrunner.commit.database.committer import DatabaseCommitter as Committer
+from jobrunner.commit.database.postgresql import PostgresSession
 from jobrunner.data.formats.registry import describe_format
 from jobrunner.protocol.worker import Winners
 from jobrunner.support.errors import CommitRefused, SpecError, StageGone, StorageFailed
@@ -171,6 +172,25 @@ def test_racing_publishers_of_racing_jobs(db: Db, mode: str, key: str) -> None:
         assert db.lines() in published
     else:
         assert db.lines() == [line for lines in published for line in lines]
+
+
+@only_postgresql
+def test_overwrite_locks_a_table_that_appears_while_it_publishes(db: Db, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without the lock, the uncommitted rows of another writer would survive the overwrite."""
+    plan = db.plan(1, "overwrite")
+    winners = prepare(plan)
+    lock = PostgresSession.lock
+    modes = []
+
+    def lock_and_lose_race(session: PostgresSession, *, excludes_writers: bool) -> object:
+        found = lock(session, excludes_writers=excludes_writers)
+        db.run("CREATE TABLE IF NOT EXISTS t (line text)")
+        modes[:] = session.run("SELECT mode FROM pg_locks JOIN pg_class c ON c.oid = relation WHERE relname = 't'")
+        return found
+
+    monkeypatch.setattr(PostgresSession, "lock", lock_and_lose_race)
+    Committer(plan).publish(winners)
+    assert ("ShareRowExclusiveLock",) in modes and db.lines() == whole(1)
 
 
 def test_readers_never_see_an_overwritten_table_empty(db: Db) -> None:
