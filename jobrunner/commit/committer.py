@@ -148,9 +148,8 @@ class OutputCommitter(ABC):
         May raise Refused if the attempt has already run, and StageGone if the staging directory is gone.
         """
 
-    @abstractmethod
-    def discard_attempt(self, partition: int, attempt: int, token: int) -> None:
-        """Delete the files of a losing or crashed attempt. Must not be called for a winner."""
+    def discard_attempt(self, partition: int, attempt: int, token: int) -> None:  # noqa: B027 - see `discards_eagerly`
+        """Delete the files of a losing or crashed attempt, or leave them to `clean_up`. Never call it for a winner."""
 
     @abstractmethod
     def publish(self, winners: Winners) -> RunReport:

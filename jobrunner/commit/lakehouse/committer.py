@@ -197,11 +197,6 @@ class LakehouseCommitter(OutputCommitter):
             raise
         return LakehouseAttempt(job, token)
 
-    def discard_attempt(self, partition: int, attempt: int, token: int) -> None:
-        for path in self._job.written_files():
-            if os.path.splitext(path)[0].endswith(f"-{token}"):
-                self._directory.delete(path)
-
     def publish(self, winners: Winners) -> RunReport:
         self.prove_access()
         record = record_of(self._plan, winners)
