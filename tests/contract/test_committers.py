@@ -196,6 +196,12 @@ def test_steps_are_idempotent(output: Output) -> None:
     assert output.lines() == whole(1) and output.leftovers() == []
 
 
+def test_submitter_deletes_the_sentinel_that_no_worker_can_see(output: Output) -> None:
+    output.job().write_sentinel()
+    output.location().delete_lone_sentinel(job_id_from_number(1))
+    assert output.leftovers() == []
+
+
 def test_only_winning_attempt_is_published(output: Output) -> None:
     """A losing attempt may seal its files at any time."""
     job = output.job()

@@ -2,6 +2,7 @@
 
 import random
 import threading
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -88,3 +89,15 @@ def test_tasks_are_seeded_and_caller_generators_are_untouched() -> None:
         run_inline(Job(map=lambda line: [(next_numbers(), 1 / 0)]), ["a"])
     assert next_numbers() == expected
     assert len({number for pair in drawn for number in pair}) == 4
+
+
+def test_async_map_is_sampled_for_a_total_order(tmp_path: Path) -> None:
+    """It reads records ahead, and so saves their positions."""
+
+    async def key_of(line: str) -> list[tuple[int, int]]:
+        return [(int(line), 1)]
+
+    (tmp_path / "in").write_text("3\n1\n2\n")
+    job = Job(map=key_of, reduce=Each(), partition=TotalOrder())
+    result = job.run(input=tmp_path / "in", output=tmp_path / "out", reducers=2, inline=True)
+    assert list(result.results()) == ["1\t1", "2\t1", "3\t1"]

@@ -77,6 +77,17 @@ def test_cluster_recovers_from_deleted_node_directory(cluster: RayCluster) -> No
 
 
 @pytest.mark.extended
+def test_damaged_master_is_replaced_and_its_directory_kept(cluster: RayCluster) -> None:
+    before = cluster.members()
+    cluster.run("masters", "transfer", "1")
+    [directory] = (cluster.home / "nodes" / cluster.actor("master-2")["node"]).iterdir()
+    (directory / "master-2" / "member.json").unlink()
+    wait_until(lambda: cluster.members()[2] != before[2], timeout_s=120, what="a new member")
+    cluster.wait_healthy()
+    assert list(directory.glob("master-2.old-*"))
+
+
+@pytest.mark.extended
 def test_worker_restarts_if_another_actor_restores_deleted_node_directory(cluster: RayCluster) -> None:
     """The files that a node's actors share are back by the time this actor sees its worker exit."""
     worker = cluster.actor("worker-1")

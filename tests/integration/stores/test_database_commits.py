@@ -400,3 +400,15 @@ def test_job_goes_on_without_a_worker_that_is_paused_in_its_transaction(cluster:
         field.cluster.resume(stopped)
     wait_until(lambda: process_state(slot) in ("", "S", "Z"), what="the zombie's step to finish")
     assert db.run("SELECT count(*) FROM t") == [(10,)] and db.leftovers() == []
+
+
+def test_next_run_deletes_the_staging_of_a_job_only_once_it_is_over(db: Db) -> None:
+    plan = db.plan()
+    winners = prepare(plan)
+    location = Committer.open_location(plan.output.url)
+    assert not location.delete_if_over(plan.job)
+    Committer(plan).publish(winners)
+    assert location.delete_if_over(plan.job) and location.delete_if_over(plan.job)
+    assert db.lines() == whole(1) and db.leftovers() == []
+    with pytest.raises(SpecError, match="no manifest"):
+        Committer.verify(plan.output.url)

@@ -532,3 +532,26 @@ def test_table_remembers_keys_after_its_history_is_gone(lake: Lake) -> None:
     shutil.rmtree(Path(lake.location, "_jobrunner"))
     lost = lake.find_commit("monday")
     assert (lost.key, lost.report.rows_inserted) == (None, None)
+
+
+@pytest.mark.parametrize("lake", PLACES[::2], indirect=True)
+def test_job_that_never_starts_leaves_no_sentinel(lake: Lake) -> None:
+    lake.write(OLD)
+    rejected = lake.submit("append")
+    unseen = lake.submit("append")
+    location = committer_at(lake.location).open_location(lake.location)
+    rejected.committer.delete_sentinel()
+    assert [one.job for one in location.leftovers()] == [unseen.plan.job]
+    location.delete_lone_sentinel(unseen.plan.job)
+    assert lake.rows() == OLD
+    lake.assert_clean()
+
+
+@pytest.mark.parametrize("lake", PLACES[::2], indirect=True)
+def test_append_is_not_resumed_after_its_commit(lake: Lake) -> None:
+    first = ready(lake, "append")
+    second = lake.submit("append", partition_by=["day"])
+    second.committer.check_resumable([first.plan.job])
+    first.publish()
+    with pytest.raises(jr.SpecError, match="nothing to resume"):
+        second.committer.check_resumable([first.plan.job])

@@ -52,6 +52,10 @@ def test_table_has_kept_records_of_all_committed_jobs(lake: Lake, tmp_path: Path
     assert kept(lake) == [("night 1", "a"), (second.id, "{c")]
     assert lake.rows() == [{"n": 4}]
     assert [one["record"] for one in jr.open_output(lake.location, name="bad_records")] == ["a", "{c"]
+    records = jr.open_output(lake.location, name="bad_records")
+    table = records.arrow().to_table()
+    assert table["record"].to_pylist() == ['"a"', '"{c"'] and table.column_names == records.columns
+    assert sum(part.records for part in records.parts) == 2
     lake.assert_clean()
 
 

@@ -1,19 +1,24 @@
 """The REST API on a real cluster: every master responds, and responses match the OpenAPI document."""
 
+import asyncio
 import json
 import subprocess
 import sys
 import time
+import urllib.request
 import uuid
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from jobrunner import AsyncClient
 from jobrunner.cluster.web.access.authorization import Grant, GrantKind, Signer, WebRole
 from jobrunner.cluster.web.api.openapi import document
 from jobrunner.cluster.web.api.rest import TABLE
+from jobrunner.cluster.web.servers.local_server import ClientBackend
 from tests.integration.web.web_cluster import WebCluster
+from tests.support.fakes.cli import invoke
 
 
 def test_every_master_responds_and_forwards_to_leader(cluster: WebCluster) -> None:
@@ -106,3 +111,45 @@ def test_responses_match_openapi_document(cluster: WebCluster, role: WebRole, ph
         assert cluster.ask("locks?prefix=warehouse")[1]["locks"]
     else:
         cluster.ask("workers/0/resume", {})
+
+
+def test_commands_find_attempts_and_locks(cluster: WebCluster) -> None:
+    job = cluster.jobs["failed"]
+
+    def output_of(*words: str) -> str:
+        return invoke(*words, "--dir", str(cluster.described.path))[0]
+
+    for path, query in (("", ""), ("/map/0", ""), ("/map/0/0", "&attempt=map/0/0")):
+        assert f"/?job={job}{query}#t=" in output_of("ui", job + path, "--no-browser")
+        assert json.loads(output_of("history", job + path, "--json"))["of"] == job + path
+    (lock,) = json.loads(output_of("history", "lock:warehouse/<orders>", "--json"))["locks"]
+    assert lock["mode"] == "exclusive"
+
+
+def test_local_ui_reads_logs_as_a_client(cluster: WebCluster) -> None:
+    described = cluster.described
+    handle = cluster.cluster.client.job(cluster.jobs["failed"])
+    info = handle.attempts(failed_only=True)[0]
+
+    async def read() -> bytes:
+        backend = ClientBackend(described.addresses, described.token, described.cluster_id, described.settings())
+        try:
+            return (await backend.log(info, "stdout", 0)).data
+        finally:
+            await backend.masters.close()
+
+    assert asyncio.run(read()) == b"about to fail\n"
+
+
+def test_async_client_connects_by_address(cluster: WebCluster) -> None:
+    async def addresses() -> set[str]:
+        async with AsyncClient(cluster.addresses, token=cluster.described.token) as client:
+            return {master.address for master in await asyncio.to_thread(client.client.masters)}
+
+    assert asyncio.run(addresses()) == set(cluster.addresses)
+
+
+def test_worker_with_a_session_is_ready(cluster: WebCluster) -> None:
+    address = cluster.described.file.workers[0].address
+    with urllib.request.urlopen(f"http://{address}/readyz?verbose", timeout=30) as response:
+        assert b"session: ok" in response.read()

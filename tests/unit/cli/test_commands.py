@@ -3,6 +3,7 @@
 import errno
 import json
 import re
+import time
 from pathlib import Path
 
 import msgspec
@@ -12,10 +13,12 @@ from typer.main import get_command
 from jobrunner.cli.app import make_app
 from jobrunner.engine.planner.plan import decode_plan
 from jobrunner.protocol.client import JobState, KillJob, ListJobs, SubmitJob
+from jobrunner.protocol.cluster import DrainStatus
 from jobrunner.protocol.status import ExternalLockStatus
 from jobrunner.support.errors import Denied, StorageFailed, Unavailable, Unknown
 from jobrunner.support.ids import AttemptId, job_id_from_number
-from tests.support.fakes.cli import JOB, FakeMasters, failed_attempt, invoke, masters, status_of
+from tests.support.commits.commit_fixtures import make_commit, prepare, run_job
+from tests.support.fakes.cli import JOB, FakeMasters, client_over, failed_attempt, invoke, masters, status_of
 
 __all__ = ["masters"]  # Fixtures.
 
@@ -313,3 +316,51 @@ def test_every_command_has_example_and_short_summary() -> None:
             groups += [((*path, name), command)] if hasattr(command, "commands") else []
             seen += 1
     assert seen > 35
+
+
+def test_since_takes_an_age_or_a_time_in_utc(masters: FakeMasters) -> None:
+    before = time.time()
+    for since in ("2h", "2026-11-22", "2026-11-22T01:00+01:00"):
+        invoke("jobs", "--since", since)
+    age, *times = (message.since_ms for message in masters.received)
+    assert before - 1 <= age / 1000 + 7200 <= time.time() + 1
+    assert times == [1_795_305_600_000] * 2
+
+
+def test_logs_are_followed_until_the_job_ends_and_printed_once(masters: FakeMasters) -> None:
+    masters.jobs[JOB] = status_of(JobState.RUNNING)
+    masters.attempts = [failed_attempt()]
+    out, _ = invoke("logs", f"{JOB}/map/1", "--follow")
+    assert out.count("the tail") == out.count("Traceback: x") == 1
+
+
+def test_drain_reports_the_remaining_work(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("jobrunner.cli.commands.workers.open_client", lambda _: client_over(FakeMasters()))
+    left = DrainStatus(draining=True, running=2, needed=5, drained=False)
+    monkeypatch.setattr("jobrunner.Client.drain_worker", lambda *_, **__: left)
+    assert "2 attempts running, 5 of its map outputs" in invoke("workers", "drain", "0")[0]
+    assert "not drained" in invoke("workers", "drain", "0", "--wait", "0", status=3)[1]
+
+
+def test_gc_spares_running_jobs(masters: FakeMasters, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("jobrunner.cli.commands.outputs.locate", lambda _: None)
+    monkeypatch.setattr("jobrunner.cli.commands.outputs.open_client", lambda _: client_over(masters))
+    monkeypatch.setattr("jobrunner.cli.commands.outputs._gc_finished_work", lambda *_, **__: None)
+    running, dead = (make_commit(tmp_path / "out", number) for number in (77, 78))
+    prepare(running)
+    prepare(dead)
+    masters.jobs[JOB] = status_of(JobState.RUNNING)
+    assert "still running" in invoke("gc", "out", "--delete", "--yes")[0]
+    assert Path(running.paths.staging).exists() and not Path(dead.paths.staging).exists()
+
+
+def test_verify_and_recover_report_as_json(tmp_path: Path) -> None:
+    output = str(tmp_path / "out")
+    run_job(make_commit(output))
+    prepare(make_commit(output, 77))
+    report = json.loads(invoke("verify", output, "--json")[0])
+    assert (report["ok"], report["parts"], report["problems"]) == (True, 2, [])
+    (job,) = json.loads(invoke("recover", output, "--json")[0])["jobs"]
+    assert "COMMIT.json" in job.pop("detail")
+    assert job == {"job": JOB, "output": output, "outcome": "undecided"}
+    assert "No such file" in invoke("recover", f"{tmp_path}/absent/out", status=2)[1]

@@ -2,6 +2,7 @@
 
 import io
 import json
+import sys
 
 import msgspec
 import pytest
@@ -214,3 +215,9 @@ def test_live_display_renders_every_state() -> None:
     with LiveDisplay() as display:
         for state in (JobState.QUEUED, JobState.RUNNING, JobState.COMMITTING, JobState.COMMITTED):
             display.show(changed(status_of(state), done=3 if state is JobState.COMMITTED else 1))
+
+
+def test_live_display_escapes_what_others_write_to_stderr(capfd: pytest.CaptureFixture[str]) -> None:
+    with LiveDisplay():
+        print("a\x1b[7m", file=sys.stderr)
+    assert r"a\x1b[7m" in capfd.readouterr().err

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from jobrunner import Job, SpecError
 from jobrunner.cluster import prefork as module
 from jobrunner.cluster.prefork import head_start, take_fork_server
 from jobrunner.worker.process.forkserver import ForkServerHandle, start_fork_server
@@ -84,3 +85,9 @@ def test_small_run_imports_no_aiohttp_and_its_tasks_collect_garbage(tmp_path: Pa
     result = subprocess.run(command, input=b"a\n", cwd=tmp_path, env=environment, stdout=subprocess.PIPE, check=True)
     assert result.stdout == b"a\ttrue\n"
     assert not (tmp_path / "imported").exists()
+
+
+def test_run_with_invalid_settings_leaves_no_fork_server(started: list[int], tmp_path: Path) -> None:
+    with pytest.raises(SpecError, match="slots"):
+        Job(map=str.split).run(items=["a"], output=tmp_path / "out", settings={"worker.slots": -1})
+    assert started and all(map(is_gone, started))

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from jobrunner import Job
 from jobrunner.cli.output.formatting import ray_lines, ray_object
 from jobrunner.cluster.certificates import make_certificates
-from jobrunner.cluster.directory import ClusterDir, ClusterFile, Daemon
-from jobrunner.cluster.ray import head
+from jobrunner.cluster.directory import ClusterDir, ClusterFile, Daemon, RayClusterRef, create_cluster_dir
+from jobrunner.cluster.ray import head, placement
 from jobrunner.cluster.ray.autoscaler import open_tasks
 from jobrunner.cluster.ray.autoscaling_policy import (
     ScaledWorker,
@@ -296,3 +296,19 @@ def test_head_that_exits_is_reported_with_its_error(tmp_path: Path, monkeypatch:
     monkeypatch.setattr(head, "connect", lambda *arguments, must: False)
     with pytest.raises(Unavailable, match="exited with status 1: OSError: no space for the object store"):
         head._start_head(tmp_path / "cluster", Settings(), 1)
+
+
+def test_masters_are_bound_to_the_nodes_with_their_directories(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = create_cluster_dir(tmp_path / "c", Settings(), workers=0, slots=1)
+    cluster.file.ray = RayClusterRef("head:1", "jobrunner")
+    monkeypatch.setattr(placement, "_drop_group", lambda *_: None)
+    monkeypatch.setattr(placement, "_new_group", lambda cluster, count, selectors: selectors)
+    selectors = placement._bound_group(cluster, None, {"a": {0, 2}, "b": {2}}, 3)
+    assert [selector.get(placement.NODE_LABEL) for selector in selectors] == ["a", None, "b"]
+    with pytest.raises(Unavailable, match="directory of master 1, 2"):
+        placement._bound_group(cluster, None, {"a": {0}}, 3)
+
+
+def test_errors_of_ray_are_cut_to_one_line() -> None:
+    assert head.first_line(RuntimeError("\nno GCS\n  at frame 1")) == "no GCS"
+    assert head.first_line(TimeoutError()) == "TimeoutError"

@@ -1,5 +1,6 @@
 """Backup restore and quorum-loss recovery, tested on directories without running any daemons."""
 
+import json
 import os
 import shutil
 from pathlib import Path
@@ -18,6 +19,7 @@ from jobrunner.support.errors import CorruptData, SpecError
 from jobrunner.support.settings.structs import ClusterSection, Settings
 from jobrunner.support.system.portability import process_started
 from jobrunner.worker.directory import open_directory
+from tests.support.fakes.cli import invoke
 from tests.support.masters.logs import NOW_MS, write_log
 
 SETTINGS = Settings(cluster=ClusterSection(masters=3))
@@ -221,3 +223,20 @@ def damage(path: Path) -> None:
     data = bytearray(path.read_bytes())
     data[len(data) // 2] ^= 0xFF
     path.write_bytes(data)
+
+
+def test_backup_restore_and_recover_report_as_json(tmp_path: Path) -> None:
+    cluster = make(tmp_path / "c")
+    shutil.rmtree(cluster.path / "master-2")
+    file = str(tmp_path / "backup")
+
+    def report(*words: str) -> dict:
+        return json.loads(invoke("masters", *words, "--json")[0])
+
+    saved = report("backup", file, "--offline", "--dir", str(cluster.path))
+    assert (saved["cluster_id"], saved["bytes"], saved["complete"]) == (cluster.cluster_id, os.path.getsize(file), True)
+    restored = report("restore", file, "--dir", str(tmp_path / "new"), "--address", "127.0.0.1:1")
+    assert restored["masters"] == ["127.0.0.1:1"] and keys_of(tmp_path / "new/master-0") == ["key0", "key1"]
+    recovered = report("recover", "--yes", "--dir", str(cluster.path))
+    assert (recovered["done"], recovered["from"], recovered["may_be_lost"]) == (True, 1, False)
+    assert [master["usable"] for master in recovered["masters"]] == [True, True, False]

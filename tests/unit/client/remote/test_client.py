@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from jobrunner import Client, Job, Sum
@@ -16,7 +17,8 @@ from jobrunner.engine.planner.plan import decode_plan
 from jobrunner.engine.shuffle.kernels.partition import HASH_VERSION as SHUFFLE_HASH_VERSION
 from jobrunner.protocol.client import JobState, PutBlob, SubmitJob, SubmitWithBlobs
 from jobrunner.protocol.host import default_slots
-from jobrunner.protocol.status import JobStatus
+from jobrunner.protocol.locks import LockList
+from jobrunner.protocol.status import ClusterHistory, JobHistory, JobList, JobStatus
 from jobrunner.support.encoding.checksum import crc32
 from jobrunner.support.errors import (
     CorruptData,
@@ -330,3 +332,21 @@ def test_settings_object_is_validated() -> None:
     """Otherwise a timeout of 0 would fail only in the middle of an upload."""
     with pytest.raises(SpecError, match=r"limits\.call_timeout_ms"):
         Client("localhost:1", token="t", settings=Settings(limits=LimitsSection(call_timeout_ms=0)))
+
+
+@pytest.mark.parametrize(
+    ("page", "read"),
+    [
+        (JobList(["a"]), lambda client: client.jobs()),
+        (LockList(["a"], []), lambda client: client.locks().locks),
+        (ClusterHistory(["a"]), lambda client: client.cluster_history().events),
+        (JobHistory(JOB, "done", ["a"]), lambda client: client.job(JOB).history().events),
+    ],
+)
+def test_listing_has_all_pages(page: Any, read: Any) -> None:
+    class TwoPages(FakeMasters):
+        async def call(self, message: Any, **_: float) -> Any:
+            return page if message.after == 7 else msgspec.structs.replace(page, next=7)
+
+    with client_over(TwoPages()) as client:
+        assert read(client) == ["a", "a"]

@@ -2,10 +2,12 @@
 
 import asyncio
 import contextlib
+import json
 import signal
 import threading
 import time
 from collections.abc import Iterator
+from itertools import islice
 from typing import Any
 
 import pytest
@@ -13,7 +15,9 @@ from typer.testing import CliRunner
 
 from jobrunner import Client, LockBusy, LockInDoubt, LockLost, Refused, SpecError, Unavailable, Unknown
 from jobrunner.cli.app import make_app
+from jobrunner.cli.commands.locks import run_under
 from jobrunner.cli.output.formatting import change_object, locks_text
+from jobrunner.client.remote.kv import Kv
 from jobrunner.client.remote.lease import KEEPALIVES_PER_TTL, LeaseState
 from jobrunner.protocol.locks import (
     Acquire,
@@ -410,3 +414,26 @@ def test_changes_with_text_values_are_shown_as_text() -> None:
     assert change_object(KeyChange(1, "k", b"v")) == {"revision": 1, "key": "k", "value": "v"}
     assert change_object(KeyChange(2, "k", None))["value"] is None
     assert change_object(KeyChange(3, "k", b"\xff")) == {"revision": 3, "key": "k", "value_base64": "/w=="}
+
+
+def test_kv_watch_prints_a_line_for_each_change(masters: FakeMasters, monkeypatch: pytest.MonkeyPatch) -> None:
+    watch = Kv.watch
+    monkeypatch.setattr(Kv, "watch", lambda *arguments, **options: islice(watch(*arguments, **options), 2))
+    for words in (("put", "a", "1"), ("put", "b", "2"), ("delete", "a")):
+        kv(masters, monkeypatch, *words)
+    lines = kv(masters, monkeypatch, "watch", "a", "--revision", "1").splitlines()
+    assert [json.loads(line)["value"] for line in lines] == ["1", None]
+
+
+def test_signals_reach_the_command_under_a_lock() -> None:
+    class HeldLock:
+        token = 7
+
+        @property
+        def state(self) -> LeaseState:
+            signal.raise_signal(signal.SIGUSR2)
+            return LeaseState.HELD
+
+    before = signal.getsignal(signal.SIGUSR2)
+    assert run_under(HeldLock(), ["sleep", "60"]) == 128 + signal.SIGUSR2
+    assert signal.getsignal(signal.SIGUSR2) == before
