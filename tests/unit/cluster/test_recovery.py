@@ -225,7 +225,8 @@ def damage(path: Path) -> None:
     path.write_bytes(data)
 
 
-def test_backup_restore_and_recover_report_as_json(tmp_path: Path) -> None:
+def test_backup_restore_and_recover_report_as_json(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("jobrunner.cluster.recovery.wall_ms", lambda: NOW_MS + 60_000)
     cluster = make(tmp_path / "c")
     shutil.rmtree(cluster.path / "master-2")
     file = str(tmp_path / "backup")

@@ -72,3 +72,11 @@ def test_record_has_no_secrets_and_tells_their_urls_apart() -> None:
     (block,) = LoadedFiles(1, new_files.blocks)
     assert list(block) == list(map(file_key, urls)) and new_files.count == 2
     assert "secret" not in str(block)
+
+
+def test_option_on_changed_applies_only_to_incremental_inputs() -> None:
+    job = jr.Job(
+        map=lambda row: [row], inputs=[jr.Input("a", incremental=True), jr.Input("b", "csv")], output_format=APPEND
+    )
+    new, whole = make_request(job, output="table", on_changed="skip").graph.sources
+    assert new.incremental.on_changed == "skip" and whole.incremental is None
