@@ -119,19 +119,20 @@ def run_under(held: "Lock", command: Sequence[str]) -> int | None:
 @contextmanager
 def _in_foreground(group: int) -> Iterator[None]:
     """Put the command in the terminal's foreground so that it receives input and Ctrl-C."""
-    if not os.isatty(0):
+    is_ours = False
+    with suppress(OSError):  # Standard input is not this process's terminal.
+        is_ours = os.tcgetpgrp(0) == os.getpgrp()
+    if not is_ours:
         yield
         return
-    handler = signal.signal(signal.SIGTTOU, signal.SIG_IGN)
-    ours = os.tcgetpgrp(0)
-    try:
-        if ours == os.getpgrp():
+    with signal_handler(signal.SIG_IGN, signal.SIGTTOU):
+        try:
             os.tcsetpgrp(0, group)
-        yield
-    finally:
-        if ours == os.getpgrp():
-            os.tcsetpgrp(0, ours)
-        signal.signal(signal.SIGTTOU, handler)
+            with suppress(ProcessLookupError, PermissionError):
+                os.killpg(group, signal.SIGCONT)  # It was stopped if it has tried to read already.
+            yield
+        finally:
+            os.tcsetpgrp(0, os.getpgrp())
 
 
 locks = typer.Typer(

@@ -3,7 +3,10 @@
 import asyncio
 import contextlib
 import json
+import os
 import signal
+import subprocess
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -437,3 +440,22 @@ def test_signals_reach_the_command_under_a_lock() -> None:
     before = signal.getsignal(signal.SIGUSR2)
     assert run_under(HeldLock(), ["sleep", "60"]) == 128 + signal.SIGUSR2
     assert signal.getsignal(signal.SIGUSR2) == before
+
+
+def test_command_under_a_lock_gets_the_terminal_even_if_it_reads_first() -> None:
+    code = """if True:
+        import fcntl, os, subprocess, termios
+        from jobrunner.cli.commands.locks import _in_foreground
+        with _in_foreground(0):  # As under setsid, the terminal is not yet that of this process.
+            fcntl.ioctl(0, termios.TIOCSCTTY, 0)
+        reader = subprocess.Popen(["head", "-n", "1"], process_group=0)
+        os.waitpid(reader.pid, os.WUNTRACED)
+        with _in_foreground(reader.pid):
+            reader.wait(30)
+        assert os.tcgetpgrp(0) == os.getpgrp()
+    """
+    ours, theirs = os.openpty()
+    with open(ours, "wb", buffering=0) as keyboard, open(theirs, "rb") as terminal:
+        keyboard.write(b"typed\n")
+        printed = subprocess.check_output([sys.executable, "-c", code], stdin=terminal, start_new_session=True)
+    assert printed == b"typed\n"
