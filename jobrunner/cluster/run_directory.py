@@ -109,7 +109,7 @@ def save_finished(path: Path, limits: ResumeSection) -> None:
     """Move the finished work of a run that has ended to the user's cache, and apply the cache's limits."""
     move_to_cache(str(path / FINISHED), limits)
     for leftover in (path / FINISHED, *path.glob("worker-*/blocks/*")):  # Their links would hide the work's size.
-        remove_tree(leftover)
+        remove_tree(str(leftover))
     prune(cache_store().url, limits)
 
 
@@ -158,7 +158,7 @@ def delete_killed_run(path: Path, *, keep_record: bool = False) -> bool:
             move_to_cache(str(path / FINISHED), ResumeSection())
             for entry in path.iterdir():
                 if entry.name != TEMPORARY:  # Deleted last, so that the next run can finish an interrupted cleanup.
-                    remove_tree(entry)
+                    remove_tree(str(entry))
             job = job_of_run(path)
             if job is not None and is_local(job.output):
                 _discard_staged(job)
