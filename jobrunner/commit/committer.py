@@ -27,7 +27,7 @@ from jobrunner.support.spec.plan_values import CommitPlan, IfExists, OutputTarge
 
 if TYPE_CHECKING:  # Workers run only a job's steps, so validation and maintenance are imported on demand.
     from jobrunner.commit.reader import VerifyReport
-    from jobrunner.commit.recovery import ManifestLocation, OutputLocation, RecoveryResult
+    from jobrunner.commit.recovery import ManifestLocation, OutputLocation
 
 
 class OutputRequest(msgspec.Struct, frozen=True):
@@ -82,9 +82,9 @@ class OutputCommitter(ABC):
     # --- before submission ---
 
     @classmethod
-    @abstractmethod
     def supports(cls, url: str) -> bool:
-        """Return whether this committer can write to this kind of URL. Does no I/O."""
+        """Return whether this kind of URL selects the committer, which otherwise a format does. Does no I/O."""
+        return False
 
     @classmethod
     @abstractmethod
@@ -148,9 +148,8 @@ class OutputCommitter(ABC):
         May raise Refused if the attempt has already run, and StageGone if the staging directory is gone.
         """
 
-    @abstractmethod
-    def discard_attempt(self, partition: int, attempt: int, token: int) -> None:
-        """Delete the files of a losing or crashed attempt. Must not be called for a winner."""
+    def discard_attempt(self, partition: int, attempt: int, token: int) -> None:  # noqa: B027 - see `discards_eagerly`
+        """Delete the files of a losing or crashed attempt, or leave them to `clean_up`. Never call it for a winner."""
 
     @abstractmethod
     def publish(self, winners: Winners) -> RunReport:
@@ -191,11 +190,6 @@ class OutputCommitter(ABC):
     @abstractmethod
     def open_location(cls, url: str) -> "OutputLocation":
         """Return the files that jobs have left at an output. Raises SpecError if the URL is not a valid output."""
-
-    @classmethod
-    def recover(cls, url: str) -> "list[RecoveryResult]":
-        """Finish every decided commit at an output. Idempotent. Raises CorruptData, StorageFailed or OSError."""
-        return cls.open_location(url).recover()
 
     @classmethod
     def verify(cls, url: str) -> "VerifyReport":

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from jobrunner.client.launch.progress import OnStatus, Outcome, Progress, RunStart, wait_for_end
+from jobrunner.client.launch.progress import OnStatus, Outcome, Progress, RunStart
 from jobrunner.client.submission.idle_runs import IdleRun
 from jobrunner.client.submission.planning_lock import exclusive
 from jobrunner.protocol.run_options import (
@@ -33,6 +33,7 @@ from jobrunner.protocol.run_options import (
 from jobrunner.support.errors import SpecError, Unavailable
 from jobrunner.support.settings.structs import Settings
 from jobrunner.support.system.hash_seed import has_hash_seed
+from jobrunner.support.system.signals import signal_handler
 
 if TYPE_CHECKING:
     from jobrunner.client.remote.client import Client
@@ -126,6 +127,7 @@ def follow_on_cluster(
     handle: "JobHandle", on_status: OnStatus | None, *, cluster_options: str, timeout_s: float | None = None
 ) -> Outcome:
     """Wait for a job on a running cluster. After Ctrl-C, or Unavailable for a timeout, the job goes on."""
+    from jobrunner.client.remote.handle import wait_for_end
     from jobrunner.protocol.status import limit_note_of
 
     job = f"{handle.id} {cluster_options}".strip()
@@ -237,10 +239,8 @@ def _signals_as_interrupts(launch: Launch) -> Iterator[None]:
         raise KeyboardInterrupt(f"interrupted by {signal.Signals(number).name}")
 
     handled = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) is not signal.SIG_IGN]
-    before = {number: signal.signal(number, interrupt) for number in handled}
     try:
-        yield
+        with signal_handler(interrupt, *handled):
+            yield
     finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
         sys.stdout.flush()

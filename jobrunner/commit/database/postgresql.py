@@ -125,6 +125,7 @@ class PostgresSession(DatabaseSession):
             yield
 
     def default_schema(self) -> str:
+        """Return the schema in which a table without one is found, or else would be created."""
         [(schema,)] = self.execute(_SCHEMA, self.table.sql)
         if schema is None:
             raise SpecError(f"table: found {self.table}, but the search_path has no schema; name one, as SCHEMA.NAME")
@@ -195,10 +196,12 @@ class PostgresSession(DatabaseSession):
                 "and set mode to append or overwrite"
             )
 
-    def lock(self, *, excludes_writers: bool) -> None:
-        if self.exists(self.table):
-            mode = "SHARE ROW EXCLUSIVE" if excludes_writers else "ROW EXCLUSIVE"
-            self.run(f"LOCK TABLE {self.table.sql} IN {mode} MODE")
+    def lock(self, *, excludes_writers: bool) -> tuple[TargetColumn, ...] | None:
+        if not self.exists(self.table):
+            return None
+        mode = "SHARE ROW EXCLUSIVE" if excludes_writers else "ROW EXCLUSIVE"
+        self.run(f"LOCK TABLE {self.table.sql} IN {mode} MODE")
+        return self.columns()
 
     def create(self, columns: Sequence[TargetColumn]) -> None:
         self.check_replication()
@@ -225,6 +228,7 @@ class PostgresSession(DatabaseSession):
                     failpoint("database.publish.inserting")
 
     def end_stalled(self) -> None:
+        """Roll back the transactions of paused processes that work on this table."""
         self.execute(_END_STALLED, self._name, self._wait_s)
 
 

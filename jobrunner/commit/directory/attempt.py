@@ -10,7 +10,6 @@ import contextlib
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from types import TracebackType
 from typing import Self
 
 from jobrunner.commit.directory.disk import Disk, FileSink, WritableFile
@@ -147,15 +146,13 @@ class AttemptWriters(ABC):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exc: object) -> None:
         if not self._is_sealed:
             with contextlib.suppress(OSError):  # Do not mask the original error; cleanup deletes the rest.
                 self.discard()
 
 
-class AttemptOutput(AttemptWriters):
+class DirectoryAttempt(AttemptWriters):
     """The output files of one attempt, in its private directory."""
 
     def __init__(self, paths: StagingPaths, path: str, disk: Disk) -> None:
@@ -199,7 +196,7 @@ class AttemptOutput(AttemptWriters):
         self._disk.remove_tree(self.path)
 
 
-def open_attempt(paths: StagingPaths, disk: Disk, *, partition: int, attempt: int, token: int) -> AttemptOutput:
+def open_attempt(paths: StagingPaths, disk: Disk, *, partition: int, attempt: int, token: int) -> DirectoryAttempt:
     """Create the attempt's directory.
 
     Raises Refused if it exists, since the attempt has then already run and no path may be written twice. Raises
@@ -213,4 +210,4 @@ def open_attempt(paths: StagingPaths, disk: Disk, *, partition: int, attempt: in
     except FileNotFoundError as error:
         raise staging_gone(paths, disk) from error
     failpoint("commit.attempt.mkdir")
-    return AttemptOutput(paths, path, disk)
+    return DirectoryAttempt(paths, path, disk)

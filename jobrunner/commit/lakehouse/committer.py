@@ -47,10 +47,6 @@ class LakehouseCommitter(OutputCommitter):
         self._job = TableJob(self._directory, self._target.address, plan.job, plan.output_settings)
 
     @classmethod
-    def supports(cls, url: str) -> bool:
-        return False  # Never by URL alone.
-
-    @classmethod
     def validate(cls, request: OutputRequest) -> OutputTarget:
         from jobrunner.data.formats.lakehouse.writer import plan_layout, written_layout
 
@@ -200,11 +196,6 @@ class LakehouseCommitter(OutputCommitter):
             self._directory.prune(job.staging)
             raise
         return LakehouseAttempt(job, token)
-
-    def discard_attempt(self, partition: int, attempt: int, token: int) -> None:
-        for path in self._job.written_files():
-            if os.path.splitext(path)[0].endswith(f"-{token}"):
-                self._directory.delete(path)
 
     def publish(self, winners: Winners) -> RunReport:
         self.prove_access()

@@ -16,6 +16,7 @@ import pytest
 import jobrunner as jr
 from jobrunner.commit.committer import OutputRequest, retract_job
 from jobrunner.commit.database.committer import DatabaseCommitter as Committer
+from jobrunner.commit.database.postgresql import PostgresSession
 from jobrunner.data.formats.registry import describe_format
 from jobrunner.protocol.worker import Winners
 from jobrunner.support.errors import CommitRefused, SpecError, StageGone, StorageFailed
@@ -171,6 +172,25 @@ def test_racing_publishers_of_racing_jobs(db: Db, mode: str, key: str) -> None:
         assert db.lines() in published
     else:
         assert db.lines() == [line for lines in published for line in lines]
+
+
+@only_postgresql
+def test_overwrite_locks_a_table_that_appears_while_it_publishes(db: Db, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without the lock, the uncommitted rows of another writer would survive the overwrite."""
+    plan = db.plan(1, "overwrite")
+    winners = prepare(plan)
+    lock = PostgresSession.lock
+    modes = []
+
+    def lock_and_lose_race(session: PostgresSession, *, excludes_writers: bool) -> object:
+        found = lock(session, excludes_writers=excludes_writers)
+        db.run("CREATE TABLE IF NOT EXISTS t (line text)")
+        modes[:] = session.run("SELECT mode FROM pg_locks JOIN pg_class c ON c.oid = relation WHERE relname = 't'")
+        return found
+
+    monkeypatch.setattr(PostgresSession, "lock", lock_and_lose_race)
+    Committer(plan).publish(winners)
+    assert ("ShareRowExclusiveLock",) in modes and db.lines() == whole(1)
 
 
 def test_readers_never_see_an_overwritten_table_empty(db: Db) -> None:
@@ -380,3 +400,15 @@ def test_job_goes_on_without_a_worker_that_is_paused_in_its_transaction(cluster:
         field.cluster.resume(stopped)
     wait_until(lambda: process_state(slot) in ("", "S", "Z"), what="the zombie's step to finish")
     assert db.run("SELECT count(*) FROM t") == [(10,)] and db.leftovers() == []
+
+
+def test_next_run_deletes_the_staging_of_a_job_only_once_it_is_over(db: Db) -> None:
+    plan = db.plan()
+    winners = prepare(plan)
+    location = Committer.open_location(plan.output.url)
+    assert not location.delete_if_over(plan.job)
+    Committer(plan).publish(winners)
+    assert location.delete_if_over(plan.job) and location.delete_if_over(plan.job)
+    assert db.lines() == whole(1) and db.leftovers() == []
+    with pytest.raises(SpecError, match="no manifest"):
+        Committer.verify(plan.output.url)

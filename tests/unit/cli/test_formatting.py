@@ -2,6 +2,7 @@
 
 import io
 import json
+import sys
 
 import msgspec
 import pytest
@@ -220,3 +221,9 @@ def test_status_shows_requested_resources() -> None:
     resources = TaskResources(cpus=1.5, memory_bytes=2 << 30, gpus=1)
     status = msgspec.structs.replace(status_of(JobState.RUNNING), resources=resources)
     assert "1.5 cpus, 2 GiB and 1 gpu for each task" in text_of(status)
+
+
+def test_live_display_escapes_what_others_write_to_stderr(capfd: pytest.CaptureFixture[str]) -> None:
+    with LiveDisplay():
+        print("a\x1b[7m", file=sys.stderr)
+    assert r"a\x1b[7m" in capfd.readouterr().err
