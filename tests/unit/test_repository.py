@@ -27,7 +27,7 @@ LINUX_NAMES = re.compile(
     r"CLOCK_BOOTTIME|E(REMOTEIO|UCLEAN|NOMEDIUM|NOKEY|BADFD)|linux|psutil|ctypes|fork"
 )
 LINUX_PATHS = re.compile(r"/(proc|sys|dev/shm)(/|$)|\0\w")  # The last alternative matches abstract socket names.
-# These two fork only in processes that `portable.start_process` has started.
+# These two fork only in processes that `portability.start_process` has started.
 LINUX_ALLOWED = {
     "cluster/embedded.py": {"fork"},
     "worker/process/forkserver.py": {"fork"},

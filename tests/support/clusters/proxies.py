@@ -14,12 +14,12 @@ from tests.support.fakes.loop_thread import LoopThread
 CUT_WORKER = """
 import os
 import sys
-from jobrunner.protocol.rpc import dialing
-dial = dialing.open_wire
+from jobrunner.protocol.rpc import dialer
+dial = dialer.open_wire
 routes = dict(pair.split("=") for pair in os.environ["ROUTES"].split(","))
 async def open_wire(session, address, path=""):
     return await dial(session, address if path else routes.get(address, address), path)
-dialing.open_wire = open_wire
+dialer.open_wire = open_wire
 from jobrunner.cli import main
 main()
 """
