@@ -213,7 +213,10 @@ def _added(left: Any, right: Any) -> Any:
     try:
         total = left + right
     except OverflowError:  # numpy refuses to add a very large Python int to an array of ints.
-        if "i" not in (_numpy_kind(left), _numpy_kind(right)):
+        kinds = (_numpy_kind(left), _numpy_kind(right))
+        if "m" in kinds:  # Older versions of numpy wrap around instead, which is detected below.
+            raise TypeError("the sum does not fit in timedelta64; use a coarser unit") from None
+        if "i" not in kinds:
             raise
         return _exact_integers(left) + _exact_integers(right)
     if type(total) is int:
