@@ -21,7 +21,7 @@ from jobrunner.commit.manifest import Manifest, Part, decode_manifest, listed_di
 from jobrunner.commit.object_store.paths import ROOT
 from jobrunner.data.formats.lazy_imports import pa, row_values, value_batches
 from jobrunner.data.formats.outputs import OutputFormat, StoredPart
-from jobrunner.data.formats.registry import BUILT_IN, output_format, stored_format
+from jobrunner.data.formats.registry import BUILT_IN, is_built_in, manifest_entry, output_format, stored_format
 from jobrunner.data.formats.textual.lines import split_lines
 from jobrunner.data.storage.filesystem import open_filesystem, open_input
 from jobrunner.data.storage.partition_columns import partition_types, path_columns, typed_values
@@ -163,7 +163,9 @@ class Output(msgspec.Struct, frozen=True):
         parts = self.parts
         if not parts:
             return self.format or output_format("text")
-        format = self.format or _format_of(self.manifest, parts[0])
+        format = self.format
+        if format is None or _is_recorded_text(format, self.manifest, parts[0]):
+            format = _format_of(self.manifest, parts[0])
         is_printed = self.columns is not None and not format.writes_rows()  # See `OutputPlan.is_printed`.
         if is_printed:
             return output_format("jsonl")
@@ -514,6 +516,14 @@ def _manifest_problems(manifest: Manifest) -> Iterator[str]:
         return  # A task without rows writes no file to partitions and named outputs.
     for partition in sorted(set(range(max(winners, default=-1) + 1)) - winners.keys()):
         yield f"partition {partition} has no part"
+
+
+def _is_recorded_text(format: OutputFormat, manifest: Manifest, part: Part) -> bool:
+    """Return whether a part has this built-in text format. Only the manifest knows its options, such as a delimiter."""
+    entry = manifest.format_of(part.output)
+    if entry is None or not (format.is_text and is_built_in(format)):
+        return False
+    return entry.type == manifest_entry(part.output, format).type
 
 
 def _format_of(manifest: Manifest, part: Part) -> OutputFormat:

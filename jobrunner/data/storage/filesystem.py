@@ -353,6 +353,7 @@ class BlockStream(io.RawIOBase):
 
     def __init__(self, blocks: Iterable[bytes]) -> None:
         self._blocks = filter(None, blocks)
+        self._error: Exception | None = None
         self._left = memoryview(b"")
         self._position = 0
 
@@ -364,7 +365,7 @@ class BlockStream(io.RawIOBase):
 
     def readinto(self, buffer: Any) -> int:
         if not self._left:
-            self._left = memoryview(next(self._blocks, b""))
+            self._left = memoryview(self._next_block())
         count = min(len(buffer), len(self._left))
         buffer[:count] = self._left[:count]
         self._left = self._left[count:]
@@ -373,10 +374,20 @@ class BlockStream(io.RawIOBase):
 
     def readall(self) -> bytes:
         """Join the blocks. A SequenceFile may need this for each value, and the inherited loop is much slower."""
-        data = b"".join([self._left, *self._blocks])
+        data = b"".join([self._left, *iter(self._next_block, b"")])
         self._left = memoryview(b"")
         self._position += len(data)
         return data
+
+    def _next_block(self) -> bytes:
+        # A generator that has raised is exhausted, which a reader that goes on would take for the end of the file.
+        if self._error is not None:
+            raise self._error
+        try:
+            return next(self._blocks, b"")
+        except Exception as error:
+            self._error = error
+            raise
 
 
 # Remote files are read in byte ranges while a thread prefetches the next range.

@@ -201,3 +201,12 @@ def test_format_is_not_guessed_if_the_manifest_lacks_it(tmp_path: Path) -> None:
     with pytest.raises(SpecError, match=r"records no format for part-00000\.txt"):
         list(open_output(tmp_path / "out"))
     assert len(list(open_output(tmp_path / "out", format="text"))) == 1
+
+
+def test_csv_is_read_with_the_delimiter_that_it_was_written_with(tmp_path: Path) -> None:
+    format = Csv(delimiter=";")
+    job = jobrunner.Job(map=lambda key: [(key, "x,y")], output_format=format)
+    job.run(items=["a,b"], output=tmp_path / "out", inline=True)
+    assert list(open_output(tmp_path / "out", format=Csv())) == [("a,b", "x,y")]
+    assert "separator=';'" in format.reading_hint("part-*")
+    assert "delim=';'" in format.row_reading_hint("part-*")

@@ -161,7 +161,8 @@ class Csv(CsvOptions, frozen=True):
         )
 
     def row_reading_hint(self, parts: str) -> str:
-        return f"""duckdb.sql("from read_csv('{parts}', header={str(self.header is not False).lower()})")"""
+        header = str(self.header is not False).lower()
+        return f"""duckdb.sql("from read_csv('{parts}', header={header}{self._delimiter_argument("delim")})")"""
 
     def dataset_format(self) -> Any:
         import pyarrow.dataset
@@ -170,8 +171,13 @@ class Csv(CsvOptions, frozen=True):
         return pyarrow.dataset.CsvFileFormat(parse, read_options=pa_csv.ReadOptions(autogenerate_column_names=True))
 
     def reading_hint(self, parts: str) -> str:
-        duckdb = f"""duckdb.sql("from read_csv('{parts}', header=false)")"""
-        return f"{duckdb} or polars.read_csv('{parts}', has_header=False)"
+        duckdb = f"""duckdb.sql("from read_csv('{parts}', header=false{self._delimiter_argument("delim")})")"""
+        return f"{duckdb} or polars.read_csv('{parts}', has_header=False{self._delimiter_argument('separator')})"
+
+    def _delimiter_argument(self, name: str) -> str:
+        if self._delimiter == ",":
+            return ""
+        return f", {name}={self._delimiter!r}"
 
 
 # --- output ----------------------------------------------------------------------------------------------------------

@@ -107,3 +107,10 @@ def test_compressed_output_round_trips_and_is_deterministic(words: list[str], su
     assert b"".join(decompressed_blocks(blocks, f"part{suffix}")) == plain.getvalue()
     if suffix == ".gz" and files[0]:
         assert gzip.decompress(files[0]) == plain.getvalue()
+
+
+def test_truncated_stream_never_seems_to_end() -> None:
+    stream = compression.DecompressedFile(io.BytesIO(bz2.compress(b"a\n" * 50)[:-3]), "in.bz2", "bz2")
+    for _ in range(2):
+        with pytest.raises(BadCompression):
+            stream.read()
