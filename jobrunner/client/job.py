@@ -444,12 +444,8 @@ class Job(JobDefinition):
 
 
 def _check_merge(graph: JobGraph, format: OutputFormat) -> None:
-    """Raise SpecError unless the stages merge in the way that the format says, or neither merges."""
-    if graph.merge_rule == format.merge_rule():
+    if graph.logical_plan is not None or graph.merge_rule == format.merge_rule():
         return
-    if graph.merge_rule is not None:
-        fix = "name the table with --output, or pass the other format to to_job()"
-        raise SpecError(f"output_format: found another format for a job that was made to merge into a table; {fix}")
     fix = 'write jr.read_json(...).flat_map(function).to_job(jr.Delta(mode="merge", on=...)), or use write_delta()'
     raise SpecError(f"output_format: found mode merge, which only a dataset can plan; {fix}")
 

@@ -1,8 +1,8 @@
 """Dataset and GroupedDataset: the methods that extend a plan, and those that run it."""
 
 import inspect
+import sys
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from functools import partial
 from importlib.util import find_spec
 from os import PathLike
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar, Unpack, get_args, overload
@@ -19,47 +19,39 @@ from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.dataset import results
 from jobrunner.dataset.expressions.tree import Column, Expression, col, is_method_of_expression, lit
-from jobrunner.dataset.incremental import WriteJob
-from jobrunner.dataset.keys import Key, parse_key
-from jobrunner.dataset.operators import Apply, BatchFormat, Filter, FlatMap, Map, MapBatches, Operator, Ungroup
 from jobrunner.dataset.plan import (
-    TOP_RECORDS_MAX,
-    Aggregated,
-    Concat,
-    Joined,
-    Limit,
-    Narrow,
+    AggregateNode,
+    BatchFormat,
+    CallSite,
+    Directions,
+    DistinctNode,
+    ExplodeNode,
+    FilterNode,
+    How,
+    JoinNode,
+    JoinSpec,
+    Key,
+    LimitNode,
+    MapGroupsNode,
+    MapNode,
     Node,
-    Sampled,
-    Shuffle,
+    Projection,
+    ProjectNode,
+    SampleNode,
+    SortNode,
+    UnionNode,
     called,
+    parse_key,
     summary,
 )
+from jobrunner.dataset.planning.deferred import DeferredPlan
 from jobrunner.dataset.planning.schemas import resolve
-from jobrunner.dataset.records.columns import Compute, Drop, Explode, Rename, Where
-from jobrunner.dataset.records.grouping import (
-    ByKey,
-    ByKeyThenOrder,
-    ByOrder,
-    ByValue,
-    FirstOfGroups,
-    MapGroups,
-    aggregating,
-)
-from jobrunner.dataset.records.joins import How, JoinSpec
 from jobrunner.dataset.spellings import DATASET_FIXES, GROUP_FIXES, explains_keywords, no_attribute
 from jobrunner.engine.functions.decorators import is_async, is_batch, takes_split
 from jobrunner.engine.functions.rate_limit import RETRY_DELAY_S, CallLimits
 from jobrunner.engine.functions.reducers import (
     BuiltinReducer,
-    Collect,
-    Count,
-    Distinct,
-    First,
-    Mean,
-    Quantile,
     Reducer,
-    Sum,
 )
 from jobrunner.engine.functions.user_function import short_name
 from jobrunner.engine.graph.limits import check_call_limits, read_retry_delay
@@ -212,7 +204,7 @@ class Dataset(Generic[T]):
         """
         policy = error_policy(on_error, retries)
         delay_s = read_retry_delay(retry_delay, retries=retries)
-        return self._apply(Map, fn, concurrency, rate_limit, schema=schema, policy=policy, retry_delay_s=delay_s)
+        return self._apply("map", fn, concurrency, rate_limit, schema=schema, policy=policy, retry_delay_s=delay_s)
 
     @overload
     def flat_map(
@@ -252,7 +244,7 @@ class Dataset(Generic[T]):
         """Replace each record by the records that `fn(record)` yields or returns. None means no records."""
         policy = error_policy(on_error, retries)
         delay_s = read_retry_delay(retry_delay, retries=retries)
-        return self._apply(FlatMap, fn, concurrency, rate_limit, schema=schema, policy=policy, retry_delay_s=delay_s)
+        return self._apply("flat_map", fn, concurrency, rate_limit, schema=schema, policy=policy, retry_delay_s=delay_s)
 
     @overload
     def filter(self, fn: Expression) -> "Dataset[T]": ...
@@ -296,10 +288,10 @@ class Dataset(Generic[T]):
         policy = error_policy(on_error, retries)
         delay_s = read_retry_delay(retry_delay, retries=retries)
         if not isinstance(fn, Expression):
-            return self._apply(Filter, fn, concurrency, rate_limit, policy=policy, retry_delay_s=delay_s)
+            return self._apply("filter", fn, concurrency, rate_limit, policy=policy, retry_delay_s=delay_s)
         refuse_policy(policy, "with an expression, which calls no function for each record")
         check_call_limits(concurrency, rate_limit, [])
-        return self._then(Where(fn), "filter", str(fn))
+        return Dataset(FilterNode(_called_with("filter", str(fn), [fn]), (self._node,), fn))
 
     def map_batches(
         self,
@@ -327,12 +319,12 @@ class Dataset(Generic[T]):
             raise SpecError(f"map_batches: found batch_format={batch_format!r}, allowed: 'arrow', 'pandas' or 'numpy'")
         if batch_format == "pandas":
             _check_pandas("map_batches")
-        options: dict[str, Any] = {"batch_size": batch_size, "batch_format": batch_format, "result_schema": schema}
-        return self._apply(MapBatches, fn, concurrency, rate_limit, schema=schema, **options)
+        options: dict[str, Any] = {"batch_size": batch_size, "batch_format": batch_format}
+        return self._apply("map_batches", fn, concurrency, rate_limit, schema=schema, **options)
 
     def _apply(
         self,
-        kind: type[Apply],
+        method: str,
         fn: Any,
         concurrency: int | None,
         rate_limit: float | None,
@@ -341,8 +333,8 @@ class Dataset(Generic[T]):
         retry_delay_s: float = RETRY_DELAY_S,
         **options: Any,
     ) -> "Dataset[Any]":
-        _check_function(kind, fn)
-        _check_schema(kind.method, schema)
+        _check_function(method, fn)
+        _check_schema(method, schema)
         check_call_limits(concurrency, rate_limit, [fn])
         limits = CallLimits(
             concurrency=concurrency or 0,
@@ -350,8 +342,8 @@ class Dataset(Generic[T]):
             in_threads=(concurrency or 1) > 1 and not is_async(fn),
             retry_delay_s=retry_delay_s,
         )
-        call = called(kind.method, short_name(fn), short_name(fn))
-        return Dataset(Narrow(call, (self._node,), kind(fn, limits, **options), schema=schema))
+        call = called(method, short_name(fn), short_name(fn))
+        return Dataset(MapNode(call, (self._node,), method, fn, limits, schema, **options))
 
     # --- columns -----------------------------------------------------------------------------------------------------
 
@@ -364,36 +356,39 @@ class Dataset(Generic[T]):
         columns = [(name, col(name)) for name in kept] + _named_expressions("select", expressions)
         _column_names("select", [name for name, _ in columns], least=1)
         arguments = [*map(repr, kept), *(f"{name}={expression}" for name, expression in columns[len(kept) :])]
-        return self._then(Compute(tuple(columns), keeps_others=False), "select", ", ".join(arguments))
+        return self._project(Projection(dict(columns), keeps_others=False), "select", ", ".join(arguments))
 
     def with_columns(self, /, **expressions: Expression | str) -> "Dataset[Row]":
         """Add columns, or replace them in place. All expressions see the row as it was before."""
         columns = _named_expressions("with_columns", expressions)
         arguments = ", ".join(f"{name}={expression}" for name, expression in columns)
-        return self._then(Compute(tuple(columns), keeps_others=True), "with_columns", arguments)
+        return self._project(Projection(dict(columns)), "with_columns", arguments)
 
     def drop(self, *names: str) -> "Dataset[Row]":
         """Remove columns, which must exist."""
         dropped = _column_names("drop", names)
-        return self._then(Drop(dropped), "drop", ", ".join(map(repr, dropped)))
+        return self._project(Projection(dropped=dropped), "drop", ", ".join(map(repr, dropped)))
 
     def rename(self, names: Mapping[str, str]) -> "Dataset[Row]":
         """Rename columns, given as `{old: new}`. They keep their places."""
         if not isinstance(names, Mapping):
             raise SpecError(f"rename: found {names!r:.200}, allowed: a dict such as {{'old': 'new'}}")
         pairs = zip(_column_names("rename", list(names)), _column_names("rename", list(names.values())), strict=True)
-        return self._then(Rename(tuple(pairs)), "rename", repr(dict(names)))
+        return self._project(Projection(renamed=dict(pairs)), "rename", repr(dict(names)))
 
     def explode(self, name: str) -> "Dataset[Row]":
         """Replace each row by one for each item of its list `name`. Rows whose list is empty or None are dropped."""
         (name,) = _column_names("explode", [name])
-        return self._then(Explode(name), "explode", repr(name))
+        return Dataset(ExplodeNode(called("explode", repr(name)), (self._node,), name))
 
-    def _then(self, operator: Operator, method: str, arguments: str) -> "Dataset[Any]":
-        function = ""
-        if operator.functions:
-            function = short_name(operator.functions[0])
-        return Dataset(Narrow(called(method, arguments, function), (self._node,), operator))
+    def unnest(self, name: str) -> "Dataset[Row]":
+        """Replace the struct or dict `name` by a column for each of its fields. Their names must not be taken."""
+        names = _column_names("unnest", [name])
+        return self._project(Projection(unnested=names), "unnest", repr(names[0]))
+
+    def _project(self, projection: Projection, method: str, arguments: str) -> "Dataset[Row]":
+        call = _called_with(method, arguments, projection.computed.values())
+        return Dataset(ProjectNode(call, (self._node,), projection))
 
     # --- with a shuffle ----------------------------------------------------------------------------------------------
 
@@ -468,7 +463,7 @@ class Dataset(Generic[T]):
             left_fields=_field_names("left_fields", left_fields),
             right_fields=_field_names("right_fields", right_fields),
         )
-        return Dataset(Joined(call, (self._node, other._node), spec, broadcast))
+        return Dataset(JoinNode(call, (self._node, other._node), spec, broadcast))
 
     @explains_keywords
     def distinct(self, key: KeyOf[T] | None = None, *more: str | Expression) -> "Dataset[T]":
@@ -482,17 +477,7 @@ class Dataset(Generic[T]):
             parsed = _whole_record("distinct")
         else:
             parsed = parse_key("distinct", key)
-        call = called("distinct", str(parsed))
-        return Dataset(
-            Shuffle(
-                call=call,
-                inputs=(self._node,),
-                before=ByValue(parsed),
-                after=FirstOfGroups(),
-                combine=First(),
-                sees_order=key is not None,
-            )
-        )
+        return Dataset(DistinctNode(called("distinct", str(parsed)), (self._node,), parsed))
 
     @explains_keywords
     def sort(self, key: KeyOf[T] | None = None, descending: bool | Sequence[bool] = False) -> "Dataset[T]":
@@ -505,30 +490,29 @@ class Dataset(Generic[T]):
         else:
             parsed = parse_key("sort", key)
         descending = _directions("sort", descending, parsed)
-        call = called("sort", str(parsed))
-        return Dataset(Shuffle(call, (self._node,), ByOrder(parsed, descending), Ungroup(), is_sorted=True))
+        return Dataset(SortNode(called("sort", str(parsed)), (self._node,), parsed, descending))
 
     # --- others ------------------------------------------------------------------------------------------------------
 
     def union(self, other: "Dataset[U]") -> "Dataset[T | U]":
         """Append the records of `other`. Duplicates are kept."""
         _check_dataset("union", other)
-        return Dataset(Concat(called("union"), (self._node, other._node)))
+        return Dataset(UnionNode(called("union"), (self._node, other._node)))
 
-    def limit(self, n: int) -> "Dataset[T]":
-        """Keep the first `n` records. Which they are does not depend on the cluster, nor on the number of tasks.
+    def limit(self, n: int, offset: int = 0) -> "Dataset[T]":
+        """Skip `offset` records, and keep the next `n`. Which they are does not depend on the number of tasks.
 
         The steps that follow run in a single task, up to the next shuffle.
         """
         _check_count("limit", n, least=0)
-        return Dataset(self._limited(n))
+        _check_count("offset", offset, least=0)
+        return Dataset(self._limited(min(n, sys.maxsize - offset), offset))
 
-    def _limited(self, n: int) -> Limit:
-        node = self._node
-        if isinstance(node, Shuffle) and isinstance(node.before, ByOrder) and 0 < n <= TOP_RECORDS_MAX:
-            call = replace(node.call, arguments=f"{node.call.arguments}, limit={n}".removeprefix(", "))
-            return Limit(call, node.inputs, n, replace(node.before, count=n))
-        return Limit(called("limit", str(n)), (node,), n)
+    def _limited(self, n: int, offset: int = 0) -> LimitNode:
+        arguments = str(n)
+        if offset:
+            arguments += f", offset={offset}"
+        return LimitNode(called("limit", arguments), (self._node,), n, offset)
 
     def sample(self, fraction: float, seed: int = 0) -> "Dataset[T]":
         """Keep each record with the probability `fraction`, from 0 to 1.
@@ -539,7 +523,7 @@ class Dataset(Generic[T]):
         if isinstance(fraction, bool) or not isinstance(fraction, int | float) or not 0 <= fraction <= 1:
             raise SpecError(f"sample: found {fraction!r}, allowed: a fraction from 0 to 1; for a count, add limit()")
         _check_count("seed", seed, least=0)
-        return Dataset(Sampled(called("sample", f"{fraction}, seed={seed}"), (self._node,), float(fraction), seed))
+        return Dataset(SampleNode(called("sample", f"{fraction}, seed={seed}"), (self._node,), float(fraction), seed))
 
     def explain(self) -> str:
         """Return a description of the job's stages, with the functions in each, for `print`.
@@ -553,9 +537,10 @@ class Dataset(Generic[T]):
     def to_job(self, output_format: OutputFormat | str = "text", **options: Unpack[JobKeywords]) -> Job:
         """Return the job that writes this dataset, for `jobrunner run`, `jobrunner submit` and `Client.submit`.
 
-        `options` are arguments of `Job`, such as `name`, `files`, `requirements`, `memory` and `gpus`.
+        `options` are arguments of `Job`, such as `name`, `files`, `requirements`, `memory` and `gpus`. No source is
+        opened until the job is submitted.
         """
-        return WriteJob(self._node, None, partial(results.writing_job, format=output_format, **options)).job
+        return DeferredPlan(self._node).to_job(output_format, **options)
 
     # --- running the job ---------------------------------------------------------------------------------------------
 
@@ -746,20 +731,12 @@ class GroupedDataset(Generic[T]):
                 raise SpecError(f"aggregate: found {name}={reducer!r}, allowed: {allowed}")
             if name in key_names:
                 raise SpecError(f"aggregate: found the name {name!r}, which the key has too, allowed: another name")
-        before, aggregation, after = aggregating(self._key, reducers)
+        if len(set(key_names)) < len(key_names):
+            raise SpecError(f"groupby: found {self._key}, whose fields would be named {list(key_names)}; rename one")
         arguments = [f"{name}={reducer}" for name, reducer in reducers.items()]
         if key_names:
             arguments.insert(0, f"by {self._key}")
-        node = Aggregated(
-            call=called("aggregate", ", ".join(arguments)),
-            inputs=(self._node,),
-            before=before,
-            after=after,
-            combine=aggregation,
-            sees_order=any(map(_sees_order, reducers.values())),
-            reducers=reducers,
-        )
-        return Dataset(node)
+        return Dataset(AggregateNode(called("aggregate", ", ".join(arguments)), (self._node,), self._key, reducers))
 
     @overload
     def map_groups(
@@ -810,21 +787,24 @@ class GroupedDataset(Generic[T]):
         `records` is a single-pass iterator, so a group need not fit in memory. With `sort_by` and `descending`, it is
         in the order of `Dataset.sort`. The key of a list of fields is a tuple. For `schema`, see `Dataset.map`.
         """
-        _check_function(MapGroups, fn)
+        _check_function("map_groups", fn)
         _check_schema("map_groups", schema)
-        is_sorted = sort_by is not None
-        before: ByKey | ByKeyThenOrder = ByKey(self._key)
-        if is_sorted:
+        order = None
+        if sort_by is not None:
             order = parse_key("map_groups", sort_by)
-            before = ByKeyThenOrder(self._key, order, _directions("map_groups", descending, order))
+            descending = _directions("map_groups", descending, order)
         elif descending is not False:
             raise SpecError("map_groups: found descending= without sort_by=, allowed: both or neither")
         call = called("map_groups", f"by {self._key}, {short_name(fn)}", short_name(fn))
-        after = MapGroups(fn, is_sorted=is_sorted)
-        return Dataset(Shuffle(call, (self._node,), before, after, sort_values=is_sorted, schema=schema))
+        return Dataset(MapGroupsNode(call, (self._node,), self._key, fn, order, descending, schema))
 
 
-def _directions(method: str, descending: object, key: Key) -> bool | tuple[bool, ...]:
+def _called_with(method: str, arguments: str, expressions: Iterable[Expression]) -> CallSite:
+    names = (short_name(function) for expression in expressions for function in expression.functions)
+    return called(method, arguments, next(names, ""))
+
+
+def _directions(method: str, descending: object, key: Key) -> Directions:
     if isinstance(descending, bool):
         return descending
     if isinstance(descending, list | tuple) and key.is_tuple:
@@ -893,13 +873,6 @@ def _check_pandas(method: str) -> None:
         raise SpecError(f"{method}: pandas is not installed; run: pip install pandas")
 
 
-def _sees_order(reducer: Reducer) -> bool:
-    """Return whether the result may depend on the order of the records, apart from rounding and equal values."""
-    if isinstance(reducer, Count | Sum | Mean | Distinct | Quantile):
-        return False
-    return isinstance(reducer, First | Collect) or reducer.field is None
-
-
 def _whole_record(method: str) -> Key:
     return Key(method, (None,))
 
@@ -922,16 +895,15 @@ def _field_names(option: str, names: object) -> tuple[str, ...] | None:
     raise SpecError(f"join: found {option}={names!r:.200}, allowed: a list of field names, or None")
 
 
-def _check_function(kind: type[Apply], fn: object) -> None:
-    method = kind.method
+def _check_function(method: str, fn: object) -> None:
     _refuse_uncalled(method, fn)
     note_variables(fn)
     if not callable(fn) or isinstance(fn, BuiltinReducer):
         allowed = "a function, or a class or object with __call__"
-        if kind is Filter:
+        if method == "filter":
             allowed += ', or an expression such as col("cents") > 0'
         raise SpecError(f"{method}: found {fn!r:.200}, allowed: {allowed}")
-    if takes_split(fn) or (is_batch(fn) and kind is not MapBatches):
+    if takes_split(fn) or (is_batch(fn) and method != "map_batches"):
         raise SpecError(
             f"{method}: found a @batch or @whole_split function, allowed: one of a record; use map_batches()"
         )
@@ -942,11 +914,11 @@ def _check_function(kind: type[Apply], fn: object) -> None:
         call = fn.__call__
     else:
         call = type(fn).__call__
-    if kind in (Map, Filter) and (inspect.isgeneratorfunction(call) or inspect.isasyncgenfunction(call)):
+    if method in ("map", "filter") and (inspect.isgeneratorfunction(call) or inspect.isasyncgenfunction(call)):
         raise SpecError(
             f"{method}: found {short_name(fn)}, which yields, allowed: a function that returns; use flat_map()"
         )
-    if kind is MapGroups and is_async(fn):
+    if method == "map_groups" and is_async(fn):
         raise SpecError("map_groups: found an async function, allowed: one that is not; call it in a map() afterwards")
 
 

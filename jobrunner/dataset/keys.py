@@ -11,122 +11,31 @@ from pathlib import PurePath
 from types import NoneType
 from typing import Any
 
-import msgspec
-
 from jobrunner.data.formats.values.fields import as_row
-from jobrunner.dataset.expressions.tree import Column, Expression
 from jobrunner.dataset.fields import FieldReader, blame
-from jobrunner.engine.functions.decorators import is_async
-from jobrunner.engine.functions.user_function import TimedCalls, UserFunction, prepare_callable, short_name
-from jobrunner.engine.shipping.loop_variables import note_variables
+from jobrunner.dataset.plan import Key
+from jobrunner.engine.functions.user_function import TimedCalls, UserFunction, prepare_callable
 from jobrunner.support.encoding.missing_values import is_missing
-from jobrunner.support.errors import Fatal, SpecError
-
-Field = str | Expression | None  # None stands for the whole record.
+from jobrunner.support.errors import Fatal
 
 # Values of these types are their own `canonical` form.
 CANONICAL_TYPES = frozenset({NoneType, bool, int, float, Decimal, str, bytes, date, time, timedelta})
 
 
-class Key(msgspec.Struct, frozen=True):
-    """What to read of each record: the result of `function`, or else `fields`.
-
-    Several fields are read as a tuple, and so is a single one if `is_tuple`. Without either, every key is ().
-    `method` is named in errors. Keys may hold expressions, so `==` must not compare them.
-    """
-
-    method: str
-    fields: tuple[Field, ...] = ()
-    function: Any = None
-    is_tuple: bool = False
-
-    def __str__(self) -> str:
-        if self.function is not None:
-            return short_name(self.function)
-        if not self.fields or self.fields[0] is None:
-            return ""
-        if self.is_tuple:
-            return repr(list(self.fields))
-        return repr(self.fields[0])
-
-    @property
-    def names(self) -> tuple[str, ...]:
-        """The names of the key's fields in the result of an aggregation."""
-        if self.function is not None:
-            return ("key",)
-        names = []
-        for position, field in enumerate(self.fields):
-            if isinstance(field, str):
-                names.append(field)
-            elif self.is_tuple:
-                names.append(f"key_{position}")
-            else:
-                names.append("key")
-        return tuple(names)
-
-    @property
-    def columns(self) -> tuple[str, ...] | None:
-        """The names of the fields that the key reads, or None if it needs whole records."""
-        if self.function is not None:
-            return None
-        names: list[str] = []
-        for field in self.fields:
-            if field is None:
-                return None
-            if isinstance(field, str):
-                names.append(field)
-            else:
-                names += field.columns
-        return tuple(dict.fromkeys(names))
-
-    @property
-    def expressions(self) -> tuple[Expression, ...]:
-        return tuple(field for field in self.fields if isinstance(field, Expression))
-
-    @property
-    def functions(self) -> tuple[Any, ...]:
-        if self.function is not None:
-            return (self.function,)
-        return tuple(function for expression in self.expressions for function in expression.functions)
-
-    def pairs(self, records: Iterator[object]) -> Iterator[tuple[Any, object]]:
-        """Yield (key, record) for each record. The key is `canonical`."""
-        reader = KeyReader(self)
-        for run in reader.runs(reader.prepare(records)):
-            read = reader.read
-            for record in run:
-                try:
-                    key = read(record)
-                except Exception as error:
-                    key = reader.recover(record, error)
-                    read = reader.read
-                if type(key) not in CANONICAL_TYPES:
-                    key = canonical(key)
-                yield key, record
-
-
-def parse_field(field: object) -> Field:
-    """Return the name of a bare column, and any other field of a key or of a reducer as it is."""
-    assert isinstance(field, str | Expression | None), field
-    if isinstance(field, Column):
-        return field.name
-    return field
-
-
-def parse_key(method: str, key: object) -> Key:
-    """Convert a field name, an expression, a list of those, or a function. Raises SpecError."""
-    if isinstance(key, str | Expression):
-        return Key(method, (parse_field(key),))
-    if callable(key) and not is_async(key):
-        note_variables(key)
-        return Key(method, function=key)
-    if isinstance(key, list | tuple) and key and all(isinstance(field, str | Expression) for field in key):
-        fields = tuple(map(parse_field, key))
-        names = [field for field in fields if isinstance(field, str)]
-        if len(set(names)) == len(names):
-            return Key(method, fields, is_tuple=True)
-    allowed = "a field name, an expression, a list of different ones, or a function of a record that is not async"
-    raise SpecError(f"{method}: found {key!r:.200}, allowed: {allowed}")
+def keyed_records(by: Key, records: Iterator[object]) -> Iterator[tuple[Any, object]]:
+    """Yield (key, record) for each record. The key is `canonical`."""
+    reader = KeyReader(by)
+    for run in reader.runs(reader.prepare(records)):
+        read = reader.read
+        for record in run:
+            try:
+                key = read(record)
+            except Exception as error:
+                key = reader.recover(record, error)
+                read = reader.read
+            if type(key) not in CANONICAL_TYPES:
+                key = canonical(key)
+            yield key, record
 
 
 class KeyReader:

@@ -16,7 +16,7 @@ from functools import partial
 from itertools import chain, count, islice, repeat, starmap
 from operator import itemgetter
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 import msgspec
 
@@ -26,8 +26,9 @@ from jobrunner.data.formats.textual.text import WHOLE_LINE
 from jobrunner.data.formats.values.fields import as_row
 from jobrunner.dataset.fields import blame
 from jobrunner.dataset.origins import file_mark, sliced, task_cursor
+from jobrunner.dataset.plan import BatchFormat
 from jobrunner.engine.functions.context import task
-from jobrunner.engine.functions.decorators import Gives, Takes
+from jobrunner.engine.functions.decorators import FunctionTraits, Gives, Takes
 from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.user_function import (
     AWAIT_IT,
@@ -63,7 +64,7 @@ class Operator(msgspec.Struct, frozen=True):
     gives: ClassVar[Gives] = "records"
     only_filters: ClassVar[bool] = False  # It gives some of its records, unchanged.
     stops_early: ClassVar[bool] = False  # It reads only the first items of each task.
-    has_headers: ClassVar[bool] = False  # See `functions.decorators.takes_headers`.
+    has_headers: ClassVar[bool] = False  # See `FunctionTraits.takes_headers`.
 
     def run(self, items: Iterator[Any]) -> Iterator[object]:
         raise NotImplementedError
@@ -110,28 +111,15 @@ class Fused(msgspec.Struct, frozen=True):
     gives: Gives
 
     @property
-    def __jobrunner_takes__(self) -> Takes:
-        return self.takes
-
-    @property
-    def __jobrunner_gives__(self) -> Gives:
-        return self.gives
-
-    @property
-    def __jobrunner_headers__(self) -> bool:
-        return self.operators[0].has_headers
-
-    @property
-    def __jobrunner_stops_early__(self) -> bool:
-        return any(operator.stops_early for operator in self.operators)
-
-    @property
-    def __jobrunner_functions__(self) -> tuple[object, ...]:
-        return tuple(function for operator in self.operators for function in operator.functions)
-
-    @property
-    def __jobrunner_policies__(self) -> tuple[ErrorPolicy, ...]:
-        return tuple(policy for operator in self.operators for policy in operator.policies)
+    def __jobrunner__(self) -> FunctionTraits:
+        return FunctionTraits(
+            takes=self.takes,
+            gives=self.gives,
+            functions=tuple(function for operator in self.operators for function in operator.functions),
+            policies=tuple(policy for operator in self.operators for policy in operator.policies),
+            stops_early=any(operator.stops_early for operator in self.operators),
+            takes_headers=self.operators[0].has_headers,
+        )
 
     @property
     def __name__(self) -> str:
@@ -435,9 +423,6 @@ class FlatMap(Apply, frozen=True):
                 raise
 
 
-BatchFormat = Literal["arrow", "pandas", "numpy"]
-
-
 class MapBatches(Apply, frozen=True):
     """`batch_size` is the maximum number of rows in a batch. With None, batches that exist are passed as they are."""
 
@@ -522,14 +507,15 @@ def _own_row(record: object) -> object:
 
 
 class Head(Operator, frozen=True):
-    """The first `count` records."""
+    """The first `count` records after `offset` others."""
 
     count: int
+    offset: int = 0
 
     stops_early = True
 
     def run(self, items: Iterator[object]) -> Iterator[object]:
-        return islice(items, self.count)
+        return islice(items, self.offset, self.offset + self.count)
 
 
 class Store(Operator, frozen=True):

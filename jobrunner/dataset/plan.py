@@ -1,24 +1,36 @@
-"""The logical plan of a dataset: a graph of immutable nodes, which are compared by identity."""
+"""The logical plan of a dataset: a graph of immutable relational nodes, which are compared by identity.
+
+A node says what its records are, and not how they are computed. `planning` chooses the operators.
+"""
 
 import os
 import sys
-from collections.abc import Mapping
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
+from msgspec.structs import replace
 
 from jobrunner.client.job import Input
-from jobrunner.dataset.expressions.tree import Expression
-from jobrunner.dataset.keys import Key
-from jobrunner.dataset.operators import Operator
-from jobrunner.dataset.records.columns import Compute, Drop, Rename, Where
-from jobrunner.dataset.records.grouping import ByOrder, Keyed
-from jobrunner.dataset.records.joins import JoinSpec
-from jobrunner.engine.functions.reducers import Reducer
+from jobrunner.dataset.expressions.errors import ExpressionError
+from jobrunner.dataset.expressions.tree import Column, Expression
+from jobrunner.engine.functions.decorators import is_async
+from jobrunner.engine.functions.rate_limit import CallLimits
+from jobrunner.engine.functions.reducers import Collect, Count, Distinct, First, Mean, Quantile, Reducer, Sum
+from jobrunner.engine.functions.user_function import short_name
 from jobrunner.engine.graph.stages import IncrementalOptions
+from jobrunner.engine.shipping.loop_variables import note_variables
+from jobrunner.support.errors import SpecError
+from jobrunner.support.spec.error_policy import ErrorPolicy
 
 if TYPE_CHECKING:
     import pyarrow as pa
+
+Field = str | Expression | None  # None stands for the whole record.
+Directions = bool | tuple[bool, ...]  # Whether a sort is descending, for all fields of its key or for each.
+How = Literal["inner", "left", "outer", "semi", "anti"]
+JoinStrategy = Literal["shuffle", "broadcast left", "broadcast right"]
+BatchFormat = Literal["arrow", "pandas", "numpy"]
 
 HIDDEN = "__jobrunner_"  # The prefix of the columns that the planner adds.
 TOP_RECORDS_MAX = 10_000  # Up to this limit after sort(), each task keeps only its own first records.
@@ -48,74 +60,305 @@ def called(method: str, arguments: str = "", function: str = "") -> CallSite:
     return CallSite(method=method, arguments=arguments, place=place, function=function)
 
 
-class _Declared(msgspec.Struct, frozen=True, eq=False, kw_only=True):
-    schema: "pa.Schema | None" = None  # The one that the user has declared for the result of a function.
+# --- the arguments of nodes ------------------------------------------------------------------------------------------
 
 
-class Node(_Declared, frozen=True, eq=False):
+class Key(msgspec.Struct, frozen=True):
+    """What to read of each record: the result of `function`, or else `fields`.
+
+    Several fields are read as a tuple, and so is a single one if `is_tuple`. Without either, every key is ().
+    `method` is named in errors. Keys may hold expressions, so `==` must not compare them.
+    """
+
+    method: str
+    fields: tuple[Field, ...] = ()
+    function: Any = None
+    is_tuple: bool = False
+
+    def __str__(self) -> str:
+        if self.function is not None:
+            return short_name(self.function)
+        if not self.fields or self.fields[0] is None:
+            return ""
+        if self.is_tuple:
+            return repr(list(self.fields))
+        return repr(self.fields[0])
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The names of the key's fields in the result of an aggregation."""
+        if self.function is not None:
+            return ("key",)
+        names = []
+        for position, field in enumerate(self.fields):
+            if isinstance(field, str):
+                names.append(field)
+            elif self.is_tuple:
+                names.append(f"key_{position}")
+            else:
+                names.append("key")
+        return tuple(names)
+
+    @property
+    def columns(self) -> tuple[str, ...] | None:
+        """The names of the fields that the key reads, or None if it needs whole records."""
+        if self.function is not None:
+            return None
+        names: list[str] = []
+        for field in self.fields:
+            if field is None:
+                return None
+            if isinstance(field, str):
+                names.append(field)
+            else:
+                names += field.columns
+        return tuple(dict.fromkeys(names))
+
+    @property
+    def expressions(self) -> tuple[Expression, ...]:
+        return tuple(field for field in self.fields if isinstance(field, Expression))
+
+    @property
+    def functions(self) -> tuple[Any, ...]:
+        if self.function is not None:
+            return (self.function,)
+        return tuple(function for expression in self.expressions for function in expression.functions)
+
+
+def parse_field(field: object) -> Field:
+    """Return the name of a bare column, and any other field of a key or of a reducer as it is."""
+    assert isinstance(field, str | Expression | None), field
+    if isinstance(field, Column):
+        return field.name
+    return field
+
+
+def parse_key(method: str, key: object) -> Key:
+    """Convert a field name, an expression, a list of those, or a function. Raises SpecError."""
+    if isinstance(key, str | Expression):
+        return Key(method, (parse_field(key),))
+    if callable(key) and not is_async(key):
+        note_variables(key)
+        return Key(method, function=key)
+    if isinstance(key, list | tuple) and key and all(isinstance(field, str | Expression) for field in key):
+        fields = tuple(map(parse_field, key))
+        names = [field for field in fields if isinstance(field, str)]
+        if len(set(names)) == len(names):
+            return Key(method, fields, is_tuple=True)
+    allowed = "a field name, an expression, a list of different ones, or a function of a record that is not async"
+    raise SpecError(f"{method}: found {key!r:.200}, allowed: {allowed}")
+
+
+class JoinSpec(msgspec.Struct, frozen=True):
+    left: Key
+    right: Key
+    how: How
+    suffix: str | None
+    left_fields: tuple[object, ...] | None = None  # These two apply if a side has no records to take its fields from.
+    right_fields: tuple[object, ...] | None = None
+
+    @property
+    def name(self) -> str:
+        """The join's name in messages."""
+        return self.left.method.partition(",")[0]
+
+    @property
+    def filters(self) -> bool:
+        """True for a semi or an anti join, whose results are left records."""
+        return self.how in ("semi", "anti")
+
+    @property
+    def shared(self) -> tuple[str, ...]:
+        """The key fields that have the same name on both sides. They appear once in the result."""
+        pairs = zip(self.left.fields, self.right.fields, strict=False)
+        return tuple(one for one, other in pairs if isinstance(one, str) and isinstance(other, str) and one == other)
+
+    def right_names(self, left: "pa.Schema", right: "pa.Schema") -> dict[str, str]:
+        """Return the columns that the right side adds: their names in the result, and in the right side."""
+        if self.filters:
+            return {}
+        added = [name for name in right.names if name not in self.shared]
+        left_names = set(left.names)
+        clashes = [name for name in added if name in left_names]
+        if clashes and self.suffix is None:
+            noun = "fields" if len(clashes) > 1 else "field"
+            shown = ", ".join(map(repr, clashes))
+            fix = 'pass suffix="_right" to rename those of the right side'
+            raise SpecError(f"both sides have the {noun} {shown:.500}; {fix}")
+        names = {}
+        for name in added:
+            new_name = name
+            if name in left_names:
+                new_name = f"{name}{self.suffix}"
+                if new_name in left_names or new_name in right.names:
+                    raise SpecError(
+                        f"suffix={self.suffix!r} makes the name {new_name!r}, which is taken; choose another"
+                    )
+            names[new_name] = name
+        return names
+
+    def divisible(self, left: range, right: range) -> tuple[tuple[int, ...], ...]:
+        """Return those of the two sides, given as positions of edges, that tasks may divide among them.
+
+        The other side is replicated, so a task cannot tell that one of its rows has no match in any task.
+        """
+        if self.how == "inner":
+            return tuple(left), tuple(right)
+        if self.how == "outer":
+            return ()
+        return (tuple(left),)
+
+
+class Projection(msgspec.Struct, frozen=True, eq=False):
+    """The arguments of one call of `select`, `with_columns`, `drop`, `rename` or `unnest`."""
+
+    computed: Mapping[str, Expression] = {}  # They all see the input row, and replace or follow its columns.
+    keeps_others: bool = True
+    dropped: tuple[str, ...] = ()
+    renamed: Mapping[str, str] = {}  # The new names by the old ones, which apply all at once.
+    unnested: tuple[str, ...] = ()
+
+    @property
+    def reads(self) -> tuple[str, ...]:
+        """The input columns that it names."""
+        names = [name for expression in self.computed.values() for name in expression.columns]
+        return tuple(dict.fromkeys([*names, *self.dropped, *self.renamed, *self.unnested]))
+
+    def outputs(self, schema: "pa.Schema") -> dict[str, Expression]:
+        """Return each column that it makes of a table. Raises ExpressionError."""
+        if not self.keeps_others:
+            return dict(self.computed)
+        outputs: dict[str, Expression] = {}
+        for field in schema:
+            made = self._made_of(field)
+            for name in made.keys() & outputs.keys():
+                raise ExpressionError(self.describe_clash(name))
+            outputs |= made
+        return {**outputs, **self.computed}
+
+    def _made_of(self, field: "pa.Field") -> dict[str, Expression]:
+        import pyarrow as pa
+
+        column = Column(field.name)
+        if field.name in self.dropped:
+            return {}
+        if field.name not in self.unnested:
+            return {self.renamed.get(field.name, field.name): column}
+        if pa.types.is_null(field.type):
+            return {}
+        if not pa.types.is_struct(field.type):
+            raise ExpressionError(f"the column {field.name!r} has the type {field.type}, allowed: a struct")
+        return {member.name: column.struct.field(member.name) for member in field.type}
+
+    def describe_clash(self, name: object) -> str:
+        """Return the message for a name that two columns of the result would have."""
+        for old, new in self.renamed.items():
+            if new == name:
+                return f"cannot rename {old!r} to {new!r}, which exists; drop() that column first"
+        return f"the field {name!r} of {self.unnested[0]!r} is a column too; rename() or drop() that column first"
+
+
+# --- nodes -----------------------------------------------------------------------------------------------------------
+
+
+class Node(msgspec.Struct, frozen=True, eq=False):
     call: CallSite
     inputs: tuple["Node", ...]
 
     @property
-    def functions(self) -> tuple[object, ...]:
-        """The user's functions that the node calls."""
+    def keys(self) -> tuple[Key, ...]:
+        """Everything that the node reads of a record, as opposed to what it only carries."""
         return ()
 
     @property
+    def functions(self) -> tuple[object, ...]:
+        """The user's functions that the node calls."""
+        return tuple(function for key in self.keys for function in key.functions)
+
+    @property
     def expressions(self) -> tuple[Expression, ...]:
-        return ()
+        return tuple(expression for key in self.keys for expression in key.expressions)
+
+    @property
+    def reads(self) -> tuple[str, ...] | None:
+        """The names of the columns in `keys`, or None if the node reads whole records."""
+        names: list[str] = []
+        for key in self.keys:
+            if key.columns is None:
+                return None
+            names += key.columns
+        return tuple(names)
 
 
-class Read(Node, frozen=True, eq=False):
+class ReadNode(Node, frozen=True, eq=False):
     source: Input
     # Set if the job writes a table, and reads only these new files. Other jobs read all files of an incremental source.
     incremental: IncrementalOptions | None = None
     hints: tuple[Expression, ...] = ()  # Conditions that later filters check, so rows that fail one need not be read.
 
 
-class Narrow(Node, frozen=True, eq=False):
-    """An operator that is fused into the stage that produces its input."""
-
-    operator: Operator
+class FilterNode(Node, frozen=True, eq=False):
+    condition: Expression
 
     @property
-    def functions(self) -> tuple[object, ...]:
-        return self.operator.functions
+    def keys(self) -> tuple[Key, ...]:
+        return (Key("filter", (self.condition,)),)
+
+
+class ProjectNode(Node, frozen=True, eq=False):
+    projection: Projection
 
     @property
-    def expressions(self) -> tuple[Expression, ...]:
-        return self.operator.expressions
+    def keys(self) -> tuple[Key, ...]:
+        computed = [one for one in self.projection.computed.values() if not isinstance(one, Column)]
+        return (Key(self.call.method, (*computed, *self.projection.unnested)),)
 
 
-class Concat(Node, frozen=True, eq=False):
-    """The records of all inputs, one input after the other."""
-
-
-class Shuffle(Node, frozen=True, eq=False):
-    """`before` ends the stages of the input, and `after` starts a reduce stage."""
-
-    before: Keyed
-    after: Operator
-    combine: object = None
-    sort_values: bool = False
-    is_sorted: bool = False  # The keys must be in order across all tasks.
-    sees_order: bool = True  # Its result depends on the order of its input.
+class ExplodeNode(Node, frozen=True, eq=False):
+    name: str
 
     @property
-    def functions(self) -> tuple[object, ...]:
-        return *self.before.functions, *self.after.functions
+    def keys(self) -> tuple[Key, ...]:
+        return (Key("explode", (self.name,)),)
+
+
+class MapNode(Node, frozen=True, eq=False):
+    """The calls of a user's function. `method` is "map", "flat_map", "filter" or "map_batches"."""
+
+    method: str
+    function: object
+    limits: CallLimits
+    schema: "pa.Schema | None" = None  # The one that the user has declared for the results.
+    policy: ErrorPolicy | None = None
+    batch_size: int | None = None
+    batch_format: BatchFormat = "arrow"
 
     @property
-    def expressions(self) -> tuple[Expression, ...]:
-        return self.before.key.expressions
+    def keys(self) -> tuple[Key, ...]:
+        return (Key(self.method, function=self.function),)
 
 
-class Aggregated(Shuffle, frozen=True, eq=False, kw_only=True):
+class KeyedNode(Node, frozen=True, eq=False):
+    """An operation that brings the records of each key together."""
+
+    key: Key
+
+    @property
+    def keys(self) -> tuple[Key, ...]:
+        return (self.key,)
+
+
+class DistinctNode(KeyedNode, frozen=True, eq=False):
+    """The first record for each key."""
+
+
+class SortNode(KeyedNode, frozen=True, eq=False):
+    descending: Directions
+    count: int = 0  # If it is set, only so many of the first records are used.
+
+
+class AggregateNode(KeyedNode, frozen=True, eq=False):
     reducers: Mapping[str, Reducer]
-
-    @property
-    def key(self) -> Key:
-        return self.before.key
 
     @property
     def is_total(self) -> bool:
@@ -123,48 +366,109 @@ class Aggregated(Shuffle, frozen=True, eq=False, kw_only=True):
         return not self.key.names
 
     @property
-    def expressions(self) -> tuple[Expression, ...]:
-        fields = [reducer.field for reducer in self.reducers.values()]
-        return *self.key.expressions, *(field for field in fields if isinstance(field, Expression))
+    def keys(self) -> tuple[Key, ...]:
+        reading = [one for one in self.reducers.values() if one.field is not None or not isinstance(one, Count)]
+        return self.key, Key("aggregate", tuple(parse_field(reducer.field) for reducer in reading))
 
 
-class Limit(Node, frozen=True, eq=False):
-    """The first `count` records, in the order of `before` if it is given."""
-
-    count: int
-    before: ByOrder | None = None
+class MapGroupsNode(KeyedNode, frozen=True, eq=False):
+    function: object
+    order: Key | None
+    descending: Directions
+    schema: "pa.Schema | None"
 
     @property
-    def functions(self) -> tuple[object, ...]:
-        if self.before is None:
-            return ()
-        return self.before.functions
+    def keys(self) -> tuple[Key, ...]:
+        return self.key, self.order or Key("map_groups"), Key("map_groups", function=self.function)
 
 
-class Sampled(Node, frozen=True, eq=False):
+class JoinNode(Node, frozen=True, eq=False):
+    """The inputs are the left side and the right side."""
+
+    spec: JoinSpec
+    broadcast: bool | None  # The user's argument.
+    strategy: JoinStrategy | None = None  # Set if no optimization may change it.
+
+    @property
+    def keys(self) -> tuple[Key, ...]:
+        return self.spec.left, self.spec.right
+
+
+class UnionNode(Node, frozen=True, eq=False):
+    """The records of all inputs, one input after the other."""
+
+
+class LimitNode(Node, frozen=True, eq=False):
+    count: int
+    offset: int = 0
+
+
+class SampleNode(Node, frozen=True, eq=False):
     fraction: float
     seed: int
 
 
-class Joined(Node, frozen=True, eq=False):
-    """The inputs are the left side and the right side."""
-
-    spec: JoinSpec
-    broadcast: bool | None
-
-    @property
-    def functions(self) -> tuple[object, ...]:
-        return *self.spec.left.functions, *self.spec.right.functions
-
-    @property
-    def expressions(self) -> tuple[Expression, ...]:
-        return *self.spec.left.expressions, *self.spec.right.expressions
+# --- whole plans -----------------------------------------------------------------------------------------------------
 
 
 def is_plain(node: Node) -> bool:
     """Return whether a node only filters or projects columns, without a user's function."""
-    is_on_columns = isinstance(node, Narrow) and isinstance(node.operator, Compute | Drop | Rename | Where)
-    return is_on_columns and not node.functions
+    return isinstance(node, FilterNode | ProjectNode) and not node.functions
+
+
+def is_selection(node: Node) -> bool:
+    """Return whether a node has some of the records of its input, unchanged but in any order."""
+    if isinstance(node, MapNode):
+        return node.method == "filter"
+    return isinstance(node, FilterNode | DistinctNode | SortNode | LimitNode | SampleNode)
+
+
+def sees_order(node: Node, *, is_ordered: bool) -> list[bool]:
+    """Return for each input whether its order affects the node's result, or with `is_ordered` the result's order."""
+    match node:
+        case AggregateNode():
+            return [any(map(_reducer_sees_order, node.reducers.values()))]
+        case DistinctNode(key=Key(fields=(None,))):
+            return [False]
+        case KeyedNode() | LimitNode() | SampleNode():
+            return [True]
+        case JoinNode(spec=JoinSpec(filters=True)):
+            return [is_ordered, False]
+    return [is_ordered] * len(node.inputs)
+
+
+def _reducer_sees_order(reducer: Reducer) -> bool:
+    """Rounding, and the choice among equal values of a field, do not count."""
+    if isinstance(reducer, Count | Sum | Mean | Distinct | Quantile):
+        return False
+    return isinstance(reducer, First | Collect) or reducer.field is None
+
+
+def ordered_nodes(root: Node, *, is_ordered: bool) -> set[Node]:
+    """Return the nodes whose order can be observed. `is_ordered` says whether that of `root` can."""
+    ordered = set[Node]()
+    if is_ordered:
+        ordered.add(root)
+    for node in reversed(topological(root)):
+        for source, is_seen in zip(node.inputs, sees_order(node, is_ordered=node in ordered), strict=True):
+            if is_seen:
+                ordered.add(source)
+    return ordered
+
+
+def reads_of(root: Node) -> list[ReadNode]:
+    return [node for node in topological(root) if isinstance(node, ReadNode)]
+
+
+def with_reads(root: Node, change: Callable[[ReadNode], ReadNode]) -> Node:
+    """Return a copy of a plan with each source changed."""
+    copies: dict[Node, Node] = {}
+    for node in topological(root):
+        if isinstance(node, ReadNode):
+            copies[node] = change(node)
+        else:
+            copies[node] = replace(node, inputs=tuple(copies[source] for source in node.inputs))
+    return copies[root]
 
 
 def topological(root: Node) -> list[Node]:

@@ -12,29 +12,30 @@ import os
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from functools import partial
 from html import escape
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from jobrunner.client.job import Job
 from jobrunner.client.submission.planning_lock import exclusive
-from jobrunner.data.formats.lakehouse.formats import LakehouseFormat
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.outputs import OutputFormat
-from jobrunner.data.formats.registry import output_format
 from jobrunner.data.formats.tabular.arrow_ipc import Arrow, ArrowStream
-from jobrunner.data.formats.textual.text import Lines, Text
 from jobrunner.data.formats.values.fields import as_row
 from jobrunner.data.storage.filesystem import storage_errors
-from jobrunner.dataset.incremental import WriteJob, is_incremental
 from jobrunner.dataset.operators import Fused, dict_rows
-from jobrunner.dataset.plan import Limit, Node, is_plain, topological
-from jobrunner.dataset.planning.compiler import CompiledJob, Compiler, Sink, compile_job
+from jobrunner.dataset.plan import (
+    LimitNode,
+    Node,
+    is_plain,
+    reads_of,
+    topological,
+)
+from jobrunner.dataset.planning.compiler import CompiledPlan, Compiler, compile_plan
+from jobrunner.dataset.planning.deferred import DeferredPlan
 from jobrunner.dataset.planning.estimates import local_files
 from jobrunner.dataset.planning.schemas import ResolvedPlan, resolve
 from jobrunner.dataset.scans.factory import read_head
 from jobrunner.dataset.scans.interface import UnreadableSourceError
-from jobrunner.dataset.scans.lakehouse_types import with_table_types
 from jobrunner.engine.runtime.user_code import describe_failure
 from jobrunner.protocol.client import NO_ACCESS_ERROR
 from jobrunner.protocol.run_options import (
@@ -69,15 +70,6 @@ class Explanation(str):
         return str(self)
 
 
-def writing_job(plan: ResolvedPlan, format: OutputFormat | str, **options: Any) -> CompiledJob:
-    """Return the job that writes the records of a plan. `options` are those of `compile_job`."""
-    resolved = output_format(format)
-    sink: Sink = "rows"
-    if type(resolved) in (Text, Lines):
-        sink = "lines"
-    return compile_job(plan, sink, resolved, **options)
-
-
 def _resolved(node: Node, options: WriteOptions, group: type) -> ResolvedPlan:
     check_names(group, options)
     return resolve(node, options.get("settings"))
@@ -95,31 +87,22 @@ class Runs:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._last: tuple[CompiledJob, JobResult] | None = None
+        self._last: tuple[CompiledPlan, JobResult] | None = None
 
     def write(self, url: str | os.PathLike[str], format: OutputFormat | str, options: WriteOptions) -> JobResult:
         with _expecting_run(options):
             check_names(WriteOptions, options)
-            of_job = select_options(TaskOptions, options)
-            compile = partial(writing_job, format=format, **of_job)
-            node = self._written_node(url, format)
-            writing = WriteJob(node, options.get("settings"), compile, parts=options.get("reducers"))
-            result = _run(writing.job, {**options, "output": url})
-            self._remember(writing.compiled, result)
+            deferred = DeferredPlan(self._node)
+            job = deferred.to_job(format, **select_options(TaskOptions, options))
+            result = _run(job, {**options, "output": url})
+            if deferred.compiled is not None:
+                self._remember(deferred.compiled, result)
             return result
-
-    def _written_node(self, url: str | os.PathLike[str], format: OutputFormat | str) -> Node:
-        resolved = output_format(format)
-        if not isinstance(resolved, LakehouseFormat) or not isinstance(url, str | os.PathLike):
-            return self._node
-        if is_incremental(self._node):  # The submission does this, if there are new files.
-            return self._node
-        return with_table_types(self._node, os.fspath(url), resolved)
 
     def count(self, options: CollectOptions) -> int:
         with _expecting_run(options):
             plan = _resolved(self._node, options, CollectOptions)
-            compiled = compile_job(plan, "count", "lines", **select_options(TaskOptions, options))
+            compiled = compile_plan(plan, "count", "lines")
             return self._read_back(compiled, options, lambda result: sum(map(int, result.results())))
 
     def collect(self, node: Node, options: CollectOptions) -> list[Any]:
@@ -130,7 +113,7 @@ class Runs:
         with _expecting_run(options):
             return self._table(_resolved(self._node, options, CollectOptions), options)
 
-    def first_rows(self, node: Limit, options: CollectOptions) -> pa.Table | list[object]:
+    def first_rows(self, node: LimitNode, options: CollectOptions) -> pa.Table | list[object]:
         """Return the records of a limit, as a table if they have a schema. A plain scan starts no cluster."""
         plan = _resolved(node, options, CollectOptions)
         is_local = _is_scan(node) and options.keys() <= {"settings"}
@@ -145,11 +128,13 @@ class Runs:
     def _records(self, plan: ResolvedPlan, options: CollectOptions) -> list[Any]:
         if plan.root in plan.schemas:
             return [row for batch in self._table(plan, options).to_batches() for row in dict_rows(batch)]
-        compiled = compile_job(plan, "pickles", "lines", is_collected=True, **select_options(TaskOptions, options))
+        compiled = compile_plan(plan, "pickles", "lines", is_collected=True)
         return self._read_back(
             compiled,
             options,
-            lambda result: _unpickle(compiled.job, result.report.committed_by, list(result.results())),
+            lambda result: _unpickle(
+                Job.from_graph(compiled.graph), result.report.committed_by, list(result.results())
+            ),
         )
 
     def _table(self, plan: ResolvedPlan, options: CollectOptions) -> pa.Table:
@@ -163,10 +148,10 @@ class Runs:
         def read(result: JobResult) -> pa.Table:
             return pa.RecordBatchReader.from_stream(open_output(result.output, format=format)).read_all()
 
-        compiled = compile_job(plan, "rows", format, is_collected=True, **select_options(TaskOptions, options))
+        compiled = compile_plan(plan, "rows", format, is_collected=True)
         return self._read_back(compiled, options, read)
 
-    def _read_back(self, compiled: CompiledJob, options: CollectOptions, read: Callable[[JobResult], T]) -> T:
+    def _read_back(self, compiled: CompiledPlan, options: CollectOptions, read: Callable[[JobResult], T]) -> T:
         """Run a job, and read its output before that is deleted."""
         from jobrunner.cluster.run_directory import temporary_output
 
@@ -175,9 +160,10 @@ class Runs:
             output = nullcontext(options["output"])
         else:
             output = temporary_output()
+        job = Job.from_graph(compiled.graph, **select_options(TaskOptions, options))
         with output as url:
             try:
-                result = _run(compiled.job, {**options, "output": url})
+                result = _run(job, {**options, "output": url})
             except TaskError as error:
                 is_unshared = error.fields.get("kind") == NO_ACCESS_ERROR and str(url) in error.message
                 if is_unshared and not options.get("output"):
@@ -186,39 +172,39 @@ class Runs:
             self._remember(compiled, result)
             return read(result)
 
-    def _remember(self, compiled: CompiledJob, result: JobResult) -> None:
+    def _remember(self, compiled: CompiledPlan, result: JobResult) -> None:
         if result.status.stages:  # Otherwise there was nothing to run.
             self._last = compiled, result
 
     def explain(self) -> str:
         if self._last is None:
             plan = resolve(self._node, tolerated=UnreadableSourceError)
-            return Explanation("\n".join(_stage_lines(writing_job(plan, "arrow"), None)))
+            return Explanation("\n".join(_stage_lines(compile_plan(plan, "rows", "arrow"), None)))
         compiled, result = self._last
         advice = [f"advice: {one}" for one in result.status.advice]
         return Explanation("\n".join([f"job {result.id}", *_stage_lines(compiled, result), *advice]))
 
 
 def _run(job: Job, options: dict[str, Any]) -> JobResult:
-    if options.get("reducers") and not job.graph.has_reduce:
+    if options.get("reducers") and not (job.graph.has_reduce or job.graph.logical_plan):
         del options["reducers"]  # Whether a join needs a shuffle is not the caller's concern.
     return job.run(**{name: value for name, value in options.items() if name not in declared(TaskOptions)})
 
 
-def _is_scan(node: Limit) -> bool:
+def _is_scan(node: LimitNode) -> bool:
     """Return whether a limit follows a source with only filters and projections in between."""
     _, *between, _ = topological(node)
-    return node.before is None and all(map(is_plain, between))
+    return all(map(is_plain, between))
 
 
 @storage_errors("input")
 def _scan_here(plan: ResolvedPlan) -> pa.Table:
     """Compute a limit of a plain scan in this process. It reads no further than it must."""
     limit = plan.root
-    assert isinstance(limit, Limit)
+    assert isinstance(limit, LimitNode)
     compiler = Compiler(ResolvedPlan(limit.inputs[0], plan.schemas, plan.scans))
     (branch,) = compiler.final_branches()
-    (narrowed,) = compiler.inputs.values()
+    narrowed = compiler.plan.pruned_source(*reads_of(compiler.plan.root))
     operators = branch.head(limit.count).operators
     try:
         batches = list(Fused(operators, "batches", "batches")(read_head(narrowed)))
@@ -249,11 +235,11 @@ def _unpickle(job: Job, writer: str | None, lines: list[str]) -> list[Any]:
 # --- descriptions ----------------------------------------------------------------------------------------------------
 
 
-def _stage_lines(compiled: CompiledJob, result: JobResult | None) -> Iterator[str]:
+def _stage_lines(compiled: CompiledPlan, result: JobResult | None) -> Iterator[str]:
     statuses = {}
     if result:
         statuses = {str(stage.name): stage for stage in result.status.stages}
-    for stage in compiled.job.graph.stages:
+    for stage in compiled.graph.stages:
         yield f"{stage.name}: {stage.label}"
         notes = compiled.notes.get(stage.name, ())
         yield from (f"    {note}" for note in notes)
@@ -307,7 +293,7 @@ def as_text(first_rows: pa.Table | list[object]) -> str:
     return format_table(pa.Table.from_arrays(columns, names=list(map(str, names))))
 
 
-def notebook_html(node: Node, limited: Limit) -> str:
+def notebook_html(node: Node, limited: LimitNode) -> str:
     """Return the schema and the plan of a node, and the rows of its limit if they need none of the user's functions."""
     from jobrunner.client.remote.notebook import table_html
 
@@ -326,7 +312,7 @@ def notebook_html(node: Node, limited: Limit) -> str:
     return "".join(parts)
 
 
-def _preview_html(node: Limit) -> str:
+def _preview_html(node: LimitNode) -> str:
     from jobrunner.client.remote.notebook import table_html
 
     options: CollectOptions = {}

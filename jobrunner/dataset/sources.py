@@ -23,7 +23,10 @@ from jobrunner.data.formats.textual.text import Text
 from jobrunner.data.formats.values.arrow_data import ARROW_URL, ArrowData
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset.dataset import Dataset, Row
-from jobrunner.dataset.plan import Read, called
+from jobrunner.dataset.plan import (
+    ReadNode,
+    called,
+)
 from jobrunner.dataset.spellings import explains_keywords
 from jobrunner.protocol.run_options import Urls, parse_urls
 from jobrunner.support.errors import SpecError
@@ -185,7 +188,7 @@ def from_items(items: Iterable[T]) -> Dataset[T]:
     """Return the given values, which must be picklable. They are stored with the job when it is submitted."""
     if isinstance(items, list):
         items = items.copy()  # The caller may refill the list before the job runs.
-    return Dataset(Read(called("from_items"), (), Input.from_items(items)))
+    return Dataset(ReadNode(called("from_items"), (), Input.from_items(items)))
 
 
 def from_arrow(data: object) -> Dataset[Row]:
@@ -194,7 +197,7 @@ def from_arrow(data: object) -> Dataset[Row]:
     The data is read now, and is stored with the job when that is submitted. A pandas index is kept only if it has a
     name. Raises SpecError.
     """
-    return Dataset(Read(called("from_arrow"), (), Input(ARROW_URL, ArrowData.read_from(data))))
+    return Dataset(ReadNode(called("from_arrow"), (), Input(ARROW_URL, ArrowData.read_from(data))))
 
 
 def _read(
@@ -212,5 +215,5 @@ def _read(
     if len(parsed) > 1:
         shown += ", ..."
     return Dataset(
-        Read(called(method, shown), (), Input(parsed, format, incremental=incremental, on_changed=on_changed))
+        ReadNode(called(method, shown), (), Input(parsed, format, incremental=incremental, on_changed=on_changed))
     )

@@ -228,7 +228,7 @@ class BalancingRule(Value, frozen=True, omit_defaults=True):
     slots: Natural = 0  # 0: unknown.
     # The sides of a join that may be divided while the other is replicated, each as positions of the stage's edges.
     sides: tuple[tuple[int, ...], ...] = ()
-    has_headers: bool = False  # Each task needs the header rows of all maps. See the decorator `takes_headers`.
+    has_headers: bool = False  # Each task needs the header rows of all maps. See `FunctionTraits.takes_headers`.
 
     @property
     def coalesces(self) -> bool:

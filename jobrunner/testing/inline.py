@@ -86,8 +86,8 @@ def run_inline(
     Raises SpecError if a task changes a global or a closure variable, which other tasks would not see on a cluster,
     unless the job has `reuse_processes=True`.
     """
-    if job.graph.in_parts is not None:  # The default of two reducers must not change a dataset's stages.
-        job = dataclasses.replace(job, _given_graph=job.graph.with_reducers(reducers))
+    if job.graph.logical_plan is not None:
+        job = dataclasses.replace(job, _given_graph=job.graph.compiled(reducers=reducers))
     graph = job.graph
     splits = _cut_splits(graph, records, max(1, mappers))
     snapshot = snapshot_of(graph)

@@ -286,18 +286,14 @@ def test_wrong_columns_are_refused_before_any_work(delta: Lake, new: Any, option
         merge(delta, new, **options)
 
 
-def test_only_a_job_that_was_made_for_the_merge_may_merge(delta: Lake) -> None:
+def test_only_a_dataset_may_merge(delta: Lake) -> None:
     format = jr.Delta(mode="merge", on="id")
     rows = jr.from_items([{"id": 1}])
     with pytest.raises(jr.SpecError, match="only a dataset"):
         jr.Job(map=lambda row: [row], output_format=format)
-    with pytest.raises(jr.SpecError, match="only a dataset"):
-        dataclasses.replace(rows.to_job(jr.Delta(mode="append")), output_format=format)
-    with pytest.raises(jr.SpecError, match="made to merge"):
-        dataclasses.replace(rows.to_job(format), output_format=jr.Delta(mode="append"))
     with pytest.raises(jr.SpecError, match="only with mode merge"):
         jr.Delta(mode="append", on="id")
-    job = rows.to_job(format)
+    job = dataclasses.replace(rows.to_job(jr.Delta(mode="append")), output_format=format)
     for _ in range(2):
         job.run(output=delta.name, inline=True)
     assert delta.rows() == [{"id": 1}]

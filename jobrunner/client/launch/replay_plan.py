@@ -29,7 +29,7 @@ def plan_replay(
     if plan.stage(attempt.stage).edges:
         history = _history(plan, stores)
     if job is not None:
-        plan, code = _with_code(plan, code, job.with_reducers(plan.given_reducers), history)
+        plan, code = _with_code(plan, code, job.compiled(reducers=plan.given_reducers), history)
     if plan.resume is None:
         return plan, code
     if history is not None:

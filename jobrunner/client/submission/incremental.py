@@ -1,6 +1,6 @@
 """The choice of the files that a run's incremental sources read: those that its table has not loaded.
 
-    list the sources ─► drop the files in the table's record ─► compile a dataset for the others ─► NewFiles
+    list the sources ─► drop the files in the table's record ─► NewFiles
 
 Each source is listed here and nowhere else, so the job reads exactly the files that it records. The publisher checks
 the record again (`commit/lakehouse/loaded_files.py`).
@@ -122,12 +122,9 @@ def with_new_files(request: JobRequest, settings: Settings) -> JobRequest:
         )
 
     graph = graph.with_sources(with_files)
-    if graph.replan is not None:
-        graph = graph.replan(graph, request.output, settings)
     if snapshot is None and format.row_schema() is None and not any(map(_has_data, graph.sources)):
         raise _nothing_new(request, snapshot)  # A new table needs columns, so these files wait for the first rows.
-    urls = tuple(parse_urls("input", source.urls) for source in graph.sources)
-    return replace(request, graph=graph, input=urls, new_files=encode_files(new, base=loaded.segment))
+    return replace(request, graph=graph, new_files=encode_files(new, base=loaded.segment))
 
 
 def _nothing_new(request: JobRequest, snapshot: TableSnapshot | None) -> IdleRun:

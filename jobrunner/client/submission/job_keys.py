@@ -16,7 +16,6 @@ from jobrunner.support.spec.job_key import JobKey
 
 def make_key(text: str, request: JobRequest) -> JobKey:
     """Return the key of a request. It reads no input, since that may be gone when the job is repeated."""
-    # The order of a dataset's sources depends on their sizes.
     inputs = sorted({name for urls, format in request.sources() for name in _input_names(urls, format.underlying)})
     params = sorted((name, str(value)) for name, value in request.params.items())
     return JobKey(

@@ -79,8 +79,7 @@ def make_request(job: JobDefinition, *, command: str | None = None, **given: Unp
         raise SpecError(f"job: found {job!r}, allowed: a Job, as Job(map=...)")
     options = resolve_options(SubmitOptions, given)
     refuse_read_outside(options["params"] or ())
-    graph = job.graph.with_reducers(options["reducers"])
-    graph = _with_incremental(_with_given_input(graph, options), options)
+    graph = _with_incremental(_with_given_input(job.graph, options), options)
     graph = msgspec.structs.replace(graph, max_error_rate=options["max_error_rate"])
     if "if_exists" in given and is_table(graph.output_format):
         allowed = "none with a table, whose format has a mode, as in Delta(mode='overwrite')"
@@ -250,8 +249,7 @@ def _check_reducers(graph: JobGraph, reducers: int | None) -> None:
         raise SpecError(f"reducers: found {reducers}, allowed: {allowed}")
     if graph.has_reduce and not reducers:
         raise SpecError("reducers: found 0, allowed: at least 1, because the job has a reduce function")
-    is_dataset = graph.replan is not None  # It has the stages for as many parts, which may be one map task.
-    if reducers and not graph.has_reduce and not is_dataset:
+    if reducers and not graph.has_reduce and graph.logical_plan is None:
         raise SpecError(f"reducers: found {reducers}, allowed: none, because the job has no reduce function")
 
 
@@ -383,15 +381,12 @@ def _resumption(
 
 
 def _with_final_stages(request: JobRequest, settings: Settings) -> JobRequest:
-    """Choose the files of incremental sources, and compile a dataset whose sources could not be read before."""
-    graph = request.graph
-    if graph.is_incremental:
+    """Choose the files of incremental sources, and then compile a dataset."""
+    if request.graph.is_incremental:
         from jobrunner.client.submission.incremental import with_new_files
 
-        return with_new_files(request, settings)
-    if graph.replan is None:
-        return request
-    graph = graph.replan(graph, request.output, settings)
+        request = with_new_files(request, settings)
+    graph = request.graph.compiled(output=request.output, settings=settings, reducers=request.options["reducers"])
     return msgspec.structs.replace(request, graph=graph, input=tuple(map(_urls_of, graph.sources)))
 
 

@@ -15,7 +15,10 @@ from jobrunner.client.job import Input
 from jobrunner.data.formats.registry import input_format
 from jobrunner.data.formats.values.items import Items
 from jobrunner.dataset.operators import Apply, ByPosition, Fused, Head, Load, Operator, Store, Ungroup
-from jobrunner.dataset.plan import CallSite, Read
+from jobrunner.dataset.plan import (
+    CallSite,
+    ReadNode,
+)
 from jobrunner.dataset.records.grouping import Project
 from jobrunner.dataset.records.joins import BroadcastJoin, Filtered, Join
 from jobrunner.dataset.scans.factory import PrunedSource
@@ -45,7 +48,7 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
     """An open stage. It reads `source`, or the one stage in `parents`, or, if it has `shuffle`, reduces all of them."""
 
     source: Input | None = None
-    read: Read | None = None  # The node of `source`.
+    read: ReadNode | None = None  # The node of `source`.
     scan: Callable[[Sequence[str]], PrunedSource] | None = None  # Reads other columns of a source with a schema.
     parents: tuple[str, ...] = ()
     shuffle: ShuffleOptions | None = None
@@ -82,17 +85,18 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
             return replace(self, operators=(*operators[:at], Filtered(filters)))
         return self
 
-    def head(self, count: int, call: CallSite | None = None) -> "Branch":
+    def head(self, count: int, call: CallSite | None = None, *, offset: int = 0) -> "Branch":
         """Return the branch with only the first records of each task."""
         if not self.gives_batches:
-            return self.then(Head(count), call)
+            return self.then(Head(count, offset), call)
         from jobrunner.dataset.tables.columns import ProjectColumns
         from jobrunner.dataset.tables.exchange import HeadRows
 
         at = len(self.operators)
         while at and isinstance(self.operators[at - 1], ProjectColumns):  # They need not compute the other rows.
             at -= 1
-        return replace(self, operators=(*self.operators[:at], HeadRows(count), *self.operators[at:])).named(call)
+        operators = (*self.operators[:at], HeadRows(count, offset), *self.operators[at:])
+        return replace(self, operators=operators).named(call)
 
     @property
     def has_one_task(self) -> bool:
@@ -121,7 +125,7 @@ def _ending_on_records(operators: tuple[Operator, ...]) -> tuple[Operator, ...]:
 def _with_copied_rows(operator: Operator) -> Operator:
     """Make a join copy its rows, because a later function may change them."""
     if isinstance(operator, Join | BroadcastJoin):
-        return replace(operator, spec=replace(operator.spec, copies=True))
+        return replace(operator, copies=True)
     return operator
 
 
@@ -147,7 +151,6 @@ class Stages:
                 function,
                 format=format,
                 incremental=branch.read.incremental,
-                origin=branch.read.source,
                 broadcasts=broadcasts,
                 label=label,
             )
@@ -174,6 +177,10 @@ class Stages:
         """End each branch with the operator `last`."""
         ended = [branch.then(last.for_branch(position), call) for position, branch in enumerate(branches)]
         return tuple(map(self.close, ended))
+
+    def shared(self, branches: Sequence[Branch]) -> list[Branch]:
+        """Store the records of a node with several consumers. Each union of those would double its branches."""
+        return list(map(self.stored, self.few(branches)))
 
     def stored(self, branch: Branch) -> Branch:
         """Return a branch that only loads the records of this one, so that it can be continued in several ways."""

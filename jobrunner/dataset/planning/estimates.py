@@ -7,7 +7,7 @@ without a schema, only local files are examined, and errors are left for the sub
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -22,15 +22,23 @@ from jobrunner.data.formats.values.items import Items
 from jobrunner.data.storage.filesystem import read_head
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.urls import compression_of, is_local
-from jobrunner.dataset.expressions.tree import Column
-from jobrunner.dataset.plan import Aggregated, Concat, Joined, Limit, Narrow, Node, Read, Sampled, Shuffle, topological
+from jobrunner.dataset.plan import (
+    AggregateNode,
+    ExplodeNode,
+    JoinNode,
+    JoinSpec,
+    LimitNode,
+    Node,
+    Projection,
+    ProjectNode,
+    ReadNode,
+    UnionNode,
+    is_selection,
+    reads_of,
+    topological,
+)
 from jobrunner.dataset.planning.schemas import ResolvedPlan
-from jobrunner.dataset.records.columns import Compute, Drop, Explode, Rename
-from jobrunner.dataset.records.grouping import ByOrder, ByValue
-from jobrunner.dataset.records.joins import JoinSpec
-from jobrunner.dataset.scans.factory import PrunedSource
 from jobrunner.engine.graph.stages import IncrementalOptions, Source
-from jobrunner.engine.shipping.loading.importing import is_importing
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.spec.plan_values import InputFile
 
@@ -56,30 +64,26 @@ class SizeEstimate(NamedTuple):
 
 
 class Estimates:
-    """The estimates for one plan. `needed` has the columns of each node with a schema, and `inputs` each scan."""
+    """The estimates for one plan."""
 
-    def __init__(
-        self, plan: ResolvedPlan, needed: Mapping[Node, Sequence[str]], inputs: Mapping[Node, PrunedSource]
-    ) -> None:
+    def __init__(self, plan: ResolvedPlan) -> None:
         self._plan = plan
-        self._needed = needed
-        self._inputs = inputs
         self._sizes: dict[Node, SizeEstimate | None] = {}
 
-    def is_small(self, node: Node) -> bool:
-        """Return whether the batches of a node are known to fit in the memory of every task."""
+    def is_small(self, node: Node, as_records: bool = False) -> bool:
+        """Return whether a node is known to fit in the memory of every task, as batches or as Python values."""
+        if node not in self._plan.schemas:
+            return as_records and _has_few_lines(node)
         size = self._size(node)
-        return size is not None and size.bytes + _INDEX_BYTES * size.rows <= TABLE_BYTES_MAX
+        if size is None:
+            return False
+        if as_records:
+            return size.rows <= RECORDS_MAX and size.bytes <= RECORD_BYTES_MAX
+        return size.bytes + _INDEX_BYTES * size.rows <= TABLE_BYTES_MAX
 
     def has_large_input(self) -> bool:
-        return sum(narrowed.stored_bytes for narrowed in self._inputs.values()) > LARGE_INPUT_BYTES
-
-    def has_few_records(self, node: Node) -> bool:
-        """Return whether the records of a node are known to fit in the memory of every task as Python values."""
-        if node not in self._plan.schemas:
-            return _has_few_lines(node)
-        size = self._size(node)
-        return size is not None and size.rows <= RECORDS_MAX and size.bytes <= RECORD_BYTES_MAX
+        scanned = [node for node in reads_of(self._plan.root) if node in self._plan.scans]
+        return sum(self._plan.pruned_source(node).stored_bytes for node in scanned) > LARGE_INPUT_BYTES
 
     def fields(self, root: Node) -> Fields | None:
         """Return the field names that a join assumes if the node turns out to have no records, or None if unknown."""
@@ -101,8 +105,8 @@ class Estimates:
     def _measure(self, node: Node) -> SizeEstimate | None:
         if node not in self._plan.schemas:
             return None
-        if node in self._inputs:
-            narrowed = self._inputs[node]
+        if isinstance(node, ReadNode):
+            narrowed = self._plan.pruned_source(node)
             if narrowed.rows is None or narrowed.bytes is None:
                 return None
             return SizeEstimate(narrowed.rows, narrowed.bytes)
@@ -113,10 +117,10 @@ class Estimates:
             size = _derived_size(node, known)
         rows = _rows_max(node, size)
         schema = self._plan.schemas[node]
-        widths = [_fixed_width(schema.field(name).type) for name in self._needed[node]]
+        widths = [_fixed_width(schema.field(name).type) for name in self._plan.columns(node)]
         if rows is not None and None not in widths:
             return SizeEstimate(rows, rows * sum(filter(None, widths)))
-        if node.functions and isinstance(node, Narrow | Aggregated) and not _is_selection(node):
+        if node.functions and isinstance(node, ProjectNode | AggregateNode):
             return None  # A function's values may be of any size.
         return size
 
@@ -130,9 +134,9 @@ def _fixed_width(kind: pa.DataType) -> int | None:
 def _rows_max(node: Node, size: SizeEstimate | None) -> int | None:
     if size is not None:
         return size.rows
-    if isinstance(node, Limit):
+    if isinstance(node, LimitNode):
         return node.count
-    if isinstance(node, Aggregated) and node.is_total:
+    if isinstance(node, AggregateNode) and node.is_total:
         return 1
     return None
 
@@ -140,39 +144,29 @@ def _rows_max(node: Node, size: SizeEstimate | None) -> int | None:
 def _derived_size(node: Node, inputs: Sequence[SizeEstimate]) -> SizeEstimate | None:
     rows, size = inputs[0]
     match node:
-        case Limit(count=count) if count < rows:
+        case LimitNode(count=count) if count < rows:
             return SizeEstimate(count, size * count // rows)
-        case Concat():
+        case UnionNode():
             return SizeEstimate(sum(one.rows for one in inputs), sum(one.bytes for one in inputs))
-        case Joined(spec=JoinSpec(filters=False)):
+        case JoinNode(spec=JoinSpec(filters=False)):
             right = inputs[1]
             return SizeEstimate((rows + 1) * (right.rows + 1), size * (right.rows + 1) + right.bytes * (rows + 1))
-        case Aggregated(is_total=True):
+        case AggregateNode(is_total=True):
             return SizeEstimate(1, size * len(node.reducers) + _COMPUTED_BYTES * len(node.reducers))
-        case Aggregated():
+        case AggregateNode():
             return SizeEstimate(rows, size + rows * _COMPUTED_BYTES * len(node.reducers))
-        case Narrow(operator=Compute() | Drop() | Rename()):
-            computed = [expression for expression in node.expressions if not isinstance(expression, Column)]
-            return SizeEstimate(rows, size + rows * _COMPUTED_BYTES * len(computed))
-    if isinstance(node, Joined) or _is_selection(node):
+        case ProjectNode():
+            return SizeEstimate(rows, size + rows * _COMPUTED_BYTES * len(node.expressions))
+    if isinstance(node, JoinNode) or is_selection(node):
         return inputs[0]
     return None
-
-
-def _is_selection(node: Node) -> bool:
-    """Return whether a node has some of the records of its input, in any order."""
-    if isinstance(node, Narrow):
-        return node.operator.only_filters
-    if isinstance(node, Shuffle):
-        return isinstance(node.before, ByValue | ByOrder)
-    return isinstance(node, Limit | Sampled)
 
 
 # --- without a schema ------------------------------------------------------------------------------------------------
 
 
 def local_files(source: Input | Source, incremental: IncrementalOptions | None) -> Sequence[InputFile]:
-    """List the files of a source. Return none unless all are local, or while a worker imports the job's file."""
+    """List the files of a source. Return none unless all are local."""
     from jobrunner.data.storage.listing import list_inputs
 
     if not isinstance(source.format, FileInputFormat):
@@ -181,7 +175,7 @@ def local_files(source: Input | Source, incremental: IncrementalOptions | None) 
     are_files = all(is_local(url) and not pipe_name(url) for url in urls)
     if are_files and incremental is not None:
         return incremental.files
-    if are_files and not is_importing():
+    if are_files:
         listing = list_inputs(urls, may_be_empty=True)
         if not listing.missing:
             return listing.files
@@ -190,9 +184,9 @@ def local_files(source: Input | Source, incremental: IncrementalOptions | None) 
 
 def _has_few_lines(node: Node) -> bool:
     """Only uncompressed lines have a size that bounds that of their records, and only if no function enlarges them."""
-    while _is_selection(node):
+    while is_selection(node):
         node = node.inputs[0]
-    if not isinstance(node, Read) or not isinstance(node.source.format, LineFormat):
+    if not isinstance(node, ReadNode) or not isinstance(node.source.format, LineFormat):
         return False
     files = local_files(node.source, node.incremental)
     if not files or any(file.bytes < 0 or compression_of(file.url) for file in files):
@@ -209,29 +203,23 @@ def _has_few_lines(node: Node) -> bool:
 def _fields_of(node: Node, inputs: list[Fields]) -> Sequence[object]:
     """Return the field names of a node, given those of its inputs. They are empty if unknown."""
     match node:
-        case Read():
+        case ReadNode():
             return _first_fields(node)
-        case Aggregated():
+        case AggregateNode():
             return *node.key.names, *node.reducers
-        case Joined():
+        case JoinNode():
             return _joined_fields(node.spec, left=inputs[0], right=inputs[1])
-        case Narrow(operator=Compute(keeps_others=False, columns=columns)):
-            return [name for name, _ in columns]
+        case ProjectNode(projection=Projection(keeps_others=False, computed=computed)):
+            return list(computed)
     if not all(inputs):
         return ()
     match node:
-        case Concat():
+        case UnionNode():
             return *inputs[0], *inputs[1]
-        case Narrow(operator=Compute(columns=columns)):
-            return *inputs[0], *(name for name, _ in columns)
-        case Narrow(operator=Drop(names=dropped)):
-            return [name for name in inputs[0] if name not in dropped]
-        case Narrow(operator=Rename(names=pairs)):
-            new_names: dict[object, object] = dict(pairs)
-            return [new_names.get(name, name) for name in inputs[0]]
-        case Narrow(operator=Explode()):
-            return inputs[0]
-    if _is_selection(node):
+        case ProjectNode(projection=Projection(unnested=()) as projection):
+            kept = [name for name in inputs[0] if name not in projection.dropped]
+            return *(projection.renamed.get(str(name), name) for name in kept), *projection.computed
+    if isinstance(node, ExplodeNode) or is_selection(node):
         return inputs[0]
     return ()
 
@@ -253,7 +241,7 @@ def _joined_fields(spec: JoinSpec, *, left: Fields, right: Fields) -> Sequence[o
     return names
 
 
-def _first_fields(node: Read) -> Sequence[object]:
+def _first_fields(node: ReadNode) -> Sequence[object]:
     """Return the fields of the first item, or of the first line of JSON."""
     format = node.source.format
     if isinstance(format, Items) and format.items:

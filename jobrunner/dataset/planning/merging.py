@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import pyarrow as pa
 
 from jobrunner.data.formats.lakehouse.table import MergeRule
-from jobrunner.dataset.plan import CallSite, called
+from jobrunner.dataset.plan import CallSite
 from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
 from jobrunner.dataset.tables.columns import is_condition
 from jobrunner.dataset.tables.keys import is_comparable
@@ -13,9 +13,9 @@ from jobrunner.dataset.tables.merging import ByMergeKey, Decide, NewBatches, New
 from jobrunner.support.errors import SpecError
 
 
-def merged(stages: Stages, branches: Sequence[Branch], rule: MergeRule) -> Branch:
+def merged(stages: Stages, branches: Sequence[Branch], rule: MergeRule, *, place: str) -> Branch:
     """Return the branch that gives the rows which the table gains: the winners, and the rest of the replaced files."""
-    call = called("merge", f"on={', '.join(rule.on)}")
+    call = CallSite("merge", f"on={', '.join(rule.on)}", place)
     converted = []
     for branch in stages.few(branches):
         if branch.gives_batches:

@@ -10,14 +10,40 @@ from typing import TypeVar
 
 from msgspec.structs import asdict, replace
 
-from jobrunner.dataset.keys import Key
-from jobrunner.dataset.operators import Apply, Filter, Head, Operator, Ungroup
-from jobrunner.dataset.plan import Aggregated, Concat, Joined, Limit, Narrow, Node, Sampled, Shuffle
+from jobrunner.dataset.operators import Apply, Filter, FlatMap, Map, MapBatches, Operator, Ungroup
+from jobrunner.dataset.plan import (
+    AggregateNode,
+    DistinctNode,
+    ExplodeNode,
+    FilterNode,
+    JoinNode,
+    JoinSpec,
+    Key,
+    KeyedNode,
+    LimitNode,
+    MapGroupsNode,
+    MapNode,
+    Node,
+    ProjectNode,
+    SampleNode,
+    SortNode,
+    UnionNode,
+)
 from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
 from jobrunner.dataset.planning.estimates import Estimates
-from jobrunner.dataset.records.columns import Compute, Drop, Explode, Rename, Where
-from jobrunner.dataset.records.grouping import ByOrder
-from jobrunner.dataset.records.joins import BroadcastJoin, Join, JoinSpec, Summarize
+from jobrunner.dataset.planning.schemas import ResolvedPlan
+from jobrunner.dataset.records.columns import Explode, ProjectFields, Where
+from jobrunner.dataset.records.grouping import (
+    ByKey,
+    ByKeyThenOrder,
+    ByOrder,
+    ByValue,
+    FirstOfGroups,
+    MapGroups,
+    aggregating,
+)
+from jobrunner.dataset.records.joins import BroadcastJoin, Join, JoinSide, Summarize
+from jobrunner.engine.functions.reducers import First
 from jobrunner.engine.functions.user_function import short_name
 
 Branches = Sequence[Branch]
@@ -27,7 +53,8 @@ _Holder = TypeVar("_Holder", Operator, JoinSpec)
 class RecordPlanner:
     """Continues the branches of a node's inputs. They give records, or batches whose columns the plan does not know."""
 
-    def __init__(self, stages: Stages, estimates: Estimates) -> None:
+    def __init__(self, plan: ResolvedPlan, stages: Stages, estimates: Estimates) -> None:
+        self._plan = plan
         self._stages = stages
         self._estimates = estimates
         self._methods = Counter[str]()  # The calls so far that report on field names, by method.
@@ -36,29 +63,21 @@ class RecordPlanner:
     def compile(self, node: Node, inputs: Sequence[Branches], *, is_ordered: bool) -> Branches:
         """With `is_ordered`, a later operation can observe the order of the result."""
         match node:
-            case Narrow():
-                return self.narrow(node, inputs[0])
-            case Concat():
+            case UnionNode():
                 return [branch for branches in inputs for branch in branches]
-            case Shuffle():
+            case KeyedNode():
                 return [self._shuffle(node, inputs[0], is_ordered=is_ordered)]
-            case Limit():
-                return [self.limit(node, inputs[0])]
-            case Sampled():
+            case LimitNode():
+                return [first_records(self._stages, inputs[0], node)]
+            case SampleNode():
                 return self.sample(node, inputs[0])
-        assert isinstance(node, Joined), node
-        return self._join(node, *inputs, is_ordered=is_ordered)
+            case JoinNode():
+                return self._join(node, *inputs, is_ordered=is_ordered)
+        return self.narrow(node, inputs[0])
 
-    def narrow(self, node: Narrow, branches: Branches) -> Branches:
-        operator = node.operator
-        if isinstance(operator, Apply) and operator.limits and operator.limits.rate:  # Each call has its own rate.
-            self._rate_limits += 1
-            operator = replace(operator, limits=replace(operator.limits, group=self._rate_limits))
-        if isinstance(operator, Apply) and operator.policy is not None:
-            name = self._next_call(short_name(operator.function))
-            operator = replace(operator, policy=replace(operator.policy, name=name))
-        if isinstance(operator, Compute | Where | Drop | Rename | Explode):
-            operator = replace(operator, method=self._next_call(node.call.method))
+    def narrow(self, node: Node, branches: Branches) -> Branches:
+        """Continue each branch with the operator of a node that needs no shuffle."""
+        operator = self._narrow_operator(node)
         continued = []
         for branch in branches:
             if branch.gives_batches:
@@ -66,6 +85,27 @@ class RecordPlanner:
             else:
                 continued.append(branch.then(operator, node.call))
         return continued
+
+    def _narrow_operator(self, node: Node) -> Operator:
+        match node:
+            case FilterNode():
+                return Where(node.condition, self._next_call("filter"))
+            case ProjectNode():
+                return ProjectFields(node.projection, self._next_call(node.call.method))
+            case ExplodeNode():
+                return Explode(node.name, self._next_call("explode"))
+        assert isinstance(node, MapNode), node
+        limits = node.limits
+        if limits.rate:  # Each call has its own rate.
+            self._rate_limits += 1
+            limits = replace(limits, group=self._rate_limits)
+        policy = node.policy
+        if policy is not None:
+            policy = replace(policy, name=self._next_call(short_name(node.function)))
+        if node.method == "map_batches":
+            return MapBatches(node.function, limits, policy, node.batch_size, node.batch_format, node.schema)
+        kinds: dict[str, type[Apply]] = {"map": Map, "flat_map": FlatMap, "filter": Filter}
+        return kinds[node.method](node.function, limits, policy)
 
     def _next_call(self, method: str) -> str:
         """Return a name for one call of a method, such as "join #2".
@@ -85,28 +125,12 @@ class RecordPlanner:
                 holder = replace(holder, **{name: replace(key, method=self._next_call(key.method))})
         return holder
 
-    def _shuffle(self, node: Shuffle, branches: Branches, *, is_ordered: bool) -> Branch:
-        before = self._numbered(node.before)
-        if isinstance(before, ByOrder):
-            before = replace(before, breaks_ties=True)
-        parents = self._stages.close_all(self._stages.few(branches), before, node.call)
-        if isinstance(node, Aggregated) and node.is_total:
-            shuffle = ShuffleOptions(tasks=1, combine=node.combine)
-        else:
-            is_sorted = node.is_sorted or is_ordered
-            shuffle = ShuffleOptions(is_sorted=is_sorted, combine=node.combine, sort_values=node.sort_values)
-        return Branch(parents=parents, shuffle=shuffle).then(node.after, node.call)
+    def _shuffle(self, node: KeyedNode, branches: Branches, *, is_ordered: bool) -> Branch:
+        before, shuffle, after = _shuffle_steps(node, is_ordered=is_ordered)
+        parents = self._stages.close_all(self._stages.few(branches), self._numbered(before), node.call)
+        return Branch(parents=parents, shuffle=shuffle).then(after, node.call)
 
-    def limit(self, node: Limit, branches: Branches) -> Branch:
-        stages = self._stages
-        if node.before is None:
-            return first_records(stages, branches, node)
-        parents = stages.close_all(stages.few(branches), self._numbered(node.before), node.call)
-        return (
-            Branch(parents=parents, shuffle=ShuffleOptions(tasks=1)).then(Ungroup()).then(Head(node.count), node.call)
-        )
-
-    def sample(self, node: Sampled, branches: Branches) -> Branches:
+    def sample(self, node: SampleNode, branches: Branches) -> Branches:
         from jobrunner.dataset.tables.exchange import SampleRecords, SampleRows
 
         def sampling(branch: Branch, edges: tuple[int, ...], position: int) -> Operator:
@@ -115,7 +139,7 @@ class RecordPlanner:
 
         return self._stages.numbered(self._stages.few(branches), sampling, node.call)
 
-    def _join(self, node: Joined, left: Branches, right: Branches, *, is_ordered: bool) -> Branches:
+    def _join(self, node: JoinNode, left: Branches, right: Branches, *, is_ordered: bool) -> Branches:
         spec = self._numbered(node.spec)
         left_node, right_node = node.inputs
         if spec.how in ("left", "outer") and spec.right_fields is None:
@@ -124,13 +148,13 @@ class RecordPlanner:
         if spec.how == "outer" and spec.left_fields is None:
             spec = replace(spec, left_fields=self._estimates.fields(left_node))
             left = self._side(left, spec.left_fields)
-        broadcasts = node.broadcast
-        if broadcasts is None:
-            broadcasts = (spec.suffix is None or spec.filters) and self._estimates.has_few_records(right_node)
-        if broadcasts and spec.how != "outer":
+        if self._plan.strategy(node) != "shuffle":
             return self._broadcast_join(node, spec, left, right)
         stages = self._stages
-        left_side, right_side = spec.sides()
+        left_side = JoinSide(spec.left, is_left=True, keeps_unmatched=spec.how in ("left", "outer", "anti"))
+        right_side = JoinSide(
+            spec.right, is_left=False, keeps_unmatched=spec.how == "outer", has_only_keys=spec.filters
+        )
         lefts = stages.close_all(stages.few(left), left_side, node.call)
         rights = stages.close_all(stages.few(right), right_side, node.call)
         if is_ordered:  # The pieces of a partition would each have several keys, and so be out of order.
@@ -146,12 +170,12 @@ class RecordPlanner:
             return branches
         return [branch.with_filters_joined() for branch in self._stages.few(branches)]
 
-    def _broadcast_join(self, node: Joined, spec: JoinSpec, left: Branches, right: Branches) -> Branches:
+    def _broadcast_join(self, node: JoinNode, spec: JoinSpec, left: Branches, right: Branches) -> Branches:
         stages = self._stages
         right_stages = [stages.stored_records(branch).parents[0] for branch in stages.few(right)]
         summary_stages = []
         if spec.suffix and not spec.filters:  # A name clashes if any left row has it.
-            left = list(map(stages.stored, stages.few(left)))
+            left = stages.shared(left)
             summaries = [branch.then(Summarize(), node.call) for branch in left]
             summary_stages = [stages.stored_records(branch).parents[0] for branch in summaries]
         joined = []
@@ -162,12 +186,34 @@ class RecordPlanner:
         return joined
 
 
-def first_records(stages: Stages, branches: Branches, node: Limit) -> Branch:
+def _shuffle_steps(node: KeyedNode, *, is_ordered: bool) -> tuple[Operator, ShuffleOptions, Operator]:
+    """Return the operator that ends the stages of a node's input, the shuffle, and the operator after it."""
+    by_key = ShuffleOptions(is_sorted=is_ordered)
+    match node:
+        case DistinctNode():
+            return ByValue(node.key), replace(by_key, combine=First()), FirstOfGroups()
+        case SortNode(count=0):
+            return ByOrder(node.key, node.descending, breaks_ties=True), ShuffleOptions(is_sorted=True), Ungroup()
+        case SortNode():
+            return ByOrder(node.key, node.descending, node.count), ShuffleOptions(tasks=1), Ungroup()
+        case MapGroupsNode(order=Key() as order):
+            by_order = ByKeyThenOrder(node.key, order, node.descending)
+            return by_order, replace(by_key, sort_values=True), MapGroups(node.function, is_sorted=True)
+        case MapGroupsNode():
+            return ByKey(node.key), by_key, MapGroups(node.function)
+    assert isinstance(node, AggregateNode), node
+    before, aggregation, after = aggregating(node.key, node.reducers)
+    if node.is_total:
+        return before, ShuffleOptions(tasks=1, combine=aggregation), after
+    return before, replace(by_key, combine=aggregation), after
+
+
+def first_records(stages: Stages, branches: Branches, node: LimitNode) -> Branch:
     """Return a branch with one task, which has the first records of branches that are in order."""
-    heads = [branch.head(node.count, node.call) for branch in branches]
-    if len(heads) == 1 and heads[0].has_one_task:
-        return heads[0]
-    return stages.gather(stages.few(heads), tasks=1).head(node.count, node.call)
+    if len(branches) > 1 or not branches[0].has_one_task:
+        heads = [branch.head(node.offset + node.count, node.call) for branch in branches]
+        branches = [stages.gather(stages.few(heads), tasks=1)]
+    return branches[0].head(node.count, node.call, offset=node.offset)
 
 
 def _on_batches(operator: Operator) -> Operator:
@@ -175,8 +221,8 @@ def _on_batches(operator: Operator) -> Operator:
     from jobrunner.dataset.tables.columns import ExplodeRows, FilterRows, ProjectColumns, RowsWhere
 
     match operator:
-        case Compute() | Drop() | Rename():
-            return ProjectColumns(operator, operator.method)
+        case ProjectFields():
+            return ProjectColumns(operator.projection, operator.method)
         case Where():
             return RowsWhere(operator.condition, method=operator.method)
         case Explode():

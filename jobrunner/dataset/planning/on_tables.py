@@ -14,28 +14,35 @@ import pyarrow as pa
 from msgspec.structs import replace
 
 from jobrunner.dataset.expressions.tree import Column, Expression, when
-from jobrunner.dataset.keys import Key
-from jobrunner.dataset.operators import Filter, Operator
+from jobrunner.dataset.operators import Operator
 from jobrunner.dataset.plan import (
     HIDDEN,
     TOP_RECORDS_MAX,
-    Aggregated,
+    AggregateNode,
     CallSite,
-    Concat,
-    Joined,
-    Limit,
-    Narrow,
+    Directions,
+    DistinctNode,
+    ExplodeNode,
+    FilterNode,
+    JoinNode,
+    Key,
+    LimitNode,
+    MapGroupsNode,
+    MapNode,
     Node,
-    Sampled,
-    Shuffle,
+    Projection,
+    ProjectNode,
+    SampleNode,
+    SortNode,
+    UnionNode,
+    is_selection,
 )
 from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
 from jobrunner.dataset.planning.estimates import HELD_BYTES_MAX, Estimates
 from jobrunner.dataset.planning.on_records import RecordPlanner, first_records
 from jobrunner.dataset.planning.schemas import ResolvedPlan
-from jobrunner.dataset.planning.type_rules import expression_of, key_types, right_names, type_of
-from jobrunner.dataset.records.columns import Compute, Drop, Explode, Rename, Where
-from jobrunner.dataset.records.grouping import ByKey, ByKeyThenOrder, ByOrder, ByValue, MapGroups
+from jobrunner.dataset.planning.type_rules import expression_of, key_types, type_of
+from jobrunner.dataset.records.grouping import MapGroups
 from jobrunner.dataset.tables.aggregation import FoldRows, GroupingSpec, MergeGroups, ResultColumn, reducing
 from jobrunner.dataset.tables.columns import (
     ConformBatches,
@@ -45,7 +52,6 @@ from jobrunner.dataset.tables.columns import (
     RowsWhere,
     ToBatches,
     Widen,
-    outputs_of,
 )
 from jobrunner.dataset.tables.exchange import AddPositions, ByHash, LoadBatches, StoreBatches
 from jobrunner.dataset.tables.joins import BroadcastHashJoin, HashJoin, ShuffleJoin
@@ -88,19 +94,10 @@ def _copies(names: Sequence[str]) -> dict[str, Expression]:
 
 
 class TablePlanner:
-    """Continues the tables of a node's inputs. `needed` has the columns that each node must give."""
+    """Continues the tables of a node's inputs."""
 
-    def __init__(
-        self,
-        plan: ResolvedPlan,
-        needed: Mapping[Node, Sequence[str]],
-        *,
-        stages: Stages,
-        estimates: Estimates,
-        records: RecordPlanner,
-    ) -> None:
+    def __init__(self, plan: ResolvedPlan, *, stages: Stages, estimates: Estimates, records: RecordPlanner) -> None:
         self._plan = plan
-        self._needed = needed
         self._stages = stages
         self._estimates = estimates
         self._records = records
@@ -110,55 +107,52 @@ class TablePlanner:
         """Return whether there are operators on tables for a node whose inputs all have a schema."""
         schemas = [self._plan.schemas[source] for source in node.inputs]
         match node:
-            case Joined():
+            case JoinNode():
                 return key_types(node.spec, *schemas) is not None
-            case Aggregated():
+            case AggregateNode():
                 return node in self._plan.schemas and None not in self._results(node, inputs={})
-            case Shuffle(after=MapGroups()):  # The function receives the key, which need not have an Arrow type.
-                return node.before.key.function is None
-            case Shuffle():
-                return isinstance(node.before, ByValue | ByOrder)
-            case Narrow():
-                return isinstance(node.operator, Compute | Drop | Rename | Where | Explode | Filter)
-        return True
+            case MapGroupsNode():  # The function receives the key, which need not have an Arrow type.
+                return node.key.function is None
+            case MapNode():
+                return node.method == "filter"
+        return is_selection(node) or isinstance(node, ProjectNode | ExplodeNode | UnionNode)
 
     def compile(
         self, node: Node, inputs: Sequence[TypedBranches], *, is_ordered: bool
     ) -> TypedBranches | Sequence[Branch]:
         """With `is_ordered`, a later operation can observe the order of the result."""
         table = inputs[0]
-        if isinstance(node, Joined):
+        if isinstance(node, JoinNode):
             return self._join(node, *inputs, is_ordered=is_ordered)
-        if isinstance(node, Concat):
+        if isinstance(node, UnionNode):
             return self._concat(node, inputs)
         if node.functions:
             table = self.in_order(table)
         match node:
-            case Narrow():
-                return self._narrow(node, table)
-            case Aggregated():
+            case AggregateNode():
                 return self._aggregate(node, table, is_ordered=is_ordered)
-            case Shuffle(before=ByValue(key=key)):
-                return self._distinct(node, key, table, is_ordered=is_ordered)
-            case Shuffle(before=ByOrder() as by_order):
-                return self._sort(by_order, table, node.call)
-            case Shuffle(before=ByKey() | ByKeyThenOrder() as before, after=MapGroups() as after):
-                return self._map_groups(node, before, after, table, is_ordered=is_ordered)
-            case Limit():
+            case DistinctNode():
+                return self._distinct(node, table, is_ordered=is_ordered)
+            case SortNode():
+                return self._sort(node.key, node.descending, table, node.call)
+            case MapGroupsNode():
+                return self._map_groups(node, table, is_ordered=is_ordered)
+            case LimitNode():
                 return self._limit(node, table)
-        assert isinstance(node, Sampled), node
-        table = self.in_order(table)
-        return replace(table, branches=self._records.sample(node, table.branches))
+            case SampleNode():
+                table = self.in_order(table)
+                return replace(table, branches=self._records.sample(node, table.branches))
+        return self._narrow(node, table)
 
     def scanned(self, node: Node, branch: Branch) -> TypedBranches:
         schema = self._plan.schemas[node]
-        return TypedBranches([branch], {name: schema.field(name).type for name in self._needed[node]})
+        return TypedBranches([branch], {name: schema.field(name).type for name in self._plan.columns(node)})
 
     def finished(self, node: Node, result: TypedBranches | Sequence[Branch]) -> TypedBranches:
         """Return the needed columns of a node with a schema, whichever kind of operators has computed it."""
         if not isinstance(result, TypedBranches):
             result = self._converted(node, result)
-        return self._keep(result, self._needed[node])
+        return self._keep(result, self._plan.columns(node))
 
     def _converted(self, node: Node, branches: Sequence[Branch]) -> TypedBranches:
         schema = self._plan.schemas[node]
@@ -198,7 +192,7 @@ class TablePlanner:
             return table
         schema = table.schema
         types = {name: type_of(output, schema) for name, output in outputs.items()}
-        return table.then(ProjectColumns(Compute(tuple(outputs.items()), keeps_others=False)), types=types)
+        return table.then(ProjectColumns(Projection(outputs, keeps_others=False)), types=types)
 
     def _keep(self, table: TypedBranches, names: Sequence[str]) -> TypedBranches:
         return self._project(table, _copies(names))
@@ -208,25 +202,24 @@ class TablePlanner:
             return table
         return table.then(Widen(pa.schema(types), call.method), types=types)
 
-    def _narrow(self, node: Narrow, table: TypedBranches) -> TypedBranches:
-        needed = self._needed[node]
-        match node.operator:
-            case Compute() | Drop() | Rename() as projection:
-                outputs = outputs_of(projection, self._plan.schemas[node.inputs[0]].names)
+    def _narrow(self, node: Node, table: TypedBranches) -> TypedBranches:
+        needed = self._plan.columns(node)
+        match node:
+            case ProjectNode(projection=projection):
+                outputs = projection.outputs(self._plan.schemas[node.inputs[0]])
                 return self._project(table, {name: outputs[name] for name in needed}, node.call)
-            case Where(condition=condition):
+            case FilterNode(condition=condition):
                 kept = {*needed, *(key.name for key in table.order)}
                 types = {name: kind for name, kind in table.types.items() if name in kept}
                 return table.then(RowsWhere(condition, tuple(types)), node.call, types=types)
-            case Explode(name=name):
+            case ExplodeNode(name=name):
                 item_type = self._plan.schemas[node].field(name).type
                 return table.then(ExplodeRows(name), node.call, types=table.types | {name: item_type})
-        assert isinstance(node.operator, Filter), node
         return replace(table, branches=self._records.narrow(node, table.branches))
 
-    def _concat(self, node: Concat, inputs: Sequence[TypedBranches]) -> TypedBranches:
+    def _concat(self, node: UnionNode, inputs: Sequence[TypedBranches]) -> TypedBranches:
         schema = self._plan.schemas[node]
-        types = {name: schema.field(name).type for name in self._needed[node]}
+        types = {name: schema.field(name).type for name in self._plan.columns(node)}
         widened = [self._widened(self.in_order(table), types, node.call) for table in inputs]
         return TypedBranches([branch for table in widened for branch in table.branches], types)
 
@@ -300,28 +293,26 @@ class TablePlanner:
         name = self._hidden()
         return table.then(EncodeKey(name, key, descending), types=table.types | {name: pa.binary()}), name
 
-    def _sort(self, by: ByOrder, table: TypedBranches, call: CallSite) -> TypedBranches:
-        if by.key.function is not None:
-            table, name = self._with_encoded(table, by.key, by.descending is True)
+    def _sort(self, key: Key, directions: Directions, table: TypedBranches, call: CallSite) -> TypedBranches:
+        if key.function is not None:
+            table, name = self._with_encoded(table, key, directions is True)
             return table.ordered_by([SortKey(name)], call)
-        table, names = self._with_keys(table, by.key)
-        directions = by.descending
+        table, names = self._with_keys(table, key)
         if isinstance(directions, bool):
             directions = (directions,) * len(names)
         keys = [SortKey(name, descending, nulls_last=True) for name, descending in zip(names, directions, strict=True)]
         return table.ordered_by(keys, call)
 
-    def _limit(self, node: Limit, table: TypedBranches) -> TypedBranches:
-        if isinstance(node.before, ByOrder):
-            table = self._keep(self._sort(node.before, table, node.call), self._needed[node])
-        if not table.order or node.count > TOP_RECORDS_MAX:
-            table = self.in_order(table)
-            return replace(table, branches=[first_records(self._stages, table.branches, node)])
-        top = TopRows(table.order, node.count)
-        candidates = table.then(top, node.call).branches
-        if len(candidates) > 1 or not candidates[0].has_one_task:
-            candidates = [self._stages.gather(self._stages.few(candidates), tasks=1).then(top, node.call)]
-        return self.unordered(TypedBranches(candidates, table.types))
+    def _limit(self, node: LimitNode, table: TypedBranches) -> TypedBranches:
+        count = node.offset + node.count
+        if table.order and 0 < count <= TOP_RECORDS_MAX:
+            top = TopRows(table.order, count)
+            candidates = table.then(top, table.order_call).branches
+            if len(candidates) > 1 or not candidates[0].has_one_task:
+                candidates = [self._stages.gather(self._stages.few(candidates), tasks=1).then(top, table.order_call)]
+            table = self.unordered(TypedBranches(candidates, table.types))
+        table = self.in_order(table)
+        return replace(table, branches=[first_records(self._stages, table.branches, node)])
 
     # --- groups ------------------------------------------------------------------------------------------------------
 
@@ -335,7 +326,7 @@ class TablePlanner:
             branch = Branch(parents=parents, shuffle=ShuffleOptions(tasks=1))
         return TypedBranches([branch.then(merging, call)], types)
 
-    def _results(self, node: Aggregated, *, inputs: dict[str, Expression]) -> list[ResultColumn | None]:
+    def _results(self, node: AggregateNode, *, inputs: dict[str, Expression]) -> list[ResultColumn | None]:
         """Return how to compute each reducer, and add the columns that they read to `inputs`."""
         results = []
         for name, reducer in node.reducers.items():
@@ -347,7 +338,7 @@ class TablePlanner:
             results.append(reducing(reducer, source=source, source_type=source_type, result=field))
         return results
 
-    def _aggregate(self, node: Aggregated, table: TypedBranches, *, is_ordered: bool) -> TypedBranches:
+    def _aggregate(self, node: AggregateNode, table: TypedBranches, *, is_ordered: bool) -> TypedBranches:
         schema = self._plan.schemas[node]
         keys = node.key.names
         inputs = dict(zip(keys, _key_expressions(node.key), strict=True))
@@ -359,7 +350,8 @@ class TablePlanner:
             return grouped.ordered_by(list(map(SortKey, keys)), node.call)
         return grouped
 
-    def _distinct(self, node: Shuffle, key: Key, table: TypedBranches, *, is_ordered: bool) -> TypedBranches:
+    def _distinct(self, node: DistinctNode, table: TypedBranches, *, is_ordered: bool) -> TypedBranches:
+        key = node.key
         table = self.in_order(table)
         if key.function is not None:
             table, name = self._with_encoded(table, key)
@@ -371,19 +363,17 @@ class TablePlanner:
         for position, name in enumerate(names):
             if not is_comparable(table.types[name]):
                 table, names[position] = self._with_encoded(table, Key(key.method, (name,)))
-        table = self._keep(table, list(dict.fromkeys([*self._needed[node], *names])))
+        table = self._keep(table, list(dict.fromkeys([*self._plan.columns(node), *names])))
         distinct = self._grouped(table, MergeGroups(GroupingSpec(tuple(names))), node.call, table.types)
         if is_ordered:
             return distinct.ordered_by(list(map(SortKey, names)), node.call)
         return distinct
 
-    def _map_groups(
-        self, node: Shuffle, before: ByKey | ByKeyThenOrder, after: MapGroups, table: TypedBranches, *, is_ordered: bool
-    ) -> Sequence[Branch]:
+    def _map_groups(self, node: MapGroupsNode, table: TypedBranches, *, is_ordered: bool) -> Sequence[Branch]:
         columns = tuple(table.types)
-        if isinstance(before, ByKeyThenOrder):
-            table = self._sort(ByOrder(before.order, before.descending), table, node.call)
-        table, names = self._with_keys(table, before.key)
+        if node.order is not None:
+            table = self._sort(node.order, node.descending, table, node.call)
+        table, names = self._with_keys(table, node.key)
         keys = tuple(map(SortKey, names))
         if is_ordered:
             branch = self._by_range(table, keys, node.call, breaks_ties=False)
@@ -391,12 +381,12 @@ class TablePlanner:
             branch = Branch(parents=self._by_hash(table, names, node.call), shuffle=ShuffleOptions()).then(
                 LoadBatches()
             )
-        groups = branch.then(Sort((*keys, *table.order))).then(RowGroups(tuple(names), before.key.is_tuple, columns))
-        return [groups.then(replace(after, is_sorted=False), node.call)]
+        groups = branch.then(Sort((*keys, *table.order))).then(RowGroups(tuple(names), node.key.is_tuple, columns))
+        return [groups.then(MapGroups(node.function), node.call)]
 
     # --- joins -------------------------------------------------------------------------------------------------------
 
-    def _join(self, node: Joined, left: TypedBranches, right: TypedBranches, *, is_ordered: bool) -> TypedBranches:
+    def _join(self, node: JoinNode, left: TypedBranches, right: TypedBranches, *, is_ordered: bool) -> TypedBranches:
         spec = node.spec
         schemas = [self._plan.schemas[source] for source in node.inputs]
         common_types = key_types(spec, *schemas)
@@ -404,17 +394,18 @@ class TablePlanner:
         if node.functions:
             left = self.in_order(left)
             right = self.in_order(right)
-        added = right_names(spec, *schemas)
-        needed = self._needed[node]
+        added = spec.right_names(*schemas)
+        needed = self._plan.columns(node)
         left_outputs = _copies([name for name in needed if name not in added])
         right_outputs: dict[str, Expression] = {name: Column(added[name]) for name in needed if name in added}
         sides = (
             self._side(node, left, left_outputs, spec.left, common_types),
             self._side(node, right, right_outputs, spec.right, common_types),
         )
-        broadcast_side = self._broadcast_side(node)
-        if broadcast_side is not None:
-            return self._broadcast_join(node, streamed=sides[1 - broadcast_side], held=sides[broadcast_side])
+        if self._plan.strategy(node) == "broadcast right":
+            return self._broadcast_join(node, streamed=sides[0], held=sides[1])
+        if self._plan.strategy(node) == "broadcast left":
+            return self._broadcast_join(node, streamed=sides[1], held=sides[0])
         joined = self._shuffle_join(node, *sides, is_ordered=is_ordered)
         outputs = _copies(needed)
         if spec.how == "outer":
@@ -425,7 +416,7 @@ class TablePlanner:
 
     def _side(
         self,
-        node: Joined,
+        node: JoinNode,
         table: TypedBranches,
         outputs: dict[str, Expression],
         key: Key,
@@ -447,18 +438,7 @@ class TablePlanner:
         types = projected.types | dict(zip(keys, common_types, strict=True))
         return _Side(self._widened(projected, types, node.call), tuple(keys), tuple(columns))
 
-    def _broadcast_side(self, node: Joined) -> int | None:
-        """Return the position of the input that every task receives, or None to shuffle both."""
-        left, right = node.inputs
-        if node.spec.how == "outer" or node.broadcast is False:
-            return None
-        if node.broadcast or self._estimates.is_small(right):
-            return 1
-        if node.spec.how == "inner" and self._estimates.is_small(left):
-            return 0
-        return None
-
-    def _broadcast_join(self, node: Joined, *, streamed: "_Side", held: "_Side") -> TypedBranches:
+    def _broadcast_join(self, node: JoinNode, *, streamed: "_Side", held: "_Side") -> TypedBranches:
         stages = self._stages
         rows = held.table
         if rows.order and not node.spec.filters:  # The matches of a row are in the order of the broadcast side.
@@ -477,7 +457,7 @@ class TablePlanner:
             branches.append(receiving.then(BroadcastHashJoin(matching, edges, bytes_max), node.call))
         return replace(streamed.table, branches=branches, types=left_types | right_types)
 
-    def _shuffle_join(self, node: Joined, left: "_Side", right: "_Side", *, is_ordered: bool) -> TypedBranches:
+    def _shuffle_join(self, node: JoinNode, left: "_Side", right: "_Side", *, is_ordered: bool) -> TypedBranches:
         how = node.spec.how
         left = self._shuffled_side(left, is_ordered=is_ordered, keeps_unmatched=how in ("left", "outer", "anti"))
         right = self._shuffled_side(
@@ -541,11 +521,10 @@ def _columns_scanned(branch: Branch, names: Sequence[str]) -> tuple[list[str], l
     operators: list[Operator] = []
     for operator in reversed(branch.operators):
         match operator:
-            case ProjectColumns(projection=Compute(keeps_others=False) as compute) if not compute.functions:
-                results = dict(compute.columns)
-                compute = replace(compute, columns=tuple((name, results[name]) for name in columns))
-                operators.insert(0, replace(operator, projection=compute))
-                columns = list(compute.reads)
+            case ProjectColumns(projection=Projection(keeps_others=False) as projection) if not operator.functions:
+                projection = replace(projection, computed={name: projection.computed[name] for name in columns})
+                operators.insert(0, replace(operator, projection=projection))
+                columns = list(projection.reads)
             case RowsWhere(condition=condition) if not condition.functions:
                 operators.insert(0, replace(operator, columns=tuple(columns)))
                 columns = list(dict.fromkeys([*columns, *condition.columns]))

@@ -6,10 +6,18 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 import msgspec
+from msgspec.structs import replace
 
 from jobrunner.data.storage.filesystem import storage_errors
-from jobrunner.dataset.plan import HIDDEN, Node, Read, topological
-from jobrunner.dataset.scans.factory import Scan, open_scan
+from jobrunner.dataset.plan import (
+    HIDDEN,
+    JoinNode,
+    JoinStrategy,
+    Node,
+    ReadNode,
+    topological,
+)
+from jobrunner.dataset.scans.factory import PrunedSource, Scan, open_scan
 from jobrunner.dataset.scans.interface import EmptySourceError, UnreadableSourceError
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.structs import Settings
@@ -24,7 +32,33 @@ class ResolvedPlan(msgspec.Struct, frozen=True):
     root: Node
     schemas: dict[Node, pa.Schema]  # Of the nodes that have one.
     scans: dict[Node, Scan]  # Of the sources that have one.
-    unread: list[Node] = []  # The sources that may have one when they can be read.
+    needs_result: bool = True  # False for a count, which uses no column of the root.
+    used: Mapping[Node, frozenset[str]] = {}  # The columns that later nodes use, for the nodes that may omit others.
+    strategies: Mapping[Node, JoinStrategy] = {}  # Of the joins that have none of their own.
+    _pruned: dict[Node, PrunedSource] = {}
+
+    def pruned_source(self, node: ReadNode) -> PrunedSource:
+        """Return the input that gives the `columns` of a source with a schema, which must be final."""
+        if node not in self._pruned:
+            self._pruned[node] = self.scans[node].narrow(self.columns(node), node.hints)
+        return self._pruned[node]
+
+    def strategy(self, node: JoinNode) -> JoinStrategy:
+        return node.strategy or self.strategies.get(node, "shuffle")
+
+    def columns(self, node: Node) -> list[str]:
+        """Return the columns that a node with a schema must give, in order."""
+        used = self.used.get(node)
+        return [name for name in self.schemas[node].names if used is None or name in used]
+
+    def copy(self, node: Node, **changes: object) -> Node:
+        """Return a changed node with the same records, and add it to what the plan knows."""
+        copy = replace(node, **changes)
+        if node in self.schemas:
+            self.schemas[copy] = self.schemas[node]
+        if node in self.scans:
+            self.scans[copy] = self.scans[node]
+        return copy
 
     def input_schemas(self, node: Node) -> list[pa.Schema] | None:
         """Return the schemas of a node's inputs, or None unless all have one."""
@@ -38,7 +72,6 @@ def resolve(
     root: Node,
     settings: Settings | Mapping[str, object] | None = None,
     *,
-    opens_sources: bool = True,
     tolerated: type[UnreadableSourceError] | tuple[()] = EmptySourceError,
 ) -> ResolvedPlan:
     """Read the schemas of the sources and derive the others. Raises SpecError for a wrong name or type.
@@ -49,16 +82,15 @@ def resolve(
     plan = ResolvedPlan(root, schemas={}, scans={})
     for node in topological(root):
         schema = None
-        if isinstance(node, Read) and opens_sources:
+        if isinstance(node, ReadNode):
             try:
                 scan = open_scan(node.source, settings, incremental=node.incremental)
             except tolerated:
-                plan.unread.append(node)
                 continue
             if scan is not None:
                 plan.scans[node] = scan
                 schema = scan.schema
-        elif any(source in plan.schemas for source in node.inputs) or node.schema is not None:
+        elif any(source in plan.schemas for source in node.inputs) or getattr(node, "schema", None) is not None:
             schema = _derived(node, [plan.schemas.get(source) for source in node.inputs])
         if schema is not None:
             _check_names(node, schema)

@@ -8,13 +8,24 @@ from jobrunner.data.formats.tabular.widening import NoCommonType, plain_schema, 
 from jobrunner.data.formats.values.rows import is_struct_with_union
 from jobrunner.dataset.expressions.evaluation import result_type
 from jobrunner.dataset.expressions.tree import Column, Expression
-from jobrunner.dataset.keys import Key
-from jobrunner.dataset.operators import Filter
-from jobrunner.dataset.plan import Aggregated, Concat, Joined, Limit, Narrow, Node, Sampled, Shuffle
-from jobrunner.dataset.records.columns import Compute, Drop, Explode, Rename, Where
-from jobrunner.dataset.records.grouping import ByKey, ByKeyThenOrder, ByOrder, ByValue
-from jobrunner.dataset.records.joins import JoinSpec
-from jobrunner.dataset.tables.columns import is_condition, is_list, no_condition, no_list, outputs_of
+from jobrunner.dataset.plan import (
+    AggregateNode,
+    DistinctNode,
+    ExplodeNode,
+    FilterNode,
+    JoinNode,
+    JoinSpec,
+    Key,
+    LimitNode,
+    MapGroupsNode,
+    MapNode,
+    Node,
+    ProjectNode,
+    SampleNode,
+    SortNode,
+    UnionNode,
+)
+from jobrunner.dataset.tables.columns import is_condition, is_list, no_condition, no_list
 from jobrunner.dataset.tables.keys import is_comparable, value_type
 from jobrunner.engine.functions.reducers import Collect, Count, Distinct, First, Mean, Quantile, Reducer, Sum, TopK
 from jobrunner.support.errors import SpecError
@@ -26,47 +37,47 @@ _EXACT_FLOAT_BITS = 32  # Integers up to this width are exact as float64.
 
 def schema_of(node: Node, inputs: Sequence[pa.Schema | None]) -> pa.Schema | None:
     """Return the schema of a node, or None if it is unknown. Check the node against the schemas that are known."""
-    if isinstance(node, Joined):
+    if isinstance(node, JoinNode):
         return _joined(node.spec, *inputs)
     schema = inputs[0]
-    if isinstance(node, Concat):
+    if isinstance(node, UnionNode):
         if any(one is None for one in inputs):
             return None
         return _united(inputs)
     derived = None
     if schema is not None:
         derived = _after(node, schema)
-    if node.schema is not None:
+    if isinstance(node, MapNode | MapGroupsNode) and node.schema is not None:
         return plain_schema(node.schema)
     return derived
 
 
 def _after(node: Node, schema: pa.Schema) -> pa.Schema | None:
     match node:
-        case Narrow(operator=Compute() | Drop() | Rename() as projection):
+        case ProjectNode(projection=projection):
             for name in projection.reads:
                 type_of(name, schema)
-            outputs = outputs_of(projection, schema.names)
+            outputs = projection.outputs(schema)
             return pa.schema({name: type_of(expression, schema) for name, expression in outputs.items()})
-        case Narrow(operator=Where(condition=condition)):
+        case FilterNode(condition=condition):
             if not is_condition(type_of(condition, schema)):
                 raise SpecError(no_condition(condition, type_of(condition, schema)))
             return schema
-        case Narrow(operator=Explode(name=name)):
+        case ExplodeNode(name=name):
             return _exploded(name, schema)
-        case Aggregated():
+        case AggregateNode():
             return _aggregated(node, schema)
-        case Shuffle(before=ByValue(key=key)):
+        case DistinctNode(key=key):
             _types_of(key, schema)
             return schema
-        case Shuffle(before=ByOrder(key=key)) | Limit(before=ByOrder(key=key)):
+        case SortNode(key=key):
             _check_comparable(key, schema)
             return schema
-        case Shuffle(before=ByKey() | ByKeyThenOrder() as before):
-            _check_comparable(before.key, schema)
-            if isinstance(before, ByKeyThenOrder):
-                _check_comparable(before.order, schema)
-        case Narrow(operator=Filter()) | Limit() | Sampled():
+        case MapGroupsNode():
+            _check_comparable(node.key, schema)
+            if node.order is not None:
+                _check_comparable(node.order, schema)
+        case MapNode(method="filter") | LimitNode() | SampleNode():
             return schema
     return None
 
@@ -129,7 +140,7 @@ def _united(schemas: Iterable[pa.Schema]) -> pa.Schema:
 # --- aggregates ------------------------------------------------------------------------------------------------------
 
 
-def _aggregated(node: Aggregated, schema: pa.Schema) -> pa.Schema | None:
+def _aggregated(node: AggregateNode, schema: pa.Schema) -> pa.Schema | None:
     _check_comparable(node.key, schema)
     results = {name: _reduced_type(name, reducer, schema) for name, reducer in node.reducers.items()}
     if node.key.function is not None:
@@ -224,29 +235,6 @@ def _is_long_integer(kind: pa.DataType) -> bool:
     return bool(pa.types.is_integer(kind) and kind.bit_width > _EXACT_FLOAT_BITS)
 
 
-def right_names(spec: JoinSpec, left: pa.Schema, right: pa.Schema) -> dict[str, str]:
-    """Return the columns that the right side adds to a join: their names in the result, and in the right side."""
-    if spec.filters:
-        return {}
-    added = [name for name in right.names if name not in spec.shared]
-    left_names = set(left.names)
-    clashes = [name for name in added if name in left_names]
-    if clashes and spec.suffix is None:
-        noun = "fields" if len(clashes) > 1 else "field"
-        shown = ", ".join(map(repr, clashes))
-        fix = 'pass suffix="_right" to rename those of the right side'
-        raise SpecError(f"both sides have the {noun} {shown:.500}; {fix}")
-    names = {}
-    for name in added:
-        new_name = name
-        if name in left_names:
-            new_name = f"{name}{spec.suffix}"
-            if new_name in left_names or new_name in right.names:
-                raise SpecError(f"suffix={spec.suffix!r} makes the name {new_name!r}, which is taken; choose another")
-        names[new_name] = name
-    return names
-
-
 def _joined(spec: JoinSpec, left: pa.Schema | None, right: pa.Schema | None) -> pa.Schema | None:
     if left is not None and right is not None:
         _check_shared_keys(spec, left, right)
@@ -274,7 +262,7 @@ def _joined(spec: JoinSpec, left: pa.Schema | None, right: pa.Schema | None) -> 
             except NoCommonType:
                 found = f"the key {name!r} is {types[name]} on the left and {right.field(name).type} on the right"
                 raise SpecError(f"{found}, and an outer join needs one type for both; cast() one side") from None
-    added = {new: right.field(old).type for new, old in right_names(spec, left, right).items()}
+    added = {new: right.field(old).type for new, old in spec.right_names(left, right).items()}
     return pa.schema(types | added)
 
 

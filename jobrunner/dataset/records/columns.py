@@ -4,7 +4,7 @@ All but `Where` give dicts. `method` names the call in errors. Tasks report the 
 two calls in one job need different names.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from jobrunner.data.formats.lazy_imports import object_reuse
@@ -12,40 +12,61 @@ from jobrunner.data.formats.values.fields import Fields, as_row
 from jobrunner.dataset.expressions.tree import Expression
 from jobrunner.dataset.fields import FieldReader, blame
 from jobrunner.dataset.operators import Operator
+from jobrunner.dataset.plan import Projection
 from jobrunner.support.encoding.missing_values import is_missing
 from jobrunner.support.errors import Fatal
 
 
-class Compute(Operator, frozen=True):
-    """The named results, which all see the input row. With `keeps_others`, they replace or follow its fields."""
-
-    columns: tuple[tuple[str, Expression], ...]
-    keeps_others: bool
-    method: str = ""
+class ProjectFields(Operator, frozen=True):
+    projection: Projection
+    method: str
 
     @property
     def expressions(self) -> tuple[Expression, ...]:
-        return tuple(expression for _, expression in self.columns)
-
-    @property
-    def reads(self) -> tuple[str, ...]:
-        return tuple(dict.fromkeys(name for expression in self.expressions for name in expression.columns))
+        return tuple(self.projection.computed.values())
 
     def run(self, items: Iterator[object]) -> Iterator[Fields]:
         from jobrunner.dataset.records.chunks import chunks_of
         from jobrunner.dataset.records.evaluation import RowEvaluator
 
-        method = self.method or ("with_columns" if self.keeps_others else "select")
-        evaluator = RowEvaluator(method, [expression for _, expression in self.columns])
-        for chunk in chunks_of(_rows_of(items, method)):
+        if not self.expressions:
+            yield from map(self._reshaped, _rows_of(items, self.method, self.projection.reads))
+            return
+        evaluator = RowEvaluator(self.method, self.expressions)
+        for chunk in chunks_of(_rows_of(items, self.method)):
             columns = evaluator.evaluate(chunk)
             rows = chunk.records
-            if not self.keeps_others:
+            if not self.projection.keeps_others:
                 rows = [{} for _ in rows]
-            for (name, _), values in zip(self.columns, columns, strict=True):
+            for name, values in zip(self.projection.computed, columns, strict=True):
                 for row, value in zip(rows, values, strict=True):
                     row[name] = value
             yield from chunk.replay(rows)
+
+    def _reshaped(self, row: Fields) -> Fields:
+        """Apply `drop`, `rename` or `unnest`. Raises Fatal."""
+        projection = self.projection
+        if projection.renamed:
+            new_names: Mapping[Any, str] = projection.renamed
+            self._refuse_clash(row, added=new_names.values(), removed=new_names)
+            return {new_names.get(name, name): value for name, value in row.items()}
+        if not projection.unnested:
+            return {name: value for name, value in row.items() if name not in projection.dropped}
+        result: Fields = {}
+        for name, value in row.items():
+            if name not in projection.unnested:
+                result[name] = value
+            elif (members := as_row(value)) is not None:
+                self._refuse_clash(row, added=members, removed=projection.unnested)
+                result |= members
+            elif value is not None and not is_missing(value):
+                raise blame(Fatal(f"{self.method}: the field {name!r} is {value!r:.200}, allowed: a dict or None"), row)
+        return result
+
+    def _refuse_clash(self, row: Fields, *, added: Iterable[object], removed: Container[object]) -> None:
+        for name in added:
+            if name in row and name not in removed:
+                raise blame(Fatal(f"{self.method}: {self.projection.describe_clash(name)}"), row)
 
 
 class Where(Operator, frozen=True):
@@ -78,52 +99,6 @@ class Where(Operator, frozen=True):
             found = f"{self.condition} is {result!r:.200} of type {type(result).__name__}"
             raise blame(Fatal(f"{self.method}: {found}, allowed: true, false or None; write a comparison"), record)
         return bool(result)
-
-
-class Drop(Operator, frozen=True):
-    names: tuple[str, ...]
-    method: str = "drop"
-
-    @property
-    def reads(self) -> tuple[str, ...]:
-        return self.names
-
-    def run(self, items: Iterator[object]) -> Iterator[Fields]:
-        for row in _rows_of(items, self.method, self.names):
-            kept = row.copy()
-            for name in self.names:
-                kept.pop(name, None)
-            yield kept
-
-
-class Rename(Operator, frozen=True):
-    """Rows whose fields keep their places. `names` has pairs of an old and a new name, which apply all at once."""
-
-    names: tuple[tuple[str, str], ...]
-    method: str = "rename"
-
-    @property
-    def reads(self) -> tuple[str, ...]:
-        return tuple(old for old, _ in self.names)
-
-    def run(self, items: Iterator[object]) -> Iterator[Fields]:
-        new_names: dict[object, object] = dict(self.names)
-        old_names = [old for old, _ in self.names]
-        introduced = {new for _, new in self.names} - set(old_names)
-        for row in _rows_of(items, self.method, old_names):
-            renamed = {new_names.get(name, name): value for name, value in row.items()}
-            if len(renamed) < len(row) or not introduced.isdisjoint(row):
-                raise blame(self._clash(row), row)
-            yield renamed
-
-    def _clash(self, row: Fields) -> Fatal:
-        old_names = {old for old, _ in self.names}
-        taken = {name for name in row if name not in old_names}
-        for old, new in self.names:
-            if new in taken:
-                return Fatal(f"{self.method}: cannot rename {old!r} to {new!r}, which exists; drop() that field first")
-            taken.add(new)
-        raise AssertionError(self.names)
 
 
 class Explode(Operator, frozen=True):

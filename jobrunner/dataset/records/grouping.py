@@ -18,21 +18,21 @@ from jobrunner.data.formats.lazy_imports import object_reuse
 from jobrunner.data.formats.values.fields import as_row
 from jobrunner.dataset.keys import (
     CANONICAL_TYPES,
-    Field,
-    Key,
     KeyReader,
     canonical,
     frozen,
-    parse_field,
+    keyed_records,
     sort_encoder,
     unpinned,
 )
 from jobrunner.dataset.operators import Apply, Group, Operator, Pair, Steps, positions, records_of, run_positions
+from jobrunner.dataset.plan import Field, Key, parse_field
 from jobrunner.dataset.records.folds import empty_result, fold_of
+from jobrunner.engine.functions.decorators import FunctionTraits
 from jobrunner.engine.functions.reducers import BuiltinReducer, Collect, Count, First, Reducer
 from jobrunner.engine.functions.timing import as_input
 from jobrunner.support.encoding.missing_values import is_missing, may_be_missing
-from jobrunner.support.errors import Fatal, SpecError
+from jobrunner.support.errors import Fatal
 
 _CHUNK_VALUES = 2_048  # Values that are folded at once. They stay in the CPU cache for all reducers.
 _CHUNK_RECORDS = 32  # Records that are unpickled at once.
@@ -51,7 +51,7 @@ class Keyed(Operator, frozen=True):
 
 class ByKey(Keyed, frozen=True):
     def run(self, items: Iterator[object]) -> Iterator[Pair]:
-        return self.key.pairs(items)
+        return keyed_records(self.key, items)
 
 
 # --- distinct --------------------------------------------------------------------------------------------------------
@@ -61,7 +61,7 @@ class ByValue(Keyed, frozen=True):
     """Pairs whose keys may also be lists, dicts and other values that are not valid keys of a shuffle."""
 
     def run(self, items: Iterator[object]) -> Iterator[Pair]:
-        return ((frozen(key), record) for key, record in self.key.pairs(items))
+        return ((frozen(key), record) for key, record in keyed_records(self.key, items))
 
 
 class FirstOfGroups(Operator, frozen=True):
@@ -89,9 +89,9 @@ class ByOrder(Keyed, frozen=True):
     def run(self, items: Iterator[object]) -> Iterator[tuple[bytes, object]]:
         encode = sort_encoder(self.descending)
         if self.breaks_ties:
-            placed = zip(self.key.pairs(items), run_positions(self.branch, _TIED_RECORDS), strict=False)
+            placed = zip(keyed_records(self.key, items), run_positions(self.branch, _TIED_RECORDS), strict=False)
             return ((encode(key) + position, record) for (key, record), position in placed)
-        pairs = ((encode(key), record) for key, record in self.key.pairs(items))
+        pairs = ((encode(key), record) for key, record in keyed_records(self.key, items))
         if self.count:
             return self._smallest(pairs)
         return pairs
@@ -176,12 +176,10 @@ def _unpickled(values: Iterator[tuple[bytes, bytes]]) -> Iterator[list[object]]:
 
 
 def aggregating(key: Key, reducers: Mapping[str, Reducer]) -> tuple["Project", "Aggregation", "FinishAggregation"]:
-    """Return the operator before the shuffle, the combine function, and the operator after it. Raises SpecError.
+    """Return the operator before the shuffle, the combine function, and the operator after it.
 
     A key without fields and without a function needs a single reduce task.
     """
-    if len(set(key.names)) < len(key.names):
-        raise SpecError(f"{key.method}: found {key}, whose fields would be named {list(key.names)}; rename one")
     fields: list[Field] = []
     results = []
     for name, reducer in reducers.items():
@@ -306,7 +304,7 @@ class Aggregation(msgspec.Struct, frozen=True):
     results: tuple[_AggregateField, ...]
     has_tuples: bool  # Each value of `Project` has several inputs.
 
-    __jobrunner_functions__ = ()
+    __jobrunner__ = FunctionTraits(functions=())
 
     @property
     def names(self) -> tuple[str, ...]:

@@ -20,19 +20,19 @@ from functools import cached_property, partial
 from itertools import chain, islice
 from numbers import Number
 from types import NoneType
-from typing import IO, Any, Literal, TypeVar
+from typing import IO, Any, TypeVar
 
 import msgspec
 
 from jobrunner.data.formats.lazy_imports import object_reuse
 from jobrunner.data.formats.values.fields import Fields, as_row
-from jobrunner.dataset.keys import Key, KeyReader, canonical
+from jobrunner.dataset.keys import KeyReader, canonical, keyed_records
 from jobrunner.dataset.operators import Group, Operator, Pair
+from jobrunner.dataset.plan import JoinSpec, Key
 from jobrunner.engine.functions.context import refute, suspect, task
 from jobrunner.support.errors import Fatal
 from jobrunner.support.spec.error_policy import ErrorPolicy
 
-How = Literal["inner", "left", "outer", "semi", "anti"]
 Kind = tuple[int, str]  # The index of an element in a tuple key, or -1 for the key itself, and its kind of value.
 Match = tuple[object, Fields | None]  # A right record, and the fields that it adds to a row if it is one.
 Value = TypeVar("Value")
@@ -51,49 +51,6 @@ _DROPPED_FIELDS_MAX = 500
 _CHUNK_BYTES = 64 << 10  # Pickles that are loaded at once.
 _RECENT_KEYS_MAX = 1_024
 _HELD_BYTES_MAX = 2 << 20  # Pickled size of the right records of one key that stay in memory.
-
-
-class JoinSpec(msgspec.Struct, frozen=True):
-    left: Key
-    right: Key
-    how: How
-    suffix: str | None
-    left_fields: tuple[object, ...] | None = None  # These two apply if a side has no records to take its fields from.
-    right_fields: tuple[object, ...] | None = None
-    copies: bool = False  # A user's function receives the results and may modify them, so they must share no values.
-
-    @property
-    def name(self) -> str:
-        """The join's name in messages."""
-        return self.left.method.partition(",")[0]
-
-    @property
-    def filters(self) -> bool:
-        """True for a semi or an anti join, whose results are left records."""
-        return self.how in ("semi", "anti")
-
-    @property
-    def shared(self) -> tuple[str, ...]:
-        """The key fields that have the same name on both sides. They appear once in the result."""
-        pairs = zip(self.left.fields, self.right.fields, strict=False)
-        return tuple(one for one, other in pairs if isinstance(one, str) and isinstance(other, str) and one == other)
-
-    def divisible(self, left: range, right: range) -> tuple[tuple[int, ...], ...]:
-        """Return those of the two sides, given as positions of edges, that tasks may divide among them.
-
-        The other side is replicated, so a task cannot tell that one of its rows has no match in any task.
-        """
-        if self.how == "inner":
-            return tuple(left), tuple(right)
-        if self.how == "outer":
-            return ()
-        return (tuple(left),)
-
-    def sides(self) -> tuple["JoinSide", "JoinSide"]:
-        """Return the operators that end the left and the right side of a shuffle join."""
-        left = JoinSide(self.left, is_left=True, keeps_unmatched=self.how in ("left", "outer", "anti"))
-        right = JoinSide(self.right, is_left=False, keeps_unmatched=self.how == "outer", has_only_keys=self.filters)
-        return left, right
 
 
 class Summary(msgspec.Struct):
@@ -263,13 +220,15 @@ def _type_errors(spec: JoinSpec, left: set[Kind], right: set[Kind]) -> Iterator[
 class _Merger:
     """The records that a join emits. Raises Fatal if field names clash."""
 
-    def __init__(self, spec: JoinSpec, left: Summary, right: Summary, dropped: dict[str, Summary]) -> None:
+    def __init__(
+        self, spec: JoinSpec, left: Summary, right: Summary, dropped: dict[str, Summary], *, copies: bool
+    ) -> None:
         """`dropped` summarizes what the filters of the "left" and the "right" side have dropped."""
         self._name = spec.name
         self._shared = spec.shared
         self._left = left
         self._right = right
-        self._copies = spec.copies
+        self._copies = copies
         self._is_right_empty = right.is_empty
         self._unknown: set[str] = set()  # The sides whose fields are unknown.
         has_both_sides = not (left.is_empty or right.is_empty)
@@ -425,7 +384,7 @@ class JoinSide(Operator, frozen=True):
         if first and type(first[0]) is _Dropped:
             yield None, (is_left, first[0])
             return
-        pairs = self.key.pairs(chain(first, items))
+        pairs = keyed_records(self.key, chain(first, items))
         if self.has_only_keys:
             pairs = ((key, None) for key, _ in pairs)
         for key, record in pairs:
@@ -444,6 +403,7 @@ class JoinSide(Operator, frozen=True):
 
 class Join(Operator, frozen=True):
     spec: JoinSpec
+    copies: bool = False  # A user's function receives the results and may modify them, so they must share no values.
 
     has_headers = True
 
@@ -468,7 +428,7 @@ class Join(Operator, frozen=True):
         if self.spec.filters:
             yield from self._filter(items)
             return
-        merger = _Merger(self.spec, left, right, dropped)
+        merger = _Merger(self.spec, left, right, dropped, copies=self.copies)
         matches = _RecordSpool()
         for key, values in items:
             if key is LastKey.LAST:
@@ -596,6 +556,7 @@ class BroadcastJoin(Operator, frozen=True):
     edges: tuple[int, ...]
     summary_edges: tuple[int, ...] = ()
     wanted: tuple[str, ...] = ()
+    copies: bool = False  # As in `Join`.
 
     @property
     def functions(self) -> tuple[object, ...]:
@@ -610,10 +571,10 @@ class BroadcastJoin(Operator, frozen=True):
         right_kinds: set[Kind] = set()
         is_null = _KeyTypes(right_kinds.update).is_null
         rights = (record for record in _broadcast(self.edges) if type(record) is not _Dropped)
-        right_keys = {_lookup_key(key) for key, _ in self.spec.right.pairs(rights) if not is_null(key)}
+        right_keys = {_lookup_key(key) for key, _ in keyed_records(self.spec.right, rights) if not is_null(key)}
         is_null = _KeyTypes(partial(_check_types, self.spec, right=right_kinds)).is_null
         keeps_matched = self.spec.how == "semi"
-        for key, record in self.spec.left.pairs(items):
+        for key, record in keyed_records(self.spec.left, items):
             is_matched = not is_null(key) and _lookup_key(key) in right_keys
             if is_matched == keeps_matched:
                 yield record
@@ -683,7 +644,7 @@ class _JoinTable:
         else:
             for record in records:
                 self._right.add_record(record)
-        self.merger = _Merger(join.spec, left, self._right, dropped)
+        self.merger = _Merger(join.spec, left, self._right, dropped, copies=join.copies)
         self.keys = keys
         self.records = records
         self.rows: dict[object, list[Fields]] = {}
@@ -698,7 +659,7 @@ class _JoinTable:
             self.rows = self._narrow_rows([name for name in wanted if name in added])
         if not self.rows:
             self.rows = self._by_key(self._added_fields)
-        if self._join.spec.copies:
+        if self._join.copies:
             needs_copies = any(len(rows) > 1 or not _is_flat(rows[0]) for rows in self.rows.values())
             if needs_copies:
                 self.rows = {}
@@ -769,7 +730,7 @@ class _JoinTable:
     def _keys_of(self, records: list[object]) -> list[object]:
         """Return the keys for the table, with None for those that join nothing."""
         is_null = _KeyTypes(self._right.kinds.update).is_null
-        keys = [key for key, _ in self._join.spec.right.pairs(iter(records))]
+        keys = [key for key, _ in keyed_records(self._join.spec.right, iter(records))]
         examples = dict(zip(map(type, keys), keys, strict=True))
         if examples.keys() <= _PLAIN_KEYS:
             for key in examples.values():

@@ -2,8 +2,8 @@
 
     open_scan(source) ──► Scan ──narrow(columns, filters)──► PrunedSource ──► .input for a stage, or read_head() here
 
-A job may be submitted long after it was compiled, or for other input. So the submission lists the files or loads the
-table as for any job, and shows the result to the scan. If nothing has changed, the scan's footers and statistics serve
+After the compilation, the submission lists the files or loads the table as for any job, and
+shows the result to the scan. If nothing has changed, the scan's footers and statistics serve
 again. Otherwise it reads them anew, and refuses the input unless its columns are those that the job was compiled for.
 """
 
@@ -19,7 +19,6 @@ from jobrunner.data.formats.registry import input_format, is_table
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.dataset.scans.interface import PrunedSource, Scan
 from jobrunner.engine.graph.stages import IncrementalOptions
-from jobrunner.engine.shipping.loading.importing import is_importing
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.settings.loader import resolve_settings
 from jobrunner.support.settings.structs import Settings
@@ -39,8 +38,6 @@ def open_scan(
     With `incremental`, only its files are opened. Raises UnreadableSourceError, and SpecError if the files of the
     source disagree about the type of a column.
     """
-    if is_importing():  # A worker takes the job's stages from the submitter.
-        return None
     format = input_format(source.format)
     if not (is_table(format) or type(format) is Database or _may_know_columns(format)):
         return None

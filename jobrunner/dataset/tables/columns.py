@@ -21,7 +21,7 @@ from jobrunner.dataset.expressions.errors import ExpressionError, RowError
 from jobrunner.dataset.expressions.evaluation import Evaluator
 from jobrunner.dataset.expressions.tree import Column, Expression
 from jobrunner.dataset.fields import FieldReader, blame
-from jobrunner.dataset.keys import Key, frozen, sort_encoder
+from jobrunner.dataset.keys import frozen, keyed_records, sort_encoder
 from jobrunner.dataset.operators import (
     Filter,
     OnBatches,
@@ -33,8 +33,7 @@ from jobrunner.dataset.operators import (
     watched,
 )
 from jobrunner.dataset.origins import derived, point_at, sliced, task_cursor
-from jobrunner.dataset.plan import HIDDEN
-from jobrunner.dataset.records.columns import Compute, Drop, Rename
+from jobrunner.dataset.plan import HIDDEN, Key, Projection
 from jobrunner.dataset.tables.batches import (
     BATCH_ROWS,
     batch_of,
@@ -55,7 +54,6 @@ from jobrunner.support.encoding.arrow import NoPythonValue, binary_column, numbe
 from jobrunner.support.errors import Fatal
 from jobrunner.support.spec.error_policy import ErrorPolicy
 
-Projection = Compute | Drop | Rename
 T = TypeVar("T")
 
 
@@ -97,54 +95,35 @@ def _completed(batches: Iterator[pa.RecordBatch], names: Sequence[str], method: 
         yield with_columns(batch, {name: pa.nulls(len(batch)) for name in names if name not in present})
 
 
-def outputs_of(projection: Projection, names: Iterable[str]) -> dict[str, Expression]:
-    """Return each column that a projection makes of the columns `names`. Raises ExpressionError."""
-    outputs: dict[str, Expression] = {name: Column(name) for name in names}
-    if isinstance(projection, Compute):
-        if not projection.keeps_others:
-            outputs = {}
-        return outputs | dict(projection.columns)
-    if isinstance(projection, Drop):
-        return {name: column for name, column in outputs.items() if name not in projection.names}
-    new_names = dict(projection.names)
-    for old, new in projection.names:
-        if new in outputs and new not in new_names:
-            raise ExpressionError(f"cannot rename {old!r} to {new!r}, which exists; drop() that column first")
-    return {new_names.get(name, name): column for name, column in outputs.items()}
-
-
 class ProjectColumns(OnBatches, frozen=True):
     projection: Projection
     method: str = ""
 
     @property
-    def functions(self) -> tuple[object, ...]:
-        return self.projection.functions
+    def expressions(self) -> tuple[Expression, ...]:
+        return tuple(self.projection.computed.values())
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        computed = []
-        if isinstance(self.projection, Compute):
-            computed = [(name, one) for name, one in self.projection.columns if not isinstance(one, Column)]
-        evaluator = Evaluator([expression for _, expression in computed])
+        computed = {name: one for name, one in self.projection.computed.items() if not isinstance(one, Column)}
+        evaluator = Evaluator(computed.values())
         calls_functions = bool(self.functions)
         growing = _GrowingSlices()
         if calls_functions:
             items = growing.slices(items)
         for batch in _completed(items, self.projection.reads, self.method):
-            results = dict(zip([name for name, _ in computed], _evaluated(evaluator, batch), strict=True))
+            results = dict(zip(computed, _evaluated(evaluator, batch), strict=True))
             if calls_functions:
                 growing.note_results(results.values(), rows=len(batch))
             try:
-                outputs = outputs_of(self.projection, batch.schema.names)
+                outputs = self.projection.outputs(batch.schema)
             except ExpressionError as error:
                 raise Fatal(f"{self.method}: {error.message}") from None
-            columns = {}
             for name, expression in outputs.items():
                 if isinstance(expression, Column):
-                    columns[name] = batch.column(expression.name)
-                else:
-                    columns[name] = results[name]
-            yield from derived(batch_of(columns, len(batch)), batch)
+                    results[name] = batch.column(expression.name)
+                elif name not in computed:  # A field that `unnest` has found in this batch.
+                    (results[name],) = _evaluated(Evaluator([expression]), batch)
+            yield from derived(batch_of({name: results[name] for name in outputs}, len(batch)), batch)
 
 
 class RowsWhere(OnBatches, frozen=True):
@@ -354,7 +333,7 @@ class EncodeKey(OnBatches, frozen=True):
         names = self.key.columns
         if names is not None:
             batches = chain.from_iterable(derived(selected(batch, names), batch) for batch in batches)
-        pairs = self.key.pairs(records_in(batches))
+        pairs = keyed_records(self.key, records_in(batches))
         if self.descending is None:
             return (encode_key(frozen(key)) for key, _ in pairs)
         encode = sort_encoder(self.descending)

@@ -224,14 +224,18 @@ class SampleRows(SampleRecords, frozen=True):
 
 
 class HeadRows(OnBatches, frozen=True):
-    """The first `count` rows."""
+    """The first `count` rows after `offset` others."""
 
     count: int
+    offset: int = 0
 
     stops_early = True
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        missing = self.count
-        while missing and (batch := next(items, None)) is not None:
-            yield from sliced(batch, 0, missing)
-            missing -= min(missing, len(batch))
+        start = self.offset  # Both count from the start of the next batch.
+        stop = start + self.count
+        while stop > start and (batch := next(items, None)) is not None:
+            if start < len(batch):
+                yield from sliced(batch, start, min(stop, len(batch)) - start)
+            start = max(0, start - len(batch))
+            stop -= len(batch)

@@ -19,7 +19,7 @@ import pyarrow.compute as pc
 
 from jobrunner.dataset.operators import OnBatches, Operator
 from jobrunner.dataset.origins import derived
-from jobrunner.dataset.records.joins import How
+from jobrunner.dataset.plan import How
 from jobrunner.dataset.tables.batches import (
     BATCH_ROWS,
     Mask,

@@ -19,14 +19,15 @@ User modules import this module, so it must not import anything heavy.
 import inspect
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast, get_args
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
+
+import msgspec
+from msgspec.structs import replace
 
 if TYPE_CHECKING:
     from jobrunner.support.spec.error_policy import ErrorPolicy
 
-_IS_BATCH = "__jobrunner_batch__"
-_TAKES = "__jobrunner_takes__"
-_GIVES = "__jobrunner_gives__"
+_TRAITS = "__jobrunner__"
 
 # A stage function is called once in each task, with its whole input, and returns an iterator. The runtime adapts all
 # other functions to this convention.
@@ -51,14 +52,33 @@ PAIR_TABLES: tuple[Gives, ...] = ("tables", "columns")  # The kinds that hold pa
 Function = TypeVar("Function")
 
 
+class FunctionTraits(msgspec.Struct, frozen=True):
+    """What the runtime must know about a function. A decorator or a class puts it in the attribute `__jobrunner__`."""
+
+    is_batch: bool = False
+    takes: Takes | None = None  # Set for a stage function.
+    gives: Gives = "records"
+    functions: tuple[Any, ...] | None = None  # Set for a chain of a dataset's operators: the user's functions in it.
+    policies: "tuple[ErrorPolicy, ...]" = ()  # Of those functions.
+    stops_early: bool = False  # It ends each task after its first results, as for a dataset's `limit`.
+    takes_headers: bool = False  # The values of the key None go to every task of this reduce function, and come first.
+
+
+def traits_of(function: object) -> FunctionTraits:
+    traits = getattr(function, _TRAITS, None)
+    if isinstance(traits, FunctionTraits):  # A proxy or a mock has every attribute.
+        return traits
+    return FunctionTraits()
+
+
 def batch(function: Function) -> Function:
     """Mark a map function, or a class with `__call__`, as taking record batches."""
-    setattr(function, _IS_BATCH, True)
+    setattr(function, _TRAITS, replace(traits_of(function), is_batch=True, gives="tables"))
     return function
 
 
 def is_batch(function: object) -> bool:
-    return getattr(function, _IS_BATCH, False) is True
+    return traits_of(function).is_batch
 
 
 def whole_split(function: Function) -> Function:
@@ -70,8 +90,7 @@ def stage_function(takes: Takes, gives: Gives) -> Callable[[Function], Function]
     """Mark one of jobrunner's own functions as a stage function."""
 
     def mark(function: Function) -> Function:
-        setattr(function, _TAKES, takes)
-        setattr(function, _GIVES, gives)
+        setattr(function, _TRAITS, replace(traits_of(function), takes=takes, gives=gives))
         return function
 
     return mark
@@ -79,48 +98,27 @@ def stage_function(takes: Takes, gives: Gives) -> Callable[[Function], Function]
 
 def takes_split(function: object) -> bool:
     """Return whether this is a stage function."""
-    return getattr(function, _TAKES, None) in get_args(Takes)
+    return traits_of(function).takes is not None
 
 
 def takes_of(function: object) -> Takes:
-    if takes_split(function):
-        return cast(Takes, getattr(function, _TAKES))
-    if is_batch(function):
+    traits = traits_of(function)
+    if traits.is_batch:
         return "batches"
-    return "records"
-
-
-def gives_of(function: object) -> Gives:
-    if takes_split(function):
-        return cast(Gives, getattr(function, _GIVES))
-    if is_batch(function):
-        return "tables"
-    return "records"
+    return traits.takes or "records"
 
 
 def is_fused(function: object) -> bool:
     """Return whether a stage's function is a chain of a dataset's operators."""
-    return hasattr(function, "__jobrunner_functions__")
+    return traits_of(function).functions is not None
 
 
 def user_functions(function: object) -> tuple[Any, ...]:
     """Return the user's functions that a stage's function calls: itself, unless it is a chain of fused functions."""
-    return getattr(function, "__jobrunner_functions__", (function,))
-
-
-def error_policies(function: object) -> "tuple[ErrorPolicy, ...]":
-    """Return the policies of the functions in a chain of a dataset's operators."""
-    return getattr(function, "__jobrunner_policies__", ())
-
-
-def stops_early(function: object) -> bool:
-    """Return whether a stage's function ends each task after its first results, as for a dataset's `limit`."""
-    return getattr(function, "__jobrunner_stops_early__", False) is True
-
-
-def takes_headers(reduce: object) -> bool:
-    """Return whether the values of the key None go to every task of this reduce function, where they arrive first."""
-    return getattr(reduce, "__jobrunner_headers__", False) is True
+    functions = traits_of(function).functions
+    if functions is None:
+        return (function,)
+    return functions
 
 
 def is_async(function: object) -> bool:

@@ -29,11 +29,11 @@ from jobrunner.engine.functions.context import PROGRESS_S, task
 from jobrunner.engine.functions.decorators import (
     Gives,
     Takes,
-    gives_of,
     has_slot_setup,
     is_async,
     takes_of,
     takes_split,
+    traits_of,
 )
 from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.reducers import BuiltinReducer, Count
@@ -331,7 +331,7 @@ def prepare_function(function: Any, role: str, *, counted: bool = False) -> User
         found = getattr(instance, name, None)
         if found is None:
             return None
-        gives_many = gives_of(instance) != "tables"
+        gives_many = traits_of(instance).gives != "tables"
         return TimedCalls(partial(call, found), label, gives_many=gives_many, is_setup=name == "setup").call
 
     method = getattr(type(instance), "__call__", None)  # noqa: B004 - inspected, not called
@@ -348,7 +348,7 @@ def prepare_function(function: Any, role: str, *, counted: bool = False) -> User
         counted=counted,
         is_async=is_async(instance),
         takes=takes_of(instance),
-        gives=gives_of(instance),
+        gives=traits_of(instance).gives,
         label=label,
     )
 
@@ -433,7 +433,7 @@ def _prepare_routine(function: Any, role: str, counted: bool) -> UserFunction:
         counted=counted,
         is_async=is_async(function),
         takes=takes_of(function),
-        gives=gives_of(function),
+        gives=traits_of(function).gives,
         label=_label(function, role),
     )
 

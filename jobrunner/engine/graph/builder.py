@@ -22,7 +22,7 @@ from jobrunner.data.formats.inputs import InputFormat
 from jobrunner.data.formats.lazy_imports import pa, row_values
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.registry import input_format, output_format
-from jobrunner.engine.functions.decorators import gives_of, takes_of
+from jobrunner.engine.functions.decorators import takes_of, traits_of
 from jobrunner.engine.functions.reducers import BuiltinReducer, Distinct
 from jobrunner.engine.functions.total_order import TotalOrder
 from jobrunner.engine.functions.user_function import combiner_of, forward, function_name
@@ -75,12 +75,11 @@ class GraphBuilder:
         *,
         format: InputFormat | str = "text",
         incremental: IncrementalOptions | None = None,
-        origin: object = None,
         broadcasts: Sequence[str] = (),
         label: str = "",
     ) -> str:
         """Add a stage that applies `map` to the records of files, with one task for each split."""
-        source = Source(urls, input_format(format), map, incremental=incremental, origin=origin)
+        source = Source(urls, input_format(format), map, incremental=incremental)
         label = label or label_of(map)
         return self.add(Stage(name, StageFunctions(map), sources=(source,), broadcasts=tuple(broadcasts), label=label))
 
@@ -191,7 +190,7 @@ class GraphBuilder:
             uses.update((*stage.parents, *stage.broadcasts))
         stages: _Stages = {}
         for stage in self._stages.values():
-            if gives_of(stage.function) == "batches" and uses[stage.name] > 1:
+            if traits_of(stage.function).gives == "batches" and uses[stage.name] > 1:
                 raise SpecError(f"stage {stage.name}: found several uses of its batches, allowed: one output")
             if stage.is_reduce and takes_of(stage.function) != "stored":
                 parents = tuple(_feed(stages, parent, stage, is_shared=uses[parent] > 1) for parent in stage.parents)
@@ -212,7 +211,7 @@ class GraphBuilder:
                 raise SpecError(f"stage {stage.name}: found a source or an option for pairs, allowed: stored batches")
         for name in (*stage.parents, *stage.broadcasts):
             parent = self._stages[name]
-            gives = gives_of(parent.function)
+            gives = traits_of(parent.function).gives
             if gives == "batches" or (name in stage.parents and parent.stores_batches != (takes == "stored")):
                 found = f"a function that takes {takes!r} after {name}, which gives {gives!r}"
                 raise SpecError(f"stage {stage.name}: found {found}, allowed: 'stored' after 'partitioned', or pairs")

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from os import PathLike
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -10,11 +10,10 @@ from msgspec.structs import replace
 from jobrunner.data.formats.inputs import InputFormat
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.engine.functions.decorators import (
-    error_policies,
-    gives_of,
     has_slot_setup,
     is_batch,
     takes_split,
+    traits_of,
     user_functions,
 )
 from jobrunner.engine.functions.rate_limit import CallLimits
@@ -46,7 +45,6 @@ class Source(msgspec.Struct, frozen=True):
     map: Callable[..., Any]
     format_name: str = ""  # Set if the format was given by name. Each such source has its own format object.
     incremental: IncrementalOptions | None = None
-    origin: object = None  # Identifies the source to `JobGraph.replan`.
 
     def __post_init__(self) -> None:
         if is_batch(self.map) and self.format.one_record_per_file:
@@ -130,7 +128,7 @@ class Stage(msgspec.Struct, frozen=True):
     @property
     def stores_batches(self) -> bool:
         """True if later stages read record batches from it, and not pairs."""
-        return gives_of(self.function) == "partitioned"
+        return traits_of(self.function).gives == "partitioned"
 
     @property
     def has_builtin_reducer(self) -> bool:
@@ -141,6 +139,16 @@ class Stage(msgspec.Struct, frozen=True):
     def has_partitioner(self) -> bool:
         """True for a reduce stage whose keys are assigned to its tasks by a function or by range."""
         return self.is_reduce and (self.is_sorted or self.keeps_order or self.functions.partition is not None)
+
+
+class LogicalPlan(Protocol):
+    """The operations of a dataset, whose stages depend on its files and its output."""
+
+    def compile(
+        self, graph: "JobGraph", *, output: str | None, settings: Settings | None, parts: int | None
+    ) -> "JobGraph":
+        """Return the stages that read the sources of `graph` and write its output, in `parts` files if that is set."""
+        ...
 
 
 class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
@@ -166,19 +174,19 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
     recipe: str = ""  # The calls that make up a dataset. Unlike its stages, they do not depend on the input.
     # Settings that a front end derives from its own options, as {"section.key": value}. They override all others.
     settings: Mapping[str, object] = {}
-    # Of a dataset, whose stages depend on its files: compiles it again for the new files of incremental sources, or
-    # for sources that could not be read before. It takes the run's graph, output and settings.
-    replan: "Callable[[JobGraph, str, Settings], JobGraph] | None" = None
-    in_parts: "Callable[[int], JobGraph] | None" = None  # Of a dataset. See `with_reducers`.
+    logical_plan: LogicalPlan | None = None  # Set until a dataset is compiled. Its stages then only hold its sources.
 
-    def with_reducers(self, reducers: int | None) -> "JobGraph":
-        """Return the graph for a run with this option. A dataset may need other stages to write as many parts."""
-        if not reducers or self.in_parts is None:
-            return msgspec.structs.replace(self, in_parts=None)
-        other = self.in_parts(reducers)
-        return msgspec.structs.replace(
-            self, stages=other.stages, schemas=other.schemas, replan=other.replan, in_parts=None
-        )
+    def compiled(
+        self, *, output: str | None = None, settings: Settings | None = None, reducers: int | None = None
+    ) -> "JobGraph":
+        """Return the graph with the stages for one run. Raises SpecError.
+
+        Without `output`, as in a test or a replay, a source that cannot be read counts as one without a schema.
+        """
+        if self.logical_plan is None:
+            return self
+        built = self.logical_plan.compile(self, output=output, settings=settings, parts=reducers or None)
+        return replace(self, stages=built.stages, schemas=built.schemas, merge_rule=built.merge_rule, logical_plan=None)
 
     @property
     def sources(self) -> tuple[Source, ...]:
@@ -222,7 +230,7 @@ class JobGraph(msgspec.Struct, frozen=True, kw_only=True):
         """Return whether a function of a stage has `on_error="keep"`."""
         if self.on_error == "keep" and not stage.is_reduce and not takes_split(stage.function):
             return True
-        return any(policy.on_error == "keep" for policy in error_policies(stage.function))
+        return any(policy.on_error == "keep" for policy in traits_of(stage.function).policies)
 
     @property
     def keeps_bad_records(self) -> bool:

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
-from jobrunner.engine.functions.decorators import takes_headers, user_functions
+from jobrunner.engine.functions.decorators import traits_of, user_functions
 from jobrunner.engine.graph.builder import is_built_in_reducer
 from jobrunner.engine.graph.stages import JobGraph, Stage
 from jobrunner.protocol.client import EDGES_MAX, StageSpec, may_have_fewer_tasks, with_followers
@@ -43,7 +43,7 @@ def _calls_user(stage: Stage) -> bool:
 
 
 def _with_sides(rule: BalancingRule, stage: Stage, *, edges: int) -> BalancingRule:
-    if not (stage.sides and takes_headers(stage.function)):
+    if not (stage.sides and traits_of(stage.function).takes_headers):
         return replace(rule, sides=stage.sides)
     # The headers of each divided edge are one more input of an attempt.
     sides = tuple(side for side in stage.sides if edges + len(side) <= EDGES_MAX)

@@ -7,9 +7,9 @@ from jobrunner.engine.functions.decorators import (
     is_async,
     is_batch,
     is_fused,
-    stops_early,
     takes_of,
     takes_split,
+    traits_of,
     user_functions,
 )
 from jobrunner.engine.functions.reducers import BuiltinReducer
@@ -74,4 +74,4 @@ def _keeps_model(function: object) -> bool:
 
     That does not hold before a limit, because each task computes as many records as the limit allows.
     """
-    return any(map(has_slot_setup, user_functions(function))) and not stops_early(function)
+    return any(map(has_slot_setup, user_functions(function))) and not traits_of(function).stops_early

@@ -15,7 +15,7 @@ import msgspec
 from jobrunner.data.formats.registry import load_format, require_extras
 from jobrunner.data.storage.blobs import use_blobs
 from jobrunner.data.storage.filesystem import preload, use_config_dir
-from jobrunner.engine.functions.decorators import PAIR_TABLES, gives_of
+from jobrunner.engine.functions.decorators import PAIR_TABLES, traits_of
 from jobrunner.engine.functions.pickling import pickle_by_value
 from jobrunner.engine.functions.random_numbers import seed_task
 from jobrunner.engine.functions.timing import function_times
@@ -168,7 +168,7 @@ def load_code(code_file: str, plan_file: str) -> JobCode:
     )
     _import_format_libraries(code.plan_with_formats())
     maps = [function for stage in functions.stages.values() for function in (stage.map, *stage.maps)]
-    if any(gives_of(function) in PAIR_TABLES for function in maps):
+    if any(traits_of(function).gives in PAIR_TABLES for function in maps):
         import numpy.ma  # noqa: F401 - pyarrow imports it when a function makes a column of a numpy array
     return code
 

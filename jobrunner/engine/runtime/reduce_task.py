@@ -17,7 +17,7 @@ import pyarrow as pa
 from jobrunner.data.formats.bad_records import BadRecords
 from jobrunner.data.formats.outputs import BadOutput
 from jobrunner.engine.functions.context import Task, running
-from jobrunner.engine.functions.decorators import Gives, gives_of, takes_of, takes_split
+from jobrunner.engine.functions.decorators import Gives, takes_of, takes_split, traits_of
 from jobrunner.engine.functions.keys import UnsupportedKey
 from jobrunner.engine.functions.reducers import BadValue
 from jobrunner.engine.functions.user_function import BadPair, function_name, prepare_function
@@ -95,7 +95,7 @@ class ReduceRunner:
         self.written = 0
         self.gives: Gives = "records"
         if takes_split(reducer):
-            self.gives = gives_of(reducer)
+            self.gives = traits_of(reducer).gives
         elif gives_rows(reducer) and not stage.shuffle.sort_values and not stage.side_partitions:
             self.gives = "rows"
         self._fetched = fetched

@@ -18,7 +18,7 @@ import pyarrow as pa
 
 from jobrunner.data.formats.bad_records import BadRecords
 from jobrunner.engine.functions.context import Task
-from jobrunner.engine.functions.decorators import Gives, takes_headers
+from jobrunner.engine.functions.decorators import Gives, traits_of
 from jobrunner.engine.functions.user_function import combiner_of
 from jobrunner.engine.graph.stages import StageFunctions
 from jobrunner.engine.planner.plan import JobPlan, StagePlan
@@ -178,7 +178,7 @@ def _pair_writer(run: ipc.ExecuteAttempt, stage: StagePlan, code: StageFunctions
         is_reduced=code.reduce is not None,
         cuts=cuts,
         groups=GroupIterator(StepTimer(task.progress)),
-        has_headers=takes_headers(code.reduce),
+        has_headers=traits_of(code.reduce).takes_headers,
     )
 
 

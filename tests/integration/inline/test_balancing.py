@@ -186,7 +186,7 @@ def test_reducers_fixes_the_parts_of_the_job_of_a_dataset(tmp_path: Path, ending
     assert result.status.name == "mine"
 
 
-def test_reducers_does_not_open_the_sources_of_a_job_again(tmp_path: Path) -> None:
+def test_job_is_compiled_for_the_input_of_each_run(tmp_path: Path) -> None:
     source = tmp_path / "in.parquet"
     table = pa.table({"n": pa.array([2, 1], pa.int32())})
     pq.write_table(table, source)
@@ -195,8 +195,8 @@ def test_reducers_does_not_open_the_sources_of_a_job_again(tmp_path: Path) -> No
     job.run(input=moved, output=tmp_path / "moved", inline=True, reducers=2)
     assert pq.read_table(tmp_path / "moved").equals(table)
     pq.write_table(pa.table({"n": ["b", "a"]}), source)
-    with pytest.raises(jr.SpecError, match="make the job again"):
-        job.run(output=tmp_path / "changed", inline=True, reducers=2)
+    job.run(output=tmp_path / "changed", inline=True, reducers=2)
+    assert pq.read_table(tmp_path / "changed").to_pydict() == {"n": ["b", "a"]}
 
 
 @pytest.mark.parametrize("reducers", [None, 1, 3])

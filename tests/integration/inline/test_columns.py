@@ -1,8 +1,10 @@
 """Expressions and the operators on fields, for rows without a schema."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
+from functools import partial
+from operator import methodcaller
 from pathlib import Path
 from typing import Any
 from zoneinfo import ZoneInfo
@@ -11,20 +13,20 @@ import numpy as np
 import pytest
 
 import jobrunner as jr
-from jobrunner.dataset.operators import Operator
-from jobrunner.dataset.records.columns import Compute, Drop, Explode, Rename, Where
 from tests.integration.inline.test_dataset import Sale, both_joins, collect, failure
 
 c = jr.col
 
 
-def applying(operator: Operator, rows: Any) -> jr.Dataset[Any]:
-    """Return a dataset with the results of one run of the operator on all rows."""
-    return jr.from_items([0]).flat_map(lambda _: operator.run(iter(rows() if callable(rows) else rows)))
+Operation = Callable[[jr.Dataset[Any]], jr.Dataset[Any]]
+select, with_columns, where, drop, rename, explode, unnest = (
+    partial(methodcaller, name) for name in ("select", "with_columns", "filter", "drop", "rename", "explode", "unnest")
+)
 
 
-def select(**expressions: Any) -> Compute:
-    return Compute(tuple(expressions.items()), keeps_others=False)
+def applying(operation: Operation, rows: Any) -> jr.Dataset[Any]:
+    """Return a dataset in which one task applies an operation to all rows."""
+    return operation(jr.from_items([0]).flat_map(lambda _: rows() if callable(rows) else rows))
 
 
 def computed(expression: Any, values: list[Any]) -> list[Any]:
@@ -32,7 +34,7 @@ def computed(expression: Any, values: list[Any]) -> list[Any]:
 
 
 def test_columns_are_replaced_in_place_and_all_see_the_input_row() -> None:
-    operator = Compute((("more", c("cents") + 1), ("shop", c("cents")), ("cents", c("shop"))), keeps_others=True)
+    operator = with_columns(more=c("cents") + 1, shop=c("cents"), cents=c("shop"))
     rows = collect(applying(operator, [Sale("a", 1), {"cents": 2, "other": {3}}]))
     assert repr(rows) == repr(
         [{"shop": 1, "cents": "a", "more": 2}, {"cents": None, "other": {3}, "more": 3, "shop": 2}]
@@ -84,7 +86,7 @@ def test_list_of_pairs_is_a_map() -> None:
 
 def test_filter_keeps_only_true_and_leaves_records_as_they_are() -> None:
     records = [Sale("a", 1), Sale("b", 2), {"cents": None}, {}, {"cents": 2.5}]
-    assert collect(applying(Where(c("cents") > 1), records)) == [records[1], records[4]]
+    assert collect(applying(where(c("cents") > 1), records)) == [records[1], records[4]]
 
 
 def test_reused_record_is_copied() -> None:
@@ -96,14 +98,14 @@ def test_reused_record_is_copied() -> None:
             yield row
 
     expected = [{"items": [0, 1], "n": 1}, {"items": [0, 1, 2], "n": 2}]
-    assert collect(applying(Where(c("items").list.len() > 1), reusing)) == expected
+    assert collect(applying(where(c("items").list.len() > 1), reusing)) == expected
     assert collect(applying(select(items=c("items"), n=c("n") + 0), reusing))[1:] == expected
 
 
 def test_drop_and_rename_keep_the_order_of_fields() -> None:
     rows = [{"a": 1, "b": 2, "c": 3}, {"c": 4}]
-    assert collect(applying(Drop(("b",)), rows)) == [{"a": 1, "c": 3}, {"c": 4}]
-    swapped = collect(applying(Rename((("a", "b"), ("b", "a"))), rows))
+    assert collect(applying(drop("b"), rows)) == [{"a": 1, "c": 3}, {"c": 4}]
+    swapped = collect(applying(rename({"a": "b", "b": "a"}), rows))
     assert repr(swapped) == repr([{"b": 1, "a": 2, "c": 3}, {"c": 4}])
 
 
@@ -113,27 +115,27 @@ def test_exploded_rows_share_no_values() -> None:
         return row["x"], len(row["tags"])
 
     rows = [{"x": items, "tags": []} for items in ([1, None], [], None, (2,), np.array([3]))]
-    assert collect(applying(Explode("x"), rows).map(grow)) == [(1, 1), (None, 1), (2, 1), (3, 1)]
+    assert collect(applying(explode("x"), rows).map(grow)) == [(1, 1), (None, 1), (2, 1), (3, 1)]
 
 
 @pytest.mark.parametrize(
     ("operator", "message"),
     [
         (select(y=c("z") + 1), "select: no record has the field 'z'"),
-        (Where(c("z") > 1), "filter: no record has the field 'z'"),
-        (Drop(("z",)), "drop: no record has the field 'z'"),
-        (Rename((("z", "y"),)), "rename: no record has the field 'z'"),
-        (Explode("z"), "explode: no record has the field 'z'"),
-        (Rename((("n", "text"),)), "cannot rename 'n' to 'text', which exists"),
-        (Explode("text"), "allowed: a list"),
-        (Where(c("n")), "write a comparison"),
+        (where(c("z") > 1), "filter: no record has the field 'z'"),
+        (drop("z"), "drop: no record has the field 'z'"),
+        (rename({"z": "y"}), "rename: no record has the field 'z'"),
+        (explode("z"), "explode: no record has the field 'z'"),
+        (rename({"n": "text"}), "cannot rename 'n' to 'text', which exists"),
+        (explode("text"), "allowed: a list"),
+        (where(c("n")), "write a comparison"),
         (select(y=1 // c("n")), "the record was {'n': 0, 'text': 'b'"),
         (select(y=c("text") + c("n")), "the record was {'n': 1, 'text': 'a'"),
         (select(y=c("set").is_null()), "values that Arrow can hold"),
         (select(y=jr.apply(lambda n: 1 // n, "n", type="int64")), "ZeroDivisionError"),
     ],
 )
-def test_mistake_fails_the_job(operator: Operator, message: str) -> None:
+def test_mistake_fails_the_job(operator: Operation, message: str) -> None:
     rows = [{"n": 1, "text": "a"}, {"n": 0.5, "set": {1}}, {"n": 0, "text": "b"}]
     if "{'n': 0," in message or "Zero" in message:
         del rows[1]

@@ -13,7 +13,7 @@ import pydantic
 import pytest
 
 import jobrunner as jr
-from jobrunner.dataset.keys import Key, parse_key
+from jobrunner.dataset.plan import Key, parse_key
 from jobrunner.dataset.records import folds
 from jobrunner.dataset.records.grouping import ByKeyThenOrder, aggregating
 from tests.integration.inline.test_dataset import both_joins, collect, failure
@@ -46,7 +46,7 @@ def test_fields_of_a_key_are_named_by_position() -> None:
     assert parse_key("groupby", jr.col("a") + 1).names == parse_key("groupby", len).names == ("key",)
     assert parse_key("groupby", [jr.col("a") + 1, "b", jr.lit(1)]).names == ("key_0", "b", "key_2")
     with pytest.raises(jr.SpecError, match="key_0"):
-        aggregating(parse_key("groupby", [jr.lit(1), "key_0"]), {})
+        jr.from_items([]).groupby(jr.lit(1), "key_0").aggregate()
 
 
 @pytest.mark.parametrize("key", ["x", ["x"], lambda row: row["x"]])

@@ -395,8 +395,10 @@ def test_dependency_of_a_dataset_is_compared_and_must_exist(project: Project) ->
 
 def test_files_of_a_dataset_are_found_beside_its_functions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    assert directory_of(read_text("in").to_job().graph) is None
-    assert directory_of(read_text("in").map(len).map(write_lookup_tables).to_job().graph) == os.path.dirname(__file__)
+    assert directory_of(read_text("in").to_job().graph.compiled()) is None
+    assert directory_of(read_text("in").map(len).map(write_lookup_tables).to_job().graph.compiled()) == os.path.dirname(
+        __file__
+    )
 
 
 def write_lookup_tables(number: int) -> None:

@@ -59,7 +59,7 @@ def failure(dataset: jr.Dataset[Any]) -> str:
 
 
 def stage_names(dataset: jr.Dataset[Any]) -> list[str]:
-    return [stage.name for stage in dataset.to_job("parquet").graph.stages]
+    return [stage.name for stage in dataset.to_job("parquet").graph.compiled().stages]
 
 
 # --- types -----------------------------------------------------------------------------------------------------------
@@ -139,7 +139,7 @@ def test_declared_schema_types_the_results_of_functions() -> None:
 )
 def test_wrong_name_or_type_is_refused_before_any_work(mistake: Source, message: str, source: Source) -> None:
     with pytest.raises(jr.SpecError, match=message):
-        mistake(source(shop=["a"], cents=[1], tags=[[1]])).to_job("parquet")
+        mistake(source(shop=["a"], cents=[1], tags=[[1]])).explain()
 
 
 # --- the same values in the same order as for Python values ----------------------------------------------------------

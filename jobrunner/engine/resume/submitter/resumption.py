@@ -27,7 +27,7 @@ from jobrunner.data.storage.urls import (
     refuse_ray_working_directory,
     shown_url,
 )
-from jobrunner.engine.functions.decorators import takes_headers
+from jobrunner.engine.functions.decorators import traits_of
 from jobrunner.engine.functions.pickling import memo_classes
 from jobrunner.engine.functions.user_function import combiner_of
 from jobrunner.engine.graph.stages import JobGraph, Stage
@@ -399,7 +399,7 @@ def _function_roles(stage: Stage, source: int) -> dict[str, object]:
         "map function": functions.map,
         "combine function": combiner_of(functions),
         "partition function": functions.partition,
-        "kind of reduce function": (functions.reduce is not None, takes_headers(functions.reduce)),
+        "kind of reduce function": (functions.reduce is not None, traits_of(functions.reduce).takes_headers),
     }
 
 

@@ -386,7 +386,7 @@ def test_invalid_limits_are_refused(arguments: dict[str, Any], word: str) -> Non
     "make", [partial(Job, map=yields), lambda **limits: jr.read_text("in").flat_map(yields, **limits).to_job()]
 )
 def test_new_limits_keep_finished_work(make: Any) -> None:
-    jobs = make().graph, make(concurrency=2, rate_limit=5).graph
+    jobs = make().graph.compiled(), make(concurrency=2, rate_limit=5).graph.compiled()
     before, after = (JobCodeFingerprints(job, snapshot_of(job), pack_job(job)).stages for job in jobs)
     assert before == after and not any(one.doubts for one in after.values())
 

@@ -1,0 +1,185 @@
+"""The optimizations of a logical plan. Each is a rule: a function from a plan to one with the same records.
+
+No rule depends on another, so the differential test switches off one at a time.
+"""
+
+from collections.abc import Callable, Collection
+
+from msgspec.structs import replace
+
+from jobrunner.dataset.plan import (
+    TOP_RECORDS_MAX,
+    AggregateNode,
+    JoinNode,
+    JoinStrategy,
+    LimitNode,
+    Node,
+    Projection,
+    ProjectNode,
+    SortNode,
+    is_plain,
+    ordered_nodes,
+    topological,
+)
+from jobrunner.dataset.planning.estimates import Estimates
+from jobrunner.dataset.planning.pushdown import push_down_filters
+from jobrunner.dataset.planning.schemas import ResolvedPlan
+
+_Columns = Collection[str] | None  # None stands for whole records.
+
+
+def optimize(plan: ResolvedPlan, *, is_ordered: bool) -> ResolvedPlan:
+    """Apply all rules. With `is_ordered`, the order of the result can be observed."""
+    plan = _with_fixed_joins(plan, is_ordered=is_ordered)
+    for rule in RULES:
+        plan = rule(plan)
+    return plan
+
+
+def _rewritten(plan: ResolvedPlan, rewrite: Callable[[Node, tuple[Node, ...]], Node]) -> ResolvedPlan:
+    """Replace each node by the result of `rewrite`, which also receives the node's new inputs."""
+    copies: dict[Node, Node] = {}
+    for node in topological(plan.root):
+        copies[node] = rewrite(node, tuple(copies[source] for source in node.inputs))
+    return replace(plan, root=copies[plan.root])
+
+
+def repeat_scans(plan: ResolvedPlan) -> ResolvedPlan:
+    """Give each consumer of columnar files its own scan, with its own columns and filters, instead of a stored copy."""
+    nodes = topological(plan.root)
+    if sum(len(node.inputs) for node in nodes) < len(nodes):  # No node has several consumers.
+        return plan
+    repeatable = set[Node]()
+
+    def own_copy(source: Node) -> Node:
+        if source not in repeatable:
+            return source
+        return _rewritten(replace(plan, root=source), lambda node, inputs: plan.copy(node, inputs=inputs)).root
+
+    def rewrite(node: Node, inputs: tuple[Node, ...]) -> Node:
+        is_cheap_scan = node in plan.scans and plan.scans[node].narrow((), ()).is_cheap_to_repeat
+        if is_cheap_scan or (is_plain(node) and inputs[0] in repeatable):
+            repeatable.add(node)
+            return node
+        return plan.copy(node, inputs=tuple(map(own_copy, inputs)))
+
+    return _rewritten(plan, rewrite)
+
+
+def limit_sorts(plan: ResolvedPlan) -> ResolvedPlan:
+    """Make a sort before a limit a top-N."""
+
+    def rewrite(node: Node, inputs: tuple[Node, ...]) -> Node:
+        if isinstance(node, LimitNode) and isinstance(inputs[0], SortNode):
+            count = node.offset + node.count
+            if count <= TOP_RECORDS_MAX:
+                inputs = (plan.copy(inputs[0], count=count),)
+        return plan.copy(node, inputs=inputs)
+
+    return _rewritten(plan, rewrite)
+
+
+# --- columns ---------------------------------------------------------------------------------------------------------
+
+
+def prune_columns(plan: ResolvedPlan) -> ResolvedPlan:
+    """Find the columns or fields of each node that later nodes use, so that no others are read, computed or stored."""
+    used: dict[Node, frozenset[str] | None] = {plan.root: None}
+    if not plan.needs_result:
+        used[plan.root] = frozenset()
+    for node in reversed(topological(plan.root)):
+        own: _Columns = used[node]
+        if own is None and node in plan.schemas:
+            own = plan.schemas[node].names
+        for source, names in zip(node.inputs, _used_inputs(plan, node, own), strict=True):
+            known = used.get(source, frozenset())
+            if known is None or names is None:
+                used[source] = None
+            else:
+                used[source] = known.union(names)
+    return replace(plan, used={node: names for node, names in used.items() if names is not None})
+
+
+def _used_inputs(plan: ResolvedPlan, node: Node, used: _Columns) -> list[_Columns]:
+    """Return the columns that a node needs of each input, to give those that are `used`."""
+    reads = node.reads
+    schemas = plan.input_schemas(node)
+    if isinstance(node, AggregateNode):
+        return [reads]
+    if isinstance(node, ProjectNode) and not schemas:
+        return [_used_fields(node.projection, used)]
+    if used is None or reads is None or (isinstance(node, JoinNode) and not _joins_tables(plan, node)):
+        return [None] * len(node.inputs)
+    if isinstance(node, ProjectNode) and schemas:
+        outputs = node.projection.outputs(schemas[0])
+        return [[column for name in outputs.keys() & used for column in outputs[name].columns]]
+    if isinstance(node, JoinNode) and schemas:
+        added = node.spec.right_names(*schemas)
+        left = [name for name in used if name not in added]
+        right = [added[name] for name in used if name in added]
+        return [[*left, *(node.spec.left.columns or ())], [*right, *(node.spec.right.columns or ())]]
+    return [[*used, *reads]] * len(node.inputs)
+
+
+def _used_fields(projection: Projection, used: _Columns) -> _Columns:
+    if not projection.keeps_others:
+        return projection.reads
+    if used is None or projection.renamed or projection.unnested:  # Any other field may clash with a new name.
+        return None
+    return [*projection.reads, *(name for name in used if name not in projection.computed)]
+
+
+# --- joins -----------------------------------------------------------------------------------------------------------
+
+
+def broadcast_small_sides(plan: ResolvedPlan) -> ResolvedPlan:
+    """Send a small side of a join to every task, so that the other side needs no shuffle."""
+    joins = [node for node in topological(plan.root) if isinstance(node, JoinNode) and node.strategy is None]
+    estimates = Estimates(plan)
+    return replace(plan, strategies={node: _join_strategy(plan, node, estimates.is_small) for node in joins})
+
+
+def _with_fixed_joins(plan: ResolvedPlan, *, is_ordered: bool) -> ResolvedPlan:
+    """Fix the strategy of each join for which the user has chosen one, or whose order can be observed.
+
+    The order depends on the strategy. Each side is therefore measured alone, whichever columns and rows are used later.
+    """
+    ordered = ordered_nodes(plan.root, is_ordered=is_ordered)
+
+    def is_small_alone(side: Node, as_records: bool) -> bool:
+        alone = prune_columns(push_down_filters(replace(plan, root=side, needs_result=True)))
+        return Estimates(alone).is_small(alone.root, as_records)
+
+    def rewrite(node: Node, inputs: tuple[Node, ...]) -> Node:
+        if isinstance(node, JoinNode) and (node in ordered or node.broadcast is not None):
+            return plan.copy(node, inputs=inputs, strategy=_join_strategy(plan, node, is_small_alone))
+        return plan.copy(node, inputs=inputs)
+
+    return _rewritten(plan, rewrite)
+
+
+def _join_strategy(plan: ResolvedPlan, node: JoinNode, is_small: Callable[[Node, bool], bool]) -> JoinStrategy:
+    left, right = node.inputs
+    spec = node.spec
+    if spec.how == "outer" or node.broadcast is False:
+        return "shuffle"
+    as_records = not _joins_tables(plan, node)
+    needs_left_fields = as_records and spec.suffix is not None and not spec.filters
+    if node.broadcast or (not needs_left_fields and is_small(right, as_records)):
+        return "broadcast right"
+    if spec.how == "inner" and not as_records and is_small(left, as_records):
+        return "broadcast left"
+    return "shuffle"
+
+
+def _joins_tables(plan: ResolvedPlan, node: JoinNode) -> bool:
+    schemas = plan.input_schemas(node)
+    if schemas is None:
+        return False
+    from jobrunner.dataset.planning.type_rules import key_types  # Lazy, because it imports pyarrow.
+
+    return key_types(node.spec, *schemas) is not None
+
+
+# The last two annotate the nodes, so no rule that rewrites the plan may follow them.
+RULES = (repeat_scans, push_down_filters, limit_sorts, prune_columns, broadcast_small_sides)
