@@ -34,7 +34,7 @@ from jobrunner.support.errors import BadInput, SpecError
 from jobrunner.support.spec.plan_values import InputFile
 
 if TYPE_CHECKING:
-    from jobrunner.support.encoding.arrow import Integers
+    from jobrunner.data.columns.arrow import Integers
 
 _LF = ord("\n")
 _CR = ord("\r")

@@ -21,7 +21,7 @@ from jobrunner.engine.functions.decorators import stage_function
 from jobrunner.support.errors import SpecError
 
 if TYPE_CHECKING:
-    from jobrunner.support.encoding.arrow import Bytes, Integers
+    from jobrunner.data.columns.arrow import Bytes, Integers
 
 logger = logging.getLogger(__name__)
 

@@ -17,7 +17,7 @@ from jobrunner.data.formats.lazy_imports import arrow, np, pa, pc
 from jobrunner.support.errors import TaskError
 
 if TYPE_CHECKING:
-    from jobrunner.support.encoding.arrow import Bytes, Integers
+    from jobrunner.data.columns.arrow import Bytes, Integers
 
 BLOCK_BYTES = 1 << 20
 # Separates key and value where no program sees them. Unlike a tab it cannot occur in a key, because it ends a line.

@@ -14,7 +14,7 @@ from decimal import Decimal
 import pyarrow as pa
 from rich.cells import cell_len, set_cell_size
 
-from jobrunner.support.encoding.arrow import NoPythonValue, python_values
+from jobrunner.data.columns.arrow import NoPythonValue, python_values
 
 _GAP = "  "
 _VALUE_WIDTH_MAX = 40

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from itertools import repeat
 from typing import Any, TypeVar
 
-from jobrunner.data.formats.values.fields import as_row
+from jobrunner.data.columns.fields import as_row
 from jobrunner.engine.functions.context import refute, suspect
 from jobrunner.support.errors import Fatal
 

@@ -11,7 +11,7 @@ from pathlib import PurePath
 from types import NoneType
 from typing import Any
 
-from jobrunner.data.formats.values.fields import as_row
+from jobrunner.data.columns.fields import as_row
 from jobrunner.dataset.fields import FieldReader, blame
 from jobrunner.dataset.plan import Key
 from jobrunner.engine.functions.user_function import TimedCalls, UserFunction, prepare_callable

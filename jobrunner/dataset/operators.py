@@ -20,10 +20,10 @@ from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 import msgspec
 
+from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.inputs import RowConversionError, rows_of
 from jobrunner.data.formats.lazy_imports import object_reuse, pa, value_batches
 from jobrunner.data.formats.textual.text import WHOLE_LINE
-from jobrunner.data.formats.values.fields import as_row
 from jobrunner.dataset.fields import blame
 from jobrunner.dataset.origins import file_mark, sliced, task_cursor
 from jobrunner.dataset.plan import BatchFormat

@@ -21,7 +21,7 @@ from jobrunner.support.ids import RecordPosition
 if TYPE_CHECKING:
     import pyarrow as pa
 
-    from jobrunner.support.encoding.arrow import Integers
+    from jobrunner.data.columns.arrow import Integers
 
 
 class _SelectedPositions(RecordReader):

@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from jobrunner.client.job import Job
 from jobrunner.client.submission.planning_lock import exclusive
+from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.outputs import OutputFormat
 from jobrunner.data.formats.tabular.arrow_ipc import Arrow, ArrowStream
-from jobrunner.data.formats.values.fields import as_row
 from jobrunner.data.storage.filesystem import storage_errors
 from jobrunner.dataset.operators import Fused, dict_rows
 from jobrunner.dataset.plan import (
@@ -276,7 +276,7 @@ def _as_rows(records: Sequence[object]) -> tuple[list[object], list[Mapping[obje
 
 def as_text(first_rows: pa.Table | list[object]) -> str:
     """Return the result of `Runs.first_rows` as a table for a terminal."""
-    from jobrunner.data.formats.values.rows import column_of
+    from jobrunner.data.columns.rows import column_of
     from jobrunner.data.formats.values.types import ColumnTypeError
     from jobrunner.dataset.display import format_table
 

@@ -20,13 +20,13 @@ from typing import Any
 import pyarrow as pa
 from msgspec.structs import replace
 
+from jobrunner.data.columns.rows import capture_rows, field_names
 from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, InputFormat, ReadContext, open_range, open_split
 from jobrunner.data.formats.outputs import OutputFormat, PartWriter, StoredPart, writing, writing_rows
 from jobrunner.data.formats.registry import input_format, is_built_in, output_format
 from jobrunner.data.formats.textual.lines import LineFormat
 from jobrunner.data.formats.values.batches import BatchConversionError
 from jobrunner.data.formats.values.row_buffer import RowBuffer
-from jobrunner.data.formats.values.rows import capture_rows, field_names
 from jobrunner.data.storage.filesystem import stat_input
 from jobrunner.engine.shipping.bundle import pickle_code
 from jobrunner.support.spec.plan_values import (

@@ -20,13 +20,13 @@ from jobrunner.client.submission.planning_lock import exclusive
 from jobrunner.client.submission.preparation import make_request
 from jobrunner.commit.committer import AttemptFiles
 from jobrunner.commit.directory.attempt import AttemptWriters, OutputWriter
+from jobrunner.data.columns.object_reuse import copy_if_mutable
+from jobrunner.data.columns.rows import field_names
 from jobrunner.data.formats.bad_records import BadRecords
 from jobrunner.data.formats.inputs import RecordReader
 from jobrunner.data.formats.outputs import as_pair
 from jobrunner.data.formats.values.batches import batches_of
-from jobrunner.data.formats.values.object_reuse import copy_if_mutable
 from jobrunner.data.formats.values.row_buffer import RowBuffer
-from jobrunner.data.formats.values.rows import field_names
 from jobrunner.data.formats.values.spool import WriterContext
 from jobrunner.data.storage.blobs import BlobSpools
 from jobrunner.engine.functions.context import SplitInfo, Task, is_built_in

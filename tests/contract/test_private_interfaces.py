@@ -158,7 +158,7 @@ def test_pickle_of_arrow_array_has_null_count_third():
 
 
 def test_arrow_has_acero_and_zones_in_its_extension_modules():
-    """support.encoding.arrow"""
+    """data.columns.arrow"""
     for name in ("AggregateNodeOptions", "Declaration", "TableSourceNodeOptions"):
         assert find(f"pyarrow._acero:{name}") is find(f"pyarrow.acero:{name}")
     assert pa.lib.string_to_tzinfo("+05:30").utcoffset(None) == timedelta(hours=5.5)

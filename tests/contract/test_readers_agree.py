@@ -21,8 +21,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from jobrunner import Csv, Job, JsonLines, Parquet, Step, batch
+from jobrunner.data.columns.arrow import python_values
 from jobrunner.data.formats.inputs import InputFormat
-from jobrunner.support.encoding.arrow import python_values
 from jobrunner.support.errors import BadInput
 from jobrunner.support.spec.plan_values import FileRange, InputFile, InputPlan
 from jobrunner.testing import run_inline

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, BinaryIO
 
 import msgspec
 
+from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.detection import escape_surrogates, open_text
 from jobrunner.data.formats.outputs import OutputFormat, RowWriter
 from jobrunner.data.formats.textual.lines import BLOCK_BYTES, SKIPPED_CHARS_MAX, LineFormat
-from jobrunner.data.formats.values.fields import as_row
 from jobrunner.data.storage.filesystem import open_input, read_exactly
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import Fatal

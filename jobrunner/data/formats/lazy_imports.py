@@ -31,24 +31,24 @@ if TYPE_CHECKING:
     import pyarrow.csv as pa_csv
     import pyarrow.parquet as pq
 
+    from jobrunner.data.columns import arrow, object_reuse
+    from jobrunner.data.columns import rows as row_values
     from jobrunner.data.formats.values import batches as value_batches
-    from jobrunner.data.formats.values import json_columns, object_reuse
-    from jobrunner.data.formats.values import rows as row_values
+    from jobrunner.data.formats.values import json_columns
     from jobrunner.data.formats.values import text_types as value_texts
     from jobrunner.data.formats.values import types as value_types
     from jobrunner.data.storage import compression
-    from jobrunner.support.encoding import arrow
 else:
     np = _LazyModule("numpy")
     pa = _LazyModule("pyarrow")
     pc = _LazyModule("pyarrow.compute")
     pa_csv = _LazyModule("pyarrow.csv")
     pq = _LazyModule("pyarrow.parquet")
-    arrow = _LazyModule("jobrunner.support.encoding.arrow")
+    arrow = _LazyModule("jobrunner.data.columns.arrow")
     value_batches = _LazyModule("jobrunner.data.formats.values.batches")
     json_columns = _LazyModule("jobrunner.data.formats.values.json_columns")
-    object_reuse = _LazyModule("jobrunner.data.formats.values.object_reuse")
-    row_values = _LazyModule("jobrunner.data.formats.values.rows")
+    object_reuse = _LazyModule("jobrunner.data.columns.object_reuse")
+    row_values = _LazyModule("jobrunner.data.columns.rows")
     value_texts = _LazyModule("jobrunner.data.formats.values.text_types")
     value_types = _LazyModule("jobrunner.data.formats.values.types")
     compression = _LazyModule("jobrunner.data.storage.compression")

@@ -8,6 +8,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from jobrunner.data.columns.arrow import text_scalar
 from jobrunner.dataset.expressions.arguments import DIGITS_MAX
 from jobrunner.dataset.expressions.arrays import (
     EXACT,
@@ -41,7 +42,6 @@ from jobrunner.dataset.expressions.exact_numbers import (
     measured,
 )
 from jobrunner.dataset.expressions.times import DAY_NS, common_unit, tick_ns, ticks_of
-from jobrunner.support.encoding.arrow import text_scalar
 
 _OPERATORS: dict[str, Callable[[Numbers, Numbers], Numbers]] = {
     "+": operator.add,

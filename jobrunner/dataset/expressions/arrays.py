@@ -13,9 +13,7 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.data.formats.values.types import ColumnTypeError
-from jobrunner.dataset.expressions.errors import Mismatch, NoResult
-from jobrunner.support.encoding.arrow import (
+from jobrunner.data.columns.arrow import (
     NoPythonValue,
     cast_bytes,
     number_column,
@@ -23,6 +21,8 @@ from jobrunner.support.encoding.arrow import (
     python_values,
     text_column,
 )
+from jobrunner.data.formats.values.types import ColumnTypeError
+from jobrunner.dataset.expressions.errors import Mismatch, NoResult
 
 Mask = npt.NDArray[np.bool_]
 Numbers = npt.NDArray[Any]

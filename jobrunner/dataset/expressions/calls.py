@@ -9,14 +9,14 @@ from itertools import islice, repeat, starmap
 
 import pyarrow as pa
 
-from jobrunner.data.formats.values.object_reuse import copy_if_mutable
-from jobrunner.data.formats.values.rows import column_of
+from jobrunner.data.columns.arrow import python_values
+from jobrunner.data.columns.object_reuse import copy_if_mutable
+from jobrunner.data.columns.rows import column_of
 from jobrunner.dataset.expressions.arrays import locating, repeated
 from jobrunner.dataset.expressions.errors import NoResult
 from jobrunner.engine.functions.context import OutsideTask, task
 from jobrunner.engine.functions.timing import FunctionTimer
 from jobrunner.engine.functions.user_function import AWAIT_IT, UserFunction
-from jobrunner.support.encoding.arrow import python_values
 
 _RUN_CALLS_MAX = 64  # Between two reports of progress.
 _RUN_S = 0.001  # A longer run of calls is followed by single calls.

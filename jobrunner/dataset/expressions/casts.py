@@ -14,7 +14,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.data.formats.values.rows import arrow_type, conform, row_type, widened
+from jobrunner.data.columns.arrow import cast_bytes, python_values, text_column
+from jobrunner.data.columns.rows import arrow_type, conform, row_type, widened
 from jobrunner.data.formats.values.types import ColumnTypeError
 from jobrunner.dataset.expressions.arguments import DIGITS_MAX
 from jobrunner.dataset.expressions.arrays import (
@@ -50,7 +51,6 @@ from jobrunner.dataset.expressions.parsing import parse_timestamps, to_date
 from jobrunner.dataset.expressions.text import all_match
 from jobrunner.dataset.expressions.times import DAY_NS, SECOND_NS, common_unit, in_ticks, tick_ns
 from jobrunner.dataset.expressions.zones import zone_named
-from jobrunner.support.encoding.arrow import cast_bytes, python_values, text_column
 
 _NUMBER = re.compile(r"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d{1,3})?", re.ASCII)
 _SURE_DIGITS = {16: 3, 32: 6, 64: 15}  # A float of this many bits keeps any number with this many digits.

@@ -8,7 +8,7 @@ from decimal import Decimal
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.formats.values.rows import column_of
+from jobrunner.data.columns.rows import column_of
 from jobrunner.data.formats.values.types import ColumnTypeError
 from jobrunner.dataset.expressions.arguments import DIGITS_MAX
 from jobrunner.dataset.expressions.arrays import Family, family

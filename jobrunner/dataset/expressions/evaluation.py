@@ -13,6 +13,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from jobrunner.data.columns.arrow import NoPythonValue, number_column, python_values
 from jobrunner.dataset.expressions import arithmetic, casts, comparisons, parsing, text, times
 from jobrunner.dataset.expressions.arguments import shown_value
 from jobrunner.dataset.expressions.arrays import Family, Numbers, family, is_true, plain, repeated, take_rows
@@ -24,7 +25,6 @@ from jobrunner.dataset.expressions.exact_numbers import DeferredArray, Operand, 
 from jobrunner.dataset.expressions.tree import ARITHMETIC, COMPARISONS, Call, Column, Expression, FunctionCall, Literal
 from jobrunner.engine.functions.context import OutsideTask, refute, suspect
 from jobrunner.engine.functions.user_function import UserFunction, prepare_callable
-from jobrunner.support.encoding.arrow import NoPythonValue, number_column, python_values
 
 __all__ = ["Evaluator", "ExpressionError", "RowError", "result_type", "to_float64"]
 

@@ -8,9 +8,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from jobrunner.data.columns.arrow import number_column, python_values, text_column
 from jobrunner.dataset.expressions.arrays import Family, family, is_true, locating
 from jobrunner.dataset.expressions.errors import Mismatch, NoResult
-from jobrunner.support.encoding.arrow import number_column, python_values, text_column
 
 # The characters that Python's `str.strip` removes.
 _WHITE_SPACE = (

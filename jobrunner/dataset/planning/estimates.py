@@ -13,11 +13,11 @@ from typing import NamedTuple
 
 from jobrunner.client.job import Input
 from jobrunner.client.submission.pipes import pipe_name
+from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.inputs import FileInputFormat
 from jobrunner.data.formats.lazy_imports import pa
 from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.formats.textual.lines import LineFormat
-from jobrunner.data.formats.values.fields import as_row
 from jobrunner.data.formats.values.items import Items
 from jobrunner.data.storage.filesystem import read_head
 from jobrunner.data.storage.partition_columns import file_columns

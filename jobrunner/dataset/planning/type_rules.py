@@ -4,8 +4,8 @@ from collections.abc import Iterable, Sequence
 
 import pyarrow as pa
 
+from jobrunner.data.columns.rows import is_struct_with_union
 from jobrunner.data.formats.tabular.widening import NoCommonType, plain_schema, wider_type
-from jobrunner.data.formats.values.rows import is_struct_with_union
 from jobrunner.dataset.expressions.evaluation import result_type
 from jobrunner.dataset.expressions.tree import Column, Expression
 from jobrunner.dataset.plan import (

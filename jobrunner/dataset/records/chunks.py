@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 from itertools import groupby, islice
 from typing import Any, TypeVar
 
-from jobrunner.data.formats.values.object_reuse import item_bytes, own_copy
+from jobrunner.data.columns.object_reuse import item_bytes, own_copy
 from jobrunner.dataset.fields import blame
 from jobrunner.dataset.origins import task_cursor
 from jobrunner.engine.functions.context import task

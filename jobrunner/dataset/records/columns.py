@@ -7,8 +7,8 @@ two calls in one job need different names.
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
+from jobrunner.data.columns.fields import Fields, as_row
 from jobrunner.data.formats.lazy_imports import object_reuse
-from jobrunner.data.formats.values.fields import Fields, as_row
 from jobrunner.dataset.expressions.tree import Expression
 from jobrunner.dataset.fields import FieldReader, blame
 from jobrunner.dataset.operators import Operator
@@ -108,7 +108,7 @@ class Explode(Operator, frozen=True):
     method: str = "explode"
 
     def run(self, items: Iterator[object]) -> Iterator[Fields]:
-        from jobrunner.data.formats.values.object_reuse import own_copy
+        from jobrunner.data.columns.object_reuse import own_copy
 
         name = self.name
         for row in _rows_of(items, self.method, [name]):

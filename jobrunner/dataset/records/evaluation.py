@@ -18,7 +18,8 @@ from uuid import UUID
 import msgspec
 import pyarrow as pa
 
-from jobrunner.data.formats.values.rows import capture_rows, column_of, struct_of
+from jobrunner.data.columns.arrow import NoPythonValue, python_values
+from jobrunner.data.columns.rows import capture_rows, column_of, struct_of
 from jobrunner.data.formats.values.types import ColumnTypeError
 from jobrunner.dataset.expressions.errors import ExpressionError, RowError
 from jobrunner.dataset.expressions.evaluation import Evaluator
@@ -26,7 +27,6 @@ from jobrunner.dataset.expressions.tree import Call, Column, Expression
 from jobrunner.dataset.fields import FieldReader
 from jobrunner.dataset.records.chunks import Chunk
 from jobrunner.engine.functions.context import task
-from jobrunner.support.encoding.arrow import NoPythonValue, python_values
 from jobrunner.support.encoding.missing_values import is_missing
 from jobrunner.support.errors import Fatal
 

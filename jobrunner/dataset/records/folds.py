@@ -36,7 +36,7 @@ from jobrunner.engine.functions.reducers import (
 if TYPE_CHECKING:
     import sqlite3
 
-    from jobrunner.support.encoding.arrow import Words
+    from jobrunner.data.columns.arrow import Words
 
 _SET_VALUES_MAX = 200_000  # Distinct values of one group that are held in memory.
 _HELD_NUMBERS_MAX = 250_000  # Numbers of one group that a quantile holds in memory.

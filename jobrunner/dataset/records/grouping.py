@@ -14,8 +14,8 @@ from typing import Any
 
 import msgspec
 
+from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.lazy_imports import object_reuse
-from jobrunner.data.formats.values.fields import as_row
 from jobrunner.dataset.keys import (
     CANONICAL_TYPES,
     KeyReader,

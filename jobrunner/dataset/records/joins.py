@@ -24,8 +24,8 @@ from typing import IO, Any, TypeVar
 
 import msgspec
 
+from jobrunner.data.columns.fields import Fields, as_row
 from jobrunner.data.formats.lazy_imports import object_reuse
-from jobrunner.data.formats.values.fields import Fields, as_row
 from jobrunner.dataset.keys import KeyReader, canonical, keyed_records
 from jobrunner.dataset.operators import Group, Operator, Pair
 from jobrunner.dataset.plan import JoinSpec, Key

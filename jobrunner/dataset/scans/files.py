@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from jobrunner.client.job import Input
 from jobrunner.client.submission.input_check import check_directories
 from jobrunner.client.submission.pipes import pipe_name, read_pipe_ahead
+from jobrunner.data.columns.arrow import text_column
 from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, ReadContext, ScanWork, TableSize, open_range
 from jobrunner.data.formats.lazy_imports import row_values, value_texts
 from jobrunner.data.formats.projection import NarrowedFiles
@@ -39,7 +40,6 @@ from jobrunner.dataset.scans.interface import (
     refuse_other_columns,
 )
 from jobrunner.dataset.scans.pruning import may_match, value_type
-from jobrunner.support.encoding.arrow import text_column
 from jobrunner.support.errors import BadInput, CorruptData, JobrunnerError, SpecError
 from jobrunner.support.settings.structs import InputSection, Settings
 from jobrunner.support.spec.plan_values import InputFile

@@ -11,12 +11,12 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
+from jobrunner.data.columns.arrow import numbers_of
 from jobrunner.data.formats.tabular.value_ranges import ValueRange, array_of_bounds, has_bounds
 from jobrunner.data.formats.tabular.widening import batch_of
 from jobrunner.dataset.expressions.errors import ExpressionError, RowError
 from jobrunner.dataset.expressions.evaluation import Evaluator
 from jobrunner.dataset.expressions.tree import COMPARISONS, Call, Column, Expression, Literal, conjuncts, disjuncts
-from jobrunner.support.encoding.arrow import numbers_of
 
 Mask = np.ndarray[tuple[int, ...], np.dtype[np.bool_]]  # One element for each block.
 RangesOf = Callable[[str, pa.DataType], Sequence[ValueRange]]  # Takes the name and the `value_type` of a column.

@@ -19,6 +19,7 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
+from jobrunner.data.columns.arrow import Integers, number_column, numbers_of
 from jobrunner.dataset.expressions.evaluation import to_float64
 from jobrunner.dataset.operators import OnBatches, Operator
 from jobrunner.dataset.plan import HIDDEN
@@ -45,7 +46,6 @@ from jobrunner.dataset.tables.keys import Groups, SortKey, comparable, float_val
 from jobrunner.dataset.tables.sorting import group_pieces, sorted_batches
 from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.engine.functions.reducers import Collect, Count, Distinct, First, Max, Mean, Min, Quantile, Reducer, Sum
-from jobrunner.support.encoding.arrow import Integers, number_column, numbers_of
 from jobrunner.support.errors import Fatal
 
 Fold = Literal["count", "sum", "min", "max", "first", "list", "distinct", "quantile"]

@@ -7,11 +7,11 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.data.formats.values.rows import conform, without_dictionaries
+from jobrunner.data.columns.arrow import Integers, number_column, numbers_of
+from jobrunner.data.columns.rows import conform, without_dictionaries
 from jobrunner.data.formats.values.spool import TableSpool, WriterContext
 from jobrunner.dataset.origins import derived
 from jobrunner.engine.functions.context import task
-from jobrunner.support.encoding.arrow import Integers, number_column, numbers_of
 
 Mask = npt.NDArray[np.bool_]
 Columns = dict[str, pa.Array]

@@ -13,9 +13,10 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from jobrunner.data.columns.arrow import NoPythonValue, binary_column, numbers_of, python_values
+from jobrunner.data.columns.rows import conform
 from jobrunner.data.formats.tabular.widening import ConversionError, conform_batch
 from jobrunner.data.formats.values.batches import batch_of_rows
-from jobrunner.data.formats.values.rows import conform
 from jobrunner.data.formats.values.types import ColumnTypeError
 from jobrunner.dataset.expressions.errors import ExpressionError, RowError
 from jobrunner.dataset.expressions.evaluation import Evaluator
@@ -50,7 +51,6 @@ from jobrunner.dataset.tables.batches import (
 from jobrunner.dataset.tables.keys import value_type
 from jobrunner.engine.functions.context import task
 from jobrunner.engine.functions.keys import encode_key
-from jobrunner.support.encoding.arrow import NoPythonValue, binary_column, numbers_of, python_values
 from jobrunner.support.errors import Fatal
 from jobrunner.support.spec.error_policy import ErrorPolicy
 

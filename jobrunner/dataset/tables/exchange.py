@@ -6,6 +6,7 @@ from itertools import chain, compress, count
 import numpy as np
 import pyarrow as pa
 
+from jobrunner.data.columns.arrow import Integers, number_column, numbers_of
 from jobrunner.dataset.operators import OnBatches, Operator
 from jobrunner.dataset.origins import sliced
 from jobrunner.dataset.tables.batches import (
@@ -21,7 +22,6 @@ from jobrunner.dataset.tables.batches import (
 from jobrunner.dataset.tables.keys import Codes, row_hashes, stable_order
 from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.engine.shuffle.kernels.partition import mix, partition_of
-from jobrunner.support.encoding.arrow import Integers, number_column, numbers_of
 
 Part = tuple[int, pa.RecordBatch]
 

@@ -6,6 +6,7 @@ Arrow's sums wrap around silently, so integers and decimals are added here, as 6
 import numpy as np
 import pyarrow as pa
 
+from jobrunner.data.columns.arrow import Integers, number_column
 from jobrunner.dataset.tables.batches import Mask, list_items, validity, with_validity
 from jobrunner.dataset.tables.keys import (
     NAN_NUMBER,
@@ -20,7 +21,6 @@ from jobrunner.dataset.tables.keys import (
     value_type,
     words_of,
 )
-from jobrunner.support.encoding.arrow import Integers, number_column
 
 _INT64 = np.iinfo(np.int64)
 _ROW_DIGITS = 19  # A sum of up to 2**63 values has at most this many more digits than one value.

@@ -17,6 +17,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from jobrunner.data.columns.arrow import Bytes, Integers, number_column, numbers_of
 from jobrunner.dataset.operators import OnBatches, Operator
 from jobrunner.dataset.origins import derived
 from jobrunner.dataset.plan import How
@@ -42,7 +43,6 @@ from jobrunner.dataset.tables.batches import (
 from jobrunner.dataset.tables.exchange import LEVELS_MAX, Edges, broadcast, bucket_count, spill_buckets
 from jobrunner.dataset.tables.keys import Codes, comparable, stable_order, stored
 from jobrunner.engine.functions.context import StoredBatches, task
-from jobrunner.support.encoding.arrow import Bytes, Integers, number_column, numbers_of
 
 _MISSING = -1
 

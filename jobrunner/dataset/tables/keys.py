@@ -15,9 +15,9 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from jobrunner.data.columns.arrow import Integers, Words, numbers_of, numpy_type
 from jobrunner.dataset.tables.batches import Mask, concatenated, selected, validity, with_validity
 from jobrunner.engine.shuffle.kernels.partition import hash_column, mix
-from jobrunner.support.encoding.arrow import Integers, Words, numbers_of, numpy_type
 
 _CODES_MAX = 1 << 32  # Of one column. The product with the number of rows must fit in 63 bits.
 _INT64_MAX = (1 << 63) - 1

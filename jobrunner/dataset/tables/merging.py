@@ -22,6 +22,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from jobrunner.data.columns import rows as row_values
+from jobrunner.data.columns.arrow import Integers, binary_column, number_column, numbers_of, python_values
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat
 from jobrunner.data.formats.lakehouse.merging import (
     INTERVALS_MAX,
@@ -34,7 +36,6 @@ from jobrunner.data.formats.lakehouse.scan import SnapshotScan, read_scan, witho
 from jobrunner.data.formats.lakehouse.table import Footprint, Interval, KeyRanges, MergeRule
 from jobrunner.data.formats.registry import load_format
 from jobrunner.data.formats.tabular.value_ranges import bounds_of
-from jobrunner.data.formats.values import rows as row_values
 from jobrunner.data.formats.values.known_columns import KnownColumns
 from jobrunner.data.formats.values.types import ColumnTypeError
 from jobrunner.dataset.fields import FieldReader, blame
@@ -59,7 +60,6 @@ from jobrunner.dataset.tables.keys import Codes, SortKey, comparable, group_star
 from jobrunner.dataset.tables.sorting import sorted_batches
 from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.protocol.values import FOOTPRINT
-from jobrunner.support.encoding.arrow import Integers, binary_column, number_column, numbers_of, python_values
 from jobrunner.support.errors import Fatal
 from jobrunner.support.spec.column_types import ColumnType
 from jobrunner.support.spec.file_counts import DELETED, INSERTED, MERGED, UPDATED

@@ -23,6 +23,7 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from jobrunner.data.columns.arrow import Integers, number_column, numbers_of
 from jobrunner.dataset.operators import Group, OnBatches, Operator, Steps, dict_rows, small_batches
 from jobrunner.dataset.tables.batches import (
     SpilledBatches,
@@ -42,7 +43,6 @@ from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.engine.functions.timing import as_input
 from jobrunner.engine.functions.total_order import CUT_BYTES_MAX, CUT_KEYS, task_keys
 from jobrunner.engine.shuffle.kernels.groups import read_once
-from jobrunner.support.encoding.arrow import Integers, number_column, numbers_of
 
 Floats = npt.NDArray[np.float64]
 

@@ -41,7 +41,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.support.encoding.arrow import (
+from jobrunner.data.columns.arrow import (
     Bytes,
     Integers,
     NoPythonValue,

@@ -15,7 +15,7 @@ from typing import Any, cast
 
 import pyarrow as pa
 
-from jobrunner.data.formats.values.object_reuse import copy_pair_if_mutable
+from jobrunner.data.columns.object_reuse import copy_pair_if_mutable
 from jobrunner.engine.functions.context import Task
 from jobrunner.engine.functions.decorators import Takes
 from jobrunner.engine.functions.timing import as_input

@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from jobrunner.data.formats.values.object_reuse import is_large, own_copy
+from jobrunner.data.columns.object_reuse import is_large, own_copy
 from jobrunner.engine.functions.context import PROGRESS_S, AsyncCall, SharedSplit, SplitInfo, current_call, task
 from jobrunner.engine.functions.rate_limit import RateLimiter
 from jobrunner.engine.functions.slot_state import slot_state

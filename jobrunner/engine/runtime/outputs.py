@@ -24,13 +24,13 @@ import pyarrow as pa
 from jobrunner.commit.committer import AttemptFiles
 from jobrunner.commit.directory.attempt import OutputWriter
 from jobrunner.commit.directory.paths import part_name
+from jobrunner.data.columns.object_reuse import MIXED_RESULTS, is_pair, is_row
+from jobrunner.data.columns.rows import capture_rows, capture_table
 from jobrunner.data.formats.bad_records import KeptRecordFormat
 from jobrunner.data.formats.outputs import BadOutput, PartWriter, writing_rows
 from jobrunner.data.formats.registry import row_output
 from jobrunner.data.formats.values.file_sizes import FileDivision
-from jobrunner.data.formats.values.object_reuse import MIXED_RESULTS, is_pair, is_row
 from jobrunner.data.formats.values.row_buffer import Parcel, RowBuffer, as_bad_output
-from jobrunner.data.formats.values.rows import capture_rows, capture_table
 from jobrunner.data.formats.values.spool import TableSpool, WriterContext
 from jobrunner.engine.functions.context import Task
 from jobrunner.engine.functions.keys import encode_keys

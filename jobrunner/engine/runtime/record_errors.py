@@ -14,8 +14,8 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
+from jobrunner.data.columns.object_reuse import own_copy
 from jobrunner.data.formats.bad_records import BadRecords
-from jobrunner.data.formats.values.object_reuse import own_copy
 from jobrunner.engine.functions.context import PROGRESS_S, AsyncCall, current_call, task
 from jobrunner.engine.functions.rate_limit import RETRY_DELAY_MAX_S, CallLimits
 from jobrunner.engine.runtime.user_code import RecordCursor, original_error, summary

@@ -291,19 +291,19 @@ def _import_modules() -> None:
     import pyarrow.compute
 
     import jobrunner
+    import jobrunner.data.columns.arrow
     import jobrunner.data.storage.compression
     import jobrunner.engine.runtime.map_task
     import jobrunner.engine.runtime.reduce_task
-    import jobrunner.support.encoding.arrow
     import jobrunner.worker.process.commit_task
     import jobrunner.worker.process.slot
     from jobrunner.protocol.worker import MapOutputs, Winners
 
     assert jobrunner.Job is not None  # Triggers the lazy import, which nearly every job needs.
     # Given a list, pyarrow would try to import pandas.
-    numbers = jobrunner.support.encoding.arrow.number_column(numpy.array([1, 2, 3]))
+    numbers = jobrunner.data.columns.arrow.number_column(numpy.array([1, 2, 3]))
     table = pyarrow.table({"key": pyarrow.compute.cast(numbers, pyarrow.string()), "value": numbers})
-    jobrunner.support.encoding.arrow.aggregate(table, [("value", "sum")])
+    jobrunner.data.columns.arrow.aggregate(table, [("value", "sum")])
     pyarrow.compute.cast(table["value"], pyarrow.float64())
     for kind in (ipc.ExecuteAttempt, MapOutputs, Winners):
         msgspec.msgpack.Decoder(kind)

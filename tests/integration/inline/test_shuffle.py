@@ -21,7 +21,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from jobrunner import Job, task
-from jobrunner.data.formats.values.object_reuse import RefilledList
+from jobrunner.data.columns.object_reuse import RefilledList
 from jobrunner.engine.functions.keys import UnsupportedKey, encode_keys
 from jobrunner.engine.functions.reducers import (
     BadValue,

@@ -16,10 +16,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from jobrunner import Job, named_output, param, task
+from jobrunner.data.columns.arrow import number_column, numbers_of
 from jobrunner.engine.functions.context import StoredBatches
 from jobrunner.engine.functions.decorators import stage_function
 from jobrunner.engine.graph.builder import GraphBuilder
-from jobrunner.support.encoding.arrow import number_column, numbers_of
 
 NUMBERS = [number * 37 % 600 for number in range(600)]
 FACTOR = 3

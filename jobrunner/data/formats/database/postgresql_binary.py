@@ -19,9 +19,9 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
+from jobrunner.data.columns.arrow import Bytes, Integers, number_column, numpy_type
 from jobrunner.data.formats.database.source import InexactValueError
 from jobrunner.data.formats.values import text_types
-from jobrunner.support.encoding.arrow import Bytes, Integers, number_column, numpy_type
 
 HEADER_BYTES = 19
 TRAILER = b"\xff\xff"

@@ -28,6 +28,7 @@ from deltalake.transaction import (
     create_table_with_add_actions,
 )
 
+from jobrunner.data.columns.arrow import numbers_of
 from jobrunner.data.formats.lakehouse.delta_statistics import encode_statistics
 from jobrunner.data.formats.lakehouse.file_ranges import delta_ranges
 from jobrunner.data.formats.lakehouse.scan import (
@@ -58,7 +59,6 @@ from jobrunner.data.formats.lakehouse.table import (
 from jobrunner.data.formats.tabular.value_ranges import ValueRange, constant_range, has_bounds
 from jobrunner.data.storage.filesystem import open_filesystem
 from jobrunner.data.storage.urls import is_local, scheme_of
-from jobrunner.support.encoding.arrow import numbers_of
 from jobrunner.support.errors import SpecError
 from jobrunner.support.failpoints import failpoint
 from jobrunner.support.ids import JobId

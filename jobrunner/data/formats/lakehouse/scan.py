@@ -19,6 +19,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from jobrunner.data.columns.arrow import number_column, numbers_of, text_scalar
 from jobrunner.data.formats.inputs import InputSplit, ReadContext
 from jobrunner.data.formats.lakehouse.schemas import FIELD_ID, children, encode_schema, field_id, rebuild
 from jobrunner.data.formats.tabular.columnar import VARIANT, describe_undecoded
@@ -28,7 +29,6 @@ from jobrunner.data.formats.tabular.value_ranges import Bound, array_of_bounds
 from jobrunner.data.formats.tabular.widening import batch_of
 from jobrunner.data.storage.filesystem import open_input
 from jobrunner.data.storage.urls import shown_url
-from jobrunner.support.encoding.arrow import number_column, numbers_of, text_scalar
 from jobrunner.support.errors import BadInput, SpecError
 
 if TYPE_CHECKING:

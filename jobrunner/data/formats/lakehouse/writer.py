@@ -15,6 +15,7 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 from msgspec.structs import replace
 
+from jobrunner.data.columns.rows import arrow_type, conform
 from jobrunner.data.formats.lakehouse.evolution import evolved_schema, fitted_schema, missing_column, typed_fields
 from jobrunner.data.formats.lakehouse.schemas import (
     encode_schema,
@@ -29,7 +30,6 @@ from jobrunner.data.formats.outputs import BadOutput
 from jobrunner.data.formats.tabular.parquet import ParquetRowWriter
 from jobrunner.data.formats.values.known_columns import NEW_COLUMN_FIX
 from jobrunner.data.formats.values.row_buffer import as_bad_output
-from jobrunner.data.formats.values.rows import arrow_type, conform
 from jobrunner.data.storage.filesystem import open_input
 from jobrunner.data.storage.partition_columns import check_partition_names, path_columns, typed_value
 from jobrunner.data.storage.urls import shown_url

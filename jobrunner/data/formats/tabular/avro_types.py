@@ -5,9 +5,9 @@ from typing import Any
 
 import pyarrow as pa
 
+from jobrunner.data.columns.rows import column_of
 from jobrunner.data.formats.tabular.avro_writer import logical_type
 from jobrunner.data.formats.tabular.widening import batch_of, decimal_with
-from jobrunner.data.formats.values.rows import column_of
 
 _PRIMITIVES = {
     "null": pa.null(),

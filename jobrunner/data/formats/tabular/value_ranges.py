@@ -12,7 +12,7 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.support.encoding.arrow import binary_column
+from jobrunner.data.columns.arrow import binary_column
 
 Bound = int | float | bytes | None
 

@@ -9,8 +9,8 @@ from collections.abc import Iterable, Mapping, Sequence
 import numpy as np
 import pyarrow as pa
 
+from jobrunner.data.columns.arrow import cast_bytes, number_column, numbers_of
 from jobrunner.data.storage.urls import shown_url
-from jobrunner.support.encoding.arrow import cast_bytes, number_column, numbers_of
 from jobrunner.support.errors import SpecError
 
 UNITS = ("s", "ms", "us", "ns")

@@ -19,10 +19,10 @@ from zoneinfo import ZoneInfo
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.formats.values.object_reuse import is_pair, is_row
-from jobrunner.data.formats.values.rows import as_dict, column_of, plain_copy, struct_of
+from jobrunner.data.columns.arrow import NUMPY, binary_column, text_column
+from jobrunner.data.columns.object_reuse import is_pair, is_row
+from jobrunner.data.columns.rows import as_dict, column_of, plain_copy, struct_of
 from jobrunner.data.formats.values.types import PLAIN, ColumnTypeError
-from jobrunner.support.encoding.arrow import NUMPY, binary_column, text_column
 from jobrunner.support.errors import TaskError
 
 _NULL = pa.null()

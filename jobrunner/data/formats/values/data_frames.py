@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import pyarrow as pa
 
-from jobrunner.data.formats.values.rows import column_of
+from jobrunner.data.columns.rows import column_of
 
 if TYPE_CHECKING:
     import pandas as pd

@@ -14,9 +14,9 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.data.formats.values import rows as row_values
+from jobrunner.data.columns import rows as row_values
+from jobrunner.data.columns.arrow import python_values
 from jobrunner.data.formats.values.types import ColumnTypeError
-from jobrunner.support.encoding.arrow import python_values
 
 NEW_COLUMN_FIX = 'schema_mode="merge" adds it to the table'
 _MAP_FIX = "schema_mode cannot add fields to the values of a map"

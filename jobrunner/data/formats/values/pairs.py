@@ -14,10 +14,10 @@ from typing import Any, BinaryIO
 import numpy as np
 import pyarrow as pa
 
+from jobrunner.data.columns.object_reuse import copy_if_mutable, item_bytes
+from jobrunner.data.columns.rows import check_text, column_of, conform, struct_of
 from jobrunner.data.formats.outputs import BadOutput, ChunkedWriter, FileStats, OutputFormat, RowWriter
-from jobrunner.data.formats.values.object_reuse import copy_if_mutable, item_bytes
 from jobrunner.data.formats.values.row_buffer import RowBuffer
-from jobrunner.data.formats.values.rows import check_text, column_of, conform, struct_of
 from jobrunner.data.formats.values.spool import WriterContext
 from jobrunner.data.formats.values.types import ColumnTypeError, arrow_type, type_of, type_of_arrow
 from jobrunner.support.spec.column_types import NO_PAIRS, ColumnType, encode_schema, merge_types

@@ -25,14 +25,14 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
+from jobrunner.data.columns import rows as row_values
+from jobrunner.data.columns.arrow import Integers, NoPythonValue, number_column, numbers_of, python_values
 from jobrunner.data.formats.inputs import RowConversionError, rows_of
 from jobrunner.data.formats.outputs import BadOutput, OutputFormat, RowTexts
-from jobrunner.data.formats.values import rows as row_values
 from jobrunner.data.formats.values.known_columns import extended
 from jobrunner.data.formats.values.spool import TableSpool, WriterContext, decode_table, encode_table
 from jobrunner.data.formats.values.types import ColumnTypeError
 from jobrunner.data.storage.partition_columns import PARTITION_TYPES, describe_hidden_field, partition_directory
-from jobrunner.support.encoding.arrow import Integers, NoPythonValue, number_column, numbers_of, python_values
 from jobrunner.support.encoding.checksum import crc32
 from jobrunner.support.spec.column_types import ColumnType, encode_schema, is_row_schema, shown_type
 

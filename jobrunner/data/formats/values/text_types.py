@@ -17,9 +17,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.data.formats.values.rows import column_of, conform, decode_arrow_schema, encode_arrow_schema
-from jobrunner.data.formats.values.types import ColumnTypeError
-from jobrunner.support.encoding.arrow import (
+from jobrunner.data.columns.arrow import (
     Bytes,
     Integers,
     number_column,
@@ -28,6 +26,8 @@ from jobrunner.support.encoding.arrow import (
     text_column,
     text_scalar,
 )
+from jobrunner.data.columns.rows import column_of, conform, decode_arrow_schema, encode_arrow_schema
+from jobrunner.data.formats.values.types import ColumnTypeError
 
 _INFERRED = (  # The first that fits wins.
     pa.int64(),

@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.support.encoding.arrow import NUMPY, NoPythonValue, decimal_column, from_numpy
+from jobrunner.data.columns.arrow import NUMPY, NoPythonValue, decimal_column, from_numpy
 from jobrunner.support.spec.column_types import SCALE, ColumnType, decimal_scale, merge_types
 
 NO_TEXT = (

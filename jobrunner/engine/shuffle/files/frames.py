@@ -21,8 +21,8 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
+from jobrunner.data.columns.arrow import Bytes, Integers, numbers_of
 from jobrunner.engine.shuffle.files.blocks import PartitionFile
-from jobrunner.support.encoding.arrow import Bytes, Integers, numbers_of
 from jobrunner.support.errors import CorruptData, TaskError
 
 # Codec, whether the body starts with null masks, layout, rows, stored size of the body, uncompressed size.

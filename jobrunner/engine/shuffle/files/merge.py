@@ -15,6 +15,7 @@ from tempfile import TemporaryDirectory
 import numpy as np
 import pyarrow as pa
 
+from jobrunner.data.columns.arrow import numbers_of
 from jobrunner.engine.functions.keys import Zones, encode_ints
 from jobrunner.engine.functions.reducers import BuiltinReducer
 from jobrunner.engine.shuffle.files.blocks import PartitionFile
@@ -23,7 +24,6 @@ from jobrunner.engine.shuffle.kernels.columns import ENCODED, concat_rows, make_
 from jobrunner.engine.shuffle.kernels.fold import fold_sorted
 from jobrunner.engine.shuffle.kernels.groups import sorted_values, value_ranks
 from jobrunner.engine.shuffle.kernels.sorting import first_word, first_words, sort_order, sorted_chunks
-from jobrunner.support.encoding.arrow import numbers_of
 from jobrunner.support.spec.plan_values import ShufflePlan
 from jobrunner.support.system.files import make_directories
 

@@ -15,6 +15,7 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
+from jobrunner.data.columns.arrow import Integers
 from jobrunner.engine.shuffle.files.blocks import PartitionFile
 from jobrunner.engine.shuffle.files.frames import (
     HEADER,
@@ -37,7 +38,6 @@ from jobrunner.engine.shuffle.kernels.columns import (
     rows_bytes,
 )
 from jobrunner.engine.shuffle.kernels.sorting import sort_order, sorted_chunks
-from jobrunner.support.encoding.arrow import Integers
 from jobrunner.support.errors import CorruptData
 from jobrunner.support.spec.plan_values import ShufflePlan
 

@@ -8,7 +8,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.support.encoding.arrow import Integers, cast_bytes, number_column, numbers_of
+from jobrunner.data.columns.arrow import Integers, cast_bytes, number_column, numbers_of
 from jobrunner.support.encoding.checksum import crc32
 
 _DECODED_BYTES = 1 << 22  # Dictionaries and runs are decoded in steps of about this size.

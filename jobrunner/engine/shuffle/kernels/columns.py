@@ -23,7 +23,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.data.formats.values.object_reuse import IMMUTABLE
+from jobrunner.data.columns.arrow import Bytes, Integers, binary_column, binary_scalar, number_column, numbers_of
+from jobrunner.data.columns.object_reuse import IMMUTABLE
 from jobrunner.engine.functions.keys import (
     UnsupportedKey,
     are_decodable,
@@ -36,7 +37,6 @@ from jobrunner.engine.functions.keys import (
 )
 from jobrunner.engine.functions.pickling import RowPickler, layouts, load_rows
 from jobrunner.engine.functions.reducers import BadValue
-from jobrunner.support.encoding.arrow import Bytes, Integers, binary_column, binary_scalar, number_column, numbers_of
 
 PICKLED = pa.large_binary()
 ENCODED = pa.binary()

@@ -12,6 +12,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from jobrunner.data.columns.arrow import Integers, aggregate, number_column, numbers_of
 from jobrunner.engine.functions.reducers import BuiltinReducer, Count, Distinct, First, Max, Min, Sum, TopK
 from jobrunner.engine.shuffle.kernels.columns import (
     KeyColumns,
@@ -25,7 +26,6 @@ from jobrunner.engine.shuffle.kernels.columns import (
 )
 from jobrunner.engine.shuffle.kernels.key_counts import as_array, count_rows
 from jobrunner.engine.shuffle.kernels.sorting import sort_rows
-from jobrunner.support.encoding.arrow import Integers, aggregate, number_column, numbers_of
 
 _DECODED_ROWS = 4_096
 _KERNELS: dict[type[BuiltinReducer], str] = {Sum: "sum", Count: "sum", Min: "min", Max: "max", Distinct: "min"}

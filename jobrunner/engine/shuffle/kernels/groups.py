@@ -16,13 +16,13 @@ from typing import Any, NoReturn
 import numpy as np
 import pyarrow as pa
 
+from jobrunner.data.columns.arrow import Integers, number_column
 from jobrunner.engine.functions.keys import Zones, by_instant, has_native_order
 from jobrunner.engine.functions.timing import as_input
 from jobrunner.engine.functions.user_function import TimedCalls, UserFunction, items_of
 from jobrunner.engine.shuffle.kernels.columns import concat_keys, encode_values, keys_of, make_rows, values_list
 from jobrunner.engine.shuffle.kernels.fold import group_starts
 from jobrunner.engine.shuffle.kernels.sorting import sort_order
-from jobrunner.support.encoding.arrow import Integers, number_column
 from jobrunner.support.errors import TaskError
 
 NO_KEY = object()

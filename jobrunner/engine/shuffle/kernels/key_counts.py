@@ -19,8 +19,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.engine.shuffle.kernels.columns import concat_rows, make_rows
-from jobrunner.support.encoding.arrow import (
+from jobrunner.data.columns.arrow import (
     Bytes,
     Integers,
     Words,
@@ -30,6 +29,7 @@ from jobrunner.support.encoding.arrow import (
     number_column,
     numbers_of,
 )
+from jobrunner.engine.shuffle.kernels.columns import concat_rows, make_rows
 
 SHORT = 8  # Longest string, in bytes, that fits in one integer.
 DOUBLE = 16  # Longest string that fits in two.

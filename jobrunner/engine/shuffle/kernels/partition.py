@@ -19,12 +19,12 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
+from jobrunner.data.columns.arrow import Bytes, Integers, Words, number_column, numbers_of
 from jobrunner.engine.functions.keys import encode_key, normalize_key, without_tags
 from jobrunner.engine.functions.timing import FunctionTimer
 from jobrunner.engine.functions.user_function import BadResult, prepare_function, reducer_number
 from jobrunner.engine.shuffle.kernels.columns import KeyColumns, column_offsets, concat_keys, is_mean
 from jobrunner.protocol.values import KEYS_MAX, KeyWeight
-from jobrunner.support.encoding.arrow import Bytes, Integers, Words, number_column, numbers_of
 from jobrunner.support.errors import TaskError
 
 ReducerNumbers = np.ndarray[Any, np.dtype[np.uint32]]

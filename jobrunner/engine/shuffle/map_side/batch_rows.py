@@ -11,6 +11,7 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
+from jobrunner.data.columns.arrow import Bytes, NoPythonValue, cast_bytes, copy_cells, numbers_of, python_values
 from jobrunner.engine.functions.keys import encode_ints, fixed_width
 from jobrunner.engine.functions.reducers import BuiltinReducer, Mean, Sum, TopK
 from jobrunner.engine.functions.user_function import BadPair
@@ -25,7 +26,6 @@ from jobrunner.engine.shuffle.kernels.columns import (
 from jobrunner.engine.shuffle.kernels.fold import fold_rows, gather_rows, vectorises, with_first_originals
 from jobrunner.engine.shuffle.kernels.key_counts import TextCounter, add_prefix, common_first_byte, count_rows
 from jobrunner.engine.shuffle.map_side.buffer import partial_column, partial_numbers
-from jobrunner.support.encoding.arrow import Bytes, NoPythonValue, cast_bytes, copy_cells, numbers_of, python_values
 
 _STR = b"\x06"
 _BYTES = b"\x07"

@@ -20,7 +20,8 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.formats.values.object_reuse import (
+from jobrunner.data.columns.arrow import Integers, number_column
+from jobrunner.data.columns.object_reuse import (
     IMMUTABLE,
     SIZE_CHECK_PAIRS,
     check_lists,
@@ -60,7 +61,6 @@ from jobrunner.engine.shuffle.kernels.columns import (
 from jobrunner.engine.shuffle.kernels.fold import fold_rows
 from jobrunner.engine.shuffle.kernels.key_counts import count_rows
 from jobrunner.engine.shuffle.kernels.sorting import sort_rows
-from jobrunner.support.encoding.arrow import Integers, number_column
 
 CHUNK = 4_000  # Pairs per chunk, sized to fit in the CPU cache.
 ROWS_MAX = 500_000  # Rows in a full buffer. With more, Arrow's group_by would exceed the CPU cache.

@@ -22,6 +22,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
+from jobrunner.data.columns.arrow import binary_scalar, number_column
 from jobrunner.engine.functions.keys import UnsupportedKey
 from jobrunner.engine.functions.reducers import BadValue, BuiltinReducer, Count, Distinct, Sum, TopK
 from jobrunner.engine.functions.user_function import BadPair, prepare_function
@@ -39,7 +40,6 @@ from jobrunner.engine.shuffle.map_side.batch_rows import (
 )
 from jobrunner.engine.shuffle.map_side.buffer import ROWS_MAX, DistinctBuffer, GroupBuffer, KeyOnlyBuffer, PairBuffer
 from jobrunner.engine.shuffle.timing import phase
-from jobrunner.support.encoding.arrow import binary_scalar, number_column
 from jobrunner.support.errors import TaskError
 
 Combine = BuiltinReducer | Callable[[Any, Iterator[Any]], Any]

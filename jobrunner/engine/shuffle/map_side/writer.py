@@ -13,6 +13,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from jobrunner.data.columns.arrow import Integers, binary_scalar, number_column
 from jobrunner.engine.functions.keys import encode_key
 from jobrunner.engine.functions.reducers import Distinct
 from jobrunner.engine.functions.user_function import BadPair
@@ -61,7 +62,6 @@ from jobrunner.engine.shuffle.map_side.buffer import GroupBuffer, KeyOnlyBuffer,
 from jobrunner.engine.shuffle.map_side.combiner import Combine, combiner_for
 from jobrunner.engine.shuffle.timing import phase, phased
 from jobrunner.protocol.values import KeyWeight, Weights, heaviest_partitions
-from jobrunner.support.encoding.arrow import Integers, binary_scalar, number_column
 from jobrunner.support.ids import AttemptId, Token
 from jobrunner.support.spec.notes import TallyFunction, empty_tally
 from jobrunner.support.spec.plan_values import ShufflePlan

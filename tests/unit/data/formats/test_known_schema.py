@@ -16,17 +16,17 @@ import pytest
 
 import jobrunner as jr
 from jobrunner.commit.reader import verify_output
+from jobrunner.data.columns.arrow import text_column
+from jobrunner.data.columns.rows import encode_arrow_schema
 from jobrunner.data.formats.inputs import rows_of
 from jobrunner.data.formats.tabular.parquet_footers import Footer
 from jobrunner.data.formats.tabular.widening import conform, wider_type
 from jobrunner.data.formats.values.batches import batch_of_rows, batches_of
 from jobrunner.data.formats.values.row_buffer import RowBuffer
-from jobrunner.data.formats.values.rows import encode_arrow_schema
 from jobrunner.data.formats.values.spool import TableSpool
 from jobrunner.data.formats.values.types import ColumnTypeError
 from jobrunner.data.storage.blobs import BlobSpools
 from jobrunner.data.storage.filesystem import stat_input
-from jobrunner.support.encoding.arrow import text_column
 from jobrunner.support.errors import SpecError, TaskError
 from tests.support.formats.arrow_columns import COLUMNS, batch_of
 from tests.support.inline.local_jobs import run_locally, write_batches

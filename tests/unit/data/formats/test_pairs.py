@@ -12,10 +12,10 @@ import pyarrow.parquet as pq
 import pytest
 
 from jobrunner import Arrow, Parquet
+from jobrunner.data.columns.rows import FIELDS_MAX
 from jobrunner.data.formats.outputs import BadOutput, StoredPart, writing
 from jobrunner.data.formats.values.batches import batches_of
 from jobrunner.data.formats.values.row_buffer import RowBuffer
-from jobrunner.data.formats.values.rows import FIELDS_MAX
 from jobrunner.support.spec.plan_values import InputFile, OutputPlan
 
 LARGE = b"x" * (1 << 25)  # A key that sends all pairs so far to the spool.

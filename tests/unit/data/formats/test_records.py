@@ -11,6 +11,7 @@ import pytest
 
 import jobrunner as jr
 from jobrunner import Csv, JsonLines, Text
+from jobrunner.data.columns.arrow import NoPythonValue, python_values
 from jobrunner.data.formats.inputs import (
     ByteRange,
     FileInputFormat,
@@ -23,7 +24,6 @@ from jobrunner.data.formats.inputs import (
 from jobrunner.data.formats.limit import RecordBudget
 from jobrunner.data.formats.textual.lines import LIST_BYTES
 from jobrunner.data.storage.filesystem import stat_input
-from jobrunner.support.encoding.arrow import NoPythonValue, python_values
 from jobrunner.support.errors import BadInput
 from jobrunner.support.spec.plan_values import UNSIZED, FileRange, InputFile, InputPlan
 from tests.support.formats.format_io import read_file

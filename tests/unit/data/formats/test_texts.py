@@ -6,8 +6,8 @@ from decimal import Decimal
 import pyarrow as pa
 import pytest
 
+from jobrunner.data.columns.arrow import python_values, text_column
 from jobrunner.data.formats.values.text_types import TextParseError, infer_type, named_type, parse_texts, type_name
-from jobrunner.support.encoding.arrow import python_values, text_column
 
 
 @pytest.mark.parametrize(

@@ -21,9 +21,9 @@ import pytest
 
 import jobrunner as jr
 from jobrunner import Expression, lit, when
+from jobrunner.data.columns.arrow import python_values
 from jobrunner.dataset.expressions.evaluation import Evaluator, ExpressionError, RowError, result_type, to_float64
 from jobrunner.engine.functions.context import Task
-from jobrunner.support.encoding.arrow import python_values
 from jobrunner.testing import run_inline
 from tests.support.formats.arrow_columns import COLUMNS
 
@@ -521,7 +521,7 @@ def test_evaluation_does_not_import_pandas() -> None:
     code = """if True:
         import sys, datetime, pyarrow as pa, jobrunner as jr
         from jobrunner.dataset.expressions.evaluation import Evaluator
-        from jobrunner.data.formats.values.rows import column_of
+        from jobrunner.data.columns.rows import column_of
         a, b = jr.col("a"), jr.col("b")
         money = a.cast("decimal(9, 2)")
         day = (b.str.slice(0, 4) + "-01-01").str.to_date()

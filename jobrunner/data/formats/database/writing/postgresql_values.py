@@ -12,11 +12,11 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.csv as pa_csv
 
+from jobrunner.data.columns.arrow import python_values, text_column
+from jobrunner.data.columns.rows import conform
 from jobrunner.data.formats.database.writing import texts
 from jobrunner.data.formats.database.writing.parts import TargetColumn
 from jobrunner.data.formats.database.writing.texts import misfit
-from jobrunner.data.formats.values.rows import conform
-from jobrunner.support.encoding.arrow import python_values, text_column
 
 NAME_BYTES_MAX = 63  # The server truncates longer names.
 

@@ -13,11 +13,11 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from jobrunner.data.columns.arrow import number_column, python_values, text_column
+from jobrunner.data.columns.rows import conform
 from jobrunner.data.formats.database.writing import texts
 from jobrunner.data.formats.database.writing.parts import TargetColumn
 from jobrunner.data.formats.database.writing.texts import misfit
-from jobrunner.data.formats.values.rows import conform
-from jobrunner.support.encoding.arrow import number_column, python_values, text_column
 
 NAME_BYTES_MAX = 1_000_000
 

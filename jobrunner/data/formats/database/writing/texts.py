@@ -11,9 +11,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.data.formats.values.rows import conform, row_type
+from jobrunner.data.columns.arrow import NUMPY, NoPythonValue, from_numpy, python_values, text_column
+from jobrunner.data.columns.rows import conform, row_type
 from jobrunner.data.formats.values.types import ColumnTypeError
-from jobrunner.support.encoding.arrow import NUMPY, NoPythonValue, from_numpy, python_values, text_column
 
 T = TypeVar("T")
 

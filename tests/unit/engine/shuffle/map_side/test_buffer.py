@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from jobrunner.data.formats.values.object_reuse import RefilledList
+from jobrunner.data.columns.object_reuse import RefilledList
 from jobrunner.engine.functions.pickling import _SEPARATOR, RowPickler, layouts, load_rows, register_classes
 from jobrunner.engine.shuffle.kernels.columns import values_list
 from jobrunner.engine.shuffle.map_side.buffer import BadPair, GroupBuffer, PairBuffer, counted_keys, unzip

@@ -28,11 +28,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.data.formats.values import types
-from jobrunner.data.formats.values.fields import as_row
-from jobrunner.data.formats.values.object_reuse import IMMUTABLE, MIXED_RESULTS, is_pair, is_row
-from jobrunner.data.formats.values.types import NO_TEXT, ColumnTypeError
-from jobrunner.support.encoding.arrow import (
+from jobrunner.data.columns.arrow import (
     binary_column,
     cast_bytes,
     decimal_column,
@@ -40,6 +36,10 @@ from jobrunner.support.encoding.arrow import (
     numbers_of,
     text_column,
 )
+from jobrunner.data.columns.fields import as_row
+from jobrunner.data.columns.object_reuse import IMMUTABLE, MIXED_RESULTS, is_pair, is_row
+from jobrunner.data.formats.values import types
+from jobrunner.data.formats.values.types import NO_TEXT, ColumnTypeError
 from jobrunner.support.spec.column_types import SCALE, ColumnType, describe_conflict, merge_row_types, widest_type
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ from decimal import Decimal
 import pyarrow as pa
 import pytest
 
-from jobrunner.support.encoding.arrow import NoPythonValue, decimal_column, python_values, text_column
+from jobrunner.data.columns.arrow import NoPythonValue, decimal_column, python_values, text_column
 from tests.support.formats.arrow_columns import COLUMNS
 
 NAMES = ["int8", "uint64", "float32", "decimal", "decimal38", "hundreds", "date", "repeated_hour", "offset_ms"]

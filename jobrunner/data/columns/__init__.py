@@ -1,0 +1,16 @@
+"""The type rules, which every format and every dataset shares. `docs/reference/types.md` states them for users.
+
+    Python values ──► rows.column_of ──► array ──► conversion.conform ──► array of a declared or common type
+                            │                                                           │
+                    inference.type_of                                            types.wider_type
+
+types           families and layouts of Arrow types, and the common type of two
+inference       the type of Python values
+conversion      the conversion of an array to a type
+rows            the only converter of Python values to Arrow, and the capture of rows
+arrow           arrays from buffers and back, without pyarrow's slow imports
+fields          the fields of a dict, a dataclass or a model
+object_reuse    copies of the objects that user code may modify after yielding them
+
+It knows nothing of files. The masters cannot import pyarrow, so they merge types in `support.spec.column_types`.
+"""
