@@ -81,6 +81,7 @@ nav:
       - Writing pipelines:
           - reference/datasets.md
           - reference/expressions.md
+          - reference/types.md
           - reference/jobs.md
           - reference/expensive-functions.md
           - reference/context.md

@@ -19,7 +19,7 @@ import msgspec
 from jobrunner.commit.directory.paths import SUCCESS, directories_of
 from jobrunner.commit.manifest import Manifest, Part, decode_manifest, listed_directories
 from jobrunner.commit.object_store.paths import ROOT
-from jobrunner.data.formats.lazy_imports import pa, row_values, value_batches
+from jobrunner.data.formats.lazy_imports import arrow, conversion, pa, row_values, value_batches
 from jobrunner.data.formats.outputs import OutputFormat, StoredPart
 from jobrunner.data.formats.registry import BUILT_IN, is_built_in, manifest_entry, output_format, stored_format
 from jobrunner.data.formats.textual.lines import split_lines
@@ -228,7 +228,7 @@ class Output(msgspec.Struct, frozen=True):
                 arrays = dict(zip(batch.schema.names, batch.columns, strict=True))
                 for name, value in constants.items():
                     arrays[name] = pa.repeat(row_values.column_of([value])[0], len(batch))
-                conformed = row_values.conform(row_values.struct_of(arrays, len(batch)), pa.struct(list(schema)))
+                conformed = conversion.conform(arrow.struct_of(arrays, len(batch)), pa.struct(list(schema)))
                 yield pa.RecordBatch.from_struct_array(conformed)
 
     def arrow(self, **options: Any) -> "ds.Dataset":
@@ -405,7 +405,7 @@ def _written_type(found: "pa.DataType", kind: ColumnType) -> "pa.DataType":
 
     Arrow takes text for a timestamp if it looks like one, drops the time zone of a real one, and rounds large integers.
     """
-    from jobrunner.data.formats.values.types import arrow_type
+    from jobrunner.data.columns.rows import arrow_type
 
     if pa.types.is_struct(found):
         if isinstance(kind, dict):

@@ -1,6 +1,7 @@
 """Reading and writing data.
 
-    formats/   bytes to records and back: text, CSV, JSON, Parquet, Delta, Iceberg, databases, and their column types
+    formats/   bytes to records and back: text, CSV, JSON, Parquet, Delta, Iceberg, databases
+    columns/   the type rules, and the conversion of Python values to Arrow
     storage/   bytes alone: local files, object stores and HDFS; listing and compression
 
 May use: `support`. It knows nothing of tasks, and leaves it to `commit` to make an output visible.

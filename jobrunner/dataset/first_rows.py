@@ -13,12 +13,12 @@ from jobrunner.commit.lakehouse.maintenance import find_table
 from jobrunner.commit.reader import NoOutput, Output, open_output
 from jobrunner.data.columns.arrow import text_column
 from jobrunner.data.columns.rows import column_of, decode_arrow_schema
+from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.data.formats.database.address import is_database_url, parse_address
 from jobrunner.data.formats.detection import is_zip
 from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, InputFormat, open_range, open_split
 from jobrunner.data.formats.registry import input_format, require_extras
 from jobrunner.data.formats.values.batches import batch_of_rows
-from jobrunner.data.formats.values.types import ColumnTypeError
 from jobrunner.data.storage.filesystem import use_config_dir
 from jobrunner.data.storage.listing import list_first, list_sources, refuse_inputs
 from jobrunner.data.storage.urls import compression_of, is_local, local_path, shown_url

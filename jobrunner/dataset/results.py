@@ -277,7 +277,7 @@ def _as_rows(records: Sequence[object]) -> tuple[list[object], list[Mapping[obje
 def as_text(first_rows: pa.Table | list[object]) -> str:
     """Return the result of `Runs.first_rows` as a table for a terminal."""
     from jobrunner.data.columns.rows import column_of
-    from jobrunner.data.formats.values.types import ColumnTypeError
+    from jobrunner.data.columns.types import ColumnTypeError
     from jobrunner.dataset.display import format_table
 
     if isinstance(first_rows, pa.Table):

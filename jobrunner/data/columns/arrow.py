@@ -5,7 +5,7 @@
 that is not forked would pay for importing them.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
@@ -14,7 +14,10 @@ from itertools import repeat
 from typing import Any, cast
 
 import numpy as np
+import numpy.typing as npt
 import pyarrow as pa
+
+from jobrunner.data.columns.types import DIGITS_MAX, map_children
 
 try:
     from pyarrow._acero import AggregateNodeOptions, Declaration, TableSourceNodeOptions
@@ -24,13 +27,13 @@ except ImportError:  # The private module may move between pyarrow versions.
 Integers = np.ndarray[Any, np.dtype[np.signedinteger[Any]]]  # Indices, offsets, lengths or counts.
 Words = np.ndarray[Any, np.dtype[np.uint64]]
 Bytes = np.ndarray[Any, np.dtype[np.uint8]]  # A flat buffer, or a matrix with one row per value.
+Mask = npt.NDArray[np.bool_]
 
 NUMPY = (np.generic, np.ndarray)  # Scalars and arrays.
 
 _BYTES_MAX = (1 << 31) - 1  # Per column.
 _BINARY = pa.binary()
 _SHORT_TEXT_CHARS = 48
-_DECIMAL128_DIGITS = 38
 _COMMON_DAYS = 36_525  # From 1970 on, these dates are created once and shared.
 _SHARED_DATES_ROWS_MIN = 512  # Short columns are not worth creating them.
 _EXACT = Context(prec=MAX_PREC, Emin=MIN_EMIN, Emax=MAX_EMAX)  # The default context rounds to 28 digits.
@@ -43,6 +46,50 @@ def number_column(values: np.ndarray) -> pa.Array:
     """Wrap a numpy array (int32, int64, uint64 or float64) as a zero-copy column."""
     values = np.ascontiguousarray(values)
     return pa.Array.from_buffers(_TYPES[values.dtype], len(values), [None, pa.py_buffer(values)])
+
+
+def array_of(values: np.ndarray, kind: pa.DataType, valid: Mask | None = None) -> pa.Array:
+    """Wrap values that have the layout of `kind`, or booleans."""
+    if pa.types.is_boolean(kind):
+        data = np.packbits(values, bitorder="little")
+    else:
+        data = np.ascontiguousarray(values).reshape(-1)
+    bitmap = None
+    if valid is not None and not valid.all():
+        bitmap = pa.py_buffer(np.packbits(valid, bitorder="little"))
+    return pa.Array.from_buffers(kind, len(values), [bitmap, pa.py_buffer(data)])
+
+
+def stored(array: pa.Array, dtype: npt.DTypeLike) -> np.ndarray:
+    """Return a view of the values of a fixed-width array, including whatever lies under its nulls."""
+    item = np.dtype(dtype)
+    if not len(array):
+        return np.empty(0, item)
+    return np.frombuffer(array.buffers()[1], item, len(array), array.offset * item.itemsize)
+
+
+def validity(array: pa.Array) -> Mask | None:
+    """Return which values are not null, or None if all are."""
+    if not array.null_count:
+        return None
+    return numbers_of(array.is_valid()).view(np.bool_)
+
+
+def struct_of(columns: Mapping[str, pa.Array], length: int) -> pa.StructArray:
+    """Return a struct array without nulls. Unlike `from_arrays`, this keeps the length if there are no columns."""
+    kind = pa.struct([(str.__str__(name), column.type) for name, column in columns.items()])
+    return pa.Array.from_buffers(kind, length, [None], children=list(columns.values()))
+
+
+def batch_of(
+    columns: Mapping[str, pa.Array] | Sequence[pa.Array], rows: int, schema: pa.Schema | None = None
+) -> pa.RecordBatch:
+    """Return a batch of named columns, or of the columns of `schema`. It has a length even without columns."""
+    if not columns:
+        return pa.RecordBatch.from_struct_array(struct_of({}, rows))
+    if isinstance(columns, Mapping):
+        return pa.RecordBatch.from_arrays(list(columns.values()), names=list(columns))
+    return pa.RecordBatch.from_arrays(columns, schema=schema)
 
 
 def copy_cells(source: Bytes, target: Bytes) -> Bytes:
@@ -110,14 +157,14 @@ def _can_parse(texts: pa.Array, scale: int) -> bool:
     codes = np.frombuffer(data_buffer, np.uint8)
     longest = np.diff(offsets).max(initial=0)
     has_letters = codes.max(initial=0) > ord("9")  # An exponent, NaN or infinity.
-    if has_letters or scale < 0 or longest > _DECIMAL128_DIGITS:
+    if has_letters or scale < 0 or longest > DIGITS_MAX:
         return False
-    if longest + scale <= _DECIMAL128_DIGITS:
+    if longest + scale <= DIGITS_MAX:
         return True
     points = np.flatnonzero(codes == ord("."))
     marks = np.sort(np.concatenate([offsets, points]))
     is_whole_part = codes[marks[:-1]] != ord(".")
-    return bool(np.diff(marks)[is_whole_part].max(initial=0) + scale <= _DECIMAL128_DIGITS)
+    return bool(np.diff(marks)[is_whole_part].max(initial=0) + scale <= DIGITS_MAX)
 
 
 def _unscaled(value: Decimal, kind: pa.DataType) -> int:
@@ -285,7 +332,6 @@ def _with_surrogates(scalar: pa.Scalar) -> object:
     return scalar.as_py()
 
 
-@cache
 def in_microseconds(kind: pa.DataType) -> pa.DataType:
     """Return the type with nanosecond units replaced by microseconds, recursively."""
     if pa.types.is_timestamp(kind) and kind.unit == "ns":
@@ -294,17 +340,8 @@ def in_microseconds(kind: pa.DataType) -> pa.DataType:
         return pa.time64("us")
     if kind == pa.duration("ns"):
         return pa.duration("us")
-    if pa.types.is_struct(kind):
-        return pa.struct([field.with_type(in_microseconds(field.type)) for field in kind])
-    if pa.types.is_map(kind):
-        return pa.map_(in_microseconds(kind.key_type), in_microseconds(kind.item_type))
-    if pa.types.is_list(kind) or pa.types.is_large_list(kind) or pa.types.is_fixed_size_list(kind):
-        field = kind.value_field.with_type(in_microseconds(kind.value_type))
-        if pa.types.is_fixed_size_list(kind):
-            return pa.list_(field, kind.list_size)
-        if pa.types.is_large_list(kind):
-            return pa.large_list(field)
-        return pa.list_(field)
+    if kind.num_fields and not (pa.types.is_list_view(kind) or pa.types.is_large_list_view(kind)):
+        return map_children(kind, in_microseconds)
     if pa.types.is_dictionary(kind) and not str(kind.value_type).endswith("_view"):  # Arrow cannot decode views.
         return in_microseconds(kind.value_type)
     return kind

@@ -13,6 +13,7 @@ Common types are built from buffers, because `pa.array` imports pandas, which ta
 from __future__ import annotations
 
 import base64
+import sys
 from array import array
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Sized
 from contextlib import suppress
@@ -26,20 +27,32 @@ from uuid import UUID
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
+from jobrunner.data.columns import inference
 from jobrunner.data.columns.arrow import (
+    array_of,
     binary_column,
-    cast_bytes,
     decimal_column,
     number_column,
     numbers_of,
+    struct_of,
     text_column,
 )
+from jobrunner.data.columns.conversion import conform
 from jobrunner.data.columns.fields import as_row
+from jobrunner.data.columns.inference import NO_TEXT
 from jobrunner.data.columns.object_reuse import IMMUTABLE, MIXED_RESULTS, is_pair, is_row
-from jobrunner.data.formats.values import types
-from jobrunner.data.formats.values.types import NO_TEXT, ColumnTypeError
+from jobrunner.data.columns.types import (
+    DIGITS_MAX,
+    ColumnTypeError,
+    Family,
+    family,
+    is_list,
+    map_children,
+    misfit,
+    path_below,
+    with_fields,
+)
 from jobrunner.support.spec.column_types import SCALE, ColumnType, describe_conflict, merge_row_types, widest_type
 
 if TYPE_CHECKING:
@@ -54,7 +67,7 @@ _NUMPY_SCALARS = frozenset(np.dtype(code).type for code in "?bBhHiIlLqQefd")
 _SCALARS = IMMUTABLE | _NUMPY_SCALARS
 _EPOCH = datetime(1970, 1, 1)
 _MICROSECOND = timedelta(microseconds=1)
-_DEFAULT_DECIMAL = types.arrow_type(f"decimal {SCALE}")
+_DEFAULT_DECIMAL = inference.scalar_arrow_type(f"decimal {SCALE}")
 _OPAQUE = "arrow "  # Prefix of a type that merges only with itself. Its name and its serialized form follow.
 
 
@@ -67,10 +80,6 @@ class InvalidRowError(ColumnTypeError):
         if is_pair(item):
             fix = MIXED_RESULTS
         return f"expected a row, got {item!r:.200} of type {type(item).__name__}: {fix}"
-
-
-class UnknownField(ColumnTypeError):
-    """A field that the declared schema lacks."""
 
 
 # --- capturing -------------------------------------------------------------------------------------------------------
@@ -135,7 +144,7 @@ def plain_copy(value: Any) -> Any:
         return plain_copy(row)
     if is_row(value):  # A root model.
         return plain_copy(value.model_dump())
-    return plain_copy(types.plain_value(value))
+    return plain_copy(inference.plain_value(value))
 
 
 def capture_table(table: pa.Table | pa.RecordBatch) -> Iterable[pa.StructArray]:
@@ -163,15 +172,16 @@ def row_type(kind: pa.DataType) -> ColumnType:
         return ["list", row_type(kind.value_type)]
     if pa.types.is_dictionary(kind):
         return row_type(kind.value_type)
-    family = _family(kind)
-    if family in ("str", "bytes") and not pa.types.is_fixed_size_binary(kind):
-        return family
+    if family(kind) is Family.TEXT:
+        return "str"
+    if family(kind) is Family.BYTES and not pa.types.is_fixed_size_binary(kind):
+        return "bytes"
     if pa.types.is_timestamp(kind) and kind.unit == "us" and kind.tz:
         return f"datetime {kind.tz}"
-    if pa.types.is_decimal128(kind) and kind.precision == 38 and kind.scale:
+    if pa.types.is_decimal128(kind) and kind.precision == DIGITS_MAX and kind.scale:
         return f"decimal {kind.scale}"
     if not isinstance(kind, pa.BaseExtensionType):
-        known = _SIZED_NAMES.get(kind) or types.type_of_arrow(kind)
+        known = _SIZED_NAMES.get(kind) or inference.type_of_arrow(kind)
         if known:
             return known
     kind = _without_metadata(kind)
@@ -190,49 +200,35 @@ def scalar_type(kind: pa.DataType) -> ColumnType:
     return found
 
 
-def plain_schema(schema: pa.Schema) -> pa.Schema:
+def without_metadata(schema: pa.Schema) -> pa.Schema:
     """Return an equal schema without metadata, which describes the file that a column came from."""
     return pa.schema(list(_without_metadata(pa.struct(list(schema)))))
 
 
-def without_dictionaries(kind: pa.DataType) -> pa.DataType:
-    """Return a type in which each dictionary is replaced by the type of its values."""
-    if pa.types.is_dictionary(kind):
-        return without_dictionaries(kind.value_type)
-    return _with_fields(kind, lambda field, _: field.with_type(without_dictionaries(field.type)))
-
-
 def _without_metadata(kind: pa.DataType) -> pa.DataType:
     """Return an equal type without field ids and other details that equality ignores, but serialization does not."""
-    return _with_fields(kind, lambda field, name: pa.field(name, _without_metadata(field.type), field.nullable))
-
-
-def _with_fields(kind: pa.DataType, change: Callable[[pa.Field, str], pa.Field]) -> pa.DataType:
-    """Apply `change` to the fields directly inside a type. It also receives the usual name of each."""
+    kind = map_children(kind, _without_metadata)
+    if is_list(kind):
+        return with_fields(kind, [kind.value_field.with_name("item")])
     if pa.types.is_map(kind):
-        return pa.map_(change(kind.key_field, "key"), change(kind.item_field, "value"), kind.keys_sorted)
-    if pa.types.is_struct(kind):
-        return pa.struct([change(field, field.name) for field in kind])
-    if pa.types.is_fixed_size_list(kind):
-        return pa.list_(change(kind.value_field, "item"), kind.list_size)
-    if pa.types.is_list(kind):
-        return pa.list_(change(kind.value_field, "item"))
-    if pa.types.is_large_list(kind):
-        return pa.large_list(change(kind.value_field, "item"))
+        return with_fields(kind, [kind.key_field.with_name("key"), kind.item_field.with_name("value")])
     return kind
 
 
 def arrow_type(kind: ColumnType) -> pa.DataType:
-    """Return the Arrow type of a result of `row_type`."""
+    """Return the Arrow type of a column type. Homogeneous tuples map to lists, others to structs (f0, f1, ...)."""
     if isinstance(kind, dict):
         return pa.struct([(name, arrow_type(item)) for name, item in kind.items()])
     if isinstance(kind, list):
-        return pa.list_(arrow_type(kind[1]))
+        items = [arrow_type(item) for item in kind[1:]]
+        if kind[0] == "list" or (items and all(item == kind[1] for item in kind[1:])):
+            return pa.list_(items[0])
+        return pa.struct([(f"f{number}", item) for number, item in enumerate(items)])
     if kind.startswith(_OPAQUE):
         return decode_arrow_schema(kind.rpartition(" ")[2]).field(0).type
     if kind in _SIZED:
         return pa.type_for_alias(kind)
-    return types.arrow_type(kind)
+    return inference.scalar_arrow_type(kind)
 
 
 def encode_arrow_schema(schema: pa.Schema) -> str:
@@ -268,17 +264,7 @@ def _check_width(names: Sized, path: str, names_max: int = FIELDS_MAX) -> None:
         fix = "put data in values, not in names"
         if path:
             fix = "use a list of pairs, or declare a map in schema="
-        raise _misfit(path, f"more than {names_max} different names; {fix}")
-
-
-def _misfit(path: str, reason: object) -> ColumnTypeError:
-    if not path:
-        return ColumnTypeError(f"the rows have {reason}")
-    return ColumnTypeError(f"field {path!r}: {reason}")
-
-
-def path_below(path: str, name: str) -> str:
-    return f"{path}.{name}" if path else name
+        raise misfit(path, f"more than {names_max} different names; {fix}")
 
 
 # --- Python values to arrays -----------------------------------------------------------------------------------------
@@ -304,14 +290,14 @@ def column_of(values: Sequence[object], target: pa.DataType | None = None, path:
         else:
             column = _mixed_column(values, target, path)
     except UnicodeError as error:
-        raise _misfit(path, NO_TEXT) from error
+        raise misfit(path, NO_TEXT) from error
     except (pa.ArrowException, OverflowError) as error:
-        raise _misfit(path, error) from error
+        raise misfit(path, error) from error
     if valid is not None:
         if is_struct_with_union(column.type):
-            raise _misfit(path, "a struct that contains a union cannot be None; drop() it, or select() its fields")
+            raise misfit(path, "a struct that contains a union cannot be None; drop() it, or select() its fields")
         positions = np.maximum(np.cumsum(valid) - 1, 0)  # Of each value among those that are not None.
-        column = column.take(_numbers(positions, valid=valid))
+        column = column.take(array_of(positions, pa.int64(), valid))
     if target is None:
         return column
     return conform(column, target, path)
@@ -345,7 +331,7 @@ def check_text(column: pa.Array, path: str = "") -> None:
         try:
             column.validate(full=True)
         except pa.ArrowInvalid as error:
-            raise _misfit(path, NO_TEXT) from error
+            raise misfit(path, NO_TEXT) from error
 
 
 def _is_ascii(column: pa.Array) -> bool:
@@ -359,7 +345,7 @@ def _column_of_kind(kind: type, values: Sequence[Any], target: pa.DataType | Non
     if kind is dict:
         if target is not None and pa.types.is_map(target):
             return _map_column(list(map(dict.items, values)), target, path)
-        return _struct_column(values, target, path)
+        return _struct_of_fields(transpose(values, path, names_max=sys.maxsize), len(values), target, path)
     if kind in (list, tuple) or (kind is np.ndarray and all(map(_is_numeric_array, values))):
         return _sequence_column(kind, values, target, path)
     if kind in _NUMPY_SCALARS:
@@ -372,14 +358,14 @@ def _column_of_kind(kind: type, values: Sequence[Any], target: pa.DataType | Non
         with suppress(pa.ArrowInvalid):  # Most values fit the default scale, and finding out is the conversion.
             return decimal_column(values, _DEFAULT_DECIMAL)
     try:
-        if kind in types.PLAIN:
+        if kind in inference.PLAIN:
             return _inferred_scalars(kind, values)
         if kind in IMMUTABLE:  # `plain_copy` would leave it as it is.
-            plain = list(map(types.plain_value, values))
+            plain = list(map(inference.plain_value, values))
         else:
             plain = list(map(plain_copy, values))
     except (ColumnTypeError, TypeError, RecursionError) as error:
-        raise _misfit(path, error) from error
+        raise misfit(path, error) from error
     return column_of(plain, target, path)
 
 
@@ -389,12 +375,12 @@ def _is_numeric_array(value: npt.NDArray[Any]) -> bool:
 
 def _inferred_scalars(kind: type, values: Sequence[Any]) -> pa.Array:
     """Convert scalars whose Arrow type depends on their values, or which are too rare for a builder."""
-    column_type = types.type_of(values)
+    column_type = inference.type_of(values)
     if column_type is None:
         raise ColumnTypeError("the values have no common type, as for datetimes with and without a time zone")
     if kind is datetime:
         return _datetimes(values, column_type)
-    target = types.arrow_type(column_type)
+    target = inference.scalar_arrow_type(column_type)
     if kind is time:
         return _numbers(np.fromiter(map(_microsecond_of_day, values), np.int64, len(values)), target)
     if kind is timedelta:
@@ -430,7 +416,7 @@ def field_names(rows: Sequence[dict[Any, Any]], path: str = "", *, names_max: in
     _check_width(names, path, names_max)
     for name in names:
         if not isinstance(name, str):
-            raise _misfit(path, f"the name {name!r:.100} of type {type(name).__name__}; names must be strings")
+            raise misfit(path, f"the name {name!r:.100} of type {type(name).__name__}; names must be strings")
     if len(names) == len(first):
         return first
     ordered: ColumnType = {}
@@ -454,13 +440,6 @@ def transpose(rows: Sequence[dict[Any, Any]], path: str = "", *, names_max: int 
     return {name: values[number :: len(names)] for number, name in enumerate(names)}
 
 
-def _struct_column(rows: Sequence[dict[Any, Any]], target: pa.DataType | None, path: str) -> pa.StructArray:
-    names_max = FIELDS_MAX
-    if target is not None:
-        names_max = max(FIELDS_MAX, target.num_fields)
-    return _struct_of_fields(transpose(rows, path, names_max=names_max), len(rows), target, path)
-
-
 def _struct_of_fields(
     fields: Mapping[str, Sequence[object]], length: int, target: pa.DataType | None, path: str
 ) -> pa.StructArray:
@@ -471,20 +450,14 @@ def _struct_of_fields(
     return struct_of(columns, length)
 
 
-def struct_of(columns: Mapping[str, pa.Array], length: int) -> pa.StructArray:
-    """Return a struct array without nulls. Unlike `from_arrays`, this keeps the length if there are no columns."""
-    kind = pa.struct([(str.__str__(name), column.type) for name, column in columns.items()])
-    return pa.Array.from_buffers(kind, length, [None], children=list(columns.values()))
-
-
 def _map_column(values: Sequence[Collection[Any]], target: pa.MapType, path: str) -> pa.Array:
     """Convert collections of pairs to maps."""
     pairs = list(chain.from_iterable(values))
     if not all(map(is_pair, pairs)):
-        raise _misfit(path, f"expected a dict or a list of pairs for {target}")
+        raise misfit(path, f"expected a dict or a list of pairs for {target}")
     keys = column_of(list(map(itemgetter(0), pairs)), target.key_type, path)
     if keys.null_count:
-        raise _misfit(path, "a key of the map is None")
+        raise misfit(path, "a key of the map is None")
     items = column_of(list(map(itemgetter(1), pairs)), target.item_type, path)
     return pa.MapArray.from_arrays(_offsets(values), keys, items)
 
@@ -516,7 +489,7 @@ def _sequence_column(kind: type, values: Sequence[Any], target: pa.DataType | No
 def _interval_column(values: Sequence[Sized], path: str) -> pa.Array:
     parts = pa.struct([pa.field(f"f{number}", kind, False) for number, kind in enumerate(("int32", "int32", "int64"))])
     if not _fit_struct(values, parts):
-        raise _misfit(path, "expected months, days and nanoseconds for an interval")
+        raise misfit(path, "expected months, days and nanoseconds for an interval")
     numbers = column_of(list(map(tuple, values)), parts, path)  # type: ignore[arg-type]
     return _numbers(np.rec.fromarrays(list(map(numbers_of, numbers.flatten()))), pa.month_day_nano_interval())
 
@@ -544,18 +517,8 @@ def _offsets(values: Sequence[Sized]) -> pa.Array:
     return number_column(ends).cast(pa.int32())
 
 
-def _numbers(
-    numbers: npt.NDArray[Any], kind: pa.DataType | None = None, *, valid: npt.NDArray[np.bool_] | None = None
-) -> pa.Array:
-    """Wrap a numpy vector. `valid` is False where the result is null."""
-    if numbers.dtype == bool:
-        data = np.packbits(numbers, bitorder="little")
-    else:
-        data = np.ascontiguousarray(numbers)
-    bitmap = None
-    if valid is not None:
-        bitmap = pa.py_buffer(np.packbits(valid, bitorder="little"))
-    return pa.Array.from_buffers(kind or pa.from_numpy_dtype(numbers.dtype), len(numbers), [bitmap, pa.py_buffer(data)])
+def _numbers(numbers: np.ndarray, kind: pa.DataType | None = None) -> pa.Array:
+    return array_of(numbers, kind or pa.from_numpy_dtype(numbers.dtype))
 
 
 def _integers(values: Sequence[int]) -> pa.Array | None:
@@ -575,7 +538,7 @@ def _datetimes(values: Sequence[datetime], kind: ColumnType) -> pa.Array:
         epoch = _EPOCH
     else:
         epoch = _EPOCH.replace(tzinfo=UTC)
-    return _microseconds(map(sub, values, repeat(epoch)), types.arrow_type(kind))
+    return _microseconds(map(sub, values, repeat(epoch)), inference.scalar_arrow_type(kind))
 
 
 def _microseconds(durations: Iterable[timedelta], kind: pa.DataType) -> pa.Array:
@@ -590,206 +553,3 @@ _BUILDERS: dict[type, Callable[[Sequence[Any]], pa.Array | None]] = {
     bytes: binary_column,
     date: _dates,
 }
-
-
-# --- arrays to a wider or declared type ------------------------------------------------------------------------------
-
-
-def conform(column: pa.Array, target: pa.DataType, path: str = "") -> pa.Array:
-    """Convert an array to an Arrow type. Missing fields become null. Raises ColumnTypeError.
-
-    Only conversions within a family of types are allowed, so text is not parsed and numbers are not formatted. They
-    must be exact, except that floats are rounded to a narrower float.
-    """
-    kind = column.type
-    try:
-        if kind == target and _allows_nulls(target):
-            return column
-        if pa.types.is_null(kind):
-            return pa.nulls(len(column), target)
-        if pa.types.is_dictionary(kind):
-            return conform(column.dictionary_decode(), target, path)
-        if pa.types.is_dictionary(target):
-            return conform(column, target.value_type, path).dictionary_encode().cast(target)
-        if pa.types.is_run_end_encoded(target):
-            return pc.run_end_encode(conform(column, target.value_type, path), run_end_type=target.run_end_type)
-        if pa.types.is_union(target) and not pa.types.is_union(kind):
-            return _as_union(column, target, path)
-        if pa.types.is_struct(kind) and pa.types.is_struct(target):
-            return _conform_struct(column, target, path)
-        if is_list(kind) and is_list(target):
-            return _conform_list(column, target, path)
-        if pa.types.is_map(kind) and pa.types.is_map(target):
-            return _conform_map(column, target, path)
-        if isinstance(target, pa.BaseExtensionType):
-            if target.extension_name == "arrow.uuid" and _family(kind) == "str":  # UUIDs are captured as text.
-                column = _uuid_bytes(column, path)
-            if target.extension_name == "arrow.bool8" and pa.types.is_boolean(kind):
-                column = column.cast(pa.int8())
-            return pa.ExtensionArray.from_storage(target, conform(column, target.storage_type, path))
-        return _conform_scalars(column, target, path)
-    except pa.ArrowException as error:
-        raise _misfit(path, f"a value does not fit the type {target}: {error}") from error
-
-
-def _uuid_bytes(texts: pa.Array, path: str) -> pa.Array:
-    try:
-        return column_of([None if text is None else UUID(text).bytes for text in texts.to_pylist()], pa.binary(16))
-    except ValueError as error:
-        raise _misfit(path, f"a value is not a UUID: {error}") from error
-
-
-def _allows_nulls(kind: pa.DataType) -> bool:
-    if pa.types.is_run_end_encoded(kind):
-        return _allows_nulls(kind.value_type)
-    if pa.types.is_map(kind):
-        fields = [kind.item_field]
-    else:
-        fields = [kind.field(number) for number in range(kind.num_fields)]
-    return all(field.nullable and _allows_nulls(field.type) for field in fields)
-
-
-def is_list(kind: pa.DataType) -> bool:
-    tests = (pa.types.is_list, pa.types.is_large_list, pa.types.is_fixed_size_list, pa.types.is_list_view)
-    return any(is_kind(kind) for is_kind in tests)
-
-
-def _conform_struct(column: pa.StructArray, target: pa.StructType, path: str) -> pa.StructArray:
-    children = {field.name: child for field, child in zip(column.type, column.flatten(), strict=True)}
-    columns = []
-    for field in target:
-        name = path_below(path, field.name)
-        columns.append(conform(children.pop(field.name, pa.nulls(len(column))), field.type, name))
-        if not field.nullable and columns[-1].null_count > column.null_count:
-            raise _misfit(name, "it is missing or None, but the schema does not allow nulls")
-    if children:
-        unknown = path_below(path, next(iter(children)))
-        raise UnknownField(f"field {unknown!r}: the schema has no such field, only {[field.name for field in target]}")
-    bitmap = None
-    if column.null_count:
-        bitmap = pa.concat_arrays([column.is_valid()]).buffers()[1]
-    return pa.Array.from_buffers(target, len(column), [bitmap], children=columns)
-
-
-def _conform_list(column: pa.Array, target: pa.DataType, path: str) -> pa.Array:
-    items = conform(column.flatten(), target.value_type, path)
-    if items.null_count and not target.value_field.nullable:
-        raise _misfit(path, "an item is None, but the schema does not allow nulls")
-    zeros = _numbers(np.zeros(len(column), np.int32))
-    lengths = pc.coalesce(pc.list_value_length(column).cast(pa.int32()), zeros)
-    offsets = pa.concat_arrays([_numbers(np.zeros(1, np.int32)), pc.cumulative_sum(lengths)])
-    mask = None
-    if column.null_count:
-        mask = column.is_null()
-    if pa.types.is_list_view(target):
-        return pa.ListViewArray.from_arrays(offsets[:-1], lengths, items, target, mask=mask)
-    # A cast would refuse the null that a required field has inside a null struct.
-    if pa.types.is_large_list(target):
-        return pa.LargeListArray.from_arrays(offsets.cast(pa.int64()), items, target, mask=mask)
-    if pa.types.is_list(target):
-        return pa.ListArray.from_arrays(offsets, items, target, mask=mask)
-    return pa.ListArray.from_arrays(offsets, items, mask=mask).cast(target)
-
-
-def _conform_map(column: pa.MapArray, target: pa.MapType, path: str) -> pa.Array:
-    column = pa.concat_arrays([column])  # The keys and items of a slice are those of the whole array.
-    keys = conform(column.keys, target.key_type, path)
-    items = conform(column.items, target.item_type, path)
-    if items.null_count and not target.item_field.nullable:
-        raise _misfit(path, "a value of the map is None, but the schema does not allow nulls")
-    entries = pa.StructArray.from_arrays([keys, items], fields=[target.key_field, target.item_field])
-    return pa.Array.from_buffers(target, len(column), column.buffers()[:2], children=[entries])
-
-
-def _as_union(column: pa.Array, target: pa.UnionType, path: str) -> pa.Array:
-    """Put all values into the member of a union that has their family of types. Raises ColumnTypeError.
-
-    A Python value does not record the member that it came from, so exactly one member must match.
-    """
-    family = _family(column.type)
-    matches = [number for number, member in enumerate(target) if _family(member.type) == family]
-    if len(matches) != 1:
-        problem = f"found {column.type}{_example(column)}, which matches {len(matches)} members of the union {target}"
-        raise _misfit(path, f"{problem}; drop() the column, or convert it to one type with jr.apply()")
-    (chosen,) = matches
-    rows = len(column)
-    codes = np.full(rows, target.type_codes[chosen], np.int8)
-    buffers = [None, pa.py_buffer(codes)]
-    unused_rows = rows  # Each member of a sparse union has a value for every row.
-    if target.mode == "dense":
-        offsets = np.arange(rows, dtype=np.int32)
-        buffers.append(pa.py_buffer(offsets))
-        unused_rows = 0
-    members = [pa.nulls(unused_rows, member.type) for member in target]
-    members[chosen] = conform(column, target.field(chosen).type, path)
-    return pa.Array.from_buffers(target, rows, buffers, children=members)
-
-
-def _conform_scalars(column: pa.Array, target: pa.DataType, path: str) -> pa.Array:
-    found = _family(column.type)
-    wanted = _family(target)
-    if found != wanted and (found, wanted) not in _CONVERSIONS:
-        raise _misfit(path, f"found {column.type}{_example(column)}, but the schema has {target}")
-    if found in ("str", "bytes"):
-        return cast_bytes(column, target)
-    if wanted == "float":
-        source = column
-        if found == "decimal":  # Arrow's direct cast misses the nearest float: 19.99 becomes 19.990000000000002.
-            source = column.cast(pa.string())
-        exact = source.cast(pa.float64())
-        result = exact.cast(target)
-        if not pc.is_inf(result.cast(pa.float64())).equals(pc.is_inf(exact)):
-            raise _misfit(path, f"a value is too large for a {target}")
-        if found != "float" and not result.cast(pa.float64()).cast(column.type).equals(column):
-            raise _misfit(path, f"a value has more digits than a {target}")
-        return result
-    if wanted == "decimal":
-        return _conform_decimals(column, target, path)
-    return column.cast(target)
-
-
-def _conform_decimals(column: pa.Array, target: pa.DataType, path: str) -> pa.Array:
-    if pa.types.is_integer(column.type):  # Arrow would require room for the largest integer of the type.
-        column = column.cast(pa.decimal128(38, 0))
-    result = column.cast(target)
-    if not result.cast(column.type, safe=False).equals(column):  # Arrow misses some overflows when it adds places.
-        raise _misfit(path, f"a value has more digits than a {target}")
-    return result
-
-
-def _example(column: pa.Array) -> str:
-    """Return the part of a message that shows a column's first value, if it has one."""
-    present = column.drop_null()
-    if not len(present):
-        return ""
-    try:
-        shown = present[0].as_py()
-    except (ValueError, OverflowError):
-        shown = column.type
-    return f" such as {shown!r:.100}"
-
-
-_CONVERSIONS = {("int", "float"), ("float", "int"), ("int", "decimal"), ("decimal", "int"), ("decimal", "float")}
-_FAMILIES = {
-    "int": pa.types.is_integer,
-    "float": pa.types.is_floating,
-    "decimal": pa.types.is_decimal,
-    "date": pa.types.is_date,
-    "time": pa.types.is_time,
-    "duration": pa.types.is_duration,
-    "map": pa.types.is_map,
-}
-
-
-def _family(kind: pa.DataType) -> str:
-    """Return a name that is shared by the types of the same values in different sizes or units."""
-    if pa.types.is_timestamp(kind):
-        return "instant" if kind.tz else "datetime"
-    if kind in (pa.string(), pa.large_string(), pa.string_view()):
-        return "str"
-    if kind in (pa.binary(), pa.large_binary(), pa.binary_view()) or pa.types.is_fixed_size_binary(kind):
-        return "bytes"
-    for name, is_member in _FAMILIES.items():
-        if is_member(kind):
-            return name
-    return str(kind)

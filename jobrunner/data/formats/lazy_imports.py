@@ -8,8 +8,8 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 __all__ = [
-    "arrow", "compression", "json_columns", "np", "object_reuse", "pa", "pa_csv", "pc", "pq", "row_values",
-    "value_batches", "value_texts", "value_types",
+    "arrow", "arrow_types", "compression", "conversion", "inference", "json_columns", "np", "object_reuse", "pa",
+    "pa_csv", "pc", "pq", "row_values", "value_batches", "value_texts", "value_types",
 ]  # fmt: skip
 
 
@@ -31,8 +31,9 @@ if TYPE_CHECKING:
     import pyarrow.csv as pa_csv
     import pyarrow.parquet as pq
 
-    from jobrunner.data.columns import arrow, object_reuse
+    from jobrunner.data.columns import arrow, conversion, inference, object_reuse
     from jobrunner.data.columns import rows as row_values
+    from jobrunner.data.columns import types as arrow_types
     from jobrunner.data.formats.values import batches as value_batches
     from jobrunner.data.formats.values import json_columns
     from jobrunner.data.formats.values import text_types as value_texts
@@ -45,6 +46,9 @@ else:
     pa_csv = _LazyModule("pyarrow.csv")
     pq = _LazyModule("pyarrow.parquet")
     arrow = _LazyModule("jobrunner.data.columns.arrow")
+    arrow_types = _LazyModule("jobrunner.data.columns.types")
+    conversion = _LazyModule("jobrunner.data.columns.conversion")
+    inference = _LazyModule("jobrunner.data.columns.inference")
     value_batches = _LazyModule("jobrunner.data.formats.values.batches")
     json_columns = _LazyModule("jobrunner.data.formats.values.json_columns")
     object_reuse = _LazyModule("jobrunner.data.columns.object_reuse")

@@ -13,6 +13,8 @@ from typing import Any
 import msgspec
 import pyarrow as pa
 
+from jobrunner.data.columns.conversion import conform_batch
+from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.data.formats.inputs import (
     ByteRange,
     FileInputFormat,
@@ -27,7 +29,6 @@ from jobrunner.data.formats.inputs import (
     path_value,
     rows_of,
 )
-from jobrunner.data.formats.tabular.widening import ConversionError, conform_batch
 from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import BadInput
@@ -124,7 +125,7 @@ class _ConformingReader(RecordReader):
                 self._constants[name] = path_value(self._file, name, self._schema.field(name).type)[0]
             try:
                 conformed = conform_batch(batch, self._schema, self._constants)
-            except ConversionError as error:
+            except ColumnTypeError as error:
                 raise self._bad(str(error)) from error
             yield conformed
 

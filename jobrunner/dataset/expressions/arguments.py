@@ -18,7 +18,6 @@ if TYPE_CHECKING:
 
 _Option = TypeVar("_Option", str, int, bool)
 
-DIGITS_MAX = 38  # Of a computed decimal.
 
 _PLAIN = frozenset({type(None), bool, int, float, str, bytes, Decimal, date, datetime, time, timedelta})
 _OPTION_KINDS = {str: "a string", int: "an integer", bool: "True or False"}

@@ -8,23 +8,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.data.columns.arrow import text_scalar
-from jobrunner.dataset.expressions.arguments import DIGITS_MAX
-from jobrunner.dataset.expressions.arrays import (
-    EXACT,
-    MOMENTS,
-    NUMBERS,
-    WALL_CLOCK,
-    Family,
-    Mask,
-    Numbers,
-    array_of,
-    both_valid,
-    broadcast,
-    fail_where,
-    family,
-    stored,
-)
+from jobrunner.data.columns.arrow import Mask, array_of, stored, text_scalar
+from jobrunner.data.columns.types import DIGITS_MAX, EXACT, MOMENTS, NUMBERS, WALL_CLOCK, Family, family
+from jobrunner.dataset.expressions.arrays import Numbers, both_valid, broadcast, fail_where
 from jobrunner.dataset.expressions.errors import Mismatch, NoResult
 from jobrunner.dataset.expressions.exact_numbers import (
     FLOAT_INTEGER_MAX,

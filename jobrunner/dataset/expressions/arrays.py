@@ -1,10 +1,9 @@
-"""Arrow arrays as operands: their families of types, their plain layouts, and the way to and from NumPy and Python.
+"""Arrow arrays as operands: their plain layouts, and the way to and from NumPy and Python.
 
 An operand has one value for each row, or a single value that stands for all rows. Without rows, it is empty.
 """
 
 from collections.abc import Callable
-from enum import Enum
 from functools import lru_cache
 from typing import Any
 
@@ -14,79 +13,23 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import (
+    Mask,
     NoPythonValue,
-    cast_bytes,
+    array_of,
     number_column,
     numbers_of,
     python_values,
+    stored,
     text_column,
+    validity,
 )
-from jobrunner.data.formats.values.types import ColumnTypeError
+from jobrunner.data.columns.conversion import in_plain_layout
+from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.dataset.expressions.errors import Mismatch, NoResult
 
-Mask = npt.NDArray[np.bool_]
 Numbers = npt.NDArray[Any]
 
 _CONVERSION_ERRORS = (pa.ArrowInvalid, pa.ArrowNotImplementedError, ColumnTypeError, NoPythonValue)
-
-
-class Family(Enum):
-    """The types that differ only in size, unit or layout."""
-
-    NULL = "None"
-    BOOL = "a boolean"
-    INTEGER = "an integer"
-    DECIMAL = "a decimal"
-    FLOAT = "a float"
-    TEXT = "text"
-    BYTES = "bytes"
-    DATE = "a date"
-    DATETIME = "a timestamp without a zone"
-    INSTANT = "a timestamp with a zone"
-    TIME = "a time of day"
-    DURATION = "a duration"
-    LIST = "a list"
-    STRUCT = "a struct"
-    OTHER = "a value of another type"
-
-
-EXACT = frozenset({Family.INTEGER, Family.DECIMAL})
-NUMBERS = EXACT | {Family.FLOAT}
-WALL_CLOCK = frozenset({Family.DATE, Family.DATETIME})
-MOMENTS = WALL_CLOCK | {Family.INSTANT}
-TEMPORAL = MOMENTS | {Family.TIME, Family.DURATION}
-
-_TESTS = {
-    Family.NULL: (pa.types.is_null,),
-    Family.BOOL: (pa.types.is_boolean,),
-    Family.INTEGER: (pa.types.is_integer,),
-    Family.DECIMAL: (pa.types.is_decimal,),
-    Family.FLOAT: (pa.types.is_floating,),
-    Family.TEXT: (pa.types.is_string, pa.types.is_large_string, pa.types.is_string_view),
-    Family.BYTES: (
-        pa.types.is_binary, pa.types.is_large_binary, pa.types.is_binary_view, pa.types.is_fixed_size_binary,
-    ),
-    Family.DATE: (pa.types.is_date,),
-    Family.TIME: (pa.types.is_time,),
-    Family.DURATION: (pa.types.is_duration,),
-    Family.LIST: (
-        pa.types.is_list, pa.types.is_large_list, pa.types.is_fixed_size_list, pa.types.is_list_view,
-        pa.types.is_large_list_view,
-    ),
-    Family.STRUCT: (pa.types.is_struct,),
-}  # fmt: skip
-_FAMILY_BY_ID: dict[int, Family] = {}
-
-
-def family(kind: pa.DataType) -> Family:
-    if pa.types.is_timestamp(kind):
-        if kind.tz:
-            return Family.INSTANT
-        return Family.DATETIME
-    if kind.id not in _FAMILY_BY_ID:
-        matches = (found for found, tests in _TESTS.items() if any(test(kind) for test in tests))
-        _FAMILY_BY_ID[kind.id] = next(matches, Family.OTHER)
-    return _FAMILY_BY_ID[kind.id]
 
 
 # --- layouts ---------------------------------------------------------------------------------------------------------
@@ -117,7 +60,7 @@ def plain(array: pa.Array) -> pa.Array:
         return array.cast(pa.date32(), safe=False)
     if pa.types.is_fixed_size_binary(kind):
         return array.cast(pa.binary())
-    return without_views(array)
+    return in_plain_layout(array)
 
 
 def _uuid_text(value: bytes | None) -> str | None:
@@ -127,48 +70,18 @@ def _uuid_text(value: bytes | None) -> str | None:
     return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
 
 
-def without_views(array: pa.Array) -> pa.Array:
-    """Replace string and binary views at any depth, because Arrow cannot take rows from them."""
-    kind = _type_without_views(array.type)
-    if kind is None:
-        return array
-    return cast_bytes(array, kind)
-
-
-def _type_without_views(kind: pa.DataType) -> pa.DataType | None:
-    """Return None if the type has no views."""
-    if pa.types.is_string_view(kind):
-        return pa.string()
-    if pa.types.is_binary_view(kind):
-        return pa.binary()
-    fields = [kind.field(number) for number in range(kind.num_fields)]
-    replaced = [_type_without_views(field.type) for field in fields]
-    if all(child is None for child in replaced):
-        return None
-    fields = [field if child is None else field.with_type(child) for field, child in zip(fields, replaced, strict=True)]
-    if pa.types.is_struct(kind):
-        return pa.struct(fields)
-    if pa.types.is_map(kind):
-        return pa.map_(*fields[0].type)
-    if family(kind) is Family.LIST:
-        return pa.large_list(fields[0])
-    return None
-
-
 def take_rows(array: pa.Array, rows: Numbers) -> pa.Array:
     """Return some rows of an operand."""
     if len(array) == 1:
         return array.slice(0, min(1, len(rows)))
-    if pa.types.is_run_end_encoded(array.type):
-        array = plain(array)
-    return without_views(array).take(number_column(rows))
+    return in_plain_layout(array).take(number_column(rows))
 
 
 def repeated(array: pa.Array, length: int) -> pa.Array:
     """Return an operand with one value for each row."""
     if len(array) == length:
         return array
-    return without_views(array).take(number_column(np.zeros(length, np.int32)))
+    return in_plain_layout(array).take(number_column(np.zeros(length, np.int32)))
 
 
 def broadcast(*arrays: pa.Array) -> list[pa.Array | pa.Scalar]:
@@ -179,21 +92,6 @@ def broadcast(*arrays: pa.Array) -> list[pa.Array | pa.Scalar]:
 
 
 # --- NumPy -----------------------------------------------------------------------------------------------------------
-
-
-def stored(array: pa.Array, dtype: npt.DTypeLike) -> Numbers:
-    """Return a view of the values of a fixed-width array, including whatever lies under its nulls."""
-    item = np.dtype(dtype)
-    if not len(array):
-        return np.empty(0, item)
-    return np.frombuffer(array.buffers()[1], item, len(array), array.offset * item.itemsize)
-
-
-def validity(array: pa.Array) -> Mask | None:
-    """Return which values are not null, or None if all are."""
-    if not array.null_count:
-        return None
-    return numbers_of(array.is_valid()).view(np.bool_)
 
 
 def both_valid(left: Mask | None, right: Mask | None, length: int) -> Mask | None:
@@ -213,18 +111,6 @@ def is_true(array: pa.Array) -> Mask:
     if array.null_count:
         array = pc.and_kleene(array, array.is_valid())
     return numbers_of(array).view(np.bool_)
-
-
-def array_of(values: Numbers, kind: pa.DataType, valid: Mask | None = None) -> pa.Array:
-    """Wrap values that have the layout of `kind`, or booleans."""
-    if pa.types.is_boolean(kind):
-        data = np.packbits(values, bitorder="little")
-    else:
-        data = np.ascontiguousarray(values).reshape(-1)
-    bitmap = None
-    if valid is not None:
-        bitmap = pa.py_buffer(np.packbits(valid, bitorder="little"))
-    return pa.Array.from_buffers(kind, len(values), [bitmap, pa.py_buffer(data)])
 
 
 @lru_cache(maxsize=2)
@@ -283,4 +169,4 @@ def map_distinct(array: pa.Array, convert: Callable[[Any], object], dtype: npt.D
     except (ValueError, OverflowError) as error:
         raise NoResult(int(np.argmax(indices == len(results))), str(error)) from None
     by_index = np.array([*results, 0], dtype)
-    return by_index[indices]
+    return by_index.take(indices)

@@ -14,27 +14,20 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.data.columns.arrow import cast_bytes, python_values, text_column
-from jobrunner.data.columns.rows import arrow_type, conform, row_type, widened
-from jobrunner.data.formats.values.types import ColumnTypeError
-from jobrunner.dataset.expressions.arguments import DIGITS_MAX
-from jobrunner.dataset.expressions.arrays import (
+from jobrunner.data.columns.arrow import array_of, cast_bytes, python_values, text_column, validity
+from jobrunner.data.columns.conversion import conform
+from jobrunner.data.columns.types import (
+    DIGITS_MAX,
     EXACT,
     MOMENTS,
     NUMBERS,
     TEMPORAL,
-    WALL_CLOCK,
     Family,
-    Numbers,
-    array_of,
-    fail_where,
+    NoCommonType,
     family,
-    locating,
-    map_distinct,
-    plain,
-    validity,
+    wider_type,
 )
-from jobrunner.dataset.expressions.constants import WIDE_DIGITS_MAX
+from jobrunner.dataset.expressions.arrays import Numbers, fail_where, locating, map_distinct, plain
 from jobrunner.dataset.expressions.errors import Mismatch, NoResult
 from jobrunner.dataset.expressions.exact_numbers import (
     FLOAT_SCALE_MAX,
@@ -49,7 +42,7 @@ from jobrunner.dataset.expressions.exact_numbers import (
 )
 from jobrunner.dataset.expressions.parsing import parse_timestamps, to_date
 from jobrunner.dataset.expressions.text import all_match
-from jobrunner.dataset.expressions.times import DAY_NS, SECOND_NS, common_unit, in_ticks, tick_ns
+from jobrunner.dataset.expressions.times import DAY_NS, SECOND_NS, in_ticks, tick_ns
 from jobrunner.dataset.expressions.zones import zone_named
 
 _NUMBER = re.compile(r"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d{1,3})?", re.ASCII)
@@ -237,53 +230,23 @@ def _convert_times(array: pa.Array, kind: pa.DataType) -> pa.Array:
 # --- branches --------------------------------------------------------------------------------------------------------
 
 
-def unify(branches: Sequence[pa.Array]) -> pa.DataType:
-    """Return the type that holds the values of all branches."""
+def branch_type(branches: Sequence[pa.Array]) -> pa.DataType:
+    """Return the common type of all branches. Numbers get the size that arithmetic gives them."""
     kinds = [branch.type for branch in branches if family(branch.type) is not Family.NULL]
-    if not kinds:
-        return pa.null()
-    if isinstance(kinds[0], pa.BaseExtensionType) and all(kind == kinds[0] for kind in kinds):
+    if kinds and isinstance(kinds[0], pa.BaseExtensionType) and all(kind == kinds[0] for kind in kinds):
         return kinds[0]
     kinds = [plain(branch.slice(0, 0)).type for branch in branches]
-    kinds = [kind for kind in kinds if family(kind) is not Family.NULL] or [pa.null()]
-    families = set(map(family, kinds))
-    if families <= NUMBERS:
-        return _unify_numbers(kinds, families)
-    if all(kind == kinds[0] for kind in kinds):
-        return kinds[0]
-    if families <= WALL_CLOCK or families == {Family.INSTANT}:
-        return pa.timestamp(common_unit(*kinds), getattr(kinds[0], "tz", None))
-    wider = {
-        Family.TEXT: pa.large_string(),
-        Family.BYTES: pa.large_binary(),
-        Family.TIME: pa.time64(common_unit(*kinds)),
-        Family.DURATION: pa.duration(common_unit(*kinds)),
-    }
-    if len(families) == 1 and family(kinds[0]) in wider:
-        return wider[family(kinds[0])]
     try:
-        if families <= _NESTED:
-            return arrow_type(reduce(widened, map(row_type, kinds)))
-    except ColumnTypeError:
-        pass
-    raise Mismatch("the values must be of one kind; change the constant, or cast() a column")
+        kind = reduce(partial(wider_type, is_computed=True), kinds)
+    except NoCommonType:
+        raise Mismatch("the values must be of one kind; change the constant, or cast() a column") from None
+    if family(kind) in EXACT and kind != pa.uint64():
+        return wider_type(kind, pa.int64(), is_computed=True)
+    return kind
 
 
-def _unify_numbers(kinds: Sequence[pa.DataType], families: set[Family]) -> pa.DataType:
-    if Family.FLOAT in families:
-        return pa.float64()
-    if Family.DECIMAL in families:
-        scale = max(0, *map(scale_of, kinds))
-        if any(map(pa.types.is_decimal256, kinds)):
-            return pa.decimal256(WIDE_DIGITS_MAX, scale)
-        return pa.decimal128(DIGITS_MAX, scale)
-    if pa.uint64() in kinds and all(map(pa.types.is_unsigned_integer, kinds)):
-        return pa.uint64()
-    return pa.int64()
-
-
-def to_unified(branch: pa.Array, kind: pa.DataType) -> pa.Array:
-    """Convert a branch to the result of `unify`. As in arithmetic, a number beside a float is rounded to a float."""
+def to_branch_type(branch: pa.Array, kind: pa.DataType) -> pa.Array:
+    """Convert a branch to its `branch_type`. As in arithmetic, a number beside a float is rounded to a float."""
     if branch.type == kind:
         return branch
     if family(kind) is Family.FLOAT:

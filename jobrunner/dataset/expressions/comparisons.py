@@ -13,23 +13,11 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from jobrunner.data.columns.arrow import array_of, stored, validity
 from jobrunner.data.columns.rows import column_of
+from jobrunner.data.columns.types import EXACT, MOMENTS, NUMBERS, TEMPORAL, WALL_CLOCK, Family, family
 from jobrunner.dataset.expressions.arguments import shown_value
-from jobrunner.dataset.expressions.arrays import (
-    EXACT,
-    MOMENTS,
-    NUMBERS,
-    TEMPORAL,
-    WALL_CLOCK,
-    Family,
-    array_of,
-    boolean,
-    both_valid,
-    broadcast,
-    family,
-    stored,
-    validity,
-)
+from jobrunner.dataset.expressions.arrays import boolean, both_valid, broadcast
 from jobrunner.dataset.expressions.constants import constant_array, meaning_beside
 from jobrunner.dataset.expressions.errors import Mismatch
 from jobrunner.dataset.expressions.exact_numbers import (

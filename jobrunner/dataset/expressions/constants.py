@@ -2,22 +2,15 @@
 
 import math
 from collections.abc import Collection
-from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 
 import numpy as np
 import pyarrow as pa
 
 from jobrunner.data.columns.rows import column_of
-from jobrunner.data.formats.values.types import ColumnTypeError
-from jobrunner.dataset.expressions.arguments import DIGITS_MAX
-from jobrunner.dataset.expressions.arrays import Family, family
+from jobrunner.data.columns.types import DIGITS_MAX, WIDE_DIGITS_MAX, ColumnTypeError, Family, family
 from jobrunner.dataset.expressions.errors import Mismatch
-from jobrunner.dataset.expressions.exact_numbers import INT64_MAX, array_of_units
-
-WIDE_DIGITS_MAX = 76  # Of a decimal256.
-
-_MICROSECOND = timedelta(microseconds=1)
+from jobrunner.dataset.expressions.exact_numbers import array_of_units
 
 
 def meaning_beside(value: object, neighbours: Collection[pa.DataType]) -> object:
@@ -43,17 +36,10 @@ def _digits(value: Decimal) -> int:
 
 def constant_array(value: object) -> pa.Array:
     """Convert a constant to an array of one value. A decimal has the scale that it is written with. Raises Mismatch."""
-    if type(value) is int and INT64_MAX < value < 2**64:
-        return array_of_units(np.array([value], object), pa.uint64())
-    if type(value) is int and not -INT64_MAX - 1 <= value <= INT64_MAX:
+    if type(value) is int and abs(value) >= 10**DIGITS_MAX:
         return _decimal_array(Decimal(value))
     if isinstance(value, Decimal):
         return _decimal_array(value)
-    if isinstance(value, time):
-        since_midnight = datetime.combine(date.min, value) - datetime.min
-        return array_of_units(np.array([since_midnight // _MICROSECOND]), pa.time64("us"))
-    if isinstance(value, timedelta) and abs(value // _MICROSECOND) <= INT64_MAX:
-        return array_of_units(np.array([value // _MICROSECOND]), pa.duration("us"))
     try:
         return column_of([value])
     except ColumnTypeError as error:

@@ -14,9 +14,11 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import NoPythonValue, number_column, python_values
+from jobrunner.data.columns.conversion import as_list
+from jobrunner.data.columns.types import Family, family
 from jobrunner.dataset.expressions import arithmetic, casts, comparisons, parsing, text, times
 from jobrunner.dataset.expressions.arguments import shown_value
-from jobrunner.dataset.expressions.arrays import Family, Numbers, family, is_true, plain, repeated, take_rows
+from jobrunner.dataset.expressions.arrays import Numbers, is_true, plain, repeated, take_rows
 from jobrunner.dataset.expressions.calls import call_for_rows
 from jobrunner.dataset.expressions.casts import to_float64
 from jobrunner.dataset.expressions.constants import constant_array, meaning_beside
@@ -34,9 +36,7 @@ _SHOWN_NAMES = 20
 def _list_length(array: pa.Array) -> pa.Array:
     if family(array.type) is Family.NULL:
         return pa.nulls(len(array), pa.int64())
-    if pa.types.is_map(array.type):  # A list of pairs in Python.
-        entries = pa.list_(array.type.field(0))
-        array = pa.Array.from_buffers(entries, len(array), array.buffers()[:2], -1, array.offset, [array.values])
+    array = as_list(array)  # A map is a list of pairs in Python.
     if family(array.type) is not Family.LIST:
         raise Mismatch("the method needs a list; for text there is .str.len_chars()")
     return pc.list_value_length(array).cast(pa.int64())
@@ -266,7 +266,7 @@ class Evaluator:
             branches = self._branches_of_coalesce(call, rows)
         arrays = self._adapt_constants(branches, rows)
         try:
-            kind = casts.unify(arrays)
+            kind = casts.branch_type(arrays)
         except Mismatch as error:
             raise _type_error(call, arrays, error) from None
         parts = []
@@ -274,7 +274,7 @@ class Evaluator:
         start = 0
         for array, (_, positions, _) in zip(arrays, branches, strict=True):
             try:
-                part = casts.to_unified(array, kind)
+                part = casts.to_branch_type(array, kind)
             except Mismatch as error:
                 raise _type_error(call, arrays, error) from None
             except NoResult as failure:

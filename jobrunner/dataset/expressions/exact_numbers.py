@@ -10,17 +10,9 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.dataset.expressions.arrays import (
-    Family,
-    Mask,
-    Numbers,
-    array_of,
-    fail_where,
-    family,
-    is_true,
-    stored,
-    validity,
-)
+from jobrunner.data.columns.arrow import Mask, array_of, stored, validity
+from jobrunner.data.columns.types import Family, family
+from jobrunner.dataset.expressions.arrays import Numbers, fail_where, is_true
 
 INT64_MAX = 2**63 - 1
 FLOAT_INTEGER_MAX = 2**53  # A float64 holds every integer up to this one.

@@ -12,7 +12,8 @@ from functools import lru_cache, partial
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.dataset.expressions.arrays import Mask, Numbers, map_distinct, stored, validity
+from jobrunner.data.columns.arrow import Mask, stored, validity
+from jobrunner.dataset.expressions.arrays import Numbers, map_distinct
 from jobrunner.dataset.expressions.errors import Mismatch
 from jobrunner.dataset.expressions.exact_numbers import ScaledIntegers, as_array, exact_of, fitted, measured
 from jobrunner.dataset.expressions.text import all_match, as_text

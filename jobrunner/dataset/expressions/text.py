@@ -9,7 +9,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import number_column, python_values, text_column
-from jobrunner.dataset.expressions.arrays import Family, family, is_true, locating
+from jobrunner.data.columns.types import Family, family
+from jobrunner.dataset.expressions.arrays import is_true, locating
 from jobrunner.dataset.expressions.errors import Mismatch, NoResult
 
 # The characters that Python's `str.strip` removes.

@@ -6,7 +6,9 @@ from collections.abc import Callable
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.dataset.expressions.arrays import MOMENTS, Family, Numbers, array_of, family
+from jobrunner.data.columns.arrow import array_of
+from jobrunner.data.columns.types import MOMENTS, Family, family
+from jobrunner.dataset.expressions.arrays import Numbers
 from jobrunner.dataset.expressions.errors import Mismatch
 from jobrunner.dataset.expressions.exact_numbers import Operand, ScaledIntegers, as_array, exact_of, fitted, measured
 from jobrunner.dataset.expressions.zones import DAY_S, first_offsets, utc_offsets, zone_named

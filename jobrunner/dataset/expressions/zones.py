@@ -13,7 +13,8 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import numpy as np
 
-from jobrunner.dataset.expressions.arrays import Mask, Numbers, fail_where
+from jobrunner.data.columns.arrow import Mask
+from jobrunner.dataset.expressions.arrays import Numbers, fail_where
 from jobrunner.dataset.expressions.errors import Mismatch
 
 DAY_S = 86_400

@@ -5,7 +5,18 @@ from collections.abc import Iterable, Sequence
 import pyarrow as pa
 
 from jobrunner.data.columns.rows import is_struct_with_union
-from jobrunner.data.formats.tabular.widening import NoCommonType, plain_schema, wider_type
+from jobrunner.data.columns.types import (
+    DIGITS_MAX,
+    NUMBERS,
+    WIDE_DIGITS_MAX,
+    Family,
+    NoCommonType,
+    family,
+    is_list,
+    plain_schema,
+    value_type,
+    wider_type,
+)
 from jobrunner.dataset.expressions.evaluation import result_type
 from jobrunner.dataset.expressions.tree import Column, Expression
 from jobrunner.dataset.plan import (
@@ -25,13 +36,11 @@ from jobrunner.dataset.plan import (
     SortNode,
     UnionNode,
 )
-from jobrunner.dataset.tables.columns import is_condition, is_list, no_condition, no_list
-from jobrunner.dataset.tables.keys import is_comparable, value_type
+from jobrunner.dataset.tables.columns import is_condition, no_condition, no_list
+from jobrunner.dataset.tables.keys import is_comparable
 from jobrunner.engine.functions.reducers import Collect, Count, Distinct, First, Mean, Quantile, Reducer, Sum, TopK
 from jobrunner.support.errors import SpecError
 
-_DECIMAL128_DIGITS = 38
-_DECIMAL256_DIGITS = 76
 _EXACT_FLOAT_BITS = 32  # Integers up to this width are exact as float64.
 
 
@@ -183,9 +192,9 @@ def _computed_type(name: str, reducer: Sum | Mean | Quantile, kind: pa.DataType)
         return pa.float64()
     if not pa.types.is_decimal(kind):
         return pa.int64()
-    if kind.precision <= _DECIMAL128_DIGITS:
-        return pa.decimal128(_DECIMAL128_DIGITS, kind.scale)
-    return pa.decimal256(_DECIMAL256_DIGITS, kind.scale)
+    if kind.precision <= DIGITS_MAX:
+        return pa.decimal128(DIGITS_MAX, kind.scale)
+    return pa.decimal256(WIDE_DIGITS_MAX, kind.scale)
 
 
 # --- joins -----------------------------------------------------------------------------------------------------------
@@ -196,22 +205,11 @@ def _family(kind: pa.DataType) -> str | None:
     kind = value_type(kind)
     if pa.types.is_null(kind):
         return None
-    if pa.types.is_timestamp(kind):
-        if kind.tz:
-            return "a time with a zone"
-        return "a time without a zone"
-    families = {
-        "a number": (pa.types.is_integer, pa.types.is_floating, pa.types.is_decimal, pa.types.is_boolean),
-        "text": (pa.types.is_string, pa.types.is_large_string),
-        "bytes": (pa.types.is_binary, pa.types.is_large_binary, pa.types.is_fixed_size_binary),
-        "a date": (pa.types.is_date,),
-        "a time of day": (pa.types.is_time,),
-        "a duration": (pa.types.is_duration,),
-    }
-    for family, tests in families.items():
-        if any(test(kind) for test in tests):
-            return family
-    return str(kind)
+    if family(kind) in NUMBERS | {Family.BOOL}:
+        return "a number"
+    if family(kind) is Family.OTHER:
+        return str(kind)
+    return family(kind).value
 
 
 def key_types(spec: JoinSpec, left: pa.Schema, right: pa.Schema) -> list[pa.DataType] | None:
@@ -220,6 +218,8 @@ def key_types(spec: JoinSpec, left: pa.Schema, right: pa.Schema) -> list[pa.Data
         return None
     common = []
     for left_type, right_type in zip(_types_of(spec.left, left), _types_of(spec.right, right), strict=True):
+        if left_type != right_type:  # Only the values of categoricals are matched.
+            left_type, right_type = value_type(left_type), value_type(right_type)
         try:
             kind = wider_type(left_type, right_type)
         except NoCommonType:

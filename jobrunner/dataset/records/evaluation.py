@@ -18,9 +18,9 @@ from uuid import UUID
 import msgspec
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import NoPythonValue, python_values
-from jobrunner.data.columns.rows import capture_rows, column_of, struct_of
-from jobrunner.data.formats.values.types import ColumnTypeError
+from jobrunner.data.columns.arrow import NoPythonValue, python_values, struct_of
+from jobrunner.data.columns.rows import capture_rows, column_of
+from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.dataset.expressions.errors import ExpressionError, RowError
 from jobrunner.dataset.expressions.evaluation import Evaluator
 from jobrunner.dataset.expressions.tree import Call, Column, Expression

@@ -14,6 +14,7 @@ from jobrunner.client.job import Input
 from jobrunner.client.submission.input_check import check_directories
 from jobrunner.client.submission.pipes import pipe_name, read_pipe_ahead
 from jobrunner.data.columns.arrow import text_column
+from jobrunner.data.columns.types import plain_schema, value_type
 from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, ReadContext, ScanWork, TableSize, open_range
 from jobrunner.data.formats.lazy_imports import row_values, value_texts
 from jobrunner.data.formats.projection import NarrowedFiles
@@ -23,7 +24,7 @@ from jobrunner.data.formats.tabular.avro import Avro
 from jobrunner.data.formats.tabular.columnar import ColumnFormat
 from jobrunner.data.formats.tabular.parquet import Parquet
 from jobrunner.data.formats.tabular.value_ranges import UNKNOWN, ValueRange, bounds_of, constant_range, has_bounds
-from jobrunner.data.formats.tabular.widening import plain_schema, united_schema
+from jobrunner.data.formats.tabular.widening import united_schema
 from jobrunner.data.formats.textual.csv import Csv
 from jobrunner.data.storage.compression import BadCompression
 from jobrunner.data.storage.listing import list_sources
@@ -39,7 +40,7 @@ from jobrunner.dataset.scans.interface import (
     local_context,
     refuse_other_columns,
 )
-from jobrunner.dataset.scans.pruning import may_match, value_type
+from jobrunner.dataset.scans.pruning import may_match
 from jobrunner.support.errors import BadInput, CorruptData, JobrunnerError, SpecError
 from jobrunner.support.settings.structs import InputSection, Settings
 from jobrunner.support.spec.plan_values import InputFile

@@ -11,25 +11,17 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import numbers_of
+from jobrunner.data.columns.arrow import Mask, batch_of, numbers_of
+from jobrunner.data.columns.types import value_type
 from jobrunner.data.formats.tabular.value_ranges import ValueRange, array_of_bounds, has_bounds
-from jobrunner.data.formats.tabular.widening import batch_of
 from jobrunner.dataset.expressions.errors import ExpressionError, RowError
 from jobrunner.dataset.expressions.evaluation import Evaluator
 from jobrunner.dataset.expressions.tree import COMPARISONS, Call, Column, Expression, Literal, conjuncts, disjuncts
 
-Mask = np.ndarray[tuple[int, ...], np.dtype[np.bool_]]  # One element for each block.
 RangesOf = Callable[[str, pa.DataType], Sequence[ValueRange]]  # Takes the name and the `value_type` of a column.
 
 _LISTED_VALUES_MAX = 200  # A longer list in `is_in` is compared only by its smallest and largest value.
 _RISING = ("dt.year", "dt.date", "dt.truncate")  # A later time never has a smaller result, unless clocks are set back.
-
-
-def value_type(kind: pa.DataType) -> pa.DataType:
-    """Return the type in which the bounds of a column are given."""
-    if pa.types.is_dictionary(kind):
-        return kind.value_type
-    return kind
 
 
 def may_match(filters: Sequence[Expression], schema: pa.Schema, ranges_of: RangesOf, *, blocks: int) -> list[bool]:
@@ -205,7 +197,7 @@ class _RangeEvaluator:
         """Return None if the condition fails. The job then fails too if such a row reaches it."""
         schema = pa.schema([(name, column.type) for name, column in zip(condition.columns, columns, strict=True)])
         try:
-            (result,) = Evaluator([condition]).evaluate(batch_of(columns, schema, rows=self._blocks))
+            (result,) = Evaluator([condition]).evaluate(batch_of(columns, self._blocks, schema))
         except (ExpressionError, RowError):
             return None
         is_valid = numbers_of(result.is_valid()).astype(bool)

@@ -7,9 +7,9 @@ import pyarrow as pa
 from msgspec.structs import replace
 
 from jobrunner.client.job import Input
+from jobrunner.data.columns.types import plain_schema
 from jobrunner.data.formats.inputs import InputFormat, ReadContext, open_split
 from jobrunner.data.formats.projection import NarrowedSplits
-from jobrunner.data.formats.tabular.widening import plain_schema
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.dataset.expressions.tree import Expression
 from jobrunner.dataset.scans.interface import PrunedSource, Scan, UnreadableSourceError, local_context

@@ -19,7 +19,7 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import Integers, number_column, numbers_of
+from jobrunner.data.columns.arrow import Integers, array_of, batch_of, number_column, numbers_of, validity
 from jobrunner.dataset.expressions.evaluation import to_float64
 from jobrunner.dataset.operators import OnBatches, Operator
 from jobrunner.dataset.plan import HIDDEN
@@ -27,7 +27,6 @@ from jobrunner.dataset.tables import folding
 from jobrunner.dataset.tables.batches import (
     Columns,
     SpilledBatches,
-    batch_of,
     chunks,
     columns_of,
     concatenated,
@@ -35,10 +34,8 @@ from jobrunner.dataset.tables.batches import (
     open_spool,
     selected,
     take,
-    validity,
     where,
     with_columns,
-    with_validity,
 )
 from jobrunner.dataset.tables.columns import shown_row
 from jobrunner.dataset.tables.exchange import LEVELS_MAX, Edges, bucket_count, spill_buckets
@@ -173,7 +170,7 @@ class GroupingSpec(msgspec.Struct, frozen=True):
 def _as_floats(numbers: pa.Array) -> pa.Array:
     numbers = folding.decoded(numbers)
     if pa.types.is_floating(numbers.type):
-        return with_validity(pa.float64(), float_values(numbers), validity(numbers))
+        return array_of(float_values(numbers), pa.float64(), validity(numbers))
     if pa.types.is_null(numbers.type):
         numbers = comparable(numbers)
     return to_float64(numbers)
@@ -248,7 +245,7 @@ class FoldRows(OnBatches, frozen=True):
         column = rows.column(state.source)
         if state.fold == "quantile":
             floats = _as_floats(column)
-            column = with_validity(pa.float64(), float_values(floats) + 0.0, _are_numbers(floats))
+            column = array_of(float_values(floats) + 0.0, pa.float64(), _are_numbers(floats))
         else:
             column = comparable(column)
         values = with_columns(selected(rows, self.grouping.keys), {state.values_name: column})
@@ -348,7 +345,7 @@ def _result_column(result: ResultColumn, groups: pa.RecordBatch) -> pa.Array:
     if result.count is not None:
         counts = numbers_of(folding.or_zero(groups.column(result.count.name)))
         means = float_values(_as_floats(states)) / np.maximum(counts, 1)
-        return with_validity(pa.float64(), means, counts > 0)
+        return array_of(means, pa.float64(), counts > 0)
     if result.state.fold in ("count", "distinct"):
         return folding.or_zero(states)
     if result.state.fold == "sum":

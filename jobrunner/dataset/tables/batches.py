@@ -3,29 +3,21 @@
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import numpy as np
-import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.data.columns.arrow import Integers, number_column, numbers_of
-from jobrunner.data.columns.rows import conform, without_dictionaries
+from jobrunner.data.columns.arrow import Integers, Mask, array_of, batch_of, number_column, numbers_of
+from jobrunner.data.columns.conversion import conform
+from jobrunner.data.columns.types import without_dictionaries
 from jobrunner.data.formats.values.spool import TableSpool, WriterContext
 from jobrunner.dataset.origins import derived
 from jobrunner.engine.functions.context import task
 
-Mask = npt.NDArray[np.bool_]
 Columns = dict[str, pa.Array]
 
 BATCH_ROWS = 1 << 17  # Of the batches that an operator makes. Their keys and row numbers fit in the CPU cache.
 _OFFSET_BYTES = 4
 _PIECE_BYTES_MIN = 1 << 14  # Smaller batches cost more than they save.
-
-
-def batch_of(columns: Mapping[str, pa.Array], rows: int) -> pa.RecordBatch:
-    if columns:
-        return pa.RecordBatch.from_arrays(list(columns.values()), names=list(columns))
-    without_fields = pa.Array.from_buffers(pa.struct([]), rows, [None], children=[])
-    return pa.RecordBatch.from_struct_array(without_fields)
 
 
 def columns_of(batch: pa.RecordBatch) -> Columns:
@@ -44,26 +36,11 @@ def nulls_of(schema: pa.Schema, rows: int) -> Columns:
     return {field.name: pa.nulls(rows, field.type) for field in schema}
 
 
-def validity(column: pa.Array) -> Mask | None:
-    """Return which values are not null, or None if all are."""
-    if not column.null_count:
-        return None
-    return numbers_of(column.is_valid()).view(np.bool_)
-
-
-def with_validity(kind: pa.DataType, data: npt.NDArray[np.generic], valid: Mask | None) -> pa.Array:
-    """Return a column of a fixed-width type, with one value for each row of `data`."""
-    bitmap = None
-    if valid is not None and not valid.all():
-        bitmap = pa.py_buffer(np.packbits(valid, bitorder="little"))
-    return pa.Array.from_buffers(kind, len(data), [bitmap, pa.py_buffer(np.ascontiguousarray(data))])
-
-
 def take(batch: pa.RecordBatch, rows: Integers, valid: Mask | None = None) -> pa.RecordBatch:
     """Return the rows with these numbers. Where `valid` is false, the number is ignored and the row is null."""
     if not len(batch):
         return batch_of(nulls_of(batch.schema, len(rows)), len(rows))
-    indices = with_validity(pa.int64(), rows.astype(np.int64, copy=False), valid)
+    indices = array_of(rows.astype(np.int64, copy=False), pa.int64(), valid)
     columns = {name: pc.take(column, indices, boundscheck=False) for name, column in columns_of(batch).items()}
     return batch_of(columns, len(rows))
 

@@ -13,11 +13,10 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.data.columns.arrow import NoPythonValue, binary_column, numbers_of, python_values
-from jobrunner.data.columns.rows import conform
-from jobrunner.data.formats.tabular.widening import ConversionError, conform_batch
+from jobrunner.data.columns.arrow import NoPythonValue, batch_of, binary_column, numbers_of, python_values
+from jobrunner.data.columns.conversion import conform, conform_batch
+from jobrunner.data.columns.types import ColumnTypeError, is_list, value_type
 from jobrunner.data.formats.values.batches import batch_of_rows
-from jobrunner.data.formats.values.types import ColumnTypeError
 from jobrunner.dataset.expressions.errors import ExpressionError, RowError
 from jobrunner.dataset.expressions.evaluation import Evaluator
 from jobrunner.dataset.expressions.tree import Column, Expression
@@ -37,7 +36,6 @@ from jobrunner.dataset.origins import derived, point_at, sliced, task_cursor
 from jobrunner.dataset.plan import HIDDEN, Key, Projection
 from jobrunner.dataset.tables.batches import (
     BATCH_ROWS,
-    batch_of,
     columns_of,
     kept_rows,
     list_items,
@@ -48,7 +46,6 @@ from jobrunner.dataset.tables.batches import (
     take,
     with_columns,
 )
-from jobrunner.dataset.tables.keys import value_type
 from jobrunner.engine.functions.context import task
 from jobrunner.engine.functions.keys import encode_key
 from jobrunner.support.errors import Fatal
@@ -184,10 +181,6 @@ class ExplodeRows(OnBatches, frozen=True):
                 yield from derived(exploded, batch, rows[piece])
 
 
-def is_list(kind: pa.DataType) -> bool:
-    return isinstance(kind, pa.ListType | pa.LargeListType | pa.FixedSizeListType) and not pa.types.is_map(kind)
-
-
 def no_list(name: str, kind: pa.DataType) -> str:
     return f"the column {name!r} has the type {kind}, allowed: a list"
 
@@ -202,7 +195,7 @@ class Widen(OnBatches, frozen=True):
         for batch in items:
             try:
                 yield from derived(conform_batch(batch, self.schema), batch)
-            except ConversionError as error:
+            except ColumnTypeError as error:
                 raise Fatal(f"{self.method}: {error}; cast() both sides to one type") from None
 
 

@@ -6,19 +6,10 @@ from itertools import chain, compress, count
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import Integers, number_column, numbers_of
+from jobrunner.data.columns.arrow import Integers, Mask, batch_of, number_column, numbers_of
 from jobrunner.dataset.operators import OnBatches, Operator
 from jobrunner.dataset.origins import sliced
-from jobrunner.dataset.tables.batches import (
-    Mask,
-    SpilledBatches,
-    batch_of,
-    chunks,
-    open_spool,
-    take,
-    where,
-    with_columns,
-)
+from jobrunner.dataset.tables.batches import SpilledBatches, chunks, open_spool, take, where, with_columns
 from jobrunner.dataset.tables.keys import Codes, row_hashes, stable_order
 from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.engine.shuffle.kernels.partition import mix, partition_of

@@ -6,8 +6,9 @@ Arrow's sums wrap around silently, so integers and decimals are added here, as 6
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import Integers, number_column
-from jobrunner.dataset.tables.batches import Mask, list_items, validity, with_validity
+from jobrunner.data.columns.arrow import Integers, Mask, array_of, number_column, stored, validity
+from jobrunner.data.columns.types import DIGITS_MAX, WIDE_DIGITS_MAX, value_type
+from jobrunner.dataset.tables.batches import list_items
 from jobrunner.dataset.tables.keys import (
     NAN_NUMBER,
     Codes,
@@ -17,15 +18,11 @@ from jobrunner.dataset.tables.keys import (
     float_values,
     ranks,
     stable_order,
-    stored,
-    value_type,
     words_of,
 )
 
 _INT64 = np.iinfo(np.int64)
 _ROW_DIGITS = 19  # A sum of up to 2**63 values has at most this many more digits than one value.
-_DECIMAL128_DIGITS = 38
-_DECIMAL256_DIGITS = 76
 
 
 def count(column: pa.Array | None, groups: Groups) -> pa.Array:
@@ -57,11 +54,11 @@ def sum_type(kind: pa.DataType) -> pa.DataType | None:
     if pa.types.is_floating(kind):
         return pa.float64()
     if not pa.types.is_decimal(kind):
-        return pa.decimal128(_DECIMAL128_DIGITS, 0)
-    if kind.precision + _ROW_DIGITS <= _DECIMAL128_DIGITS:
-        return pa.decimal128(_DECIMAL128_DIGITS, kind.scale)
-    if kind.precision + _ROW_DIGITS <= _DECIMAL256_DIGITS:
-        return pa.decimal256(_DECIMAL256_DIGITS, kind.scale)
+        return pa.decimal128(DIGITS_MAX, 0)
+    if kind.precision + _ROW_DIGITS <= DIGITS_MAX:
+        return pa.decimal128(DIGITS_MAX, kind.scale)
+    if kind.precision + _ROW_DIGITS <= WIDE_DIGITS_MAX:
+        return pa.decimal256(WIDE_DIGITS_MAX, kind.scale)
     return None
 
 
@@ -74,14 +71,14 @@ def total(column: pa.Array, groups: Groups, kind: pa.DataType) -> pa.Array:
     if valid is not None:
         has_values = np.bincount(groups.ids[valid], minlength=size) > 0
     if kind == pa.float64():
-        return with_validity(kind, np.bincount(groups.ids, float_values(column), size), has_values)
+        return array_of(np.bincount(groups.ids, float_values(column), size), kind, has_values)
     words = _signed_words(column)
     width = kind.bit_width // 64
     if fit_one_word(words) and _largest_magnitude(words[:, 0]) * len(words) <= _INT64.max:
         sums = np.zeros(size, np.int64)
         np.add.at(sums, groups.ids, words[:, 0])
-        return with_validity(kind, _widened(sums[:, np.newaxis], width), has_values)
-    return with_validity(kind, _long_sums(_widened(words, width), groups), has_values)
+        return array_of(_widened(sums[:, np.newaxis], width), kind, has_values)
+    return array_of(_long_sums(_widened(words, width), groups), kind, has_values)
 
 
 def _signed_words(column: pa.Array) -> Integers:
@@ -137,7 +134,7 @@ def narrowed(sums: pa.Array, kind: pa.DataType) -> pa.Array:
         unscaled = int.from_bytes(words[row].tobytes(), "little", signed=True)
         if unscaled not in allowed:
             raise SumOverflow(row, unscaled)
-    return with_validity(kind, _widened(words, kind.bit_width // 64), validity(sums))
+    return array_of(_widened(words, kind.bit_width // 64), kind, validity(sums))
 
 
 # --- choices ---------------------------------------------------------------------------------------------------------
@@ -159,13 +156,13 @@ def extreme(column: pa.Array, groups: Groups, *, is_largest: bool) -> pa.Array:
     is_best = numbers == best[ids]
     chosen = np.full(len(best), len(column))
     np.minimum.at(chosen, ids[is_best], rows[is_best])
-    return column.take(with_validity(pa.int64(), chosen, chosen < len(column)))
+    return column.take(array_of(chosen, pa.int64(), chosen < len(column)))
 
 
 def only_nans(floats: pa.Array) -> pa.Array:
     """Return float64 with null in the place of every value that is not NaN."""
     values = float_values(floats)
-    return with_validity(pa.float64(), values, np.isnan(values))
+    return array_of(values, pa.float64(), np.isnan(values))
 
 
 def listed(column: pa.Array, groups: Groups) -> pa.Array:

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import NoPythonValue, python_values
+from jobrunner.data.columns.arrow import NoPythonValue, batch_of, python_values
+from jobrunner.data.columns.conversion import conform_batch
 from jobrunner.data.columns.rows import column_of
-from jobrunner.data.formats.tabular.widening import conform_batch, plain_schema
+from jobrunner.data.columns.types import ColumnTypeError, plain_schema
 from jobrunner.data.formats.values.data_frames import table_of_frame
-from jobrunner.data.formats.values.types import ColumnTypeError
-from jobrunner.dataset.tables.batches import batch_of, columns_of
+from jobrunner.dataset.tables.batches import columns_of
 from jobrunner.support.errors import Fatal
 
 if TYPE_CHECKING:

@@ -17,14 +17,12 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.data.columns.arrow import Bytes, Integers, number_column, numbers_of
+from jobrunner.data.columns.arrow import Bytes, Integers, Mask, batch_of, number_column, numbers_of, stored, validity
 from jobrunner.dataset.operators import OnBatches, Operator
 from jobrunner.dataset.origins import derived
 from jobrunner.dataset.plan import How
 from jobrunner.dataset.tables.batches import (
     BATCH_ROWS,
-    Mask,
-    batch_of,
     chunks,
     columns_of,
     concatenated,
@@ -36,12 +34,11 @@ from jobrunner.dataset.tables.batches import (
     selected,
     take,
     take_in_pieces,
-    validity,
     where,
     with_columns,
 )
 from jobrunner.dataset.tables.exchange import LEVELS_MAX, Edges, broadcast, bucket_count, spill_buckets
-from jobrunner.dataset.tables.keys import Codes, comparable, stable_order, stored
+from jobrunner.dataset.tables.keys import Codes, comparable, stable_order
 from jobrunner.engine.functions.context import StoredBatches, task
 
 _MISSING = -1

@@ -15,8 +15,9 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from jobrunner.data.columns.arrow import Integers, Words, numbers_of, numpy_type
-from jobrunner.dataset.tables.batches import Mask, concatenated, selected, validity, with_validity
+from jobrunner.data.columns.arrow import Integers, Mask, Words, array_of, numbers_of, numpy_type, stored, validity
+from jobrunner.data.columns.types import value_type
+from jobrunner.dataset.tables.batches import concatenated, selected
 from jobrunner.engine.shuffle.kernels.partition import hash_column, mix
 
 _CODES_MAX = 1 << 32  # Of one column. The product with the number of rows must fit in 63 bits.
@@ -43,13 +44,6 @@ class Codes(NamedTuple):
 class Groups(NamedTuple):
     ids: Integers  # For each row, the index of its group in `first_rows`.
     first_rows: Integers
-
-
-def value_type(kind: pa.DataType) -> pa.DataType:
-    """Return the type of a dictionary's values, or any other type itself."""
-    if pa.types.is_dictionary(kind):
-        return kind.value_type
-    return kind
 
 
 def is_comparable(kind: pa.DataType) -> bool:
@@ -80,7 +74,7 @@ def comparable(column: pa.Array) -> pa.Array:
         return column.cast(pa.binary())
     if pa.types.is_null(kind) or pa.types.is_boolean(kind):
         return column.cast(pa.int64())
-    return with_validity(pa.int64(), _ordered_numbers(column), validity(column))
+    return array_of(_ordered_numbers(column), pa.int64(), validity(column))
 
 
 def _ordered_numbers(column: pa.Array) -> Integers:
@@ -106,13 +100,6 @@ def float_values(column: pa.Array) -> npt.NDArray[np.float64]:
     if valid is None:
         return floats
     return np.where(valid, floats, 0.0)
-
-
-def stored(column: pa.Array, dtype: np.dtype) -> np.ndarray:
-    """Return the data of a fixed-width column without a copy. Under a null it is arbitrary."""
-    if not len(column):
-        return np.empty(0, dtype)
-    return np.frombuffer(column.buffers()[1], dtype, len(column), column.offset * dtype.itemsize)
 
 
 def words_of(column: pa.Array) -> Integers:

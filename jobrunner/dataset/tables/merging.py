@@ -23,7 +23,18 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from jobrunner.data.columns import rows as row_values
-from jobrunner.data.columns.arrow import Integers, binary_column, number_column, numbers_of, python_values
+from jobrunner.data.columns.arrow import (
+    Integers,
+    Mask,
+    batch_of,
+    binary_column,
+    number_column,
+    numbers_of,
+    python_values,
+    struct_of,
+)
+from jobrunner.data.columns.conversion import conform
+from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat
 from jobrunner.data.formats.lakehouse.merging import (
     INTERVALS_MAX,
@@ -37,14 +48,11 @@ from jobrunner.data.formats.lakehouse.table import Footprint, Interval, KeyRange
 from jobrunner.data.formats.registry import load_format
 from jobrunner.data.formats.tabular.value_ranges import bounds_of
 from jobrunner.data.formats.values.known_columns import KnownColumns
-from jobrunner.data.formats.values.types import ColumnTypeError
 from jobrunner.dataset.fields import FieldReader, blame
 from jobrunner.dataset.operators import Operator, own_rows
 from jobrunner.dataset.plan import HIDDEN
 from jobrunner.dataset.tables.batches import (
-    Mask,
     SpilledBatches,
-    batch_of,
     columns_of,
     concatenated,
     open_spool,
@@ -102,7 +110,7 @@ def _having(name: str, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordB
 
 def _conformed(batch: pa.RecordBatch, row_type: pa.StructType) -> pa.RecordBatch:
     with _fitting():
-        return pa.RecordBatch.from_struct_array(row_values.conform(batch.to_struct_array(), row_type))
+        return pa.RecordBatch.from_struct_array(conform(batch.to_struct_array(), row_type))
 
 
 def _comparable_rows(batch: pa.RecordBatch, rule: MergeRule) -> pa.RecordBatch:
@@ -167,7 +175,7 @@ class NewBatches(NewRecords, frozen=True):
                 deletes = pa.nulls(len(batch))
                 if self.rule.delete_if is not None:
                     deletes = columns.pop(self.rule.delete_if, deletes)
-                converted = row_values.struct_of(columns, len(batch))
+                converted = struct_of(columns, len(batch))
                 if known is not None:
                     converted = known.convert(converted)
             yield _new_rows(converted, deletes, self.rule)

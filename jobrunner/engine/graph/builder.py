@@ -168,7 +168,7 @@ class GraphBuilder:
         self._writes.append((stage, output))
         encoded = ""
         if schema is not None:
-            encoded = row_values.encode_arrow_schema(row_values.plain_schema(schema))
+            encoded = row_values.encode_arrow_schema(row_values.without_metadata(schema))
         if self._schemas.setdefault(output, encoded) != encoded:
             self._schemas[output] = ""
 

@@ -11,6 +11,7 @@ from functools import cache, partial
 import pyarrow as pa
 from psycopg.pq import TransactionStatus
 
+from jobrunner.data.columns.types import decimal_with
 from jobrunner.data.formats.database.address import DatabaseAddress, Relation
 from jobrunner.data.formats.database.postgresql import Connection, connect
 from jobrunner.data.formats.database.postgresql_binary import HEADER_BYTES, TRAILER, columns_of, decode
@@ -24,7 +25,6 @@ from jobrunner.data.formats.database.source import (
     SourceColumn,
     text_constant,
 )
-from jobrunner.data.formats.tabular.widening import decimal_with
 
 # The candidates of each type, by its name in pg_type.
 _TYPES = {

@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
+from jobrunner.data.columns.arrow import batch_of
 from jobrunner.data.formats.database.address import Relation, quoted
-from jobrunner.data.formats.tabular.widening import batch_of
 from jobrunner.support.error_text import nearest
 from jobrunner.support.errors import BadInput, SpecError
 
@@ -198,7 +198,7 @@ class DatabaseSource:
                         arrays.append(convert(column.kind))
                     except InexactValueError as misfit:
                         raise BadInput(self.describe(column, str(misfit)), url=self.name, offset=0) from None
-                yield batch_of(arrays, schema, rows=fetched.rows)
+                yield batch_of(arrays, fetched.rows, schema)
 
 
 def schema_of(columns: Sequence[SourceColumn]) -> pa.Schema:

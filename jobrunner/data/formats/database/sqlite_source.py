@@ -17,6 +17,7 @@ import pyarrow as pa
 
 from jobrunner.data.columns.arrow import text_column
 from jobrunner.data.columns.rows import column_of
+from jobrunner.data.columns.types import ColumnTypeError, decimal_with
 from jobrunner.data.formats.database.address import DatabaseAddress, Relation
 from jobrunner.data.formats.database.source import (
     BATCH_BYTES,
@@ -30,9 +31,7 @@ from jobrunner.data.formats.database.source import (
     text_constant,
 )
 from jobrunner.data.formats.database.sqlite import connect
-from jobrunner.data.formats.tabular.widening import decimal_with
 from jobrunner.data.formats.values import text_types
-from jobrunner.data.formats.values.types import ColumnTypeError
 
 _STORED = (pa.string(), pa.int64(), pa.float64(), pa.binary())
 _LOCAL_OR_INSTANT = [pa.timestamp("us"), pa.timestamp("us", "UTC")]

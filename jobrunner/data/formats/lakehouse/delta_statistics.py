@@ -18,7 +18,7 @@ import msgspec
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from jobrunner.data.formats.lakehouse.schemas import children
+from jobrunner.data.columns.types import children
 from jobrunner.data.formats.lakehouse.writer import NAN_COLUMNS
 
 _COLUMNS_MAX = 32  # The default of delta.dataSkippingNumIndexedCols.

@@ -10,8 +10,8 @@ from itertools import count
 
 import pyarrow as pa
 
+from jobrunner.data.columns.types import children
 from jobrunner.data.formats.lakehouse.schemas import (
-    children,
     encode_schema,
     field_id,
     mismatch,

@@ -19,14 +19,15 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from jobrunner.data.columns.arrow import number_column, numbers_of, text_scalar
+from jobrunner.data.columns.arrow import batch_of, number_column, numbers_of, text_scalar
+from jobrunner.data.columns.conversion import child_arrays, conform, with_child_arrays
+from jobrunner.data.columns.types import children, contains_type, family, with_fields
 from jobrunner.data.formats.inputs import InputSplit, ReadContext
-from jobrunner.data.formats.lakehouse.schemas import FIELD_ID, children, encode_schema, field_id, rebuild
+from jobrunner.data.formats.lakehouse.schemas import FIELD_ID, encode_schema, field_id, rebuild
 from jobrunner.data.formats.tabular.columnar import VARIANT, describe_undecoded
 from jobrunner.data.formats.tabular.parquet_calendar import ParquetCalendar
 from jobrunner.data.formats.tabular.parquet_groups import RowGroupReader, open_parquet
 from jobrunner.data.formats.tabular.value_ranges import Bound, array_of_bounds
-from jobrunner.data.formats.tabular.widening import batch_of
 from jobrunner.data.storage.filesystem import open_input
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import BadInput, SpecError
@@ -223,10 +224,10 @@ def _read_file(file: ScanFile, fields: list[pa.Field], split: _ScanSplit) -> Ite
             columns = []
             for field, kind in zip(fields, schema.types, strict=True):
                 if field.name in names:
-                    columns.append(_conform(batch[names[field.name]], field))
+                    columns.append(_table_column(batch[names[field.name]], field))
                 else:
                     columns.append(_constant(constants.get(field.name), kind, len(batch)))
-            yield without_rows(batch_of(columns, schema, rows=len(batch)), deleted, row)
+            yield without_rows(batch_of(columns, len(batch), schema), deleted, row)
 
 
 def stored_names(file: ScanFile, fields: Sequence[pa.Field], stored: pa.Schema) -> dict[str, str]:
@@ -336,32 +337,20 @@ def _find(field: pa.Field, stored: Sequence[pa.Field]) -> int | None:
     return None
 
 
-def _conform(array: pa.Array, field: pa.Field) -> pa.Array:
-    """Convert a file's column to the table's type. Raises ValueError or ArrowException if that would alter a value."""
-    kind = _plain(field).type
-    inner = children(field.type)
-    found = array.type
-    if pa.types.is_null(found):
-        return pa.nulls(len(array), kind)
-    if not inner:
-        if found == kind:
-            return array
-        return array.cast(kind)
-    if pa.types.is_struct(kind) and pa.types.is_struct(found):
-        columns = []
-        for child in inner:
-            number = _find(child, children(found))
-            if number is None:
-                columns.append(pa.nulls(len(array), _plain(child).type))
-            else:
-                columns.append(_conform(array.field(number), child))
-        return pa.StructArray.from_arrays(columns, fields=list(kind), mask=array.is_null())
-    if pa.types.is_map(kind) and pa.types.is_map(found):
-        columns = [_conform(array.values.field(number), child) for number, child in enumerate(inner)]
-        values = pa.StructArray.from_arrays(columns, fields=children(kind))
-    elif pa.types.is_list(kind) and hasattr(found, "value_field"):
-        array = array.cast(pa.list_(found.value_field))
-        values = _conform(array.values, inner[0])
-    else:
-        raise ValueError(f"column {field.name} has the type {found}, but the table has {kind}")
-    return pa.Array.from_buffers(kind, len(array), array.buffers()[:2], offset=array.offset, children=[values])
+def _table_column(array: pa.Array, field: pa.Field) -> pa.Array:
+    """Convert a file's column to the table's type. Raises ValueError if that would alter a value."""
+    return conform(_with_table_names(array, field), _plain(field).type, field.name, is_stored=True)
+
+
+def _with_table_names(array: pa.Array, field: pa.Field) -> pa.Array:
+    """Name the fields of structs at any depth as the table does, and omit those that it has dropped."""
+    if not contains_type(array.type, pa.types.is_struct) or family(array.type) is not family(field.type):
+        return array
+    arrays = child_arrays(array)
+    renamed = {}
+    for position, child in enumerate(children(field.type)):
+        number = _find(child, children(array.type)) if pa.types.is_struct(array.type) else position
+        if number is not None:
+            renamed[child.name] = _with_table_names(arrays[number], child)
+    kind = with_fields(array.type, [pa.field(name, child.type) for name, child in renamed.items()])
+    return with_child_arrays(array, kind, list(renamed.values()))

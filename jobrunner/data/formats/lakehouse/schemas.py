@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterator, Sequence
 
 import pyarrow as pa
 
+from jobrunner.data.columns.types import DIGITS_MAX, children
+
 FIELD_ID = b"PARQUET:field_id"
 
 _WIDER = {
@@ -22,18 +24,10 @@ _WIDER = {
     pa.date64(): pa.date32(),
 }
 _IN_BOTH = (pa.bool_(), pa.int32(), pa.int64(), pa.float32(), pa.float64(), pa.string(), pa.binary(), pa.date32())
-_DIGITS_MAX = 38
 
 
 def encode_schema(schema: pa.Schema) -> bytes:
     return bytes(schema.remove_metadata().serialize())
-
-
-def children(kind: pa.DataType) -> list[pa.Field]:
-    """Return the fields of a struct, the element of a list, or the key and value of a map."""
-    if pa.types.is_map(kind):
-        return [kind.key_field, kind.item_field]
-    return [kind.field(number) for number in range(kind.num_fields)]
 
 
 def with_children(kind: pa.DataType, fields: Sequence[pa.Field]) -> pa.DataType:
@@ -90,7 +84,7 @@ def _stored_type(given: pa.DataType, format: str) -> pa.DataType:
     given = _WIDER.get(given, given)
     if pa.types.is_timestamp(given):
         return pa.timestamp("us", "UTC" if given.tz else None)
-    if pa.types.is_decimal(given) and given.precision <= _DIGITS_MAX:
+    if pa.types.is_decimal(given) and given.precision <= DIGITS_MAX:
         return pa.decimal128(given.precision, given.scale)
     if format == "delta":
         if pa.types.is_fixed_size_binary(given):

@@ -15,7 +15,8 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 from msgspec.structs import replace
 
-from jobrunner.data.columns.rows import arrow_type, conform
+from jobrunner.data.columns.conversion import conform
+from jobrunner.data.columns.rows import arrow_type
 from jobrunner.data.formats.lakehouse.evolution import evolved_schema, fitted_schema, missing_column, typed_fields
 from jobrunner.data.formats.lakehouse.schemas import (
     encode_schema,

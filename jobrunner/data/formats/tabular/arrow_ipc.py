@@ -13,7 +13,7 @@ from typing import Any, BinaryIO, Literal
 
 from jobrunner.data.formats.detection import require_magic
 from jobrunner.data.formats.inputs import ByteRange
-from jobrunner.data.formats.lazy_imports import pa, row_values
+from jobrunner.data.formats.lazy_imports import arrow_types, pa
 from jobrunner.data.formats.outputs import (
     ReadBatches,
     RecordWriter,
@@ -70,7 +70,7 @@ class Arrow(TableFormat, ColumnFormat, frozen=True, kw_only=True, omit_defaults=
 
     def stored_schema(self, schema: pa.Schema) -> pa.Schema:
         """Decode dictionaries, because an Arrow file cannot change one between batches."""
-        return pa.schema([field.with_type(row_values.without_dictionaries(field.type)) for field in schema])
+        return pa.schema([field.with_type(arrow_types.without_dictionaries(field.type)) for field in schema])
 
     def read_rows(self, part: StoredPart) -> Iterator[Any]:
         return read_table_rows(part, _read_batches)

@@ -5,9 +5,10 @@ from typing import Any
 
 import pyarrow as pa
 
+from jobrunner.data.columns.arrow import batch_of
 from jobrunner.data.columns.rows import column_of
+from jobrunner.data.columns.types import decimal_with
 from jobrunner.data.formats.tabular.avro_writer import logical_type
-from jobrunner.data.formats.tabular.widening import batch_of, decimal_with
 
 _PRIMITIVES = {
     "null": pa.null(),
@@ -59,7 +60,7 @@ def arrow_schema(declared: Any, names: Sequence[str] | None) -> pa.Schema:
 def batch_of_records(records: Sequence[dict[str, Any]], schema: pa.Schema) -> pa.RecordBatch:
     """Convert decoded records. Raises ValueError."""
     columns = [column_of([record[field.name] for record in records], field.type, field.name) for field in schema]
-    return batch_of(columns, schema, rows=len(records))
+    return batch_of(columns, len(records), schema)
 
 
 class _ArrowTypeMapper:

@@ -10,6 +10,7 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from jobrunner.data.columns.types import UNITS
 from jobrunner.data.formats.inputs import map_files
 from jobrunner.data.formats.tabular.columnar import ColumnFormat
 from jobrunner.data.formats.tabular.parquet_calendar import ParquetCalendar, leaf_paths
@@ -23,7 +24,7 @@ from jobrunner.data.formats.tabular.value_ranges import (
     has_bounds,
     value_range,
 )
-from jobrunner.data.formats.tabular.widening import UNITS, united_schema
+from jobrunner.data.formats.tabular.widening import united_schema
 from jobrunner.data.storage.filesystem import open_input, read_exactly
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import BadInput

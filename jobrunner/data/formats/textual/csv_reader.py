@@ -26,7 +26,7 @@ import msgspec
 from jobrunner.data.formats.bad_records import line_numbers
 from jobrunner.data.formats.detection import open_text
 from jobrunner.data.formats.inputs import BadRecord, ByteRange, dicts_of, ignore_record
-from jobrunner.data.formats.lazy_imports import arrow, np, pa, pa_csv, row_values, value_texts
+from jobrunner.data.formats.lazy_imports import arrow, np, pa, pa_csv, value_texts
 from jobrunner.data.formats.textual.csv_options import CsvOptions
 from jobrunner.data.formats.textual.lines import BatchReader, LineReader
 from jobrunner.data.storage.filesystem import open_input, read_exactly
@@ -453,7 +453,7 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
                 columns[name] = self._typed(name, texts[name])
             else:
                 columns[name] = pa.nulls(rows, value_texts.named_type(kind))
-        yield pa.RecordBatch.from_struct_array(row_values.struct_of(columns, rows))
+        yield pa.RecordBatch.from_struct_array(arrow.struct_of(columns, rows))
 
     def _by_arrow(self, data: bytes, names: Sequence[str]) -> pa.Table | None:
         """Parse the wanted columns with Arrow, as text. Return None if Arrow might disagree with `csv`."""

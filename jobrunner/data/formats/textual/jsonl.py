@@ -26,6 +26,8 @@ from jobrunner.data.formats.inputs import (
 )
 from jobrunner.data.formats.lazy_imports import (
     arrow,
+    arrow_types,
+    inference,
     json_columns,
     np,
     pa,
@@ -295,7 +297,7 @@ class TypedJsonReader(JsonReader, BatchReader):
         exact_rows = rows
         if any(pa.types.is_decimal(field.type) for field in self._fields):
             exact_rows = self._values(data, _decoder_of_digits)
-        with suppress(value_types.ColumnTypeError):
+        with suppress(arrow_types.ColumnTypeError):
             return [self._batch_of(rows, exact_rows)]
 
         def convert(start: int, end: int) -> pa.RecordBatch:
@@ -304,17 +306,17 @@ class TypedJsonReader(JsonReader, BatchReader):
         first = value_texts.first_failure(len(rows), convert)
         try:
             convert(first, first + 1)
-        except value_types.ColumnTypeError as error:
+        except arrow_types.ColumnTypeError as error:
             raise self._bad(first, str(error)) from None
         return [convert(0, len(rows))]  # No single row is at fault, so this raises the first error again.
 
     def _batch_of(self, rows: list[Any], exact_rows: list[Any]) -> pa.RecordBatch:
         """`exact_rows` are the same rows with their floats as text. Raises ColumnTypeError."""
         if not set(map(type, rows)) <= {dict}:
-            raise value_types.ColumnTypeError(f"found {rows[0]!r:.100}, but the schema requires an object")
+            raise arrow_types.ColumnTypeError(f"found {rows[0]!r:.100}, but the schema requires an object")
         if not all(map(self._names.issuperset, rows)):
             unknown = next(name for row in rows for name in row if name not in self._names)
-            raise value_types.ColumnTypeError(f"field {unknown!r}: the schema has no such field; add it to schema=")
+            raise arrow_types.ColumnTypeError(f"field {unknown!r}: the schema has no such field; add it to schema=")
         columns = {}
         for field in self._fields:
             source = rows
@@ -322,7 +324,7 @@ class TypedJsonReader(JsonReader, BatchReader):
                 source = exact_rows
             values = list(map(dict.get, source, repeat(field.name), repeat(self._path_value(field))))
             columns[field.name] = json_columns.json_column(values, field)
-        return pa.RecordBatch.from_struct_array(row_values.struct_of(columns, len(rows)))
+        return pa.RecordBatch.from_struct_array(arrow.struct_of(columns, len(rows)))
 
     def _path_value(self, field: pa.Field) -> object:
         """Return the JSON value of a partition column, which an object may override, or None. Raises BadInput."""
@@ -353,7 +355,7 @@ def _line(value: object, shown: object) -> bytes:
     try:
         return _encode(value).encode() + b"\n"
     except UnicodeEncodeError as error:
-        raise BadOutput(f"{shown!r:.200} cannot be written as JSON: {value_types.NO_TEXT}") from error
+        raise BadOutput(f"{shown!r:.200} cannot be written as JSON: {inference.NO_TEXT}") from error
     except (TypeError, ValueError, RecursionError) as error:
         reason = str(error)
         if "Out of range float" in reason:

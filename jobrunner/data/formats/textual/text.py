@@ -31,7 +31,7 @@ from jobrunner.data.formats.inputs import (
     ByteRange,
     RecordReader,
 )
-from jobrunner.data.formats.lazy_imports import arrow, np, object_reuse, pa, pa_csv, pc, value_types
+from jobrunner.data.formats.lazy_imports import arrow, inference, np, object_reuse, pa, pa_csv, pc, value_types
 from jobrunner.data.formats.outputs import (
     CHUNK_PAIRS,
     BadOutput,
@@ -441,7 +441,7 @@ def json_default(value: Any) -> Any:
     if isinstance(value, bytes):
         return "".join([_BYTES[byte] for byte in value])
     if hasattr(value, "tolist") or hasattr(value, "item"):  # An array or scalar from numpy or a similar library.
-        return value_types.plain_value(value)
+        return inference.plain_value(value)
     if isinstance(value, Fraction):
         return str(value)
     raise TypeError(f"{type(value).__name__} is not JSON serializable")

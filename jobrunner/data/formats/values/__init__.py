@@ -4,14 +4,12 @@
     rows ───────────────────────┼──► rows.column_of ──► batches of input, or row_buffer ──► part files
     pairs ──────────► pairs ────┘
 
-rows            the only converter to Arrow, and the capture of rows
 row_buffer      the only writer that waits for the schema of a part, with `spool` for what does not fit in memory
 known_columns   the conversion of rows for a table, which may get new columns
 file_sizes      the division of a part into several files
 batches, pairs  the choice of Arrow types for input records, and for the pairs of table formats
-types           column types of Python values, and their restoration when output is read back
+types           the restoration of Python values when output is read back
 text_types      the types of columns of text, such as CSV fields, and their conversion
 json_columns    columns of a declared type from JSON values
-object_reuse    copies of the objects that user code may modify after yielding them
 items           Python values as the input of a job
 """

@@ -27,8 +27,8 @@ class ArrowData(InputFormat):
     @classmethod
     def read_from(cls, data: object) -> ArrowData:
         """Read all of an object with `__arrow_c_stream__`, which may work only once. Raises SpecError."""
-        from jobrunner.data.formats.tabular.widening import conform_batch, plain_schema
-        from jobrunner.data.formats.values.types import ColumnTypeError
+        from jobrunner.data.columns.conversion import conform_batch
+        from jobrunner.data.columns.types import ColumnTypeError, plain_schema
 
         if not hasattr(data, "__arrow_c_stream__"):
             allowed = "a table of pyarrow, pandas, Polars or DuckDB; for a list of dicts, use from_items"

@@ -7,32 +7,23 @@ batches of mixed numbers, users declare a type (`JsonLines(types=...)`).
 
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
+from collections.abc import Iterator, Mapping, Sequence
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from functools import lru_cache
 from itertools import chain, pairwise
 from operator import itemgetter
 from typing import Any, NamedTuple
-from zoneinfo import ZoneInfo
 
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import NUMPY, binary_column, text_column
+from jobrunner.data.columns.arrow import batch_of, binary_column, text_column
+from jobrunner.data.columns.inference import datetime_types, type_of
 from jobrunner.data.columns.object_reuse import is_pair, is_row
-from jobrunner.data.columns.rows import as_dict, column_of, plain_copy, struct_of
-from jobrunner.data.formats.values.types import PLAIN, ColumnTypeError
+from jobrunner.data.columns.rows import as_dict, column_of, plain_copy
+from jobrunner.data.columns.types import ColumnTypeError, NoCommonType, wider_type
 from jobrunner.support.errors import TaskError
-
-_NULL = pa.null()
-_INT = pa.int64()
-_UINT = pa.uint64()
-_PLAIN: dict[type, pa.DataType] = {
-    type(None): _NULL, str: pa.string(), bool: pa.bool_(), float: pa.float64(), bytes: pa.binary(), date: pa.date32(),
-    time: pa.time64("us"), timedelta: pa.duration("us"),
-}  # fmt: skip
-_DIGITS = 38
+from jobrunner.support.spec.column_types import SCALE
 
 
 class BatchConversionError(TaskError):
@@ -43,7 +34,7 @@ class _TypeRun(NamedTuple):
     """Consecutive values of a column that have one Arrow type."""
 
     end: int
-    type: pa.DataType
+    type: pa.DataType | None  # None if the run is the whole column, whose conversion finds the type.
 
 
 def batch_of_rows(rows: Sequence[object], schema: pa.Schema) -> pa.RecordBatch:
@@ -103,13 +94,13 @@ def _batches_of_columns(
 ) -> Iterator[pa.RecordBatch]:
     """Yield non-empty record batches, in order, from columns of `rows` values each. Raises BatchConversionError."""
     if not columns and rows:
-        yield pa.RecordBatch.from_struct_array(struct_of({}, rows))
+        yield batch_of({}, rows)
         return
     runs: dict[str, deque[_TypeRun]] = {}
     for name, values in columns.items():
         try:
-            runs[name] = deque(_runs(values, _exact_type if is_strict else _output_type))
-        except BatchConversionError as error:
+            runs[name] = deque(_runs(values, is_strict=is_strict))
+        except ColumnTypeError as error:
             raise BatchConversionError(f"column {name}: {error}") from error
     ends = {run.end for run in chain.from_iterable(runs.values())}
     for start, end in pairwise([0, *sorted(ends | {rows})]):
@@ -137,143 +128,54 @@ def _columns_of_dicts(records: Sequence[dict[str, object]]) -> dict[str, Sequenc
     return {name: [record.get(name) for record in records] for name in dict.fromkeys(chain.from_iterable(records))}
 
 
-def _runs(values: Sequence[Any], type_of: Callable[[Any], pa.DataType]) -> list[_TypeRun]:
-    """Split values into runs of one Arrow type. Raises BatchConversionError."""
-    kinds = set(map(type, values)) - {type(None)}
-    if len(kinds) == 1:
-        (kind,) = kinds
-        if kind in _PLAIN:
-            return [_TypeRun(len(values), _PLAIN[kind])]
-        if kind is int and (arrow_type := _int_type(values)) is not None:
-            return [_TypeRun(len(values), arrow_type)]
+def _runs(values: Sequence[Any], *, is_strict: bool) -> list[_TypeRun]:
+    """Split values into runs of one Arrow type. Raises ColumnTypeError."""
+    if _are_alike(values):
+        return [_TypeRun(len(values), None)]
     runs = []
-    held = _NULL
-    for number, value in enumerate(values):
-        if value is None:
-            continue
-        kind = type_of(value)
-        merged = _merge(held, kind)
-        if merged is None:
-            runs.append(_TypeRun(number, held))
+    held = pa.null()
+    start = 0
+    for piece in _alike_pieces(values, is_strict=is_strict):
+        kind = column_of(piece).type
+        try:
+            held = wider_type(held, kind, is_exact=True)
+        except NoCommonType:
+            runs.append(_TypeRun(start, held))
             held = kind
-        else:
-            held = merged
+        start += len(piece)
     return [*runs, _TypeRun(len(values), held)]
 
 
-def _int_type(values: Sequence[int | None]) -> pa.DataType | None:
-    """Return an Arrow type that fits all the integers, or None."""
-    numbers = [value for value in values if value is not None]
-    low = min(numbers)
-    high = max(numbers)
-    if low >= -(1 << 63) and high < 1 << 63:
-        return _INT
-    if low >= 0 and high < 1 << 64:
-        return _UINT
-    return None
+def _alike_pieces(values: Sequence[Any], *, is_strict: bool) -> Iterator[Sequence[Any]]:
+    if _are_alike(values) or (len(values) == 1 and not is_strict):
+        yield values
+    elif len(values) == 1:
+        raise ColumnTypeError(f"no Arrow type can represent {values[0]!r:.200} exactly")
+    else:
+        middle = len(values) // 2
+        yield from _alike_pieces(values[:middle], is_strict=is_strict)
+        yield from _alike_pieces(values[middle:], is_strict=is_strict)
 
 
-def _exact_type(value: Any) -> pa.DataType:
-    """Return the Arrow type that represents a value exactly. Raises BatchConversionError."""
-    kind = type(value)
-    if kind in _PLAIN and not (kind is time and value.tzinfo):
-        return _PLAIN[kind]
-    if kind is int and (arrow_type := _int_type([value])) is not None:
-        return arrow_type
+def _are_alike(values: Sequence[Any]) -> bool:
+    """Return True if no value, at any depth, has another type beside the others than it has alone."""
+    kinds = set(map(type, values)) - {type(None)}
+    if len(kinds) != 1:
+        return not kinds
+    (kind,) = kinds
+    if kind in (str, float, bool, bytes, date, time, timedelta) or issubclass(kind, np.number | np.bool_):
+        return True
+    present = [value for value in values if value is not None]
+    if kind is int:
+        return type_of([min(present)]) == type_of([max(present)]) != "bigint"
+    if kind is Decimal:
+        return type_of(present) == f"decimal {SCALE}"
     if kind is datetime:
-        return _timestamp_type(value.tzinfo)
-    if kind is Decimal and (arrow_type := _decimal_type(value)) is not None:
-        return arrow_type
+        return len(datetime_types(present)) == 1
+    if kind is dict:
+        return all(map(_are_alike, _columns_of_dicts(present).values()))
     if kind in (list, tuple):
-        return _list_of(_item_type(value))
-    if kind is dict and set(map(type, value)) <= {str}:
-        return pa.struct([(name, _exact_type(item)) for name, item in value.items()])
-    raise BatchConversionError(f"no Arrow type can represent {value!r:.200} ({kind.__name__}) exactly")
-
-
-def _output_type(value: Any) -> pa.DataType:
-    """Return the exact type of a value, or else the type that it alone would have in an output.
-
-    Raises BatchConversionError.
-    """
-    try:
-        if type(value) not in PLAIN:
-            value = plain_copy(value)
-        if isinstance(value, NUMPY) and value.ndim < 2:
-            return _numpy_type(value.dtype, value.ndim)
-        if type(value) is dict and set(map(type, value)) <= {str}:
-            return pa.struct([(name, _output_type(item)) for name, item in value.items()])
-        try:
-            return _exact_type(value)
-        except BatchConversionError:
-            return column_of([value]).type
-    except ColumnTypeError as error:
-        raise BatchConversionError(str(error)) from error
-
-
-@lru_cache(maxsize=256)
-def _numpy_type(dtype: np.dtype, dimensions: int) -> pa.DataType:
-    return column_of([np.zeros((1,) * dimensions, dtype)]).type
-
-
-def _item_type(value: Sequence[object]) -> pa.DataType:
-    merged = _NULL
-    for item in value:
-        merged = _merge(merged, _exact_type(item))
-        if merged is None:
-            raise BatchConversionError(f"no Arrow type can represent all items of {value!r:.200}")
-    return merged
-
-
-@lru_cache(maxsize=256)
-def _list_of(kind: pa.DataType) -> pa.DataType:
-    return pa.list_(kind)
-
-
-@lru_cache(maxsize=256)
-def _timestamp_type(zone: tzinfo | None) -> pa.DataType:
-    if zone is None:
-        return pa.timestamp("us")
-    if zone is UTC:
-        return pa.timestamp("us", "UTC")
-    if isinstance(zone, ZoneInfo) and zone.key:
-        return pa.timestamp("us", zone.key)
-    offset = None
-    if isinstance(zone, timezone):
-        offset = zone.utcoffset(None)
-    if offset is None or offset % timedelta(minutes=1):
-        raise BatchConversionError(f"no Arrow type supports the time zone {zone!r}")
-    sign = "-" if offset < timedelta(0) else "+"
-    hours, minutes = divmod(abs(offset) // timedelta(minutes=1), 60)
-    return pa.timestamp("us", f"{sign}{hours:02}:{minutes:02}")
-
-
-def _decimal_type(value: Decimal) -> pa.DataType | None:
-    """Return a decimal type with the value's scale, or None if Arrow would alter the value."""
-    sign, digits, exponent = value.as_tuple()
-    if not isinstance(exponent, int) or exponent > 0 or (sign and not value):
-        return None
-    if max(len(digits), -exponent) > _DIGITS:
-        return None
-    return pa.decimal128(_DIGITS, -exponent)
-
-
-def _merge(one: pa.DataType, other: pa.DataType) -> pa.DataType | None:
-    """Return a lossless common type, or None. Missing struct fields become null."""
-    if one == other or other == _NULL:
-        return one
-    if one == _NULL:
-        return other
-    if pa.types.is_list(one) and pa.types.is_list(other):
-        item = _merge(one.value_type, other.value_type)
-        if item is None:
-            return None
-        return _list_of(item)
-    if not (pa.types.is_struct(one) and pa.types.is_struct(other)):
-        return None
-    fields = {field.name: field.type for field in one}
-    for field in other:
-        fields[field.name] = _merge(fields.get(field.name, _NULL), field.type)
-    if None in fields.values():
-        return None
-    return pa.struct(list(fields.items()))
+        return _are_alike(list(chain.from_iterable(present)))
+    if kind is np.ndarray:
+        return present[0].dtype != object and len({(value.dtype, value.ndim) for value in present}) == 1
+    return kind is not complex and _are_alike(list(map(plain_copy, present)))

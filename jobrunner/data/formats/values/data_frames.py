@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import pyarrow as pa
 
 from jobrunner.data.columns.rows import column_of
+from jobrunner.data.columns.types import MOMENTS, contains_type, family
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -41,5 +42,4 @@ def _column(series: pd.Series, name: str, target: pa.DataType | None) -> pa.Arra
 
 def _has_times(kind: pa.DataType) -> bool:
     """pyarrow gives all times the type of the first, and silently drops the others' time of day or zone."""
-    children = [kind.field(number).type for number in range(kind.num_fields)]
-    return pa.types.is_date(kind) or pa.types.is_timestamp(kind) or any(map(_has_times, children))
+    return contains_type(kind, lambda inner: family(inner) in MOMENTS)

@@ -9,9 +9,10 @@ from collections.abc import Sequence
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import text_column
-from jobrunner.data.columns.rows import column_of, conform
+from jobrunner.data.columns.conversion import conform
+from jobrunner.data.columns.rows import column_of
+from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.data.formats.values.text_types import TextParseError, parse_texts
-from jobrunner.data.formats.values.types import ColumnTypeError
 
 
 def json_column(values: Sequence[object], field: pa.Field) -> pa.Array:

@@ -15,8 +15,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from jobrunner.data.columns import rows as row_values
-from jobrunner.data.columns.arrow import python_values
-from jobrunner.data.formats.values.types import ColumnTypeError
+from jobrunner.data.columns.arrow import python_values, struct_of
+from jobrunner.data.columns.conversion import UnknownField, conform
+from jobrunner.data.columns.types import ColumnTypeError, is_list, path_below
 
 NEW_COLUMN_FIX = 'schema_mode="merge" adds it to the table'
 _MAP_FIX = "schema_mode cannot add fields to the values of a map"
@@ -66,18 +67,18 @@ class KnownColumns:
         blank = {field.name for field in rows.type if field.name in self._not_text and _are_blank(rows, field)}
         if blank:
             columns = {field.name: rows.field(field.name) for field in rows.type if field.name not in blank}
-            rows = row_values.struct_of(columns, len(rows))
+            rows = struct_of(columns, len(rows))
         target = self.type
         if self._is_open:
             target = extended(target, rows.type)
         with self._naming_fix():
-            return row_values.conform(rows, target)
+            return conform(rows, target)
 
     @contextmanager
     def _naming_fix(self) -> Iterator[None]:
         try:
             yield
-        except row_values.UnknownField as error:
+        except UnknownField as error:
             raise ColumnTypeError(f"{error}; {self._fix}") from None
 
 
@@ -87,7 +88,7 @@ def extended(known: pa.DataType, found: pa.DataType) -> pa.DataType:
         others = {field.name: field for field in found}
         fields = [_extended_field(field, others.pop(field.name, field)) for field in known]
         return pa.struct([*fields, *others.values()])
-    if pa.types.is_list(known) and row_values.is_list(found):
+    if pa.types.is_list(known) and is_list(found):
         return pa.list_(_extended_field(known.value_field, found.value_field))
     return known
 
@@ -109,7 +110,7 @@ def _new_fields(values: Sequence[Any], known: pa.DataType, path: str) -> pa.Data
     types = {field.name: field.type for field in known}
     fields = []
     for name in row_values.field_names(rows, path):
-        inner_path = row_values.path_below(path, name)
+        inner_path = path_below(path, name)
         if name not in types:
             column = row_values.column_of(row_values.field_values(rows, name), None, inner_path)
             fields.append((name, column.type))

@@ -14,12 +14,15 @@ from typing import Any, BinaryIO
 import numpy as np
 import pyarrow as pa
 
+from jobrunner.data.columns.arrow import struct_of
+from jobrunner.data.columns.conversion import conform
+from jobrunner.data.columns.inference import type_of, type_of_arrow
 from jobrunner.data.columns.object_reuse import copy_if_mutable, item_bytes
-from jobrunner.data.columns.rows import check_text, column_of, conform, struct_of
+from jobrunner.data.columns.rows import arrow_type, check_text, column_of
+from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.data.formats.outputs import BadOutput, ChunkedWriter, FileStats, OutputFormat, RowWriter
 from jobrunner.data.formats.values.row_buffer import RowBuffer
 from jobrunner.data.formats.values.spool import WriterContext
-from jobrunner.data.formats.values.types import ColumnTypeError, arrow_type, type_of, type_of_arrow
 from jobrunner.support.spec.column_types import NO_PAIRS, ColumnType, encode_schema, merge_types
 
 _BATCH_PAIRS = 1 << 16  # Per conversion, and per row group or record batch of the file.

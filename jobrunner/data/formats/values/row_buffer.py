@@ -26,12 +26,13 @@ import numpy as np
 import pyarrow as pa
 
 from jobrunner.data.columns import rows as row_values
-from jobrunner.data.columns.arrow import Integers, NoPythonValue, number_column, numbers_of, python_values
+from jobrunner.data.columns.arrow import Integers, NoPythonValue, number_column, numbers_of, python_values, struct_of
+from jobrunner.data.columns.conversion import conform
+from jobrunner.data.columns.types import ColumnTypeError
 from jobrunner.data.formats.inputs import RowConversionError, rows_of
 from jobrunner.data.formats.outputs import BadOutput, OutputFormat, RowTexts
 from jobrunner.data.formats.values.known_columns import extended
 from jobrunner.data.formats.values.spool import TableSpool, WriterContext, decode_table, encode_table
-from jobrunner.data.formats.values.types import ColumnTypeError
 from jobrunner.data.storage.partition_columns import PARTITION_TYPES, describe_hidden_field, partition_directory
 from jobrunner.support.encoding.checksum import crc32
 from jobrunner.support.spec.column_types import ColumnType, encode_schema, is_row_schema, shown_type
@@ -66,7 +67,7 @@ def written_schema(format: OutputFormat, given: pa.Schema) -> pa.Schema:
         if known is not None:
             known.convert(empty)
         elif declared is not None:
-            row_values.conform(empty, pa.struct(list(declared)))
+            conform(empty, pa.struct(list(declared)))
     schema = given if declared is None else declared
     partition_by = () if format.derives_partitions else format.partitioning()
     for name in partition_by:
@@ -180,7 +181,7 @@ class RowBuffer:
                 for name in self._partition_by:
                     columns[name] = row_values.column_of(row_values.field_values(rows, name), None, name)
                     row_values.check_text(columns[name], name)
-                column = row_values.struct_of(columns, len(rows))
+                column = struct_of(columns, len(rows))
             size = self._hold(column)
         if self.copies is not None:
             self.copies += rows
@@ -222,7 +223,7 @@ class RowBuffer:
                 if name in batch.schema.names:
                     columns[name] = batch.column(name)
                 row_values.check_text(columns[name], name)
-            self._hold(row_values.struct_of(columns, len(batch)))
+            self._hold(struct_of(columns, len(batch)))
             if self.copies is not None:
                 self.copies += rows_of(batch)
 
@@ -233,7 +234,7 @@ class RowBuffer:
         elif self._target is None:
             self._hold(column)
         else:
-            self._hold(row_values.conform(column, self._target))
+            self._hold(conform(column, self._target))
         if self.copies is not None:
             self.copies += column.to_pylist()
 
@@ -366,7 +367,7 @@ class RowBuffer:
 
     def _conform(self, column: pa.StructArray, target: pa.StructType) -> pa.StructArray:
         """Convert stored rows to `_struct_type`, which may have widened since. Raises ColumnTypeError."""
-        return row_values.conform(column, target)
+        return conform(column, target)
 
     def _pieces(self, directory: str, last: dict[str, list[pa.RecordBatch]]) -> Iterator[pa.RecordBatch]:
         """Yield the record batches of a partition in their original order, converted to the final type."""

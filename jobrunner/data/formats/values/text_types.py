@@ -26,8 +26,9 @@ from jobrunner.data.columns.arrow import (
     text_column,
     text_scalar,
 )
-from jobrunner.data.columns.rows import column_of, conform, decode_arrow_schema, encode_arrow_schema
-from jobrunner.data.formats.values.types import ColumnTypeError
+from jobrunner.data.columns.conversion import conform
+from jobrunner.data.columns.rows import column_of, decode_arrow_schema, encode_arrow_schema
+from jobrunner.data.columns.types import ColumnTypeError
 
 _INFERRED = (  # The first that fits wins.
     pa.int64(),

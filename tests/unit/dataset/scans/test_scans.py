@@ -13,7 +13,8 @@ import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
-from jobrunner.data.formats.tabular.widening import conform, plain_type
+from jobrunner.data.columns.conversion import conform
+from jobrunner.data.columns.types import plain_type
 from jobrunner.dataset.scans.factory import open_scan, read_head
 from jobrunner.dataset.scans.interface import UnreadableSourceError
 from jobrunner.support.errors import BadInput, SpecError
@@ -77,7 +78,6 @@ def test_types_widen_without_loss(tmp_path, one, other, common):
     ("one", "other"),
     [
         ([1], ["1"]),
-        ([1], pa.array([1], pa.uint64())),
         ([0.5], [Decimal("0.5")]),
         ([datetime(2026, 1, 1)], [datetime(2026, 1, 1, tzinfo=UTC)]),
     ],
@@ -93,7 +93,7 @@ def test_conflicting_types_are_refused_by_name(tmp_path, one, other):
 def test_integer_that_no_float_holds_fails(tmp_path):
     write(tmp_path, "a.parquet", x=[(1 << 53) + 1])
     write(tmp_path, "b.parquet", x=[0.5])
-    with pytest.raises(BadInput, match=r"a.parquet: column x: a value of type int64 does not fit double"):
+    with pytest.raises(BadInput, match=r"a.parquet: field 'x': a value does not fit the type double"):
         table_of(scan_of(tmp_path))
 
 

@@ -13,10 +13,10 @@ import pyarrow.compute as pc
 import pyarrow.csv as pa_csv
 
 from jobrunner.data.columns.arrow import python_values, text_column
-from jobrunner.data.columns.rows import conform
+from jobrunner.data.columns.conversion import conform
+from jobrunner.data.columns.types import is_list, misfit
 from jobrunner.data.formats.database.writing import texts
 from jobrunner.data.formats.database.writing.parts import TargetColumn
-from jobrunner.data.formats.database.writing.texts import misfit
 
 NAME_BYTES_MAX = 63  # The server truncates longer names.
 
@@ -47,7 +47,7 @@ def new_type(kind: pa.DataType, name: str) -> str:
         raise misfit(name, "PostgreSQL has a system column of this name; rename the field")
     if pa.types.is_dictionary(kind):
         return new_type(kind.value_type, name)
-    if texts.is_list(kind) and not texts.is_nested(kind.value_type):
+    if is_list(kind) and not texts.is_nested(kind.value_type):
         return f"{new_type(kind.value_type, name)}[]"
     if texts.is_nested(kind):  # An array of several dimensions would have to be rectangular.
         return "jsonb"
@@ -186,10 +186,10 @@ def _intervals(values: pa.Array, name: str, digits: int = 6) -> pa.Array:
 
 
 def _array_texts(values: pa.Array, item: TargetColumn) -> pa.Array:
-    if not texts.is_list(values.type):
+    if not is_list(values.type):
         raise misfit(item.name, f"found {values.type}, allowed: a list")
     items = values.flatten()
-    if texts.is_list(items.type) and item.type not in ("json", "jsonb"):
+    if is_list(items.type) and item.type not in ("json", "jsonb"):
         literals = python_values(_array_texts(items, item))
         if None in literals or "{}" in literals:
             raise misfit(item.name, "an array cannot hold a list that is empty or None")

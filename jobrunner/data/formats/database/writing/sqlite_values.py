@@ -14,10 +14,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import number_column, python_values, text_column
-from jobrunner.data.columns.rows import conform
+from jobrunner.data.columns.conversion import conform
+from jobrunner.data.columns.types import misfit
 from jobrunner.data.formats.database.writing import texts
 from jobrunner.data.formats.database.writing.parts import TargetColumn
-from jobrunner.data.formats.database.writing.texts import misfit
 
 NAME_BYTES_MAX = 1_000_000
 

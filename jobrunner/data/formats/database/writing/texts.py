@@ -12,8 +12,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import NUMPY, NoPythonValue, from_numpy, python_values, text_column
-from jobrunner.data.columns.rows import conform, row_type
-from jobrunner.data.formats.values.types import ColumnTypeError
+from jobrunner.data.columns.conversion import conform
+from jobrunner.data.columns.rows import row_type
+from jobrunner.data.columns.types import is_list, misfit
 
 T = TypeVar("T")
 
@@ -22,18 +23,10 @@ _DAY_MICROSECONDS = 86_400_000_000
 _json_encoder = msgspec.json.Encoder(decimal_format="number")
 
 
-def misfit(name: str, reason: str) -> ColumnTypeError:
-    return ColumnTypeError(f"field {name!r}: {reason}")
-
-
 def extension_name(kind: pa.DataType) -> str:
     if isinstance(kind, pa.BaseExtensionType):
         return str(kind.extension_name)
     return ""
-
-
-def is_list(kind: pa.DataType) -> bool:
-    return bool(pa.types.is_list(kind) or pa.types.is_large_list(kind) or pa.types.is_fixed_size_list(kind))
 
 
 def is_nested(kind: pa.DataType) -> bool:

@@ -10,13 +10,13 @@ from typing import BinaryIO
 
 import pyarrow as pa
 
+from jobrunner.data.columns.types import ColumnTypeError, misfit
 from jobrunner.data.formats.database.address import Kind
 from jobrunner.data.formats.database.writing import postgresql_values, sqlite_values
 from jobrunner.data.formats.database.writing.parts import DatabaseTarget, TargetColumn, write_block
-from jobrunner.data.formats.database.writing.texts import json_text, misfit
+from jobrunner.data.formats.database.writing.texts import json_text
 from jobrunner.data.formats.outputs import BadOutput, RowWriter
 from jobrunner.data.formats.values.row_buffer import as_bad_output, size_of
-from jobrunner.data.formats.values.types import ColumnTypeError
 
 _BLOCK_BYTES = 1 << 21  # Of Arrow data.
 _ZONED_TIME = re.compile(r"time(\(\d\))? with time zone")

@@ -1,0 +1,265 @@
+"""The conversion of arrays to a declared or wider type. A value that does not fit is an error that names its field."""
+
+from collections.abc import Mapping
+from functools import partial
+from uuid import UUID
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from jobrunner.data.columns.arrow import array_of, batch_of, cast_bytes, number_column, numbers_of, validity
+from jobrunner.data.columns.types import (
+    DIGITS_MAX,
+    NUMBERS,
+    ColumnTypeError,
+    Family,
+    children,
+    family,
+    is_list,
+    misfit,
+    path_below,
+    plain_type,
+)
+
+_ENCODINGS = (pa.DictionaryType, pa.RunEndEncodedType, pa.BaseExtensionType)
+
+
+class UnknownField(ColumnTypeError):
+    """A field that the declared schema lacks."""
+
+
+def conform_batch(batch: pa.RecordBatch, schema: pa.Schema, constants: Mapping[str, pa.Scalar] = {}) -> pa.RecordBatch:
+    """Return a batch with exactly this schema. `constants` fill the columns that it lacks. Raises ColumnTypeError."""
+    present = dict(zip(batch.schema.names, batch.columns, strict=True))
+    columns = []
+    for field in schema:
+        if field.name in present:
+            column = present[field.name]
+        elif field.name in constants:
+            column = pa.repeat(constants[field.name], len(batch))
+        else:
+            column = pa.nulls(len(batch))
+        columns.append(conform(column, field.type, field.name, is_stored=True))
+    return batch_of(columns, len(batch), schema)
+
+
+def conform(column: pa.Array, target: pa.DataType, path: str = "", *, is_stored: bool = False) -> pa.Array:
+    """Convert an array to an Arrow type. Missing fields become null. Raises ColumnTypeError.
+
+    Only conversions within a family of types or between numbers are allowed, so text is not parsed and numbers are not
+    formatted. They must be exact, except that floats are rounded to a narrower float.
+
+    is_stored: `target` says what the column of a file means, as a table's schema does. Other fields are then dropped,
+               nulls are not checked, and any of Arrow's casts is allowed, such as from bytes to text.
+    """
+    kind = column.type
+    if kind == target and (is_stored or _allows_nulls(target)):
+        return column
+    try:
+        if pa.types.is_null(kind):
+            return pa.nulls(len(column), target)
+        if isinstance(kind, _ENCODINGS) or isinstance(target, _ENCODINGS):
+            return _recode(column, target, path, is_stored=is_stored)
+        if pa.types.is_union(target) and not pa.types.is_union(kind):
+            return _as_union(column, target, path)
+        is_alike = kind.id == target.id and (pa.types.is_struct(kind) or pa.types.is_map(kind))
+        if is_alike or (is_list(kind) and is_list(target)):
+            return _conform_nested(column, target, path, is_stored=is_stored)
+        return _conform_scalars(column, target, path, is_stored=is_stored)
+    except pa.ArrowException as error:
+        raise misfit(path, f"a value does not fit the type {target}: {error}") from error
+
+
+def _recode(column: pa.Array, target: pa.DataType, path: str, *, is_stored: bool) -> pa.Array:
+    kind = column.type
+    convert = partial(conform, path=path, is_stored=is_stored)
+    if pa.types.is_dictionary(kind):
+        if pa.types.is_dictionary(target) and (is_stored or target.ordered):  # The categories keep their order.
+            categories = convert(column.dictionary, target.value_type)
+            indices = column.indices.cast(target.index_type)
+            return pa.DictionaryArray.from_arrays(indices, categories, ordered=target.ordered)
+        return convert(in_plain_layout(column.dictionary).take(column.indices), target)
+    if pa.types.is_run_end_encoded(kind):
+        positions = np.arange(column.offset, column.offset + len(column))
+        runs = np.searchsorted(numbers_of(column.run_ends), positions, side="right")
+        return convert(in_plain_layout(column.values).take(number_column(runs)), target)
+    if pa.types.is_dictionary(target):
+        return convert(column, target.value_type).dictionary_encode().cast(target)
+    if pa.types.is_run_end_encoded(target):
+        return pc.run_end_encode(convert(column, target.value_type), run_end_type=target.run_end_type)
+    if isinstance(kind, pa.BaseExtensionType):
+        if not is_stored:
+            raise _wrong_family(column, target, path)
+        return convert(column.storage, target)
+    if target.extension_name == "arrow.uuid" and family(kind) is Family.TEXT:  # UUIDs are captured as text.
+        column = _uuid_bytes(column, path)
+    if target.extension_name == "arrow.bool8" and pa.types.is_boolean(kind):
+        column = column.cast(pa.int8())
+    return pa.ExtensionArray.from_storage(target, convert(column, target.storage_type))
+
+
+def in_plain_layout(column: pa.Array) -> pa.Array:
+    return conform(column, plain_type(column.type), is_stored=True)
+
+
+def _uuid_bytes(texts: pa.Array, path: str) -> pa.Array:
+    try:
+        data = b"".join(bytes(16) if text is None else UUID(text).bytes for text in texts.to_pylist())
+    except ValueError as error:
+        raise misfit(path, f"a value is not a UUID: {error}") from error
+    return array_of(np.frombuffer(data, "V16"), pa.binary(16), validity(texts))
+
+
+def _allows_nulls(kind: pa.DataType) -> bool:
+    if pa.types.is_run_end_encoded(kind):
+        return _allows_nulls(kind.value_type)
+    if pa.types.is_map(kind):
+        fields = [kind.item_field]
+    else:
+        fields = [kind.field(number) for number in range(kind.num_fields)]
+    return all(field.nullable and _allows_nulls(field.type) for field in fields)
+
+
+def _conform_nested(column: pa.Array, target: pa.DataType, path: str, *, is_stored: bool) -> pa.Array:
+    if pa.types.is_struct(target):
+        return with_child_arrays(column, target, _conform_fields(column, target, path, is_stored=is_stored))
+    converted = []
+    for child, field in zip(child_arrays(column), children(target), strict=True):
+        converted.append(conform(child, field.type, path, is_stored=is_stored))
+        if child.null_count and not (field.nullable or is_stored):
+            subject = "an item" if is_list(target) else "a value of the map"
+            raise misfit(path, f"{subject} is None, but the schema does not allow nulls")
+    return with_child_arrays(column, target, converted)
+
+
+def _conform_fields(column: pa.StructArray, target: pa.StructType, path: str, *, is_stored: bool) -> list[pa.Array]:
+    arrays = child_arrays(column) if is_stored else column.flatten()  # A value under a null struct need not fit.
+    given = {field.name: child for field, child in zip(column.type, arrays, strict=True)}
+    columns = []
+    for field in target:
+        name = path_below(path, field.name)
+        columns.append(conform(given.pop(field.name, pa.nulls(len(column))), field.type, name, is_stored=is_stored))
+        if not (field.nullable or is_stored) and columns[-1].null_count > column.null_count:
+            raise misfit(name, "it is missing or None, but the schema does not allow nulls")
+    if given and not is_stored:
+        unknown = path_below(path, next(iter(given)))
+        raise UnknownField(f"field {unknown!r}: the schema has no such field, only {[field.name for field in target]}")
+    return columns
+
+
+def as_list(column: pa.Array) -> pa.Array:
+    """Return maps as lists of their entries, and any other array itself."""
+    if not pa.types.is_map(column.type):
+        return column
+    entries = pa.list_(column.type.field(0))
+    return pa.Array.from_buffers(entries, len(column), column.buffers()[:2], -1, column.offset, [column.values])
+
+
+def child_arrays(column: pa.Array) -> list[pa.Array]:
+    """Return the fields of structs, the items of lists, or the keys and the values of maps."""
+    if is_list(column.type):
+        return [column.flatten()]
+    if pa.types.is_map(column.type):
+        column = as_list(column).flatten()
+    return [column.field(number) for number in range(column.type.num_fields)]
+
+
+def with_child_arrays(column: pa.Array, target: pa.DataType, arrays: list[pa.Array]) -> pa.Array:
+    """Return an array of the type `target` with the nulls and lengths of `column`, but other `child_arrays`."""
+    is_valid = numbers_of(column.is_valid()).view(np.bool_)
+    buffers = [array_of(is_valid, pa.bool_()).buffers()[1] if column.null_count else None]
+    if pa.types.is_struct(target):
+        return pa.Array.from_buffers(target, len(column), buffers, children=arrays)
+    if pa.types.is_map(target):
+        arrays = [pa.StructArray.from_arrays(arrays, fields=children(target))]
+    lengths = np.zeros(len(column), np.int64)
+    lengths[is_valid] = numbers_of(as_list(column).value_lengths().drop_null())
+    if not pa.types.is_fixed_size_list(target):
+        width = pa.int64() if isinstance(target, pa.LargeListType | pa.LargeListViewType) else pa.int32()
+        offsets = np.append(0, np.cumsum(lengths))
+        buffers += [number_column(numbers).cast(width).buffers()[1] for numbers in (offsets, lengths)]
+    elif np.any(lengths[is_valid] != target.list_size):
+        raise pa.ArrowInvalid(f"each list must have {target.list_size} items")
+    elif column.null_count:  # A null list has items too.
+        has_item = np.repeat(is_valid, target.list_size)
+        arrays = [arrays[0].take(array_of(np.cumsum(has_item) - 1, pa.int64(), has_item))]
+    return pa.Array.from_buffers(target, len(column), buffers[: target.num_buffers], children=arrays)
+
+
+def _as_union(column: pa.Array, target: pa.UnionType, path: str) -> pa.Array:
+    """Put all values into the member of a union that has their family of types. Raises ColumnTypeError.
+
+    A Python value does not record the member that it came from, so exactly one member must match.
+    """
+    matches = [number for number, member in enumerate(target) if _are_one_family(member.type, column.type)]
+    if len(matches) != 1:
+        problem = f"found {column.type}{_example(column)}, which matches {len(matches)} members of the union {target}"
+        raise misfit(path, f"{problem}; drop() the column, or convert it to one type with jr.apply()")
+    (chosen,) = matches
+    rows = len(column)
+    codes = np.full(rows, target.type_codes[chosen], np.int8)
+    buffers = [None, pa.py_buffer(codes)]
+    unused_rows = rows  # Each member of a sparse union has a value for every row.
+    if target.mode == "dense":
+        offsets = np.arange(rows, dtype=np.int32)
+        buffers.append(pa.py_buffer(offsets))
+        unused_rows = 0
+    members = [pa.nulls(unused_rows, member.type) for member in target]
+    members[chosen] = conform(column, target.field(chosen).type, path)
+    return pa.Array.from_buffers(target, rows, buffers, children=members)
+
+
+def _conform_scalars(column: pa.Array, target: pa.DataType, path: str, *, is_stored: bool) -> pa.Array:
+    found = family(column.type)
+    wanted = family(target)
+    are_numbers = {found, wanted} <= NUMBERS and (found, wanted) != (Family.FLOAT, Family.DECIMAL)
+    if not (are_numbers or is_stored or _are_one_family(column.type, target)):
+        raise _wrong_family(column, target, path)
+    if not are_numbers:
+        return cast_bytes(column, target)
+    if wanted is Family.FLOAT:
+        source = column
+        if found is Family.DECIMAL:  # Arrow's direct cast misses the nearest float: 19.99 becomes 19.990000000000002.
+            source = column.cast(pa.string())
+        exact = source.cast(pa.float64())
+        result = exact.cast(target)
+        if not pc.is_inf(result.cast(pa.float64())).equals(pc.is_inf(exact)):
+            raise misfit(path, f"a value is too large for a {target}")
+        if found is not Family.FLOAT and not result.cast(pa.float64()).cast(column.type).equals(column):
+            raise misfit(path, f"a value has more digits than a {target}")
+        return result
+    if wanted is Family.DECIMAL:
+        return _conform_decimals(column, target, path)
+    return column.cast(target)
+
+
+def _conform_decimals(column: pa.Array, target: pa.DataType, path: str) -> pa.Array:
+    if pa.types.is_integer(column.type):  # Arrow would require room for the largest integer of the type.
+        column = column.cast(pa.decimal128(DIGITS_MAX, 0))
+    result = column.cast(target)
+    if not result.cast(column.type, safe=False).equals(column):  # Arrow misses some overflows when it adds places.
+        raise misfit(path, f"a value has more digits than a {target}")
+    return result
+
+
+def _example(column: pa.Array) -> str:
+    """Return the part of a message that shows a column's first value, if it has one."""
+    present = column.drop_null()
+    if not len(present):
+        return ""
+    try:
+        shown = present[0].as_py()
+    except (ValueError, OverflowError):
+        shown = column.type
+    return f" such as {shown!r:.100}"
+
+
+def _are_one_family(one: pa.DataType, other: pa.DataType) -> bool:
+    if family(one) in (Family.LIST, Family.STRUCT, Family.OTHER):
+        return bool(one == other)
+    return family(one) is family(other)
+
+
+def _wrong_family(column: pa.Array, target: pa.DataType, path: str) -> ColumnTypeError:
+    return misfit(path, f"found {column.type}{_example(column)}, but the schema has {target}")

@@ -1,0 +1,209 @@
+"""The column type of Python values, in the notation of `support.spec.column_types`, and its Arrow type.
+
+Arrow's own inference is not used: it truncates datetimes to dates, treats naive times as UTC, and has no type for a
+tuple of a string and a number.
+"""
+
+import re
+from collections.abc import Callable, Sequence
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from itertools import chain
+from operator import attrgetter
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from jobrunner.data.columns.arrow import NUMPY, NoPythonValue, decimal_column, from_numpy
+from jobrunner.data.columns.types import DIGITS_MAX, ColumnTypeError
+from jobrunner.support.spec.column_types import SCALE, ColumnType, decimal_scale, merge_types
+
+NO_TEXT = (
+    "it contains undecodable input bytes, which only text and CSV output can preserve; set the encoding of the "
+    "input (input.encoding), or replace them (input.errors = replace)"
+)
+
+_NAMES_MAX = 1_000  # Maximum distinct dict keys per column, because the masters store the types of every part.
+_NONE = type(None)
+_DATEUTIL_FILE = re.compile(r"tzfile\('(?:.*/zoneinfo/)?([A-Z][\w/+-]*)'\)")
+_KINDS: dict[type, str] = {
+    _NONE: "null", bool: "bool", float: "float", str: "str", bytes: "bytes", date: "date", time: "time",
+    timedelta: "timedelta",
+}  # fmt: skip
+_ARROW: dict[str, pa.DataType] = {
+    "null": pa.null(), "bool": pa.bool_(), "int": pa.int64(), "uint": pa.uint64(),
+    "float": pa.float64(), "str": pa.string(), "bytes": pa.binary(), "date": pa.date32(), "time": pa.time64("us"),
+    "datetime": pa.timestamp("us"), "timedelta": pa.duration("us"), "bigint": pa.decimal128(DIGITS_MAX, 0),
+}  # fmt: skip
+_VECTOR_ITEMS = {  # Keyed by numpy dtype name.
+    **dict.fromkeys(("float16", "float32", "float64"), "float"),
+    **dict.fromkeys(("int8", "int16", "int32", "int64", "uint8", "uint16", "uint32"), "int"),
+}
+_TYPES = {kind: name for name, kind in _ARROW.items()}
+
+
+def type_of(values: Sequence[object]) -> ColumnType | None:
+    """Return the narrowest column type for all values, or None. Raises ColumnTypeError for an unsupported value."""
+    kinds = set(map(type, values)) - {_NONE}
+    if len(kinds) < 2:
+        if not kinds:
+            return "null"
+        return _type_of_kind(kinds.pop(), values)
+    ordered = sorted(kinds, key=lambda kind: kind.__name__)
+    return merge_types([_type_of_kind(kind, [v for v in values if type(v) is kind]) for kind in ordered])
+
+
+def scalar_arrow_type(kind: str) -> pa.DataType:
+    scale = decimal_scale(kind)
+    if scale is not None:
+        return pa.decimal128(DIGITS_MAX, scale)
+    return _ARROW.get(kind) or pa.timestamp("us", kind.removeprefix("datetime "))
+
+
+def type_of_arrow(kind: pa.DataType) -> ColumnType | None:
+    """Return the column type of a scalar Arrow type, or None if it has no direct equivalent."""
+    return _TYPES.get(kind)
+
+
+def _type_of_kind(kind: type, values: Sequence[Any]) -> ColumnType | None:
+    """Return the column type of values that are all instances of `kind`, or None."""
+    if kind is time and any(value is not None and value.tzinfo for value in values):
+        raise ColumnTypeError("a time of day with a time zone has no column type; use a datetime")
+    if kind in _KINDS:
+        return _KINDS[kind]
+    if kind is int:
+        return _int_type(values)
+    some = [value for value in values if value is not None]
+    if kind is Decimal:
+        return _decimal_type(some)
+    if kind is datetime:
+        return merge_types(sorted(datetime_types(some)))
+    if kind is tuple and len(set(map(len, some))) == 1 and some[0]:
+        return _whole(["tuple", *map(type_of, zip(*some, strict=True))])
+    if kind in (list, tuple):
+        return _whole(["list", type_of(list(chain.from_iterable(some)))])
+    if kind is dict:
+        return _dict_type(some)
+    if items := _vector_items(some):
+        return ["list", items]
+    return type_of(list(map(plain_value, some)))
+
+
+def _whole(kind: list[Any]) -> ColumnType | None:
+    return None if None in kind else kind
+
+
+def _dict_type(values: Sequence[dict[Any, Any]]) -> ColumnType | None:
+    names = set(chain.from_iterable(values))
+    if set(map(type, names)) - {str}:
+        raise ColumnTypeError("dict keys in a column must be strings")
+    try:
+        "".join(names).encode()
+    except UnicodeError as error:
+        raise ColumnTypeError(NO_TEXT) from error
+    if len(names) > _NAMES_MAX:
+        raise ColumnTypeError(f"dicts with more than {_NAMES_MAX} distinct keys; use a list of pairs instead")
+    fields = {name: type_of([value.get(name) for value in values]) for name in sorted(names)}
+    if None in fields.values():
+        return None
+    return fields
+
+
+def _int_type(values: Sequence[Any]) -> str:
+    numbers = list(filter(None, values))
+    low = min(numbers, default=0)
+    high = max(numbers, default=0)
+    if low >= -(1 << 63) and high < 1 << 63:
+        return "int"
+    if low >= 0 and high < 1 << 64:
+        return "uint"
+    return "bigint"
+
+
+def _decimal_type(values: Sequence[Decimal]) -> str:
+    """Return the decimal type with the default scale, or with the nearest scale that fits all values."""
+    try:
+        decimal_column(values, pa.decimal128(DIGITS_MAX, SCALE))
+        return f"decimal {SCALE}"
+    except pa.ArrowException:
+        finite = [value for value in values if value.is_finite()]
+    behind = max((-int(value.normalize().as_tuple().exponent) for value in finite), default=0)
+    before = max((value.adjusted() + 1 for value in finite if value), default=0)
+    if behind > SCALE:
+        scale = min(behind, DIGITS_MAX)
+    else:
+        scale = max(0, min(SCALE, DIGITS_MAX - before))
+    return f"decimal {scale}"
+
+
+def datetime_types(values: Sequence[datetime]) -> set[str]:
+    zones = list(map(attrgetter("tzinfo"), values))
+    try:
+        return set(map(_zoned, set(zones)))
+    except TypeError:  # The zones of dateutil are not hashable.
+        return set(map(_zoned, {id(zone): zone for zone in zones}.values()))
+
+
+def _zoned(zone: Any) -> str:
+    """Return the datetime type for a time zone. Unnamed zones map to UTC, because not all readers support them."""
+    if zone is None:
+        return "datetime"
+    name = getattr(zone, "key", None) or getattr(zone, "zone", None)  # zoneinfo, then pytz.
+    if not name and (file := _DATEUTIL_FILE.fullmatch(repr(zone))):
+        name = file[1]
+    if not name:
+        return "datetime UTC"
+    return f"datetime {name}"
+
+
+PLAIN = {*_KINDS, int, Decimal, datetime, tuple, list, dict}
+
+
+def plain_value(value: Any) -> Any:
+    """Convert a subclass instance or a third-party scalar or array to a built-in type. Raises ColumnTypeError."""
+    if type(value) in PLAIN:
+        return value
+    if getattr(value, "nanosecond", 0):
+        raise ColumnTypeError(f"{value!r} has nanoseconds; datetimes have microseconds")
+    for kind, plain in _BASES:
+        if isinstance(value, kind):
+            return plain(value)
+    if hasattr(value, "to_dict") and hasattr(value, "tolist"):  # A list would lose the labels of a pandas.Series.
+        raise ColumnTypeError(f"a {type(value).__name__} has labels; use its .to_dict() or .tolist()")
+    convert = getattr(value, "tolist", None) or getattr(value, "item", None)
+    try:
+        if callable(convert):
+            if isinstance(value, NUMPY):
+                converted = from_numpy(value)
+            else:
+                converted = convert()
+            if type(converted) in PLAIN:
+                return converted
+    except NoPythonValue as error:
+        raise ColumnTypeError(str(error)) from error
+    raise ColumnTypeError(f"{value!r:.200} of type {type(value).__name__} has no column type")
+
+
+def _vector_items(values: Sequence[Any]) -> str | None:
+    """Return the item type if all non-null values are numpy vectors with the same numeric dtype.
+
+    Such vectors need no Python object per element.
+    """
+    vectors = [value for value in values if value is not None]
+    if set(map(type, vectors)) != {np.ndarray} or set(map(attrgetter("ndim"), vectors)) != {1}:
+        return None
+    dtypes = set(map(attrgetter("dtype"), vectors))
+    if len(dtypes) == 1:
+        return _VECTOR_ITEMS.get(dtypes.pop().name)
+    return None
+
+
+def _datetime(value: datetime) -> datetime:
+    return datetime.combine(value.date(), value.timetz(), value.tzinfo)
+
+
+_BASES: tuple[tuple[type, Callable[[Any], Any]], ...] = (
+    (str, str.__str__), (int, int), (float, float), (bytes, bytes), (bytearray, bytes), (Decimal, Decimal),
+    (datetime, _datetime), (tuple, tuple), (list, list), (dict, dict),
+)  # fmt: skip

@@ -1,0 +1,279 @@
+"""Arrow types: their families, their layouts, and the common type of two."""
+
+from collections.abc import Callable, Sequence
+from enum import Enum
+from functools import partial
+
+import numpy as np
+import pyarrow as pa
+
+DIGITS_MAX = 38  # Of a decimal128, the widest decimal that all readers support.
+WIDE_DIGITS_MAX = 76  # Of a decimal256.
+UNITS = ("s", "ms", "us", "ns")
+_WITHOUT_VIEWS = {pa.string_view(): pa.string(), pa.binary_view(): pa.binary()}
+
+
+class NoCommonType(ValueError):
+    """No type holds the values of two types."""
+
+
+class ColumnTypeError(ValueError):
+    """The values cannot be stored in a column. `batches.batch_of_rows` sets `row` to the index of the first bad row."""
+
+    row = 0
+
+
+def misfit(path: str, reason: object) -> ColumnTypeError:
+    if not path:
+        return ColumnTypeError(f"the rows have {reason}")
+    return ColumnTypeError(f"field {path!r}: {reason}")
+
+
+def path_below(path: str, name: str) -> str:
+    return f"{path}.{name}" if path else name
+
+
+class Family(Enum):
+    """The types that differ only in size, unit or layout."""
+
+    NULL = "None"
+    BOOL = "a boolean"
+    INTEGER = "an integer"
+    DECIMAL = "a decimal"
+    FLOAT = "a float"
+    TEXT = "text"
+    BYTES = "bytes"
+    DATE = "a date"
+    DATETIME = "a timestamp without a zone"
+    INSTANT = "a timestamp with a zone"
+    TIME = "a time of day"
+    DURATION = "a duration"
+    LIST = "a list"
+    STRUCT = "a struct"
+    OTHER = "a value of another type"
+
+
+EXACT = frozenset({Family.INTEGER, Family.DECIMAL})
+NUMBERS = EXACT | {Family.FLOAT}
+WALL_CLOCK = frozenset({Family.DATE, Family.DATETIME})
+MOMENTS = WALL_CLOCK | {Family.INSTANT}
+TEMPORAL = MOMENTS | {Family.TIME, Family.DURATION}
+_TESTS = {
+    Family.NULL: (pa.types.is_null,),
+    Family.BOOL: (pa.types.is_boolean,),
+    Family.INTEGER: (pa.types.is_integer,),
+    Family.DECIMAL: (pa.types.is_decimal,),
+    Family.FLOAT: (pa.types.is_floating,),
+    Family.TEXT: (pa.types.is_string, pa.types.is_large_string, pa.types.is_string_view),
+    Family.BYTES: (
+        pa.types.is_binary, pa.types.is_large_binary, pa.types.is_binary_view, pa.types.is_fixed_size_binary,
+    ),
+    Family.DATE: (pa.types.is_date,),
+    Family.TIME: (pa.types.is_time,),
+    Family.DURATION: (pa.types.is_duration,),
+    Family.LIST: (
+        pa.types.is_list, pa.types.is_large_list, pa.types.is_fixed_size_list, pa.types.is_list_view,
+        pa.types.is_large_list_view,
+    ),
+    Family.STRUCT: (pa.types.is_struct,),
+}  # fmt: skip
+_FAMILY_BY_ID: dict[int, Family] = {}
+
+
+def family(kind: pa.DataType) -> Family:
+    if pa.types.is_timestamp(kind):
+        if kind.tz:
+            return Family.INSTANT
+        return Family.DATETIME
+    if kind.id not in _FAMILY_BY_ID:
+        matches = (found for found, tests in _TESTS.items() if any(test(kind) for test in tests))
+        _FAMILY_BY_ID[kind.id] = next(matches, Family.OTHER)
+    return _FAMILY_BY_ID[kind.id]
+
+
+def is_list(kind: pa.DataType) -> bool:
+    return family(kind) is Family.LIST
+
+
+def is_ordered_categorical(kind: pa.DataType) -> bool:
+    return bool(pa.types.is_dictionary(kind) and kind.ordered)
+
+
+def value_type(kind: pa.DataType) -> pa.DataType:
+    """Return the type of a dictionary's values, or any other type itself."""
+    if pa.types.is_dictionary(kind):
+        return kind.value_type
+    return kind
+
+
+def decimal_with(precision: int, scale: int) -> pa.DataType | None:
+    """Return a decimal type of 128 bits, or else of 256, or None if Arrow has none with so many digits."""
+    if precision <= DIGITS_MAX:
+        return pa.decimal128(precision, scale)
+    if precision <= WIDE_DIGITS_MAX:
+        return pa.decimal256(precision, scale)
+    return None
+
+
+# --- layouts ---------------------------------------------------------------------------------------------------------
+
+
+def children(kind: pa.DataType) -> list[pa.Field]:
+    """Return the fields of a struct, the element of a list, or the key and value of a map."""
+    if pa.types.is_map(kind):
+        return [kind.key_field, kind.item_field]
+    return [kind.field(number) for number in range(kind.num_fields)]
+
+
+def with_fields(kind: pa.DataType, fields: Sequence[pa.Field]) -> pa.DataType:
+    """Return a struct, list or map type with other `children`, or any other type itself. List views become lists."""
+    if pa.types.is_struct(kind):
+        return pa.struct(fields)
+    if pa.types.is_map(kind):
+        return pa.map_(fields[0].with_nullable(False), fields[1], kind.keys_sorted)
+    if pa.types.is_fixed_size_list(kind):
+        return pa.list_(fields[0], kind.list_size)
+    if pa.types.is_large_list(kind) or pa.types.is_large_list_view(kind):
+        return pa.large_list(fields[0])
+    if is_list(kind):
+        return pa.list_(fields[0])
+    return kind
+
+
+def map_children(kind: pa.DataType, change: Callable[[pa.DataType], pa.DataType]) -> pa.DataType:
+    """Change the types directly inside a type, and drop the metadata of their fields."""
+    return with_fields(kind, [pa.field(field.name, change(field.type), field.nullable) for field in children(kind)])
+
+
+def contains_type(kind: pa.DataType, test: Callable[[pa.DataType], bool]) -> bool:
+    """Return whether a type, or one at any depth inside it, passes a test."""
+    return test(kind) or any(contains_type(field.type, test) for field in children(kind))
+
+
+def without_dictionaries(kind: pa.DataType) -> pa.DataType:
+    """Return a type in which each dictionary is replaced by the type of its values."""
+    kind = value_type(kind)
+    return with_fields(kind, [field.with_type(without_dictionaries(field.type)) for field in children(kind)])
+
+
+def plain_schema(schema: pa.Schema) -> pa.Schema:
+    """Return the schema with `plain_type`s and nullable columns, and without metadata, which a `select` would belie."""
+    return pa.schema([pa.field(field.name, plain_type(field.type)) for field in schema])
+
+
+def plain_type(kind: pa.DataType) -> pa.DataType:
+    """Return a type with the same values that pyarrow can take, filter and concatenate."""
+    if isinstance(kind, pa.BaseExtensionType):
+        storage = plain_type(kind.storage_type)
+        if storage == kind.storage_type:
+            return kind
+        return storage
+    if pa.types.is_run_end_encoded(kind):
+        return plain_type(kind.value_type)
+    if pa.types.is_dictionary(kind):
+        index = kind.index_type
+        if index.bit_width < 32:  # The dictionaries of several batches together might not fit.
+            index = pa.int32()
+        return pa.dictionary(index, plain_type(kind.value_type), kind.ordered)
+    if kind.num_fields:
+        return map_children(kind, plain_type)
+    return _WITHOUT_VIEWS.get(kind, kind)
+
+
+# --- the common type -------------------------------------------------------------------------------------------------
+
+
+def wider_type(
+    one: pa.DataType, other: pa.DataType, *, is_exact: bool = False, is_computed: bool = False
+) -> pa.DataType:
+    """Return a type for the values of two plain types. Fields of structs are matched by name. Raises NoCommonType.
+
+    is_exact:    No value may change its type, so only null types and missing fields are filled in.
+    is_computed: The rules of arithmetic apply too. A decimal meets a float as a float, a date meets a timestamp as
+                 its midnight, the first zone stays, and a decimal128 does not grow into a decimal256.
+    """
+    if one == other or pa.types.is_null(other):
+        return one
+    if pa.types.is_null(one):
+        return other
+    wider = partial(wider_type, is_exact=is_exact, is_computed=is_computed)
+    both = (one, other)
+    if all(map(pa.types.is_nested, both)):
+        return _wider_nested(one, other, wider)
+    if is_exact or is_ordered_categorical(one) != is_ordered_categorical(other):
+        raise NoCommonType
+    if is_ordered_categorical(one):
+        return pa.dictionary(pa.int32(), wider(one.value_type, other.value_type), ordered=True)
+    if any(map(pa.types.is_dictionary, both)):
+        return wider(value_type(one), value_type(other))
+    families = set(map(family, both))
+    if families <= NUMBERS:
+        return _wider_number(both, is_computed=is_computed)
+    if families <= TEMPORAL:
+        return _wider_time(one, other, is_computed=is_computed)
+    if families == {Family.TEXT}:
+        return pa.large_string()
+    if families != {Family.BYTES}:
+        raise NoCommonType
+    return pa.large_binary() if pa.large_binary() in both else pa.binary()
+
+
+def _wider_number(both: Sequence[pa.DataType], *, is_computed: bool) -> pa.DataType:
+    families = set(map(family, both))
+    if families == {Family.FLOAT}:
+        return max(both, key=lambda kind: kind.bit_width)
+    if Family.FLOAT in families:  # pandas stores integers as floats in the files where one is missing.
+        if Family.DECIMAL in families and not is_computed:
+            raise NoCommonType
+        return pa.float64()
+    if families == {Family.INTEGER}:
+        common = np.promote_types(*map(str, both))
+        if common.kind == "f":  # A signed integer and a uint64.
+            return pa.decimal128(DIGITS_MAX, 0)
+        return pa.from_numpy_dtype(common)
+    scale = max(getattr(kind, "scale", 0) for kind in both)
+    precision = scale + max(map(_whole_digits, both))
+    if is_computed:
+        precision = WIDE_DIGITS_MAX if any(map(pa.types.is_decimal256, both)) else DIGITS_MAX
+    decimal = decimal_with(precision, scale)
+    if decimal is None:
+        raise NoCommonType
+    return decimal
+
+
+def _whole_digits(kind: pa.DataType) -> int:
+    if pa.types.is_decimal(kind):
+        return int(kind.precision - kind.scale)
+    return len(str(np.iinfo(str(kind)).max))
+
+
+def _wider_time(one: pa.DataType, other: pa.DataType, *, is_computed: bool) -> pa.DataType:
+    families = {family(one), family(other)}
+    if families == {Family.DATE}:
+        return pa.date64()
+    if families == WALL_CLOCK and is_computed:
+        return one if pa.types.is_timestamp(one) else other
+    if len(families) > 1:
+        raise NoCommonType
+    finer = max(one, other, key=lambda kind: UNITS.index(kind.unit))
+    if families != {Family.INSTANT} or one.tz == other.tz:
+        return finer
+    return pa.timestamp(finer.unit, one.tz if is_computed else "UTC")
+
+
+def _wider_nested(
+    one: pa.DataType, other: pa.DataType, wider: Callable[[pa.DataType, pa.DataType], pa.DataType]
+) -> pa.DataType:
+    if pa.types.is_struct(one) and pa.types.is_struct(other):
+        types = {field.name: field.type for field in one}
+        for field in other:
+            types[field.name] = wider(types.get(field.name, pa.null()), field.type)
+        return pa.struct(types)
+    if pa.types.is_map(one) and pa.types.is_map(other):
+        return pa.map_(wider(one.key_type, other.key_type), wider(one.item_type, other.item_type))
+    if not (is_list(one) and is_list(other)):
+        raise NoCommonType
+    item = wider(one.value_type, other.value_type)
+    if pa.types.is_large_list(one) or pa.types.is_large_list(other):
+        return pa.large_list(item)
+    return pa.list_(item)
