@@ -35,11 +35,11 @@ class FieldReader:
 
     def column(self, records: Sequence[Any], name: str) -> list[object]:
         """Return a field of each record. Raises Fatal."""
+        if not {dict}.issuperset(map(type, records)):
+            return [self.field(record, name) for record in records]
         if name in self.unseen:
-            self.field(records[0], name)
-        if name not in self.unseen and {dict}.issuperset(map(type, records)):
-            return list(map(dict.get, records, repeat(name)))
-        return [self.field(record, name) for record in records]
+            self.field(next((record for record in records if name in record), records[0]), name)
+        return list(map(dict.get, records, repeat(name)))
 
     def field(self, record: Any, name: str) -> object:
         """Return a field, or None if the row lacks it. Raises Fatal for a record that is not a row."""

@@ -15,6 +15,7 @@ from jobrunner.data.columns.fields import as_row
 from jobrunner.dataset.fields import FieldReader, blame
 from jobrunner.dataset.plan import Key
 from jobrunner.engine.functions.user_function import TimedCalls, UserFunction, prepare_callable
+from jobrunner.engine.runtime.user_code import Steps
 from jobrunner.support.encoding.missing_values import is_missing
 from jobrunner.support.errors import Fatal
 
@@ -74,13 +75,15 @@ class KeyReader:
 
     def _evaluated(self, records: Iterator[object]) -> Iterator[object]:
         from jobrunner.dataset.records.chunks import chunks_of
-        from jobrunner.dataset.records.evaluation import RowEvaluator
+        from jobrunner.dataset.records.evaluation import ChunkEvaluator
 
-        evaluator = RowEvaluator(self._key.method, self._key.expressions)
+        evaluator = ChunkEvaluator(self._key.method, self._key.expressions)
+        steps = Steps()
         for chunk in chunks_of(records):
-            for values in zip(*evaluator.evaluate(chunk), strict=True):
+            columns = [column.values() for column in evaluator.evaluate(chunk)]
+            for values in zip(*columns, strict=True):
                 self._computed.extend(values)
-            yield from chunk.replay(chunk.records)
+            yield from chunk.replay(steps)
 
     def key_of(self, record: object) -> Any:
         """Return the `canonical` key of the next record, for a caller whose speed does not depend on this."""

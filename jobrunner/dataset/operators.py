@@ -12,11 +12,12 @@ import inspect
 import struct
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from functools import partial
 from itertools import chain, count, islice, repeat, starmap
 from operator import itemgetter
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
-from typing import TYPE_CHECKING, Any, ClassVar, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
 
 import msgspec
 
@@ -25,9 +26,9 @@ from jobrunner.data.formats.inputs import RowConversionError, rows_of
 from jobrunner.data.formats.lazy_imports import object_reuse, pa, value_batches
 from jobrunner.data.formats.textual.text import WHOLE_LINE
 from jobrunner.dataset.fields import blame
-from jobrunner.dataset.origins import file_mark, sliced, task_cursor
+from jobrunner.dataset.origins import read_ahead, sliced, task_cursor
 from jobrunner.dataset.plan import BatchFormat
-from jobrunner.engine.functions.context import task
+from jobrunner.engine.functions.context import OutsideTask, SharedSplit, SplitInfo, task
 from jobrunner.engine.functions.decorators import FunctionTraits, Gives, Takes
 from jobrunner.engine.functions.rate_limit import CallLimits
 from jobrunner.engine.functions.user_function import (
@@ -38,7 +39,7 @@ from jobrunner.engine.functions.user_function import (
     prepare_callable,
     with_limits,
 )
-from jobrunner.engine.runtime.user_code import ProgressMeter, RecordCursor, next_step
+from jobrunner.engine.runtime.user_code import ProgressMeter, RecordCursor, Steps
 from jobrunner.support.errors import Fatal
 from jobrunner.support.spec.error_policy import ErrorPolicy
 
@@ -60,8 +61,8 @@ _UNAWAITED = frozenset({CoroutineType, AsyncGeneratorType})
 class Operator(msgspec.Struct, frozen=True):
     """One link of a stage's chain. It takes and gives records, unless its class says otherwise."""
 
-    takes: ClassVar[Takes] = "records"
-    gives: ClassVar[Gives] = "records"
+    takes: ClassVar[Takes | Literal["chunks"]] = "records"
+    gives: ClassVar[Gives | Literal["chunks"]] = "records"
     only_filters: ClassVar[bool] = False  # It gives some of its records, unchanged.
     stops_early: ClassVar[bool] = False  # It reads only the first items of each task.
     has_headers: ClassVar[bool] = False  # See `FunctionTraits.takes_headers`.
@@ -129,17 +130,51 @@ class Fused(msgspec.Struct, frozen=True):
         return self  # Each operator prepares its own function for a task.
 
     def __call__(self, stream: Iterable[object]) -> Iterator[object]:
-        items = iter(stream)
-        are_batches = self.takes == "batches"
+        with suppress(OutsideTask):
+            if task().split is None:
+                task().split = task().whole_split = SharedSplit(files=0)
         closings: list[Iterator[object]] = []
-        for operator in self.operators:
-            if are_batches and operator.takes == "records":
-                items = records_in(items)
-            elif isinstance(operator, MapBatches):
-                items = operator.batches_of(items, are_batches=are_batches)
-            items = operator.start(items, closings)
-            are_batches = operator.gives == "batches"
-        return chain(items, _finish(closings))
+        return chain(run_chain(self.operators, iter(stream), self.takes, closings), _finish(closings))
+
+
+def run_chain(
+    operators: Iterable[Operator], items: Iterator[Any], kind: str, closings: list[Iterator[object]]
+) -> Iterator[object]:
+    """Start operators on items of a `kind` such as "batches", and convert the items for each. It gives no chunks."""
+    for operator in operators:
+        if operator.takes == "chunks":
+            items = _as_chunks(items, kind)
+        elif kind == "chunks" or operator.takes == "records":
+            items = _as_records(items, kind)
+        if isinstance(operator, MapBatches):
+            items = operator.batches_of(items, are_batches=kind == "batches")
+        items = operator.start(items, closings)
+        kind = operator.gives
+    if kind == "chunks":
+        return _as_records(items, kind)
+    return items
+
+
+def _as_chunks(items: Iterator[Any], kind: str) -> Iterator[object]:
+    from jobrunner.dataset.records.chunks import chunk_of_batch, chunk_of_list, chunks_of
+
+    if kind == "lists":
+        return map(chunk_of_list, filter(len, items))
+    if kind == "batches":
+        return map(chunk_of_batch, filter(len, items))
+    if kind == "records":
+        return chunks_of(items)
+    return items
+
+
+def _as_records(items: Iterator[Any], kind: str) -> Iterator[object]:
+    if kind == "batches":
+        return records_in(items)
+    if kind != "chunks":
+        return items
+    from jobrunner.dataset.records.chunks import records_in_chunks
+
+    return records_in_chunks(items)
 
 
 def _finish(closings: list[Iterator[object]]) -> Iterator[object]:
@@ -163,26 +198,6 @@ def dict_rows(batch: "pa.RecordBatch") -> list[dict[str, object]]:
         return rows_of(batch)
     except RowConversionError as error:
         raise Fatal(f"{error}; drop() or cast() that column before a function receives the rows") from None
-
-
-class Steps:
-    """Cuts lists of records into steps, and reports progress after each. The steps shrink if the records are slow."""
-
-    def __init__(self) -> None:
-        self._task = task()
-        self._size = 1
-
-    def of(self, lists: Iterable[list[Any]]) -> Iterator[list[Any]]:
-        clock = self._task.clock
-        for records in lists:
-            end = 0
-            while end < len(records):
-                started = clock()
-                step = records[end : end + self._size]
-                end += len(step)
-                yield step
-                self._task.progress()
-                self._size = next_step(self._size, clock() - started)
 
 
 def watched(lists: Iterable[tuple["pa.RecordBatch", list[Any]]]) -> Iterator[object]:
@@ -472,26 +487,19 @@ class MapBatches(Apply, frozen=True):
 def own_rows(records: Iterator[object], size: int | None = None) -> Iterator[list[object]]:
     """Yield lists of copies of the records, with rows as dicts. Without `size`, large records make short lists."""
     copies = map(_own_row, records)
+    if size == 1:  # Nothing is read ahead.
+        yield from ([row] for row in copies)
     rows: list[object] = []
     held_bytes = 0
     while run := list(islice(copies, size or _MEASURED_RECORDS)):
         rows += run
         held_bytes += object_reuse.item_bytes(run[0]) * len(run)
         if size or len(rows) >= _BATCH_RECORDS or held_bytes >= _BATCH_BYTES:
-            yield from _without_position(rows)
+            yield from read_ahead(rows)
             rows = []
             held_bytes = 0
     if rows:
-        yield from _without_position(rows)
-
-
-def _without_position(rows: list[object]) -> Iterator[list[object]]:
-    """Yield rows that were read ahead, and meanwhile keep the cursor from attributing them to the last record."""
-    cursor = task_cursor()
-    pinned_before = cursor.pinned
-    cursor.pinned = file_mark()
-    yield rows
-    cursor.pinned = pinned_before
+        yield from read_ahead(rows)
 
 
 def _own_row(record: object) -> object:
@@ -530,6 +538,34 @@ class Load(Operator, frozen=True):
 
     def run(self, items: Iterator[tuple[None, object]]) -> Iterator[object]:
         return map(itemgetter(1), items)
+
+
+class _SplitMark(list[Any]):
+    """The fields of a SplitInfo."""
+
+
+class MarkSplits(Operator, frozen=True):
+    """The records of a source, with a mark wherever `task().split` changes, so that it can be stored with them."""
+
+    def run(self, items: Iterator[object]) -> Iterator[object]:
+        current = task()
+        split = None
+        for record in items:
+            if current.split is not split and (split := current.split):
+                yield _SplitMark(msgspec.structs.astuple(split))
+            yield record
+
+
+class RestoreSplits(Operator, frozen=True):
+    """The inverse of `MarkSplits`."""
+
+    def run(self, items: Iterator[object]) -> Iterator[object]:
+        for record in items:
+            if type(record) is _SplitMark:
+                task().split = SplitInfo(*record)
+            else:
+                yield record
+        task().split = task().whole_split
 
 
 class Ungroup(Operator, frozen=True):

@@ -10,8 +10,7 @@ Nothing is looked up unless a row fails. For a batch without such a note, the re
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from jobrunner.data.formats.inputs import RecordReader
 from jobrunner.engine.functions.context import OutsideTask, SplitInfo, task
@@ -22,6 +21,8 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from jobrunner.data.columns.arrow import Integers
+
+T = TypeVar("T")
 
 
 class _SelectedPositions(RecordReader):
@@ -46,13 +47,19 @@ class _WholeFile(RecordReader):
         return RecordPosition(self._url, -1)
 
 
-def file_mark() -> CursorMark:
-    """Return a mark that names only the file that the running task is reading, if any."""
-    with suppress(OutsideTask):
-        split = task().split
-        if isinstance(split, SplitInfo) and split.length:
-            return CursorMark(_WholeFile(split.path))
-    return CursorMark()
+def read_ahead(rows: T) -> Iterator[T]:
+    """Yield rows that may come from several files, and meanwhile keep them from being attributed to the last record."""
+    current = task()
+    cursor = task_cursor()
+    split_before = current.split
+    pinned_before = cursor.pinned
+    split = current.split = current.whole_split
+    cursor.pinned = CursorMark()
+    if isinstance(split, SplitInfo) and split.length:
+        cursor.pinned = CursorMark(_WholeFile(split.path))
+    yield rows
+    current.split = split_before
+    cursor.pinned = pinned_before
 
 
 def task_cursor() -> RecordCursor:

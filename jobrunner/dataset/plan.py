@@ -133,6 +133,14 @@ def parse_field(field: object) -> Field:
     return field
 
 
+def expression_of(field: object) -> Expression:
+    """Return a field of a key or of a reducer, which is a name or an expression, as an expression."""
+    if isinstance(field, str):
+        return Column(field)
+    assert isinstance(field, Expression), field
+    return field
+
+
 def parse_key(method: str, key: object) -> Key:
     """Convert a field name, an expression, a list of those, or a function. Raises SpecError."""
     if isinstance(key, str | Expression):

@@ -46,7 +46,7 @@ def trial_division(request: JobRequest, division: InputDivision) -> InputDivisio
     last_records = []
     plans = input_plans(request.graph, division.section)
     for source, plan, splits in zip(request.graph.sources, plans, division.splits, strict=True):
-        batches = takes_of(source.map) != "records"
+        batches = takes_of(source.map) not in ("records", "lists")
         kept = 1
         left = request.limit
         for split in splits[:-1]:

@@ -16,7 +16,7 @@ import numpy as np
 import pyarrow as pa
 
 from jobrunner.data.columns.arrow import NUMPY, NoPythonValue, decimal_column, from_numpy
-from jobrunner.data.columns.types import DIGITS_MAX, ColumnTypeError
+from jobrunner.data.columns.types import DIGITS_MAX, WIDE_DIGITS_MAX, ColumnTypeError
 from jobrunner.support.spec.column_types import SCALE, ColumnType, decimal_scale, merge_types
 
 NO_TEXT = (
@@ -52,6 +52,29 @@ def type_of(values: Sequence[object]) -> ColumnType | None:
         return _type_of_kind(kinds.pop(), values)
     ordered = sorted(kinds, key=lambda kind: kind.__name__)
     return merge_types([_type_of_kind(kind, [v for v in values if type(v) is kind]) for kind in ordered])
+
+
+def type_as_written(value: Decimal | datetime) -> pa.DataType:
+    """Return the type of an operand of an expression: unlike a column, it keeps its scale or its offset from UTC.
+
+    Raises ColumnTypeError.
+    """
+    if isinstance(value, datetime):
+        kind = _zoned(value.tzinfo)
+        offset = value.strftime("%z")  # Such as "+0530".
+        if kind != "datetime UTC" or offset == "+0000":
+            return scalar_arrow_type(kind)
+        if len(offset) == len("+0000"):
+            return pa.timestamp("us", f"{offset[:3]}:{offset[3:]}")
+        raise ColumnTypeError(f"the offset of {value!r} is not a whole number of minutes")
+    if value.is_finite():
+        scale = max(0, -int(value.as_tuple().exponent))
+        digits = max(0, value.adjusted() + 1) + scale
+        if digits <= DIGITS_MAX:
+            return pa.decimal128(DIGITS_MAX, scale)
+        if digits <= WIDE_DIGITS_MAX:
+            return pa.decimal256(WIDE_DIGITS_MAX, scale)
+    raise ColumnTypeError(f"{value!r:.200} is not a finite number of at most {WIDE_DIGITS_MAX} digits")
 
 
 def scalar_arrow_type(kind: str) -> pa.DataType:

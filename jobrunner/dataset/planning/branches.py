@@ -13,13 +13,24 @@ from msgspec.structs import replace
 
 from jobrunner.client.job import Input
 from jobrunner.data.formats.registry import input_format
+from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.data.formats.values.items import Items
-from jobrunner.dataset.operators import Apply, ByPosition, Fused, Head, Load, Operator, Store, Ungroup
+from jobrunner.dataset.operators import (
+    Apply,
+    ByPosition,
+    Fused,
+    Head,
+    Load,
+    MarkSplits,
+    Operator,
+    RestoreSplits,
+    Store,
+    Ungroup,
+)
 from jobrunner.dataset.plan import (
     CallSite,
     ReadNode,
 )
-from jobrunner.dataset.records.grouping import Project
 from jobrunner.dataset.records.joins import BroadcastJoin, Filtered, Join
 from jobrunner.dataset.scans.factory import PrunedSource
 from jobrunner.engine.functions.decorators import Takes
@@ -62,8 +73,6 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
         earlier = self.operators
         if operator.takes == "records":
             earlier = _ending_on_records(earlier)
-        if isinstance(operator, Project) and earlier and isinstance(earlier[-1], BroadcastJoin):
-            earlier = (*earlier[:-1], replace(earlier[-1], wanted=operator.fields_read))
         if isinstance(operator, Apply) and operator.takes == "records":
             earlier = tuple(map(_with_copied_rows, earlier))
         return replace(self, operators=(*earlier, operator)).named(call)
@@ -112,6 +121,13 @@ class Branch(msgspec.Struct, frozen=True, eq=False):
             return self.operators[-1].gives == "batches"
         return self.scan is not None
 
+    @property
+    def gives_single_records(self) -> bool:
+        """True unless its records arrive many at once, in batches, in chunks or in the lists of a JSON reader."""
+        if self.operators:
+            return self.operators[-1].gives == "records"
+        return self.scan is None and not (self.source and type(self.source.format) is JsonLines)
+
 
 def _ending_on_records(operators: tuple[Operator, ...]) -> tuple[Operator, ...]:
     """Make the last operators work on records where they can, so that rows are converted to Python only once."""
@@ -141,7 +157,9 @@ class Stages:
         self.notes[name] = branch.notes
         label = " -> ".join(map(str, branch.calls)) or "copying"
         broadcasts = branch.broadcasts
-        function = Fused(branch.operators, _input_kind(branch), branch.operators[-1].gives)
+        gives = branch.operators[-1].gives
+        assert gives != "chunks"
+        function = Fused(branch.operators, _input_kind(branch), gives)
         if branch.source is not None:
             assert branch.read is not None
             format = input_format(branch.source.format)
@@ -178,9 +196,16 @@ class Stages:
         ended = [branch.then(last.for_branch(position), call) for position, branch in enumerate(branches)]
         return tuple(map(self.close, ended))
 
-    def shared(self, branches: Sequence[Branch]) -> list[Branch]:
-        """Store the records of a node with several consumers. Each union of those would double its branches."""
-        return list(map(self.stored, self.few(branches)))
+    def shared(self, branches: Sequence[Branch], *, with_splits: bool = False) -> list[Branch]:
+        """Store the records of a node with several consumers. `with_splits` keeps the `task().split` of a source."""
+        if not with_splits:
+            return list(map(self.stored, self.few(branches)))  # Each union of the consumers doubles the branches.
+        (branch,) = branches
+        if not branch.gives_batches:
+            return [self.stored(branch.then(MarkSplits())).then(RestoreSplits())]
+        from jobrunner.dataset.tables.exchange import AddSplitColumn, RemoveSplitColumn
+
+        return [self.stored(branch.then(AddSplitColumn())).then(RemoveSplitColumn())]
 
     def stored(self, branch: Branch) -> Branch:
         """Return a branch that only loads the records of this one, so that it can be continued in several ways."""
@@ -267,7 +292,13 @@ def _input_kind(branch: Branch) -> Takes:
     format = input_format(branch.source.format)
     if isinstance(format, Items) or format.one_record_per_file:
         return "records"
-    return takes
+    if takes != "chunks":
+        return takes
+    # Other formats may give short lists. For `apply`, chunks start small, since a limit may need only a few results.
+    has_apply = any(operator.functions for operator in branch.operators if operator.takes == "chunks")
+    if type(format) is JsonLines and not has_apply:
+        return "lists"
+    return "records"
 
 
 def _stage_name(number: int, calls: Sequence[CallSite]) -> str:

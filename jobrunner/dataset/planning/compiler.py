@@ -122,10 +122,11 @@ class Compiler:
         """Compile all nodes, and return the open branches of the last. `in_one_task` applies to a sort of a table."""
         nodes = topological(self.plan.root)
         uses = Counter(source for node in nodes for source in node.inputs)
+        before_functions = {source for node in nodes if node.functions for source in node.inputs}
         for node in nodes:
             self._compile(node)
             if uses[node] > 1:
-                self._store(node)
+                self._store(node, with_splits=isinstance(node, ReadNode) and node in before_functions)
         if self.plan.root not in self._tables:
             return self._branches[self.plan.root]
         table = self._tables[self.plan.root]
@@ -133,12 +134,13 @@ class Compiler:
             return self._on_tables.unordered(table).branches
         return self._on_tables.in_order(table, in_one_task=in_one_task).branches
 
-    def _store(self, node: Node) -> None:
+    def _store(self, node: Node, *, with_splits: bool) -> None:
         if node in self._tables:
             table = self._tables[node]
-            self._tables[node] = msgspec.structs.replace(table, branches=self.stages.shared(table.branches))
+            branches = self.stages.shared(table.branches, with_splits=with_splits)
+            self._tables[node] = msgspec.structs.replace(table, branches=branches)
         else:
-            self._branches[node] = self.stages.shared(self._branches[node])
+            self._branches[node] = self.stages.shared(self._branches[node], with_splits=with_splits)
 
     def _compile(self, node: Node) -> None:
         if isinstance(node, ReadNode):
@@ -175,7 +177,7 @@ class Compiler:
 
     def _read(self, node: ReadNode) -> None:
         if node not in self.plan.scans:
-            self._branches[node] = [Branch(source=node.source, read=node, calls=(node.call,))]
+            self._branches[node] = [self._records.read(node)]
             return
         narrowed = self.plan.pruned_source(node)
         notes = _scan_notes(node, narrowed, self.plan.columns(node), all_columns=len(self.plan.schemas[node]))

@@ -4,12 +4,14 @@ A hash shuffle orders its output by reducer, which depends on the size of the cl
 observe that order, as `limit` does, the shuffle partitions by range instead, so its output is in key order.
 """
 
+import dataclasses
 from collections import Counter
 from collections.abc import Sequence
 from typing import TypeVar
 
 from msgspec.structs import asdict, replace
 
+from jobrunner.data.formats.textual.jsonl import JsonLines
 from jobrunner.dataset.operators import Apply, Filter, FlatMap, Map, MapBatches, Operator, Ungroup
 from jobrunner.dataset.plan import (
     AggregateNode,
@@ -25,6 +27,7 @@ from jobrunner.dataset.plan import (
     MapNode,
     Node,
     ProjectNode,
+    ReadNode,
     SampleNode,
     SortNode,
     UnionNode,
@@ -32,14 +35,17 @@ from jobrunner.dataset.plan import (
 from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
 from jobrunner.dataset.planning.estimates import Estimates
 from jobrunner.dataset.planning.schemas import ResolvedPlan
-from jobrunner.dataset.records.columns import Explode, ProjectFields, Where
+from jobrunner.dataset.records.columns import Explode, KeepFields, ProjectFields, Where
 from jobrunner.dataset.records.grouping import (
+    Aggregation,
     ByKey,
     ByKeyThenOrder,
     ByOrder,
     ByValue,
     FirstOfGroups,
+    FoldChunks,
     MapGroups,
+    Project,
     aggregating,
 )
 from jobrunner.dataset.records.joins import BroadcastJoin, Join, JoinSide, Summarize
@@ -75,6 +81,26 @@ class RecordPlanner:
                 return self._join(node, *inputs, is_ordered=is_ordered)
         return self.narrow(node, inputs[0])
 
+    def read(self, node: ReadNode) -> Branch:
+        source = node.source
+        used = self._used(node)
+        if type(source.format) is JsonLines and used is not None:
+            source = dataclasses.replace(source, format=source.format.with_fields(used))
+        return Branch(source=source, read=node, calls=(node.call,))
+
+    def _used(self, node: Node) -> tuple[str, ...] | None:
+        """Return the fields of a node without a schema that later nodes use, or None for whole records."""
+        if node not in self._plan.used or node in self._plan.schemas:
+            return None
+        return tuple(sorted(self._plan.used[node]))
+
+    def _pruned(self, branch: Branch, node: Node) -> Branch:
+        """Drop the unused fields of a node's input, before the node copies or shuffles its records."""
+        used = self._used(node.inputs[0])
+        if used is None:
+            return branch
+        return branch.then(KeepFields(used))
+
     def narrow(self, node: Node, branches: Branches) -> Branches:
         """Continue each branch with the operator of a node that needs no shuffle."""
         operator = self._narrow_operator(node)
@@ -82,6 +108,8 @@ class RecordPlanner:
         for branch in branches:
             if branch.gives_batches:
                 continued.append(branch.then(_on_batches(operator), node.call))
+            elif branch.gives_single_records:
+                continued.append(self._pruned(branch, node).then(operator, node.call))
             else:
                 continued.append(branch.then(operator, node.call))
         return continued
@@ -127,8 +155,17 @@ class RecordPlanner:
 
     def _shuffle(self, node: KeyedNode, branches: Branches, *, is_ordered: bool) -> Branch:
         before, shuffle, after = _shuffle_steps(node, is_ordered=is_ordered)
-        parents = self._stages.close_all(self._stages.few(branches), self._numbered(before), node.call)
-        return Branch(parents=parents, shuffle=shuffle).then(after, node.call)
+        before = self._numbered(before)
+        parents = []
+        for position, branch in enumerate(self._stages.few(branches)):
+            last = before.for_branch(position)
+            if not isinstance(last, Project):
+                branch = self._pruned(branch, node)
+            elif node.reads is not None and (node.expressions or not branch.gives_single_records):
+                assert isinstance(shuffle.combine, Aggregation)
+                last = FoldChunks(last.key, last.inputs, shuffle.combine)
+            parents.append(self._stages.close(branch.then(last, node.call)))
+        return Branch(parents=tuple(parents), shuffle=shuffle).then(after, node.call)
 
     def sample(self, node: SampleNode, branches: Branches) -> Branches:
         from jobrunner.dataset.tables.exchange import SampleRecords, SampleRows
@@ -151,18 +188,19 @@ class RecordPlanner:
         if self._plan.strategy(node) != "shuffle":
             return self._broadcast_join(node, spec, left, right)
         stages = self._stages
-        left_side = JoinSide(spec.left, is_left=True, keeps_unmatched=spec.how in ("left", "outer", "anti"))
-        right_side = JoinSide(
-            spec.right, is_left=False, keeps_unmatched=spec.how == "outer", has_only_keys=spec.filters
-        )
+        wanted = self._used(node)
+        if wanted is not None:
+            wanted += tuple(name.removesuffix(spec.suffix) for name in wanted if spec.suffix)
+        left_side = JoinSide(spec.left, spec.how, is_left=True, wanted=wanted)
         lefts = stages.close_all(stages.few(left), left_side, node.call)
+        right_side = JoinSide(spec.right, spec.how, is_left=False, wanted=wanted)
         rights = stages.close_all(stages.few(right), right_side, node.call)
         if is_ordered:  # The pieces of a partition would each have several keys, and so be out of order.
             shuffle = ShuffleOptions(is_sorted=True)
         else:
             edges = range(len(rights) + len(lefts))
             shuffle = ShuffleOptions(sides=spec.divisible(left=edges[len(rights) :], right=edges[: len(rights)]))
-        return [Branch(parents=(*rights, *lefts), shuffle=shuffle).then(Join(spec), node.call)]
+        return [Branch(parents=(*rights, *lefts), shuffle=shuffle).then(Join(spec, wanted), node.call)]
 
     def _side(self, branches: Branches, fields: tuple[object, ...] | None) -> Branches:
         """Return a side of a join whose fields unmatched rows need. Unless they are known, its filters note them."""
@@ -181,7 +219,7 @@ class RecordPlanner:
         joined = []
         for branch in left:
             receiving, edges = stages.with_broadcasts(branch, [*right_stages, *summary_stages])
-            join = BroadcastJoin(spec, edges[: len(right_stages)], edges[len(right_stages) :])
+            join = BroadcastJoin(spec, edges[: len(right_stages)], edges[len(right_stages) :], self._used(node) or ())
             joined.append(receiving.then(join, node.call))
         return joined
 

@@ -35,13 +35,14 @@ from jobrunner.dataset.plan import (
     SampleNode,
     SortNode,
     UnionNode,
+    expression_of,
     is_selection,
 )
 from jobrunner.dataset.planning.branches import Branch, ShuffleOptions, Stages
 from jobrunner.dataset.planning.estimates import HELD_BYTES_MAX, Estimates
 from jobrunner.dataset.planning.on_records import RecordPlanner, first_records
 from jobrunner.dataset.planning.schemas import ResolvedPlan
-from jobrunner.dataset.planning.type_rules import expression_of, key_types, type_of
+from jobrunner.dataset.planning.type_rules import key_types, type_of
 from jobrunner.dataset.records.grouping import MapGroups
 from jobrunner.dataset.tables.aggregation import FoldRows, GroupingSpec, MergeGroups, ResultColumn, reducing
 from jobrunner.dataset.tables.columns import (

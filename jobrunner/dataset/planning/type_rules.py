@@ -18,7 +18,7 @@ from jobrunner.data.columns.types import (
     wider_type,
 )
 from jobrunner.dataset.expressions.evaluation import result_type
-from jobrunner.dataset.expressions.tree import Column, Expression
+from jobrunner.dataset.expressions.tree import Column
 from jobrunner.dataset.plan import (
     AggregateNode,
     DistinctNode,
@@ -35,6 +35,7 @@ from jobrunner.dataset.plan import (
     SampleNode,
     SortNode,
     UnionNode,
+    expression_of,
 )
 from jobrunner.dataset.tables.columns import is_condition, no_condition, no_list
 from jobrunner.dataset.tables.keys import is_comparable
@@ -89,14 +90,6 @@ def _after(node: Node, schema: pa.Schema) -> pa.Schema | None:
         case MapNode(method="filter") | LimitNode() | SampleNode():
             return schema
     return None
-
-
-def expression_of(field: object) -> Expression:
-    """Return a field of a key or of a reducer, which is a name or an expression, as an expression."""
-    if isinstance(field, str):
-        return Column(field)
-    assert isinstance(field, Expression), field
-    return field
 
 
 def type_of(field: object, schema: pa.Schema) -> pa.DataType:

@@ -1,11 +1,11 @@
 """The operators on Python values, for datasets whose schema is not known.
 
-    columns      select, with_columns, filter by an expression, drop, rename and explode
-    grouping     aggregate, map_groups, distinct and sort
-    joins        shuffle and broadcast joins
-    folds        the reducers of aggregate
-    evaluation   expressions on rows, whose fields it converts to Arrow
-    chunks       reading records ahead for that
+    columns        projections, filter by an expression, and explode
+    grouping       aggregate, map_groups, distinct and sort
+    joins          shuffle and broadcast joins
+    folds          the reducers of aggregate; `chunk_folding` runs the common ones in Arrow
+    chunks         the batches on which expressions run: records, and the fields that are named as `mixed_columns`
+    evaluation     dividing a chunk by the types of those fields
 
 Rows give the same values in the same order here as they do in Arrow columns. No result may depend on which records
 share a task or a chunk.

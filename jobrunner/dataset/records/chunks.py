@@ -1,20 +1,30 @@
-"""Reading records ahead, for operators that work on many at once.
+"""The batches of records without a schema, which pass from one operator with expressions to the next.
 
-The functions that follow such an operator must not notice. While they handle a record, `task().split` and the position
+Only the fields that an operator names are converted to Arrow. The others stay in their records, whatever they hold.
+
+Later functions must not notice the reading ahead. While they handle a record, `task().split` and the position
 in a failure report are those of the input record that it came from.
 """
 
-from collections.abc import Iterable, Iterator
-from itertools import groupby, islice
+from collections import deque
+from collections.abc import Callable, Iterator
+from itertools import chain, groupby, islice, repeat
+from operator import setitem
 from typing import Any, TypeVar
 
-from jobrunner.data.columns.object_reuse import item_bytes, own_copy
-from jobrunner.dataset.fields import blame
-from jobrunner.dataset.origins import task_cursor
-from jobrunner.engine.functions.context import task
-from jobrunner.engine.runtime.user_code import CursorMark, RecordCursor
+import msgspec
+import numpy as np
+import pyarrow as pa
 
-_Item = TypeVar("_Item")
+from jobrunner.data.columns.arrow import Integers
+from jobrunner.data.columns.object_reuse import item_bytes, own_copy
+from jobrunner.dataset.fields import FieldReader, blame
+from jobrunner.dataset.origins import task_cursor
+from jobrunner.dataset.records.mixed_columns import MixedColumn
+from jobrunner.dataset.tables.batches import columns_of
+from jobrunner.engine.functions.context import task
+from jobrunner.engine.runtime.user_code import CursorMark, Steps
+
 _Error = TypeVar("_Error", bound=BaseException)
 
 _FIRST_CHUNK_ROWS = 16
@@ -23,28 +33,83 @@ _CHUNK_BYTES = 8 << 20  # Estimated from a few rows of the previous chunk.
 _SAMPLED_ROWS = 8
 
 
-class Chunk:
-    """Copies of one or more consecutive records of one file, which share no mutable value with the originals."""
+class Chunk(msgspec.Struct):
+    """One or more records of one file. The `computed` fields replace or follow their own, once `rows` is called."""
 
-    def __init__(self, records: list[Any], marks: list[CursorMark], cursor: RecordCursor) -> None:
-        self.records = records
-        self._marks = marks
-        self._cursor = cursor
+    records: list[Any]  # They are never modified.
+    numbers: Integers  # The argument of `mark` for each record.
+    mark: Callable[[int], CursorMark]
+    computed: dict[str, MixedColumn] = {}
+    extracted: dict[str, MixedColumn] = {}  # The fields of the records that operators have read so far.
 
-    def replay(self, items: Iterable[_Item]) -> Iterator[_Item]:
-        """Yield one item for each record, with the task's cursor at that record."""
-        cursor = self._cursor
-        for mark, item in zip(self._marks, items, strict=True):
-            cursor.pinned = mark
-            yield item
+    def __len__(self) -> int:
+        return len(self.records)
+
+    def column(self, name: str, reader: FieldReader) -> MixedColumn:
+        """Return a field, and let `reader` report whether any record has it. Raises Fatal."""
+        if self.computed and name in reader.unseen:
+            reader.field(self.records[0] | self.computed, name)
+        if name in self.computed:
+            return self.computed[name]
+        if name in reader.unseen or name not in self.extracted:
+            self.extracted.setdefault(name, MixedColumn(values=reader.column(self.records, name)))
+        return self.extracted[name]
+
+    def take(self, rows: Integers) -> "Chunk":
+        if len(rows) == len(self):
+            return self
+        return Chunk(
+            records=list(map(self.records.__getitem__, rows.tolist())),
+            numbers=self.numbers[rows],
+            mark=self.mark,
+            computed={name: column.take(rows) for name, column in self.computed.items()},
+            extracted={name: column.take(rows) for name, column in self.extracted.items()},
+        )
+
+    def rows(self) -> list[Any]:
+        """Return the records with their computed fields. Raises Fatal."""
+        if not self.computed:
+            return self.records
+        rows = list(map(dict.copy, self.records))
+        for name, column in self.computed.items():
+            deque(map(setitem, rows, repeat(name), column.values()), maxlen=0)  # A loop in C.
+        return rows
+
+    def replay(self, steps: Steps) -> Iterator[Any]:
+        """Yield the `rows`, with the task's cursor at each."""
+        cursor = task_cursor()
+        pinned_before = cursor.pinned
+        rows = chain.from_iterable(steps.of([self.rows()]))
+        for row, cursor.pinned in zip(rows, map(self.mark, self.numbers.tolist()), strict=True):
+            yield row
+        cursor.pinned = pinned_before
 
     def blame(self, error: _Error, index: int) -> _Error:
         """Make the failure report show a record and its position, and return the error."""
-        self._cursor.pinned = self._marks[index]
-        return blame(error, self.records[index])
+        task_cursor().pinned = self.mark(int(self.numbers[index]))
+        (row,) = self.take(np.array([index])).rows()
+        return blame(error, row)
+
+
+def records_in_chunks(chunks: Iterator[Chunk]) -> Iterator[object]:
+    steps = Steps()
+    return chain.from_iterable(chunk.replay(steps) for chunk in chunks)
+
+
+def chunk_of_list(records: list[object]) -> Chunk:
+    """Return the list that the task's reader has just given. Nothing else holds its records, so none is copied."""
+    positions = task_cursor().mark().source
+    return Chunk(records, np.arange(len(records)), lambda number: CursorMark(positions, number, records[number]))
+
+
+def chunk_of_batch(batch: pa.RecordBatch) -> Chunk:
+    mark = task_cursor().mark()
+    columns = {name: MixedColumn(arrays=[array]) for name, array in columns_of(batch).items()}
+    return Chunk([{}] * len(batch), np.arange(len(batch)), lambda number: mark, computed=columns)
 
 
 def chunks_of(records: Iterator[object]) -> Iterator[Chunk]:
+    """Yield copies of the records, which share no mutable value with the originals."""
     current = task()
     cursor = task_cursor()
     rows = _FIRST_CHUNK_ROWS
@@ -68,7 +133,7 @@ def chunks_of(records: Iterator[object]) -> Iterator[Chunk]:
             end = start + len(list(run))
             current.split = split
             cursor.pinned = marks[start]
-            yield Chunk(copies[start:end], marks[start:end], cursor)
+            yield Chunk(copies[start:end], np.arange(start, end), marks.__getitem__)
             start = end
         current.split = split_before
         cursor.pinned = pinned_before

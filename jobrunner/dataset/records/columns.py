@@ -1,47 +1,60 @@
-"""Operators on the fields of rows: `select`, `with_columns`, `filter` by an expression, `drop`, `rename`, `explode`.
+"""Operators on the fields of rows: projections, `filter` by an expression, and `explode`.
 
 All but `Where` give dicts. `method` names the call in errors. Tasks report the fields that they have seen under it, so
 two calls in one job need different names.
 """
 
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
 
 from jobrunner.data.columns.fields import Fields, as_row
-from jobrunner.data.formats.lazy_imports import object_reuse
+from jobrunner.data.formats.lazy_imports import np, object_reuse, pa
 from jobrunner.dataset.expressions.tree import Expression
 from jobrunner.dataset.fields import FieldReader, blame
 from jobrunner.dataset.operators import Operator
 from jobrunner.dataset.plan import Projection
+from jobrunner.engine.runtime.user_code import Steps
 from jobrunner.support.encoding.missing_values import is_missing
 from jobrunner.support.errors import Fatal
+
+if TYPE_CHECKING:
+    from jobrunner.dataset.records.chunks import Chunk
 
 
 class ProjectFields(Operator, frozen=True):
     projection: Projection
     method: str
 
+    takes = gives = "chunks"
+
     @property
     def expressions(self) -> tuple[Expression, ...]:
         return tuple(self.projection.computed.values())
 
-    def run(self, items: Iterator[object]) -> Iterator[Fields]:
-        from jobrunner.dataset.records.chunks import chunks_of
-        from jobrunner.dataset.records.evaluation import RowEvaluator
+    def run(self, items: Iterator["Chunk"]) -> Iterator["Chunk"]:
+        from jobrunner.dataset.records.evaluation import ChunkEvaluator
 
-        if not self.expressions:
-            yield from map(self._reshaped, _rows_of(items, self.method, self.projection.reads))
-            return
-        evaluator = RowEvaluator(self.method, self.expressions)
-        for chunk in chunks_of(_rows_of(items, self.method)):
-            columns = evaluator.evaluate(chunk)
-            rows = chunk.records
-            if not self.projection.keeps_others:
-                rows = [{} for _ in rows]
-            for name, values in zip(self.projection.computed, columns, strict=True):
-                for row, value in zip(rows, values, strict=True):
-                    row[name] = value
-            yield from chunk.replay(rows)
+        projection = self.projection
+        evaluator = ChunkEvaluator(self.method, self.expressions)
+        fields = FieldReader(self.method, projection.reads)
+        for chunk in items:
+            if not {dict}.issuperset(map(type, chunk.records)):
+                chunk = replace(chunk, records=list(_rows_of(chunk.replay(Steps()), self.method)), extracted={})
+            computed = dict(zip(projection.computed, evaluator.evaluate(chunk), strict=True))
+            if not projection.keeps_others:
+                yield replace(chunk, records=[{}] * len(chunk), computed=computed, extracted={})
+            elif computed:
+                yield replace(chunk, computed=chunk.computed | computed)
+            else:
+                named = {name: chunk.column(name, fields) for name in projection.reads}
+                kept = {name: one for name, one in (chunk.extracted | chunk.computed).items() if name not in named}
+                if projection.unnested:  # A field that was missing may exist now.
+                    kept = {}
+                kept |= {new: named[old] for old, new in projection.renamed.items()}
+                rows = list(map(self._reshaped, chunk.replay(Steps())))
+                yield replace(chunk, records=rows, computed={}, extracted=kept)
 
     def _reshaped(self, row: Fields) -> Fields:
         """Apply `drop`, `rename` or `unnest`. Raises Fatal."""
@@ -75,30 +88,54 @@ class Where(Operator, frozen=True):
     condition: Expression
     method: str = "filter"
 
+    takes = gives = "chunks"
     only_filters = True
 
     @property
     def expressions(self) -> tuple[Expression, ...]:
         return (self.condition,)
 
-    def run(self, items: Iterator[object]) -> Iterator[object]:
-        from jobrunner.dataset.records.chunks import chunks_of
-        from jobrunner.dataset.records.evaluation import RowEvaluator
+    def run(self, items: Iterator["Chunk"]) -> Iterator["Chunk"]:
+        from jobrunner.dataset.expressions.arrays import is_true
+        from jobrunner.dataset.records.evaluation import ChunkEvaluator
 
-        evaluator = RowEvaluator(self.method, [self.condition])
-        for chunk in chunks_of(items):
+        evaluator = ChunkEvaluator(self.method, [self.condition])
+        for chunk in items:
             (results,) = evaluator.evaluate(chunk)
-            for record, result in zip(chunk.replay(chunk.records), results, strict=True):
-                if result is True or (result is not False and self._is_true(result, record)):
-                    yield record
+            array = results.simple_array()
+            if array is not None and array.type == pa.bool_():
+                rows = np.flatnonzero(is_true(array))
+            else:
+                rows = np.flatnonzero([self._is_true(one, chunk, row) for row, one in enumerate(results.values())])
+            if len(rows):
+                yield chunk.take(rows)
 
-    def _is_true(self, result: object, record: object) -> bool:
+    def _is_true(self, result: object, chunk: "Chunk", row: int) -> bool:
         if result is None or is_missing(result):
             return False
         if type(result).__name__ not in ("bool", "bool_"):  # That of numpy.
             found = f"{self.condition} is {result!r:.200} of type {type(result).__name__}"
-            raise blame(Fatal(f"{self.method}: {found}, allowed: true, false or None; write a comparison"), record)
+            raise chunk.blame(Fatal(f"{self.method}: {found}, allowed: true, false or None; write a comparison"), row)
         return bool(result)
+
+
+class KeepFields(Operator, frozen=True):
+    """Dicts with only the fields that later operators use.
+
+    Records stay whole until each name has occurred, because the error for a misspelt one lists the fields that exist.
+    """
+
+    names: tuple[str, ...]
+
+    def run(self, items: Iterator[object]) -> Iterator[object]:
+        unseen = set(self.names)
+        for record in items:
+            if type(record) is dict:
+                if unseen:
+                    unseen.difference_update(record)
+                else:
+                    record = {name: record[name] for name in self.names if name in record}
+            yield record
 
 
 class Explode(Operator, frozen=True):

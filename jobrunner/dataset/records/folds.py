@@ -17,6 +17,9 @@ from decimal import Decimal
 from numbers import Real
 from typing import IO, TYPE_CHECKING, Any
 
+import msgspec
+
+from jobrunner.data.columns.fields import as_row
 from jobrunner.data.formats.lazy_imports import np
 from jobrunner.dataset.keys import frozen, pinned, unpinned
 from jobrunner.engine.functions.context import task
@@ -32,6 +35,7 @@ from jobrunner.engine.functions.reducers import (
     Reducer,
     TopK,
 )
+from jobrunner.support.errors import Fatal
 
 if TYPE_CHECKING:
     import sqlite3
@@ -42,6 +46,32 @@ _SET_VALUES_MAX = 200_000  # Distinct values of one group that are held in memor
 _HELD_NUMBERS_MAX = 250_000  # Numbers of one group that a quantile holds in memory.
 _DIGIT_BITS = 16  # Of a number's 64 bits, those that one pass over a file determines.
 _SIGN = 1 << 63
+
+
+class Partials(list[tuple[object, ...]]):
+    """The partial results of a group, one for each reducer. Each is in a tuple, which is empty without values."""
+
+
+class AggregateField(msgspec.Struct, frozen=True):
+    """One reducer of an aggregation. `kind` and `field` are for messages, and `field` is empty for whole records."""
+
+    name: str
+    kind: str
+    field: str
+    fold: BuiltinReducer
+    column: int  # The index of its input in the values of `Project`.
+    keeps_none: bool
+
+    def refuse(self, key: object, value: object, error: TypeError) -> Fatal:
+        fix = ""
+        is_name = self.field.startswith(("'", '"'))
+        if self.kind in ("Sum", "Mean", "Quantile") and isinstance(value, str) and is_name:
+            fix = f'; to read a CSV column as numbers, pass types={{"{self.field[1:-1]}": "int64"}} or "float64"'
+        elif not self.field and (row := as_row(value)) is not None:
+            example = next(iter(row), "x")
+            fix = f'; name a field, as in {self.kind}(field="{example}")'
+        found = f"{value!r:.200} of type {type(value).__name__}, in the group {unpinned(key)!r:.200}"
+        return Fatal(f"aggregate: {self.name}={self.kind}({self.field}) cannot take {found}: {error}{fix}")
 
 
 def fold_of(reducer: Reducer) -> BuiltinReducer:

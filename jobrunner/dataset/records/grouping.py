@@ -1,6 +1,6 @@
 """Operators on both sides of a shuffle by key: those of `aggregate`, `map_groups`, `distinct` and `sort`.
 
-aggregate    Project ─► Aggregation (as the combine function) ─► shuffle ─► FinishAggregation
+aggregate    Project or FoldChunks ─► Aggregation (as the combine function) ─► shuffle ─► FinishAggregation
 map_groups   ByKey or ByKeyThenOrder ─► shuffle ─► MapGroups
 distinct     ByKey or ByValue ─► First() ─► shuffle ─► FirstOfGroups
 sort         ByOrder ─► shuffle by range ─► Ungroup
@@ -25,12 +25,13 @@ from jobrunner.dataset.keys import (
     sort_encoder,
     unpinned,
 )
-from jobrunner.dataset.operators import Apply, Group, Operator, Pair, Steps, positions, records_of, run_positions
+from jobrunner.dataset.operators import Apply, Group, Operator, Pair, positions, records_of, run_positions
 from jobrunner.dataset.plan import Field, Key, parse_field
-from jobrunner.dataset.records.folds import empty_result, fold_of
+from jobrunner.dataset.records.folds import AggregateField, Partials, empty_result, fold_of
 from jobrunner.engine.functions.decorators import FunctionTraits
 from jobrunner.engine.functions.reducers import BuiltinReducer, Collect, Count, First, Reducer
 from jobrunner.engine.functions.timing import as_input
+from jobrunner.engine.runtime.user_code import Steps
 from jobrunner.support.encoding.missing_values import is_missing, may_be_missing
 from jobrunner.support.errors import Fatal
 
@@ -190,7 +191,7 @@ def aggregating(key: Key, reducers: Mapping[str, Reducer]) -> tuple["Project", "
         shown_field = ""
         if field is not None:
             shown_field = repr(field)
-        result = _AggregateField(
+        result = AggregateField(
             name=name,
             kind=type(reducer).__name__,
             field=shown_field,
@@ -225,17 +226,6 @@ class Project(Keyed, frozen=True):
         if self.inputs is None:
             return self.key.functions
         return *self.key.functions, *self.inputs.functions
-
-    @property
-    def fields_read(self) -> tuple[str, ...]:
-        """The names of all fields that it reads, or none if it needs whole records."""
-        names = self.key.columns
-        more: tuple[str, ...] | None = ()
-        if self.inputs is not None:
-            more = self.inputs.columns
-        if names is None or more is None:
-            return ()
-        return tuple(dict.fromkeys(names + more))
 
     def run(self, items: Iterator[object]) -> Iterator[Pair]:
         keys = KeyReader(self.key)
@@ -272,36 +262,24 @@ class Project(Keyed, frozen=True):
                 yield key, value
 
 
-class Partials(list[tuple[object, ...]]):
-    """The partial results of a group, one for each reducer. Each is in a tuple, which is empty without values."""
+class FoldChunks(Project, frozen=True):
+    """Like `Project`, for chunks. Where Arrow has folded many rows, a value is the `Partials` of those."""
 
+    aggregation: "Aggregation"
 
-class _AggregateField(msgspec.Struct, frozen=True):
-    """One reducer of an aggregation. `kind` and `field` are for messages, and `field` is empty for whole records."""
+    takes = "chunks"
 
-    name: str
-    kind: str
-    field: str
-    fold: BuiltinReducer
-    column: int  # The index of its input in the values of `Project`.
-    keeps_none: bool
+    def run(self, items: Iterator[Any]) -> Iterator[Pair]:
+        from jobrunner.dataset.records.chunk_folding import ChunkFolder
 
-    def refuse(self, key: object, value: object, error: TypeError) -> Fatal:
-        fix = ""
-        is_name = self.field.startswith(("'", '"'))
-        if self.kind in ("Sum", "Mean", "Quantile") and isinstance(value, str) and is_name:
-            fix = f'; to read a CSV column as numbers, pass types={{"{self.field[1:-1]}": "int64"}} or "float64"'
-        elif not self.field and (row := as_row(value)) is not None:
-            example = next(iter(row), "x")
-            fix = f'; name a field, as in {self.kind}(field="{example}")'
-        found = f"{value!r:.200} of type {type(value).__name__}, in the group {unpinned(key)!r:.200}"
-        return Fatal(f"aggregate: {self.name}={self.kind}({self.field}) cannot take {found}: {error}{fix}")
+        folder = ChunkFolder(self.key, self.inputs or Key("aggregate"), self.aggregation.results)
+        return chain.from_iterable(folder.pairs(items))
 
 
 class Aggregation(msgspec.Struct, frozen=True):
     """The reducers of one `aggregate` call, which also serve as its combine function."""
 
-    results: tuple[_AggregateField, ...]
+    results: tuple[AggregateField, ...]
     has_tuples: bool  # Each value of `Project` has several inputs.
 
     __jobrunner__ = FunctionTraits(functions=())
@@ -321,14 +299,11 @@ class Aggregation(msgspec.Struct, frozen=True):
     def reduce(self, key: object, values: Iterable[Any]) -> list[object]:
         """Return the result of each reducer. The shuffle may or may not have combined any of the values."""
         total: Partials | None = None
-        for are_combined, run in groupby(values, Partials.__instancecheck__):
-            if not are_combined:
-                run = self._gathered(key, run)
-            for partials in run:
-                if total is None:
-                    total = partials
-                else:
-                    self._merge(key, total, partials)
+        for partials in self._gathered(key, iter(values)):
+            if total is None:
+                total = partials
+            else:
+                self._merge(key, total, partials)
         if total is None:
             total = Partials([()] * len(self.results))
         finished = []
@@ -339,9 +314,13 @@ class Aggregation(msgspec.Struct, frozen=True):
                 finished.append(empty_result(result.fold))
         return finished
 
-    def _gathered(self, key: object, values: Iterator[object]) -> Iterator[Partials]:
-        while chunk := list(islice(values, _CHUNK_VALUES)):
-            yield self._gather(key, chunk)
+    def _gathered(self, key: object, values: Iterator[Any]) -> Iterator[Partials]:
+        for are_combined, run in groupby(values, Partials.__instancecheck__):
+            if are_combined:
+                yield from run
+                continue
+            while chunk := list(islice(run, _CHUNK_VALUES)):
+                yield self._gather(key, chunk)
 
     def _gather(self, key: object, values: list[Any]) -> Partials:
         """Return the partial results for values from `Project`. Raises Fatal."""

@@ -27,8 +27,8 @@ import msgspec
 from jobrunner.data.columns.fields import Fields, as_row
 from jobrunner.data.formats.lazy_imports import object_reuse
 from jobrunner.dataset.keys import KeyReader, canonical, keyed_records
-from jobrunner.dataset.operators import Group, Operator, Pair
-from jobrunner.dataset.plan import JoinSpec, Key
+from jobrunner.dataset.operators import Group, Operator, Pair, run_chain
+from jobrunner.dataset.plan import How, JoinSpec, Key
 from jobrunner.engine.functions.context import refute, suspect, task
 from jobrunner.support.errors import Fatal
 from jobrunner.support.spec.error_policy import ErrorPolicy
@@ -130,9 +130,7 @@ class Filtered(Operator, frozen=True):
                 yield [_Dropped(summary.packed())]
 
         items = chain(until_one_is_kept(items), items)
-        for one in self.filters:
-            items = one.start(items, closings)
-        return chain.from_iterable(result(items))
+        return chain.from_iterable(result(run_chain(self.filters, items, "records", closings)))
 
 
 class _KeyTypes:
@@ -364,9 +362,9 @@ class JoinSide(Operator, frozen=True):
     """Pairs of a key and a record, followed by the task's summary."""
 
     key: Key
+    how: How
     is_left: bool
-    keeps_unmatched: bool
-    has_only_keys: bool = False  # The right side of a semi or an anti join.
+    wanted: tuple[str, ...] | None  # If they are known, the only fields that later operators use.
 
     @property
     def functions(self) -> tuple[object, ...]:
@@ -377,6 +375,8 @@ class JoinSide(Operator, frozen=True):
 
         summary = Summary()
         is_left = self.is_left
+        keeps_unmatched = self.how == "outer" or (is_left and self.how in ("left", "anti"))
+        has_only_keys = not is_left and self.how in ("semi", "anti")
         is_null = _KeyTypes(summary.kinds.update).is_null
         known = summary.fields.keys()
         recent = _RecentKeys()
@@ -385,31 +385,32 @@ class JoinSide(Operator, frozen=True):
             yield None, (is_left, first[0])
             return
         pairs = keyed_records(self.key, chain(first, items))
-        if self.has_only_keys:
+        if has_only_keys:
             pairs = ((key, None) for key, _ in pairs)
         for key, record in pairs:
             if type(record) is not dict or not record.keys() <= known:
                 summary.add_record(record)
             if is_null(key):
-                if not self.keeps_unmatched:
+                if not keeps_unmatched:
                     continue
                 key = LastKey.LAST
+            if self.wanted is not None and type(record) is dict:
+                record = {name: record[name] for name in self.wanted if name in record}
             if is_left:
                 yield key, record
-            elif not self.has_only_keys or recent.add(key):
+            elif not has_only_keys or recent.add(key):
                 yield key, _Right((record,))
         yield None, (is_left, summary.packed())
 
 
 class Join(Operator, frozen=True):
     spec: JoinSpec
+    wanted: tuple[str, ...] | None  # As in `JoinSide`.
     copies: bool = False  # A user's function receives the results and may modify them, so they must share no values.
 
     has_headers = True
 
     def run(self, items: Iterator[Group]) -> Iterator[object]:
-        from jobrunner.engine.functions.keys import LastKey
-
         kept = {"left": Summary(), "right": Summary()}
         dropped = defaultdict[str, Summary](Summary)
         key, headers = next(items)
@@ -426,9 +427,17 @@ class Join(Operator, frozen=True):
             if not is_disproved:
                 raise Fatal(message)
         if self.spec.filters:
-            yield from self._filter(items)
-            return
-        merger = _Merger(self.spec, left, right, dropped, copies=self.copies)
+            results = self._filter(items)
+        else:
+            results = self._join(_Merger(self.spec, left, right, dropped, copies=self.copies), items)
+        blank = left.fields | right.fields
+        if not blank.keys() >= set(self.wanted or ()):  # The error for a misspelt name lists the fields that exist.
+            results = (blank | row if type(row) is dict else row for row in results)
+        yield from results
+
+    def _join(self, merger: _Merger, items: Iterator[Group]) -> Iterator[object]:
+        from jobrunner.engine.functions.keys import LastKey
+
         matches = _RecordSpool()
         for key, values in items:
             if key is LastKey.LAST:
@@ -548,8 +557,8 @@ class BroadcastJoin(Operator, frozen=True):
     """A join with records that every task holds in memory, or for a semi or an anti join their keys. It is not outer.
 
     `edges` are the positions, among the stage's broadcast edges, of those that carry the right records. With a suffix,
-    `summary_edges` carry the left side's `Summarize`, since a name clashes if any left row has it. If the next
-    operator reads only certain fields, they are `wanted`, and the results may lack the others.
+    `summary_edges` carry the left side's `Summarize`, since a name clashes if any left row has it. If later
+    operators read only certain fields, they are `wanted`, and the results may lack the others.
     """
 
     spec: JoinSpec

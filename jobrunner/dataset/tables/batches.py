@@ -10,7 +10,7 @@ from jobrunner.data.columns.arrow import Integers, Mask, array_of, batch_of, num
 from jobrunner.data.columns.conversion import conform
 from jobrunner.data.columns.types import without_dictionaries
 from jobrunner.data.formats.values.spool import TableSpool, WriterContext
-from jobrunner.dataset.origins import derived
+from jobrunner.dataset.origins import derived, read_ahead
 from jobrunner.engine.functions.context import task
 
 Columns = dict[str, pa.Array]
@@ -153,7 +153,7 @@ def chunks(batches: Iterable[pa.RecordBatch], bytes_max: int) -> Iterator[tuple[
     held_bytes = 0
     for batch, size in _limited(batches, bytes_max):
         if held and held_bytes + size > bytes_max:
-            yield _drained(held), False
+            yield from read_ahead((_drained(held), False))
             held_bytes = 0
         held.append(batch)
         held_bytes += size

@@ -1,14 +1,16 @@
 """The operators at the ends of a stage that exchanges record batches with other stages."""
 
+import pickle
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain, compress, count
+from itertools import chain, compress, count, pairwise
 
 import numpy as np
 import pyarrow as pa
 
-from jobrunner.data.columns.arrow import Integers, Mask, batch_of, number_column, numbers_of
+from jobrunner.data.columns.arrow import Integers, Mask, batch_of, binary_column, number_column, numbers_of
 from jobrunner.dataset.operators import OnBatches, Operator
 from jobrunner.dataset.origins import sliced
+from jobrunner.dataset.plan import HIDDEN
 from jobrunner.dataset.tables.batches import SpilledBatches, chunks, open_spool, take, where, with_columns
 from jobrunner.dataset.tables.keys import Codes, row_hashes, stable_order
 from jobrunner.engine.functions.context import StoredBatches, task
@@ -17,6 +19,7 @@ from jobrunner.engine.shuffle.kernels.partition import mix, partition_of
 Part = tuple[int, pa.RecordBatch]
 
 LEVELS_MAX = 3  # How often the input of one task is divided into buckets.
+_SPLIT = f"{HIDDEN}split"
 _BUCKETS_MAX = 64
 _BRANCH_SHIFT = 60  # A position has the branch in its top bits, then the task, and then the row.
 _TASK_SHIFT = 36
@@ -62,6 +65,29 @@ class StoreBatches(Partitioner, frozen=True):
 
     def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[Part]:
         return ((0, batch) for batch in items)
+
+
+class AddSplitColumn(OnBatches, frozen=True):
+    """Like `MarkSplits`, for batches."""
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        for batch in items:
+            split = binary_column([pickle.dumps(task().split)])
+            splits = pa.DictionaryArray.from_arrays(number_column(np.zeros(len(batch), np.int32)), split)
+            yield with_columns(batch, {_SPLIT: splits})
+
+
+class RemoveSplitColumn(OnBatches, frozen=True):
+    """Like `RestoreSplits`, for batches."""
+
+    def run(self, items: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        for batch in items:
+            splits = batch.column(_SPLIT)
+            starts = np.flatnonzero(np.diff(numbers_of(splits.indices), prepend=-1)).tolist()
+            for start, end in pairwise([*starts, len(batch)]):
+                task().split = pickle.loads(splits[start].as_py())
+                yield batch.drop_columns([_SPLIT])[start:end]
+        task().split = task().whole_split
 
 
 def divided(batch: pa.RecordBatch, partitions: Codes) -> Iterator[Part]:

@@ -24,7 +24,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import Integers, number_column, numbers_of
-from jobrunner.dataset.operators import Group, OnBatches, Operator, Steps, dict_rows, small_batches
+from jobrunner.dataset.operators import Group, OnBatches, Operator, dict_rows, small_batches
 from jobrunner.dataset.tables.batches import (
     SpilledBatches,
     chunks,
@@ -42,6 +42,7 @@ from jobrunner.dataset.tables.keys import Codes, SortKey, group_starts, row_code
 from jobrunner.engine.functions.context import StoredBatches, task
 from jobrunner.engine.functions.timing import as_input
 from jobrunner.engine.functions.total_order import CUT_BYTES_MAX, CUT_KEYS, task_keys
+from jobrunner.engine.runtime.user_code import Steps
 from jobrunner.engine.shuffle.kernels.groups import read_once
 
 Floats = npt.NDArray[np.float64]

@@ -64,12 +64,15 @@ class SplitInfo(msgspec.Struct, frozen=True):
 class SharedSplit(msgspec.Struct, frozen=True):
     """A placeholder for SplitInfo while a task that reads several files has no current record."""
 
-    files: int
+    files: int  # 0 in the later stages of a dataset.
 
     def _refuse(self) -> NoReturn:
+        column = 'pass include_file_paths="file" to the source, or read task().split in the first function after it'
+        if not self.files:
+            raise Fatal(f"task().split: the file of this record is no longer known; {column}")
         raise Fatal(
             f"task().split: this task reads {self.files} files, and has no current record; read it while processing "
-            "a record, or use one task per file with --set input.split_files_max=1"
+            f"a record, or use one task per file with --set input.split_files_max=1; in a dataset, {column}"
         )
 
     path = start = length = property(_refuse)
@@ -192,6 +195,7 @@ class Task:
     broadcasts: dict[str, Callable[[], Iterator[tuple[Any, Any]]]] = field(default_factory=dict, init=False)
     stored_broadcasts: dict[str, StoredBatches] = field(default_factory=dict, init=False)  # Those that carry batches.
     _split: SplitInfo | SharedSplit | None = field(default=None, init=False)
+    whole_split: SplitInfo | SharedSplit | None = field(default=None, init=False)  # `split` without a current record.
     write_named: Callable[[str, object], None] = field(default=_refuse_named_row, init=False)  # Set by the attempt.
     cursor: Any = field(default=None, init=False)  # The RecordCursor of a map task.
     bad_records: Any = field(default=None, init=False)  # The BadRecords of the attempt.

@@ -33,6 +33,7 @@ _TRAITS = "__jobrunner__"
 # other functions to this convention.
 Takes = Literal[
     "records",  # Of a source, or the pairs of one-to-one edges.
+    "lists",  # The same in the lists that the reader gives.
     "batches",  # The same as Arrow record batches.
     "columns",  # Record batches without positions. In a reduce stage: plain columns `key` and `value`, sorted by key.
     "rows",  # The batches of shuffle rows of one-to-one edges, not decoded.

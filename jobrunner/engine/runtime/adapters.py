@@ -38,7 +38,7 @@ class InputReader:
         self.task = task
         self.cursor = task.cursor = RecordCursor()
         task.bad_records = source.bad
-        self._whole_split = task.split  # The input sets `task.split` to each chunk as it is read.
+        task.whole_split = task.split  # The input sets `task.split` to each chunk as it is read.
         self._records = 0
         self._step: Iterator[object] = iter(())
 
@@ -51,6 +51,8 @@ class InputReader:
         """Return the argument of a stage function."""
         if takes == "records":
             return read_once(as_input(self.steps()))
+        if takes == "lists":
+            return as_input(self._counted_lists())
         if takes == "rows":
             return self._rows()
         if takes == "stored":
@@ -60,25 +62,34 @@ class InputReader:
     def leave(self) -> None:
         """Clear the current record and restore `task.split`, which still describes the last chunk."""
         self.cursor.leave()
-        self.task.split = self._whole_split
+        self.task.split = self.task.whole_split
 
     def steps(self) -> Iterator[Iterator[object]]:
         """Yield the records in steps, reporting progress after each step."""
         size = 1
         clock = self.task.clock
+        for records in self._lists():
+            end = 0
+            while end < len(records):
+                started = clock()
+                step = records[end : end + size]
+                end += len(step)
+                self._records += len(step)
+                self._step = self.cursor.step(step, end)
+                yield self._step
+                self.task.progress()
+                size = next_step(size, clock() - started)
+
+    def _counted_lists(self) -> Iterator[list[object]]:
+        for records in self._lists():
+            self._records += len(records)
+            yield records
+
+    def _lists(self) -> Iterator[list[object]]:
         for source in self.input.records():
             for records in phased("read", source):
                 self.cursor.enter(source, len(records))
-                end = 0
-                while end < len(records):
-                    started = clock()
-                    step = records[end : end + size]
-                    end += len(step)
-                    self._records += len(step)
-                    self._step = self.cursor.step(step, end)
-                    yield self._step
-                    self.task.progress()
-                    size = next_step(size, clock() - started)
+                yield records
                 self.cursor.leave()
         self.leave()
 

@@ -22,6 +22,7 @@ import msgspec
 import jobrunner
 from jobrunner.data.formats.detection import escape_surrogates
 from jobrunner.data.formats.inputs import BadRecord, InputChanged, RecordReader
+from jobrunner.engine.functions.context import task
 from jobrunner.engine.functions.user_function import AWAIT_IT
 from jobrunner.protocol.values import EndCause
 from jobrunner.support.errors import BadInput, CorruptData, Fatal, Refused, StorageFailed, TaskError
@@ -249,6 +250,26 @@ class StepTimer:
         self._started = now
         self._progress()
         return next_step(size, now - started)
+
+
+class Steps:
+    """Cuts lists of records into steps, and reports progress after each. The steps shrink if the records are slow."""
+
+    def __init__(self) -> None:
+        self._task = task()
+        self._size = 1
+
+    def of(self, lists: Iterable[list[Any]]) -> Iterator[list[Any]]:
+        clock = self._task.clock
+        for records in lists:
+            end = 0
+            while end < len(records):
+                started = clock()
+                step = records[end : end + self._size]
+                end += len(step)
+                yield step
+                self._task.progress()
+                self._size = next_step(self._size, clock() - started)
 
 
 def next_step(size: int, seconds: float) -> int:

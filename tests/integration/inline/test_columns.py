@@ -1,5 +1,7 @@
 """Expressions and the operators on fields, for rows without a schema."""
 
+import json
+import threading
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
@@ -7,12 +9,15 @@ from functools import partial
 from operator import methodcaller
 from pathlib import Path
 from typing import Any
+from unittest import mock
 from zoneinfo import ZoneInfo
 
 import numpy as np
+import pyarrow as pa
 import pytest
 
 import jobrunner as jr
+from jobrunner.dataset.records import mixed_columns
 from tests.integration.inline.test_dataset import Sale, both_joins, collect, failure
 
 c = jr.col
@@ -129,7 +134,7 @@ def test_exploded_rows_share_no_values() -> None:
         (rename({"n": "text"}), "cannot rename 'n' to 'text', which exists"),
         (explode("text"), "allowed: a list"),
         (where(c("n")), "write a comparison"),
-        (select(y=1 // c("n")), "the record was {'n': 0, 'text': 'b'"),
+        (select(y=1 // c("n")), "the record was {'n': 0}"),
         (select(y=c("text") + c("n")), "the record was {'n': 1, 'text': 'a'"),
         (select(y=c("set").is_null()), "values that Arrow can hold"),
         (select(y=jr.apply(lambda n: 1 // n, "n", type="int64")), "ZeroDivisionError"),
@@ -137,7 +142,7 @@ def test_exploded_rows_share_no_values() -> None:
 )
 def test_mistake_fails_the_job(operator: Operation, message: str) -> None:
     rows = [{"n": 1, "text": "a"}, {"n": 0.5, "set": {1}}, {"n": 0, "text": "b"}]
-    if "{'n': 0," in message or "Zero" in message:
+    if "{'n': 0}" in message or "Zero" in message:
         del rows[1]
     assert message in failure(applying(operator, rows))
 
@@ -174,3 +179,78 @@ def test_reading_ahead_changes_neither_the_split_nor_the_position_of_a_failure(t
     assert collect(files, slots=1, mappers=1) == list("aabbb")
     for failing in (rows.sort(1 // c("n")), joined.map(lambda row: 1 // row["n"])):
         assert f"{tmp_path / 'b'} at byte 9" in failure(failing)
+
+
+# --- chunks ----------------------------------------------------------------------------------------------------------
+
+
+def json_lines(path: Path, rows: list[Any]) -> jr.Dataset[Any]:
+    path.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    return jr.read_json(path)
+
+
+@pytest.fixture(params=[40, 1_000, 1 << 20])
+def any_block_size(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("jobrunner.data.formats.textual.lines.BLOCK_BYTES", request.param)
+
+
+@pytest.mark.usefixtures("any_block_size")
+def test_other_fields_keep_their_values_and_no_result_depends_on_the_batches(tmp_path: Path) -> None:
+    others = [{"z": [1, "a"]}, {}, {"z": 2**70}, {"z": None}, {"z": {"k": {}}}]
+    rows = [other | {"x": x} for x in (1, 0.5, None, 2**53 + 1, -1) for other in others] + others
+    result = json_lines(tmp_path / "in", rows).with_columns(y=c("x") * 2).with_columns(y=c("y").fill_null(0))
+    expected = [row | {"y": 2 * (row.get("x") or 0)} for row in rows if row.get("x") != -1]
+    assert repr(collect(result.filter(c("y") >= 0))) == repr(expected)
+
+
+@pytest.mark.usefixtures("any_block_size")
+def test_types_that_never_meet_in_a_row_do_not_conflict(tmp_path: Path) -> None:
+    rows = json_lines(tmp_path / "in", [{"a": 1}, {"b": "x"}] * 3)
+    assert collect(rows.select(same=c("a") == c("b"))) == [{"same": None}] * 6
+
+
+@pytest.mark.usefixtures("any_block_size")
+@pytest.mark.parametrize("values", [(2**62, None, 3), (0.5, 2.0, None), (1, 2.5, 2**70), (None, None, None)])
+def test_reducers_give_the_same_on_arrow_as_on_python_values(tmp_path: Path, values: tuple[Any, ...]) -> None:
+    rows = [{"k": key, "x": x, "unused": [x]} for key in ("a", None, 1, 1.0) for x in values * 40] + [{"x": 7}]
+    reducers = {kind.__name__: kind("x") for kind in (jr.Sum, jr.Mean, jr.Min, jr.Max, jr.First, jr.Count)}
+    source = json_lines(tmp_path / "in", rows)
+    found, expected = (
+        collect(one.groupby("k").aggregate(n=jr.Count(), **reducers)) for one in (source, source.map(dict))
+    )
+    assert repr(found) == repr(expected)
+
+
+def test_each_named_field_is_converted_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    conversions = mock.Mock(wraps=mixed_columns.column_of)
+    monkeypatch.setattr(mixed_columns, "column_of", conversions)
+    rows = json_lines(tmp_path / "in", [row | {"other": "x"} for row in NUMBERS]).filter(c("n") >= 10)
+    totals = rows.with_columns(m=c("n") + 1).groupby("third").aggregate(m=jr.Sum("m"), n=jr.Max("n"))
+    assert collect(totals, mappers=1)[0] == {"third": 0, "m": sum(range(13, 101, 3)), "n": 99}
+    assert conversions.call_count == 2
+
+
+@pytest.mark.usefixtures("any_block_size")
+@pytest.mark.parametrize(
+    "step", [methodcaller("sort", "n"), lambda rows: rows.join(rows, "n", suffix="2", broadcast=False)]
+)
+def test_misspelt_name_lists_the_fields_that_nothing_uses(tmp_path: Path, step: Operation) -> None:
+    rows = json_lines(tmp_path / "in", NUMBERS).filter(c("n") > 90)
+    assert "one has the fields 'n', 'third'" in failure(step(rows).select("thrid"))
+
+
+@pytest.mark.parametrize("step", [methodcaller("sort", "n"), methodcaller("join", jr.from_items(NUMBERS), "n")])
+def test_unused_fields_are_not_shuffled(step: Operation) -> None:
+    rows = jr.from_items(range(3)).map(lambda n: {"n": n, "unpicklable": n and threading.Lock()})
+    assert collect(step(rows).select("n"), mappers=1) == [{"n": 0}, {"n": 1}, {"n": 2}]
+
+
+@pytest.mark.parametrize("step", [drop(), methodcaller("map", dict), methodcaller("map_batches", lambda batch: batch)])
+def test_unnest_puts_the_fields_in_the_place_of_their_struct(step: Operation) -> None:
+    rows = step(jr.from_arrow(pa.table({"s": [{"a": 1, "s": "x"}, None], "id": [1, 2]})))
+    assert repr(collect(rows.unnest("s"))[0]) == repr({"a": 1, "s": "x", "id": 1})
+    assert collect(rows.unnest("s").filter(c("a").is_null()).select("id")) == [{"id": 2}]
+    with pytest.raises(jr.JobrunnerError, match="'a' of 's' is a column too"):
+        collect(rows.rename({"id": "a"}).unnest("s"))
+    with pytest.raises(jr.JobrunnerError, match=r"allowed: a (struct|dict)"):
+        collect(rows.unnest("id"))

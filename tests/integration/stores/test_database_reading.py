@@ -189,7 +189,7 @@ def test_changed_column_type_is_not_misread(url, tmp_path):
     execute(url, "ALTER TABLE t ALTER c TYPE float4")
     with pytest.raises(BadInput, match="column 'c' of table t was int4, and is now float4"):
         list(format.read_split(split, ReadContext()))
-    assert list(job.run(output=tmp_path / "out", inline=True).results()) == ['{"c": 1.0}']
+    assert list(job.run(output=tmp_path / "out", inline=True).results()) == ['{"id": 1, "c": 1.0}']
 
 
 # --- ranges and filters ----------------------------------------------------------------------------------------------

@@ -9,8 +9,9 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from itertools import repeat
-from typing import Any, BinaryIO, Literal, cast
+from typing import Any, BinaryIO, Literal, TypedDict, cast
 
 import msgspec
 
@@ -74,7 +75,7 @@ class _JsonKeywords(PartitionedFormat, frozen=True, kw_only=True):
     """The keyword-only options of JsonLines."""
 
     schema: Any = None  # A pyarrow.Schema. In a decoded plan, it is serialized.
-    _scanned: tuple[str, ...] | None = None  # The names that `with_columns` was given.
+    _scanned: tuple[str, ...] | None = None  # The names that `with_columns` or `with_fields` was given.
 
 
 class JsonLines(_JsonKeywords, LineFormat, frozen=True):
@@ -116,6 +117,10 @@ class JsonLines(_JsonKeywords, LineFormat, frozen=True):
 
     def with_columns(self, schema: pa.Schema) -> JsonLines:
         return msgspec.structs.replace(self, _scanned=tuple(schema.names))
+
+    def with_fields(self, names: Sequence[str]) -> JsonLines:
+        """Return the format for a dataset without a schema that uses only these fields. It may give others too."""
+        return msgspec.structs.replace(self, _scanned=tuple(names))
 
     def partition_columns(self, file: InputFile) -> dict[str, str]:
         if self.schema is None:  # JsonReader adds them.
@@ -172,6 +177,7 @@ class JsonReader(LineReader):
     def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: JsonLines) -> None:
         super().__init__(stream, byte_range, options.encoding)
         self.options = options
+        self._unseen = set(options._scanned or ())
 
     def _record_starts(self) -> list[int]:
         blank = _BLANK.encode()
@@ -195,7 +201,7 @@ class JsonReader(LineReader):
         return cast(BinaryIO, lines), ENDLESS, 0, ENDLESS
 
     def _decode(self, data: bytes) -> list[Any]:
-        values = self._values(data)
+        values = self._used_values(data)
         if self._range.context.partitioned and (columns := file_columns(self._range.file)):
             columns = typed_values(columns, dict(self._range.file.partition_types))
             values = [{**columns, **value} if type(value) is dict else value for value in values]
@@ -203,6 +209,19 @@ class JsonReader(LineReader):
             for number, value in enumerate(values):
                 if type(value) is dict and name in value:
                     value[name] = self._typed(value[name], kind, number, name)
+        return values
+
+    def _used_values(self, data: bytes) -> list[Any]:
+        """Skip the unused fields once all others have occurred: the error for a misspelt name lists every field."""
+        used = self.options._scanned
+        if used is not None and not self._unseen and self._text.encoding == "utf-8":
+            with suppress(msgspec.DecodeError, RecursionError, UnicodeDecodeError):
+                data.decode()  # msgspec does not check the text that it skips.
+                return _decode_lines(data, _decoder_of_fields((*used, *self.options.types)))
+        values = self._values(data)
+        for name in tuple(self._unseen):
+            if name in file_columns(self._range.file) or any(type(one) is dict and name in one for one in values):
+                self._unseen.remove(name)
         return values
 
     def _values(self, data: bytes, decoder: msgspec.json.Decoder[Any] = _decoder) -> list[Any]:
@@ -234,6 +253,11 @@ class JsonReader(LineReader):
         if type(value) in (int, float) and type(value) is not {"float64": float, "int64": int}[kind]:
             raise self._bad(number, f"{name}: {value!r:.100} is not a valid {kind}")
         return value
+
+
+@lru_cache
+def _decoder_of_fields(names: tuple[str, ...]) -> msgspec.json.Decoder[Any]:
+    return msgspec.json.Decoder(cast(Any, TypedDict)("Fields", dict.fromkeys(names, Any), total=False))
 
 
 def _decode_lines(data: bytes, decoder: msgspec.json.Decoder[Any]) -> list[Any]:

@@ -1,0 +1,230 @@
+"""The values of one field of rows without a schema, which may have several types.
+
+No result may depend on which rows share a batch. So each value has the Arrow type that it would have alone: a 1 stays
+an integer beside a 1.5, a Decimal keeps its scale, and a time keeps its zone.
+"""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from operator import itemgetter
+from types import NoneType
+from typing import Any
+from uuid import UUID
+
+import numpy as np
+import pyarrow as pa
+
+from jobrunner.data.columns.arrow import (
+    Integers,
+    NoPythonValue,
+    array_of,
+    batch_of,
+    number_column,
+    python_values,
+    validity,
+)
+from jobrunner.data.columns.inference import type_as_written
+from jobrunner.data.columns.rows import capture_rows, column_of
+from jobrunner.data.columns.types import ColumnTypeError
+from jobrunner.dataset.tables.keys import Codes, groups_of, stable_order
+from jobrunner.support.errors import Fatal
+
+Part = tuple[Integers, pa.Array]  # The numbers of some rows, ascending, and their values.
+
+_SIMPLE = frozenset({bool, int, float, str, bytes, date})
+_PLAIN = _SIMPLE | {NoneType, time, timedelta, Decimal, datetime, UUID}
+
+
+class MixedColumn:
+    """A field as Python values, as Arrow `arrays`, or both. Each form is made of the other at most once.
+
+    Usually one array has all rows. Otherwise the layout is that of a dense union: `_members` has the number of each
+    row's array, and `_offsets` its position there.
+    """
+
+    def __init__(self, *, values: list[Any] | None = None, arrays: Sequence[pa.Array] = ()) -> None:
+        self._values = values
+        self._arrays = arrays
+        self._members = self._offsets = np.empty(0, np.int64)
+
+    def values(self) -> list[Any]:
+        """Raises Fatal for a value that Python cannot hold."""
+        if self._values is None:
+            try:
+                lists = list(map(python_values, self._arrays))
+            except NoPythonValue as error:
+                raise Fatal(f"{error}; cast() it, or declare a schema") from None
+            self._values = lists[0]
+            if len(lists) > 1:
+                members = map(lists.__getitem__, self._members.tolist())
+                self._values = list(map(list.__getitem__, members, self._offsets.tolist()))
+        return self._values
+
+    def take(self, rows: Integers) -> "MixedColumn":
+        taken = MixedColumn(arrays=self._arrays)
+        if self._values is not None:
+            taken._values = list(map(self._values.__getitem__, rows.tolist()))
+        if len(self._arrays) == 1:
+            taken._arrays = [self._arrays[0].take(number_column(rows))]
+        elif self._arrays:
+            taken._members = self._members[rows]
+            taken._offsets = self._offsets[rows]
+        return taken
+
+    def simple_array(self) -> pa.Array | None:
+        """Return the values as one array if that is quick and changes none of them, and otherwise None."""
+        if self._values is not None:
+            kinds = set(map(type, self._values)) - {NoneType}
+            if len(kinds) > 1 or not kinds <= _SIMPLE:
+                return None
+            if not self._arrays:
+                with suppress(ColumnTypeError):
+                    array = column_of(self._values)
+                    if int not in kinds or array.type == pa.int64():
+                        self._arrays = [array]
+            if int in kinds and self._arrays and self._arrays[0].type != pa.int64():
+                return None
+        if len(self._arrays) == 1:
+            return self._arrays[0]
+        return None
+
+    def convert(self, name: str) -> None:
+        """Make the Arrow form of the field `name`. Raises ColumnTypeError, with its `row`."""
+        if self._arrays or self.simple_array() is not None:
+            return
+        try:
+            self.assign(_parts_of(self.values(), name))
+        except ColumnTypeError:
+            for row, value in enumerate(self.values()):
+                try:
+                    _parts_of([value], name)
+                except ColumnTypeError as error:
+                    error.row = row
+                    raise
+            raise
+
+    def assign(self, parts: Sequence[Part]) -> None:
+        """Set the Arrow form. Each row is in one of the parts."""
+        if len(parts) == 1:
+            self._arrays = [parts[0][1]]
+            return
+        by_type: dict[pa.DataType, list[Part]] = {}
+        for rows, array in parts:
+            by_type.setdefault(array.type, []).append((rows, array))
+        self._members, self._offsets = np.empty((2, sum(len(rows) for rows, _ in parts)), np.int64)
+        arrays = list[pa.Array]()
+        for alike in by_type.values():
+            rows = np.concatenate([rows for rows, _ in alike])
+            self._members[rows] = len(arrays)
+            self._offsets[rows] = np.arange(len(rows))
+            arrays.append(pa.concat_arrays([array for _, array in alike]))
+        typed = [member for member, kind in enumerate(by_type) if kind != pa.null()] or [0]
+        if len(typed) == 1:
+            arrays = [arrays[typed[0]].take(array_of(self._offsets, pa.int64(), self._members == typed[0]))]
+        self._arrays = arrays
+
+    def type_codes(self, *, separates_nulls: bool) -> Integers | None:
+        """Return a number for the type of each row, or None if all have one. With `separates_nulls`, None has 0."""
+        if len(self._arrays) == 1:
+            valid = validity(self._arrays[0])
+            if valid is None or not separates_nulls:
+                return None
+            return valid.astype(np.int64)
+        codes = self._members + 1
+        for member, array in enumerate(self._arrays):
+            if (valid := validity(array)) is not None:
+                rows = np.flatnonzero(self._members == member)
+                codes[rows] *= valid[self._offsets[rows]]
+        return codes
+
+    def array_of(self, rows: Integers) -> pa.Array:
+        """Return the values of rows that have the same type code."""
+        array = self._arrays[0]
+        if len(self._arrays) > 1:
+            array = self._arrays[self._members[rows[0]]]
+            if not array[int(self._offsets[rows[0]])].is_valid:
+                return pa.nulls(len(rows))
+            return array.take(number_column(self._offsets[rows]))
+        if len(rows) < len(array):
+            array = array.take(number_column(rows))
+        if array.null_count == len(array):
+            return pa.nulls(len(rows))
+        return array
+
+
+def alike_rows(codes: Sequence[Integers | None], count: int) -> list[Integers]:
+    """Divide `count` rows into sets, in each of which every column has one code. They are in order of appearance."""
+    mixed = {str(number): number_column(one) for number, one in enumerate(codes) if one is not None}
+    if not mixed:
+        return [np.arange(count)]
+    groups = groups_of(batch_of(mixed, count), list(mixed))
+    order = stable_order(Codes(groups.ids, len(groups.first_rows)))
+    return sorted(np.split(order, np.cumsum(np.bincount(groups.ids))[:-1]), key=itemgetter(0))
+
+
+def _parts_of(values: list[Any], name: str) -> list[Part]:
+    """Convert the values of each type. Raises ColumnTypeError."""
+    if not _PLAIN.issuperset(map(type, values)):
+        values = [_plain(value, name) for value in values]
+    forms = list(map(_form, values))
+    numbers = {form: number for number, form in enumerate(dict.fromkeys(forms))}
+    codes = np.fromiter(map(numbers.__getitem__, forms), np.int64, len(forms))
+    parts = []
+    for rows in alike_rows([codes], len(values)):
+        alike = list(map(values.__getitem__, rows.tolist()))
+        parts.append((rows, column_of(alike, _operand_type(alike[0], name), name)))
+    return parts
+
+
+def _plain(value: object, name: str) -> object:
+    (row,) = capture_rows([{name: value}])
+    if getattr(row[name], "ndim", None) == 0:  # A number of numpy.
+        return row[name].item()
+    return row[name]
+
+
+def _form(value: Any) -> object:
+    """Return a key that is quick to compute, and that only values with the same `_operand_type` share."""
+    kind = type(value)
+    if kind is int and value.bit_length() > 63:
+        return value.bit_length(), value < 0, value == -(1 << 63)
+    if kind is Decimal:
+        return value.as_tuple().exponent, value.adjusted()
+    if kind is datetime:
+        return str(value.tzinfo), value.utcoffset()
+    if kind is list:
+        return kind, *dict.fromkeys(map(_form, value))
+    if kind is tuple:
+        return kind, *map(_form, value)
+    if kind is dict:
+        return kind, tuple(value), *map(_form, value.values())
+    if kind is np.ndarray:
+        return str(value.dtype), value.ndim
+    return kind
+
+
+def _operand_type(value: Any, name: str) -> pa.DataType:
+    """Return the type of `column_of`, unless a value would not come back from it unchanged. Raises ColumnTypeError."""
+    kind = type(value)
+    if kind in (Decimal, datetime):
+        return type_as_written(value)
+    if kind is UUID:
+        return pa.uuid()
+    if kind is dict and {str}.issuperset(map(type, value)):
+        return pa.struct([(field, _operand_type(item, f"{name}.{field}")) for field, item in value.items()])
+    if kind is not list:
+        return column_of([value], None, name).type
+    if value and all(type(item) is tuple and len(item) == 2 and item[0] is not None for item in value):
+        keys, entries = zip(*value, strict=True)  # Arrow's maps become such lists of pairs.
+        return pa.map_(_item_type(keys, name), _item_type(entries, name))
+    return pa.list_(_item_type(value, name))
+
+
+def _item_type(items: Sequence[object], name: str) -> pa.DataType:
+    examples = {_form(item): item for item in items if item is not None}
+    kinds = {_operand_type(item, name) for item in examples.values()}
+    if len(kinds) == 1:
+        return kinds.pop()
+    return column_of(items, None, name).type

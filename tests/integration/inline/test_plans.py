@@ -1,0 +1,95 @@
+"""What the optimizer and the compiler must leave unchanged: the rows, and the file that a function sees."""
+
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+import jobrunner as jr
+from jobrunner.dataset.planning import deferred, estimates
+from tests.integration.inline.test_dataset import collect
+
+c = jr.col
+
+
+@pytest.mark.parametrize(
+    "choose",
+    [
+        lambda rows: rows.sample(0.2),
+        lambda rows: rows.limit(5),
+        lambda rows: rows.distinct("even"),
+        lambda rows: rows.sort("even").limit(5),
+    ],
+)
+def test_chosen_rows_do_not_depend_on_the_columns_used_later(choose: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(estimates, "TABLE_BYTES_MAX", 10_000)
+    left = jr.from_arrow(pa.table({"id": range(49, -1, -1)})).with_columns(even=c("id") % 2 == 0)
+    right = jr.from_arrow(pa.table({"id": range(50), "notes": ["x" * 1_000] * 50}))
+    joined = left.join(right, on="id", how="left")
+    assert "(broadcast)" in joined.select("id").explain() and "(broadcast)" not in joined.explain()
+    assert collect(choose(joined).select("id")) == [{"id": row["id"]} for row in collect(choose(joined))]
+
+
+@pytest.mark.parametrize(("count", "offset"), [(3, 4), (5, 18), (0, 2), (2, 20), (2**63 - 1, 17)])
+@pytest.mark.parametrize("is_typed", [True, False])
+def test_limit_skips_its_offset(count: int, offset: int, is_typed: bool) -> None:
+    items = [{"n": n} for n in range(20)]
+    rows = jr.from_items(items).map(dict, schema=pa.schema({"n": "int64"}) if is_typed else None)
+    assert collect(rows.limit(count, offset=offset), mappers=4) == items[offset:][:count]
+    assert collect(rows.sort("n", descending=True).limit(count, offset), mappers=4) == items[::-1][offset:][:count]
+
+
+def test_stages_grow_linearly_with_rounds_of_split_and_union() -> None:
+    rows = jr.from_arrow(pa.table({"n": range(6)}))
+    for round in range(30):
+        rows = rows.filter(c("n") == round).union(rows.filter(c("n") != round))
+        if round == 4:
+            assert [row["n"] for row in collect(rows)] == [4, 3, 2, 1, 0, 5]
+    assert len(rows.to_job().graph.compiled().stages) < 15 * 30
+
+
+def test_plan_is_compiled_once_for_a_run(tmp_path: Path) -> None:
+    with mock.patch.object(deferred, "compile_plan", wraps=deferred.compile_plan) as compile_plan:
+        job = jr.read_csv(tmp_path / "in.csv", incremental=True).to_job(jr.Delta(mode="append"))
+        (tmp_path / "in.csv").write_text("n\n1\n")
+        for _ in range(2):  # The second run has nothing new.
+            job.run(output=tmp_path / "table", reducers=2, inline=True)
+    assert compile_plan.call_count == 1
+
+
+def files_of(directory: Path, format: str) -> jr.Dataset[Any]:
+    for name in "abc":
+        if format == "parquet":
+            pq.write_table(pa.table({"name": [name] * 2}), directory / name)
+        else:
+            texts = {"csv": f"name\n{name}\n{name}\n", "jsonl": f'{{"name": "{name}"}}\n' * 2}
+            (directory / name).write_text(texts[format])
+    return jr.read(directory, format)
+
+
+def with_file(row: dict[str, Any]) -> dict[str, Any]:
+    return row | {"file": Path(jr.task().split.path).name}  # type: ignore[union-attr]
+
+
+@pytest.mark.parametrize("format", ["csv", "jsonl", "parquet"])
+def test_function_after_a_source_with_two_uses_sees_its_file(tmp_path: Path, format: str) -> None:
+    rows = files_of(tmp_path, format)
+    found = collect(rows.map(with_file).join(rows, on="name", how="semi"), mappers=1, slots=1)
+    assert found == [{"name": name, "file": name} for name in "aabbcc"]
+
+
+@pytest.mark.parametrize(
+    "step",
+    [
+        lambda rows: rows.map(dict, schema=pa.schema({"name": "string"})),
+        lambda rows: rows.map(dict).map_batches(lambda batch: batch, batch_size=3),
+        lambda rows: rows.sort("name"),
+        lambda rows: rows.sample(1.0),
+    ],
+)
+def test_file_that_is_no_longer_known_is_an_error(tmp_path: Path, step: Any) -> None:
+    with pytest.raises(jr.TaskError, match="include_file_paths="):
+        collect(step(files_of(tmp_path, "csv")).map(with_file), mappers=1, slots=1)
