@@ -208,6 +208,9 @@ def check_directories(listing: Listing, *, refuses: bool, warns: bool = True) ->
     if refuses and problems:
         refuse_inputs([f"{problems[0]} ({_OVERRIDE})", *problems[1:]])
     warnings = list(dict.fromkeys(finding.text for finding in findings if warns))
+    if warns and listing.skipped:
+        examples = ", ".join(map(shown_url, listing.skipped[:_WARNINGS_MAX]))
+        warnings.append(f"skips names that start with _, such as {examples}; to read them, add a pattern such as _*")
     for text in warnings[:_WARNINGS_MAX]:
         logger.warning("input %s", text)
     if len(warnings) > _WARNINGS_MAX:

@@ -15,10 +15,12 @@ from __future__ import annotations
 
 import glob
 import os
+import re
 import stat
 import sys
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from fnmatch import fnmatchcase
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING
@@ -59,6 +61,10 @@ if TYPE_CHECKING:
 
 _SUCCESS = "_SUCCESS"
 _ALL_HIDDEN = "all its files have names that begin with _ or ."
+# The hidden names that nobody takes for data.
+_MARKER = re.compile(
+    r"\.|_(SUCCESS|temporary|jobrunner|started_|committed_|logs$|delta_log|\w*metadata|_magic|_pycache_)"
+)
 _PROBLEMS_SHOWN = 20
 _REQUESTS_MAX = 16  # Concurrent requests per listing.
 _OBJECT_STORES = ("s3", "gs", "abfs", "oss")
@@ -80,6 +86,7 @@ class Listing(msgspec.Struct, frozen=True):
     files: tuple[InputFile, ...]
     directories: tuple[InputDirectory, ...] = ()
     missing: Mapping[str, str] = {}  # With `may_be_empty`: the canonical URLs that do not exist, each with its problem.
+    skipped: Sequence[str] = ()  # The paths that look like data, but have hidden names.
 
 
 class _ListingNotes(msgspec.Struct):
@@ -91,6 +98,17 @@ class _ListingNotes(msgspec.Struct):
     as_records: bool = False
     may_be_empty: bool = False
     missing: dict[str, str] = {}
+    skipped: list[str] = []
+
+    def is_wanted(self, match: str, pattern: str) -> bool:
+        """Like `_wanted`, but note a skipped path that may be or hold a match."""
+        if _wanted(match, pattern):
+            return True
+        name = os.path.basename(match)
+        may_match = "." not in name or fnmatchcase(name, os.path.basename(pattern))
+        if may_match and not any(map(_MARKER.match, set(match.split("/")) - set(pattern.split("/")))):
+            self.skipped.append(match)
+        return False
 
     def note_empty(self, problem: str) -> None:
         if not self.may_be_empty:
@@ -113,15 +131,17 @@ def list_sources(
     files: list[InputFile] = []
     directories: list[InputDirectory] = []
     problems: list[str] = []
+    skipped: list[str] = []
     for number, inputs in enumerate(sources):
         try:
             listing = list_inputs(inputs, as_records=number in of_records, stored=stored)
             files += (msgspec.structs.replace(file, source=number) for file in listing.files)
             directories += (msgspec.structs.replace(one, source=number) for one in listing.directories)
+            skipped += listing.skipped
         except SpecError as error:
             problems += error.fields["problems"]
     refuse_inputs(problems)
-    return Listing(tuple(files), tuple(directories))
+    return Listing(tuple(files), tuple(directories), skipped=skipped)
 
 
 def list_inputs(
@@ -151,13 +171,17 @@ def list_inputs(
             notes.problems += more.problems
             notes.directories += more.directories
             notes.missing |= more.missing
+            notes.skipped += more.skipped
     refuse_inputs(notes.problems)
+    for one in notes.directories:
+        if one.names and _SUCCESS not in one.names:  # An output hides its other files on purpose.
+            notes.skipped += (f"{one.url}/{name}" for name in filter(is_hidden, one.names) if not _MARKER.match(name))
     named = (InputDirectory(_real_path(path), named=frozenset(names)) for path, names in notes.named.items())
     if as_records:
         distinct = tuple({file.link or file.url: file for file in files}.values())
     else:
         distinct = _distinct(files)
-    return Listing(distinct, (*notes.directories, *named), notes.missing)
+    return Listing(distinct, (*notes.directories, *named), notes.missing, sorted(set(notes.skipped)))
 
 
 def list_names(url: str) -> list[str]:
@@ -225,7 +249,7 @@ def _local(text: str, notes: _ListingNotes) -> Iterator[InputFile]:
         return
     try:
         if glob.has_magic(path) and not exists(path):
-            expand = partial(expand_local, is_wanted=partial(_wanted, pattern=path), include_hidden=False)
+            expand = partial(expand_local, is_wanted=partial(notes.is_wanted, pattern=path), include_hidden=False)
             matches = expand(path)
             if not matches:
                 notes.note_empty(f"{text}: nothing matches")
@@ -401,7 +425,7 @@ def _remote(
         return str(filesystem.unstrip_protocol(path))
 
     def expand(pattern: str) -> dict[str, Info]:
-        return expand_remote(url, pattern, partial(_wanted, pattern=path))
+        return expand_remote(url, pattern, partial(notes.is_wanted, pattern=path))
 
     def expand_directories(pattern: str) -> list[str]:
         return [path for path, info in expand(pattern).items() if info["type"] == "directory"]

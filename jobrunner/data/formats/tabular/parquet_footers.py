@@ -15,7 +15,7 @@ from jobrunner.data.formats.inputs import map_files
 from jobrunner.data.formats.tabular.columnar import ColumnFormat
 from jobrunner.data.formats.tabular.parquet_calendar import ParquetCalendar, leaf_paths
 from jobrunner.data.formats.tabular.parquet_groups import first_byte, memory_bytes
-from jobrunner.data.formats.tabular.parquet_types import ParquetTypes
+from jobrunner.data.formats.tabular.parquet_types import ParquetTypes, pandas_columns
 from jobrunner.data.formats.tabular.value_ranges import (
     UNKNOWN,
     Bound,
@@ -105,8 +105,11 @@ class Footer:
             return [UNKNOWN] * len(self.groups)
         leaf = self.paths.index((name,))
         convert = None
-        if has_bounds(kind) and not ParquetCalendar(self.source).converts(name):
-            is_trusted = bool(_TRUSTED_WRITERS.match(self.metadata.created_by or ""))
+        writer = self.metadata.created_by or ""
+        # fastparquet records the first and the last category, in whatever order they are.
+        is_misordered = writer.startswith("fastparquet") and name in pandas_columns(self.source, "categorical")
+        if has_bounds(kind) and not is_misordered and not ParquetCalendar(self.source).converts(name):
+            is_trusted = bool(_TRUSTED_WRITERS.match(writer))
             convert = _converter(self.metadata.schema.column(leaf), kind, is_trusted=is_trusted)
         return [_group_range(group, leaf, convert) for group in self.groups]
 

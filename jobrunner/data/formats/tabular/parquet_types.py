@@ -2,6 +2,7 @@
 
 Spark records its own schema in the footer. Only that tells a day-time interval from a number, and an instant from a
 wall-clock time if it is stored as INT96. With it, a value is the same as from Spark's ORC and Avro files.
+Likewise, only the entry of pandas tells fastparquet's durations from times of day.
 """
 
 from __future__ import annotations
@@ -36,8 +37,12 @@ class ParquetTypes:
         self.undecoded = dict(_annotated_columns(source))
         self._restored: dict[str, pa.DataType] = {}
         declared = _spark_columns(source.metadata.metadata or {})
+        durations = pandas_columns(source, "timedelta")
+        are_enums = (leaf.converted_type == "ENUM" for leaf in source.schema)
         for field in schema:
-            restored = _restored_field(field, declared.get(field.name, ""))
+            restored = _restored_field(_with_text_enums(field, are_enums), declared.get(field.name, ""))
+            if field.name in durations and pa.types.is_time64(field.type):
+                restored = field.with_type(pa.duration(field.type.unit))
             if has_variant(restored):
                 self.undecoded[field.name] = VARIANT
             elif restored.type != field.type and schema.names.count(field.name) == 1:
@@ -54,6 +59,30 @@ class ParquetTypes:
         ]
         fields = [field.with_type(column.type) for field, column in zip(batch.schema, columns, strict=True)]
         return pa.RecordBatch.from_arrays(columns, schema=pa.schema(fields))
+
+
+def pandas_columns(source: pq.ParquetFile, family: str) -> set[str]:
+    """Return the columns whose type in pandas starts with `family`."""
+    try:
+        columns = json.loads(source.metadata.metadata[b"pandas"])["columns"]
+        return {column["name"] for column in columns if str(column["pandas_type"]).startswith(family)}
+    except (KeyError, TypeError, ValueError):
+        return set()
+
+
+def _with_text_enums(field: pa.Field, are_enums: Iterator[bool]) -> pa.Field:
+    """Return a field with text for each ENUM. It takes one item of `are_enums` for each of its leaves."""
+    stored = getattr(field.type, "storage_type", field.type)
+    children = [_with_text_enums(stored.field(number), are_enums) for number in range(stored.num_fields)]
+    if not children and next(are_enums, False) and field.type == pa.binary():
+        return field.with_type(pa.string())
+    if pa.types.is_struct(field.type):
+        return field.with_type(pa.struct(children))
+    if pa.types.is_map(field.type):
+        return field.with_type(pa.map_(*children[0].type, stored.keys_sorted))
+    if pa.types.is_list(field.type):
+        return field.with_type(pa.list_(children[0]))
+    return field
 
 
 def _annotated_columns(source: pq.ParquetFile) -> Iterator[tuple[str, str]]:
