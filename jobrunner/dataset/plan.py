@@ -12,6 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from jobrunner.client.job import Input
+from jobrunner.data.formats.inputs import ExpectedColumns
 from jobrunner.dataset.expressions.errors import ExpressionError
 from jobrunner.dataset.expressions.tree import Column, Expression
 from jobrunner.engine.functions.decorators import is_async
@@ -302,6 +303,7 @@ class ReadNode(Node, frozen=True, eq=False):
     source: Input
     # Set if the job writes a table, and reads only these new files. Other jobs read all files of an incremental source.
     incremental: IncrementalOptions | None = None
+    expected: ExpectedColumns | None = None
     hints: tuple[Expression, ...] = ()  # Conditions that later filters check, so rows that fail one need not be read.
 
 

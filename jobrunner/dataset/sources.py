@@ -3,6 +3,9 @@
 `urls` is a file, a directory, a glob or a URL, or a list of them, as for the `input` of `Job.run`. With
 `incremental=True`, a job that writes a Delta or Iceberg table reads only the files that no earlier job has loaded into
 it. A loaded file that has changed then fails the job, unless `on_changed` is "skip".
+
+CSV, JSON and Parquet sources read only `columns`, if given. `types` declares the types of some columns, including those
+of `name=value` directories. `include_file_paths` names an added text column with the path of each row's file.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -64,6 +67,7 @@ def read_csv(
     names: Sequence[str] = (),
     header: bool | None = None,
     types: "Mapping[str, str | pa.DataType] | None" = None,
+    include_file_paths: str | None = None,
     infer_types: bool = True,
     null_values: Sequence[str] = (),
     quote: str = '"',
@@ -80,14 +84,13 @@ def read_csv(
 
     `Csv` describes the options of the format. Raises SpecError if one is invalid.
     """
-    if types is None:
-        types = {}
     format = Csv(
         columns=columns,
         delimiter=delimiter,
         names=names,
         header=header,
-        types=cast(dict[str, object], types),
+        types=cast(dict[str, object], types or {}),
+        _path_column=include_file_paths,
         infer_types=infer_types,
         null_values=null_values,
         quote=quote,
@@ -104,7 +107,9 @@ def read_json(
     urls: Urls,
     *,
     schema: "pa.Schema | None" = None,
-    types: Mapping[str, Literal["int64", "float64"]] | None = None,
+    columns: Sequence[str] = (),
+    types: "Mapping[str, str | pa.DataType] | None" = None,
+    include_file_paths: str | None = None,
     encoding: str = "",
     incremental: bool = False,
     on_changed: OnChanged = "fail",
@@ -113,7 +118,13 @@ def read_json(
 
     `JsonLines` describes the options of the format. Raises SpecError if one is invalid.
     """
-    format = JsonLines(schema=schema, types=dict(types or {}), encoding=encoding)
+    format = JsonLines(
+        schema=schema,
+        columns=columns,
+        types=cast(dict[str, object], types or {}),
+        _path_column=include_file_paths,
+        encoding=encoding,
+    )
     return _read("read_json", urls, format, incremental=incremental, on_changed=on_changed)
 
 
@@ -122,12 +133,19 @@ def read_parquet(
     urls: Urls,
     *,
     columns: Sequence[str] = (),
+    types: "Mapping[str, str | pa.DataType] | None" = None,
+    include_file_paths: str | None = None,
     nanoseconds: Literal["fail", "drop"] = "fail",
     incremental: bool = False,
     on_changed: OnChanged = "fail",
 ) -> Dataset[Row]:
     """Return the rows of Parquet files as dicts. Only `columns` are read, if given. See also `Parquet`."""
-    format = Parquet(columns=cast(tuple[str, ...], columns), nanoseconds=nanoseconds)
+    format = Parquet(
+        columns=cast(tuple[str, ...], columns),
+        nanoseconds=nanoseconds,
+        types=cast(dict[str, object], types or {}),
+        _path_column=include_file_paths,
+    )
     return _read("read_parquet", urls, format, incremental=incremental, on_changed=on_changed)
 
 

@@ -128,7 +128,6 @@ def test_tasks_that_find_different_columns_agree(lake: Lake, tmp_path: Path) -> 
         ({"s": {"A": 1}}, {"schema_mode": "merge"}, r"'s\.a' and 's\.A' differ only in case"),
         ({"n": "x", "note": "x"}, {"schema_mode": "merge"}, "'n'.*string"),
         ({"s": 1, "note": "x"}, {"schema_mode": "merge"}, "'s'"),
-        ({"tags": []}, {"schema_mode": "merge"}, "'tags.element' has no values.*schema="),
         ({"n": 1}, {"mode": "overwrite", "schema_mode": "overwrite"}, "'day'"),
     ],
 )
@@ -290,7 +289,7 @@ def test_empty_csv_column_passes_through_functions(lake: Lake, tmp_path: Path) -
     path.write_text("n,delay,note\n2,,\n")
     load(lake, jr.read_csv(path).map(dict))
     load(lake, jr.read_csv(path).map_batches(lambda batch: batch))
-    assert_rows(lake, [{"n": 1, "delay": 5, "note": "x"}, *2 * [{"n": 2, "note": ""}]])
+    assert_rows(lake, [{"n": 1, "delay": 5, "note": "x"}, *2 * [{"n": 2, "note": None}]])
 
 
 def test_incremental_merges_of_csv_whose_columns_and_types_vary(lake: Lake, tmp_path: Path) -> None:

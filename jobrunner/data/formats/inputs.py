@@ -13,7 +13,7 @@ import io
 import logging
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from copy import copy
 from functools import lru_cache
 from itertools import chain
@@ -89,6 +89,29 @@ class ScanWork(msgspec.Struct, frozen=True, kw_only=True):
     groups: int  # The number of row groups to read. More tasks than that would have nothing to do.
 
 
+class ExpectedColumns(msgspec.Struct, frozen=True, kw_only=True):
+    """What a dataset's destination tells about the columns of a source."""
+
+    types: Mapping[str, pa.DataType] = {}  # Of the columns that are only carried to it.
+    is_lenient: bool = False  # The types also take texts such as 007, as declared types do.
+    sequences: frozenset[str] = frozenset()  # The columns that are carried to `sequence_by`.
+    optional: frozenset[str] = frozenset()  # The columns that are None if no file has them.
+
+    def choose_type(self, name: str, texts: pa.Array, inferred: pa.DataType, *, is_lenient: bool) -> pa.DataType:
+        """Return the destination's type if the texts fit it, and otherwise `inferred`. Raises SpecError."""
+        kind = inferred
+        if name in self.types:
+            with suppress(value_texts.TextParseError):
+                kind = value_texts.parse_texts(texts, self.types[name], is_inferred=not is_lenient).type
+        is_text_sequence = name in self.sequences and kind == pa.string()
+        if is_text_sequence and value_texts.infer_type(texts) in (pa.int64(), pa.float64()):
+            raise SpecError(
+                f"sequence_by: the numbers in {name!r} would be compared as text, in which 10 precedes 9; give the "
+                f"column a numeric type, also in the table, or accept that order with types={{{name!r}: 'string'}}"
+            )
+        return kind
+
+
 class ReadContext(msgspec.Struct, frozen=True, kw_only=True):
     """The job's settings for reading input, and the task's callbacks.
 
@@ -101,6 +124,7 @@ class ReadContext(msgspec.Struct, frozen=True, kw_only=True):
     progress:    Resets the task's timeout.
     scan_tasks:  In the submitter, returns the number of tasks for a dataset's scan of so many bytes. Internal.
     grown:       In the submitter, returns the split size for so many bytes. Internal. See `split_bytes_for`.
+    expected:    In the submitter, what a dataset knows about the columns. Internal.
     """
 
     split_bytes: int = ENDLESS
@@ -115,6 +139,7 @@ class ReadContext(msgspec.Struct, frozen=True, kw_only=True):
     progress: Callable[[], None] | None = None
     scan_tasks: Callable[[int, ScanWork], int] | None = None
     grown: Callable[[int], int] | None = None
+    expected: ExpectedColumns = ExpectedColumns()
 
     def split_bytes_for(self, input_bytes: int) -> int:
         """Return the split size for an input of this size. It exceeds `split_bytes` for a very large one."""
@@ -318,6 +343,10 @@ class FileInputFormat(InputFormat):
         It is called for every file that is large enough to be split, and for up to 500 others. Files that are empty or
         that jobrunner decompresses are not validated.
         """
+
+    def path_texts(self, file: InputFile) -> dict[str, str | None]:
+        """Return the columns that follow from a file's path, as text. Internal."""
+        return file_columns(file)
 
     def partition_columns(self, file: InputFile) -> dict[str, str]:
         """Return the Hive-style partition columns to add to dicts and batches, with the names of their Arrow types."""
@@ -595,12 +624,12 @@ class _FileReader(_FormatReader):
         """Return each partition column as an array of one value, except for the file's `own`. Raises BadInput."""
         file = self._range.file
         types = {name: value_texts.named_type(kind) for name, kind in self._types.items() if name not in own}
-        return {name: path_value(file, name, kind) for name, kind in types.items()}
+        return {name: path_value(self._format, file, name, kind) for name, kind in types.items()}
 
 
-def path_value(file: InputFile, name: str, kind: pa.DataType) -> pa.Array:
+def path_value(format: FileInputFormat, file: InputFile, name: str, kind: pa.DataType) -> pa.Array:
     """Return the value of a file's partition column as an array of length one. Raises BadInput."""
-    text = file_columns(file)[name]
+    text = format.path_texts(file)[name]
     try:
         return value_texts.parse_texts(arrow.text_column([text]), kind)
     except value_texts.TextParseError as error:

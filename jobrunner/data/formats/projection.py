@@ -29,7 +29,6 @@ from jobrunner.data.formats.inputs import (
     path_value,
     rows_of,
 )
-from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import BadInput
 from jobrunner.support.ids import RecordPosition
@@ -74,8 +73,7 @@ class NarrowedFiles(FileInputFormat):
     def range_reader(self, byte_range: ByteRange) -> RecordReader:
         context = msgspec.structs.replace(byte_range.context, batches=True, partitioned=False)
         reader = open_range(self._format, msgspec.structs.replace(byte_range, context=context))
-        file = byte_range.file
-        return _ConformingReader(reader, self._encoded_schema, file, file_columns(file))
+        return _ConformingReader(reader, self._encoded_schema, byte_range.file, self.underlying)
 
 
 class NarrowedSplits(InputFormat):
@@ -99,15 +97,15 @@ class NarrowedSplits(InputFormat):
 
     def read_split(self, split: InputSplit, context: ReadContext) -> RecordReader:
         reader = open_split(self._format, split, msgspec.structs.replace(context, batches=True))
-        return _ConformingReader(reader, self._encoded_schema, InputFile(split.name, UNSIZED, -1), ())
+        return _ConformingReader(reader, self._encoded_schema, InputFile(split.name, UNSIZED, -1), self)
 
 
 class _ConformingReader(RecordReader):
-    def __init__(self, reader: RecordReader, encoded_schema: bytes, file: InputFile, partitions: Iterable[str]) -> None:
+    def __init__(self, reader: RecordReader, encoded_schema: bytes, file: InputFile, format: InputFormat) -> None:
         self._reader = reader
         self._schema = pa.ipc.read_schema(pa.py_buffer(encoded_schema))
         self._file = file
-        self._partitions = set(partitions) & set(self._schema.names)
+        self._format = format
         self._constants: dict[str, pa.Scalar] = {}
         self._first = 0  # The index of the last list in its batch.
 
@@ -121,8 +119,10 @@ class _ConformingReader(RecordReader):
 
     def batches(self) -> Iterator[pa.RecordBatch]:
         for batch in self._reader.batches():
-            for name in self._partitions - self._constants.keys() - set(batch.schema.names):
-                self._constants[name] = path_value(self._file, name, self._schema.field(name).type)[0]
+            if isinstance(self._format, FileInputFormat):
+                missing = set(self._schema.names).difference(batch.schema.names, self._constants)
+                for name in missing.intersection(self._format.path_texts(self._file)):
+                    self._constants[name] = path_value(self._format, self._file, name, self._schema.field(name).type)[0]
             try:
                 conformed = conform_batch(batch, self._schema, self._constants)
             except ColumnTypeError as error:

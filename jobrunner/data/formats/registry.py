@@ -259,7 +259,7 @@ def describe_format(format: Any) -> dict[str, Any]:
     if is_built_in(format):
         options = msgspec.structs.asdict(format)
         options["schema"] = describe_schema(options.get("schema"))
-        for name in ("schema", "partition_by", "max_file_bytes"):  # Most outputs use none of them.
+        for name in ("schema", "partition_by", "max_file_bytes", "types", "_path_column"):  # Most outputs use none.
             if not options.get(name):
                 options.pop(name, None)
         if format.__struct_config__.omit_defaults:

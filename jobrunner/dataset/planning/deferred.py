@@ -90,7 +90,7 @@ class DeferredPlan:
         if output is None:
             plan = resolve(root, settings, tolerated=UnreadableSourceError)
         else:
-            plan = resolve(with_destination_types(root, output, format), settings)
+            plan = resolve(with_destination_types(root, output, format, settings), settings)
         sink: Sink = "rows"
         if type(format) in (Text, Lines):
             sink = "lines"
@@ -114,7 +114,7 @@ def _refuse_limits(root: Node) -> None:
 
 
 def _without_bare_headers(node: ReadNode, incremental: IncrementalOptions, settings: Settings) -> IncrementalOptions:
-    """Read no CSV files if none has a row, since all their columns would be text."""
+    """Read no CSV files if none has a row, since a new table would get only columns of text."""
     format = node.source.format
     if type(format) is not Csv:
         return incremental

@@ -1,63 +1,182 @@
-"""The types of a table as a guide for the CSV files that are loaded into it.
+"""The columns of a table as a guide for the files that are loaded into it.
 
-A sample of one night may be empty in a column of numbers, or have only digits in a column of text. So a column takes
-the table's type if its sample fits. That is only done where no operation can tell the difference.
+The files of one night may lack a column, or have only digits in a column of text. So CSV columns and directory names
+take the table's types, where no operation can tell the difference, and a column that the table has may be absent.
 """
 
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import chain, islice
 
 from msgspec.structs import replace
 
+from jobrunner.data.formats.column_options import ColumnOptions
+from jobrunner.data.formats.database.format import Database
+from jobrunner.data.formats.inputs import (
+    ByteRange,
+    ExpectedColumns,
+    FileInputFormat,
+    ReadContext,
+    ignore_record,
+    open_range,
+    sample_of,
+)
 from jobrunner.data.formats.lakehouse.formats import LakehouseFormat, open_table
 from jobrunner.data.formats.lakehouse.table import table_errors
-from jobrunner.data.formats.lazy_imports import pa
+from jobrunner.data.formats.lazy_imports import arrow, pa, value_texts
 from jobrunner.data.formats.outputs import OutputFormat
-from jobrunner.data.formats.textual.csv import Csv
+from jobrunner.data.formats.textual.jsonl import JsonLines
+from jobrunner.data.storage.partition_columns import file_columns
 from jobrunner.dataset.expressions.tree import Column
 from jobrunner.dataset.plan import (
     AggregateNode,
     DistinctNode,
+    ExplodeNode,
     JoinNode,
     Node,
     Projection,
     ProjectNode,
     ReadNode,
+    UnionNode,
+    is_selection,
     reads_of,
     topological,
     with_reads,
 )
+from jobrunner.dataset.planning.estimates import local_files
+from jobrunner.dataset.planning.schemas import resolve
+from jobrunner.dataset.scans.interface import warn_of_absent
+from jobrunner.protocol.run_options import parse_urls
+from jobrunner.support.errors import SpecError, TaskError
+from jobrunner.support.settings.structs import Settings
+from jobrunner.support.spec.plan_values import InputFile
 
 # For the columns of a node, the column of the output that each is carried to, or None if an operation reads it.
 Targets = dict[str, str | None]
 
+_SEARCHED_BLOCKS_MAX = 32  # Of JSON, for a field that may be absent. Each sampled file gives at least one.
 
-def with_destination_types(root: Node, url: str, table: OutputFormat) -> Node:
-    """Return a plan whose CSV sources prefer the types of the table that it is written to. Raises SpecError."""
-    has_csv = any(type(node.source.format) is Csv for node in reads_of(root))
-    if not has_csv or not isinstance(table, LakehouseFormat) or table.schema_mode == "overwrite":
+
+def with_destination_types(root: Node, url: str, table: OutputFormat, settings: Settings | None) -> Node:
+    """Return a plan whose sources know the columns of the table that it is written to. Raises SpecError."""
+    has_files = any(isinstance(node.source.format, FileInputFormat) for node in reads_of(root))
+    if not has_files or not isinstance(table, LakehouseFormat | Database):
         return root
+    types = _database_types(url, table) if isinstance(table, Database) else _lakehouse_types(url, table)
+    sequence_by = getattr(table, "sequence_by", None)
+    targets = carried_columns(root, [*types, sequence_by or ""])
+    named = _named_columns(root, settings)
+    known = set(types)  # With the names that those columns have before they are renamed.
+    for node in reversed(topological(root)):
+        if isinstance(node, ProjectNode):
+            known |= {_copied_column(node.projection, name) or name for name in known}
+
+    def informed(node: ReadNode) -> ReadNode:
+        format = node.source.format
+        carried = {name: target for name, target in targets[node].items() if target is not None}
+        if node.incremental and isinstance(format, ColumnOptions):
+            named[node].update(format.columns)
+        expected = ExpectedColumns(
+            types={name: types[target] for name, target in carried.items() if target in types},
+            is_lenient=isinstance(table, Database),
+            sequences=frozenset(name for name, target in carried.items() if target == sequence_by),
+            optional=frozenset(known & named[node]),
+        )
+        if type(format) is JsonLines:
+            format = _informed_json(node, format, expected)
+        return replace(node, source=dataclasses.replace(node.source, format=format), expected=expected)
+
+    return with_reads(root, informed)
+
+
+def _lakehouse_types(url: str, table: LakehouseFormat) -> dict[str, pa.DataType]:
+    types = {}
     address = table.address(url)
     with table_errors("write to", address):
-        snapshot = open_table(address).load()
-        fields = []
-        if snapshot is not None:
-            fields = list(snapshot.layout("append").schema)
+        if table.schema_mode != "overwrite" and (snapshot := open_table(address).load()) is not None:
+            types = {field.name: field.type for field in snapshot.layout("append").schema}
     if table.delete_if is not None:  # It is empty on a night without deletions.
-        fields = [field for field in fields if field.name != table.delete_if]
-        fields.append(pa.field(table.delete_if, pa.bool_()))
-    by_name = {field.name: field for field in fields}
-    targets = carried_columns(root, list(by_name))
+        types[table.delete_if] = pa.bool_()
+    return types
 
-    def typed(node: ReadNode) -> ReadNode:
-        csv = node.source.format
-        preferred = [by_name[target].with_name(name) for name, target in targets[node].items() if target is not None]
-        if type(csv) is not Csv or not csv.infer_types or not preferred:
-            return node
-        return replace(node, source=dataclasses.replace(node.source, format=csv.preferring(preferred)))
 
-    return with_reads(root, typed)
+def _database_types(url: str, database: Database) -> dict[str, pa.DataType]:
+    from jobrunner.commit.database.protocol import is_created, opened, resolve_table
+    from jobrunner.data.formats.database.writing.writer import source_types  # Lazy, because it imports pyarrow.
+
+    address = database.address
+    if database.mode == "error" or not is_created(address):
+        return {}
+    table = resolve_table(address, database.table_name(url))
+    with opened(address, table, f"write to {table}") as session:
+        return source_types(address.kind, session.columns() or ())
+
+
+def _informed_json(node: ReadNode, format: JsonLines, expected: ExpectedColumns) -> JsonLines:
+    """Return a format that applies `expected` itself, since JSON may have no scan. Raises SpecError."""
+    files = node.incremental.files if node.incremental else ()
+    if files and format.schema is None:
+        absent = _absent_fields(format, files, {*expected.optional, *format.types})
+        warn_of_absent(parse_urls("input", node.source.urls)[0], absent)
+        format = replace(format, _absent=tuple(absent))
+    if format.has_schema:
+        return format
+    for name in expected.sequences.difference(format.types):
+        untyped = [file for file in files or local_files(node.source, node.incremental) if not file.partition_types]
+        texts = arrow.text_column([file_columns(file).get(name) for file in untyped])
+        expected.choose_type(name, texts, pa.string(), is_lenient=True)
+    return replace(format, _path_types={name: value_texts.type_name(kind) for name, kind in expected.types.items()})
+
+
+def _absent_fields(format: JsonLines, files: Sequence[InputFile], names: set[str]) -> list[str]:
+    """Return the names that no record at the start of a file has."""
+    absent = names.intersection(format.columns or names) - {format._path_column}
+    context = ReadContext(skip_record=ignore_record)
+    plain = JsonLines(encoding=format.encoding)
+    readers = (open_range(plain, ByteRange(file, 0, abs(file.bytes), context)) for file in sample_of(files))
+    share = max(1, _SEARCHED_BLOCKS_MAX // len(files))
+    blocks = chain.from_iterable(islice(reader, share) for reader in readers)
+    with suppress(TaskError):  # The job reports it.
+        while absent and (records := next(blocks, None)) is not None:
+            absent.difference_update(*(record for record in records if type(record) is dict))
+    return sorted(absent)
+
+
+def _named_columns(root: Node, settings: Settings | None) -> dict[Node, set[str]]:
+    """Return the columns that later operations name, for the nodes that get new files."""
+    named = {node: set[str]() for node in topological(root)}
+    with_new_files = set[Node]()
+    for node in named:
+        if (isinstance(node, ReadNode) and node.incremental) or with_new_files.intersection(node.inputs):
+            with_new_files.add(node)
+    for node in reversed(named):
+        for position, source in enumerate(node.inputs):
+            if source in with_new_files:
+                named[source] |= _named_in_input(node, position, named[node], settings)
+    return named
+
+
+def _named_in_input(node: Node, position: int, later: set[str], settings: Settings | None) -> set[str]:
+    names = {name for key in node.keys for name in key.columns or ()}
+    if isinstance(node, ProjectNode):
+        names = set(node.projection.reads)
+        if not node.projection.unnested:
+            names.update(filter(None, (_copied_column(node.projection, name) for name in later)))
+    elif isinstance(node, JoinNode):
+        names = set(node.keys[position].columns or ())
+        other = node.inputs[1 - position]
+        if node.spec.filters and not position:
+            names |= later
+        elif later and not node.spec.filters:
+            with suppress(SpecError, KeyError):  # Without its schema, the other side may have any column.
+                theirs = resolve(other, settings).schemas[other].names
+                names |= later.difference(theirs, (f"{name}{node.spec.suffix}" for name in theirs))
+    elif is_selection(node) or isinstance(node, UnionNode | ExplodeNode):
+        names |= later
+    return names
 
 
 def carried_columns(root: Node, names: list[str]) -> dict[Node, Targets]:

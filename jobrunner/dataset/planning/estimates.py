@@ -256,5 +256,6 @@ def _first_fields(node: ReadNode) -> Sequence[object]:
             row = json.loads(line.decode(format.encoding or "utf-8-sig"))
             if not isinstance(row, dict):
                 return ()
-            return *file_columns(file), *row
+            names = [*(format.columns or [*file_columns(file), *row]), *format._absent, format._path_column]
+            return [name for name in names if name is not None]
     return ()

@@ -84,7 +84,7 @@ def resolve(
         schema = None
         if isinstance(node, ReadNode):
             try:
-                scan = open_scan(node.source, settings, incremental=node.incremental)
+                scan = open_scan(node.source, settings, incremental=node.incremental, expected=node.expected)
             except tolerated:
                 continue
             if scan is not None:

@@ -12,12 +12,15 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from jobrunner.client.job import Input
+from jobrunner.data.formats.column_options import ColumnOptions
 from jobrunner.data.formats.database.format import Database
-from jobrunner.data.formats.inputs import FileInputFormat, InputFormat, ReadContext
+from jobrunner.data.formats.inputs import ExpectedColumns, FileInputFormat, InputFormat
 from jobrunner.data.formats.registry import input_format, is_table
 from jobrunner.data.formats.textual.jsonl import JsonLines
-from jobrunner.dataset.scans.interface import PrunedSource, Scan
+from jobrunner.dataset.scans.interface import PrunedSource, Scan, local_context
 from jobrunner.engine.graph.stages import IncrementalOptions
 from jobrunner.protocol.run_options import parse_urls
 from jobrunner.support.settings.loader import resolve_settings
@@ -31,7 +34,11 @@ __all__ = ["PrunedSource", "Scan", "open_scan", "read_head"]
 
 
 def open_scan(
-    source: Input, settings: Settings | Mapping[str, object] | None, *, incremental: IncrementalOptions | None = None
+    source: Input,
+    settings: Settings | Mapping[str, object] | None,
+    *,
+    incremental: IncrementalOptions | None = None,
+    expected: ExpectedColumns | None = None,
 ) -> Scan | None:
     """Return the scan of a source, or None if its format has no known columns. `settings` is the run option.
 
@@ -50,10 +57,14 @@ def open_scan(
     urls = parse_urls("input", source.urls)
     resolved = resolve_settings(settings)
     use_config_dir(resolved.storage.config_dir)
+    expected = expected or ExpectedColumns()
+    if source.incremental and isinstance(format, ColumnOptions):
+        expected = replace(expected, optional=expected.optional.union(format.types))
+    context = replace(local_context(resolved.input), expected=expected)
     if isinstance(format, FileInputFormat) and incremental is not None:
-        return files.open_new_files(urls, format, incremental.files, resolved.input)
+        return files.open_new_files(urls, format, incremental.files, context)
     if isinstance(format, FileInputFormat):
-        return files.open_files(urls, format, resolved)
+        return files.open_files(urls, format, resolved, context)
     if is_table(format):
         from jobrunner.dataset.scans.lakehouse import open_tables
 
@@ -71,7 +82,7 @@ def _may_know_columns(format: InputFormat) -> bool:
     if owner is InputFormat:
         return False
     if type(format) is JsonLines:
-        return format.table_schema((), ReadContext()) is not None
+        return format.has_schema
     is_inherited = owner.__module__.startswith("jobrunner.") and not type(format).__module__.startswith("jobrunner.")
     return not is_inherited  # A user's subclass may read other records than its base.
 

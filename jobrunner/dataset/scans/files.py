@@ -15,6 +15,7 @@ from jobrunner.client.submission.input_check import check_directories
 from jobrunner.client.submission.pipes import pipe_name, read_pipe_ahead
 from jobrunner.data.columns.arrow import text_column
 from jobrunner.data.columns.types import plain_schema, value_type
+from jobrunner.data.formats.column_options import ColumnOptions
 from jobrunner.data.formats.inputs import ByteRange, FileInputFormat, ReadContext, ScanWork, TableSize, open_range
 from jobrunner.data.formats.lazy_imports import row_values, value_texts
 from jobrunner.data.formats.projection import NarrowedFiles
@@ -39,6 +40,7 @@ from jobrunner.dataset.scans.interface import (
     UnreadableSourceError,
     local_context,
     refuse_other_columns,
+    warn_of_absent,
 )
 from jobrunner.dataset.scans.pruning import may_match
 from jobrunner.support.errors import BadInput, CorruptData, JobrunnerError, SpecError
@@ -48,7 +50,7 @@ from jobrunner.support.spec.plan_values import InputFile
 _FOOTERS_MAX = 256  # Their row groups are judged together.
 
 
-def open_files(urls: Sequence[str], format: FileInputFormat, settings: Settings) -> Scan | None:
+def open_files(urls: Sequence[str], format: FileInputFormat, settings: Settings, context: ReadContext) -> Scan | None:
     """Raises UnreadableSourceError, and SpecError for conflicting types."""
     section = settings.input
     bytes_max = settings.limits.job_data_bytes_max
@@ -59,20 +61,19 @@ def open_files(urls: Sequence[str], format: FileInputFormat, settings: Settings)
         listing = check_directories(listing, refuses=section.directory_checks == "fail", warns=False)
     except SpecError as error:
         raise UnreadableSourceError(error.message) from error
-    context = local_context(section)
     if not listing.files and (declared := _declared_schema(urls)) is not None:
         return _FileScan(urls, format, (), context, declared)
     return _open_listed(urls, format, listing.files, context)
 
 
 def open_new_files(
-    urls: Sequence[str], format: FileInputFormat, files: Sequence[InputFile], section: InputSection
+    urls: Sequence[str], format: FileInputFormat, files: Sequence[InputFile], context: ReadContext
 ) -> Scan | None:
     """Like `open_files`, for files that are already listed."""
     if not any(file.bytes for file in files):
         return None
     require_extras([format])
-    return _open_listed(urls, format, files, local_context(section))
+    return _open_listed(urls, format, files, context)
 
 
 def has_rows(format: Csv, files: Sequence[InputFile], section: InputSection) -> bool:
@@ -119,7 +120,21 @@ def _open_listed(
         raise UnreadableSourceError(shown_url(f"input: {error}")) from error
     if stored is None:
         return None
+    if isinstance(format, Csv) and context.expected.is_lenient:
+        taken = {field.name: field.type for field in stored if field.type == context.expected.types.get(field.name)}
+        format = replace(format, types=format.types | taken)
     return _FileScan(urls, format, files, context, stored)
+
+
+def _directory_type(texts: pa.Array) -> pa.DataType:
+    """Infer a type that keeps directories apart. Floats would not, once 3.10 joins 3.1."""
+    if texts.null_count == len(texts):
+        return pa.null()
+    kind = value_texts.infer_type(texts)
+    values = value_texts.parse_texts(texts, kind)
+    if pa.types.is_floating(kind) or len(values.unique()) < len(texts.unique()):
+        return pa.string()
+    return kind
 
 
 class _SelectedFile(msgspec.Struct, frozen=True):
@@ -153,31 +168,45 @@ class _FileScan(Scan):
         if not self._files and not self._stored.names:
             raise EmptySourceError(f"input: {shown_url(urls[0])} has no data")
         names = dict.fromkeys(name for file in self._files for name in format.partition_columns(file))
-        own = set(self._stored.names)
-        self._partitions = {name: self._partition_values(name) for name in names if name not in own}
+        self._declared: dict[str, pa.DataType] = {}
+        selected = []
+        if isinstance(format, ColumnFormat | ColumnOptions):
+            selected = list(format.columns)
+        if isinstance(format, ColumnOptions):
+            self._declared = {name: value_texts.named_type(kind) for name, kind in format.types.items()}
+            if format._path_column in stored.names:
+                raise format.path_column_error()
+            if format._path_column:
+                names[format._path_column] = None
+                self._declared[format._path_column] = pa.string()
+                if selected:
+                    selected.append(format._path_column)
         fields = {field.name: field.type for field in self._stored}
+        self._partitions = {name: self._partition_values(name) for name in names if name not in fields}
         fields |= {name: values.type for name, values in self._partitions.items()}
-        selected: Sequence[str] = ()
-        if isinstance(format, ColumnFormat | Csv):
-            selected = format.columns or ()
-        if missing := [name for name in selected if name not in fields]:
+        optional = context.expected.optional
+        absent = [name for name in selected or sorted(optional.union(self._declared)) if name not in fields]
+        if missing := [name for name in absent if name not in optional]:
             raise UnreadableSourceError(f"input: no file of {shown_url(urls[0])} has the column {', '.join(missing)}")
+        warn_of_absent(urls[0], absent)
+        fields |= {name: self._declared.get(name, pa.null()) for name in absent}
         self.schema = pa.schema({name: fields[name] for name in selected or fields})
 
     def _partition_values(self, name: str) -> pa.Array:
         """Return a column with the value in the path of each file."""
-        texts = text_column([file_columns(file).get(name) for file in self._files])
-        declared = []
+        texts = text_column([self._format.path_texts(file).get(name) for file in self._files])
+        recorded = []
         for file in self._files:
-            is_declared = name in dict(file.partition_types) or name in getattr(self._format, "types", ())
-            if is_declared and (type_name := self._format.partition_columns(file).get(name)):
-                declared.append((file.url, pa.schema({name: value_texts.named_type(type_name)})))
-        if declared:
-            kind = united_schema(declared).field(name).type
+            if name in dict(file.partition_types) and (type_name := self._format.partition_columns(file).get(name)):
+                recorded.append((file.url, pa.schema({name: value_texts.named_type(type_name)})))
+        if name in self._declared:
+            kind = self._declared[name]
+        elif recorded:
+            kind = united_schema(recorded).field(name).type
         elif isinstance(self._format, Csv) and self._format.infer_types is False:
             kind = pa.string()
         else:
-            kind = value_texts.infer_type(texts)
+            kind = self._context.expected.choose_type(name, texts, _directory_type(texts), is_lenient=True)
         try:
             return value_texts.parse_texts(texts, kind)
         except value_texts.TextParseError as error:
@@ -250,7 +279,8 @@ class _FileScan(Scan):
             return None
         row_bytes = 0
         for name in self._partitions.keys() & set(schema.names):
-            row_bytes += CONSTANT_BYTES + max((len(file_columns(file).get(name) or "") for file in files), default=0)
+            lengths = (len(self._format.path_texts(file).get(name) or "") for file in files)
+            row_bytes += CONSTANT_BYTES + max(lengths, default=0)
         return TableSize(rows=size.rows, bytes=size.bytes + size.rows * row_bytes)
 
     def _stored_size(self, chosen: Sequence[_SelectedFile], stored: pa.Schema) -> TableSize | None:
@@ -293,13 +323,13 @@ class _ParquetScan(_FileScan):
     def _choose_groups(
         self, files: Sequence[InputFile], filters: Sequence[Expression], known: dict[str, list[ValueRange]]
     ) -> list[_SelectedFile]:
-        """`known` has the ranges of whole files, for the columns that they do not store."""
+        """`known` has the ranges of whole files, for the columns that they do not store as they are read."""
         footers = list(self._footers.of(files))
 
         def ranges_of(name: str, kind: pa.DataType) -> list[ValueRange]:
             ranges = []
             for file, footer in zip(files, footers, strict=True):
-                if self._footers.has_column(file, name):
+                if self._footers.has_column(file, name) and name not in self._declared:
                     ranges += footer.value_ranges(name, kind)
                 else:
                     ranges += [known[name][self._positions[file]]] * len(footer.groups)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING
 
 from jobrunner.client.job import Input
 from jobrunner.data.formats.inputs import ReadContext, TableSize, ignore_record
+from jobrunner.data.storage.urls import shown_url
 from jobrunner.support.errors import SpecError
 from jobrunner.support.settings.structs import InputSection
 
@@ -94,6 +96,11 @@ def local_context(section: InputSection) -> ReadContext:
     return ReadContext(
         encoding=section.encoding, errors=section.errors, line_bytes_max=section.line_bytes_max, skip_record=skip_record
     )
+
+
+def warn_of_absent(url: str, names: Sequence[str]) -> None:
+    for name in names:
+        logging.getLogger(__name__).warning("%s: the new files lack the column %r, so it is None", shown_url(url), name)
 
 
 def refuse_other_columns(found: pa.Schema | None, planned: pa.Schema) -> None:

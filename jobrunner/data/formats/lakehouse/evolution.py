@@ -75,7 +75,7 @@ def evolved_schema(target: LakehouseTarget, rows: pa.Schema) -> pa.Schema:
 
 
 def typed_fields(fields: list[pa.Field]) -> list[pa.Field]:
-    """Return the fields without those that have only None, also in structs. A later job with values adds them."""
+    """Return the fields without those that have only None, [] or {}, also in structs. A later job may add them."""
 
     def change(field: pa.Field) -> pa.Field:
         if not pa.types.is_struct(field.type):
@@ -86,7 +86,13 @@ def typed_fields(fields: list[pa.Field]) -> list[pa.Field]:
 
 
 def _with_values(fields: list[pa.Field]) -> list[pa.Field]:
-    return [field for field in fields if not pa.types.is_null(field.type)]
+    return [field for field in fields if _has_values(field.type)]
+
+
+def _has_values(kind: pa.DataType) -> bool:
+    if pa.types.is_nested(kind):
+        return any(_has_values(child.type) for child in children(kind))
+    return not pa.types.is_null(kind)
 
 
 def missing_column(layout: TableLayout, schema: pa.Schema) -> str:

@@ -73,6 +73,9 @@ def plan_layout(target: LakehouseTarget, *, declared: pa.Schema | None, derived:
     if rows is None:
         return target
     layout = target.layout
+    if declared is None and target.schema_mode != "merge":  # No later job would add a column that has no type yet.
+        untyped = {field.name for field in fitted_schema(target, rows) if pa.types.is_null(field.type)}
+        rows = pa.schema([field.with_type(pa.string()) if field.name in untyped else field for field in rows])
     if layout is None or target.schema_mode:
         layout = _evolved_layout(target, rows)
     if declared is not None and target.layout is not None and target.schema_mode != "overwrite":

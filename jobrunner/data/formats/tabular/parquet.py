@@ -8,13 +8,23 @@ parallel. Spark and Impala timestamps (INT96) are read as microseconds, because 
 from __future__ import annotations
 
 import io
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, BinaryIO, Literal, get_args
 
+import msgspec
+
+from jobrunner.data.formats.column_options import ColumnOptions
 from jobrunner.data.formats.detection import require_magic
 from jobrunner.data.formats.inputs import ByteRange, ReadContext
-from jobrunner.data.formats.lazy_imports import arrow, pa, pq
+from jobrunner.data.formats.lazy_imports import (
+    arrow,
+    arrow_types,
+    conversion,
+    pa,
+    pq,
+    value_texts,
+)
 from jobrunner.data.formats.outputs import (
     BadOutput,
     ReadBatches,
@@ -39,8 +49,11 @@ _SAMPLE_ROWS = 4_096
 _DISTINCT_SHARE = 7 / 8  # Of the sample. A column with more distinct values gets no dictionary.
 
 
-class Parquet(TableFormat, ColumnFormat, frozen=True):
+class Parquet(TableFormat, ColumnOptions, ColumnFormat, frozen=True):
     """Parquet files. On input, only `columns` are read, if given, and files are split at row groups.
+
+    `types` has a pyarrow type or its alias for some columns of the input. Text is parsed as in Csv, integers may become
+    text, and any other value must fit its type.
 
     Python times have microsecond precision, so per-record functions fail on nanosecond values. With
     `nanoseconds="drop"`, all functions receive microseconds.
@@ -57,6 +70,8 @@ class Parquet(TableFormat, ColumnFormat, frozen=True):
     nanoseconds: Literal["fail", "drop"] = "fail"
     compression: Compression = "snappy"
     max_file_bytes: int | None = None
+    types: dict[str, Any] = msgspec.field(default_factory=dict)
+    _path_column: str | None = None
 
     extension = ".parquet"
     magic = b"PAR1"
@@ -66,6 +81,7 @@ class Parquet(TableFormat, ColumnFormat, frozen=True):
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        self.check_column_options()
         if self.compression not in get_args(Compression):
             allowed = ", ".join(get_args(Compression))
             raise SpecError(f"Parquet: found compression {self.compression!r}, allowed: {allowed}")
@@ -80,6 +96,11 @@ class Parquet(TableFormat, ColumnFormat, frozen=True):
 
     def validate(self, file: InputFile, head: bytes) -> None:
         require_magic(head, (b"PAR1", b"PARE"), what="a Parquet file")  # The reader names encryption as the problem.
+
+    def selected_schema(self, file: InputFile, stored: pa.Schema, undecoded: Mapping[str, str]) -> pa.Schema:
+        declared = {name: value_texts.named_type(kind) for name, kind in self.types.items()}
+        selected = super().selected_schema(file, stored, undecoded)
+        return pa.schema([field.with_type(declared.get(field.name, field.type)) for field in selected])
 
     def read_columns(self, stream: BinaryIO, byte_range: ByteRange, wanted: pa.Schema | None) -> ColumnarReader:
         return ParquetReader(stream, byte_range, self, wanted)
@@ -209,6 +230,29 @@ def _filled(column: pa.Array) -> pa.Array:
 
 class ParquetReader(ColumnarReader):
     """A reader of lists of dicts or record batches."""
+
+    def _batches(self, rows: int) -> Iterator[pa.RecordBatch]:
+        types = getattr(self._options, "types", {})
+        for batch in super()._batches(rows):
+            declared = batch
+            for index, name in enumerate(batch.schema.names):
+                if name in types:
+                    column = self._converted(name, batch.column(index), value_texts.named_type(types[name]))
+                    declared = declared.set_column(index, name, column)
+            yield declared
+
+    def _converted(self, name: str, column: pa.Array, kind: pa.DataType) -> pa.Array:
+        texts = (pa.string(), pa.large_string(), pa.string_view())
+        if pa.types.is_dictionary(column.type):
+            column = column.dictionary_decode()
+        try:
+            if column.type in texts or (pa.types.is_integer(column.type) and kind in texts):
+                return value_texts.parse_texts(column.cast(pa.string()), kind)
+            return conversion.conform(column, kind, name)
+        except value_texts.TextParseError as error:
+            raise self._bad(f"column {name}: {error.text!r:.100} is not a valid {kind}") from None
+        except arrow_types.ColumnTypeError as error:
+            raise self._bad(f"{error}; leave it out of types=, and use cast()") from None
 
     def _stored_columns(self) -> tuple[pa.Schema, dict[str, str]]:
         types = ParquetTypes(open_parquet(self._stream))

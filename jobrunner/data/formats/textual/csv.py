@@ -49,7 +49,6 @@ from jobrunner.data.formats.textual.text import (
     without_numpy,
     write_lines,
 )
-from jobrunner.data.storage.partition_columns import file_column_types
 from jobrunner.support.spec.column_types import ColumnType
 from jobrunner.support.spec.plan_values import InputFile
 
@@ -74,7 +73,8 @@ class Csv(CsvOptions, frozen=True):
     - `types`: a pyarrow type or its alias for some columns, such as {"amount": "float64"}. Unknown names are rejected.
     - `infer_types`: a dataset infers the types of the other columns from a sample, unless this is False. In a `Job`
       they are always text.
-    - `null_values`: spellings of None, such as ["NA"], in all columns. An empty field is None unless it is text.
+    - `null_values`: spellings of None, such as ["NA"], in all columns. An empty field is None too. In a text column,
+      that holds only if the field has no quotes and types are inferred.
     - `quote`: the quote character; "" disables quoting.
     - `escape`: the character that escapes the next one.
     - `multiline`: do not split files. Otherwise a large file is rejected if a split boundary falls in a quoted field.
@@ -106,10 +106,6 @@ class Csv(CsvOptions, frozen=True):
     def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
         line_ends = partial(self.count_line_ends, before=b"")
         return text_table_size(files, schema, encoding=self.encoding or context.encoding, rows_max=line_ends)
-
-    def partition_columns(self, file: InputFile) -> dict[str, str]:
-        types = {name: self.types.get(name, kind) for name, kind in file_column_types(file).items()}
-        return {name: kind for name, kind in types.items() if not self.columns or name in self.columns}
 
     def open(self, stream: BinaryIO, schema: str) -> RecordWriter:
         return CsvWriter(stream, self._delimiter)

@@ -26,7 +26,7 @@ import msgspec
 from jobrunner.data.formats.bad_records import line_numbers
 from jobrunner.data.formats.detection import open_text
 from jobrunner.data.formats.inputs import BadRecord, ByteRange, dicts_of, ignore_record
-from jobrunner.data.formats.lazy_imports import arrow, np, pa, pa_csv, value_texts
+from jobrunner.data.formats.lazy_imports import arrow, np, pa, pa_csv, pc, value_texts
 from jobrunner.data.formats.textual.csv_options import CsvOptions
 from jobrunner.data.formats.textual.lines import BatchReader, LineReader
 from jobrunner.data.storage.filesystem import open_input, read_exactly
@@ -71,6 +71,7 @@ class _CsvReaderBase(LineReader):
         super().__init__(stream, byte_range, options.encoding)
         self.options = options
         self._delimiter = options.delimiter_of(byte_range.file)
+        self._empty_is_null = options._scanned is not None and options.infer_types is not False  # Unless it is quoted.
         csv.field_size_limit(sys.maxsize)  # input.line_bytes_max limits the size of a row.
 
     def position(self, record: int) -> RecordPosition:
@@ -223,12 +224,18 @@ class _CsvReaderBase(LineReader):
             progress.is_header_due = False
             if len(columns[0]) == 1:
                 return []
-            return [column[1:] for column in columns]
+            columns = [column[1:] for column in columns]
+        if self._empty_is_null:
+            return [[field or None for field in column] for column in columns]
         return columns
 
     def _rows(self, text: str) -> Sequence[Sequence[str | None]]:
         """Parse text into rows with one field per column. Raises BadInput."""
-        rows = self._split_rows(text)
+        rows: list[list[Any]] = self._split_rows(text)
+        blank: list[str | None] = [""]
+        if self._empty_is_null:
+            rows = self._with_nulls(rows, text)
+            blank = [None]
         width = len(self.names())
         progress = self._progress
         if progress.is_header_due and any(rows):
@@ -240,12 +247,25 @@ class _CsvReaderBase(LineReader):
             del rows[: header + 1]
         if not all(rows):
             if width == 1:
-                rows = [row or [""] for row in rows]
+                rows = [row or blank for row in rows]
             else:
                 rows = list(filter(None, rows))
         if set(map(len, rows)) - {width}:
             return [row if len(row) == width else self._fitted(number, row, width) for number, row in enumerate(rows)]
         return rows
+
+    def _with_nulls(self, rows: list[list[str]], text: str) -> list[list[str | None]]:
+        """Replace the empty fields that have no quotes in `text` by None.
+
+        `csv` cannot tell them from the others, so it also parses a copy in which a letter follows each "" field.
+        """
+        quotes = 2 * self.options.quote
+        if not quotes or quotes not in text:
+            return [[field or None for field in row] for row in rows]
+        inside = f"[^{re.escape(self._delimiter)}\r\n]"
+        marked = re.sub(f"(?<!{inside}){re.escape(quotes)}(?!{inside})", r"\g<0>é", text)  # No option can be é.
+        copies = csv.reader(io.StringIO(marked, newline=""), **{**self._dialect(), "strict": False})
+        return [[field if copy else None for field, copy in zip(row, next(copies), strict=True)] for row in rows]
 
     def _fitted(self, number: int, row: list[str], width: int) -> Sequence[str | None]:
         """Pad or trim a row to the number of columns, if `options.ragged` allows it."""
@@ -445,6 +465,10 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
         else:
             rows = len(table)
             texts = {name: _one_array(table[name]) for name in table.column_names}
+            if self._empty_is_null and self.options.null_values and self.options.quote.encode() in data:
+                spellings = arrow.text_column(self.options.null_values)  # Arrow has kept the quoted ones.
+                nulls = pa.nulls(rows, pa.string())
+                texts = {name: pc.if_else(pc.is_in(one, spellings), nulls, one) for name, one in texts.items()}
         if not rows:
             return
         columns = {}
@@ -464,11 +488,15 @@ class CsvBatchReader(_CsvReaderBase, BatchReader):
         if progress.is_header_due and data[:1] in (b"\n", b"\r"):
             return None
         pa.enable_signal_handlers(False)  # Otherwise Arrow intercepts Ctrl-C while reading CSV.
+        null_values = list(options.null_values)
+        if self._empty_is_null:
+            null_values.append("")
         convert = pa_csv.ConvertOptions(
             column_types=dict.fromkeys(names, pa.string()),
             include_columns=[name for name in names if name in self._wanted] or names[:1],  # Empty would mean all.
-            null_values=options.null_values,
-            strings_can_be_null=bool(options.null_values),
+            null_values=null_values,
+            strings_can_be_null=bool(null_values),
+            quoted_strings_can_be_null=not self._empty_is_null,
             check_utf8=False,
         )
         read = pa_csv.ReadOptions(

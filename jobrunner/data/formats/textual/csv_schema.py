@@ -84,33 +84,27 @@ def infer_schema(options: CsvOptions, files: Sequence[InputFile], context: ReadC
     names = list(first_files or options.names)
     if not names:
         return None
-    found = dict.fromkeys([*names, *(name for file in files for name in file_columns(file))])
+    found = dict.fromkeys([*names, *(name for file in files for name in options.path_texts(file))])
+    found |= dict.fromkeys(context.expected.optional)
     if not found.keys() >= {*options.types, *options.columns}:
         raise SpecError(_describe_unknown(options, found))
     if options.columns:
         names = [name for name in options.columns if name in names]
     types = {name: value_texts.named_type(kind) for name, kind in options.types.items()}
     unknown = [name for name in names if name not in types]
-    if unknown and files and options.infer_types is not False:
-        sampled = _sampled_files(files, required={first_files[name] for name in unknown})
-        sample = _sample(options, sampled, unknown, context)
-        types |= _preferred_types(options, {name: sample.get(name, arrow.text_column([])) for name in unknown})
-        sample = {name: texts for name, texts in sample.items() if name not in types}
-        types |= {name: value_texts.infer_type(texts) for name, texts in sample.items()}
-        _suggest_null_values(options, files[0], {name: sample[name] for name in sample if types[name] == pa.string()})
+    if unknown and options.infer_types is not False:
+        sampled = _sampled_files(files, required={first_files[name] for name in unknown if files})
+        sample, is_whole = _sample(options, sampled, unknown, context)
+        expected = context.expected
+        for name, texts in sample.items():
+            inferred = value_texts.infer_type(texts)
+            if is_whole and len(sampled) == len(files) and texts.null_count == len(texts):
+                inferred = pa.null()
+            types[name] = expected.choose_type(name, texts, inferred, is_lenient=expected.is_lenient)
+        left_text = [name for name in sample if types[name] == pa.string() != expected.types.get(name)]
+        if left_text:
+            _suggest_null_values(options, files[0], {name: sample[name] for name in left_text})
     return pa.schema([(name, types.get(name, pa.string())) for name in names])
-
-
-def _preferred_types(options: CsvOptions, sample: Mapping[str, pa.Array]) -> dict[str, pa.DataType]:
-    """Return the preferred types that hold their columns' samples without a loss."""
-    types = {}
-    for name, type_name in options._preferred:
-        if name in sample:
-            kind = value_texts.named_type(type_name)
-            with suppress(value_texts.TextParseError):
-                value_texts.parse_texts(sample[name], kind, is_inferred=True)
-                types[name] = kind
-    return types
 
 
 # --- names -----------------------------------------------------------------------------------------------------------
@@ -142,6 +136,7 @@ def _describe_unknown(options: CsvOptions, found: Mapping[str, object]) -> str:
 
 class _SampleReader(CsvBatchReader):
     text_bytes = 0  # Read so far.
+    is_at_end = False
     has_line_breaks = False  # A quoted field spans lines, so a line need not start a row.
 
     def _block_bytes(self) -> int:
@@ -156,7 +151,8 @@ class _SampleReader(CsvBatchReader):
                 self.text_bytes += len(self._data)
                 self.has_line_breaks |= self._has_odd_quotes()
                 if self.text_bytes >= text_bytes:
-                    break
+                    return batches
+            self.is_at_end = True
         return batches
 
     def _has_odd_quotes(self) -> bool:
@@ -179,37 +175,39 @@ def _sampled_files(files: Sequence[InputFile], *, required: set[InputFile]) -> S
 
 def _sample(
     options: CsvOptions, files: Sequence[InputFile], names: Sequence[str], context: ReadContext
-) -> dict[str, pa.Array]:
-    """Return the texts of the named columns that have any rows. Small files come first, and pass on their share."""
+) -> tuple[dict[str, pa.Array], bool]:
+    """Return the texts of the named columns, and whether those are all. Small files pass on their share."""
     untyped = replace(options, types={}).with_columns(pa.schema([(name, pa.string()) for name in names]))
-    chunks: dict[str, list[pa.Array]] = {}
+    chunks = {name: [arrow.text_column([])] for name in names}
+    is_whole = True
     left = SAMPLE_BYTES
     for number, file in enumerate(files):
         share = max(SAMPLE_BLOCK_BYTES, left // (len(files) - number))
         with open_input(file.url, range_bytes=SAMPLE_BLOCK_BYTES) as stream:
-            batches, text_bytes = _sample_file(untyped, stream, file, share, context)
+            batches, text_bytes, is_at_end = _sample_file(untyped, stream, file, share, context)
         left -= text_bytes
+        is_whole &= is_at_end
         for batch in batches:
             for name, column in zip(batch.schema.names, batch.columns, strict=True):
-                chunks.setdefault(name, []).append(column)
-    return {name: pa.concat_arrays(columns) for name, columns in chunks.items()}
+                chunks[name].append(column)
+    return {name: pa.concat_arrays(columns) for name, columns in chunks.items()}, is_whole
 
 
 def _sample_file(
     options: CsvOptions, stream: BinaryIO, file: InputFile, share: int, context: ReadContext
-) -> tuple[list[pa.RecordBatch], int]:
-    """Return about `share` bytes of a file's rows, and how much of the share they took."""
+) -> tuple[list[pa.RecordBatch], int, bool]:
+    """Return about `share` bytes of a file's rows, how much of the share they took, and whether they are all."""
     lenient = replace(context, counters={}, skip_record=ignore_record)
     head = _SampleReader(stream, ByteRange(file, 0, ENDLESS, lenient), options)
     is_seekable = file.bytes != UNSIZED and not is_file_server(file.url)
     is_splittable = options.is_splittable(file, read_exactly(stream, HEAD_BYTES))
     stream.seek(0)
     if file.bytes <= share or not is_seekable or not is_splittable:
-        return head.first_batches(share), head.text_bytes
+        return head.first_batches(share), head.text_bytes, head.is_at_end
     place_bytes = max(SAMPLE_BLOCK_BYTES, share // _PLACES)
     batches = head.first_batches(place_bytes)
     if head.has_line_breaks:
-        return batches, share
+        return batches, share, False
     strict = replace(context, counters={}, skip_record=None)
     places = max(2, share // place_bytes)
     for place in range(1, places):
@@ -220,7 +218,7 @@ def _sample_file(
         rows = reader.first_batches(place_bytes)
         if not reader.has_line_breaks:
             batches += rows
-    return batches, share
+    return batches, share, False
 
 
 # --- advice ----------------------------------------------------------------------------------------------------------

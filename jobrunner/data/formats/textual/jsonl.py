@@ -9,12 +9,13 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from itertools import repeat
-from typing import Any, BinaryIO, Literal, TypedDict, cast
+from typing import Any, BinaryIO, TypedDict, TypeVar, cast
 
 import msgspec
 
+from jobrunner.data.formats.column_options import ColumnOptions
 from jobrunner.data.formats.detection import ENDLESS, recognise
 from jobrunner.data.formats.inputs import (
     ByteRange,
@@ -58,14 +59,15 @@ from jobrunner.data.formats.textual.text import (
     write_lines,
 )
 from jobrunner.data.storage.filesystem import read_exactly
-from jobrunner.data.storage.partition_columns import file_column_types, file_columns, typed_values
+from jobrunner.data.storage.partition_columns import file_columns, typed_value
 from jobrunner.support.errors import SpecError
 from jobrunner.support.ids import RecordPosition
 from jobrunner.support.spec.column_types import WHOLE_ROW, ColumnType
 from jobrunner.support.spec.plan_values import InputFile
 
-_decoder = msgspec.json.Decoder()
-_decoder_of_digits = msgspec.json.Decoder(float_hook=str)
+T = TypeVar("T")
+
+_NUMBERS = {"float64": float, "int64": int}
 _encode = json_encoder(allow_nan=False)
 _BLANK = " \t\r"  # JSON whitespace, except newline.
 _EXACT = 1 << 53  # A float represents every integer up to this one exactly.
@@ -75,19 +77,25 @@ class _JsonKeywords(PartitionedFormat, frozen=True, kw_only=True):
     """The keyword-only options of JsonLines."""
 
     schema: Any = None  # A pyarrow.Schema. In a decoded plan, it is serialized.
+    columns: Sequence[str] = ()
+    _path_column: str | None = None
+    _path_types: dict[str, str] = msgspec.field(default_factory=dict)  # The destination's, for partition columns.
+    _absent: tuple[str, ...] = ()  # The fields to add as None, because the new files lack them.
     _scanned: tuple[str, ...] | None = None  # The names that `with_columns` or `with_fields` was given.
 
 
-class JsonLines(_JsonKeywords, LineFormat, frozen=True):
+class JsonLines(_JsonKeywords, ColumnOptions, LineFormat, frozen=True):
     """One JSON value per line. On input, a file may also hold one array of values, or indented objects.
 
     `schema` (input only, keyword-only) is a `pyarrow.Schema` for objects. A missing field is None, and dates and times
     are ISO text. An object with another field, or with a value that its type cannot hold, is a bad record.
-    `types` (input only) fixes the type of all numbers in a column, at any depth: {"price": "float64"} reads 10 as 10.0.
+    `columns` (input only, keyword-only) are the only fields to read. A missing one is None.
+    `types` (input only) has a pyarrow type or its alias for some fields. If all `columns` have one, they are a schema.
+    Otherwise "int64" and "float64" apply to the numbers at any depth: {"prices": "float64"} reads [10] as [10.0].
     `partition_by` (output only, keyword-only) is as for Parquet.
     """
 
-    types: dict[str, Literal["int64", "float64"]] = msgspec.field(default_factory=dict)
+    types: dict[str, Any] = msgspec.field(default_factory=dict)
     encoding: str = ""
 
     extension = ".jsonl"
@@ -96,10 +104,7 @@ class JsonLines(_JsonKeywords, LineFormat, frozen=True):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        for name, kind in self.types.items():
-            if kind not in ("int64", "float64"):
-                allowed = "int64 or float64; schema= takes any type"
-                raise SpecError(f"JsonLines: found type {kind!r} of column {name!r}, allowed: {allowed}")
+        self.check_column_options()
         if self.schema is None or is_described_schema(self.schema):
             return
         if not isinstance(self.schema, pa.Schema) or len(set(self.schema.names)) < len(self.schema):
@@ -108,8 +113,17 @@ class JsonLines(_JsonKeywords, LineFormat, frozen=True):
         if self.types:
             raise SpecError("JsonLines: found both schema and types, allowed: one of them")
 
+    @property
+    def has_schema(self) -> bool:
+        return self.table_schema((), ReadContext()) is not None
+
     def table_schema(self, files: Sequence[InputFile], context: ReadContext) -> pa.Schema | None:
-        return load_schema(self.schema)
+        if self.columns and self.types.keys() >= set(self.columns):
+            return pa.schema({name: value_texts.named_type(self.types[name]) for name in self.columns})
+        schema = load_schema(self.schema)
+        if schema is None or not self.columns:
+            return schema
+        return pa.schema([schema.field(name) for name in self.columns if name in schema.names])
 
     def table_size(self, files: Sequence[InputFile], schema: pa.Schema, context: ReadContext) -> TableSize | None:
         encoding = self.encoding or context.encoding
@@ -123,16 +137,16 @@ class JsonLines(_JsonKeywords, LineFormat, frozen=True):
         return msgspec.structs.replace(self, _scanned=tuple(names))
 
     def partition_columns(self, file: InputFile) -> dict[str, str]:
-        if self.schema is None:  # JsonReader adds them.
+        if not self.has_schema:  # JsonReader adds them.
             return {}
-        return file_column_types(file)
+        return super().partition_columns(file)
 
     def is_splittable(self, file: InputFile, head: bytes) -> bool:
         content = recognise(head, file.url, encoding=self.encoding)
         return not content.whole and not is_document(head[content.mark :], file.link or file.url)
 
     def read(self, stream: BinaryIO, byte_range: ByteRange) -> RecordReader:
-        if self.schema is not None:
+        if self.has_schema:
             return TypedJsonReader(stream, byte_range, self)
         if byte_range.context.batches:
             return JsonBatchReader(stream, byte_range, self)
@@ -177,7 +191,7 @@ class JsonReader(LineReader):
     def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: JsonLines) -> None:
         super().__init__(stream, byte_range, options.encoding)
         self.options = options
-        self._unseen = set(options._scanned or ())
+        self._unseen = set(options._scanned or ()) - {options._path_column}
 
     def _record_starts(self) -> list[int]:
         blank = _BLANK.encode()
@@ -200,38 +214,89 @@ class JsonReader(LineReader):
         self._text = msgspec.structs.replace(self._text, ahead=lines.convert(head))
         return cast(BinaryIO, lines), ENDLESS, 0, ENDLESS
 
+    @cached_property
+    def _defaults(self) -> dict[str, object]:
+        """The values of the fields that an object lacks."""
+        options = self.options
+        file = self._range.file
+        defaults: dict[str, object] = dict.fromkeys([*options.columns, *options._absent])
+        if not self._range.context.partitioned:
+            return defaults
+        for name, recorded in ColumnOptions.partition_columns(options, file).items():
+            if kind := options.types.get(name) or options._path_types.get(name):
+                (defaults[name],) = arrow.python_values(path_value(options, file, name, value_texts.named_type(kind)))
+            else:
+                defaults[name] = typed_value(file_columns(file)[name], recorded)
+        return defaults
+
     def _decode(self, data: bytes) -> list[Any]:
         values = self._used_values(data)
-        if self._range.context.partitioned and (columns := file_columns(self._range.file)):
-            columns = typed_values(columns, dict(self._range.file.partition_types))
-            values = [{**columns, **value} if type(value) is dict else value for value in values]
         for name, kind in self.options.types.items():
+            self._convert_field(data, values, name, kind)
+        if path_column := self.options._path_column:
+            path = self.options.path_texts(self._range.file)[path_column]
             for number, value in enumerate(values):
-                if type(value) is dict and name in value:
-                    value[name] = self._typed(value[name], kind, number, name)
+                if type(value) is not dict or path_column in value:
+                    why = f"include_file_paths needs an object without the field {path_column!r}"
+                    raise self._bad(number, why).as_fatal()
+                value[path_column] = path
+        if defaults := self._defaults:
+            return [defaults | value if type(value) is dict else value for value in values]
         return values
 
     def _used_values(self, data: bytes) -> list[Any]:
         """Skip the unused fields once all others have occurred: the error for a misspelt name lists every field."""
         used = self.options._scanned
-        if used is not None and not self._unseen and self._text.encoding == "utf-8":
+        if used is not None and not self._unseen and not self.options.columns and self._text.encoding == "utf-8":
             with suppress(msgspec.DecodeError, RecursionError, UnicodeDecodeError):
                 data.decode()  # msgspec does not check the text that it skips.
-                return _decode_lines(data, _decoder_of_fields((*used, *self.options.types)))
+                return _decode_lines(data, _decoder((*used, *self.options.types), None))
         values = self._values(data)
         for name in tuple(self._unseen):
-            if name in file_columns(self._range.file) or any(type(one) is dict and name in one for one in values):
+            if name in self._defaults or any(type(one) is dict and name in one for one in values):
                 self._unseen.remove(name)
         return values
 
-    def _values(self, data: bytes, decoder: msgspec.json.Decoder[Any] = _decoder) -> list[Any]:
+    def _convert_field(self, data: bytes, values: list[Any], name: str, kind: str) -> None:
+        """Give a field its declared type, in the `values` of a block that have it. Raises BadInput."""
+        numbers = [number for number, value in enumerate(values) if type(value) is dict and name in value]
+        if kind in _NUMBERS:
+            for number in numbers:
+                values[number][name] = self._typed(values[number][name], kind, number, name)
+            return
+        field = pa.field(name, value_texts.named_type(kind))
+        source = self._values(data, str) if pa.types.is_decimal(field.type) else values
+        given = [source[number][name] for number in numbers]
+        column = self._converted(numbers, lambda start, end: json_columns.json_column(given[start:end], field))
+        for number, value in zip(numbers, arrow.python_values(column), strict=True):
+            values[number][name] = value
+
+    def _converted(self, numbers: Sequence[int], convert: Callable[[int, int], T]) -> T:
+        """Convert the records with these numbers. `convert(start, end)` tries a range of them. Raises BadInput."""
+        with suppress(arrow_types.ColumnTypeError):
+            return convert(0, len(numbers))
+        first = value_texts.first_failure(len(numbers), convert)
+        try:
+            convert(first, first + 1)
+        except arrow_types.ColumnTypeError as error:
+            raise self._bad(numbers[first], str(error)) from None
+        return convert(0, len(numbers))  # No single record is at fault, so this raises the first error again.
+
+    def _values(self, data: bytes, parse_float: type[str] | None = None) -> list[Any]:
+        """Decode a block. With the option `columns`, the values are objects without other fields."""
+        columns = tuple(self.options.columns)
         if self._text.encoding == "utf-8":
-            try:
-                return _decode_lines(data, decoder)
-            except (msgspec.DecodeError, RecursionError):
-                pass
+            with suppress(msgspec.DecodeError, RecursionError):
+                return _decode_lines(data, _decoder(columns or None, parse_float))
         lines = [line for line in self._lines(data) if line.strip(_BLANK)]
-        return [self._value(number, line, decoder.float_hook) for number, line in enumerate(lines)]
+        values = [self._value(number, line, parse_float) for number, line in enumerate(lines)]
+        if not columns:
+            return values
+        for number, value in enumerate(values):
+            if not isinstance(value, dict):
+                raise self._bad(number, f"found {value!r:.100}, but only an object has columns")
+            values[number] = {name: value[name] for name in columns if name in value}
+        return values
 
     def _value(self, number: int, line: str, parse_float: Callable[[str], object] | None) -> object:
         """Decode a line with the `json` module, which accepts the NaN and lone surrogates that it writes."""
@@ -250,14 +315,18 @@ class JsonReader(LineReader):
             return float(value)
         if type(value) is float and kind == "int64" and value.is_integer():
             return int(value)
-        if type(value) in (int, float) and type(value) is not {"float64": float, "int64": int}[kind]:
+        if type(value) in (int, float) and type(value) is not _NUMBERS[kind]:
             raise self._bad(number, f"{name}: {value!r:.100} is not a valid {kind}")
         return value
 
 
-@lru_cache
-def _decoder_of_fields(names: tuple[str, ...]) -> msgspec.json.Decoder[Any]:
-    return msgspec.json.Decoder(cast(Any, TypedDict)("Fields", dict.fromkeys(names, Any), total=False))
+@lru_cache(maxsize=64)
+def _decoder(columns: tuple[str, ...] | None, parse_float: type[str] | None) -> msgspec.json.Decoder[Any]:
+    """Return a decoder that skips all fields but `columns`, if given."""
+    kind: Any = Any
+    if columns is not None:
+        kind = cast(Any, TypedDict)("Columns", dict.fromkeys(columns, Any), total=False)
+    return msgspec.json.Decoder(kind, float_hook=parse_float)
 
 
 def _decode_lines(data: bytes, decoder: msgspec.json.Decoder[Any]) -> list[Any]:
@@ -301,7 +370,7 @@ class TypedJsonReader(JsonReader, BatchReader):
 
     def __init__(self, stream: BinaryIO, byte_range: ByteRange, options: JsonLines) -> None:
         super().__init__(stream, byte_range, options)
-        schema = load_schema(options.schema)
+        schema = options.table_schema((), byte_range.context)
         assert schema is not None
         self._names = frozenset(schema.names)
         self._fields = list(schema)
@@ -320,19 +389,12 @@ class TypedJsonReader(JsonReader, BatchReader):
         rows = self._values(data)
         exact_rows = rows
         if any(pa.types.is_decimal(field.type) for field in self._fields):
-            exact_rows = self._values(data, _decoder_of_digits)
-        with suppress(arrow_types.ColumnTypeError):
-            return [self._batch_of(rows, exact_rows)]
+            exact_rows = self._values(data, str)
 
         def convert(start: int, end: int) -> pa.RecordBatch:
             return self._batch_of(rows[start:end], exact_rows[start:end])
 
-        first = value_texts.first_failure(len(rows), convert)
-        try:
-            convert(first, first + 1)
-        except arrow_types.ColumnTypeError as error:
-            raise self._bad(first, str(error)) from None
-        return [convert(0, len(rows))]  # No single row is at fault, so this raises the first error again.
+        return [self._converted(range(len(rows)), convert)]
 
     def _batch_of(self, rows: list[Any], exact_rows: list[Any]) -> pa.RecordBatch:
         """`exact_rows` are the same rows with their floats as text. Raises ColumnTypeError."""
@@ -355,7 +417,7 @@ class TypedJsonReader(JsonReader, BatchReader):
         text = file_columns(self._range.file).get(field.name)
         if text is None:
             return None
-        column = path_value(self._range.file, field.name, field.type)
+        column = path_value(self.options, self._range.file, field.name, field.type)
         if pa.types.is_temporal(field.type):
             return text
         return column[0].as_py()

@@ -26,7 +26,7 @@ _MAP_FIX = "schema_mode cannot add fields to the values of a map"
 class KnownColumns:
     """The columns of a table. With `is_open`, other fields keep their own types, and follow the known ones.
 
-    An empty text is null in a column of another type, because a CSV column without values is read as text.
+    An empty text is null in a column of another type, because a `Job` reads an empty CSV field as text.
     Methods raise ColumnTypeError.
     """
 

@@ -166,6 +166,9 @@ def _parse_values(texts: pa.Array, kind: pa.DataType) -> pa.Array:
         return conform(texts.cast(pa.float64()), kind)
     if pa.types.is_decimal(kind):
         return _decimals(texts, kind)
+    if pa.types.is_boolean(kind) and (np.diff(_offsets(texts)) == 1).any():  # PostgreSQL writes t and f.
+        texts = pc.replace_substring_regex(texts, "(?i)^t$", "1")
+        return pc.replace_substring_regex(texts, "(?i)^f$", "0").cast(kind)
     if pa.types.is_duration(kind):
         return _integers(texts, pa.int64()).cast(kind)
     if pa.types.is_time(kind):
@@ -205,7 +208,7 @@ def _decimals(texts: pa.Array, kind: pa.DataType) -> pa.Array:
 def _loses_something(texts: pa.Array, column: pa.Array) -> bool:
     """Return True if a text says more than its value in `column`, so that its type must not be inferred."""
     if pa.types.is_boolean(column.type):
-        return _any_match(texts, "^[01]")
+        return _any_match(texts, "^.$")
     if pa.types.is_integer(column.type):
         return _has_prefix(texts)
     if pa.types.is_floating(column.type):

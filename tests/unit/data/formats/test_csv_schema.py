@@ -64,7 +64,7 @@ def test_inferred_types_and_nulls(tmp_path: Path, escape: str) -> None:
     text = 'n,x,ok,day,at,zip,s\n1,1,true,2026-01-02,2026-01-02T03:00:00Z,007,\\\\\n,"2.5",NA,,NA,NA,\n'
     first, second = typed(Csv(null_values=["NA"], escape=escape), write(tmp_path / "a.csv", text))
     assert list(first.values())[:6] == [1, 1.0, True, date(2026, 1, 2), datetime(2026, 1, 2, 3, tzinfo=UTC), "007"]
-    assert second == {"n": None, "x": 2.5, "ok": None, "day": None, "at": None, "zip": None, "s": ""}
+    assert second == {"n": None, "x": 2.5, "ok": None, "day": None, "at": None, "zip": None, "s": None}
 
 
 def test_text_without_inference(tmp_path: Path) -> None:

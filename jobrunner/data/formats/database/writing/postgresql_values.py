@@ -14,7 +14,7 @@ import pyarrow.csv as pa_csv
 
 from jobrunner.data.columns.arrow import python_values, text_column
 from jobrunner.data.columns.conversion import conform
-from jobrunner.data.columns.types import is_list, misfit
+from jobrunner.data.columns.types import decimal_with, is_list, misfit
 from jobrunner.data.formats.database.writing import texts
 from jobrunner.data.formats.database.writing.parts import TargetColumn
 
@@ -35,6 +35,11 @@ _ARROW_TYPES = {
 _PARSED = frozenset(
     {"text", "citext", "bpchar", "uuid", "enum", "xml", "inet", "cidr", "macaddr", "macaddr8", "bit", "bit varying"}
 )
+_SOURCE_TYPES = {
+    **_ARROW_TYPES, "real": pa.float64(), "uuid": pa.uuid(), "date": pa.date32(),
+    "time without time zone": pa.time64("us"), "timestamp without time zone": pa.timestamp("us"),
+    "timestamp with time zone": pa.timestamp("us", "UTC"),
+}  # fmt: skip
 _MODIFIERS = re.compile(r"\((-?\d+(?:,-?\d+)?)\)")
 _ZONED_TIME = re.compile(r"\d\d?:\d\d(:\d\d(\.\d+)?)? ?(Z|[+-]\d\d(:?\d\d){0,2})")
 _SYSTEM_COLUMNS = ("tableoid", "xmin", "cmin", "xmax", "cmax", "ctid")
@@ -65,6 +70,13 @@ def new_type(kind: pa.DataType, name: str) -> str:
     if family not in _NEW_TYPES:
         raise misfit(name, f"PostgreSQL has no type for {kind}")
     return _NEW_TYPES[family]
+
+
+def source_type(column: TargetColumn) -> pa.DataType:
+    """Return the type as which text is read for a column."""
+    if digits := re.fullmatch(r"numeric\((\d+),(\d+)\)", column.type):
+        return decimal_with(int(digits[1]), int(digits[2])) or pa.string()
+    return _SOURCE_TYPES.get(_MODIFIERS.sub("", column.type), pa.string())
 
 
 def converted(values: pa.Array, column: TargetColumn) -> pa.Array:

@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 
 from jobrunner.data.columns.arrow import number_column, python_values, text_column
 from jobrunner.data.columns.conversion import conform
-from jobrunner.data.columns.types import misfit
+from jobrunner.data.columns.types import decimal_with, misfit
 from jobrunner.data.formats.database.writing import texts
 from jobrunner.data.formats.database.writing.parts import TargetColumn
 
@@ -57,12 +57,24 @@ def new_type(kind: pa.DataType, name: str) -> str:
     return _NEW_TYPES[family]
 
 
+def source_type(column: TargetColumn) -> pa.DataType | None:
+    """Return the type as which text is read for a column, or None if the column takes several."""
+    if found := _DECIMAL_TEXT.fullmatch(column.type.upper()):
+        return decimal_with(int(found[1]), int(found[2])) or pa.string()
+    types = {"TEXT": pa.string(), "INTEGER": pa.int64(), "REAL": pa.float64()}
+    return types.get(_affinity(column.type.upper()))
+
+
+def _affinity(declared: str) -> str:
+    return next((affinity for words, affinity in _AFFINITIES if re.search(words, declared)), "NUMERIC")
+
+
 def converted(values: pa.Array, column: TargetColumn) -> pa.Array:
     """Return integers, doubles, strings or bytes, whose values the column keeps."""
     values = texts.plain(values)
     name = column.name
     declared = column.type.upper()
-    affinity = next((affinity for words, affinity in _AFFINITIES if re.search(words, declared)), "NUMERIC")
+    affinity = _affinity(declared)
     if pa.types.is_null(values.type):
         return values
     if declared.startswith("JSON"):

@@ -54,6 +54,11 @@ def check_schema(schema: pa.Schema, target: DatabaseTarget) -> None:
             raise BadOutput(f"the rows lack the field {column.name!r}, which {target.table} requires")
 
 
+def source_types(kind: Kind, columns: Sequence[TargetColumn]) -> dict[str, pa.DataType]:
+    types = {column.name: _VALUES[kind].source_type(column) for column in columns}
+    return {name: type for name, type in types.items() if type is not None}
+
+
 def columns_for(schema: pa.Schema, target: DatabaseTarget) -> tuple[TargetColumn, ...]:
     """Return the column for each field."""
     if target.columns is None:

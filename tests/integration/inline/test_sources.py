@@ -1,0 +1,222 @@
+"""The options of file sources, and types that do not depend on one day's files."""
+
+import csv
+import io
+import json
+import sqlite3
+from contextlib import closing
+from datetime import date, timedelta
+from decimal import Decimal
+from pathlib import Path
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+import jobrunner as jr
+from jobrunner.data.formats.textual import csv_schema
+from tests.support.formats.scans import scan_of, table_of
+
+c = jr.col
+READERS = {"csv": jr.read_csv, "json": jr.read_json, "parquet": jr.read_parquet}
+each_format = pytest.mark.parametrize("kind", READERS)
+
+
+@pytest.fixture(autouse=True)
+def _in_tmp_path(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def put(name, *rows):
+    path = Path(name)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    if path.suffix == ".parquet":
+        pq.write_table(pa.Table.from_pylist(rows), path)
+    elif path.suffix == ".json":
+        path.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    else:
+        with path.open("w") as file:
+            csv.writer(file).writerows([rows[0], *(row.values() for row in rows)])
+
+
+def rows_of(dataset):
+    return dataset.collect(inline=True)
+
+
+@pytest.fixture(params=["delta", pytest.param("iceberg", marks=pytest.mark.extended)])
+def load(request, tmp_path):
+    """Return a function that writes a dataset to a table, and returns all rows of the table."""
+
+    def write(dataset, mode="append", **options):
+        if request.param == "delta":
+            dataset.write_delta("table", mode=mode, inline=True, **options)
+            table = jr.read_delta("table")
+        else:
+            dataset.write_iceberg("a.b", catalog=tmp_path / "catalog", mode=mode, inline=True, **options)
+            table = jr.read_iceberg("a.b", catalog=tmp_path / "catalog")
+        return sorted(rows_of(table), key=lambda row: row["id"])
+
+    return write
+
+
+@each_format
+@pytest.mark.parametrize("more", [{}, {"id": "int32"}])
+def test_common_options(kind, more, tmp_path):
+    name = f"in/day=09/x=1/a.{kind}"
+    put(name, {"other": 1, "id": 1, "at": "2026-01-02", "price": "1.10"})
+    types = {"at": pa.date32(), "day": "int8", "price": "decimal(5, 2)", **more}
+    source = READERS[kind]("in", columns=["day", "id", "at", "price"], types=types, include_file_paths="file")
+    expected = {"day": 9, "id": 1, "at": date(2026, 1, 2), "price": Decimal("1.10"), "file": str(tmp_path / name)}
+    (row,) = rows_of(source.filter(c("at") > date(2026, 1, 1)).filter(c("file") != ""))
+    assert list(row.items()) == list(expected.items())
+    assert (source.schema is None) == (kind == "json" and not more)
+
+
+@each_format
+@pytest.mark.parametrize("name", ["id", "day"])
+def test_path_column_hides_no_other(kind, name):
+    put(f"in/day=1/a.{kind}", {"id": 1})
+    with pytest.raises(jr.JobrunnerError, match="include_file_paths"):
+        rows_of(READERS[kind]("in", include_file_paths=name))
+
+
+@pytest.mark.parametrize("other", [1, float("nan")])
+def test_json_columns(other):
+    put("a.json", {'"é': 0.1, "other": other}, {"b": [1]})
+    source = jr.read_json("a.json", columns=['"é', "b"], types={'"é': "decimal(3, 1)"})
+    assert rows_of(source) == [{'"é': Decimal("0.1"), "b": None}, {'"é': None, "b": [1]}]
+
+
+def test_parquet_types_unite_files():
+    put("in/a.parquet", {"zip": "01067"})
+    put("in/b.parquet", {"zip": 20095})
+    assert rows_of(jr.read_parquet("in", types={"zip": "string"}).filter(c("zip") > "1")) == [{"zip": "20095"}]
+    with pytest.raises(jr.SpecError, match="zap"):
+        rows_of(jr.read_parquet("in/a.parquet", types={"zap": "string"}))
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+@pytest.mark.parametrize("last", ["x,y,1", "x", "x\\,,y,1", '5",y,1'])
+def test_csv_tells_empty_text_from_none(last, encoding):
+    Path("a.csv").write_text(f'a,b,n\n,"",""\n"",,\n"a,"",\n""\n","NA",2\n{last}\n', encoding=encoding)
+    options = {"ragged": "fill", "escape": "\\", "null_values": ["NA"]}
+    table = table_of(scan_of("a.csv", jr.Csv(**options)))
+    assert table[:3].to_pydict() == {"a": [None, "", 'a,",\n"\n'], "b": ["", None, None], "n": [None, None, 2]}
+    assert table_of(scan_of("a.csv", jr.Csv(infer_types=False, **options)))["a"][:2].to_pylist() == ["", ""]
+
+
+@pytest.mark.parametrize("names", ["a", "ab"])
+def test_csv_round_trip(names):
+    rows = [dict.fromkeys(names, value) for value in (None, "", "x", None)]
+    put("a.parquet", *rows)
+    for output, source in {"batches": jr.read_parquet("a.parquet"), "rows": jr.from_items(rows)}.items():
+        source.write_csv(output, inline=True)
+        assert rows_of(jr.read_csv(output)) == list(jr.open_output(output)) == rows
+
+
+def test_blank_column_is_text_if_only_sampled(monkeypatch):
+    Path("a.csv").write_text("a,b\n" + "1234567890,\n" * 60_000)
+    assert jr.read_csv("a.csv").schema.types == [pa.int64(), pa.null()]
+    monkeypatch.setattr(csv_schema, "SAMPLE_BYTES", 1)
+    assert jr.read_csv("a.csv").schema.types == [pa.int64(), pa.string()]
+
+
+@pytest.mark.parametrize("format", ["parquet", "csv", "jsonl", "arrow", "avro"])
+def test_blank_column_is_written(format):
+    put("a.csv", {"id": 1, "b": None})
+    jr.read_csv("a.csv").write("out", format, inline=True)
+    assert list(jr.open_output("out")) == [{"id": 1, "b": None}]
+
+
+@pytest.mark.parametrize("values", [["3.1"], ["1e5"], ["TRUE", "true"], ["-0", "0"]])
+def test_directories_stay_apart(values):
+    for value in values:
+        put(f"in/v={value}/a.csv", {"id": 1})
+    assert table_of(scan_of("in", "csv"))["v"].to_pylist() == values
+
+
+@each_format
+@pytest.mark.parametrize(("known", "name", "expected"), [("09", "10", "10"), (31, "01", 1)])
+def test_table_types_directories(load, kind, known, name, expected):
+    load(jr.from_items([{"id": 1, "d": known}]))
+    put(f"in/day={name}/a.{kind}", {"id": 2})
+    assert load(READERS[kind]("in").distinct("id").rename({"day": "d"}))[1] == {"id": 2, "d": expected}
+
+
+def test_numbers_in_text_sequence_are_refused(load):
+    merge = {"mode": "merge", "on": "id", "sequence_by": "n"}
+    put("a.csv", {"id": 1, "n": None})
+    assert load(jr.read_csv("a.csv"), **merge) == [{"id": 1, "n": None}]
+    put("b.csv", {"id": 1, "n": 9})
+    put("in/n=9/a.json", {"id": 1})
+    for source in (jr.read_csv("b.csv"), jr.read_json("in")):
+        with pytest.raises(jr.SpecError, match="compared as text"):
+            load(source, **merge)
+    assert load(jr.read_csv("b.csv", types={"n": "string"}), **merge) == [{"id": 1, "n": "9"}]
+
+
+@each_format
+def test_new_files_may_lack_columns(load, kind, caplog):
+    load(jr.from_items([{"id": 1, "coupon": "TEA", "name": "a"}]))
+    put(f"in/a.{kind}", {"id": 2})
+    put("names.csv", {"id": 2, "name": "b"})
+    new = READERS[kind]("in", incremental=True, types={"debug": "string"}).drop("debug")
+    with pytest.raises(jr.JobrunnerError, match="cuopon"):
+        load(new.select("id", "cuopon"))
+    joined = new.join(jr.read_csv("names.csv"), on="id").filter(c("coupon").is_null()).distinct("coupon")
+    assert load(joined.select("id", "coupon", "name"))[1] == {"id": 2, "coupon": None, "name": "b"}
+    assert "lack the column 'coupon'" in caplog.text
+
+
+@pytest.mark.parametrize("options", [{}, {"mode": "merge", "on": "id"}])
+def test_empty_fields_wait_for_a_value(load, options):
+    empty = {"tags": [], "context": {}, "deep": {"a": [{}], "b": None}}
+    for id in (1, 2):
+        row = {"id": id, "s": {"k": 1, **empty}, "l": [{"k": 1, **empty}], **empty}
+        rows = load(jr.from_items([row]), schema_mode="merge", **options)
+        assert rows[-1] == {"id": id, "s": {"k": 1}, "l": [{"k": 1}]}
+    assert load(jr.from_items([{"id": 3, "tags": [1]}]), schema_mode="merge", **options)[-1]["tags"] == [1]
+
+
+def test_database_types_csv():
+    put("in/day=01/a.csv", {"zip": 20095, "n": "007", "at": None})
+    with closing(sqlite3.connect("a.db")) as database:
+        database.execute("CREATE TABLE t (zip TEXT, n INTEGER, at DATE, day INTEGER)")
+        jr.read_csv("in").write_database("sqlite:///a.db", "t", mode="append", inline=True)
+        jr.read_csv("in").write_database("sqlite:///a.db", "new", inline=True)
+        assert database.execute("SELECT * FROM t").fetchall() == [("20095", 7, None, 1)]
+
+
+def test_parquet_enums_are_text():
+    table = pa.table({"raw": [b"a"], "e": ["a"], "s": [{"n": 1, "l": ["b"]}]})
+    table = table.append_column("m", pa.array([[("k", "v")]], pa.map_(pa.string(), pa.string())))
+    file = io.BytesIO()
+    pq.write_table(table, file, store_schema=False)
+    # pyarrow writes no enums, so this changes the converted and the logical type of each string in the footer.
+    Path("a.parquet").write_bytes(file.getvalue().replace(b"\x25\x00\x4c\x1c", b"\x25\x08\x4c\x4c"))
+    assert pq.read_metadata("a.parquet").schema.column(1).converted_type == "ENUM"
+    assert table_of(scan_of("a.parquet")).to_pylist() == table.to_pylist()
+
+
+def test_fastparquet_durations():
+    metadata = {"pandas": json.dumps({"columns": [{"name": "x", "pandas_type": "timedelta64"}]})}
+    times = pa.array([timedelta(hours=2)]).view(pa.time64("us"))
+    pq.write_table(pa.table({"x": times}, metadata=metadata), "a.parquet")
+    assert table_of(scan_of("a.parquet")).to_pylist() == [{"x": timedelta(hours=2)}]
+
+
+def test_fastparquet_categories_are_not_pruned():
+    metadata = {"pandas": json.dumps({"columns": [{"name": "x", "pandas_type": "categorical"}]})}
+    file = io.BytesIO()
+    pq.write_table(pa.table({"x": [1]}, metadata=metadata), file)
+    Path("a.parquet").write_bytes(file.getvalue().replace(b"parquet-cpp", b"fastparquet"))
+    assert len(table_of(scan_of("a.parquet"), filters=[c("x") == 2])) == 1
+
+
+@pytest.mark.parametrize("url", ["in", "in/**/*.json"])
+def test_skipped_names_are_reported(url, caplog):
+    for name in ("a", "_b", ".c", "__pycache__/d"):
+        put(f"in/{name}.json", {})
+    assert jr.read_files(url).count(inline=True) == 1
+    assert "in/_b.json; to read" in caplog.text
+    assert "pycache" not in caplog.text
