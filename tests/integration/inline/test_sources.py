@@ -14,7 +14,10 @@ import pyarrow.parquet as pq
 import pytest
 
 import jobrunner as jr
+from jobrunner.data.formats.database.writing import postgresql_values
+from jobrunner.data.formats.database.writing.parts import TargetColumn
 from jobrunner.data.formats.textual import csv_schema
+from jobrunner.data.formats.values.text_types import parse_texts
 from tests.support.formats.scans import scan_of, table_of
 
 c = jr.col
@@ -85,6 +88,21 @@ def test_json_columns(other):
     put("a.json", {'"é': 0.1, "other": other}, {"b": [1]})
     source = jr.read_json("a.json", columns=['"é', "b"], types={'"é': "decimal(3, 1)"})
     assert rows_of(source) == [{'"é': Decimal("0.1"), "b": None}, {'"é': None, "b": [1]}]
+
+
+def test_json_text_is_no_declared_number():
+    put("a.json", {"n": "x"})
+    with pytest.raises(jr.TaskError, match="not a valid int64"):
+        rows_of(jr.read_json("a.json", types={"n": "int64"}))
+
+
+@pytest.mark.parametrize(
+    ("type", "text"), [("boolean", "t"), ("numeric(5,2)", "01.5"), ("uuid", ""), ("text", "1"), ("integer[]", None)]
+)
+def test_postgresql_column_takes_its_source_type(type, text):
+    column = TargetColumn("a", type)
+    values = parse_texts(pa.array([text], pa.string()), postgresql_values.source_type(column) or pa.null())
+    assert postgresql_values.converted(values, column).null_count == (not text)
 
 
 def test_parquet_types_unite_files():

@@ -262,7 +262,10 @@ class JsonReader(LineReader):
         numbers = [number for number, value in enumerate(values) if type(value) is dict and name in value]
         if kind in _NUMBERS:
             for number in numbers:
-                values[number][name] = self._typed(values[number][name], kind, number, name)
+                value = values[number][name]
+                if type(value) in (str, bool):
+                    raise self._bad(number, f"{name}: {value!r:.100} is not a valid {kind}")
+                values[number][name] = self._typed(value, kind, number, name)
             return
         field = pa.field(name, value_texts.named_type(kind))
         source = self._values(data, str) if pa.types.is_decimal(field.type) else values

@@ -72,8 +72,10 @@ def new_type(kind: pa.DataType, name: str) -> str:
     return _NEW_TYPES[family]
 
 
-def source_type(column: TargetColumn) -> pa.DataType:
-    """Return the type as which text is read for a column."""
+def source_type(column: TargetColumn) -> pa.DataType | None:
+    """Return the type as which text is read for a column, or None if only the server can parse it."""
+    if column.type.endswith("[]") or column.type.startswith(("interval", "bytea")):
+        return None
     if digits := re.fullmatch(r"numeric\((\d+),(\d+)\)", column.type):
         return decimal_with(int(digits[1]), int(digits[2])) or pa.string()
     return _SOURCE_TYPES.get(_MODIFIERS.sub("", column.type), pa.string())
